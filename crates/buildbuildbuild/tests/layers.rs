@@ -23,7 +23,7 @@ const LAYERS: [(&str, u8); 68] = [
     ("bbb-outbound", 0),
     ("bbb-platform", 0),
     ("bbb-sandbox-api", 0),
-    ("bbb-skip", 0),
+    ("bbb-testing", 0),
     ("bbb-sockaddr", 0),
     ("bbb-sync", 0),
     ("bbb-synced-list", 0),

@@ -76,7 +76,7 @@ async fn await_verdicts(node: &Node, verdict: &str, count: u32) {
 
 #[tokio::test]
 async fn a_stale_tool_goes_cold_on_a_single_node_and_stays_so_after_a_restart() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[WARM]).await;
     assert_eq!(build(&node, RIGHT, 1).await, ("warm", true));
     assert_eq!(build(&node, STALE, 1).await, ("warm", true));
@@ -96,7 +96,7 @@ async fn a_stale_tool_goes_cold_on_a_single_node_and_stays_so_after_a_restart() 
 
 #[tokio::test]
 async fn a_tool_goes_cold_on_all_nodes() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let bucket = tempfile::tempdir().unwrap();
     let first = Node::start_member(bucket.path(), &[WARM, "--node_name=a"]).await;
     let second =
@@ -122,7 +122,7 @@ async fn a_tool_goes_cold_on_all_nodes() {
 
 #[tokio::test]
 async fn a_tool_stays_warm_if_plain_runs_differ_too() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     const RANDOM: &str = "head -c 16 /dev/urandom >out";
     let node = Node::start(&[WARM]).await;
     for number in 1..=2 {

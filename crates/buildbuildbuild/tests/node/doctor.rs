@@ -88,7 +88,7 @@ fn a_shadowed_rule_is_a_warning_with_its_line_and_the_policy_of_init_has_none() 
 
 #[test]
 fn right_settings_have_no_error_and_leave_nothing_behind() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let folder = DoctorFolder::new();
     let findings = folder
         .findings("--worker_slots=1 --bucket=DIR/bucket --expire_after=30d --autojoin_s3=members");
@@ -129,7 +129,7 @@ fn names_wrong_settings_of_the_machine() {
 
 #[test]
 fn names_wrong_addresses_and_exposed_secrets() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let folder = DoctorFolder::new();
     folder.write("key", KEY);
     folder.write("aws.env", "AWS_SESSION_TOKEN=made-up\n");

@@ -25,7 +25,7 @@ fn output(line: &[&str]) -> String {
 
 #[tokio::test]
 async fn a_new_cache_has_a_unique_path_to_which_build_leads() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     assert_eq!(bbb_platform::UNIQUE_EXEC_ROOT.1, bbb_sandbox::UNIQUE_MOUNT_POINT);
     let bucket = tempfile::tempdir().unwrap();
     for node in
@@ -39,7 +39,7 @@ async fn a_new_cache_has_a_unique_path_to_which_build_leads() {
 
 #[tokio::test]
 async fn a_cache_on_disk_keeps_build_until_it_is_moved_and_then_serves_no_old_result() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&["--exec_root=/build"]).await;
     let cache_dir = format!("--cache_dir={}", node.actions().parent().unwrap().display());
     assert_eq!(pwd(&node).await, ("/build".into(), false));
@@ -58,7 +58,7 @@ async fn a_cache_on_disk_keeps_build_until_it_is_moved_and_then_serves_no_old_re
 
 #[tokio::test]
 async fn running_nodes_follow_the_one_that_moves_their_bucket() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let bucket = tempfile::tempdir().unwrap();
     let flag = format!("--bucket={}", bucket.path().display());
     let doctor =

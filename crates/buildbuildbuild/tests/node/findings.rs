@@ -59,7 +59,7 @@ async fn expect_everywhere(node: &Node, kind: &str, healthz_code: u16, remedy: &
 
 #[tokio::test]
 async fn a_missing_sandbox_is_a_finding_unless_it_was_asked_for() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     // The mount also masks a part of /proc, for which the kernel refuses the sandbox.
     let like_ubuntu = "mount -t tmpfs none /proc/sys/kernel
         echo 1 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns";
@@ -119,7 +119,7 @@ async fn a_cluster_without_workers_is_ok_until_an_action_fails_and_all_nodes_sta
 
 #[tokio::test]
 async fn an_idle_node_notices_that_its_disk_is_full_and_free_again() {
-    bbb_skip::needs!(Namespaces);
+    bbb_testing::needs!(Namespaces);
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().to_str().unwrap().to_owned();
     // The file system exists only in the node's own mount namespace, which the test reaches through /proc.
@@ -171,7 +171,7 @@ async fn the_first_status_of_an_idle_node_knows_that_its_bucket_is_gone() {
 
 #[tokio::test]
 async fn actions_see_all_their_inputs_after_a_cleaner_has_deleted_from_the_cache() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let files: Files =
         (0..500).map(|n| (format!("d{}/f{n}", n % 5), (format!("{n}\n").into(), false))).collect();
     let cleaners: [&[&str]; 4] =

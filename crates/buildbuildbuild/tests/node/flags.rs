@@ -14,7 +14,7 @@ async fn an_explicit_cache_size_does_not_become_the_default() {
 
 #[tokio::test]
 async fn a_folder_of_the_host_is_seen_and_cannot_be_changed() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     // Avoid /tmp, which the sandbox mounts over, and the checkout, which may be under /tmp.
     let shown = tempfile::tempdir_in("/var/tmp").unwrap();
     let path = shown.path().display();
@@ -50,7 +50,7 @@ fn a_folder_that_is_not_there_is_refused_before_anything_is_made() {
 
 #[tokio::test]
 async fn a_worker_can_set_the_input_root_path() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&["--platform=InputRootAbsolutePath=/home/builder/src"]).await;
     let done = node.run(&files([("dir/in", "input\n")]), "pwd; cat /home/builder/src/dir/in").await;
     assert_eq!((done.code, &*done.stdout), (0, "/home/builder/src\ninput\n"), "{done:?}");
@@ -58,7 +58,7 @@ async fn a_worker_can_set_the_input_root_path() {
 
 #[tokio::test]
 async fn an_input_root_can_be_the_whole_system() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&["--platform=InputRootAbsolutePath=/"]).await;
     let mut inputs = root_with_shell();
     inputs.extend(files([("etc/own", "own\n")]));

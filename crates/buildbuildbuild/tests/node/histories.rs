@@ -20,7 +20,7 @@ use std::{
     time::Instant,
 };
 
-use bbb_skip::Need;
+use bbb_testing::Need;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tonic::Code;
 
@@ -183,7 +183,7 @@ fn run_child(seed: u64) -> bool {
     let needs = [Need::Root, Need::Program("ip"), Need::Program("mkfs.ext4")];
     let no_loops = (!Path::new("/dev/loop-control").exists()).then(|| "needs loop devices".into());
     if let Some(reason) = needs.into_iter().find_map(Need::obstacle).or(no_loops) {
-        bbb_skip::skip(&reason);
+        bbb_testing::skip(&reason);
         return true;
     }
     let dir = tempfile::tempdir().unwrap();

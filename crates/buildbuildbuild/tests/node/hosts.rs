@@ -13,7 +13,7 @@ fn command_after(setup: &str) -> [String; 6] {
 
 #[tokio::test]
 async fn a_worker_needs_no_programs_of_the_host() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let programs = tempfile::tempdir().unwrap();
     let line = command_after(&format!("mount --bind {} /usr/bin", programs.path().display()));
     for (flag, staging) in [("--sandbox=namespaces", "overlays"), ("--sandbox=none", "copies")] {
@@ -28,7 +28,7 @@ async fn a_worker_needs_no_programs_of_the_host() {
 
 #[test]
 fn a_cache_dir_with_noexec_is_named_by_the_worker_and_by_doctor() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path().display();
     for word in ["--sandbox=auto", "--sandbox=none", "doctor"] {

@@ -19,7 +19,7 @@ fn run(folder: &Path, arguments: &[&str]) -> (Option<i32>, String) {
 
 #[tokio::test]
 async fn two_machines_with_the_written_files_form_a_closed_cluster() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let folder = tempfile::tempdir().unwrap();
     let bucket = format!("--bucket={}/bucket", folder.path().display());
     let line = [

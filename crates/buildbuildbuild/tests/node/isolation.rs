@@ -33,7 +33,7 @@ fn refusal(line: &[String], flags: &[&str]) -> String {
 
 #[tokio::test]
 async fn actions_see_neither_the_bucket_nor_credentials_below_opt() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let setup = format!(
         "mount -t tmpfs none /opt; mkdir -p /opt/home/.aws /opt/home/.azure /opt/home/.config/gcloud /opt/tools; cd /opt
          echo tool >tools/cc; echo {KEY} >key; echo loglevel=info >tools/settings
@@ -61,7 +61,7 @@ fn a_sandbox_folder_in_the_bucket_is_refused_by_name() {
 
 #[test]
 fn a_worker_that_could_not_forbid_the_network_does_not_start() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (flags, text) in [
         (&["--platform=network=off", "--sandbox=none"][..], "--sandbox=none gives it"),
         (&["--platform=dockerNetwork=none", "--sandbox_network"], "--sandbox_network gives it"),
@@ -79,7 +79,7 @@ fn a_worker_that_could_not_forbid_the_network_does_not_start() {
 
 #[tokio::test]
 async fn the_process_list_shows_no_secret_and_the_node_still_has_them() {
-    bbb_skip::needs!(Root);
+    bbb_testing::needs!(Root);
     let key = format!("BBB_SECRET_KEY={KEY}");
     let line = [
         "env",
@@ -105,7 +105,7 @@ async fn the_process_list_shows_no_secret_and_the_node_still_has_them() {
 
 #[tokio::test]
 async fn an_action_without_a_sandbox_cannot_open_the_memory_of_the_node() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node =
         Node::start_by(&command_after("true"), tempfile::tempdir().unwrap(), &["--sandbox=none"])
             .await;
@@ -118,7 +118,7 @@ async fn an_action_without_a_sandbox_cannot_open_the_memory_of_the_node() {
 
 #[tokio::test]
 async fn warns_if_the_kernel_would_kill_the_node_with_an_action() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let line = command_after(
         "mount -t tmpfs none /sys/fs/cgroup; echo 1 >/sys/fs/cgroup/memory.oom.group",
     );
@@ -142,7 +142,7 @@ async fn warns_if_the_kernel_would_kill_the_node_with_an_action() {
 
 #[tokio::test]
 async fn outputs_do_not_depend_on_the_volume_or_the_umask() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     // Enough files for an overlay of links into the store.
     let many: Files = (0..20).map(|n| (format!("d/{n}"), (vec![n], false))).collect();
     let script = "mkdir new; echo >new/f; echo >/tmp/f; echo >>d/0

@@ -124,7 +124,7 @@ async fn keep_busy(node: &Node, requests: &[ExecuteRequest], rounds: &Path) {
 
 /// `proof` is in the node's summary or metrics only if it has staged in the intended way.
 async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
-    bbb_skip::needs!(Sandbox, Program("git"), Program("perl"), Program("rsync"), Program("zip"));
+    bbb_testing::needs!(Sandbox, Program("git"), Program("perl"), Program("rsync"), Program("zip"));
     let shared = open_folder("/var/tmp".as_ref());
     let rounds = shared.path().join("rounds");
     let bucket = open_folder(&env::temp_dir());
@@ -173,7 +173,7 @@ async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
 
 #[tokio::test]
 async fn an_archive_has_a_hard_link_to_an_input_as_a_link() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = start(User::Same, &[]).await;
     let script =
         "ln src/deep/er/file linked; tar -c src/deep/er/file linked | tar -tv | grep -c ^h";
@@ -195,25 +195,25 @@ macro_rules! ways {
 
             #[tokio::test]
             async fn by_default() {
-                bbb_skip::needs!($need);
+                bbb_testing::needs!($need);
                 check($user, &[], "auto", "inputs are overlays").await;
             }
 
             #[tokio::test]
             async fn with_plain_staging() {
-                bbb_skip::needs!($need);
+                bbb_testing::needs!($need);
                 check($user, &[], "plain", "inputs are overlays").await;
             }
 
             #[tokio::test]
             async fn with_reuse() {
-                bbb_skip::needs!($need, Fuse);
+                bbb_testing::needs!($need, Fuse);
                 check($user, &["--reuse=compare"], "auto", r#"{inputs="whole"}"#).await;
             }
 
             #[tokio::test]
             async fn with_lazy_inputs() {
-                bbb_skip::needs!($need, Fuse);
+                bbb_testing::needs!($need, Fuse);
                 check($user, &["--lazy_inputs"], "auto", r#"{inputs="lazy"}"#).await;
             }
         }
@@ -227,7 +227,7 @@ const RENAME: &str = r#"perl -e 'rename "src", "moved" or die $!'"#;
 
 #[tokio::test]
 async fn a_refused_rename_of_an_input_directory_names_the_remedy() {
-    bbb_skip::needs!(Sandbox, Program("perl"));
+    bbb_testing::needs!(Sandbox, Program("perl"));
     let node = start(User::Same, &[]).await;
     let refused = node.run(&large("tools", 0..1), RENAME).await;
     assert!(refused.code != 0 && refused.message.contains("staging=plain"), "{refused:?}");
@@ -236,7 +236,7 @@ async fn a_refused_rename_of_an_input_directory_names_the_remedy() {
 
 #[tokio::test]
 async fn recording_fails_no_rename_that_works_without_it() {
-    bbb_skip::needs!(Sandbox, Fuse, Program("perl"));
+    bbb_testing::needs!(Sandbox, Fuse, Program("perl"));
     let node = start(User::Same, &["--reuse=compare"]).await;
     let renamed = node.execute(node.upload(&small(), RENAME, Default::default()).await).await;
     assert_eq!(renamed.code, 0, "{renamed:?}");

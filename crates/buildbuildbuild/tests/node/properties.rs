@@ -27,7 +27,7 @@ pub(crate) async fn stdout(node: &Node, properties: &str, script: &str) -> Strin
 
 #[tokio::test]
 async fn runs_actions_with_the_properties_of_other_servers() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[]).await;
     let hints = "OSFamily=Linux Pool=default dockerPrivileged=False persistentWorkerKey=ab \
                  resources:cpu=1 resources:memory=100 unixUID=1000 dockerUser=build container-registry-password=x";
@@ -38,7 +38,7 @@ async fn runs_actions_with_the_properties_of_other_servers() {
 
 #[tokio::test]
 async fn obeys_what_other_servers_define_and_names_what_it_ignores() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[]).await;
     let properties = "dockerAddCapabilities=SYS_PTRACE execroot-path=/src max-cores=1 max-mem=500000000 \
                       recycle-runner=true use-self-hosted-executors=true cache-silo-key=1";
@@ -94,7 +94,7 @@ async fn a_property_in_a_header_is_obeyed_logged_or_refused() {
 
 #[tokio::test]
 async fn network_property_overrides_the_default_of_the_worker() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let host = std::fs::read_link("/proc/self/ns/net").unwrap();
     for default in [false, true] {
         let node = Node::start(&[&format!("--sandbox_network={default}")]).await;
@@ -112,7 +112,7 @@ async fn network_property_overrides_the_default_of_the_worker() {
 
 #[tokio::test]
 async fn actions_with_network_run_only_on_workers_that_do_not_forbid_it() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let host = std::fs::read_link("/proc/self/ns/net").unwrap();
     let script = "readlink /proc/self/ns/net";
     let bucket = tempfile::tempdir().unwrap();
@@ -160,7 +160,7 @@ async fn secrets_appear_in_no_refusal_page_or_log() {
 
 #[tokio::test]
 async fn a_bridged_action_has_its_own_ports_or_is_told_that_it_has_not() {
-    bbb_skip::needs!(Root, Sandbox, Program("slirp4netns"));
+    bbb_testing::needs!(Root, Sandbox, Program("slirp4netns"));
     let programs = tempfile::tempdir().unwrap();
     let path = format!("PATH={}", programs.path().display());
     let line = ["env", &path, env!("CARGO_BIN_EXE_buildbuildbuild")];
@@ -213,7 +213,7 @@ async fn a_worker_with_a_pool_takes_no_other_action_and_one_without_is_a_finding
 
 #[tokio::test]
 async fn actions_that_run_together_get_different_devices_of_a_resource() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let folder = tempfile::tempdir_in("/dev").unwrap();
     let make = "chmod 755 . && for name in a b ctl; do mknod -m 666 $name c 1 5; done";
     assert!(

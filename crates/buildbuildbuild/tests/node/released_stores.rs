@@ -23,7 +23,7 @@ const OFFLINE: &str = "--fetch_only=127.0.0.1";
 
 #[tokio::test]
 async fn disk_format_1_opens_whole() {
-    bbb_skip::needs!(Program("zstd"));
+    bbb_testing::needs!(Program("zstd"));
     let folder = tempfile::tempdir().unwrap();
     unpack("disk-1.tar.zst", &folder.path().join("store"));
     serves_all(&Node::start_by(&BINARY, folder, &[OFFLINE]).await, "contents-1.json").await;
@@ -31,19 +31,19 @@ async fn disk_format_1_opens_whole() {
 
 #[tokio::test]
 async fn bucket_format_1_opens_whole() {
-    bbb_skip::needs!(Program("zstd"));
+    bbb_testing::needs!(Program("zstd"));
     serves_all(&on_bucket("bucket-1.tar.zst").await, "contents-1.json").await;
 }
 
 #[tokio::test]
 async fn bucket_format_2_opens_whole() {
-    bbb_skip::needs!(Program("zstd"));
+    bbb_testing::needs!(Program("zstd"));
     serves_all(&on_bucket("bucket-2.tar.zst").await, "contents-2.json").await;
 }
 
 #[tokio::test]
 async fn bucket_format_1_opens_whole_after_an_upgrade_and_a_rebuilt_index() {
-    bbb_skip::needs!(Program("zstd"));
+    bbb_testing::needs!(Program("zstd"));
     let folder = tempfile::tempdir().unwrap();
     let bucket = folder.path().join("bucket");
     unpack("bucket-1.tar.zst", &bucket);
@@ -68,7 +68,7 @@ async fn bucket_format_1_opens_whole_after_an_upgrade_and_a_rebuilt_index() {
 
 #[tokio::test]
 async fn build_events_and_rows_of_version_1_open_whole() {
-    bbb_skip::needs!(Program("zstd"));
+    bbb_testing::needs!(Program("zstd"));
     let node = on_bucket("insight-1.tar.zst").await;
     node.await_text("/i.json", "00000003-").await;
     let answers = fs::read(format!("{RELEASED}/insight-1.json")).unwrap();

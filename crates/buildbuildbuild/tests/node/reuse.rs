@@ -66,7 +66,7 @@ fn digest_of(request: &ExecuteRequest) -> String {
 
 #[tokio::test]
 async fn an_action_runs_again_only_if_something_that_it_read_has_changed() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&ON).await;
     assert_eq!(node.build(&tree("1", "1")).await, "ran");
     assert_eq!(node.build(&tree("1", "2")).await, "reused");
@@ -83,7 +83,7 @@ async fn an_action_runs_again_only_if_something_that_it_read_has_changed() {
 
 #[tokio::test]
 async fn the_client_and_the_pages_name_the_original_and_the_unread_changes() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&ON).await;
     let original = node.upload(&tree("1", "1"), COPY, Default::default()).await;
     node.execute(original.clone()).await;
@@ -107,7 +107,7 @@ async fn the_client_and_the_pages_name_the_original_and_the_unread_changes() {
 
 #[tokio::test]
 async fn an_action_that_must_run_is_not_reused() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&ON).await;
     let with = |name: &str, value: &str| {
         let properties = vec![reapi::platform::Property { name: name.into(), value: value.into() }];
@@ -137,7 +137,7 @@ async fn an_action_that_must_run_is_not_reused() {
 
 #[tokio::test]
 async fn a_cutoff_covers_the_reuses_of_an_older_result() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&ON).await;
     assert_eq!(node.build(&tree("1", "1")).await, "ran");
     let cutoff = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1;
@@ -152,7 +152,7 @@ async fn a_cutoff_covers_the_reuses_of_an_older_result() {
 
 #[tokio::test]
 async fn a_node_without_the_flag_serves_no_reused_result() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&ON).await;
     assert_eq!(
         [node.build(&tree("1", "1")).await, node.build(&tree("1", "2")).await],
@@ -172,7 +172,7 @@ async fn a_node_without_the_flag_serves_no_reused_result() {
 
 #[tokio::test]
 async fn compare_runs_everything_and_excuses_only_what_plain_runs_show_too() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&["--reuse=compare"]).await;
     assert_eq!([node.build(&tree("1", "1")).await, node.build(&tree("1", "2")).await], ["ran"; 2]);
     node.await_text("/cache", "in 1 action, and no answer would have differed.").await;
@@ -189,7 +189,7 @@ async fn compare_runs_everything_and_excuses_only_what_plain_runs_show_too() {
 
 #[tokio::test]
 async fn a_listing_excuses_no_other_look_at_a_file() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&ON).await;
     let edited = ("22", false);
     for (script, (content, is_executable), how) in [
@@ -214,7 +214,7 @@ async fn a_listing_excuses_no_other_look_at_a_file() {
 
 #[tokio::test]
 async fn a_command_that_looks_at_all_its_sources_stops_getting_the_layer() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&ON).await;
     let mut recorded = 0;
     let mut last = String::new();
@@ -233,7 +233,7 @@ async fn a_command_that_looks_at_all_its_sources_stops_getting_the_layer() {
 
 #[tokio::test]
 async fn a_result_that_the_layer_has_changed_is_a_wrong_reuse_in_both_modes() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     for (mode, words) in
         [("--reuse=compare", "1 answer would have been wrong"), (ON[0], "found 1 wrong result")]
     {
@@ -249,7 +249,7 @@ async fn a_result_that_the_layer_has_changed_is_a_wrong_reuse_in_both_modes() {
 /// A plain run of a small tree has no overlay, and this command tells of that without looking at an input.
 #[tokio::test]
 async fn a_wrong_reuse_is_withdrawn_and_its_command_stopped_on_all_nodes() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     const SCRIPT: &str = "grep -c ' /bbb-exec-root overlay ' /proc/mounts >rig.out; true";
     let bucket = tempfile::tempdir().unwrap();
     let first = Node::start_member(bucket.path(), &["--reuse=on", "--node_name=a"]).await;
@@ -273,7 +273,7 @@ async fn a_wrong_reuse_is_withdrawn_and_its_command_stopped_on_all_nodes() {
 
 #[tokio::test]
 async fn a_node_without_fuse_says_so_and_runs_its_actions() {
-    bbb_skip::needs!(Sandbox, Root);
+    bbb_testing::needs!(Sandbox, Root);
     let hide = r#"test ! -e /dev/fuse || mount --bind /dev/null /dev/fuse; exec "$0" "$@""#;
     let line = ["unshare", "--mount", "sh", "-c", hide, env!("CARGO_BIN_EXE_buildbuildbuild")];
     let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &ON).await;
@@ -294,7 +294,7 @@ async fn a_node_without_fuse_says_so_and_runs_its_actions() {
 
 #[tokio::test]
 async fn recording_needs_no_privileges() {
-    bbb_skip::needs!(Sandbox, Fuse, Nobody);
+    bbb_testing::needs!(Sandbox, Fuse, Nobody);
     // Most systems let every user open the device. This gives the node such a one.
     let open = r#"mount -t tmpfs x /dev/shm && cp -a /dev/fuse /dev/shm && chmod 666 /dev/shm/fuse &&
         mount --bind /dev/shm/fuse /dev/fuse && exec setpriv --reuid=65534 --regid=65534 --clear-groups "$0" "$@""#;

@@ -74,7 +74,7 @@ pub(crate) fn files<const N: usize>(files: [(&str, &str); N]) -> Files {
 
 /// Where the machine refuses namespaces, this keeps the finding `no sandbox` out of other tests.
 fn sandbox_variable() -> Option<(&'static str, &'static str)> {
-    bbb_skip::Need::Namespaces.obstacle().map(|_| ("BBB_SANDBOX", "none"))
+    bbb_testing::Need::Namespaces.obstacle().map(|_| ("BBB_SANDBOX", "none"))
 }
 
 impl Node {

@@ -23,7 +23,7 @@ fn folders(node: &Node) -> usize {
 
 #[tokio::test]
 async fn keeps_files_until_results_are_distrusted_or_the_node_restarts() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[FLAG]).await;
     assert_eq!([append(&node, "a").await, append(&node, "b").await], ["a", "ab"]);
     assert_eq!(node.send("PUT", "/distrust", "now").await.0, 200);
@@ -35,7 +35,7 @@ async fn keeps_files_until_results_are_distrusted_or_the_node_restarts() {
 
 #[tokio::test]
 async fn a_program_there_runs_in_a_later_action_of_an_unprivileged_node() {
-    bbb_skip::needs!(Nobody, Sandbox);
+    bbb_testing::needs!(Nobody, Sandbox);
     let node = Node::start_as(User::Nobody, &[FLAG, "--sandbox_cache=/var/cache/tool"]).await;
     stdout(&node, "", "cp /bin/echo /var/cache/tool; touch /tmp/other").await;
     assert_eq!(
@@ -48,7 +48,7 @@ async fn a_program_there_runs_in_a_later_action_of_an_unprivileged_node() {
 
 #[tokio::test]
 async fn is_evicted_whole_for_newer_blobs() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[FLAG, "--cache_size=16MiB"]).await;
     stdout(&node, "", "head -c 6M /dev/zero >/tmp/kept/large; printf a >/tmp/kept/words").await;
     let evicting = async {
@@ -63,7 +63,7 @@ async fn is_evicted_whole_for_newer_blobs() {
 
 #[tokio::test]
 async fn cannot_outgrow_the_store() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[FLAG, "--cache_size=16MiB"]).await;
     stdout(&node, "", "head -c 9M /dev/zero >/tmp/kept/large").await;
     assert!(until(|| folders(&node) == 0).await, "it has over half of the store");
@@ -76,7 +76,7 @@ async fn cannot_outgrow_the_store() {
 
 #[tokio::test]
 async fn a_result_that_could_depend_on_it_is_not_reused() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&[FLAG, "--reuse=on"]).await;
     let script = "cat read >>/tmp/kept/words; cat /tmp/kept/words";
     for (unread, expected) in [("1", "a"), ("2", "aa")] {
@@ -89,7 +89,7 @@ async fn a_result_that_could_depend_on_it_is_not_reused() {
 
 #[tokio::test]
 async fn a_recheck_has_an_empty_folder_and_its_failure_proves_nothing() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[FLAG, "--recheck_every=1", "--loglevel=bbb_worker=debug"]).await;
     append(&node, "a").await;
     for script in ["cp /tmp/kept/words rig.out", "ls /tmp/kept >rig.out"] {

@@ -51,7 +51,7 @@ async fn the_next_scheduling_node_knows_what_an_action_took() {
 
 #[tokio::test]
 async fn a_worker_that_fails_everything_is_taken_out_and_named() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let bucket = tempfile::tempdir().unwrap();
     let good = Node::start_member(bucket.path(), &[]).await;
     let run = async |number| {
@@ -96,7 +96,7 @@ async fn a_run_that_a_drain_stopped_is_named_to_the_client_and_shown_with_its_ou
 
 #[tokio::test]
 async fn a_new_worker_loads_what_its_pool_uses_and_its_zone_counts_the_bytes() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let bucket = tempfile::tempdir().unwrap();
     let first = Node::start_member(bucket.path(), &["--zone=a"]).await;
     let tool = "x".repeat(3 << 20);

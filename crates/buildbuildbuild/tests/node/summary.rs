@@ -13,7 +13,7 @@ fn action_lines(node: &Node) -> [&str; 4] {
 
 #[tokio::test]
 async fn reports_detected_namespaces() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for flag in ["--sandbox=auto", "--sandbox=namespaces"] {
         let node = Node::start(&[flag]).await;
         let [sandbox_line, limits, inputs, folders] = action_lines(&node);
@@ -60,7 +60,7 @@ async fn reports_the_consequences_of_no_sandbox() {
 
 #[tokio::test]
 async fn a_user_without_privileges_is_named() {
-    bbb_skip::needs!(Nobody, Sandbox);
+    bbb_testing::needs!(Nobody, Sandbox);
     let node = Node::start_as(User::Nobody, &[]).await;
     let [sandbox_line, limits, inputs, _] = action_lines(&node);
     assert!(
@@ -76,7 +76,7 @@ async fn a_user_without_privileges_is_named() {
 
 #[tokio::test]
 async fn where_namespaces_are_forbidden_auto_says_why_there_are_none() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     // A user namespace that forbids nested ones.
     let forbid = "echo 0 >/proc/sys/user/max_user_namespaces && exec \"$0\" \"$@\"";
     let line = [
@@ -100,7 +100,7 @@ async fn where_namespaces_are_forbidden_auto_says_why_there_are_none() {
 
 #[tokio::test]
 async fn on_a_file_system_without_overlays_as_in_a_container_inputs_are_copies() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let node =
         start_on("mkdir a b c; mount -t overlay -o lowerdir=a,upperdir=b,workdir=c overlay store")
             .await;
@@ -121,7 +121,7 @@ async fn on_a_file_system_without_overlays_as_in_a_container_inputs_are_copies()
 /// ramfs can be an overlay's upper layer, but lacks extended attributes, whiteouts on rename, and id-mapped mounts.
 #[tokio::test]
 async fn overlays_that_mount_but_cannot_change_inputs_are_not_used() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let node = start_on("mount -t ramfs ramfs store").await;
     let [sandbox_line, _, inputs, _] = action_lines(&node);
     assert!(
@@ -143,7 +143,7 @@ async fn start_on(mount: &str) -> Node {
 
 #[tokio::test]
 async fn reflects_the_sandbox_flags() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let node = Node::start(&[
         "--sandbox_network",
         "--sandbox_folder=/var/log",

@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use bbb_sandbox_api::{ExecRoot, Status};
 use bbb_sync::with_causes;
+use bbb_testing::until;
 use rustix::process::{Pid, test_kill_process};
 
 use super::*;
@@ -91,16 +92,6 @@ impl Rig {
     fn has_child(&self) -> bool {
         test_kill_process(Pid::from_raw(self.read("out").trim().parse().unwrap()).unwrap()).is_ok()
     }
-}
-
-async fn until(is_met: impl Fn() -> bool) {
-    for _ in 0..6000 {
-        if is_met() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("condition was not met in time");
 }
 
 #[tokio::test]

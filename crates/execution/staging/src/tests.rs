@@ -229,7 +229,7 @@ fn any_tree() -> impl Strategy<Value = NodeSpec> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(bbb_skip::short_or_long(12, 300)))]
+    #![proptest_config(ProptestConfig::with_cases(bbb_testing::short_or_long(12, 300)))]
 
     #[test]
     fn each_action_has_its_own_tree_whatever_came_before_and_runs_beside_it(

@@ -330,7 +330,7 @@ mod tests {
         let path = |part: FolderPart| folder.path().join(part.name());
         let empty = rustix::fs::XattrFlags::empty();
         if rustix::fs::lsetxattr(path(FolderPart::Root), "user.x", b"x", empty).is_err() {
-            return bbb_skip::skip("needs extended attributes");
+            return bbb_testing::skip("needs extended attributes");
         }
         let stdout = File::options().write(true).open(path(FolderPart::Stdout)).unwrap();
         let keep_size = rustix::fs::FallocateFlags::KEEP_SIZE;

@@ -15,6 +15,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use bbb_digest::Function;
 use bbb_store::{CasExt as _, Content, Wanted, conformance};
+use bbb_testing::until;
 use bytes::Bytes;
 use tempfile::TempDir;
 
@@ -118,16 +119,6 @@ impl Store {
         assert_eq!(self.group.shut_down(Duration::from_secs(60)).await, 0);
         self.disk.close().await.unwrap();
     }
-}
-
-async fn until(mut condition: impl FnMut() -> bool) {
-    let limit = Duration::from_secs(60);
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(limit, waiting).await.expect("what is waited for comes");
 }
 
 /// Simulates a reboot.

@@ -19,6 +19,7 @@ use bbb_store::{
     SourceContent, Stores, TreeCache, Trees, Wanted, conformance::one_thread,
     journal::JournalStore,
 };
+use bbb_testing::until;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::*;
@@ -281,15 +282,6 @@ async fn log_finishes_after_a_partial_store_failure() {
 
 fn file_count(folder: &std::path::Path) -> usize {
     std::fs::read_dir(folder).unwrap().count()
-}
-
-async fn until(mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(20), waiting).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -5,7 +5,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bbb_sim::{BAD_WORKER, EXTERNAL_WORKERS, Sabotage, Verdict, simulate};
-use bbb_skip::seed_count;
+use bbb_testing::seed_count;
 
 fn run(seed: u64) -> Verdict {
     run_with(seed, None)

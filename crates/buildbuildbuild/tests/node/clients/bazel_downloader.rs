@@ -65,7 +65,7 @@ async fn a_failed_download_is_reported_where_each_version_looks() {
 
 #[tokio::test]
 async fn downloads_evict_on_a_full_disk_or_are_resource_exhausted() {
-    bbb_skip::needs!(Namespaces);
+    bbb_testing::needs!(Namespaces);
     let folder = tempfile::tempdir().unwrap();
     let store = folder.path().join("store");
     // A file system of 16 MiB that only the node sees.

@@ -87,7 +87,7 @@ impl Terminal {
 
 #[tokio::test]
 async fn every_subcommand_runs_with_each_of_its_flags() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let folder = tempfile::tempdir().unwrap();
     let registry = registry(None);
     fs::write(folder.path().join("policy"), POLICY).unwrap();

@@ -31,7 +31,7 @@ async fn actions_get_the_default_timeout_and_no_more_than_the_maximum() {
 
 #[tokio::test]
 async fn actions_make_namespaces_only_where_that_is_allowed() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (flags, is_allowed) in [(&["--sandbox_nested_namespaces"][..], true), (&[], false)] {
         let done = Node::start(flags).await.run(&Files::new(), "unshare --user true").await;
         assert_eq!(done.code == 0, is_allowed, "{done:?}");
@@ -41,7 +41,7 @@ async fn actions_make_namespaces_only_where_that_is_allowed() {
 #[tokio::test]
 async fn an_action_gets_an_offered_device_if_it_asks() {
     if !rustix::process::geteuid().is_root() {
-        return bbb_skip::skip("needs root");
+        return bbb_testing::skip("needs root");
     }
     // The device is another /dev/zero, in a folder that only the node sees.
     let script = "mount -t tmpfs -o mode=755 devices /dev/net; mknod -m 666 /dev/net/zero c 1 5; exec \"$0\" \"$@\"";
@@ -97,7 +97,7 @@ async fn a_shorter_slot_wait_asks_for_more_slots() {
 
 #[tokio::test]
 async fn an_image_comes_from_a_mirror_with_its_login_and_only_by_digest() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let origin = http_server(|_| ("404 No".into(), Vec::new()));
     let mirror = registry(Some("Basic Y2k6c2VjcmV0"));
     let config = tempfile::NamedTempFile::new().unwrap();

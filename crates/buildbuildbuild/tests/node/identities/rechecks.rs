@@ -8,7 +8,7 @@ use crate::rig::Files;
 
 #[tokio::test]
 async fn finds_a_forged_result_and_a_random_one_and_confirms_a_true_one() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let [mut node, _b, _c] = policy.cluster("--recheck_every=1").await;
     node.acting_as(ADMIN).await_text("/", "0 of 3 slots are busy").await;

@@ -14,7 +14,7 @@ async fn node(policy: &PolicyFile) -> Node {
 
 #[tokio::test]
 async fn a_scope_reuses_shared_results_and_keeps_its_own_to_itself() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let policy = PolicyFile::new(POLICY);
     let mut node = node(&policy).await;
     let [ci, fork, colleague] = ["ci", "fork", "colleague"].map(|name| node.new_token(name));
@@ -42,7 +42,7 @@ async fn a_scope_reuses_shared_results_and_keeps_its_own_to_itself() {
 
 #[tokio::test]
 async fn distrust_of_a_writer_covers_the_reuses_of_its_results() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let policy = PolicyFile::new(POLICY);
     let mut node = node(&policy).await;
     let [ci, developer] = ["ci", "dev/a"].map(|name| node.new_token(name));
@@ -54,7 +54,7 @@ async fn distrust_of_a_writer_covers_the_reuses_of_its_results() {
 
 #[tokio::test]
 async fn an_upload_in_the_place_of_a_recorded_result_is_not_reused() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let policy = PolicyFile::new(POLICY);
     let mut node = node(&policy).await;
     let upload = async |node: &Node, unread| {

@@ -41,7 +41,7 @@ async fn a_scope_reads_main_and_main_never_reads_the_scope() {
 
 #[tokio::test]
 async fn each_scope_has_its_own_sandbox_cache_and_shares_no_result() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = Node::start(&[&policy.flags[0], &policy.flags[1], sandbox_cache::FLAG]).await;
     let [ci, fork, colleague] = ["ci", "fork", "colleague"].map(|name| node.new_token(name));
@@ -55,7 +55,7 @@ async fn each_scope_has_its_own_sandbox_cache_and_shares_no_result() {
 
 #[tokio::test]
 async fn only_hermetic_runs_of_a_trusted_scope_reach_main() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node().await;
     let [ci, fork, colleague] = ["ci", "fork", "colleague"].map(|name| node.new_token(name));
@@ -119,7 +119,7 @@ async fn assets_stay_in_their_scope_and_leave_with_their_writer() {
 
 #[tokio::test]
 async fn a_run_that_was_denied_the_network_is_a_hit_only_for_those_without_the_right() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let sharing =
         "[[rule]]\ntoken = 'sharing'\nrights = ['execute']\nscope = 'colleagues'\nshare = true";
     let policy = PolicyFile::new(&format!("{POLICY}{sharing}"));

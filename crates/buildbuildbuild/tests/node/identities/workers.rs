@@ -211,7 +211,7 @@ impl Node {
 
 #[tokio::test]
 async fn a_worker_runs_actions_with_inputs_and_outputs_of_all_sizes_and_distrust_covers_it() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node_without_slots().await;
     let _worker = Worker::start(node.address(), &node.new_token("worker/one"), &[]).await;
@@ -247,7 +247,7 @@ async fn a_worker_runs_actions_with_inputs_and_outputs_of_all_sizes_and_distrust
 
 #[tokio::test]
 async fn a_scope_runs_only_on_the_workers_for_it_and_they_run_nothing_else() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node().await;
     let [ci, fork, token] = ["ci", "fork", "worker/forks"].map(|name| node.new_token(name));
@@ -270,7 +270,7 @@ async fn a_scope_runs_only_on_the_workers_for_it_and_they_run_nothing_else() {
 
 #[tokio::test]
 async fn a_result_leaves_its_scope_only_if_the_policy_trusts_its_worker() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node().await;
     let [ci, colleague] = ["ci", "colleague"].map(|name| node.new_token(name));
@@ -289,7 +289,7 @@ async fn a_result_leaves_its_scope_only_if_the_policy_trusts_its_worker() {
 
 #[tokio::test]
 async fn a_worker_of_a_pool_or_another_system_gets_only_actions_that_name_it() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node_without_slots().await;
     let _pooled = Worker::start(node.address(), &node.new_token("worker/macs"), &[]).await;
@@ -315,7 +315,7 @@ async fn a_worker_of_a_pool_or_another_system_gets_only_actions_that_name_it() {
 
 #[tokio::test]
 async fn any_node_serves_the_live_log_of_an_external_worker() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut nodes = policy.cluster("--worker_slots=0").await;
     let worker = Worker::start(nodes[1].address(), &nodes[1].new_token("worker/one"), &[]).await;
@@ -333,7 +333,7 @@ async fn any_node_serves_the_live_log_of_an_external_worker() {
 
 #[tokio::test]
 async fn a_revoked_worker_exits_and_its_action_runs_elsewhere() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node_without_slots().await;
     let mut revoked = Worker::start(node.address(), &node.new_token("worker/one"), &[]).await;
@@ -355,7 +355,7 @@ async fn a_revoked_worker_exits_and_its_action_runs_elsewhere() {
 
 #[tokio::test]
 async fn a_wrong_start_ends_with_one_line_that_names_the_cause() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let (node, open) = (policy.node_without_slots().await, Node::start(&[]).await);
     let [ci, macs] = ["ci", "worker/macs"].map(|name| node.new_token(name));

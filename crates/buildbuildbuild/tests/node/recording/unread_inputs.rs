@@ -10,7 +10,7 @@ const LATER_HITS: usize = 110;
 
 #[tokio::test]
 async fn a_target_lists_its_unread_inputs_by_reruns_however_many_hits_follow() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&["--reuse=compare"]).await;
     let mut step = BuildStep::new("app");
     step.script("cat main.c >app");
@@ -34,7 +34,7 @@ async fn a_target_lists_its_unread_inputs_by_reruns_however_many_hits_follow() {
 
 #[tokio::test]
 async fn pages_tell_read_changes_from_unread_ones() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let node = Node::start(&crate::reuse::ON).await;
     let mut steps = [("one", "main.c"), ("two", "z.h")].map(|(name, read)| {
         let mut step = BuildStep::new(name);

@@ -93,7 +93,7 @@ fn files_on(node: &Node) -> usize {
 
 #[tokio::test]
 async fn a_worker_fetches_only_what_is_read_and_next_time_ahead() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     // The layer sets a high bit in the inode numbers of the files that it serves.
     const SCRIPT: &str =
         "stat -c '%n %s' data/*; head -c 1 data/a; echo \" $(($(stat -c %i data/a) >> 48 != 0))\"";
@@ -113,7 +113,7 @@ async fn a_worker_fetches_only_what_is_read_and_next_time_ahead() {
 
 #[tokio::test]
 async fn an_output_that_is_an_unfetched_input_is_collected() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let cluster = Cluster::new();
     let mut files = inputs();
     files.insert("rig.out".into(), (content("out"), false));
@@ -125,7 +125,7 @@ async fn an_output_that_is_an_unfetched_input_is_collected() {
 
 #[tokio::test]
 async fn a_read_during_an_outage_of_the_bucket_discards_the_run() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let cluster = Cluster::new();
     let request = cluster.upload(&inputs(), &cluster.gated_script()).await;
     let worker = cluster.worker().await;
@@ -144,7 +144,7 @@ async fn a_read_during_an_outage_of_the_bucket_discards_the_run() {
 
 #[tokio::test]
 async fn a_command_that_fails_while_it_waits_for_an_input_runs_again_with_all() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let cluster = Cluster::new();
     // Like a test with a deadline for one step, it fails whenever its input has to be fetched.
     let script = "cat data/* >/dev/null; test $(($(stat -c %i data/a) >> 48)) = 0";
@@ -156,7 +156,7 @@ async fn a_command_that_fails_while_it_waits_for_an_input_runs_again_with_all() 
 
 #[tokio::test]
 async fn an_input_that_is_lost_before_its_read_is_reported_as_missing() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let cluster = Cluster::new();
     let request = cluster.upload(&inputs(), &cluster.gated_script()).await;
     let worker = cluster.worker().await;
@@ -176,7 +176,7 @@ async fn an_input_that_is_lost_before_its_read_is_reported_as_missing() {
 
 #[tokio::test]
 async fn a_node_that_is_killed_during_a_read_leaves_no_process() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let cluster = Cluster::new();
     let request = cluster.upload(&inputs(), &cluster.gated_script()).await;
     let worker = cluster.worker().await;

@@ -22,7 +22,7 @@ fn parse(digest: Option<reapi::Digest>) -> Digest {
 
 #[tokio::test]
 async fn recorded_reads_of_version_1_open_whole() {
-    bbb_skip::needs!(Program("zstd"));
+    bbb_testing::needs!(Program("zstd"));
     let folder = tempfile::tempdir().unwrap();
     let store = folder.path().join("store");
     unpack("reads-1.tar.zst", &store);

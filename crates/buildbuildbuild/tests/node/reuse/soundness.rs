@@ -36,9 +36,9 @@ fn number(variable: &str, default: u64) -> u64 {
 
 #[tokio::test]
 async fn every_reuse_equals_a_plain_run_and_needs_every_kind_of_fact() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let seed = number("BBB_SEED", 1);
-    let wanted = number("BBB_REUSES", bbb_skip::short_or_long(100, 2000));
+    let wanted = number("BBB_REUSES", bbb_testing::short_or_long(100, 2000));
     let dice = &mut StdRng::seed_from_u64(seed);
     let workers = Workers::start().await;
     let mut reuses = 0;

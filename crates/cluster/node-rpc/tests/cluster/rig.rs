@@ -30,6 +30,7 @@ use bbb_store::{
     ActionCache, BackingStore, Cas, Instances, Stores, TreeCache, Trees, Wanted, conformance,
 };
 use bbb_test_bucket::TestBucket;
+pub(crate) use bbb_testing::until;
 use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -486,16 +487,6 @@ fn bucket(objects: &Arc<TestBucket>, has_packs: bool, group: &TaskGroup) -> Arc<
         return Bucket::over_packs(objects, bucket_settings(), group);
     }
     Bucket::over(objects, bucket_settings(), /* honours_conditions */ true, group)
-}
-
-/// Polls until the condition holds.
-pub(crate) async fn until(is_met: impl Fn() -> bool) {
-    let waiting = async {
-        while !is_met() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("it comes to be so");
 }
 
 /// Fails if the call hangs: the deadline is far above all timeouts between nodes.

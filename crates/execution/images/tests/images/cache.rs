@@ -17,6 +17,7 @@ use bbb_images::{ImageError, PinnedImage, UnpackedImages};
 use bbb_lifecycle::TaskGroup;
 use bbb_registry::{Image, ImageSource, Pull, PullError, Pulled};
 use bbb_store::Cas;
+use bbb_testing::until;
 use tokio::sync::watch;
 
 use crate::layer::layer;
@@ -101,15 +102,6 @@ fn image(name: &str, mebibytes: usize) -> Vec<u8> {
 
 fn folders(folder: &Path) -> usize {
     fs::read_dir(folder.join("images")).unwrap().count()
-}
-
-async fn until(mut is_met: impl FnMut() -> bool) {
-    let met = async {
-        while !is_met() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), met).await.unwrap();
 }
 
 #[tokio::test]

@@ -96,7 +96,7 @@ fn whiteouts_and_opaque_folders_hide() {
     let flags = rustix::fs::XattrFlags::empty();
     if rustix::fs::setxattr(tree.path("upper/opaque"), "user.overlay.opaque", b"y", flags).is_err()
     {
-        return bbb_skip::skip("needs extended attributes");
+        return bbb_testing::skip("needs extended attributes");
     }
     rustix::fs::setxattr(tree.path("upper/dir/gone"), "user.overlay.whiteout", b"y", flags)
         .unwrap();

@@ -7,7 +7,7 @@ use std::{env, fs, thread};
 
 use bbb_sandbox::{Error, Mode, Network, Request, Sandbox as _};
 
-use crate::rig::{Rig, Staged, eventually};
+use crate::rig::{Rig, Staged, until};
 use crate::unprivileged::INSIDE;
 
 /// 10.0.2.9 is in the default network of slirp4netns. `resolv.conf` is as systemd has it.
@@ -27,7 +27,7 @@ fn is_in_own_host(test: &str) -> bool {
     }
     for user in ["0", "65534"] {
         let folder = tempfile::tempdir().unwrap();
-        bbb_skip::rerun(
+        bbb_testing::rerun(
             Command::new("unshare")
                 .args(["--net", "--mount", "--pid", "--fork", "--mount-proc", "sh", "-ec", HOST])
                 .args([env::current_exe().unwrap(), test.into()])
@@ -73,7 +73,7 @@ fn running_bridges() -> Vec<rustix::process::Pid> {
 
 #[tokio::test]
 async fn has_its_own_ports_and_reaches_what_the_host_reaches() {
-    bbb_skip::needs!(Nobody, Sandbox, Program("ip"), Program("slirp4netns"));
+    bbb_testing::needs!(Nobody, Sandbox, Program("ip"), Program("slirp4netns"));
     if !is_in_own_host("has_its_own_ports_and_reaches") {
         return;
     }
@@ -100,12 +100,12 @@ for name in gethostbyname("service.example"), "host.docker.internal", "fd55::9":
         "0\n",
         "its namespace is not used again"
     );
-    eventually("no bridge runs", || running_bridges().is_empty()).await;
+    until(|| running_bridges().is_empty()).await;
 }
 
 #[tokio::test]
 async fn a_bridge_that_cannot_start_or_that_ends_gives_no_result() {
-    bbb_skip::needs!(Nobody, Sandbox, Program("ip"), Program("slirp4netns"));
+    bbb_testing::needs!(Nobody, Sandbox, Program("ip"), Program("slirp4netns"));
     if !is_in_own_host("a_bridge_that_cannot_start") {
         return;
     }
@@ -119,7 +119,7 @@ async fn a_bridge_that_cannot_start_or_that_ends_gives_no_result() {
     let (staged, request) =
         bridged(&rig, "echo runs; while grep -q eth0 /proc/net/dev; do sleep 0.1; done");
     let killing = async {
-        eventually("the command runs", || !staged.stdout().is_empty()).await;
+        until(|| !staged.stdout().is_empty()).await;
         for bridge in running_bridges() {
             let _ = rustix::process::kill_process(bridge, rustix::process::Signal::KILL);
         }

@@ -4,7 +4,7 @@ use std::{fs, io::Write as _, path::Path};
 
 use bbb_sandbox::{Limits, LoopbackPort, Request};
 
-use crate::rig::{Finished, Rig, eventually, is_running, marker};
+use crate::rig::{Finished, Rig, is_running, marker, until};
 
 /// Lifts every limit in reach, and enters a new cgroup as a container does.
 const IN_CONTAINER: &str =
@@ -24,7 +24,7 @@ async fn run_limited(rig: &Rig, limits: Limits, script: &str) -> Finished {
 
 #[tokio::test]
 async fn root_has_other_ids_and_a_network_that_no_later_command_gets() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let rig = rig().await;
     let script = "id -u; touch file; chown 65535:999 file; chown 65536 file; stat -c %u:%g file
         cat /proc/sys/net/ipv4/ip_default_ttl; echo 7 >/proc/sys/net/ipv4/ip_default_ttl &&
@@ -36,7 +36,7 @@ async fn root_has_other_ids_and_a_network_that_no_later_command_gets() {
 
 #[tokio::test]
 async fn root_gets_nothing_of_the_host() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let attempts = [
         "umount /etc/passwd",
         "mount -o remount,bind,rw /usr",
@@ -56,7 +56,7 @@ async fn root_gets_nothing_of_the_host() {
 
 #[tokio::test]
 async fn limits_cover_cgroups_below_the_commands() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let rig = rig().await;
     let limits = Limits { memory_bytes: Some(32 << 20), processes: Some(20), ..Limits::default() };
     let small = run_limited(&rig, limits, "dd if=/dev/zero of=/dev/null bs=1M count=1").await;
@@ -69,7 +69,7 @@ async fn limits_cover_cgroups_below_the_commands() {
 
 #[tokio::test]
 async fn frozen_processes_and_their_cgroups_end_with_the_command() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     fn has_cgroup(folder: &Path, name: &str) -> bool {
         let mut children = fs::read_dir(folder).into_iter().flatten().flatten();
         children.any(|it| {
@@ -85,12 +85,12 @@ async fn frozen_processes_and_their_cgroups_end_with_the_command() {
     );
     assert_eq!(rig.script(&script).await.code(), 0);
     assert!(!is_running(&marker));
-    eventually("the removal", || !has_cgroup("/sys/fs/cgroup".as_ref(), &marker)).await;
+    until(|| !has_cgroup("/sys/fs/cgroup".as_ref(), &marker)).await;
 }
 
 #[tokio::test]
 async fn the_caller_serves_a_loopback_port() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let rig = rig().await;
     let staged = rig.stage();
     let (listener, mut listeners) = tokio::sync::mpsc::channel(1);

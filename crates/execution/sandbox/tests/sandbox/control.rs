@@ -11,7 +11,7 @@ async fn spawn(rig: &Rig, staged: &Staged) -> Spawned {
 
 #[tokio::test]
 async fn a_suspended_command_rests_and_its_open_folders_are_known() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let mut server = spawn(&rig, &rig.stage()).await;
     let script =
@@ -28,7 +28,7 @@ async fn a_suspended_command_rests_and_its_open_folders_are_known() {
 
 #[tokio::test]
 async fn processor_time_counts_children() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let mut server = spawn(&rig, &rig.stage()).await;
     let spin = "until read -r _ _ _ _ _ _ _ _ _ _ _ _ _ user system _ </proc/self/stat && \

@@ -19,7 +19,7 @@ fn make_device(folder: &Path) -> PathBuf {
 
 #[tokio::test]
 async fn only_a_command_that_asks_sees_a_device() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let folder = tempfile::tempdir_in("/dev").unwrap();
     let device = make_device(folder.path());
     let rig = Rig::configured(|config| config.devices = vec![device.clone()]).await;
@@ -39,7 +39,7 @@ async fn only_a_command_that_asks_sees_a_device() {
 
 #[tokio::test]
 async fn a_device_that_actions_cannot_open_stops_the_start() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for device in ["/dev/absent", "/dev/shm"] {
         let folder = tempfile::tempdir().unwrap();
         let config = Config {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use bbb_sandbox::{Error, Mode, Sandbox, Status};
 
-use crate::rig::{Rig, eventually, is_running, marker};
+use crate::rig::{Rig, is_running, marker, until};
 use std::sync::Arc;
 
 #[tokio::test]
 async fn background_processes_die_with_the_command() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(index as u32);
         let script = format!(
@@ -23,7 +23,7 @@ async fn background_processes_die_with_the_command() {
 
 #[tokio::test]
 async fn a_timeout_hits_the_whole_tree() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(10 + index as u32);
         let script = format!(
@@ -39,7 +39,7 @@ async fn a_timeout_hits_the_whole_tree() {
 
 #[tokio::test]
 async fn a_timed_out_command_may_clean_up() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let script = "trap 'echo cleaned; exit 5' TERM; echo begun; sleep 50 & wait";
         let finished = rig.timed_out(script, Duration::from_secs(30)).await;
@@ -52,7 +52,7 @@ async fn a_timed_out_command_may_clean_up() {
 
 #[tokio::test]
 async fn a_dropped_run_is_killed_and_releases_its_guard() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(20 + index as u32);
         let staged = rig.stage();
@@ -60,19 +60,19 @@ async fn a_dropped_run_is_killed_and_releases_its_guard() {
         let mut request =
             staged.script(&rig.sandbox, &format!("(setsid sleep {marker} &); sleep {marker}"));
         request.guard = Some(guard.clone());
-        let begun = eventually("the command", || is_running(&marker));
+        let begun = until(|| is_running(&marker));
         tokio::select! {
             _ = rig.sandbox.run(request) => panic!("the command ended"),
             () = begun => {}
         }
-        eventually("the release of the guard", || Arc::strong_count(&guard) == 1).await;
+        until(|| Arc::strong_count(&guard) == 1).await;
         assert!(!is_running(&marker));
     }
 }
 
 #[tokio::test]
 async fn a_lost_launcher_is_an_infrastructure_error_and_is_restarted() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(30 + index as u32);
         let staged = rig.stage();
@@ -80,7 +80,7 @@ async fn a_lost_launcher_is_an_infrastructure_error_and_is_restarted() {
             staged.script(&rig.sandbox, &format!("(setsid sleep {marker} &); sleep {marker}"));
         let launcher = rig.sandbox.launcher_process().await;
         let kill = async {
-            eventually("the command", || is_running(&marker)).await;
+            until(|| is_running(&marker)).await;
             let pid = rustix::process::Pid::from_raw(launcher as i32).unwrap();
             rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
             std::future::pending::<()>().await;
@@ -90,7 +90,7 @@ async fn a_lost_launcher_is_an_infrastructure_error_and_is_restarted() {
             () = kill => unreachable!(),
         };
         assert!(matches!(error, Error::Lost), "{error:?}");
-        eventually("the end of the orphans", || !is_running(&marker)).await;
+        until(|| !is_running(&marker)).await;
         assert_eq!(rig.script("echo again").await.stdout, "again\n");
         assert_ne!(rig.sandbox.launcher_process().await, launcher);
     }
@@ -98,7 +98,7 @@ async fn a_lost_launcher_is_an_infrastructure_error_and_is_restarted() {
 
 #[tokio::test]
 async fn dropping_the_sandbox_ends_everything() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (index, mode) in [Mode::Namespaces, Mode::None].into_iter().enumerate() {
         let marker = marker(40 + index as u32);
         let rig = Rig::new(mode).await;
@@ -107,16 +107,16 @@ async fn dropping_the_sandbox_ends_everything() {
             staged.script(&rig.sandbox, &format!("(setsid sleep {marker} &); sleep {marker}"));
         tokio::select! {
             _ = rig.sandbox.run(request) => panic!("the command ended"),
-            () = eventually("the command", || is_running(&marker)) => {}
+            () = until( || is_running(&marker)) => {}
         }
         drop(rig);
-        eventually("the end of the actions", || !is_running(&marker)).await;
+        until(|| !is_running(&marker)).await;
     }
 }
 
 #[tokio::test]
 async fn an_action_that_attacks_its_init_harms_itself_only() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let finished = rig.script("kill -TERM 1; kill -KILL 1; kill -STOP 1; kill -CHLD 1; cat /proc/1/environ; echo alive").await;
     assert_eq!((finished.code(), finished.stdout.as_str()), (0, "alive\n"), "{}", finished.stderr);

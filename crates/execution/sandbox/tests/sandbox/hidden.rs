@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bbb_sandbox::{Config, Error, Mode, Sandbox, StartError};
 
-use crate::rig::{Rig, eventually};
+use crate::rig::{Rig, until};
 
 /// A folder of the host that actions see.
 struct VisibleFolder(tempfile::TempDir);
@@ -52,7 +52,7 @@ impl VisibleFolder {
 
 #[tokio::test]
 async fn hides_folders_files_and_their_backups_but_not_their_neighbours() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let visible = VisibleFolder::new();
     for secret in ["store/blob", "key", "key~", ".key.swp", "deep/token", "deep/bucket/object"] {
         visible.write(secret, "secret\n");
@@ -72,7 +72,7 @@ async fn hides_folders_files_and_their_backups_but_not_their_neighbours() {
 
 #[tokio::test]
 async fn a_secret_that_is_replaced_stays_hidden_from_a_running_action() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let visible = VisibleFolder::new();
     visible.write("key", "secret\n");
     visible.write("tool", "tool\n");
@@ -81,7 +81,7 @@ async fn a_secret_that_is_replaced_stays_hidden_from_a_running_action() {
     let script =
         format!("echo in; until test -e /tmp/go; do sleep 0.01; done; {}", visible.reader());
     let rotation = async {
-        eventually("the action's start", || !staged.stdout().is_empty()).await;
+        until(|| !staged.stdout().is_empty()).await;
         visible.write("next", "next secret\n");
         visible.rename("next", "key");
         // Another launcher takes over once the folder has settled, and the first keeps its action.
@@ -104,7 +104,7 @@ async fn a_secret_that_is_replaced_stays_hidden_from_a_running_action() {
 
 #[tokio::test]
 async fn a_secret_stays_hidden_when_its_link_or_folder_is_replaced_or_it_appears_late() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let visible = VisibleFolder::new();
     visible.write("tool", "tool\n");
     visible.write("swapped/key", "secret\n");
@@ -136,7 +136,7 @@ async fn start_auto(change: impl FnOnce(&mut Config)) -> Result<Mode, StartError
 
 #[tokio::test]
 async fn a_folder_that_cannot_be_shown_is_an_error_and_never_a_reason_to_drop_the_sandbox() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let visible = VisibleFolder::new();
     visible.write("closed/tools/cc", "");
     visible.write("bucket/tools/cc", "");
@@ -158,7 +158,7 @@ async fn a_folder_that_cannot_be_shown_is_an_error_and_never_a_reason_to_drop_th
 
 #[tokio::test]
 async fn a_forbidden_network_is_refused_and_needs_namespaces() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::configured(|config| config.forbids_network = true).await;
     let mut request = rig.stage().script(&rig.sandbox, "true");
     request.network = bbb_sandbox::Network::Host;

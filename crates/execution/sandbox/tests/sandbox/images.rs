@@ -34,7 +34,7 @@ fn in_image(rig: &Rig, files: &Path, script: &str) -> (Staged, Request) {
 
 #[tokio::test]
 async fn a_command_sees_its_image_and_the_next_one_sees_no_changes() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let files = image(&rig);
     let script = "cat /etc/os-release input; echo changed >/etc/os-release; ls /bin /sys; \
@@ -54,7 +54,7 @@ async fn a_command_sees_its_image_and_the_next_one_sees_no_changes() {
 
 #[tokio::test]
 async fn links_of_an_image_do_not_lead_to_the_node() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let files = image(&rig);
     for name in ["build", "tmp", "proc", "dev"] {
@@ -72,7 +72,7 @@ async fn links_of_an_image_do_not_lead_to_the_node() {
 
 #[tokio::test]
 async fn only_the_hosts_network_brings_the_hosts_names() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let files = image(&rig);
     let host = fs::read_to_string("/etc/hosts").unwrap();
@@ -86,7 +86,7 @@ async fn only_the_hosts_network_brings_the_hosts_names() {
 
 #[tokio::test]
 async fn another_user_owns_the_files_and_has_no_capabilities() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     for (uid, gid) in [(0, 0), (205_001, 7)] {
         let staged = rig.stage();
@@ -110,7 +110,7 @@ async fn images_and_users_are_refused_without_namespaces() {
 
 #[tokio::test]
 async fn caches_and_host_folders_are_mounted_through_the_links_of_an_image() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::configured(|config| {
         config.extra_system_folders = vec!["/usr/bin".into()];
         config.image_folders = vec!["/usr/bin".into()];

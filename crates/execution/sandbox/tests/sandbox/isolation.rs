@@ -14,7 +14,7 @@ async fn with_namespaces() -> Rig {
 
 #[tokio::test]
 async fn probe_reports_mode_staging_and_identity() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let probe = rig.sandbox.probe();
     println!("{probe:?}");
@@ -31,7 +31,7 @@ async fn probe_reports_mode_staging_and_identity() {
 
 #[tokio::test]
 async fn probes_protected_hard_links_without_overlays() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::configured(|config| config.overlays = false).await;
     let probe = rig.sandbox.probe();
     assert_eq!(probe.staging, Staging::Plain);
@@ -50,7 +50,7 @@ async fn probes_protected_hard_links_without_overlays() {
 
 #[tokio::test]
 async fn host_files_are_invisible() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let secret = rig.path().join("secret");
     fs::write(&secret, "secret").unwrap();
@@ -73,7 +73,7 @@ async fn host_files_are_invisible() {
 
 #[tokio::test]
 async fn only_own_processes_are_visible() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let finished = rig.script("echo /proc/[0-9]*; hostname; id").await;
     let id = "uid=1000(build) gid=1000(build)";
@@ -86,7 +86,7 @@ async fn only_own_processes_are_visible() {
 
 #[tokio::test]
 async fn there_is_no_network_but_loopback() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -104,7 +104,7 @@ async fn there_is_no_network_but_loopback() {
 
 #[tokio::test]
 async fn devices_are_minimal_and_work() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let finished = rig.script("ls /dev | tr '\\n' ' '; echo x >/dev/null; head -c 3 /dev/zero | wc -c; head -c 3 /dev/urandom | wc -c; echo y >/dev/shm/y; cat /dev/shm/y; echo z >/dev/full || echo full").await;
     assert_eq!(
@@ -117,7 +117,7 @@ async fn devices_are_minimal_and_work() {
 
 #[tokio::test]
 async fn dangerous_calls_are_refused() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let finished = rig
         .script("unshare -U true && echo userns; unshare -m true && echo mountns; mount -t tmpfs x /tmp && echo mounted; umount /proc && echo unmounted; mknod b b 8 0 && echo device; dmesg | head -1; chroot . true && echo chroot; grep -h -e CapEff -e CapBnd -e NoNewPrivs -e Seccomp: /proc/self/status")
@@ -128,7 +128,7 @@ async fn dangerous_calls_are_refused() {
 
 #[tokio::test]
 async fn system_folders_and_kernel_settings_cannot_be_changed() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let script = "for f in /usr/x /etc/x /x /dev/x /proc/sys/kernel/core_pattern /proc/sysrq-trigger /etc/shadow; do (echo a >>$f) 2>/dev/null && echo \"wrote $f\"; done; cat /etc/shadow 2>/dev/null; echo done";
     assert_eq!(rig.script(script).await.stdout, "done\n");
@@ -136,7 +136,7 @@ async fn system_folders_and_kernel_settings_cannot_be_changed() {
 
 #[tokio::test]
 async fn a_folder_of_the_host_is_seen_read_only_and_nothing_beside_it() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let parent = tempfile::tempdir_in("/var/tmp").unwrap();
     let [shown, beside] = ["shown", "beside"].map(|name| parent.path().join(name));
     for folder in [parent.path(), &shown, &beside] {
@@ -152,10 +152,10 @@ async fn a_folder_of_the_host_is_seen_read_only_and_nothing_beside_it() {
 
 #[tokio::test]
 async fn inputs_cannot_be_changed() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     if rig.sandbox.probe().staging == Staging::Plain {
-        return bbb_skip::skip("needs overlays");
+        return bbb_testing::skip("needs overlays");
     }
     let staged = rig.stage();
     let lower = staged.lower();
@@ -178,7 +178,7 @@ async fn inputs_cannot_be_changed() {
 
 #[tokio::test]
 async fn exec_root_mounts_at_the_requested_path() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     for point in [
         "/build",
@@ -203,7 +203,7 @@ async fn exec_root_mounts_at_the_requested_path() {
 
 #[tokio::test]
 async fn invalid_mount_points_are_rejected() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let long = format!("/{}", "x".repeat(256));
     let deep = "/x".repeat(2000);
@@ -219,7 +219,7 @@ async fn invalid_mount_points_are_rejected() {
 /// Clients choose mount points. Unused ones are removed; those of running actions stay.
 #[tokio::test]
 async fn mount_point_count_is_bounded() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let at = |point: String, script: &str| {
         let staged = rig.stage();
@@ -256,7 +256,7 @@ async fn mount_point_count_is_bounded() {
 
 #[tokio::test]
 async fn the_exec_root_may_be_the_whole_root() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     let staged = rig.stage();
     for entry in ["bin", "lib", "lib64", "usr"] {
@@ -271,7 +271,7 @@ async fn the_exec_root_may_be_the_whole_root() {
     copy("/bin/sh");
     for library in ["/lib/x86_64-linux-gnu/libc.so.6", "/lib64/ld-linux-x86-64.so.2"] {
         if fs::metadata(library).is_err() {
-            return bbb_skip::skip(bbb_skip::NOT_X86_64);
+            return bbb_testing::skip(bbb_testing::NOT_X86_64);
         }
         copy(library);
     }
@@ -291,7 +291,7 @@ async fn the_exec_root_may_be_the_whole_root() {
 
 #[tokio::test]
 async fn actions_do_not_see_each_other() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
     rig.script("echo mine >/tmp/x; echo mine >/dev/shm/x; echo mine >/build/x; ipcmk -M 100 >/dev/null; hostname other").await;
     let finished = rig.script("ls -A /tmp /dev/shm /build; ipcs -m | grep -c 0x; hostname").await;
@@ -304,7 +304,7 @@ async fn actions_do_not_see_each_other() {
 
 #[tokio::test]
 async fn the_unique_exec_root_changes_nothing_else_that_a_command_sees() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let script = "ls -A / /dev /run /sys /var/ /.folders/*| grep -vx bbb-exec-root; cat /etc/passwd; \
                   touch /new /dev/new /run/new /var/new /.folders/new /usr/new /var/tmp/new /build/new 2>&1; ls";

@@ -11,10 +11,10 @@ use crate::rig::{Rig, is_running};
 
 #[tokio::test]
 async fn a_fork_bomb_is_bounded_and_dies() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         if rig.sandbox.probe().limits.processes == Enforced::Not {
-            bbb_skip::skip("cannot limit processes");
+            bbb_testing::skip("cannot limit processes");
             continue;
         }
         let staged = rig.stage();
@@ -35,10 +35,10 @@ async fn a_fork_bomb_is_bounded_and_dies() {
 
 #[tokio::test]
 async fn a_high_bound_on_processes_holds_too() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         if rig.sandbox.probe().limits.processes == Enforced::Not {
-            bbb_skip::skip("cannot limit processes");
+            bbb_testing::skip("cannot limit processes");
             continue;
         }
         let staged = rig.stage();
@@ -55,7 +55,7 @@ async fn a_high_bound_on_processes_holds_too() {
 
 #[tokio::test]
 async fn actions_have_a_raised_oom_score() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let finished = rig.script("cat /proc/self/oom_score_adj").await;
         assert!(finished.stdout.trim().parse::<i32>().unwrap() >= 500, "{}", finished.stdout);
@@ -64,7 +64,7 @@ async fn actions_have_a_raised_oom_score() {
 
 #[tokio::test]
 async fn an_endless_fork_bomb_ends_with_its_timeout() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let staged = rig.stage();
     let mut request = staged.script(&rig.sandbox, "b() { b | b & }; b; sleep 100");
@@ -77,7 +77,7 @@ async fn an_endless_fork_bomb_ends_with_its_timeout() {
 
 #[tokio::test]
 async fn a_memory_hog_is_stopped() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         let script = "head -c 200000000 /dev/zero | tail -c 150000000 >/dev/null";
@@ -102,7 +102,7 @@ async fn a_memory_hog_is_stopped() {
 
 #[tokio::test]
 async fn open_files_are_limited() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         let mut request = staged.script(&rig.sandbox, "ulimit -n; ulimit -c");
@@ -114,7 +114,7 @@ async fn open_files_are_limited() {
 
 #[tokio::test]
 async fn file_size_is_limited() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         let script = "truncate -s 1000000 a || echo refused; truncate -s 1000001 b || echo refused; exec head -c 2000000 /dev/zero >c";
@@ -131,7 +131,7 @@ async fn file_size_is_limited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn freshly_written_programs_are_never_busy() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let rig = Arc::new(rig);
         let lanes = (0..8).map(|_| {
@@ -166,13 +166,13 @@ async fn an_action_that_kills_its_init_is_lost_and_leaves_nothing() {
     let script = format!("(setsid sleep {marker} &); kill -KILL $PPID; sleep {marker}");
     let error = rig.sandbox.run(staged.script(&rig.sandbox, &script)).await.unwrap_err();
     assert!(matches!(error, Error::Lost), "{error:?}");
-    crate::rig::eventually("the end of the strays", || !is_running(&marker)).await;
+    crate::rig::until(|| !is_running(&marker)).await;
     assert_eq!(rig.script("echo fine").await.stdout, "fine\n");
 }
 
 #[tokio::test]
 async fn consecutive_actions_can_bind_the_same_port() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let serve = "import socket\ns=socket.socket(); s.bind(('127.0.0.1', 4000)); s.listen()\nc=socket.create_connection(('127.0.0.1', 4000)); a,_=s.accept(); a.close(); c.close(); print('served')";
     for _ in 0..3 {
@@ -180,7 +180,7 @@ async fn consecutive_actions_can_bind_the_same_port() {
         let finished =
             rig.run(&staged, staged.program(&rig.sandbox, &["python3", "-c", serve])).await;
         if finished.code() == 127 {
-            return bbb_skip::skip("needs python3");
+            return bbb_testing::skip("needs python3");
         }
         assert_eq!(finished.stdout, "served\n", "{}", finished.stderr);
     }

@@ -8,7 +8,7 @@ use crate::rig::Rig;
 
 #[tokio::test]
 async fn nproc_is_the_cpu_limit_rounded_up() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let all = rustix::thread::sched_getaffinity(None).unwrap().count();
     for rig in Rig::all().await {
         for (thousandths, cpus) in
@@ -28,7 +28,7 @@ async fn nproc_is_the_cpu_limit_rounded_up() {
 
 #[tokio::test]
 async fn sys_shows_the_topology_read_only_and_nothing_else() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let outside = std::process::Command::new("lscpu").arg("--parse").env_clear().output().unwrap();
     let inside = rig.script("lscpu --parse").await;
@@ -47,7 +47,7 @@ async fn sys_shows_the_topology_read_only_and_nothing_else() {
 
 #[tokio::test]
 async fn enforced_limits_are_visible_as_in_a_container() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let enforced = rig.sandbox.probe().limits;
     let script = "cd /sys/fs/cgroup; cat memory.max cpu.max memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us
@@ -78,7 +78,7 @@ async fn enforced_limits_are_visible_as_in_a_container() {
 
 #[tokio::test]
 async fn calls_that_work_in_a_container_work() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let script = "
 import ctypes, os, resource, subprocess
@@ -104,7 +104,7 @@ print('done')";
 
 #[tokio::test]
 async fn shared_memory_has_the_requested_size_up_to_the_memory_limit() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let size = async |requested, memory| {
         let staged = rig.stage();
@@ -122,7 +122,7 @@ async fn shared_memory_has_the_requested_size_up_to_the_memory_limit() {
 
 #[tokio::test]
 async fn a_command_has_default_signals_and_umask_and_may_set_its_process_group() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let script = "printf '%o %s %s', umask, setpgrp(0, 0), $SIG{PIPE} // 'default'";
     for rig in Rig::all().await {
         let staged = rig.stage();
@@ -134,7 +134,7 @@ async fn a_command_has_default_signals_and_umask_and_may_set_its_process_group()
 
 #[tokio::test]
 async fn the_compiler_links_without_a_declared_path() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let staged = rig.stage();
     fs::write(staged.lower().join("main.c"), "int main(void) { return 0; }\n").unwrap();
@@ -147,7 +147,7 @@ async fn the_compiler_links_without_a_declared_path() {
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
 async fn a_32_bit_program_runs_behind_the_same_filter() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let staged = rig.stage();
     fs::write(staged.lower().join("i386.c"), include_str!("i386.c")).unwrap();
@@ -156,7 +156,7 @@ async fn a_32_bit_program_runs_behind_the_same_filter() {
     let script = "cc -E -U__SIZEOF_INT128__ i386.c >i386.i && cc -m32 -static -nostdlib -fno-pie -fno-stack-protector i386.i && ./a.out";
     let finished = rig.run(&staged, staged.script(&rig.sandbox, script)).await;
     if finished.stderr.contains("Exec format error") {
-        return bbb_skip::skip(bbb_skip::NO_32_BIT_PROGRAMS);
+        return bbb_testing::skip(bbb_testing::NO_32_BIT_PROGRAMS);
     }
     assert_eq!((finished.code(), &*finished.stdout), (0, "32\n"), "{}", finished.stderr);
 }

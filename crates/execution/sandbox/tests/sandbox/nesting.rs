@@ -8,7 +8,7 @@ const NESTED: &str = "unshare --user --map-root-user --mount --net --pid --fork 
 
 #[tokio::test]
 async fn namespaces_need_the_operators_consent() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let script = format!("{NESTED} 'mount -t tmpfs none /tmp && echo $$ $(id -u)'");
     assert_eq!(Rig::new(Mode::Namespaces).await.script(&script).await.stdout, "");
     let rig = Rig::configured(|config| config.nested_namespaces = true).await;
@@ -17,7 +17,7 @@ async fn namespaces_need_the_operators_consent() {
 
 #[tokio::test]
 async fn a_nested_namespace_cannot_undo_the_sandboxs_mounts() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::configured(|config| config.nested_namespaces = true).await;
     let attempts = "umount /etc/passwd && echo unmounted; \
                     mount -o remount,bind,rw /usr && echo writable; ls /.folders/0; echo tried";

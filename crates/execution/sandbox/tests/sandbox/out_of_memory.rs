@@ -8,7 +8,7 @@ use std::process::Command;
 
 use bbb_sandbox::{Error, Exit, Sandbox};
 
-use crate::rig::{Rig, eventually};
+use crate::rig::{Rig, until};
 
 /// Needs 200 MB and exits 0 even if it is killed for that, like a configure test.
 const HOG: &str = "dd if=/dev/zero of=/dev/null bs=200M count=1; exit 0";
@@ -24,10 +24,10 @@ impl SmallMachine {
     async fn start(mounts: &str) -> Option<Self> {
         let Some(group) = create_group() else {
             let has_v1 = fs::exists("/sys/fs/cgroup/memory").unwrap();
-            bbb_skip::skip(if has_v1 {
+            bbb_testing::skip(if has_v1 {
                 "cannot create a control group"
             } else {
-                bbb_skip::NO_CGROUP_V1
+                bbb_testing::NO_CGROUP_V1
             });
             return None;
         };
@@ -57,7 +57,7 @@ impl SmallMachine {
 
     async fn stop(self) {
         drop(self.rig);
-        eventually("the removal of the group", || fs::remove_dir(&self.group).is_ok()).await;
+        until(|| fs::remove_dir(&self.group).is_ok()).await;
     }
 }
 
@@ -76,7 +76,7 @@ async fn a_kill_by_the_machine_is_an_error_for_its_victim_only() {
     let request = bystander
         .script(&rig.sandbox, "mkfifo /tmp/end; exec 3<>/tmp/end; echo started; read line <&3");
     let hogs = async {
-        eventually("the bystander's start", || !bystander.stdout().is_empty()).await;
+        until(|| !bystander.stdout().is_empty()).await;
         for limit in [None, Some(1 << 30)] {
             let ended = machine.run_hog(limit).await;
             assert!(matches!(ended, Err(Error::OutOfMemory(_))), "{limit:?}: {ended:?}");

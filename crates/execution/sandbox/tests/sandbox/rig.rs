@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bbb_sandbox::{Config, Enforced, ExecRoot, Exit, Launched, Mode, Request, Sandbox, Staging};
+pub(crate) use bbb_testing::until;
 
 /// A command's exit status and output.
 #[derive(Debug)]
@@ -163,17 +164,6 @@ impl Drop for Rig {
 pub(crate) fn launcher() -> PathBuf {
     std::env::var_os("BBB_LAUNCHER")
         .map_or(env!("CARGO_BIN_EXE_bbb-launcher").into(), PathBuf::from)
-}
-
-/// Waits until `done`; fails after half a minute.
-pub(crate) async fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    for _ in 0..3000 {
-        if done() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("timed out waiting for {what}");
 }
 
 /// Whether any process on the machine has `marker` among its arguments.

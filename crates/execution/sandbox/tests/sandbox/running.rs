@@ -9,7 +9,7 @@ use crate::rig::Rig;
 
 #[tokio::test]
 async fn reports_exit_codes_and_signals() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         assert_eq!(rig.script("exit 0").await.exit.status, Status::Exited(0));
         assert_eq!(rig.script("exit 42").await.exit.status, Status::Exited(42));
@@ -23,7 +23,7 @@ async fn reports_exit_codes_and_signals() {
 
 #[tokio::test]
 async fn only_a_missing_path_is_added_to_the_environment() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         for (program, (name, value), expected) in [
             ("env", ("EMPTY", ""), "EMPTY=\nPATH=/usr/local/bin:/usr/bin:/bin\n"),
@@ -40,7 +40,7 @@ async fn only_a_missing_path_is_added_to_the_environment() {
 
 #[tokio::test]
 async fn streams_reach_the_given_files_and_nothing_else_is_open() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let finished = rig.script("wc -c; echo out; echo err >&2").await;
         assert_eq!((finished.stdout.as_str(), finished.stderr.as_str()), ("0\nout\n", "err\n"));
@@ -51,7 +51,7 @@ async fn streams_reach_the_given_files_and_nothing_else_is_open() {
 
 #[tokio::test]
 async fn output_is_never_appended_to_through_a_link() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         let victim = staged.folder.join("victim");
@@ -66,7 +66,7 @@ async fn output_is_never_appended_to_through_a_link() {
 
 #[tokio::test]
 async fn programs_are_found_as_the_specification_says() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         for (path, text, mode) in [
@@ -143,7 +143,7 @@ async fn requests_that_can_never_be_run_are_refused() {
 
 #[tokio::test]
 async fn usage_is_measured() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let finished = rig.script("i=0; while [ $i -lt 100000 ]; do i=$((i+1)); done; (head -c 50000000 /dev/zero | tail -c 40000000 >/dev/null)").await;
         let usage = finished.exit.usage;
@@ -155,7 +155,7 @@ async fn usage_is_measured() {
 
 #[tokio::test]
 async fn many_run_at_once() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let runs = (0..64).map(|number| {
             let staged = rig.stage();
@@ -184,7 +184,7 @@ pub(crate) async fn join_all<F: Future<Output = ()>>(futures: Vec<F>) {
 
 #[tokio::test]
 async fn long_arguments_arrive_and_too_long_ones_are_the_actions_failure() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let argument = "x".repeat(100_000);
         let staged = rig.stage();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bbb_sandbox::{Error, Mode, Sandbox, Spawned, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::rig::{Rig, eventually, is_running, marker};
+use crate::rig::{Rig, is_running, marker, until};
 
 /// Evaluates each line of stdin in the same shell.
 pub(crate) const SERVER: &str = r#"while read -r line; do eval "$line"; done"#;
@@ -35,7 +35,7 @@ async fn assert_end_of_file(server: &mut Spawned) {
 
 #[tokio::test]
 async fn one_process_answers_two_requests() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let mut server = spawn_server(&rig).await;
         // Every pid namespace starts with the same pids, so the counter shows that the process is the same.
@@ -49,7 +49,7 @@ async fn one_process_answers_two_requests() {
 
 #[tokio::test]
 async fn a_spawned_command_has_the_isolation_and_limits_of_a_run() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let script = "echo $(id -u) $(hostname) $(ulimit -n) $(ls / /proc/self/fd) \
                   $(grep -E 'NoNewPrivs|Seccomp:|CapEff' /proc/self/status)";
     for rig in Rig::all().await {
@@ -68,7 +68,7 @@ async fn a_spawned_command_has_the_isolation_and_limits_of_a_run() {
 
 #[tokio::test]
 async fn dropping_the_handle_kills_all_processes() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(50 + index as u32);
         let guard = Arc::new(());
@@ -76,18 +76,18 @@ async fn dropping_the_handle_kills_all_processes() {
         request.guard = Some(guard.clone());
         let mut server = rig.sandbox.spawn(request).await.unwrap();
         call(&mut server, &format!("(setsid sleep {marker} &); echo")).await;
-        eventually("the daemon", || is_running(&marker)).await;
+        until(|| is_running(&marker)).await;
         assert_eq!(Arc::strong_count(&guard), 2);
         // The pipes stay open, so the server has no reason of its own to exit.
         drop(server.process);
-        eventually("the release of the guard", || Arc::strong_count(&guard) == 1).await;
+        until(|| Arc::strong_count(&guard) == 1).await;
         assert!(!is_running(&marker));
     }
 }
 
 #[tokio::test]
 async fn wait_reports_the_exit_and_stderr_goes_to_its_file() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         let mut request = staged.script(&rig.sandbox, SERVER);
@@ -106,7 +106,7 @@ async fn wait_reports_the_exit_and_stderr_goes_to_its_file() {
 
 #[tokio::test]
 async fn closing_stdin_ends_the_input() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let Spawned { stdin, stdout: _stdout, mut process, .. } = spawn_server(&rig).await;
         drop(stdin);
@@ -116,7 +116,7 @@ async fn closing_stdin_ends_the_input() {
 
 #[tokio::test]
 async fn the_timeout_bounds_a_spawned_command() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let mut request = rig.stage().script(&rig.sandbox, SERVER);
         request.timeout = Some(Duration::from_millis(100));
@@ -127,26 +127,26 @@ async fn the_timeout_bounds_a_spawned_command() {
 
 #[tokio::test]
 async fn wait_reports_a_lost_launcher() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (index, rig) in Rig::all().await.into_iter().enumerate() {
         let marker = marker(60 + index as u32);
         let mut server = spawn_server(&rig).await;
         call(&mut server, &format!("(setsid sleep {marker} &); echo")).await;
-        eventually("the daemon", || is_running(&marker)).await;
+        until(|| is_running(&marker)).await;
         let launcher = rig.sandbox.launcher_process().await;
         let pid = rustix::process::Pid::from_raw(launcher as i32).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
         let error = server.process.wait().await.unwrap_err();
         assert!(matches!(error, Error::Lost), "{error:?}");
         assert_end_of_file(&mut server).await;
-        eventually("the end of the daemon", || !is_running(&marker)).await;
+        until(|| !is_running(&marker)).await;
         assert_eq!(call(&mut spawn_server(&rig).await, "echo again").await, "again");
     }
 }
 
 #[tokio::test]
 async fn wait_reports_a_failed_setup() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         std::fs::remove_file(staged.folder.join("stderr")).unwrap();
@@ -160,7 +160,7 @@ async fn wait_reports_a_failed_setup() {
 /// The launcher reads the end of a long frame together with the pipes of the next order.
 #[tokio::test]
 async fn commands_spawned_together_get_only_their_own_pipes() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for mode in [Mode::Namespaces, Mode::None] {
         let rig = Rig::new(mode).await;
         let requests: Vec<_> = (0..6)

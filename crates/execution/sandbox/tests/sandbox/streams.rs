@@ -5,12 +5,12 @@ use std::time::Duration;
 use bbb_sandbox::{Error, Mode, Sandbox, Status};
 use rustix::process::Signal;
 
-use crate::rig::{Rig, eventually};
+use crate::rig::{Rig, until};
 use crate::unprivileged::{INSIDE, run_as_root_of_a_container};
 
 #[tokio::test]
 async fn reopening_a_stream_preserves_earlier_output() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let script = "echo one; echo two >/dev/stdout; echo 1 >&2; echo 2 | tee /dev/stderr; echo 3 >/proc/self/fd/2";
         let finished = rig.script(script).await;
@@ -20,7 +20,7 @@ async fn reopening_a_stream_preserves_earlier_output() {
 
 #[tokio::test]
 async fn long_output_arrives_whole_although_a_daemon_holds_the_pipes() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let expected: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
     for rig in Rig::all().await {
         let finished = rig.script("setsid sleep 1000 & seq 200000 | tee /dev/stderr").await;
@@ -35,7 +35,7 @@ async fn long_output_arrives_whole_although_a_daemon_holds_the_pipes() {
 
 #[tokio::test]
 async fn one_file_for_both_streams_preserves_their_order() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let staged = rig.stage();
     let mut request =
@@ -46,20 +46,20 @@ async fn one_file_for_both_streams_preserves_their_order() {
 
 #[tokio::test]
 async fn output_is_readable_while_the_command_runs() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
         let request = staged.script(&rig.sandbox, "printf out; printf err >&2; sleep 1000");
         tokio::select! {
             ended = rig.sandbox.run(request) => panic!("{ended:?}"),
-            () = eventually("the output", || staged.stdout() + &staged.stderr() == "outerr") => {}
+            () = until( || staged.stdout() + &staged.stderr() == "outerr") => {}
         }
     }
 }
 
 #[tokio::test]
 async fn an_endless_writer_times_out() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let finished =
             rig.timed_out("trap '' TERM; while :; do echo; done", Duration::from_millis(20)).await;
@@ -69,7 +69,7 @@ async fn an_endless_writer_times_out() {
 
 #[tokio::test]
 async fn a_stream_above_the_file_limit_fails_the_action() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let too_large = Status::Signaled(Signal::XFSZ.as_raw());
     for rig in Rig::all().await {
         for (script, status) in [
@@ -93,7 +93,7 @@ async fn a_stream_above_the_file_limit_fails_the_action() {
 
 #[tokio::test]
 async fn a_program_name_longer_than_a_pipe_does_not_block_its_error_message() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let staged = rig.stage();
     let run = rig.run(&staged, staged.program(&rig.sandbox, &[&"x".repeat(100_000)]));
@@ -103,7 +103,7 @@ async fn a_program_name_longer_than_a_pipe_does_not_block_its_error_message() {
 
 #[tokio::test]
 async fn output_lost_to_a_full_disk_is_an_error() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     if std::env::var_os(INSIDE).is_none() {
         let script = "mount -t tmpfs -o size=1m small $TMPDIR || exit 77; exec $0 $1";
         return run_as_root_of_a_container(script, "output_lost_to_a_full_disk_is_an_error");

@@ -59,7 +59,7 @@ fn request(rig: &Rig, staged: &Staged, script: &str, layer: &Arc<Spy>) -> Reques
 
 #[tokio::test]
 async fn the_layer_is_asked_for_every_name_and_the_command_cannot_reach_it() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let rig = Rig::configured(|config| config.top_layers = true).await;
     let (staged, layer) = (rig.stage(), Arc::default());
     let script = "cat input; test -e absent; test -e /dev/fuse && echo device; grep fuse /proc/mounts; ls /proc/$$/fd";
@@ -70,7 +70,7 @@ async fn the_layer_is_asked_for_every_name_and_the_command_cannot_reach_it() {
 
 #[tokio::test]
 async fn a_layer_that_ends_early_is_a_fault_whatever_the_exit_code() {
-    bbb_skip::needs!(Sandbox, Fuse);
+    bbb_testing::needs!(Sandbox, Fuse);
     let rig = Rig::configured(|config| config.top_layers = true).await;
     let staged = rig.stage();
     let script = "test -e fatal; test -e input || echo wrong";
@@ -81,7 +81,7 @@ async fn a_layer_that_ends_early_is_a_fault_whatever_the_exit_code() {
 
 #[tokio::test]
 async fn a_sandbox_without_the_device_runs_no_command_that_needs_a_layer() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::configured(|_| {}).await;
     let staged = rig.stage();
     let ran = rig.sandbox.run(request(&rig, &staged, "echo ran", &Arc::default())).await;

@@ -9,10 +9,10 @@ use crate::rig::Rig;
 
 #[test]
 fn all_tests_pass_as_a_user_without_privileges() {
-    bbb_skip::needs!(Nobody, Sandbox);
+    bbb_testing::needs!(Nobody, Sandbox);
     let folder = tempfile::tempdir().unwrap();
     std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
-    bbb_skip::rerun(
+    bbb_testing::rerun(
         Command::new("setpriv")
             .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
             .arg(std::env::current_exe().unwrap())
@@ -26,14 +26,14 @@ fn all_tests_pass_as_a_user_without_privileges() {
 /// overlay.
 #[test]
 fn isolation_holds_without_id_mapped_mounts() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let folder = tempfile::tempdir().unwrap();
     for name in ["lower", "upper", "work", "merged"] {
         std::fs::create_dir(folder.path().join(name)).unwrap();
     }
     let script = "cd $0 && mount -t overlay x -o lowerdir=lower,upperdir=upper,workdir=work merged && \
                   TMPDIR=$0/merged exec $1 isolation::";
-    bbb_skip::rerun(
+    bbb_testing::rerun(
         Command::new("unshare")
             .args(["--mount", "--propagation", "private", "sh", "-c", script])
             .arg(folder.path())
@@ -45,7 +45,7 @@ fn isolation_holds_without_id_mapped_mounts() {
 /// this test binary and `$1` is `test`.
 pub(crate) fn run_as_root_of_a_container(script: &str, test: &str) {
     let folder = tempfile::tempdir().unwrap();
-    bbb_skip::rerun(
+    bbb_testing::rerun(
         Command::new("unshare")
             .args([
                 "--user",
@@ -70,14 +70,14 @@ pub(crate) const INSIDE: &str = "BBB_INSIDE";
 
 #[test]
 fn isolation_holds_for_container_root() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     run_as_root_of_a_container("exec $0 $1", "isolation::");
 }
 
 /// Container runtimes mask parts of /proc, and the kernel then refuses a new procfs mount.
 #[tokio::test]
 async fn masked_proc_in_a_container_is_reported() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     if std::env::var_os(INSIDE).is_none() {
         let cover = "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys";
         let name = "masked_proc_in_a_container_is_reported";

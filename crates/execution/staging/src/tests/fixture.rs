@@ -13,6 +13,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_reapi::NodeProperties;
 use bbb_sandbox_api::{ExecRoot, FileKind, View};
 use bbb_store::{Stores, TreeCache, Trees};
+pub(super) use bbb_testing::until;
 use tempfile::TempDir;
 
 use crate::{
@@ -142,14 +143,4 @@ fn read(view: &View, path: &Path) -> NodeSpec {
             NodeSpec::Directory { nodes: nodes.collect(), properties }
         }
     }
-}
-
-pub(super) async fn until(mut is_met: impl FnMut() -> bool) {
-    for _ in 0..3000 {
-        if is_met() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("condition was not met in time");
 }

@@ -101,7 +101,7 @@ fn tree() -> Tree {
 
 #[tokio::test]
 async fn every_kind_of_change_is_seen_and_nothing_else() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let [shared, unshared] = rigs().await;
     assert_eq!(describe(&shared, &tree()).await, (describe(&unshared, &tree()).await.0, 212));
     let with = |change: fn(Tree) -> Tree| change(tree());
@@ -157,7 +157,7 @@ async fn every_kind_of_change_is_seen_and_nothing_else() {
 
 #[tokio::test]
 async fn trees_that_change_from_action_to_action_are_seen_as_they_are() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let [shared, unshared] = rigs().await;
     // A simple generator: the same numbers in each run.
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -199,10 +199,10 @@ async fn trees_that_change_from_action_to_action_are_seen_as_they_are() {
 
 #[tokio::test]
 async fn large_tree_stages_only_the_changed_directory() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let [shared, _] = rigs().await;
     let mut tree = Tree::default();
-    for directory in 0..bbb_skip::short_or_long(20, 100) {
+    for directory in 0..bbb_testing::short_or_long(20, 100) {
         let files = (0..100).fold(Tree::default(), |tree, file| {
             tree.file(&format!("f{file}"), format!("{directory} {file}").as_bytes())
         });
@@ -221,7 +221,7 @@ async fn large_tree_stages_only_the_changed_directory() {
 
 #[tokio::test]
 async fn outputs_are_the_same_with_and_without_a_base() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let [shared, unshared] = rigs().await;
     describe(&shared, &tree()).await;
     let changed = tree().below("bulk", bulk(199).file("new", b"new").symlink("l", "new"));
@@ -238,7 +238,7 @@ async fn outputs_are_the_same_with_and_without_a_base() {
 
 #[tokio::test]
 async fn reports_all_missing_blobs_of_a_layer() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let [shared, _] = rigs().await;
     describe(&shared, &tree()).await;
     // The blobs "one" and "two" are named but not stored.
@@ -261,7 +261,7 @@ async fn reports_all_missing_blobs_of_a_layer() {
 
 #[tokio::test]
 async fn concurrent_actions_share_bases() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let runs = (0..16).map(|number| {
         let tree = tree().file("mine", format!("{}", number % 4).as_bytes());
@@ -278,7 +278,7 @@ async fn concurrent_actions_share_bases() {
 
 #[tokio::test]
 async fn input_changes_are_invisible_to_other_actions() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let before = rig.stdout_of(tree(), DESCRIBE).await;
     let hostile = [
@@ -316,7 +316,7 @@ h = open(f\"/proc/self/fd/{g}\", \"r+b\"); h.write(b\"x\"); h.truncate(1)'",
 
 #[tokio::test]
 async fn a_base_goes_after_a_command_could_not_read_from_the_disk() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     for (script, restaged) in
         [("false", 0), ("echo Input/output error; false", 212), ("kill -BUS $$", 212)]

@@ -15,7 +15,7 @@ use observe::{Observed, upload};
 
 #[tokio::test]
 async fn random_actions_give_the_results_of_plain_sh() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rigs = [
         ("overlays", Rig::with(Mode::Namespaces, |settings| settings.spare_folders = 2).await),
         ("copies", Rig::plain(|settings| settings.spare_folders = 2).await),

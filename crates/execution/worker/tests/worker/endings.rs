@@ -19,7 +19,7 @@ use crate::rig::{Rig, Tier, Tree, command, platform, until};
 
 #[tokio::test]
 async fn successful_result_is_cached_with_metadata() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let done = rig.run(Tree::default(), &command("echo out; echo err >&2", &[])).await;
     assert_eq!(rig.stdout(&done).await, "out\n");
@@ -54,7 +54,7 @@ async fn successful_result_is_cached_with_metadata() {
 
 #[tokio::test]
 async fn failure_returns_outputs_and_is_not_cached() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let done = rig.run(Tree::default(), &command("echo -n x > f; exit 3", &["f"])).await;
         assert_eq!((done.code(), done.result().exit_code), (0, 3));
@@ -71,7 +71,7 @@ async fn failure_returns_outputs_and_is_not_cached() {
 
 #[tokio::test]
 async fn honours_do_not_cache() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let command = command("true", &[]);
     let action = rig.action(Tree::default(), &command, |action| action.do_not_cache = true).await;
@@ -99,7 +99,7 @@ async fn a_missing_xcode_is_a_fault_of_the_worker_and_is_not_cached() {
 
 #[tokio::test]
 async fn timeout_returns_partial_outputs() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let script = "echo -n x > f; echo begun; sleep 100 & sleep 100; echo ended";
         let action = rig.action(Tree::default(), &command(script, &["f"]), |_| {}).await;
@@ -127,7 +127,7 @@ async fn timeout_returns_partial_outputs() {
 
 #[tokio::test]
 async fn a_dropped_task_leaves_nothing() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let script = format!("sleep 1000 & touch {}; sleep 1000", rig.path().join("x").display());
         let action = rig.action(Tree::default(), &command(&script, &[]), |_| {}).await;
@@ -148,7 +148,7 @@ async fn a_dropped_task_leaves_nothing() {
 
 #[tokio::test]
 async fn exec_roots_are_kept_on_request() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::with(Mode::Namespaces, |settings| settings.keep = Keep::Failed).await;
     let good = rig.run(Tree::default(), &command("true", &[])).await;
     assert_eq!(good.response.message, "");
@@ -171,7 +171,7 @@ async fn exec_roots_are_kept_on_request() {
 
 #[tokio::test]
 async fn small_trees_are_copied_and_changed_through_no_action() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::with(Mode::Namespaces, |settings| {
         settings.keep = Keep::All;
         settings.copied_files = 1;
@@ -193,7 +193,7 @@ async fn small_trees_are_copied_and_changed_through_no_action() {
 
 #[tokio::test]
 async fn platform_properties_steer_the_sandbox() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let script = command("pwd", &[]);
     let root = |action: &mut reapi::Action| {
@@ -211,7 +211,7 @@ async fn platform_properties_steer_the_sandbox() {
 
 #[tokio::test]
 async fn the_workers_input_root_is_the_default() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let set_default = |settings: &mut Settings| settings.input_root = Some("/of/worker".into());
     let rig = Rig::with(Mode::Namespaces, set_default).await;
     assert_eq!(rig.stdout_of(Tree::default(), "pwd").await, "/of/worker\n");
@@ -225,7 +225,7 @@ async fn the_workers_input_root_is_the_default() {
 
 #[tokio::test]
 async fn invalid_default_input_root_fails_at_startup() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (mode, point, reason) in [
         (Mode::None, "/", "needs namespaces"),
         (Mode::Namespaces, "/proc/1", "cannot be mounted there"),
@@ -239,7 +239,7 @@ async fn invalid_default_input_root_fails_at_startup() {
 
 #[tokio::test]
 async fn progress_is_reported_in_order() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let action = rig.action(Tree::default(), &command("true", &[]), |_| {}).await;
     let reported = Arc::new(Mutex::new(Vec::new()));
@@ -252,7 +252,7 @@ async fn progress_is_reported_in_order() {
 
 #[tokio::test]
 async fn a_retry_takes_a_cached_result_unless_its_client_skips_the_cache() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let action = rig.action(Tree::default(), &command("true", &[]), |_| {}).await;
     let mut retry = rig.task(action);

@@ -26,7 +26,7 @@ async fn rig(copied_files: u64) -> Rig {
 
 #[tokio::test]
 async fn an_action_sees_nothing_of_the_one_before() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     // With plain exec roots and with overlays.
     for copied_files in [8, 0] {
         let (rig, fresh) = (rig(copied_files).await, rig(copied_files).await);
@@ -49,7 +49,7 @@ async fn an_action_sees_nothing_of_the_one_before() {
 
 #[tokio::test]
 async fn folder_is_not_reused_after_network_access() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::with(Mode::Namespaces, |settings| {
         settings.spare_folders = 2;
         settings.network = true;
@@ -61,7 +61,7 @@ async fn folder_is_not_reused_after_network_access() {
 
 #[tokio::test]
 async fn folder_is_not_reused_after_the_launcher_died() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(8).await;
     let script = command("echo started; sleep 600", &[]);
     let task = rig.task(rig.action(Tree::default(), &script, |_| {}).await);

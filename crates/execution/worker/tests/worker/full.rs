@@ -172,7 +172,7 @@ fn only_the_action_that_fills_a_small_disk_is_killed() {
 
 /// Runs a test on a file system that only it sees.
 fn run_on_small(child: &str, options: &str) {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let dir = tempfile::tempdir().unwrap();
     let small = |script: &str| {
         let mut command = Command::new("unshare");

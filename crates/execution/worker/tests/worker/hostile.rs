@@ -38,7 +38,7 @@ fn wrong_field(done: &Done) -> String {
 
 #[tokio::test]
 async fn everything_that_is_missing_is_named() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let digest = |content: &[u8]| Digest::of(FUNCTION, content);
     let subject = |digest: Digest| format!("blobs/{digest}");
@@ -76,7 +76,7 @@ async fn everything_that_is_missing_is_named() {
 
 #[tokio::test]
 async fn invalid_action_is_refused_with_field_name() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let done = rig.run(Tree::default(), &reapi::Command::default()).await;
     assert_eq!(wrong_field(&done), "command.arguments");
@@ -95,7 +95,7 @@ async fn invalid_action_is_refused_with_field_name() {
 
 #[tokio::test]
 async fn outputs_below_input_files_or_symlinks_are_refused() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let outside = rig.path().join("outside");
         std::fs::create_dir(&outside).unwrap();
@@ -112,7 +112,7 @@ async fn outputs_below_input_files_or_symlinks_are_refused() {
 
 #[tokio::test]
 async fn an_output_behind_a_symlink_to_the_host_is_not_there() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let secret = rig.path().join("secret");
         std::fs::create_dir(&secret).unwrap();
@@ -126,7 +126,7 @@ async fn an_output_behind_a_symlink_to_the_host_is_not_there() {
 
 #[tokio::test]
 async fn exponentially_large_tree_is_refused() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let mut digest = rig.put_tree(Tree::default()).await;
     // Each level names the one below it twice, so 41 messages describe over 2^40 directories.
@@ -149,7 +149,7 @@ async fn exponentially_large_tree_is_refused() {
 
 #[tokio::test]
 async fn outputs_nested_without_end_are_refused_and_removed() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         // Outputs may be nested 512 levels deep; beyond that the status is FAILED_PRECONDITION (9).
         let script = format!("mkdir -p d{}", "/n".repeat(700));

@@ -46,7 +46,7 @@ fn base_and_layer() -> [Tree; 2] {
 
 #[tokio::test]
 async fn every_input_path_has_its_own_inode() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in all_methods().await {
         // `one_of_each` has five files. The base contains it twice, and the second tree three times.
         for (tree, files) in base_and_layer().into_iter().zip(["10\n", "15\n"]) {
@@ -58,7 +58,7 @@ async fn every_input_path_has_its_own_inode() {
 
 #[tokio::test]
 async fn inputs_and_output_parents_have_one_time() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in all_methods().await {
         let only_directories = Tree::default().below("a", Tree::default());
         for tree in base_and_layer().into_iter().chain([only_directories]) {
@@ -72,7 +72,7 @@ async fn inputs_and_output_parents_have_one_time() {
 
 #[tokio::test]
 async fn inputs_are_writable_and_the_next_action_sees_the_originals() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in writable_methods().await {
         let script = "set -e; stat -c '%a %s' small a/large a/small.sh
             for file in $(find . -type f); do printf y >>$file; chmod 600 $file; done; cat small";
@@ -84,7 +84,7 @@ async fn inputs_are_writable_and_the_next_action_sees_the_originals() {
 
 #[tokio::test]
 async fn duplicates_that_exceed_the_cache_are_refused() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::within(4 << 20, Mode::Namespaces, |_| {}).await;
     let tree = (0..30).fold(Tree::default(), |tree, name| tree.file(&name.to_string(), LARGE));
     let action = rig.action(tree, &command("true", &[]), |_| {}).await;
@@ -97,7 +97,7 @@ async fn duplicates_that_exceed_the_cache_are_refused() {
 
 #[tokio::test]
 async fn extended_attributes_reach_neither_the_store_nor_other_actions() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let script = r#"head -c 2000000 /dev/zero >out
         python3 -c 'import os; os.setxattr("out", "user.mark", b"1")' && chmod 400 out"#;

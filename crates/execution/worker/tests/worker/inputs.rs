@@ -17,7 +17,7 @@ use crate::rig::{FUNCTION, Rig, Tier, Tree, at, command};
 
 #[tokio::test]
 async fn inputs_are_where_and_as_they_were_declared() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let tree = Tree::default()
             .file("plain", b"p")
@@ -47,7 +47,7 @@ async fn inputs_are_where_and_as_they_were_declared() {
 
 #[tokio::test]
 async fn the_deepest_tree_and_unreadable_entries_are_staged() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     for content in [b"1", b"2"] {
         let mut digest = rig.put_tree(Tree::default().file("f", content)).await;
@@ -74,7 +74,7 @@ async fn the_deepest_tree_and_unreadable_entries_are_staged() {
 
 #[tokio::test]
 async fn node_properties_are_honoured() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let properties = |mode, seconds| {
             Some(reapi::NodeProperties {
@@ -97,7 +97,7 @@ async fn node_properties_are_honoured() {
 
 #[tokio::test]
 async fn an_action_that_changes_its_inputs_harms_nothing_else() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let large = vec![b'l'; 100_000];
         let tree = Tree::default()
@@ -129,7 +129,7 @@ async fn an_action_that_changes_its_inputs_harms_nothing_else() {
 
 #[tokio::test]
 async fn output_parents_are_made_but_not_outputs() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let script = "ls -d a/b a/b/c d e/f; cd a/b && ls | wc -l";
         let done = rig.run(Tree::default(), &command(script, &["a/b/c", "d", "e/f/g"])).await;
@@ -140,8 +140,8 @@ async fn output_parents_are_made_but_not_outputs() {
 
 #[tokio::test]
 async fn thousands_of_inputs_are_staged() {
-    bbb_skip::needs!(Sandbox);
-    let directories = bbb_skip::short_or_long(20, 100);
+    bbb_testing::needs!(Sandbox);
+    let directories = bbb_testing::short_or_long(20, 100);
     for rig in Rig::all().await {
         let mut tree = Tree::default();
         for directory in 0..directories {
@@ -159,7 +159,7 @@ async fn thousands_of_inputs_are_staged() {
 
 #[tokio::test]
 async fn actions_do_not_see_each_other() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let runs = (0..8).map(|number| {
             let rig = &rig;
@@ -178,7 +178,7 @@ async fn actions_do_not_see_each_other() {
 
 #[tokio::test]
 async fn temporary_files_are_of_the_action_alone() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let script = "ls /tmp | wc -l; echo x > /tmp/mine; ls /build | wc -l; pwd";
     for _ in 0..2 {
@@ -189,7 +189,7 @@ async fn temporary_files_are_of_the_action_alone() {
 
 #[tokio::test]
 async fn inputs_that_come_as_streams_or_cannot_be_linked_are_staged() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in [
         Rig::over(Mode::Namespaces, Tier::Remote, |_| {}).await,
         Rig::over(Mode::None, Tier::Remote, |_| {}).await,
@@ -212,7 +212,7 @@ async fn inputs_that_come_as_streams_or_cannot_be_linked_are_staged() {
 
 #[tokio::test]
 async fn reports_needed_and_fetched_bytes() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for (tier, share) in [(Tier::Disk, 0), (Tier::Remote, 1)] {
         let rig = Rig::over(Mode::Namespaces, tier, |settings| settings.copied_files = 8).await;
         let tree = Tree::default().file("a", &[1; 1000]).file("b", &[2; 500]).file("c", &[1; 1000]);
@@ -236,7 +236,7 @@ async fn reports_needed_and_fetched_bytes() {
 #[expect(deprecated, reason = "older clients say it in the command")]
 #[tokio::test]
 async fn an_action_that_asks_for_plain_files_may_rename_input_directories() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let tree = || {
         let files = (0..40).fold(Tree::default(), |tree, at| tree.file(&format!("f{at}"), b"same"));

@@ -24,7 +24,7 @@ const MAKE_ALL: &str = "set -e
 
 #[tokio::test]
 async fn output_paths_tell_files_directories_and_symlinks_apart() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let outputs = [
             "out/file",
@@ -89,7 +89,7 @@ fn legacy(script: &str, files: &[&str], directories: &[&str]) -> reapi::Command 
 
 #[tokio::test]
 async fn legacy_outputs_have_fields_of_their_own() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let files = ["out/file", "out/relative", "out/absolute", "out/dangling"];
     let done = rig.run(Tree::default(), &legacy(MAKE_ALL, &files, &["out/dir", "out/todir"])).await;
@@ -105,7 +105,7 @@ async fn legacy_outputs_have_fields_of_their_own() {
 
 #[tokio::test]
 async fn outputs_of_the_wrong_kind_are_refused() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     for (files, directories) in [
         (&["out/dir"][..], &[][..]),
@@ -122,7 +122,7 @@ async fn outputs_of_the_wrong_kind_are_refused() {
 
 #[tokio::test]
 async fn the_whole_working_directory_can_be_an_output() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let tree = Tree::default().below("work", Tree::default().file("input", b"i"));
         let command = reapi::Command {
@@ -142,7 +142,7 @@ async fn the_whole_working_directory_can_be_an_output() {
 
 #[tokio::test]
 async fn directories_come_in_the_format_that_is_asked_for() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     for format in [OutputDirectoryFormat::DirectoryOnly, OutputDirectoryFormat::TreeAndDirectory] {
         let command = reapi::Command {
@@ -162,7 +162,7 @@ async fn directories_come_in_the_format_that_is_asked_for() {
 
 #[tokio::test]
 async fn returns_requested_node_properties() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let command = reapi::Command {
             output_node_properties: vec!["mtime".into(), "unix_mode".into()],
@@ -185,7 +185,7 @@ async fn returns_requested_node_properties() {
 
 #[tokio::test]
 async fn inputs_are_outputs_too_changed_or_not() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let tree =
             Tree::default().file("same", b"same").executable("run", b"run").file("gone", b"gone");
@@ -207,7 +207,7 @@ async fn inputs_are_outputs_too_changed_or_not() {
 
 #[tokio::test]
 async fn reports_special_files_and_non_utf8_names() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let special = "mkdir d; mkfifo d/fifo fifo; echo x > d/f";
         let done = rig.run(Tree::default(), &command(special, &["d", "fifo"])).await;
@@ -227,7 +227,7 @@ async fn reports_special_files_and_non_utf8_names() {
 
 #[tokio::test]
 async fn outputs_that_nobody_may_read_are_read() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let script = "mkdir d; echo -n x > d/f; chmod 0 d/f d";
         let done = rig.run(Tree::default(), &command(script, &["d"])).await;
@@ -239,7 +239,7 @@ async fn outputs_that_nobody_may_read_are_read() {
 
 #[tokio::test]
 async fn large_streams_and_many_files_come_whole() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let script =
         "head -c 20000000 /dev/zero; mkdir d; cd d; seq 3000 | while read i; do echo $i > $i; done";
@@ -252,7 +252,7 @@ async fn large_streams_and_many_files_come_whole() {
 
 #[tokio::test]
 async fn an_input_path_can_be_an_output_path() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let names = ["appended", "deleted", "replaced", "untouched"];
         let tree = names.iter().fold(Tree::default(), |tree, name| tree.file(name, b"old"));
@@ -269,7 +269,7 @@ async fn an_input_path_can_be_an_output_path() {
 
 #[tokio::test]
 async fn a_working_directory_that_is_no_input_is_created() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         for outputs in [&["obj/a.o"][..], &[]] {
             let mut compile = command("cat ../../a.c; cp ../../a.c obj/a.o", outputs);

@@ -103,7 +103,7 @@ fn is_running(marker: &str) -> bool {
 
 #[tokio::test]
 async fn counts_processes_and_how_actions_ran() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(2).await;
     for _ in 0..3 {
         Job::who("").output(&rig).await;
@@ -118,7 +118,7 @@ async fn counts_processes_and_how_actions_ran() {
 
 #[tokio::test]
 async fn actions_share_a_process_and_see_only_their_own_files() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(2).await;
     for protocol in ["protobuf", "json"] {
         let script =
@@ -144,7 +144,7 @@ async fn actions_share_a_process_and_see_only_their_own_files() {
 
 #[tokio::test]
 async fn whatever_could_change_a_result_gets_another_process() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(10).await;
     let changes: [fn(&mut Job); 6] = [
         |_| {},
@@ -165,7 +165,7 @@ async fn whatever_could_change_a_result_gets_another_process() {
 
 #[tokio::test]
 async fn a_request_has_expanded_arguments_and_lists_all_inputs() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(2).await;
     let files = [
         ("flags", "\necho \\\r\n@nested\n@@kept\\\n@a//label $INPUTS"),
@@ -193,7 +193,7 @@ async fn a_request_has_expanded_arguments_and_lists_all_inputs() {
 
 #[tokio::test]
 async fn a_failure_brings_its_text_and_keeps_the_process() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let done = Job::new("", "printf $PROCESS; exit 4").run(&rig).await;
     assert_eq!(done.result().exit_code, 4);
@@ -203,7 +203,7 @@ async fn a_failure_brings_its_text_and_keeps_the_process() {
 
 #[tokio::test]
 async fn after_rubbish_or_death_the_action_runs_plain_in_a_fresh_root() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     for (fault, reason) in
         [("rubbish", "printed something else than a response"), ("die", "exited with code 3")]
@@ -219,7 +219,7 @@ async fn after_rubbish_or_death_the_action_runs_plain_in_a_fresh_root() {
 
 #[tokio::test]
 async fn a_json_tool_that_ignores_protobuf_is_recognised() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let process = Job::who("").speaking("patient").output(&rig).await;
     assert_ne!(process, "plain");
@@ -228,7 +228,7 @@ async fn a_json_tool_that_ignores_protobuf_is_recognised() {
 
 #[tokio::test]
 async fn a_tool_without_a_protocol_is_soon_no_longer_tried() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let reason =
         "with protobuf, the tool exited with code 2; with JSON, the tool exited with code 2";
@@ -241,7 +241,7 @@ async fn a_tool_without_a_protocol_is_soon_no_longer_tried() {
 
 #[tokio::test]
 async fn nothing_lives_after_a_timeout_a_cancellation_or_the_stop() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let marker = marker();
     let marked = |job: Job| job.with(|job| job.command.arguments.insert(2, marker.clone()));
@@ -269,7 +269,7 @@ async fn nothing_lives_after_a_timeout_a_cancellation_or_the_stop() {
 
 #[tokio::test]
 async fn a_mapped_output_does_not_change_in_the_store() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let done = Job::new("map", "head -c 1000000 /dev/zero >out/result").run(&rig).await;
     assert!(done.response.message.contains("request 1 of"), "{}", done.response.message);
@@ -279,7 +279,7 @@ async fn a_mapped_output_does_not_change_in_the_store() {
 
 #[tokio::test]
 async fn idle_processes_make_way_for_memory_and_for_other_tools() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let first = Job::who("leak").output(&rig).await;
     assert_eq!(Job::who("leak").output(&rig).await, first);
@@ -298,7 +298,7 @@ async fn idle_processes_make_way_for_memory_and_for_other_tools() {
 
 #[tokio::test]
 async fn an_action_does_not_wait_for_a_busy_process() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let marker = marker();
     let other = async {
@@ -314,7 +314,7 @@ async fn an_action_does_not_wait_for_a_busy_process() {
 
 #[tokio::test]
 async fn unsuitable_actions_run_plain_and_say_why() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let cases = [
         (Job::who("").with(|job| job.command.arguments[2] = "flags".into()), "names no flag file"),
@@ -342,7 +342,7 @@ async fn unsuitable_actions_run_plain_and_say_why() {
 
 #[tokio::test]
 async fn a_recheck_is_a_plain_run_and_never_has_the_network() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let recheck = async |rig: &Rig| {
         let mut task = Job::who("").task(rig).await;
         task.submission.key.restrictions.scope = Some(bbb_store::Scoped::RECHECK.into());
@@ -356,7 +356,7 @@ async fn a_recheck_is_a_plain_run_and_never_has_the_network() {
 
 #[tokio::test]
 async fn a_flag_file_that_names_itself_is_an_error() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = rig(1).await;
     let done = Job::new("", "@other").and(|tree| tree.file("other", b"@./flags")).run(&rig).await;
     assert_eq!(done.code(), Code::InvalidArgument as i32);

@@ -23,6 +23,7 @@ use bbb_store::{
     Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, LocalFiles, PinnedBlob,
     Result, Source, Stores, TreeCache, Trees, Wanted,
 };
+pub(crate) use bbb_testing::until;
 use bbb_worker::{Executor as _, Local, Member, Report, Settings};
 use prost::Message as _;
 
@@ -461,15 +462,4 @@ pub(crate) fn platform(name: &str, value: &str) -> Option<reapi::Platform> {
 /// The time so many seconds after the Unix epoch.
 pub(crate) fn at(seconds: i64) -> Option<protobuf::Timestamp> {
     Some(protobuf::Timestamp { seconds, nanos: 0 })
-}
-
-/// Waits for a condition, for at most half a minute.
-pub(crate) async fn until(mut is_met: impl FnMut() -> bool) {
-    for _ in 0..3000 {
-        if is_met() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("condition was not met in time");
 }

@@ -69,7 +69,7 @@ fn assert_killed_for_writing(done: &Done, what: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_only_the_action_that_fills_the_disk() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in rigs().await {
         for (what, script) in FILLERS {
             let done = fills(&rig, what, script).await;
@@ -84,7 +84,7 @@ async fn kills_only_the_action_that_fills_the_disk() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kept_exec_roots_are_evicted_for_space() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in rigs().await {
         let fails = async |script: &str| {
             let done = rig.execute(rig.task(action(&rig, script, &[]).await)).await;

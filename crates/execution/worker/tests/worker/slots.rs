@@ -177,7 +177,7 @@ fn exit_code(end: &End) -> i32 {
 
 #[tokio::test]
 async fn runs_more_tasks_than_slots() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let fixture = Fixture::new(2).await;
     let mut watches = Vec::new();
     for code in 0..6 {
@@ -190,7 +190,7 @@ async fn runs_more_tasks_than_slots() {
 
 #[tokio::test]
 async fn shutdown_finishes_running_tasks_but_not_cancelled_ones() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let fixture = Fixture::new(2).await;
     let mut cancelled = fixture.submit("sleep 1000").await;
     let mut last = fixture.submit("sleep 1").await;
@@ -232,7 +232,7 @@ async fn a_slot_is_free_only_when_nothing_of_its_task_is_left() {
 
 #[tokio::test]
 async fn task_runs_once_across_scheduler_failover() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let first_tasks = TaskGroup::new("first");
     let current =
@@ -256,7 +256,7 @@ async fn task_runs_once_across_scheduler_failover() {
 
 #[tokio::test]
 async fn task_killed_by_drain_runs_on_another_worker() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let scheduler = Scheduler::start(&rig.tasks, Default::default());
     let leaving = TaskGroup::new("leaving");
@@ -287,7 +287,7 @@ async fn task_killed_by_drain_runs_on_another_worker() {
 
 #[tokio::test]
 async fn prefetched_task_moves_to_idle_worker() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let scheduler = Scheduler::start(&rig.tasks, Default::default());
     let tasks = TaskGroup::new("slots");
@@ -337,7 +337,7 @@ impl fmt::Display for Stuck {
 /// A process whose threads are all blocked looks alive; a worker in it does not.
 #[tokio::test]
 async fn a_worker_whose_threads_are_all_blocked_is_lost() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let scheduler = Scheduler::start(&rig.tasks, Default::default());
     let (release, blocked) = std::sync::mpsc::channel();

@@ -30,7 +30,7 @@ fn with_input(directory: &str, name: &str) -> Tree {
 
 #[tokio::test]
 async fn inputs_and_outputs_below_tmp_and_sys_work() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for rig in [Rig::new(Mode::Namespaces).await, Rig::without_overlays().await] {
         for name in ["tmp", "sys"] {
             let script = format!("read line </{name}/in; echo $line");
@@ -46,7 +46,7 @@ async fn inputs_and_outputs_below_tmp_and_sys_work() {
 
 #[tokio::test]
 async fn inputs_and_outputs_below_proc_and_dev_are_refused_by_name() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     for (directory, name) in [("proc", "file"), ("dev", "file"), ("dev", "null")] {
         let path = format!("{directory}/{name}");
@@ -61,7 +61,7 @@ async fn inputs_and_outputs_below_proc_and_dev_are_refused_by_name() {
 
 #[tokio::test]
 async fn placeholders_of_a_system_image_are_mounted_over() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let empty = Tree::default;
     let dev = empty().file("null", b"").symlink("fd", "../proc/self/fd").below("pts", empty());

@@ -53,7 +53,7 @@ impl<R: Runner> Runner for Greeting<R> {
 
 #[tokio::test]
 async fn wrappers_add_files_to_the_exec_root_and_answer_commands() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let tools = rig.disk.scratch().join("tools");
     fs::create_dir(&tools).unwrap();

@@ -72,7 +72,7 @@ fn an_error_starts_with_the_lines_that_introduce_it() {
 /// One output in five has no error. `PROPTEST_RNG_SEED` selects the outputs.
 #[test]
 fn search_for_wrong_lines() {
-    let rounds = bbb_skip::short_or_long(1000, 20_000);
+    let rounds = bbb_testing::short_or_long(1000, 20_000);
     let samples = samples();
     let noise = || prop::collection::vec(prop::sample::select(&HARMLESS[..]), 0..40);
     let outputs = (noise(), prop::option::weighted(0.8, 0..samples.len()), noise());

@@ -91,7 +91,7 @@ impl Score {
 #[tokio::test]
 async fn names_the_true_root_causes_and_no_others() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let histories = bbb_skip::short_or_long(2, 30);
+    let histories = bbb_testing::short_or_long(2, 30);
     let mut random = StdRng::seed_from_u64(seed);
     let mut score = Score::default();
     for _ in 0..histories {

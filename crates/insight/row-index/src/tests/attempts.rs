@@ -103,7 +103,7 @@ fn rows_of(run: &Run) -> Vec<AnyRow> {
 #[tokio::test(start_paused = true)]
 async fn every_run_has_its_own_status_rows_and_attempts() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let jobs = bbb_skip::short_or_long(12, 300);
+    let jobs = bbb_testing::short_or_long(12, 300);
     let random = &mut SplitMix(seed);
     let runs: Vec<_> = (0..jobs).flat_map(|job| history(random, job)).collect();
     let mut rows: Vec<_> = runs.iter().flat_map(rows_of).collect();

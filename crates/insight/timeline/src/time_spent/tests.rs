@@ -219,7 +219,7 @@ fn is_false(plan: &SimulatedBuild, found: &TimeSpent) -> bool {
 #[test]
 fn names_the_planted_cause_and_no_other() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let rounds = bbb_skip::short_or_long(10, 200);
+    let rounds = bbb_testing::short_or_long(10, 200);
     let mut random = StdRng::seed_from_u64(seed);
     let [mut builds, mut hits, mut false_conclusions] = [0_u32; 3];
     for planted in ALL_PLANTED.repeat(rounds) {

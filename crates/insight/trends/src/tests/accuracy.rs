@@ -29,7 +29,7 @@ const CHANCE: u64 = 2;
 #[test]
 fn reports_state_the_truth_and_nothing_else() {
     let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
-    let count = number("BBB_HISTORIES").unwrap_or(bbb_skip::short_or_long(3, 100));
+    let count = number("BBB_HISTORIES").unwrap_or(bbb_testing::short_or_long(3, 100));
     // The seed modulo 8 selects the kind of history. The first is kind 3: a slowdown that ends, then one that lasts.
     let first = number("BBB_SEED").unwrap_or(1).wrapping_mul(1_000_000) / 8 * 8 + 3;
     let mut score = Score::default();

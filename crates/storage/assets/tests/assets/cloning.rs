@@ -72,7 +72,7 @@ const SECOND: [&str; 6] = [
 
 #[tokio::test]
 async fn a_revision_becomes_the_tree_that_was_committed() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
@@ -98,7 +98,7 @@ async fn a_revision_becomes_the_tree_that_was_committed() {
 
 #[tokio::test]
 async fn fetches_over_dumb_http() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = dumb_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
@@ -116,7 +116,7 @@ async fn fetches_over_dumb_http() {
 
 #[tokio::test]
 async fn redirects_are_resolved_before_git_runs() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
@@ -127,7 +127,7 @@ async fn redirects_are_resolved_before_git_runs() {
 
 #[tokio::test]
 async fn missing_repository_revision_or_directory_is_not_found() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
@@ -153,7 +153,7 @@ async fn missing_repository_revision_or_directory_is_not_found() {
 
 #[tokio::test]
 async fn commit_must_be_on_the_named_branch() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let first = &*repository.first;
     let second = &*repository.second;
@@ -200,7 +200,7 @@ async fn invalid_revision_is_rejected_without_a_request() {
 
 #[tokio::test]
 async fn commit_is_refetched_only_if_the_record_is_too_old() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
@@ -221,7 +221,7 @@ async fn commit_is_refetched_only_if_the_record_is_too_old() {
 
 #[tokio::test]
 async fn git_connects_only_to_permitted_addresses() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let branch = [("vcs.branch", "main")];
@@ -240,7 +240,7 @@ async fn git_connects_only_to_permitted_addresses() {
 
 #[tokio::test]
 async fn client_headers_are_forwarded() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let rig = Rig::new(LOOPBACK);
@@ -255,7 +255,7 @@ async fn client_headers_are_forwarded() {
 
 #[tokio::test]
 async fn git_fetch_retries_and_leaves_time_for_other_urls() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let root = repository.root();
     let count = AtomicUsize::new(0);
@@ -295,7 +295,7 @@ fn is_running(text: &str) -> bool {
 
 #[tokio::test]
 async fn git_is_killed_on_timeout() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let root = repository.root();
     // The server answers ref discovery and then stalls.

@@ -130,7 +130,7 @@ fn a_full_file_system_makes_room_and_recovers() {
         command
     };
     if !small("true").status().is_ok_and(|status| status.success()) {
-        return bbb_skip::skip("cannot mount a file system");
+        return bbb_testing::skip("cannot mount a file system");
     }
     let child = small(
         "exec \"$1\" --exact tests::full::child_on_a_small_file_system --ignored --nocapture",

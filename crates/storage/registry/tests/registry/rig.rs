@@ -13,6 +13,7 @@ use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_registry::{Image, ImageSource as _, Login, Pull, PullError, Pulled, Registries, Settings};
 use bbb_store::{CasExt as _, Instances, Stores, TreeCache, Trees};
+pub(crate) use bbb_testing::{eventually, until};
 use tokio::sync::watch;
 use tracing::subscriber::DefaultGuard;
 
@@ -141,20 +142,6 @@ pub(crate) fn assert_unreachable(outcome: Result<Arc<Image>, PullError>, expecte
         Err(PullError::Unreachable(why)) if why.contains(expected) => {}
         other => panic!("expected an outage with {expected:?}: {other:?}"),
     }
-}
-
-/// Polls until the condition holds.
-pub(crate) async fn until(is_met: impl Fn() -> bool) {
-    eventually(async || is_met()).await;
-}
-
-pub(crate) async fn eventually(is_met: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !is_met().await {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap();
 }
 
 /// All that this thread logs, at every level.

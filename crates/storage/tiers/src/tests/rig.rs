@@ -17,6 +17,7 @@ use bbb_store::{
     ActionResult, Blob, Content, Encoding, Error, LocalFiles, Source, SourceContent, Wanted,
     conformance, zstd,
 };
+pub(super) use bbb_testing::until;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tempfile::TempDir;
@@ -424,15 +425,4 @@ pub(super) fn backing_store_of(
 pub(super) fn disk(dir: &Path, limit_bytes: u64, group: &TaskGroup) -> Arc<Disk> {
     let settings = DiskSettings::new(dir.join("local"), limit_bytes);
     Disk::open(DiskSettings { scrub_bytes_per_second: 0, ..settings }, group).unwrap()
-}
-
-/// Polls until the condition holds.
-pub(super) async fn until(mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    let limit = Duration::from_secs(60);
-    tokio::time::timeout(limit, waiting).await.expect("what is waited for comes");
 }

@@ -69,7 +69,7 @@ async fn forward(
 
 #[tokio::test]
 async fn an_action_that_ends_during_a_break_is_not_run_again() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node_without_slots().await;
     let link = Forwarder::to(node.address()).await;
@@ -93,7 +93,7 @@ async fn an_action_that_ends_during_a_break_is_not_run_again() {
 
 #[tokio::test]
 async fn a_worker_downloads_only_the_changed_chunks_of_a_large_input() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let [mut node, _second, _third] = policy.cluster("--worker_slots=0").await;
     let link = Forwarder::to(node.address()).await;
@@ -119,7 +119,7 @@ async fn a_worker_downloads_only_the_changed_chunks_of_a_large_input() {
 
 #[tokio::test]
 async fn an_action_outlasts_the_node_that_its_worker_has_dialled() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     // The oldest member schedules, so its loss also changes the scheduler.
     let [first, mut second, third] = policy.cluster("--worker_slots=0").await;
@@ -142,7 +142,7 @@ async fn an_action_outlasts_the_node_that_its_worker_has_dialled() {
 
 #[tokio::test]
 async fn a_stopping_worker_finishes_its_action() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node_without_slots().await;
     let mut worker = Worker::start(node.address(), &node.new_token("worker/one"), &[]).await;

@@ -6,7 +6,7 @@ use super::{super::ADMIN, PolicyFile, Worker, asking_for};
 
 #[tokio::test]
 async fn docker_needs_a_right_unless_the_worker_only_declares_it() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let policy = PolicyFile::new(
         "rule = [{ token = 'w', rights = 'work' }, { token = 'dev', rights = 'execute' }]",
     );

@@ -9,7 +9,7 @@ use crate::rig::until;
 
 #[tokio::test]
 async fn bad_workers_fail_no_action_and_any_node_names_them() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let [_scheduler, dialled, mut node] = policy.cluster("--worker_slots=0").await;
     node.acting_as(ADMIN).await_text("/status.json", "\"members\": 3").await;
@@ -40,7 +40,7 @@ async fn bad_workers_fail_no_action_and_any_node_names_them() {
 
 #[tokio::test]
 async fn an_expiring_token_is_announced_and_its_renewal_interrupts_no_action() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node_without_slots().await;
     let folder = tempfile::tempdir().unwrap();

@@ -16,7 +16,7 @@ fn rules_of_init() -> &'static str {
 
 #[tokio::test]
 async fn pull_requests_wake_their_own_pool_and_stay_in_it() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(&[rules_of_init(), rules_of_the_manual()].concat());
     let mut node = policy.node().await;
     let [fork, trusted, untrusted] =
@@ -42,7 +42,7 @@ async fn pull_requests_wake_their_own_pool_and_stay_in_it() {
 
 #[tokio::test]
 async fn a_recheck_reaches_a_worker_with_a_restricted_rule() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new("rule = [{ token = 'w', rights = 'work', scopes = '' }]");
     let flags = [&policy.flags[0], &policy.flags[1], "--recheck_every=1", "--worker_slots=0"];
     let mut node = Node::start(&flags).await;

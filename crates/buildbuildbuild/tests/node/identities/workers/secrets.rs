@@ -44,7 +44,7 @@ async fn an_action_gets_the_secrets_that_it_names_and_shares_no_run() {
 
 #[tokio::test]
 async fn an_external_worker_needs_a_rule_for_secrets_and_masks_its_live_log() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(
         "rule = [{ token = 'plain', rights = 'work' }, { token = 'vault', rights = 'work', secrets = true }]",
     );

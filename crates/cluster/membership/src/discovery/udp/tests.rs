@@ -205,7 +205,7 @@ const NETWORK: &str = "ip link set lo up &&
 
 #[test]
 fn discovers_by_broadcast_and_multicast_of_both_families() {
-    bbb_skip::needs!(Namespaces, Program("ip"));
+    bbb_testing::needs!(Namespaces, Program("ip"));
     let run = format!("{NETWORK} && exec \"$0\" --exact {INSIDE} --ignored --nocapture");
     let mut unshare = Command::new("unshare");
     unshare

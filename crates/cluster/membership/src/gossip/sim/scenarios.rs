@@ -11,7 +11,7 @@ use super::*;
 
 fn seeds() -> impl Iterator<Item = u64> {
     let count = std::env::var("BBB_SIM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    0..count.unwrap_or_else(|| bbb_skip::seed_count(8))
+    0..count.unwrap_or_else(|| bbb_testing::seed_count(8))
 }
 
 /// Prints median, 95th percentile and maximum. Returns the maximum.

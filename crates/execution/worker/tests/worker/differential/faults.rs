@@ -48,7 +48,7 @@ enum Fault<'a> {
 
 #[tokio::test]
 async fn faults_never_change_a_result() {
-    bbb_skip::needs!(Root, Sandbox);
+    bbb_testing::needs!(Root, Sandbox);
     let folder = tempfile::tempdir().unwrap();
     let cgroup = make_memory_cgroup();
     let script = format!(
@@ -65,7 +65,7 @@ async fn faults_never_change_a_result() {
         .unwrap();
     match cgroup {
         Some(cgroup) => until(|| remove_cgroup(&cgroup)).await,
-        None => bbb_skip::skip("cannot create a memory control group"),
+        None => bbb_testing::skip("cannot create a memory control group"),
     }
     let [out, err] = [&child.stdout, &child.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(child.status.success() && out.contains("1 passed"), "{out}\n{err}");

@@ -13,7 +13,7 @@ async fn with_property(rig: &Rig, command: &reapi::Command, name: &str, value: &
 
 #[tokio::test]
 async fn process_count_is_limited() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let script = "perl -e 'while ($n < 10000) { $p = fork; last unless defined $p; if (!$p) { sleep 1000; exit } $n++ } print $n'";
     let stdout = rig.stdout_of(Tree::default(), script).await;
@@ -25,11 +25,11 @@ async fn process_count_is_limited() {
 
 #[tokio::test]
 async fn an_action_gets_the_memory_that_it_asks_for_and_no_more() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     for mode in [Mode::Namespaces, Mode::None] {
         let rig = Rig::new(mode).await;
         if rig.sandbox().probe().limits.memory != Enforced::Action {
-            bbb_skip::skip("cannot limit an action's memory");
+            bbb_testing::skip("cannot limit an action's memory");
             continue;
         }
         let hog = command("perl -e '$x = q(x) x (200 << 20); print length $x'", &[]);
@@ -49,10 +49,10 @@ async fn an_action_gets_the_memory_that_it_asks_for_and_no_more() {
 
 #[tokio::test]
 async fn an_action_gets_the_processors_that_it_asks_for_and_no_more() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     if rig.sandbox().probe().limits.cpu != Enforced::Action {
-        return bbb_skip::skip("cannot limit an action's CPU time");
+        return bbb_testing::skip("cannot limit an action's CPU time");
     }
     // At 0.2 CPUs, 300 ms of CPU time take at least 1.5 s, minus one cgroup period.
     let spin = "perl -e '1 while (times)[0] < 0.3'";
@@ -64,7 +64,7 @@ async fn an_action_gets_the_processors_that_it_asks_for_and_no_more() {
 
 #[tokio::test]
 async fn properties_set_the_cpu_count_and_the_size_of_shared_memory() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     let shm_mebibytes = "echo $(($(stat -fc '%b * %S' /dev/shm) >> 20))";
     for (name, value, script, expected) in [
@@ -79,7 +79,7 @@ async fn properties_set_the_cpu_count_and_the_size_of_shared_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gigabyte_of_standard_output_is_kept_whole() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     const BYTES: i64 = 1 << 30;
     let rig = Rig::new(Mode::Namespaces).await;
     let done = rig.run(Tree::default(), &command(&format!("head -c {BYTES} /dev/zero"), &[])).await;

@@ -19,7 +19,7 @@ const CHILD: &str = "BBB_WORKER_REFLINKS_TEST";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn over_inputs_without_overlays() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::without_overlays().await;
     let staging_choice = rig.local.staging_choice();
     let line = staging_choice.to_string();
@@ -51,7 +51,7 @@ async fn over_inputs_without_overlays() {
 
 #[tokio::test]
 async fn staging_method_follows_sandbox_mode() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let overlays = Rig::new(Mode::Namespaces).await;
     assert_eq!(overlays.local.staging_choice().best(), StagingMethod::Overlays);
     let without_sandbox = Rig::new(Mode::None).await;
@@ -111,9 +111,9 @@ async fn child_with_reflinks() {
 #[test]
 #[ignore = "needs root, and mkfs.btrfs and mkfs.xfs: run by `scripts/test reflinks`"]
 fn over_inputs_that_share_their_blocks() {
-    bbb_skip::needs!(Root, Sandbox, Program("mkfs.btrfs"), Program("mkfs.xfs"));
+    bbb_testing::needs!(Root, Sandbox, Program("mkfs.btrfs"), Program("mkfs.xfs"));
     if !Path::new("/dev/loop-control").exists() {
-        return bbb_skip::skip("needs loop devices");
+        return bbb_testing::skip("needs loop devices");
     }
     for make in ["mkfs.btrfs -q", "mkfs.xfs -q -m reflink=1"] {
         let program = make.split(' ').next().unwrap();

@@ -300,21 +300,21 @@ async fn try_some(rig: Rig, mode: Mode, spare: usize, tables: &[&[Case]]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn over_inputs_below_an_overlay() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
     try_all(rig, Mode::Namespaces, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn over_inputs_in_a_plain_folder() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::with(Mode::Namespaces, |settings| settings.copied_files = 1000).await;
     try_all(rig, Mode::Namespaces, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_folders_that_are_used_again() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let rig = Rig::with(Mode::Namespaces, |settings| settings.spare_folders = 2).await;
     try_all(rig, Mode::Namespaces, 2).await;
 }
@@ -328,6 +328,6 @@ async fn hostile_commands_without_sandbox() {
 #[test]
 fn all_of_it_as_a_user_without_privileges() {
     let tests =
-        bbb_skip::short_or_long("hostile::trial::over_inputs_below_an_overlay", "hostile::");
+        bbb_testing::short_or_long("hostile::trial::over_inputs_below_an_overlay", "hostile::");
     run_as_nobody(&[tests, "--skip", "without_privileges"]);
 }

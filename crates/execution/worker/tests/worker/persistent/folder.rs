@@ -50,7 +50,7 @@ impl OneProcess {
 
 #[tokio::test]
 async fn a_changed_file_has_a_later_second_and_the_others_keep_their_time() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let mut process = OneProcess::new().await;
     let script = "stat -c '%i %y' src/same src/linked; stat -c %i src/a; stat --printf %Y src/a; ln src/linked out/result";
     let mut seen = Vec::new();
@@ -65,7 +65,7 @@ async fn a_changed_file_has_a_later_second_and_the_others_keep_their_time() {
 
 #[tokio::test]
 async fn a_watch_is_handled_before_the_request() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let mut process = OneProcess::new().await;
     process.run(job("watch", "", &[("src/a", "1")])).await;
     for content in ["2", "1", "3"] {
@@ -76,7 +76,7 @@ async fn a_watch_is_handled_before_the_request() {
 
 #[tokio::test]
 async fn open_folders_and_scratch_files_outlast_an_action_without_them() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let mut process = OneProcess::new().await;
     let files = |content| [("entered/a", content), ("open/a", content), ("other/a", content)];
     process.run(job("hold", "mkdir scratch; printf s >scratch/a", &files("1"))).await;
@@ -88,7 +88,7 @@ async fn open_folders_and_scratch_files_outlast_an_action_without_them() {
 
 #[tokio::test]
 async fn outputs_are_those_of_a_plain_run() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let plain = rig(0).await;
     let mut process = OneProcess::new().await;
     let script = "set -e; find . | sort; cat src/a >part; mv part top; ln src/a out/linked; ln -s ../src out/symlink; \
@@ -108,7 +108,7 @@ async fn outputs_are_those_of_a_plain_run() {
 
 #[tokio::test]
 async fn damage_reaches_neither_the_next_action_nor_the_store_nor_the_host() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let host = tempfile::tempdir().unwrap();
     let hosts_files = ["a", "result"].map(|name| host.path().join(name));
     hosts_files.iter().for_each(|path| fs::write(path, "host").unwrap());
@@ -139,13 +139,13 @@ async fn damage_reaches_neither_the_next_action_nor_the_store_nor_the_host() {
 
 #[tokio::test]
 async fn any_series_of_trees_looks_as_in_plain_runs() {
-    bbb_skip::needs!(Sandbox);
+    bbb_testing::needs!(Sandbox);
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = StdRng::seed_from_u64(seed);
     let plain = rig(0).await;
     let mut process = OneProcess::new().await;
     let script = "find . -printf '%p %M %l\\n' -type f -exec cksum {} + | sort";
-    for _ in 0..bbb_skip::short_or_long(25, 150) {
+    for _ in 0..bbb_testing::short_or_long(25, 150) {
         let choices = [["a", "a/a", "a/a/a", "a/b"], ["b", "b/a", "c", "c/a/b"]];
         let files = choices.map(|paths| {
             let content = ["1", "2", "", "->b", "->.."].choose(&mut random).unwrap();

@@ -113,7 +113,7 @@ async fn proxy(port: u16) -> Server {
 
 #[tokio::test]
 async fn git_trusts_certificates_from_the_environment() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let (port, certificate) = tls_terminator(&server, "localhost").await;
@@ -147,7 +147,7 @@ async fn git_trusts_certificates_from_the_environment() {
 
 #[tokio::test]
 async fn git_goes_through_the_proxy_of_the_environment() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let (port, certificate) = tls_terminator(&server, "repositories.test").await;
@@ -173,7 +173,7 @@ async fn git_goes_through_the_proxy_of_the_environment() {
 
 #[tokio::test]
 async fn reports_missing_git_executable() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let server = smart_server(repository.root()).await;
     let none = tempfile::tempdir().unwrap();

@@ -48,7 +48,7 @@ where
 
 #[tokio::test]
 async fn git_does_not_follow_redirects() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let elsewhere = Server::always("").await;
     let to = redirect(&elsewhere.url("/it.git/git-upload-pack"));
@@ -64,7 +64,7 @@ async fn git_does_not_follow_redirects() {
 
 #[tokio::test]
 async fn dumb_http_alternates_are_not_followed() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let elsewhere = Server::always("").await;
     let root = repository.root();
@@ -104,7 +104,7 @@ async fn send_forever(mut stream: TcpStream, first: Vec<u8>, next: Vec<u8>) {
 
 #[tokio::test]
 async fn endless_responses_hit_the_size_limit() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     // Either one object of 2^60 bytes, or endless progress messages.
     let pack = [b"PACK", &[0, 0, 0, 2, 0, 0, 0, 1][..], &[0xb0], &[0x80; 7], &[0x01, 0x78, 0x01]];
@@ -127,7 +127,7 @@ async fn endless_responses_hit_the_size_limit() {
 
 #[tokio::test]
 async fn repository_hooks_filters_and_submodules_are_not_run() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let work = repository.root().join("work");
     let mark = repository.root().join("mark");
@@ -156,7 +156,7 @@ async fn repository_hooks_filters_and_submodules_are_not_run() {
 
 #[tokio::test]
 async fn rejects_trees_with_path_traversal() {
-    bbb_skip::needs!(Program("git"));
+    bbb_testing::needs!(Program("git"));
     let repository = Repository::new();
     let bare = repository.root().join("it.git");
     let entry = |entry: &str| git_with_input(&format!("{entry}\n"), &bare, &["mktree"]);

@@ -313,7 +313,7 @@ impl Simulation {
 
 fn seeds() -> Vec<u64> {
     let Ok(text) = std::env::var("BBB_BUCKET_SEEDS") else {
-        return (0..bbb_skip::seed_count(100)).chain(ONCE_FAILED.iter().copied()).collect();
+        return (0..bbb_testing::seed_count(100)).chain(ONCE_FAILED.iter().copied()).collect();
     };
     let (from, to) = text.split_once("..").expect("BBB_BUCKET_SEEDS=FROM..TO");
     (from.parse().unwrap()..to.parse().unwrap()).collect()

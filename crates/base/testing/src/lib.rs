@@ -1,14 +1,18 @@
-//! The one way to skip a test that the machine cannot run, and to leave its long form to the release tier (the checks
+//! What the tests of all crates share: waits for a condition, and the one way to skip a test that the machine cannot run, and to leave its long form to the release tier (the checks
 //! of `scripts/test release`).
 //!
 //! A skipped test counts as passed, so under the variable `CI` it fails instead, unless its reason is in [`ALLOWED`].
 //! Every skip is printed, and appended to the file that `BBB_SKIPS` names, which `scripts/test` lists at its end.
+
+mod wait;
 
 use std::{
     env, fs,
     io::{self, Write as _},
     process::Command,
 };
+
+pub use wait::{eventually, until};
 
 /// The kernel was built or booted without support for 32-bit programs.
 pub const NO_32_BIT_PROGRAMS: &str = "this kernel runs no 32-bit programs";
@@ -179,7 +183,7 @@ mod tests {
 
     #[test]
     fn an_unmet_need_is_listed_but_under_ci_the_test_runs() {
-        let list = env::temp_dir().join(format!("bbb-skips-{}", std::process::id()));
+        let list = env::temp_dir().join(format!("bbb-testings-{}", std::process::id()));
         let passes = |ci| {
             let mut command = this_binary("tests::needing");
             command.env(CI, ci).env(SKIPS, &list).env("CARGO_PKG_NAME", "crate");
