@@ -4,7 +4,7 @@
 #![no_main]
 
 use bbb_build_events::{CommitLink, File, script};
-use bbb_rows::{RunId, spelling};
+use bbb_rows::{InvocationAttemptId, spelling};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
@@ -18,7 +18,7 @@ fuzz_target!(|input: &[u8]| {
     let text = String::from_utf8_lossy(input);
     let output = script::encoded("id", [script::progress(&text)]);
     assert!(!script::fold([&*output[0]], usize::MAX).omitted.any());
-    assert_eq!(RunId::parse(&text).to_string(), text);
+    assert_eq!(InvocationAttemptId::parse(&text).to_string(), text);
     if let Some(link) = CommitLink::new(&spelling::repository(&text), "abc1234", |_| None) {
         assert!(link.url.starts_with("http") && !link.url.contains(['@', '?', '#', ' ']));
     }

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use bbb_registry::{Logins, Manifest, parse_entrypoint, parse_environment};
+use bbb_registry::{DockerAuths, Manifest, parse_entrypoint, parse_environment};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -23,5 +23,5 @@ fuzz_target!(|bytes: &[u8]| {
         assert!(!name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0'));
         assert!(names.insert(name));
     }
-    let _ = Logins::parse(bytes);
+    let _ = DockerAuths::parse(bytes);
 });

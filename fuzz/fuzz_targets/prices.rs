@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use bbb_trends::capacity::Wait;
+use bbb_trends::capacity::AcceptableWait;
 use bbb_trends::{Day, Prices, Resources};
 use libfuzzer_sys::fuzz_target;
 
@@ -14,7 +14,7 @@ fuzz_target!(|text: &str| {
     if let Ok(day) = text.parse::<Day>() {
         assert_eq!(day.to_string().parse(), Ok(day));
     }
-    if let Ok(Wait(us)) = text.parse() {
+    if let Ok(AcceptableWait(us)) = text.parse() {
         assert!(us <= 86_400_000_000);
     }
 });

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{AssetKind, FetchPolicy, IsOwn, Origins};
+use bbb_assets::{AssetKind, FetchPolicy, IsOwn, OriginClient};
 use bbb_digest::Digest;
 use bbb_grpc::asset;
 use bbb_membership::ClusterView;
@@ -23,7 +23,7 @@ use crate::flags::FetchFlags;
 pub(crate) fn origins(
     flags: &FetchFlags,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
-) -> Origins {
+) -> OriginClient {
     let is_own: IsOwn = Arc::new(move |address| {
         let is_member = view.as_ref().is_some_and(|view| {
             let view = view.borrow();
@@ -33,7 +33,7 @@ pub(crate) fn origins(
         is_member || is_local_address(address)
     });
     let policy = FetchPolicy::new(flags.allow.clone(), flags.only.clone(), is_own);
-    Origins::from_env(policy)
+    OriginClient::from_env(policy)
 }
 
 /// Forwards fetches from the gRPC service to the node that owns the asset.

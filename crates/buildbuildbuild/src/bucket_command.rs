@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use bbb_bucket::{Format, Maintenance, Progress, Report};
+use bbb_bucket::{CheckReport, Format, Maintenance, MaintenanceProgress};
 use bbb_sync::lock;
 
 use crate::flags::{BucketAction, BucketArgs, FlagError, Flags, Machine, Settings, format_bytes};
@@ -73,8 +73,8 @@ pub async fn run(
     }
 }
 
-fn describe(report: &Report, format: Format) -> CommandOutput {
-    let Report { objects, bytes, entries, problems, problem_count, is_repaired } = report;
+fn describe(report: &CheckReport, format: Format) -> CommandOutput {
+    let CheckReport { objects, bytes, entries, problems, problem_count, is_repaired } = report;
     let mut lines = problems.clone();
     if *problem_count > problems.len() as u64 {
         lines.push(format!("... and {} more", problem_count - problems.len() as u64));
@@ -101,7 +101,7 @@ struct ProgressBar {
 }
 
 impl ProgressBar {
-    fn show(&self, progress: Progress) {
+    fn show(&self, progress: MaintenanceProgress) {
         let is_terminal = io::stderr().is_terminal();
         let mut last_shown = lock(&self.last_shown);
         let pause = if is_terminal { REDRAW_EVERY } else { LOG_EVERY };
@@ -126,11 +126,13 @@ impl Drop for ProgressBar {
     }
 }
 
-fn line(progress: Progress) -> String {
+fn line(progress: MaintenanceProgress) -> String {
     match progress {
-        Progress::Waiting => "Waiting for all nodes to notice the upgrade".to_owned(),
-        Progress::Importing { objects } => format!("Added {objects} objects to the index"),
-        Progress::Reading { done_bytes, total_bytes } => {
+        MaintenanceProgress::Waiting => "Waiting for all nodes to notice the upgrade".to_owned(),
+        MaintenanceProgress::Importing { objects } => {
+            format!("Added {objects} objects to the index")
+        }
+        MaintenanceProgress::Reading { done_bytes, total_bytes } => {
             let filled = "#".repeat((done_bytes * BAR_WIDTH / total_bytes.max(1)) as usize);
             let width = BAR_WIDTH as usize;
             format!(

@@ -4,7 +4,9 @@ use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use bbb_build_events::{Builds, Ingest, Redaction, Retention, Spool, Upkeep, UpkeepHost};
+use bbb_build_events::{
+    BuildMaintenance, Builds, Ingest, MaintenanceHost, Redaction, Retention, Spool,
+};
 use bbb_digest::{Digest, InstanceName};
 use bbb_membership::ClusterView;
 use bbb_row_archive::RowWriter;
@@ -52,8 +54,12 @@ impl BuildEvents {
             instances: Arc::clone(instances),
             cluster,
         });
-        let upkeep =
-            Upkeep::start(builds.clone(), host, retention(settings), &groups.event_maintenance);
+        let upkeep = BuildMaintenance::start(
+            builds.clone(),
+            host,
+            retention(settings),
+            &groups.event_maintenance,
+        );
         let redaction = redaction(settings);
         Ok(Self { ingest: Ingest::new(upkeep, redaction, stream_bytes, &groups.services), builds })
     }
@@ -102,12 +108,12 @@ struct NodeHost {
 }
 
 #[async_trait]
-impl UpkeepHost for NodeHost {
+impl MaintenanceHost for NodeHost {
     /// In a cluster, only the leader makes the periodic passes over all stored builds.
     fn sweeps(&self) -> bool {
         self.cluster.as_ref().is_none_or(|view| {
             let view = view.borrow();
-            view.scheduler().id == *view.me()
+            view.leader().id == *view.me()
         })
     }
 

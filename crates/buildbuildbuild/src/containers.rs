@@ -1,6 +1,6 @@
 //! With `--sandbox_containers`, actions that need a Docker daemon run in a second, less restrictive sandbox. This module starts it, for the worker and for `doctor`.
 
-use bbb_sandbox::{Config, Launched, Sandbox as _};
+use bbb_sandbox::{Config, LinuxSandbox, Sandbox as _};
 use bbb_sync::with_causes;
 
 /// Advice for the operator if the container sandbox does not start.
@@ -9,7 +9,7 @@ pub(crate) const REMEDY: &str = "Run the worker as root on the machine itself, n
     drop-in containers.conf.";
 
 /// Starts a sandbox like `strict` whose commands can run containers. The error says why not.
-pub(crate) async fn start_sandbox(strict: Config) -> Result<Launched, String> {
+pub(crate) async fn start_sandbox(strict: Config) -> Result<LinuxSandbox, String> {
     let config = Config { containers: true, top_layers: false, ..strict };
     let sandbox = bbb_sandbox::start(config).await.map_err(|error| with_causes(&error))?;
     match &sandbox.probe().overlay_refused {

@@ -9,8 +9,8 @@ use axum::{
 };
 use bbb_access::Audit;
 use bbb_build_events::Builds;
-use bbb_row_archive::Subject;
-use bbb_row_index::Index;
+use bbb_row_archive::ForgetSubject;
+use bbb_row_index::RowIndex;
 use bbb_rows::AuditEvent;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -18,7 +18,12 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 const CONCURRENT_BUILDS: usize = 16;
 
 /// Clients that may not write results (`client_results` is false) may not delete history either.
-pub(crate) fn routes(index: Index, events: Builds, audit: Audit, client_results: bool) -> Router {
+pub(crate) fn routes(
+    index: RowIndex,
+    events: Builds,
+    audit: Audit,
+    client_results: bool,
+) -> Router {
     let method = if client_results { put(handle) } else { put(forbidden) };
     Router::new().route("/forget", method).with_state(RecordedData { index, events, audit })
 }
@@ -36,7 +41,7 @@ async fn handle(
     let query: Vec<_> = query.iter().map(|(kind, name)| (kind.as_str(), name.trim())).collect();
     let outcome = match query[..] {
         [("build", id)] if !id.is_empty() => data.forget_build(id).await,
-        [("user", name)] if !name.is_empty() => data.forget(Subject::user(name)).await,
+        [("user", name)] if !name.is_empty() => data.forget(ForgetSubject::user(name)).await,
         _ => return (StatusCode::BAD_REQUEST, "give one of build=ID and user=NAME\n".into()),
     };
     let (kind, name) = query[0];
@@ -66,7 +71,7 @@ async fn forbidden() -> (StatusCode, &'static str) {
 /// The stores of build history. The `forget` methods return whether they found the build or user.
 #[derive(Clone)]
 struct RecordedData {
-    index: Index,
+    index: RowIndex,
     events: Builds,
     audit: Audit,
 }
@@ -74,14 +79,14 @@ struct RecordedData {
 impl RecordedData {
     /// A build has events and no rows if its node records none. All builds with this invocation id are deleted.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
-        let id = bbb_rows::RunId::parse(id).invocation;
+        let id = bbb_rows::InvocationAttemptId::parse(id).invocation;
         let had_events = self.events.get(id).await?.is_some();
         self.events.forget(id).await?;
-        Ok(self.forget(Subject::build(id)).await? || had_events)
+        Ok(self.forget(ForgetSubject::build(id)).await? || had_events)
     }
 
     /// The events go first: once the name is gone from the rows, a repeated request could not find them.
-    async fn forget(&self, subject: Subject) -> anyhow::Result<bool> {
+    async fn forget(&self, subject: ForgetSubject) -> anyhow::Result<bool> {
         let ids = self.index.builds_of(subject).await?;
         let deletes =
             stream::iter(ids.clone()).map(|id| async move { self.events.forget(&id).await });

@@ -163,12 +163,12 @@ impl NodeHealth {
 
     /// The state, and the cause of this node's first finding.
     pub(crate) fn state_and_cause(&self) -> (HealthState, Option<String>) {
-        (self.healthz.ask(), kinds::ALL.iter().find_map(|kind| self.cause(kind)))
+        (self.healthz.query(), kinds::ALL.iter().find_map(|kind| self.cause(kind)))
     }
 
     /// Waits until the findings cover the bucket, which an idle node does not check until its health is requested.
     pub(crate) async fn refresh(&self) {
-        self.healthz.ask();
+        self.healthz.query();
         let requested_at = Instant::now();
         let Some(round_began) = self.bucket_round_began.as_ref() else { return };
         if !self.has(&kinds::BUCKET_FAILING) {
@@ -182,7 +182,7 @@ impl NodeHealth {
 
     /// The findings of all members and workers, the most important first.
     pub(crate) fn findings(&self) -> Vec<Finding> {
-        self.healthz.ask();
+        self.healthz.query();
         findings::merge(
             &self.name,
             |kind| self.diagnosis(kind),

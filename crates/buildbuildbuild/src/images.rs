@@ -11,9 +11,9 @@ use axum::{
 use bbb_access::{Gate, Rights};
 use bbb_digest::InstanceName;
 use bbb_distrust::Distrust;
-use bbb_grpc::execution::registry_login;
+use bbb_grpc::execution::registry_credentials;
 use bbb_images::ARCHITECTURE;
-use bbb_registry::{Image, ImageSource, Login, Pull, PullError, Registries};
+use bbb_registry::{Image, ImageRequest, ImageSource, PullCredentials, PullError, Registries};
 use bbb_sync::with_causes;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -50,7 +50,7 @@ impl NodeImages {
         ))
     }
 
-    async fn pull(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+    async fn pull(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         let image = self.shared.resolve(pull).await?;
         self.shared.fetch_layers(pull, &image, &watch::Sender::default()).await?;
         Ok(image)
@@ -88,16 +88,18 @@ async fn handle(
     })))
 }
 
-fn parse(query: &[(String, String)], headers: &HeaderMap) -> anyhow::Result<Pull> {
+fn parse(query: &[(String, String)], headers: &HeaderMap) -> anyhow::Result<ImageRequest> {
     let value =
         |wanted| query.iter().find(|(name, _)| name == wanted).map_or("", |(_, value)| value);
-    let login = registry_login(headers)?;
-    Ok(Pull {
+    let login = registry_credentials(headers)?;
+    Ok(ImageRequest {
         instance: value("instance").parse::<InstanceName>()?,
         reference: value("image").to_owned(),
         architecture: ARCHITECTURE.to_owned(),
-        login: login
-            .map(|it| Login { username: it.username.clone(), password: it.password.clone() }),
+        credentials: login.map(|it| PullCredentials {
+            username: it.username.clone(),
+            password: it.password.clone(),
+        }),
     })
 }
 

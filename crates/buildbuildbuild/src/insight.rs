@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use bbb_row_archive::{CompactionSchedule, RowArchive, RowWriter};
-use bbb_row_index::{Compactor, Index, IndexSettings};
+use bbb_row_index::{Compactor, IndexSettings, RowIndex};
 use bbb_rows::Recorder;
 
 use crate::speedup::COMPACTION;
@@ -37,7 +37,7 @@ pub(crate) struct Insight {
     /// Off with `--insight_keep=0`.
     pub(crate) recorder: Recorder,
     pub(crate) row_writer: RowWriter,
-    pub(crate) index: Index,
+    pub(crate) index: RowIndex,
 }
 
 impl Insight {
@@ -62,8 +62,11 @@ impl Insight {
         }
         let folder = disk.dir().join(FOLDER);
         let max_bytes = settings.cache_size_bytes / DISK_SHARE;
-        let index =
-            Index::start(store, &IndexSettings { folder: folder.join("index"), max_bytes }, tasks);
+        let index = RowIndex::start(
+            store,
+            &IndexSettings { folder: folder.join("index"), max_bytes },
+            tasks,
+        );
         DiskUsage { objects: folder.join(VERSION), folder, max_bytes }
             .spawn(disk.external_entries(), tasks);
         Ok(Self { objects, recorder, row_writer, index })
@@ -108,7 +111,7 @@ fn schedule(keep: Duration) -> CompactionSchedule {
     CompactionSchedule {
         pass_every: COMPACTION.shorten(hourly.pass_every),
         compact_after: COMPACTION.shorten(hourly.compact_after),
-        settle_after: COMPACTION.shorten(hourly.settle_after),
+        delete_segments_after: COMPACTION.shorten(hourly.delete_segments_after),
         keep,
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::Load;
+use bbb_membership::MemberLoad;
 use bbb_rows::Recorder;
 use tokio::{sync::watch, time::sleep};
 
@@ -28,18 +28,18 @@ pub(crate) struct LoadSources {
 
 impl LoadSources {
     /// Keeps `load` up to date until `tasks` stops.
-    pub(crate) fn spawn_sampler(self, load: watch::Sender<Load>, tasks: &TaskGroup) {
+    pub(crate) fn spawn_sampler(self, load: watch::Sender<MemberLoad>, tasks: &TaskGroup) {
         tasks.spawn_until_stop("load", async move { self.run(&load).await });
     }
 
-    async fn run(&self, load: &watch::Sender<Load>) {
+    async fn run(&self, load: &watch::Sender<MemberLoad>) {
         let mut faults = CounterWindow::over(SAMPLES_PER_MINUTE);
         let mut drops = CounterWindow::over(60 * SAMPLES_PER_MINUTE);
         loop {
             let queued =
                 self.scheduler.snapshot_if_leader().await.map_or(0, |scheduled| scheduled.queued);
             let stored = self.disk.stats();
-            load.send_replace(Load {
+            load.send_replace(MemberLoad {
                 running: self.scheduler.local_work().await.busy_slots,
                 queued: u32::try_from(queued).unwrap_or(u32::MAX),
                 per_processor: load_per_processor().unwrap_or_default(),

@@ -18,8 +18,9 @@ use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::LocalLogs;
 use bbb_membership::{
-    BucketList, Cluster, ClusterView, Discovery, DiscoveryContext, Envelope, JoinList, KeyRing,
-    Load, MemberId, NodeTls, OwnProperties, Properties, Purpose, RefusalLog, Sealer, Udp,
+    BucketDiscovery, ClusterView, Discovery, DiscoveryContext, JoinList, KeyRing, MemberId,
+    MemberLoad, MemberProperties, MembershipHandle, NodeTls, OwnProperties, PacketCipher,
+    RefusalLog, SealPurpose, Sealer, UdpAnnouncer,
 };
 use bbb_node_rpc::{
     Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedImages,
@@ -38,7 +39,7 @@ use crate::{
 
 /// The cluster components of a node.
 pub(crate) struct Membership {
-    cluster: Cluster,
+    cluster: MembershipHandle,
     connections: Arc<Connections>,
     tier: Arc<PeerTier>,
     introductions: Arc<Introductions>,
@@ -50,28 +51,28 @@ pub(crate) struct Membership {
 
 /// The properties that this node advertises.
 struct AdvertisedProperties {
-    fixed: Properties,
-    load: watch::Sender<Load>,
+    fixed: MemberProperties,
+    load: watch::Sender<MemberLoad>,
     is_leaving: AtomicBool,
 }
 
 impl AdvertisedProperties {
     fn new(settings: &Settings) -> Self {
-        let fixed = Properties {
+        let fixed = MemberProperties {
             version: bbb_client::VERSION.to_owned(),
             slots: u32::try_from(settings.worker_slots).unwrap_or(u32::MAX),
             platform: settings.platform.iter().cloned().collect(),
             zone: settings.placement.zone.clone(),
             is_preemptible: settings.placement.is_preemptible,
-            ..Properties::default()
+            ..MemberProperties::default()
         };
-        let load = watch::Sender::new(Load::default());
+        let load = watch::Sender::new(MemberLoad::default());
         let is_leaving = AtomicBool::new(false);
         Self { fixed, load, is_leaving }
     }
 
-    fn properties(&self) -> Properties {
-        Properties {
+    fn properties(&self) -> MemberProperties {
+        MemberProperties {
             load: *self.load.borrow(),
             is_leaving: self.is_leaving.load(Ordering::Relaxed),
             ..self.fixed.clone()
@@ -116,7 +117,7 @@ impl Membership {
             .await
             .context("cannot write this node's mark to the bucket")?;
         let connections = Connections::new(tls.client(), NodeTls::server_name(), peers);
-        let writers = bbb_node_rpc::Writers::new(Arc::clone(&connections), peers);
+        let writers = bbb_node_rpc::WriteBackNodes::new(Arc::clone(&connections), peers);
         let introductions = Introductions::new(
             Arc::clone(bucket),
             mark,
@@ -125,17 +126,17 @@ impl Membership {
             Arc::clone(&writers),
         );
         let envelope = GossipEnvelope {
-            sealer: Sealer::new(&ring, Purpose::Gossip),
+            sealer: Sealer::new(&ring, SealPurpose::Gossip),
             refused: RefusalLog::new("gossip packet"),
         };
         let introduce = Arc::clone(&introductions);
-        let cluster = Cluster::start(me, socket, envelope, introduce, own, gossip)?;
+        let cluster = MembershipHandle::start(me, socket, envelope, introduce, own, gossip)?;
         let for_updates = cluster.clone();
         introductions.on_introduction(move |member, properties| {
             for_updates.update_properties(member, properties)
         });
         let for_retries = cluster.clone();
-        introductions.repeat_by(move |member| for_retries.introduce_again(member));
+        introductions.on_repeat_needed(move |member| for_retries.introduce_again(member));
         introductions.follow(cluster.view(), peers);
         connections.follow(cluster.view(), peers);
         let tier = PeerTier::new(
@@ -165,11 +166,11 @@ impl Membership {
             methods.push(("join", Box::new(list)));
         }
         if !flags.autojoin_udp.is_empty() {
-            let udp = Udp::new(flags.autojoin_udp.clone(), &self.ring);
+            let udp = UdpAnnouncer::new(flags.autojoin_udp.clone(), &self.ring);
             methods.push(("autojoin udp", Box::new(udp)));
         }
         if let Some(key) = &flags.autojoin_s3 {
-            let list = BucketList::new(bucket.objects(), bucket.key(key).as_ref(), &self.ring);
+            let list = BucketDiscovery::new(bucket.objects(), bucket.key(key).as_ref(), &self.ring);
             methods.push(("autojoin s3", Box::new(list)));
         }
         for (name, way) in methods {
@@ -203,7 +204,7 @@ impl Membership {
         SharedImages::new(local, self.cluster.view(), Arc::clone(&self.connections))
     }
 
-    pub(crate) const fn cluster(&self) -> &Cluster {
+    pub(crate) const fn cluster(&self) -> &MembershipHandle {
         &self.cluster
     }
 
@@ -218,7 +219,7 @@ impl Membership {
     }
 
     /// Where to publish the load that this node advertises.
-    pub(crate) fn load(&self) -> watch::Sender<Load> {
+    pub(crate) fn load(&self) -> watch::Sender<MemberLoad> {
         self.advertised.load.clone()
     }
 
@@ -263,7 +264,7 @@ impl Membership {
         let tier = Arc::clone(&self.tier);
         ClusterInfo {
             name: self.ring.cluster_name().to_owned(),
-            is_sealed: !self.ring.is_open(),
+            is_sealed: !self.ring.is_keyless(),
             members: self.cluster.clone(),
             stats: Arc::new(move || tier.stats()),
         }
@@ -283,7 +284,7 @@ impl Membership {
 
 pub(crate) fn ring(flags: &ClusterFlags) -> anyhow::Result<KeyRing> {
     if flags.secret_keys.is_empty() {
-        return Ok(KeyRing::open(&flags.name));
+        return Ok(KeyRing::keyless(&flags.name));
     }
     KeyRing::new(&flags.name, &flags.secret_keys).context("--secret_key")
 }
@@ -294,7 +295,7 @@ struct GossipEnvelope {
     refused: RefusalLog,
 }
 
-impl Envelope for GossipEnvelope {
+impl PacketCipher for GossipEnvelope {
     fn seal(&mut self, packet: &[u8]) -> Vec<u8> {
         self.sealer.seal(SystemTime::now(), packet)
     }

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{Router, routing::get};
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
-use bbb_membership::{Cluster, ClusterView};
+use bbb_membership::{ClusterView, MembershipHandle};
 use bbb_node_rpc::PeerStats;
 use bbb_port::CallMetrics;
 use bbb_rechecks::Rechecks;
@@ -55,7 +55,7 @@ pub(crate) struct ClusterInfo {
     pub(crate) name: String,
     /// Whether the cluster has a secret key.
     pub(crate) is_sealed: bool,
-    pub(crate) members: Cluster,
+    pub(crate) members: MembershipHandle,
     /// Counters of peer traffic.
     pub(crate) stats: Arc<dyn Fn() -> PeerStats + Send + Sync>,
 }

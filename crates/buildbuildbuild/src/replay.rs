@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path, pin::pin, time::Duration};
 
 use anyhow::Context as _;
-use bbb_client::InImage;
+use bbb_client::ImageCommand;
 use bbb_sandbox::{
     Config, DEFAULT_MOUNT_POINT, ExecRoot, ImageRoot, Mode, Network, Request, Sandbox as _,
 };
@@ -16,7 +16,7 @@ use crate::namespaces::NamespaceRefusal;
 const COPY_EVERY: Duration = Duration::from_millis(50);
 
 /// An implementation of [`bbb_client::ImageRunner`].
-pub fn in_image(action: InImage) -> BoxFuture<'static, anyhow::Result<i32>> {
+pub fn in_image(action: ImageCommand) -> BoxFuture<'static, anyhow::Result<i32>> {
     async move {
         let outcome = tokio::select! {
             outcome = run(&action) => outcome,
@@ -29,7 +29,7 @@ pub fn in_image(action: InImage) -> BoxFuture<'static, anyhow::Result<i32>> {
     .boxed()
 }
 
-async fn run(action: &InImage) -> anyhow::Result<i32> {
+async fn run(action: &ImageCommand) -> anyhow::Result<i32> {
     let scratch = action.scratch.path();
     let request = prepare(action).await?;
     let config = Config {
@@ -56,8 +56,8 @@ async fn run(action: &InImage) -> anyhow::Result<i32> {
 }
 
 /// Unpacks the image and creates the command's other folders.
-async fn prepare(action: &InImage) -> anyhow::Result<Request> {
-    let InImage { command, options, root, layers, environment, scratch } = action;
+async fn prepare(action: &ImageCommand) -> anyhow::Result<Request> {
+    let ImageCommand { command, options, root, layers, environment, scratch } = action;
     let [files, upper, work, temporary, stdout, stderr] =
         ["image", "upper", "work", "tmp", "stdout", "stderr"].map(|name| scratch.path().join(name));
     [&upper, &work, &temporary].into_iter().try_for_each(fs::create_dir)?;

@@ -3,7 +3,7 @@
 use axum::http::{Extensions, HeaderMap, Method};
 use bbb_access::{Caller, Rights};
 use bbb_grpc::{
-    Need::{Everywhere, InItsInstance},
+    RequiredRights::{Everywhere, InRequestInstance},
     RouteRule,
 };
 
@@ -19,8 +19,8 @@ pub(crate) static RULES: &[RouteRule] = &[
     (Method::GET, "/status", Everywhere(Rights::PAGES)),
     (Method::GET, "/status.json", Everywhere(Rights::PAGES)),
     (Method::GET, "/distrust", Everywhere(Rights::PAGES)),
-    (Method::PUT, "/images/pin", InItsInstance(Rights::EXECUTE)),
-    (Method::PUT, "/images/pull", InItsInstance(Rights::EXECUTE)),
+    (Method::PUT, "/images/pin", InRequestInstance(Rights::EXECUTE)),
+    (Method::PUT, "/images/pull", InRequestInstance(Rights::EXECUTE)),
     (Method::PUT, "/distrust", Everywhere(Rights::ADMIN)),
     (Method::DELETE, "/distrust", Everywhere(Rights::ADMIN)),
     (Method::GET, "/distrust/writer", Everywhere(Rights::ADMIN)),
@@ -35,7 +35,7 @@ pub(crate) static RULES: &[RouteRule] = &[
 /// The caller that the router has attached to a request, with its address also on a node that is open to all.
 pub(crate) fn caller(headers: &HeaderMap, extensions: &Extensions) -> Caller {
     let caller = extensions.get().cloned().unwrap_or(Caller::ANONYMOUS);
-    caller.at(bbb_port::client::of(headers, extensions).address)
+    caller.with_address(bbb_port::client::of(headers, extensions).address)
 }
 
 #[cfg(test)]

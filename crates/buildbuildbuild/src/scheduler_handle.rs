@@ -67,7 +67,7 @@ impl SchedulerHandle {
     /// False if the scheduler does not answer.
     pub(crate) async fn has_stranded_actions(&self) -> bool {
         let snapshot = self.dispatch().snapshot().await.unwrap_or_default();
-        snapshot.pools.iter().any(|pool| pool.queued > 0 && pool.slots == 0 && !pool.is_asleep)
+        snapshot.queues.iter().any(|pool| pool.queued > 0 && pool.slots == 0 && !pool.is_asleep)
     }
 
     /// The scheduler's state, if this node runs it.
@@ -92,7 +92,7 @@ pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
             load.slots += u64::from(worker.offer.slots);
         }
     }
-    for queue in &snapshot.pools {
+    for queue in &snapshot.queues {
         let load =
             loads.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
         // Workers take more actions than they have slots. A leader of an earlier release does not report which of them wait.

@@ -14,7 +14,7 @@ use bbb_disk::Disk;
 use bbb_distrust::Distrust;
 use bbb_grpc::{
     Budgets, Services,
-    asset::Asset,
+    asset::AssetService,
     execution::{Execution, ExecutionSettings, Reuse},
     operations::Operations,
 };
@@ -27,7 +27,7 @@ use bbb_telemetry::Telemetry;
 use bbb_tiers::Tiers;
 use bbb_tool_caches::ToolCaches;
 use bbb_tracker::Tracker;
-use bbb_worker::Member;
+use bbb_worker::NodeCoordinator;
 use bbb_worker_gateway::Gateway;
 
 use crate::{
@@ -60,7 +60,7 @@ pub(crate) struct ServiceDependencies<'a> {
     pub(crate) bucket: Option<&'a Arc<Bucket>>,
     pub(crate) tiers: Option<&'a Arc<Tiers>>,
     pub(crate) instances: &'a Arc<Instances>,
-    pub(crate) member: &'a Arc<Member>,
+    pub(crate) member: &'a Arc<NodeCoordinator>,
     pub(crate) scheduler: &'a SchedulerHandle,
     pub(crate) offer: &'a WorkerOffer,
     pub(crate) health: &'a NodeHealth,
@@ -115,7 +115,7 @@ impl ServiceDependencies<'_> {
             .with_service(self.gateway(gate, groups).into_server())
             .with_operator_routes(routes, route_rules::RULES)
             .with_other_protocol(Arc::new(tool_caches::ToolCacheProtocol(tool_caches)))
-            .with_site(site);
+            .with_web_ui(site);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
             .with_open_files(crate::open_files::limit());
@@ -180,8 +180,8 @@ impl ServiceDependencies<'_> {
     }
 
     /// The Remote Asset API. Assets are fetched by whichever node owns them.
-    fn asset(&self, gate: Gate) -> Asset {
-        let asset = Asset::new(gate, self.assets.clone(), self.settings.client_results);
+    fn asset(&self, gate: Gate) -> AssetService {
+        let asset = AssetService::new(gate, self.assets.clone(), self.settings.client_results);
         match self.cluster {
             Some((membership, _)) => asset.with_forwarder(Arc::new(membership.asset_forwarder())),
             None => asset,
@@ -226,7 +226,9 @@ impl ServiceDependencies<'_> {
             shared.clone(),
             Some(Arc::clone(&logs.local) as _),
         )
-        .with_service(Asset::new(shared, self.assets.clone(), accepts_pushes).into_fetch_server())
+        .with_service(
+            AssetService::new(shared, self.assets.clone(), accepts_pushes).into_fetch_server(),
+        )
         .with_service(membership.service(disk))
         .with_service(ImagesService::new(self.images.local.clone()))
         .with_services_under(

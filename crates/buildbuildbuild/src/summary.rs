@@ -6,7 +6,7 @@ mod actions;
 
 use std::net::SocketAddr;
 
-use bbb_bucket::PROMISE_WITH_LIMIT;
+use bbb_bucket::GUARANTEED_LIFETIME_WITH_LIMIT;
 
 pub use actions::WorkerCapabilities;
 pub(crate) use actions::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy};
@@ -158,7 +158,9 @@ fn bucket_line(bucket: &BucketFlags) -> String {
     let how_long = match (bucket.expire_after, bucket.size_bytes) {
         (age, Some(size_bytes)) => format!(
             "for at least {} after it was last written or looked up, and longer within {},",
-            format_duration(age.map_or(PROMISE_WITH_LIMIT, |age| PROMISE_WITH_LIMIT.min(age / 2))),
+            format_duration(age.map_or(GUARANTEED_LIFETIME_WITH_LIMIT, |age| {
+                GUARANTEED_LIFETIME_WITH_LIMIT.min(age / 2)
+            })),
             format_bytes(size_bytes)
         ),
         (Some(age), None) => format!(

@@ -8,7 +8,7 @@ use std::{fmt, time::Duration};
 use bbb_lifecycle::Stop;
 use bbb_reapi::proto::reapi::ExecuteResponse;
 use bbb_scheduler::{Outcome, Task};
-use bbb_worker::{Executor, Report};
+use bbb_worker::{Executor, TaskReporter};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -28,7 +28,7 @@ pub(crate) struct RetryTerminated<E> {
 #[tonic::async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl<E: Executor> Executor for RetryTerminated<E> {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let action = task.submission.key.action;
         let outcome = self.executor.execute(task, report).await;
         if !is_terminated(&outcome) || timeout(SIGNAL_SKEW, self.stop.requested()).await.is_err() {

@@ -7,11 +7,11 @@ use axum::Router;
 use bbb_access::Gate;
 use bbb_grpc::Services;
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::{Load, Properties};
+use bbb_membership::{MemberLoad, MemberProperties};
 use bbb_port::{ClientTls, Port};
 use bbb_row_archive::RowWriter;
 use bbb_rows::Timestamp;
-use bbb_web::{Access, Cluster, Endpoint, Finding, Node, Site};
+use bbb_web::{BrowserAccess, ClusterStatusSource, Finding, GrpcEndpoint, NodeSummary, Site};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
@@ -31,7 +31,7 @@ pub(crate) async fn start(
     node: &ServiceDependencies<'_>,
     gate: &Gate,
     bound: SocketAddr,
-    load: watch::Receiver<Load>,
+    load: watch::Receiver<MemberLoad>,
     tls: Option<Arc<ClientTls>>,
     tasks: &TaskGroup,
 ) -> anyhow::Result<Option<Router>> {
@@ -45,7 +45,7 @@ pub(crate) async fn start(
     let listener = listener.with_context(|| {
         format!("cannot listen on {address} (--pages_listen); use a free port and a local address")
     })?;
-    let mut port = Port::new(WINDOW_BYTES, Services::only_site(router));
+    let mut port = Port::new(WINDOW_BYTES, Services::only_web_ui(router));
     if let Some(tls) = tls {
         port = port.with_client_tls(tls);
     }
@@ -57,7 +57,7 @@ fn site(
     node: &ServiceDependencies<'_>,
     gate: &Gate,
     address: SocketAddr,
-    load: watch::Receiver<Load>,
+    load: watch::Receiver<MemberLoad>,
 ) -> Site {
     let ServiceDependencies { settings, insight, .. } = *node;
     let members = match node.cluster {
@@ -74,7 +74,7 @@ fn site(
         version: bbb_client::VERSION,
         access: access(settings),
         redaction: crate::build_events::redaction(settings),
-        endpoint: Endpoint {
+        endpoint: GrpcEndpoint {
             address,
             shares_port: settings.web_ui.listen.is_none(),
             header_name: settings.access.client_header().map(|(name, _)| name.to_owned()),
@@ -100,9 +100,9 @@ fn site(
     }
 }
 
-fn access(settings: &Settings) -> Access {
+fn access(settings: &Settings) -> BrowserAccess {
     let pages = &settings.web_ui;
-    Access {
+    BrowserAccess {
         client_certificates: settings.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
         tls: settings.tls.is_some(),
         loopback: pages.listen.unwrap_or(settings.listen).ip().is_loopback(),
@@ -118,22 +118,22 @@ struct ClusterState {
 }
 
 enum Members {
-    Cluster(bbb_membership::Cluster),
+    Cluster(bbb_membership::MembershipHandle),
     Standalone {
         settings: Box<Settings>,
         address: SocketAddr,
         started_ms: i64,
-        load: watch::Receiver<Load>,
+        load: watch::Receiver<MemberLoad>,
     },
 }
 
-impl Cluster for ClusterState {
-    fn nodes(&self) -> Vec<Node> {
+impl ClusterStatusSource for ClusterState {
+    fn nodes(&self) -> Vec<NodeSummary> {
         match &self.members {
             Members::Cluster(cluster) => {
                 let view = cluster.view_for_loads();
-                let scheduler = &view.scheduler().id;
-                let nodes = view.members().iter().map(|member| Node {
+                let scheduler = &view.leader().id;
+                let nodes = view.members().iter().map(|member| NodeSummary {
                     // The generation is the time at which the member started or rejoined, in Unix milliseconds.
                     started_ms: member.id.generation.cast_signed(),
                     schedules: member.id == *scheduler,
@@ -142,15 +142,15 @@ impl Cluster for ClusterState {
                 nodes.collect()
             }
             Members::Standalone { settings, address, started_ms, load } => {
-                let properties = Properties {
+                let properties = MemberProperties {
                     version: bbb_client::VERSION.to_owned(),
                     slots: settings.worker_slots as u32,
                     platform: settings.platform.iter().cloned().collect(),
                     load: *load.borrow(),
-                    ..Properties::default()
+                    ..MemberProperties::default()
                 };
                 let node = node(&settings.node_name, *address, &properties);
-                vec![Node { started_ms: *started_ms, schedules: true, ..node }]
+                vec![NodeSummary { started_ms: *started_ms, schedules: true, ..node }]
             }
         }
     }
@@ -177,12 +177,12 @@ impl Cluster for ClusterState {
     }
 }
 
-fn node(name: &str, address: SocketAddr, properties: &Properties) -> Node {
-    let Properties { version, slots, platform, is_leaving, load, .. } = properties;
+fn node(name: &str, address: SocketAddr, properties: &MemberProperties) -> NodeSummary {
+    let MemberProperties { version, slots, platform, is_leaving, load, .. } = properties;
     let platform = platform
         .iter()
         .map(|(name, value)| (name.clone(), bbb_platform::redacted(name, value).to_owned()));
-    Node {
+    NodeSummary {
         name: name.to_owned(),
         address: address.to_string(),
         version: version.clone(),
@@ -197,6 +197,6 @@ fn node(name: &str, address: SocketAddr, properties: &Properties) -> Node {
         disk_failing: load.disk_failing,
         bucket_faults: load.bucket_faults,
         dropped_rows: load.dropped_rows,
-        ..Node::default()
+        ..NodeSummary::default()
     }
 }

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# Namespaces and control groups in which a kubelet may act as the owner of the machine. It sees only the suite's
-# processes, network and control groups, and cannot write the kernel's global settings. Sourced after lib.sh.
+# Namespaces and cgroups in which a kubelet may act as the owner of the machine. It sees only the suite's
+# processes, network and cgroups, and cannot write the kernel's global settings. Sourced after lib.sh.
 
-# The parent control group of the suite, once in each hierarchy.
+# The parent cgroup of the suite, once in each hierarchy.
 parent_groups=()
 has_cgroup2() { [ -e /sys/fs/cgroup/cgroup.controllers ]; }
 # Prints 'CONTROLLERS PATH' for each hierarchy of version 1.
@@ -16,7 +16,7 @@ make_parent_groups() {
       grep -qw $name /sys/fs/cgroup/cgroup.subtree_control || die "the kubelet needs $name in /sys/fs/cgroup/cgroup.subtree_control"
     done
     parent_groups=("/sys/fs/cgroup/bbb-kubernetes-$$")
-    mkdir "${parent_groups[0]}" || die "cannot create a control group"
+    mkdir "${parent_groups[0]}" || die "cannot create a cgroup"
     return
   fi
   while read -r controllers path; do

@@ -1,4 +1,4 @@
-"""Actions without hints that each hold 40 % of their worker's memory. Needs the right to make a control group below its own."""
+"""Actions without hints that each hold 40 % of their worker's memory. Needs the right to make a cgroup below its own."""
 
 import asyncio
 import os

@@ -45,8 +45,7 @@ impl Audit {
     }
 
     /// Records that `caller` was refused for lack of `needed`, at most once a minute for the same client and right.
-    // RENAME: record_refusal
-    pub fn refusal(&self, caller: &Caller, needed: Rights, instance: &str, reason: &str) {
+    pub fn record_refusal(&self, caller: &Caller, needed: Rights, instance: &str, reason: &str) {
         let Some(state) = &self.0 else { return };
         let key = (caller.name().to_owned(), caller.address, needed);
         let Ok(throttle) =

@@ -94,7 +94,8 @@ impl Authenticator {
         {
             caller.credential = credential;
         }
-        let mut caller = self.apply_policy(caller.at(client.address), headers, client).await?;
+        let mut caller =
+            self.apply_policy(caller.with_address(client.address), headers, client).await?;
         if let Some(text) = headers.get(TICKET_HEADER) {
             caller.ticket = Some(Arc::new(self.valid_ticket(&caller, text.as_bytes())?));
         }
@@ -118,21 +119,20 @@ impl Authenticator {
     ///
     /// # Errors
     /// As [`Self::authenticate`]. A cookie that is not valid counts as none.
-    // RENAME: authenticate_web_ui
-    pub async fn authenticate_visitor(
+    pub async fn authenticate_web_ui(
         &self,
         headers: &HeaderMap,
         client: &Client,
         now: u64,
     ) -> Result<Caller, Error> {
-        let caller = self.web_ui_caller(headers, now).at(client.address);
+        let caller = self.web_ui_caller(headers, now).with_address(client.address);
         if let Some(identities) = &self.identities
             && caller.credential == Credential::None
             && let Some(cookie) = cookies(headers, SESSION_COOKIE).next()
             && let Some(visitor) = identities.session(cookie, now).await
         {
             identities.check_certificate(client)?;
-            return Ok(visitor.at(client.address));
+            return Ok(visitor.with_address(client.address));
         }
         self.apply_policy(caller, headers, client).await
     }
@@ -196,8 +196,7 @@ impl Authenticator {
     }
 
     /// The caller for a share link, if its `token` opens the build with the id `build`.
-    // RENAME: authenticate_share_link
-    pub fn guest(&self, token: &str, build: &str, now: u64) -> Option<Caller> {
+    pub fn authenticate_share_link(&self, token: &str, build: &str, now: u64) -> Option<Caller> {
         let accepts =
             |secret: &SharedSecret| secret.key.accepts(token, TokenPurpose::Build(build), now);
         let is_of_cluster =
@@ -219,8 +218,7 @@ impl Authenticator {
 
     /// The token of a share link for `build`, signed with the header value that `caller` knows, or else with the
     /// cluster's secret. `None` if the caller needed no credential.
-    // RENAME: share_link_token
-    pub fn share(&self, caller: &Caller, build: &str, expires: u64) -> Option<String> {
+    pub fn share_link_token(&self, caller: &Caller, build: &str, expires: u64) -> Option<String> {
         let id = match caller.credential {
             Credential::Header(id) | Credential::Session(id) => id,
             Credential::Token | Credential::TokenSession(_) | Credential::Certificate => {
@@ -266,7 +264,7 @@ fn sent_as_token(secrets: &[SharedSecret], headers: &HeaderMap) -> Option<Creden
 }
 
 fn web_ui_caller_with(credential: Credential) -> Caller {
-    Caller::new(Interface::Pages, credential)
+    Caller::new(Interface::WebUi, credential)
 }
 
 #[cfg(test)]
@@ -302,8 +300,8 @@ mod tests {
             let caller = both.web_ui_caller(&cookie, 1);
             assert!(matches!(caller.credential, Credential::Session(_)));
             assert_eq!(rotated.web_ui_caller(&cookie, 1).credential != Credential::None, survives);
-            let link = both.share(&caller, "one", 9).unwrap();
-            assert_eq!(rotated.guest(&link, "one", 1).is_some(), survives);
+            let link = both.share_link_token(&caller, "one", 9).unwrap();
+            assert_eq!(rotated.authenticate_share_link(&link, "one", 1).is_some(), survives);
         }
     }
 
@@ -312,10 +310,12 @@ mod tests {
         let authenticator = accepting(&["secret"]);
         let cookie = session(&authenticator.sign_in("secret", 9).unwrap());
         assert_eq!(authenticator.api_caller(&cookie, None), Caller::ANONYMOUS);
-        let link = authenticator.share(&authenticator.web_ui_caller(&cookie, 1), "one", 9).unwrap();
-        assert_eq!(authenticator.guest(&link, "two", 1), None);
-        let guest = authenticator.guest(&link, "one", 1).unwrap();
-        assert_eq!(authenticator.share(&guest, "two", 9), None);
+        let link = authenticator
+            .share_link_token(&authenticator.web_ui_caller(&cookie, 1), "one", 9)
+            .unwrap();
+        assert_eq!(authenticator.authenticate_share_link(&link, "two", 1), None);
+        let guest = authenticator.authenticate_share_link(&link, "one", 1).unwrap();
+        assert_eq!(authenticator.share_link_token(&guest, "two", 9), None);
     }
 
     #[test]
@@ -323,7 +323,7 @@ mod tests {
         let open = Authenticator::new(&AccessRules { open_pages: true, ..rules(&["secret"]) });
         assert_eq!((open.header_name(), open.sign_in_header_name()), (Some("x-key"), None));
         let headers = HeaderMap::from_iter([("x-key".parse().unwrap(), "secret".parse().unwrap())]);
-        assert_eq!(open.share(&open.web_ui_caller(&headers, 1), "one", 9), None);
+        assert_eq!(open.share_link_token(&open.web_ui_caller(&headers, 1), "one", 9), None);
         assert_eq!(open.sign_in("secret", 9), None);
     }
 }

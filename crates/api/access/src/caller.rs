@@ -28,8 +28,7 @@ pub enum Interface {
     /// The gRPC services and the routes for operators.
     Api,
     /// The web UI, which also accepts the tokens that browsers can send.
-    // RENAME: WebUi
-    Pages,
+    WebUi,
 }
 
 /// The valid credential that a request carried.
@@ -82,8 +81,7 @@ impl Caller {
 
     /// The same caller, with the address that the audit table records.
     #[must_use]
-    // RENAME: with_address
-    pub fn at(self, address: Option<IpAddr>) -> Self {
+    pub fn with_address(self, address: Option<IpAddr>) -> Self {
         Self { address, ..self }
     }
 

@@ -5,7 +5,7 @@
 //! | `token-HASH.json` | a [`StoredToken`]. Deleting it revokes the token |
 //! | `revoked-HASH.json` | the same without a person's claims, written before a token is deleted. It tells a revocation from a loss, and outlasts a restored backup. |
 //! | `secret-RANDOM.json` | a key that signs sessions and share links |
-//! | `distrust-NUMBER-RANDOM.json` | a [`Distrusted`]. Of those with the same writer, the last name counts |
+//! | `distrust-NUMBER-RANDOM.json` | a [`DistrustedWriter`]. Of those with the same writer, the last name counts |
 //! | `changed` | random digits, rewritten after each change of the others |
 
 use std::{fmt, time::UNIX_EPOCH};
@@ -143,7 +143,7 @@ pub(crate) struct Person {
     pub(crate) claims: Claims,
 }
 
-/// The part of a result's [`Provenance`] that a [`Distrusted`] names.
+/// The part of a result's [`Provenance`] that a [`DistrustedWriter`] names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WriterKind {
@@ -169,8 +169,7 @@ impl fmt::Display for WriterKind {
 
 /// A writer whose earlier results are cache misses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME: DistrustedWriter
-pub struct Distrusted {
+pub struct DistrustedWriter {
     /// What `name` is compared with.
     pub kind: WriterKind,
     /// A whole name, or the start of names followed by `*`.
@@ -179,7 +178,7 @@ pub struct Distrusted {
     pub before_ns: u64,
 }
 
-impl Distrusted {
+impl DistrustedWriter {
     pub(crate) fn matches(&self, writer: &Provenance) -> bool {
         let is = |name: &str| !name.is_empty() && bbb_rows::InstanceSet::matches(&self.name, name);
         match self.kind {
@@ -196,5 +195,5 @@ impl Distrusted {
 pub(crate) enum AccessEntry {
     Token(StoredToken),
     Secret(String),
-    Distrust(Distrusted),
+    Distrust(DistrustedWriter),
 }

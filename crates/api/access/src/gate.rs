@@ -121,7 +121,7 @@ impl Gate {
         }
         let rights = self.authorize(caller, instance, needed)?;
         let scope = caller.scope(instance);
-        let may_upload = rights.allow(Rights::UPLOAD);
+        let may_upload = rights.allows_any(Rights::UPLOAD);
         let mut stores = if may_upload && scope.is_none() {
             self.0.writable.get(instance)
         } else {
@@ -133,7 +133,7 @@ impl Gate {
             let scoped = Scoped::new(stores.action_cache, Arc::clone(&name), scope.lifetime);
             stores.action_cache = Arc::new(WithoutRemoved { scoped, scope: name, removals });
         }
-        if rights.allow(Rights::EXECUTE) && !rights.allow(Rights::NETWORK) {
+        if rights.allows_any(Rights::EXECUTE) && !rights.allows_any(Rights::NETWORK) {
             stores.action_cache = Arc::new(WithOffline(stores.action_cache));
         }
         Ok(stores)
@@ -146,17 +146,17 @@ impl Gate {
     pub fn removals(&self, caller: &Caller, instance: &InstanceName) -> Result<Removals> {
         let rights = self.authorize(caller, instance, Rights::READ.with(Rights::ADMIN))?;
         let instances =
-            if rights.allow(Rights::ADMIN) { &*self.0.writable } else { &self.0.read_only };
+            if rights.allows_any(Rights::ADMIN) { &*self.0.writable } else { &self.0.read_only };
         Ok(Removals { shared: instances.get(instance).action_cache })
     }
 
     /// Read-only stores, except for what `rights` allow to write.
     fn restricted(&self, instance: &InstanceName, rights: Rights) -> Stores {
         let mut stores = self.0.read_only.get(instance);
-        if rights.allow(Rights::STORE_BLOBS) {
+        if rights.allows_any(Rights::STORE_BLOBS) {
             let writable = self.0.writable.get(instance);
             stores.cas = writable.cas;
-            if rights.allow(Rights::UPLOAD) {
+            if rights.allows_any(Rights::UPLOAD) {
                 stores.action_cache = writable.action_cache;
             }
         }
@@ -184,8 +184,7 @@ impl Gate {
     }
 
     /// Records in `result` that `caller` uploads it for `invocation`, whatever the client has claimed there.
-    // RENAME: attach_provenance
-    pub fn attest(
+    pub fn attach_provenance(
         &self,
         caller: &Caller,
         instance: &InstanceName,
@@ -194,14 +193,13 @@ impl Gate {
     ) {
         if self.0.node.is_some() {
             let invocation = invocation.to_owned();
-            Provenance { invocation, is_uploaded: true, ..self.writer(caller, instance) }
+            Provenance { invocation, is_uploaded: true, ..self.provenance(caller, instance) }
                 .attach(result);
         }
     }
 
     /// Names `caller` and this node as the writers of something in `instance`.
-    // RENAME: provenance
-    pub fn writer(&self, caller: &Caller, instance: &InstanceName) -> Provenance {
+    pub fn provenance(&self, caller: &Caller, instance: &InstanceName) -> Provenance {
         Provenance {
             identity: caller.name().to_owned(),
             scope: caller.scope_name(instance).to_owned(),
@@ -236,7 +234,7 @@ impl Gate {
         needed: Rights,
     ) -> Result<Rights> {
         let rights = self.0.policy.rights(caller, instance);
-        if rights.allow(needed) {
+        if rights.allows_any(needed) {
             return Ok(rights);
         }
         let name = instance.as_str();
@@ -255,12 +253,12 @@ impl Gate {
                     identity.name()
                 )
             }
-            None if rights.allow(Rights::READ) => {
+            None if rights.allows_any(Rights::READ) => {
                 format!("this client may only read the instance {name:?}")
             }
             None => format!("this client may not use the instance {name:?}"),
         };
-        self.0.audit.refusal(caller, needed, name, &reason);
+        self.0.audit.record_refusal(caller, needed, name, &reason);
         Err(Error::Denied(reason))
     }
 }
@@ -290,7 +288,7 @@ mod tests {
     use async_trait::async_trait;
     use bbb_digest::{Digest, Function};
     use bbb_store::{
-        Blob, Namespace, Record, Source, TreeCache, Trees, Wanted, conformance::MemoryRecords,
+        Blob, Namespace, ReadOptions, Record, Source, TreeCache, Trees, conformance::MemoryRecords,
     };
     use futures::{StreamExt as _, executor::block_on, stream};
     use http::HeaderMap;
@@ -303,7 +301,7 @@ mod tests {
 
     #[async_trait]
     impl Cas for Sink {
-        async fn get(&self, digest: Digest, _: Wanted) -> Result<Blob> {
+        async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
             Err(Error::Missing(digest))
         }
 

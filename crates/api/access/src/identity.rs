@@ -104,7 +104,7 @@ impl Identity {
 
     /// Which actions it gets as a worker. Only the first rule that matches counts for that.
     pub fn work_rule(&self) -> Option<&Arc<WorkRule>> {
-        self.grants.first().filter(|grant| grant.rights.allow(Rights::WORK))?.work.as_ref()
+        self.grants.first().filter(|grant| grant.rights.allows_any(Rights::WORK))?.work.as_ref()
     }
 
     /// Whether a rule names this identity's credential.
@@ -128,20 +128,23 @@ impl Identity {
         if !self.grants.last().is_some_and(Grant::covers_all) {
             return Rights::NONE;
         }
-        self.grants.iter().fold(Rights::ALL, |common, grant| common.within(grant.rights))
+        self.grants.iter().fold(Rights::ALL, |common, grant| common.intersection(grant.rights))
     }
 
     /// The instances in which it has `right`.
     pub fn instances_with(&self, right: Rights) -> InstanceSet {
         let patterns = self.grants.iter().flat_map(|grant| {
-            grant.instances.iter().map(move |pattern| (pattern.clone(), grant.rights.allow(right)))
+            grant
+                .instances
+                .iter()
+                .map(move |pattern| (pattern.clone(), grant.rights.allows_any(right)))
         });
         InstanceSet(patterns.collect())
     }
 
     /// The scope of the first rule that grants `right`.
     pub fn scope_with(&self, right: Rights) -> Option<&Scope> {
-        self.grants.iter().find(|grant| grant.rights.allow(right))?.scope.as_ref()
+        self.grants.iter().find(|grant| grant.rights.allows_any(right))?.scope.as_ref()
     }
 }
 

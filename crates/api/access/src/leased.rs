@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::Action;
 use bbb_store::{
-    Blob, Cas, CasExt as _, Closed, Error, MAX_MESSAGE_BYTES, Result, Source, SourceStream, Stores,
-    TreeError, Wanted,
+    Blob, Cas, CasExt as _, DenyAll, Error, MAX_MESSAGE_BYTES, ReadOptions, Result, Source,
+    SourceStream, Stores, TreeError,
 };
 use quick_cache::{Weighter, sync::Cache};
 use tokio::sync::OnceCell;
@@ -42,8 +42,8 @@ impl InputsCache {
     /// `stores` as the worker with `ticket` sees them. The trees need no layer, because no call for workers reads them.
     pub(crate) fn leased(self: &Arc<Self>, stores: Stores, ticket: Arc<Ticket>) -> Stores {
         Stores {
-            action_cache: Arc::new(Closed),
-            records: Arc::new(Closed),
+            action_cache: Arc::new(DenyAll),
+            records: Arc::new(DenyAll),
             trees: Arc::clone(&stores.trees),
             cas: Arc::new(LeasedCas {
                 stores,
@@ -103,7 +103,7 @@ impl LeasedCas {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for LeasedCas {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         if !self.may_read(digest).await? {
             return Err(Error::Denied(format!(
                 "the blob {digest} is no input of the leased action"

@@ -59,10 +59,10 @@ impl ByIdentity {
         match caller.interface() {
             Interface::Api => rights,
             // The web UI shows blobs, and writes none.
-            Interface::Pages if rights.allow(Rights::PAGES) => {
-                rights.within(Rights::PAGES.with(Rights::ADMIN)).with(Rights::READ)
+            Interface::WebUi if rights.allows_any(Rights::PAGES) => {
+                rights.intersection(Rights::PAGES.with(Rights::ADMIN)).with(Rights::READ)
             }
-            Interface::Pages => rights.within(Rights::ADMIN),
+            Interface::WebUi => rights.intersection(Rights::ADMIN),
         }
     }
 }

@@ -5,8 +5,8 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    ActionCache, ActionResult, Blob, Cas, Error, Records, Result, Section, Source, SourceStream,
-    Stores, Wanted,
+    ActionCache, ActionResult, Blob, Cas, Error, ReadOptions, Records, Result, Section, Source,
+    SourceStream, Stores,
 };
 
 /// The same stores, with every write refused. Trees need no layer, because they only read.
@@ -29,7 +29,7 @@ fn refusal() -> Error {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadOnly<dyn Cas> {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.0.get(digest, wanted).await
     }
 

@@ -29,7 +29,8 @@ use self::rules::{CHANGE_STAMP, EntryList, EntryRules, is_revoked};
 use crate::{
     Error,
     entries::{
-        AccessEntry, Distrusted, StoredToken, TokenHash, TokenKind, WriterKind, now, random_hex,
+        AccessEntry, DistrustedWriter, StoredToken, TokenHash, TokenKind, WriterKind, now,
+        random_hex,
     },
     identity::qualified_name,
     signed_token::SigningKey,
@@ -53,7 +54,7 @@ pub(crate) struct AccessSnapshot {
     pub(crate) revoked: HashMap<TokenHash, StoredToken>,
     /// The signing keys. Nodes that start at the same time each create one; the first signs, and all are accepted.
     pub(crate) keys: Vec<SigningKey>,
-    pub(crate) distrusted: Vec<Distrusted>,
+    pub(crate) distrusted: Vec<DistrustedWriter>,
 }
 
 /// The stored entries, with an in-memory snapshot from which requests are answered.
@@ -162,7 +163,7 @@ impl AccessStore {
         self.write_stamp().await
     }
 
-    pub(crate) async fn put_distrusted(&self, distrusted: Distrusted) -> Result<(), Error> {
+    pub(crate) async fn put_distrusted(&self, distrusted: DistrustedWriter) -> Result<(), Error> {
         // A number instead of a time orders the entries, because the nodes' clocks may differ.
         let number_of =
             |name: &String| name.strip_prefix("distrust-")?.split('-').next()?.parse::<u64>().ok();
@@ -328,7 +329,7 @@ mod tests {
     async fn deleted_entries_are_reported_and_a_distrusted_writer_is_stored_again() {
         let store = Arc::new(InMemory::new());
         let registry = AccessStore::open(store.clone(), None).await.unwrap();
-        let writer = Distrusted { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
+        let writer = DistrustedWriter { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
         registry.put_distrusted(writer.clone()).await.unwrap();
         registry.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
         let all = store.list(None).map_ok(|meta| meta.location).boxed();
@@ -348,8 +349,8 @@ mod tests {
     async fn a_disk_shows_what_was_deleted_while_no_node_ran() {
         let [store, emptied, disk] = [(); 3].map(|()| Arc::new(InMemory::new()));
         let registry = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
-        let writer = Distrusted { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
-        let withdrawal = Distrusted { before_ns: 0, ..writer.clone() };
+        let writer = DistrustedWriter { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
+        let withdrawal = DistrustedWriter { before_ns: 0, ..writer.clone() };
         for entry in [&writer, &withdrawal, &writer] {
             registry.put_distrusted(entry.clone()).await.unwrap();
         }

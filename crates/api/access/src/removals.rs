@@ -54,8 +54,7 @@ impl Removals {
     ///
     /// # Errors
     /// If the store fails.
-    // RENAME: is_removed
-    pub async fn covers(&self, key: Digest, result: &ActionResult) -> Result<bool> {
+    pub async fn is_removed(&self, key: Digest, result: &ActionResult) -> Result<bool> {
         let written_ms = |result| Provenance::of(result).map_or(0, |it| it.written_ms);
         let marker = self.shared.get(Scoped::key(REMOVED, key)).await?;
         Ok(marker.as_deref().is_some_and(|marker| written_ms(result) <= written_ms(marker)))
@@ -69,7 +68,7 @@ impl ActionCache for WithoutRemoved {
         let Some(result) = self.scoped.get(action).await? else { return Ok(None) };
         let is_own = Provenance::of(&result)
             .is_some_and(|it| *it.reused.map_or(it.scope, |reused| reused.scope) == *self.scope);
-        if is_own && self.removals.covers(action, &result).await? {
+        if is_own && self.removals.is_removed(action, &result).await? {
             return self.removals.shared.get(action).await;
         }
         Ok(Some(result))

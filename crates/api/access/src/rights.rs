@@ -59,20 +59,18 @@ impl Rights {
 
     /// The intersection.
     #[must_use]
-    // RENAME: intersection
-    pub const fn within(self, other: Self) -> Self {
+    pub const fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
     /// Whether these rights have one of `needed`, or nothing is needed.
-    // RENAME: allows_any
-    pub const fn allow(self, needed: Self) -> bool {
+    pub const fn allows_any(self, needed: Self) -> bool {
         needed.0 == 0 || self.0 & needed.0 != 0
     }
 
     /// The names, joined by `separator`.
     pub fn joined(self, separator: &str) -> String {
-        let named = Self::NAMED.into_iter().filter(|(_, right)| self.allow(*right));
+        let named = Self::NAMED.into_iter().filter(|(_, right)| self.allows_any(*right));
         named.map(|(name, _)| name).collect::<Vec<_>>().join(separator)
     }
 }

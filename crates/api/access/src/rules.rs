@@ -70,10 +70,10 @@ impl Policy for AccessRules {
             (Interface::Api, Credential::Node) => Rights::ALL,
             (Interface::Api, credential) => self
                 .rights_by_header(credential)
-                .within(self.rights_by_certificate(caller.certificate_name())),
-            (Interface::Pages, Credential::None) if self.protects_web_ui() => Rights::NONE,
+                .intersection(self.rights_by_certificate(caller.certificate_name())),
+            (Interface::WebUi, Credential::None) if self.protects_web_ui() => Rights::NONE,
             // The web UI changes nothing in the cluster.
-            (Interface::Pages, _) => Rights::READER,
+            (Interface::WebUi, _) => Rights::READER,
         }
     }
 

@@ -8,7 +8,7 @@ use bbb_reapi::{function_code, function_from_code};
 use prost::Message as _;
 
 use crate::{
-    identities::{Identities, seals::Sealed},
+    identities::{Identities, seals::SealedKind},
     identity::Identity,
     ticket::{BlobKey, Ticket},
 };
@@ -62,7 +62,7 @@ impl Ticket {
             issuer: *THIS_ISSUER,
         };
         Some(URL_SAFE_NO_PAD.encode(identities.seal(
-            Sealed::Ticket,
+            SealedKind::Ticket,
             worker,
             &encoded.encode_to_vec(),
         )?))
@@ -71,7 +71,7 @@ impl Ticket {
     /// The ticket in `text`, expired or not, if a node has issued it for `worker`.
     pub fn verify(identities: &Identities, worker: &Identity, text: &[u8]) -> Option<Self> {
         let plain =
-            identities.unseal(Sealed::Ticket, worker, &URL_SAFE_NO_PAD.decode(text).ok()?)?;
+            identities.unseal(SealedKind::Ticket, worker, &URL_SAFE_NO_PAD.decode(text).ok()?)?;
         let encoded = EncodedTicket::decode(&*plain).ok()?;
         let function = function_from_code(encoded.function)?;
         Some(Self {

@@ -13,7 +13,7 @@ use bbb_sync::Backoff;
 use object_store::ObjectStore;
 use tokio::time::sleep;
 
-use crate::{Error, entries::Distrusted, registry::AccessStore};
+use crate::{Error, entries::DistrustedWriter, registry::AccessStore};
 
 /// The store does not repeat failed requests, and a single fault must not keep a node from starting.
 const START_RETRIES: u32 = 8;
@@ -68,7 +68,7 @@ impl DistrustedWriters {
     }
 
     /// All distrusted writers.
-    pub fn all(&self) -> Vec<Distrusted> {
+    pub fn all(&self) -> Vec<DistrustedWriter> {
         self.registry.snapshot().distrusted.clone()
     }
 

@@ -4,7 +4,7 @@ use std::{collections::HashMap, io::Write as _};
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{Cas as _, Wanted};
+use bbb_store::{Cas as _, ReadOptions};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, StatusCode};
@@ -87,7 +87,7 @@ impl CacheClient {
     ) -> anyhow::Result<Vec<(Digest, Vec<u8>)>> {
         let read = async |batch: Vec<Digest>| match *batch {
             [digest] if digest.size_bytes() > MAX_BATCHED_BYTES => {
-                let blob = self.cas().get(digest, Wanted::ALL).await?;
+                let blob = self.cas().get(digest, ReadOptions::ALL).await?;
                 Ok(vec![(digest, blob.into_bytes().await?.into())])
             }
             _ => self.read_batch(&batch).await,
@@ -169,7 +169,7 @@ impl CacheClient {
         progress: &Progress,
     ) -> anyhow::Result<()> {
         let Some((first, others)) = destinations.split_first() else { return Ok(()) };
-        let mut pieces = self.cas().get(digest, Wanted::ALL).await?.into_stream();
+        let mut pieces = self.cas().get(digest, ReadOptions::ALL).await?.into_stream();
         let mut file = first.temporary()?;
         while let Some(piece) = pieces.try_next().await? {
             file.write_all(&piece).with_context(|| cannot_write(&first.path))?;

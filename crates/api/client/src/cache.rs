@@ -17,8 +17,8 @@ use std::{
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_tool_wire::{
-    BlobName,
-    files::{Found, TOOL, Wanted},
+    WireDigest,
+    files::{RestoreRequest, RestoreResponse, TOOL},
 };
 
 use self::{paths::SavedPaths, restore::PartlyWritten, scan::TreeScan};
@@ -99,7 +99,7 @@ struct ClusterArgs {
     server: ServerArgs,
 }
 
-type Saved = bbb_tool_wire::files::Saved<SavedPaths>;
+type Saved = bbb_tool_wire::files::SavedTree<SavedPaths>;
 
 /// Why an entry cannot be restored here without harm. It is found before anything is written, and makes a miss.
 #[derive(Debug)]
@@ -200,8 +200,8 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
     };
     let saved = Saved {
         key,
-        root: BlobName::of(scan.root),
-        attributes: Some(BlobName::of(attributes)),
+        root: WireDigest::of(scan.root),
+        attributes: Some(WireDigest::of(attributes)),
         paths,
         content_bytes: scan.content_bytes,
     };
@@ -276,9 +276,10 @@ async fn look_up(
     paths: &SavedPaths,
     fallbacks: &[String],
 ) -> anyhow::Result<Vec<Saved>> {
-    let wanted = Wanted { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
+    let wanted = RestoreRequest { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
     let found = blobs.post(TOOL, "restore", &wanted).await?;
-    let found: Option<Found<SavedPaths>> = serde_json::from_str(&found).context(INVALID_ENTRY)?;
+    let found: Option<RestoreResponse<SavedPaths>> =
+        serde_json::from_str(&found).context(INVALID_ENTRY)?;
     Ok(found.into_iter().flat_map(|it| it.earlier.into_iter().chain([it.latest])).collect())
 }
 

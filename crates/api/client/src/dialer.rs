@@ -79,10 +79,10 @@ impl Dialer {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.timeout));
         let socket = match self.proxy.clone() {
-            Some(Proxy { uri, login, .. }) => {
+            Some(Proxy { uri, authorization, .. }) => {
                 let mut tunnel = Tunnel::new(uri, tcp);
-                if let Some(login) = login {
-                    tunnel = tunnel.with_auth(login);
+                if let Some(authorization) = authorization {
+                    tunnel = tunnel.with_auth(authorization);
                 }
                 tunnel.oneshot(self.uri.clone()).await?
             }

@@ -18,7 +18,7 @@ use std::{
 use anyhow::Context as _;
 use bbb_digest::InstanceName;
 use bbb_tool_wire::{
-    BlobName,
+    WireDigest,
     go::{MAX_BATCH, Output, TOOL},
 };
 use futures::{SinkExt as _, StreamExt as _, channel::mpsc, executor::block_on, future::join};
@@ -155,7 +155,7 @@ impl Session {
                     let made_in = self.counts().misses.get(&action).map(Instant::elapsed);
                     let output = Output {
                         action,
-                        blob: BlobName::of(digest),
+                        blob: WireDigest::of(digest),
                         id: output_id,
                         made_in_us: made_in.unwrap_or_default().as_micros() as u64,
                         made_at_ns: now_ns(),

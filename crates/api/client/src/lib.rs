@@ -45,11 +45,11 @@ pub use bazelrc::{BazelOptions, read_bazelrc};
 pub use completions::CompletionsArgs;
 pub use connection::{Connection, RenewedCredential};
 pub use remote_cas::{LocalBlob, RemoteCas};
-pub use replay::{ImageRunner, InImage};
+pub use replay::{ImageCommand, ImageRunner};
 pub use server::ServerArgs;
 pub use tls::TlsArgs;
 pub use variables::{flag_of_variable, flags_from_variables};
-pub use worker_server::{NoAnswer, WorkerServer};
+pub use worker_server::{TransportFailure, WorkerServer};
 
 /// The release, with its commit if the sources name one: `1.2.3+0123abcd`.
 pub const VERSION: &str = env!("VERSION_WITH_COMMIT");

@@ -8,7 +8,7 @@ use std::{fmt, io, ops::Range, sync::Arc};
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{BlobResource, Compressor};
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, Result, Source, Wanted, checked::verify_read,
+    Blob, Cas, Content, Encoding, Error, ReadOptions, Result, Source, checked::verify_read,
 };
 use futures::{StreamExt as _, stream};
 
@@ -70,7 +70,7 @@ impl RemoteCas {
 
 #[tonic::async_trait]
 impl Cas for RemoteCas {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         if !wanted.is_all() {
             return Err(unsupported());
         }

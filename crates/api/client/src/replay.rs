@@ -20,11 +20,11 @@ use anyhow::Context as _;
 use bbb_action_diff::{Error, Printable, load_action, read_action, read_command, read_directory};
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{Command, FileNode};
-use bbb_store::{Cas, Wanted};
+use bbb_store::{Cas, ReadOptions};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use tokio::io::AsyncWriteExt as _;
 
-pub use self::in_image::{ImageRunner, InImage};
+pub use self::in_image::{ImageCommand, ImageRunner};
 use crate::{digest, remote_cas::RemoteCas, server::ServerArgs};
 
 const CONCURRENT_READS: usize = 32;
@@ -201,7 +201,7 @@ impl Inputs {
 }
 
 async fn download_blob(cas: &dyn Cas, digest: Digest, path: &Path) -> anyhow::Result<fs::File> {
-    let mut pieces = cas.get(digest, Wanted::ALL).await?.into_stream();
+    let mut pieces = cas.get(digest, ReadOptions::ALL).await?.into_stream();
     let mut file = tokio::fs::File::create_new(path).await?;
     while let Some(piece) = pieces.try_next().await? {
         file.write_all(&piece).await?;

@@ -245,9 +245,10 @@ async fn github_token(url: &str, request_token: &str) -> anyhow::Result<String> 
     }
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
     let mut client = reqwest::Client::builder().no_proxy();
-    if let Some(Proxy { uri, login, .. }) = Proxy::for_target(&url.parse()?)? {
+    if let Some(Proxy { uri, authorization, .. }) = Proxy::for_target(&url.parse()?)? {
         let proxy = reqwest::Proxy::all(uri.to_string())?;
-        client = client.proxy(login.into_iter().fold(proxy, reqwest::Proxy::custom_http_auth));
+        client =
+            client.proxy(authorization.into_iter().fold(proxy, reqwest::Proxy::custom_http_auth));
     }
     let client = client.build()?;
     let lost = |error: reqwest::Error| CallError::Unavailable(root_cause(&error));

@@ -87,13 +87,13 @@ impl TlsArgs {
 pub(crate) fn explain(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => Some(
-            "its certificate is from an unknown authority; give that authority's with --tls_certificate",
+            "its certificate is from an unknown CA; give that CA's certificate with --tls_certificate",
         ),
         rustls::Error::InvalidCertificate(CertificateError::Other(other))
             if other.to_string().contains("CaUsedAsEndEntity") =>
         {
             Some(
-                "its certificate is marked as an authority's, which only some clients accept; \
+                "its certificate is marked as a CA certificate, which only some clients accept; \
                  make it with `-addext basicConstraints=CA:FALSE`",
             )
         }

@@ -24,13 +24,11 @@ pub struct WorkerServer(ServerArgs);
 
 /// Why a call had no answer.
 #[derive(Debug)]
-// RENAME: TransportFailure
-pub struct NoAnswer {
+pub struct TransportFailure {
     /// One line for the operator.
     pub message: String,
     /// Whether TLS has refused the other side.
-    // RENAME: is_tls_error
-    pub is_of_certificate: bool,
+    pub is_tls_error: bool,
 }
 
 impl WorkerServer {
@@ -77,15 +75,15 @@ impl WorkerServer {
     }
 }
 
-impl NoAnswer {
+impl TransportFailure {
     /// `None` if `status` is the answer of a node or a proxy.
     pub fn of(status: &Status) -> Option<Self> {
         let source = std::error::Error::source(status)?;
         Some(match anyhow::Chain::new(source).find_map(|cause| cause.downcast_ref()) {
             Some(CannotConnect { message, is_final }) => {
-                Self { message: message.clone(), is_of_certificate: *is_final }
+                Self { message: message.clone(), is_tls_error: *is_final }
             }
-            None => Self { message: connection_lost(source).to_string(), is_of_certificate: false },
+            None => Self { message: connection_lost(source).to_string(), is_tls_error: false },
         })
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_access::{Distrusted, DistrustedWriters};
+use bbb_access::{DistrustedWriter, DistrustedWriters};
 use bbb_grpc::execution::{CacheState, CacheStateSource};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Provenance, Reused, TrustCutoff};
@@ -232,13 +232,16 @@ impl TrustCutoff for Distrust {
             return !self.serves_reused || self.shortcut_bans.bans_reuse(command, scope).await;
         }
         bbb_access::Removals::is_tombstone(writer)
-            || !writer.warm_tool.is_empty()
-                && self.shortcut_bans.bans_persistent_worker(&writer.warm_tool, &writer.scope).await
+            || !writer.persistent_tool.is_empty()
+                && self
+                    .shortcut_bans
+                    .bans_persistent_worker(&writer.persistent_tool, &writer.scope)
+                    .await
     }
 }
 
 /// One sentence for operators about a distrusted writer.
-pub fn describe_writer(Distrusted { kind, name, before_ns }: &Distrusted) -> String {
+pub fn describe_writer(DistrustedWriter { kind, name, before_ns }: &DistrustedWriter) -> String {
     let before = cutoff_time::format(UNIX_EPOCH + Duration::from_nanos(*before_ns));
     format!("Results that the {kind} {name:?} wrote before {before} are cache misses.")
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_grpc::execution::StoppedCommands;
+use bbb_grpc::execution::ReuseBans;
 use bbb_lifecycle::TaskGroup;
 use bbb_reads::CommandKey;
 use bbb_rows::RecheckRow;
@@ -115,7 +115,7 @@ impl ShortcutBans {
     pub fn ban_shortcut_of(&self, writer: &Provenance, row: &RecheckRow) {
         let name = match &writer.reused {
             Some(reused) => object_name(&reused.command, &reused.scope),
-            None => object_name(&writer.warm_tool, &writer.scope),
+            None => object_name(&writer.persistent_tool, &writer.scope),
         };
         let evidence = Evidence {
             since: now_seconds(),
@@ -210,8 +210,8 @@ impl ShortcutBans {
 }
 
 #[async_trait::async_trait]
-impl StoppedCommands for ShortcutBans {
-    async fn contains(&self, command: &str, scope: &str) -> bool {
+impl ReuseBans for ShortcutBans {
+    async fn is_banned(&self, command: &str, scope: &str) -> bool {
         self.bans_reuse(command, scope).await
     }
 }

@@ -8,12 +8,12 @@ use async_trait::async_trait;
 use bbb_client::LocalBlob;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, LocalFiles, PinnedBlob, Result, Source, SourceContent,
-    Wanted, checked::verify_read,
+    Blob, Cas, Content, Encoding, Error, LocalFiles, PinnedBlob, ReadOptions, Result, Source,
+    SourceContent, checked::verify_read,
 };
 use bbb_sync::SingleFlight;
 use bbb_tiers::{ChunkOrigins, ChunkSource};
-use bbb_work_wire::MAX_ENCLOSED_BYTES;
+use bbb_work_wire::MAX_INLINE_OUTPUT_BYTES;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
@@ -46,7 +46,7 @@ impl LeasedBlobs {
         match call.await {
             // The lease of the other task may have ended.
             Err(_) if is_joined => self.download(digest).await,
-            done => done.map_err(|error| error.again()),
+            done => done.map_err(|error| error.duplicate()),
         }
     }
 
@@ -83,7 +83,7 @@ fn whole(digest: Digest, content: Content) -> Blob {
 
 #[async_trait]
 impl Cas for LeasedBlobs {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         match self.local.get(digest, wanted).await {
             Err(Error::Missing(_)) => {}
             found => return found,
@@ -114,7 +114,7 @@ impl Cas for LeasedBlobs {
                 ));
             }
         };
-        if digest.size_bytes() <= MAX_ENCLOSED_BYTES {
+        if digest.size_bytes() <= MAX_INLINE_OUTPUT_BYTES {
             return self.put_small(digest, read_small(&output, digest).await?).await;
         }
         self.transfers.upload(&self.lease, digest, output).await?;

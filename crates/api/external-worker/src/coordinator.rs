@@ -1,4 +1,4 @@
-//! [`RemoteCoordinator`]: implements [`LeaseHolder`] for an external worker. Blobs go through the local cache to the cluster's CAS; results and logs go over the stream to the node that the worker has dialled.
+//! [`RemoteCoordinator`]: implements [`Coordinator`] for an external worker. Blobs go through the local cache to the cluster's CAS; results and logs go over the stream to the node that the worker has dialled.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -7,10 +7,13 @@ use bbb_digest::Digest;
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{OperationId, Outcome, Task};
-use bbb_store::{Closed, LocalFiles, Stores, TreeCache, Trees};
+use bbb_store::{DenyAll, LocalFiles, Stores, TreeCache, Trees};
 use bbb_tiers::{ChunkOrigins, TiersSettings};
 use bbb_work_wire::proto::{self, answer::Answer, question::Question};
-use bbb_worker::{Error, FinishedRun, LeaseHolder, LiveLogs, Outputs, RunFacts, WarmRun};
+use bbb_worker::{
+    Coordinator, Error, ExecutionFacts, FinishedExecution, LiveLogs, PersistentExecution,
+    UploadState,
+};
 
 use crate::{
     blobs::{Fetches, LeasedBlobs},
@@ -62,15 +65,15 @@ impl RemoteCoordinator {
 }
 
 #[async_trait]
-impl LeaseHolder for RemoteCoordinator {
+impl Coordinator for RemoteCoordinator {
     fn stores(&self, task: &Task) -> Stores {
         let cas = self.blobs(task);
         let trees =
             Trees::new(cas.lease.instance.clone(), Arc::clone(&cas) as _, Arc::clone(&self.trees));
         Stores {
             cas,
-            action_cache: Arc::new(Closed),
-            records: Arc::new(Closed),
+            action_cache: Arc::new(DenyAll),
+            records: Arc::new(DenyAll),
             trees: Arc::new(trees),
         }
     }
@@ -89,13 +92,12 @@ impl LeaseHolder for RemoteCoordinator {
     }
 
     /// The facts travel with the report of the outcome, which has the result.
-    async fn record(&self, execution: FinishedRun<'_>, _: Outputs) -> Result<(), Error> {
-        let RunFacts { is_cacheable, had_network, was_denied_network, is_hermetic, warm, .. } =
-            execution.facts.clone();
-        let warm = warm.map(|WarmRun { tool, is_reused, follows_edit }| proto::WarmRun {
-            tool,
-            is_reused,
-            follows_edit,
+    async fn record(&self, execution: FinishedExecution<'_>, _: UploadState) -> Result<(), Error> {
+        let ExecutionFacts {
+            is_cacheable, had_network, was_denied_network, is_hermetic, warm, ..
+        } = execution.facts.clone();
+        let warm = warm.map(|PersistentExecution { tool, is_reused, follows_edit }| {
+            proto::WarmRun { tool, is_reused, follows_edit }
         });
         let facts =
             proto::RunFacts { is_cacheable, had_network, was_denied_network, is_hermetic, warm };
@@ -104,7 +106,7 @@ impl LeaseHolder for RemoteCoordinator {
     }
 
     /// Without an answer the tool counts as banned, because a plain execution is always correct.
-    async fn is_cold(&self, tool: &str, scope: &str) -> bool {
+    async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool {
         let question = proto::ToolQuestion { tool: tool.to_owned(), scope: scope.to_owned() };
         self.cluster.request(Question::IsCold(question)).await != Answer::IsCold(false)
     }

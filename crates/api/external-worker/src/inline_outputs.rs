@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bbb_digest::Digest;
 use bbb_store::{Cas, CasExt as _, Result};
-use bbb_work_wire::{MAX_ENCLOSED, MAX_ENCLOSED_BYTES};
+use bbb_work_wire::{MAX_INLINE_OUTPUT_BYTES, MAX_INLINE_OUTPUTS};
 use bytes::Bytes;
 
 #[derive(Default)]
@@ -23,8 +23,8 @@ impl InlineOutputs {
     /// Adds an output that `local` has too. Returns false if there is no room.
     pub(crate) fn add(&mut self, digest: Digest, bytes: &Bytes, local: &Arc<dyn Cas>) -> bool {
         let taken_bytes: u64 = self.blobs.iter().map(|it| it.digest.size_bytes()).sum();
-        let fits = self.blobs.len() < MAX_ENCLOSED
-            && taken_bytes + digest.size_bytes() <= MAX_ENCLOSED_BYTES;
+        let fits = self.blobs.len() < MAX_INLINE_OUTPUTS
+            && taken_bytes + digest.size_bytes() <= MAX_INLINE_OUTPUT_BYTES;
         if fits {
             self.blobs.push(InlineOutput {
                 digest,
@@ -41,7 +41,7 @@ impl InlineOutputs {
             async move {
                 match bytes {
                     Some(bytes) => Ok(bytes),
-                    None => local.get_bytes(digest, MAX_ENCLOSED_BYTES).await,
+                    None => local.get_bytes(digest, MAX_INLINE_OUTPUT_BYTES).await,
                 }
             }
         });

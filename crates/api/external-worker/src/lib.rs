@@ -1,7 +1,7 @@
 //! An external worker's side of its connection to the cluster (docs/adr/0096-external-workers-show-tickets.md).
 //!
 //! The worker is that of `bbb-worker`. This crate gives it another way to connect: an [`Attach`](bbb_worker::Attach)
-//! whose stream goes to any node's client port (`stream`), and a [`LeaseHolder`] that fills the local cache through that
+//! whose stream goes to any node's client port (`stream`), and a [`Coordinator`] that fills the local cache through that
 //! port (`blobs`). It listens nowhere, and compiles for macOS too.
 
 mod blobs;
@@ -21,7 +21,7 @@ use bbb_disk::Disk;
 use bbb_lifecycle::{Signals, TaskGroup};
 use bbb_scheduler::{Outcome, Task, WorkerOffer, findings::DEFAULT_IMAGE_DIFFERS};
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
-use bbb_worker::{Executor, LeaseHolder, Report, Settings, Slots};
+use bbb_worker::{Coordinator, Executor, Settings, Slots, TaskReporter};
 
 use crate::{client::ClusterClient, coordinator::RemoteCoordinator, stream::Dialler};
 
@@ -56,13 +56,12 @@ impl ExternalWorker {
 
     /// The coordinator for a worker with `settings`, whose transfers it adapts to a remote cluster. `disk` is the local cache, and
     /// `trees_bytes` the memory for parsed trees.
-    // RENAME: coordinator
-    pub fn holder(
+    pub fn coordinator(
         &self,
         settings: &mut Settings,
         disk: Arc<Disk>,
         trees_bytes: u64,
-    ) -> Arc<dyn LeaseHolder> {
+    ) -> Arc<dyn Coordinator> {
         let streams = std::mem::replace(&mut settings.download_concurrency, CONCURRENT_BLOBS);
         settings.upload_concurrency = CONCURRENT_OUTPUTS;
         settings.unasked_upload_bytes = UNASKED_UPLOAD_BYTES;
@@ -172,7 +171,7 @@ struct Killable<E> {
 
 #[async_trait]
 impl<E: Executor> Executor for Killable<E> {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let outcome = self.stop.until_requested(self.executor.execute(task, report)).await;
         outcome.unwrap_or_else(|| Outcome::Failed("the worker was stopped".into()))
     }

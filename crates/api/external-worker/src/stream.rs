@@ -8,11 +8,11 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_client::NoAnswer;
+use bbb_client::TransportFailure;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{
-    DispatchError, FromWorker, Holding, HoldingState, Lease, OperationId, Outcome, Progress,
-    SchedulerEnd, ToWorker, WorkerLink, WorkerOffer,
+    DispatchError, FromWorker, HeldTask, HeldTaskState, Lease, OperationId, Outcome, Progress,
+    SchedulerEnd, ToWorker, WorkerConnection, WorkerOffer,
 };
 use bbb_sync::lock;
 use bbb_work_wire::{
@@ -77,8 +77,8 @@ impl Attach for Dialler {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
         let opened = self.open(offer, holdings).await;
         let history = &mut *lock(&self.history);
         let AttachFailure { message, kind } = match opened {
@@ -111,8 +111,8 @@ impl Dialler {
     pub(crate) async fn open(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<(WorkerLink, proto::Welcome), AttachFailure> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<(WorkerConnection, proto::Welcome), AttachFailure> {
         let max_leases = offer.max_leases().saturating_add(holdings.len() as u32);
         let hello = proto::Hello {
             protocol: EXTERNAL_PROTOCOL,
@@ -127,12 +127,12 @@ impl Dialler {
             )))
         });
         let (welcome, incoming) = opened.map_err(|status| self.failure(&status))?;
-        let (connection, end) = WorkerLink::pair(max_leases);
+        let (connection, end) = WorkerConnection::pair(max_leases);
         let known: HashSet<OperationId> =
             welcome.known.iter().cloned().filter_map(|id| read(id).ok()).collect();
         for holding in holdings.iter().filter(|it| !known.contains(&it.task.operation)) {
             // The channel has room for a message about each held task.
-            let _ = end.orders.try_send(ToWorker::Abandon(holding.task.operation));
+            let _ = end.to_worker.try_send(ToWorker::Abandon(holding.task.operation));
         }
         let relay = Relay {
             cluster: Arc::clone(&self.cluster),
@@ -166,10 +166,10 @@ impl Dialler {
         }
     }
 
-    fn sealed(&self, Holding { task, state }: &Holding) -> Option<proto::SealedHolding> {
+    fn sealed(&self, HeldTask { task, state }: &HeldTask) -> Option<proto::SealedHolding> {
         let progress = match state {
-            HoldingState::Held(progress) => *progress,
-            HoldingState::Ended(_) => Progress::Uploading,
+            HeldTaskState::Held(progress) => *progress,
+            HeldTaskState::Ended(_) => Progress::Uploading,
         };
         self.cluster.with_task(task.operation, |known| proto::SealedHolding {
             ticket: known.ticket.clone(),
@@ -179,14 +179,10 @@ impl Dialler {
     }
 
     fn failure(&self, status: &Status) -> AttachFailure {
-        if let Some(NoAnswer { message, is_of_certificate }) = NoAnswer::of(status) {
+        if let Some(TransportFailure { message, is_tls_error }) = TransportFailure::of(status) {
             return AttachFailure {
                 message,
-                kind: if is_of_certificate {
-                    FailureKind::Mismatch
-                } else {
-                    FailureKind::Transient
-                },
+                kind: if is_tls_error { FailureKind::Mismatch } else { FailureKind::Transient },
             };
         }
         let (url, why) = (self.cluster.server.url(), status.message());
@@ -224,21 +220,21 @@ impl Relay {
         outgoing: mpsc::Sender<FromExternal>,
         incoming: Streaming<ToExternal>,
     ) {
-        let SchedulerEnd { orders, reports } = end;
+        let SchedulerEnd { to_worker, reports } = end;
         // After the last report, the node ends the stream.
         let sending = async {
             self.send(reports, outgoing).await;
             future::pending::<()>().await;
         };
         tokio::select! {
-            ended = self.receive(incoming, &orders) => {
+            ended = self.receive(incoming, &to_worker) => {
                 if let Err(status) = ended {
-                    let reason = NoAnswer::of(&status).map(|it| it.message);
+                    let reason = TransportFailure::of(&status).map(|it| it.message);
                     let reason = reason.as_deref().unwrap_or(status.message());
                     tracing::info!(reason, "The link to the cluster has ended");
                 }
             }
-            () = orders.closed() => tracing::info!("The link to the cluster is silent; connecting again"),
+            () = to_worker.closed() => tracing::info!("The link to the cluster is silent; connecting again"),
             () = sending => {}
         }
     }

@@ -72,7 +72,7 @@ impl Transfers {
             let batch_key = ReadBatchKey(lease.clone(), digest.function());
             return self
                 .reads
-                .ask(&batch_key, digest)
+                .submit(&batch_key, digest)
                 .await
                 .ok_or_else(unanswered)?
                 .map(Content::Bytes);
@@ -120,7 +120,7 @@ impl Transfers {
         if digest.size_bytes() <= MAX_BATCHED_BYTES {
             let bytes = read_small(&output, digest).await?;
             let batch_key = WriteBatchKey(lease.clone(), digest.function());
-            return self.writes.ask(&batch_key, (digest, bytes)).await.ok_or_else(unanswered)?;
+            return self.writes.submit(&batch_key, (digest, bytes)).await.ok_or_else(unanswered)?;
         }
         let _permit = self.uploads.acquire().await;
         lease

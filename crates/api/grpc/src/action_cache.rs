@@ -147,7 +147,7 @@ async fn store(
     let tracked = context.tracker.request(instance.clone(), action, metadata, client);
     let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
     let response = context.reply(&result).await?;
-    context.gate.attest(caller, &instance, &tracked.metadata().invocation, &mut result);
+    context.gate.attach_provenance(caller, &instance, &tracked.metadata().invocation, &mut result);
     let upload = context.tracker.upload(tracked, &result);
     stores.action_cache.put(action, result).await.map_err(|error| error.into_status())?;
     if let Some(upload) = upload {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bbb_access::{Caller, Gate, Rights, Scope};
-use bbb_assets::{AssetKind, Assets, FetchError, Found};
+use bbb_assets::{AssetKind, Assets, FetchError, FoundAsset};
 use bbb_digest::{Digest, InstanceName};
 use bbb_reapi::{
     Invalid, RequestMetadata,
@@ -53,8 +53,7 @@ pub trait AssetForwarder: Send + Sync + fmt::Debug + 'static {
 
 /// Both services of the API.
 #[derive(Clone, Debug)]
-// RENAME: AssetService
-pub struct Asset {
+pub struct AssetService {
     gate: Gate,
     assets: Assets,
     /// Whether clients may push.
@@ -63,7 +62,7 @@ pub struct Asset {
     forwarder: Option<Arc<dyn AssetForwarder>>,
 }
 
-impl Asset {
+impl AssetService {
     /// The services over `assets`. Clients may push if `accepts_pushes`.
     pub fn new(gate: Gate, assets: Assets, accepts_pushes: bool) -> Self {
         Self { gate, assets, accepts_pushes, forwarder: None }
@@ -100,8 +99,8 @@ impl Asset {
     async fn fetch_in_scope(
         &self,
         scope: &Scope,
-        shared: bbb_assets::Fetch,
-    ) -> Result<Found, FetchError> {
+        shared: bbb_assets::AssetFetch,
+    ) -> Result<FoundAsset, FetchError> {
         let now = SystemTime::now();
         let mut scoped = shared.clone();
         scoped.qualifiers.confine_to(&scope.name);
@@ -123,7 +122,7 @@ impl Asset {
     ) -> Result<FetchBlobResponse, Status> {
         let mut fetch = parse::fetch(kind, &request).map_err(Invalid::into_status)?;
         self.authorize(caller, &fetch.instance, Rights::STORE_BLOBS)?;
-        fetch.writer = self.gate.writer(caller, &fetch.instance);
+        fetch.writer = self.gate.provenance(caller, &fetch.instance);
         let uris = request.uris.clone();
         let function = fetch.function;
         // Not forwarded, because the owner would not know the scope.
@@ -152,7 +151,7 @@ impl Asset {
     ) -> Result<(), Status> {
         let mut push = parse::push(kind, &request).map_err(Invalid::into_status)?;
         self.authorize(caller, &push.instance, Rights::UPLOAD)?;
-        push.writer = self.gate.writer(caller, &push.instance);
+        push.writer = self.gate.provenance(caller, &push.instance);
         if let Some(scope) = caller.scope(&push.instance) {
             push.qualifiers.confine_to(&scope.name);
         }
@@ -179,7 +178,7 @@ fn ignores_status(request: &Request<FetchBlobRequest>) -> bool {
 }
 
 #[async_trait]
-impl Fetch for Asset {
+impl Fetch for AssetService {
     async fn fetch_blob(
         &self,
         request: Request<FetchBlobRequest>,
@@ -205,7 +204,7 @@ impl Fetch for Asset {
 }
 
 #[async_trait]
-impl Push for Asset {
+impl Push for AssetService {
     async fn push_blob(
         &self,
         request: Request<PushBlobRequest>,

@@ -2,7 +2,7 @@
 
 use axum::{Router, body::BodyDataStream, routing::post};
 use bbb_access::{Caller, Rights};
-use bbb_build_events::{Acks, Ingest, Piece, Sender, StreamError};
+use bbb_build_events::{Acks, Ingest, MessagePiece, Sender, StreamError};
 use bbb_reapi::Invalid;
 use bytes::{Buf as _, Bytes};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -53,7 +53,7 @@ fn sender(caller: &Caller) -> Option<Sender> {
             .map(|it| it.name.to_string())
             .unwrap_or_default(),
         instances: identity.instances_with(Rights::EVENTS),
-        is_admin: identity.rights_everywhere().allow(Rights::ADMIN),
+        is_admin: identity.rights_everywhere().allows_any(Rights::ADMIN),
     })
 }
 
@@ -70,7 +70,7 @@ fn stream_status(error: StreamError) -> Status {
     }
 }
 
-fn pieces(request: Request) -> impl Stream<Item = Result<Piece, StreamError>> {
+fn pieces(request: Request) -> impl Stream<Item = Result<MessagePiece, StreamError>> {
     let body = request.into_body().into_data_stream();
     let pieces = PieceReader { body, unread: Bytes::new(), message_left: 0 };
     stream::try_unfold(pieces, |mut pieces| async {
@@ -87,7 +87,7 @@ struct PieceReader {
 }
 
 impl PieceReader {
-    async fn next(&mut self) -> Result<Option<Piece>, StreamError> {
+    async fn next(&mut self) -> Result<Option<MessagePiece>, StreamError> {
         if self.message_left == 0 {
             if !self.fill().await? {
                 return Ok(None);
@@ -102,7 +102,7 @@ impl PieceReader {
         }
         let bytes = self.take(self.message_left.min(MAX_PIECE_BYTES)).await?;
         self.message_left -= bytes.len();
-        Ok(Some(Piece { bytes, ends_message: self.message_left == 0 }))
+        Ok(Some(MessagePiece { bytes, ends_message: self.message_left == 0 }))
     }
 
     /// Up to `max_bytes` bytes, and none only if `max_bytes` is 0.
@@ -134,7 +134,8 @@ mod tests {
     /// The messages of `body`, each followed by a semicolon.
     async fn split(body: &'static [u8], frame_bytes: usize) -> Result<Vec<u8>, StreamError> {
         let frames = stream::iter(body.chunks(frame_bytes)).map(Ok::<_, Infallible>);
-        let text = |piece: Piece| piece.bytes.into_iter().chain(piece.ends_message.then_some(b';'));
+        let text =
+            |piece: MessagePiece| piece.bytes.into_iter().chain(piece.ends_message.then_some(b';'));
         let pieces = pieces(Request::new(Body::from_stream(frames)));
         pieces.map_ok(|piece| text(piece).collect::<Vec<_>>()).try_concat().await
     }

@@ -60,7 +60,7 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
                     let request = GetCapabilitiesRequest::decode(message).map_err(undecodable)?;
                     let instance = instance(&request.instance_name)?;
                     let rights = context.authorize(&caller, &instance, Rights::READ)?;
-                    let has = |right| usize::from(rights.allow(right));
+                    let has = |right| usize::from(rights.allows_any(right));
                     Ok(responses[has(Rights::UPLOAD)][has(Rights::EXECUTE)].clone())
                 })
                 .await

@@ -9,7 +9,7 @@ use axum::{Router, routing::any};
 use crate::{
     ServiceContext,
     limits::MAX_BATCH_MESSAGE_BYTES,
-    wire::{Request, Response, Wire},
+    wire::{Request, RequestReader, Response},
 };
 
 mod batch_read;
@@ -30,7 +30,7 @@ fn concurrent_blobs(stores: &bbb_store::Stores) -> usize {
 
 /// The routes of the service.
 pub fn routes(context: ServiceContext) -> Router {
-    let wire = Wire::new(context.wire.budget().clone(), MAX_BATCH_MESSAGE_BYTES);
+    let wire = RequestReader::new(context.wire.budget().clone(), MAX_BATCH_MESSAGE_BYTES);
     let updating = Arc::new(ServiceContext { wire, ..context.clone() });
     let context = Arc::new(context);
     let splitting = Arc::new(chunks::Splitting::new(Arc::clone(&context)));

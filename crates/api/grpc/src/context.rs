@@ -6,7 +6,7 @@ use bbb_access::{Caller, Gate, Rights};
 use bbb_digest::{Digest, InstanceName, InstanceNameError};
 use bbb_reapi::{Invalid, RequestMetadata, parts};
 use bbb_store::{Cas, Error, Stores};
-use bbb_tracker::{Meter, Tracker};
+use bbb_tracker::{Tracker, TransferMeter};
 use bytes::Bytes;
 use tonic::Status;
 
@@ -15,7 +15,7 @@ use crate::{
     limits::{MAX_ACCEPTED_BATCH_BYTES, SMALL_REPLY_BYTES},
     request_metadata,
     status::IntoStatus as _,
-    wire::{Message, Request, Response, Wire, spooled, unary},
+    wire::{Message, Request, RequestReader, Response, spooled, unary},
 };
 
 /// A message that cannot be decoded is the client's fault.
@@ -32,7 +32,7 @@ pub(crate) fn check_decoded_size(shape: &parts::Shape, message: &[u8]) -> Result
 #[derive(Clone, Debug)]
 pub struct ServiceContext {
     /// How requests are read.
-    pub wire: Wire,
+    pub wire: RequestReader,
     /// The budget that large replies hold until they are sent.
     pub replies: Budget,
     /// Checks a caller's permissions and returns its stores.
@@ -97,7 +97,7 @@ impl ServiceContext {
     }
 
     /// Counts the blobs of a request for its invocation.
-    pub(crate) fn meter(&self, request: &Request) -> Meter<'_> {
+    pub(crate) fn meter(&self, request: &Request) -> TransferMeter<'_> {
         let client = || bbb_port::client::of(request.headers(), request.extensions());
         self.tracker.meter(self.metadata(request), client)
     }

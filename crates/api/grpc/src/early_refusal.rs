@@ -19,17 +19,15 @@ use crate::{
 
 /// The permission that is checked before a request's body is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: RequiredRights
-pub enum Need {
+pub enum RequiredRights {
     /// One of these rights in some instance. The handler must then ask the gate about the request's own instance.
-    // RENAME: InRequestInstance
-    InItsInstance(Rights),
+    InRequestInstance(Rights),
     /// One of these rights in all instances, because the request is about the whole cluster.
     Everywhere(Rights),
 }
 
 /// The method, the path and the required rights of an HTTP route for operators. `GET` includes `HEAD`.
-pub type RouteRule = (http::Method, &'static str, Need);
+pub type RouteRule = (http::Method, &'static str, RequiredRights);
 
 /// The check in front of all routes for clients.
 pub(crate) struct AuthCheck {
@@ -57,19 +55,19 @@ impl AuthCheck {
     pub(crate) async fn check(&self, request: &mut Parts) -> Option<Response> {
         let client = client::of(&request.headers, &request.extensions);
         let need = self.need(request);
-        let (Need::InItsInstance(needed) | Need::Everywhere(needed)) = need;
+        let (RequiredRights::InRequestInstance(needed) | RequiredRights::Everywhere(needed)) = need;
         let (caller, refusal, reason) =
             match self.gate.authenticator().authenticate(&request.headers, &client).await {
                 Ok(caller) => {
                     let policy = self.gate.policy();
                     let rights = match need {
-                        Need::InItsInstance(_) => policy.rights_anywhere(&caller),
-                        Need::Everywhere(_) => policy.rights_everywhere(&caller),
+                        RequiredRights::InRequestInstance(_) => policy.rights_anywhere(&caller),
+                        RequiredRights::Everywhere(_) => policy.rights_everywhere(&caller),
                     };
                     let ticket_suffices = caller.has_ticket()
                         && Method::at(request.uri.path()).is_some_and(Method::accepts_lease_ticket);
                     // The worker gateway checks `WORK` itself, with its own error messages, before it reads a message.
-                    if rights.allow(needed) || ticket_suffices || needed == Rights::WORK {
+                    if rights.allows_any(needed) || ticket_suffices || needed == Rights::WORK {
                         request.extensions.insert(caller);
                         return None;
                     }
@@ -83,10 +81,10 @@ impl AuthCheck {
                 }
                 Err(_) if needed == Rights::NONE => return None,
                 Err(Error::Invalid(why)) => {
-                    (Caller::ANONYMOUS.at(client.address), Refusal::Unauthenticated, why)
+                    (Caller::ANONYMOUS.with_address(client.address), Refusal::Unauthenticated, why)
                 }
                 Err(Error::Unavailable(why)) => {
-                    (Caller::ANONYMOUS.at(client.address), Refusal::Unavailable, why)
+                    (Caller::ANONYMOUS.with_address(client.address), Refusal::Unavailable, why)
                 }
             };
         let path = request.uri.path();
@@ -94,7 +92,7 @@ impl AuthCheck {
         if let Some(left_out) = log.admit() {
             tracing::info!(%client, path, reason, left_out, "Refused a call");
         }
-        self.gate.audit().refusal(&caller, needed, "", &format!("{path}: {reason}"));
+        self.gate.audit().record_refusal(&caller, needed, "", &format!("{path}: {reason}"));
         Some(match (is_grpc(&request.headers), refusal) {
             (true, Refusal::Unauthenticated) => refuse(unauthenticated(reason)),
             (true, Refusal::Forbidden) => refuse(permission_denied(reason)),
@@ -110,20 +108,20 @@ impl AuthCheck {
     }
 
     /// A method or route that is not listed is for administrators, so that a new one is safe by default.
-    fn need(&self, request: &Parts) -> Need {
+    fn need(&self, request: &Parts) -> RequiredRights {
         let path = request.uri.path();
         if let Some(method) = Method::at(path) {
-            return Need::InItsInstance(method.needs);
+            return RequiredRights::InRequestInstance(method.needs);
         }
         let method =
             if request.method == http::Method::HEAD { &http::Method::GET } else { &request.method };
         match self.routes.iter().find(|(verb, route, _)| verb == method && *route == path) {
             Some((.., need)) => *need,
-            None if path == health::PATH => Need::Everywhere(Rights::NONE),
+            None if path == health::PATH => RequiredRights::Everywhere(Rights::NONE),
             None if method.is_safe() && self.gate.authenticator().identities().is_none() => {
-                Need::Everywhere(Rights::READ)
+                RequiredRights::Everywhere(Rights::READ)
             }
-            None => Need::Everywhere(Rights::ADMIN),
+            None => RequiredRights::Everywhere(Rights::ADMIN),
         }
     }
 
@@ -147,12 +145,14 @@ impl AuthCheck {
 fn missing_right(
     identity: &Identity,
     credential: Credential,
-    need: Need,
+    need: RequiredRights,
     request: &Parts,
 ) -> (Refusal, String) {
     let lack = match need {
-        Need::InItsInstance(needed) => format!("the right {}", needed.joined(" or ")),
-        Need::Everywhere(needed) => format!("the right {} in all instances", needed.joined(" or ")),
+        RequiredRights::InRequestInstance(needed) => format!("the right {}", needed.joined(" or ")),
+        RequiredRights::Everywhere(needed) => {
+            format!("the right {} in all instances", needed.joined(" or "))
+        }
     };
     if credential == Credential::None {
         let advice = header_advice(TOKEN_HEADER, "TOKEN", request);
@@ -162,10 +162,12 @@ fn missing_right(
         );
     }
     let advice = match need {
-        Need::InItsInstance(Rights::UPLOAD) => {
+        RequiredRights::InRequestInstance(Rights::UPLOAD) => {
             "; with Bazel: --noremote_upload_local_results".to_owned()
         }
-        Need::InItsInstance(Rights::STORE_BLOBS) => format!("; {}", read_only_advice(request)),
+        RequiredRights::InRequestInstance(Rights::STORE_BLOBS) => {
+            format!("; {}", read_only_advice(request))
+        }
         _ => String::new(),
     };
     let name = identity.name();

@@ -21,8 +21,8 @@ mod secret_headers;
 
 pub use cache_state::{CacheState, CacheStateSource};
 pub use loaded::Reruns;
-pub use platform_headers::registry_login;
-pub use reuse::{Reuse, ReuseMode, StoppedCommands};
+pub use platform_headers::registry_credentials;
+pub use reuse::{Reuse, ReuseBans, ReuseMode};
 
 use std::{sync::Arc, time::Duration};
 

@@ -41,7 +41,7 @@ pub mod wire;
 
 pub use budget::{Budget, Reservation};
 pub use context::ServiceContext;
-pub use early_refusal::{Need, RouteRule};
+pub use early_refusal::{RequiredRights, RouteRule};
 pub use memory::Budgets;
 pub use router::OtherProtocol;
 pub use services::Services;

@@ -1,9 +1,9 @@
-//! The table of gRPC methods that clients can call. Each has its required rights, for `early_refusal`, and its kind of call ([`Ends`]), by which the port counts and drains it.
+//! The table of gRPC methods that clients can call. Each has its required rights, for `early_refusal`, and its kind of call ([`CallType`]), by which the port counts and drains it.
 
 use bbb_access::Rights;
 use bbb_port::{
     CallKind,
-    Ends::{self, Lookup, Operation, Subscription, Transfer},
+    CallType::{self, Lookup, Operation, Subscription, Transfer},
 };
 use http::HeaderMap;
 use tonic::Status;
@@ -18,11 +18,11 @@ pub(crate) struct Method {
     pub(crate) name: &'static str,
     /// The rights of which a caller needs one.
     pub(crate) needs: Rights,
-    pub(crate) ends: Ends,
+    pub(crate) call_type: CallType,
 }
 
 /// A service's full name, and for each of its methods the name, the rights that it needs and what ends a call of it.
-type Service = (&'static str, &'static [(&'static str, Rights, Ends)]);
+type Service = (&'static str, &'static [(&'static str, Rights, CallType)]);
 
 const NONE: Rights = Rights::NONE;
 const READ: Rights = Rights::READ;
@@ -117,17 +117,18 @@ impl Method {
     pub(crate) fn at(path: &str) -> Option<Self> {
         let (service, name) = path.strip_prefix('/')?.split_once('/')?;
         let (service, methods) = SERVICES.iter().find(|(known, _)| *known == service)?;
-        let &(name, needs, ends) = methods.iter().find(|(known, ..)| *known == name)?;
-        Some(Self { service: service.rsplit('.').next()?, name, needs, ends })
+        let &(name, needs, call_type) = methods.iter().find(|(known, ..)| *known == name)?;
+        Some(Self { service: service.rsplit('.').next()?, name, needs, call_type })
     }
 }
 
 /// Tells the port how to treat a call.
 pub(crate) fn classify(path: &str, headers: &HeaderMap) -> Option<CallKind> {
-    let Method { service, name, ends, .. } = Method::at(path)?;
-    let is_bazel = ends == Operation && request_metadata::is_bazel(&request_metadata::of(headers));
+    let Method { service, name, call_type, .. } = Method::at(path)?;
+    let is_bazel =
+        call_type == Operation && request_metadata::is_bazel(&request_metadata::of(headers));
     let status_if_lost = is_bazel.then_some(operation_lost as fn() -> Status);
-    Some(CallKind { service, method: name, ends, status_if_lost })
+    Some(CallKind { service, method: name, call_type, status_if_lost })
 }
 
 /// Without other nodes an operation ends with this process. After UNAVAILABLE, Bazel would spend a retry on
@@ -157,8 +158,11 @@ mod tests {
     fn classifies_known_methods_only() {
         let lookup = kind("ActionCache/GetActionResult", "").unwrap();
         assert_eq!((lookup.service, lookup.method), ("ActionCache", "GetActionResult"));
-        assert_eq!(lookup.ends, Lookup);
-        assert_eq!(kind("ContentAddressableStorage/FindMissingBlobs", "").unwrap().ends, Transfer);
+        assert_eq!(lookup.call_type, Lookup);
+        assert_eq!(
+            kind("ContentAddressableStorage/FindMissingBlobs", "").unwrap().call_type,
+            Transfer
+        );
         assert!(kind("ActionCache/Unknown", "").is_none());
     }
 

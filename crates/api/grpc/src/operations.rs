@@ -18,7 +18,7 @@ use bbb_reapi::{
         protobuf::Empty,
     },
 };
-use bbb_scheduler::{Dispatch, Filter, OperationId, Page, StageKind, Watch};
+use bbb_scheduler::{Dispatch, OperationFilter, OperationId, Page, StageKind, Watch};
 use prost::Message as _;
 use tokio::time;
 use tonic::{Request, Response, Status};
@@ -97,7 +97,7 @@ impl Operations {
         self.gate
             .authorize(caller, &instance, Rights::READ)
             .map_err(|error| error.into_status())?;
-        let filter = Filter { instance: Some(instance), stage };
+        let filter = OperationFilter { instance: Some(instance), stage };
         let listing =
             self.dispatch.list(filter, page).await.map_err(|error| error.into_status())?;
         let mut response = ListOperationsResponse::default();

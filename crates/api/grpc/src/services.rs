@@ -20,7 +20,7 @@ use tower::{Service, ServiceExt as _};
 
 use crate::{
     Budget, Budgets, ServiceContext, Settings, action_cache,
-    asset::Asset,
+    asset::AssetService,
     build_events,
     bytestream::{self, Uploads},
     capabilities, cas,
@@ -29,7 +29,7 @@ use crate::{
     logstream::LogStreams,
     methods, reflection, request_metadata,
     router::{Callers, OtherProtocol, RequestRouter, unknown},
-    wire::{Wire, counted},
+    wire::{RequestReader, counted},
 };
 
 /// The interval at which expired uploads are dropped.
@@ -76,7 +76,7 @@ impl Services {
         let services =
             Self::blob_services(settings.max_blob_bytes, budgets, &gate, logs, &settings.tracker);
         let context = |max_message_bytes| ServiceContext {
-            wire: Wire::new(budgets.requests.clone(), max_message_bytes),
+            wire: RequestReader::new(budgets.requests.clone(), max_message_bytes),
             replies: budgets.replies.clone(),
             gate: gate.clone(),
             max_blob_bytes: settings.max_blob_bytes,
@@ -114,7 +114,7 @@ impl Services {
 
     /// Adds the Remote Asset API.
     #[must_use]
-    pub fn with_assets(self, asset: Asset) -> Self {
+    pub fn with_assets(self, asset: AssetService) -> Self {
         let (fetch, push) = asset.into_servers();
         self.with_service(fetch).with_service(push)
     }
@@ -129,7 +129,7 @@ impl Services {
     ) -> Self {
         let mut services =
             Self::blob_services(max_blob_bytes, budgets, &gate, logs, &Tracker::default());
-        let wire = Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
+        let wire = RequestReader::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
         let replies = budgets.replies.clone();
         let context =
             ServiceContext { wire, replies, gate, max_blob_bytes, tracker: Tracker::default() };
@@ -152,7 +152,7 @@ impl Services {
         tracker: &Tracker,
     ) -> Self {
         let context = || ServiceContext {
-            wire: Wire::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
+            wire: RequestReader::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
             replies: budgets.replies.clone(),
             gate: gate.clone(),
             max_blob_bytes,
@@ -239,8 +239,7 @@ impl Services {
 
     /// Lets the web UI answer every other HTTP request. `web_ui` must authenticate its callers itself, because browsers cannot send the header that the API requires.
     #[must_use]
-    // RENAME: with_web_ui
-    pub fn with_site(self, web_ui: Option<Router>) -> Self {
+    pub fn with_web_ui(self, web_ui: Option<Router>) -> Self {
         Self { web_ui, ..self }
     }
 
@@ -251,8 +250,7 @@ impl Services {
     }
 
     /// The services of a port that serves nothing but `web_ui`.
-    // RENAME: only_web_ui
-    pub fn only_site(web_ui: Router) -> Self {
+    pub fn only_web_ui(web_ui: Router) -> Self {
         Self {
             router: Router::new(),
             web_ui: Some(web_ui),
@@ -306,7 +304,7 @@ impl Application for Services {
         tasks.spawn("uploads", maintain_uploads(self.uploads.clone(), tasks.stop()));
         let router = self.into_request_router(tasks.stop());
         Routes {
-            answer: Arc::new(move |request| router.answer(request)),
+            handler: Arc::new(move |request| router.answer(request)),
             classify: methods::classify,
         }
     }

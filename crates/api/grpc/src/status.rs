@@ -99,7 +99,7 @@ impl IntoStatus for FetchError {
             Self::Invalid(invalid) => invalid.into_status(),
             // A retry cannot help, so avoid the codes that clients retry.
             Self::NoGit => failed_precondition(message),
-            Self::Storage(error) => error.again().into_status(),
+            Self::Storage(error) => error.duplicate().into_status(),
             Self::Busy => exhausted("fetches", message),
             Self::Stopping => unavailable(message),
         }
@@ -116,8 +116,8 @@ impl IntoStatus for LogError {
             Self::WrongOffset { .. } => Invalid::new("write_offset", message).into_status(),
             Self::Ended => failed_precondition(message),
             Self::Full(_) => exhausted("logs", message),
-            Self::Cut => Status::new(Code::DataLoss, truncated(message)),
-            Self::Leaving => unavailable(message),
+            Self::Truncated => Status::new(Code::DataLoss, truncated(message)),
+            Self::ShuttingDown => unavailable(message),
             Self::Storage(error) => error.into_status(),
         }
     }

@@ -20,7 +20,7 @@ mod requests;
 mod rope;
 mod spooled;
 
-pub use call::{Request, Wire};
+pub use call::{Request, RequestReader};
 pub(crate) use counted::counted;
 pub use digests::{digest_field, digest_len};
 pub use fields::{Fields, Value, WireError};

@@ -14,8 +14,7 @@ const EMAIL_VERIFIED_CLAIMS: [&str; 2] = ["email_verified", "xms_edov"];
 
 /// Why a claim has no value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME: ClaimError
-pub enum NoValue {
+pub enum ClaimError {
     /// The issuer has none for this subject.
     #[error("is missing")]
     Missing,
@@ -30,7 +29,7 @@ pub enum NoValue {
     NoUserInfo,
 }
 
-impl NoValue {
+impl ClaimError {
     /// Whether the claim may have any value.
     pub fn is_unknown(self) -> bool {
         matches!(self, Self::LeftOut | Self::NoUserInfo)
@@ -41,7 +40,7 @@ impl NoValue {
 ///
 /// # Errors
 /// If the claim is absent, or is an address that the issuer calls unverified.
-pub fn claim(claims: &Claims, name: &str) -> Result<Vec<String>, NoValue> {
+pub fn claim(claims: &Claims, name: &str) -> Result<Vec<String>, ClaimError> {
     let denies = |proof: &&str| {
         let answer = claims.get(*proof).and_then(text);
         answer.is_some_and(|answer| !answer.eq_ignore_ascii_case("true") && answer != "1")
@@ -49,7 +48,7 @@ pub fn claim(claims: &Claims, name: &str) -> Result<Vec<String>, NoValue> {
     match find(claims, name) {
         None | Some(Value::Null) => Err(why_absent(claims, name)),
         Some(_) if name == "email" && EMAIL_VERIFIED_CLAIMS.iter().any(denies) => {
-            Err(NoValue::Unverified)
+            Err(ClaimError::Unverified)
         }
         Some(Value::Array(values)) => Ok(values.iter().filter_map(text).collect()),
         Some(value) => Ok(text(value).into_iter().collect()),
@@ -72,15 +71,15 @@ fn find<'a>(object: &'a Claims, path: &str) -> Option<&'a Value> {
     })
 }
 
-fn why_absent(claims: &Claims, name: &str) -> NoValue {
+fn why_absent(claims: &Claims, name: &str) -> ClaimError {
     let is_elsewhere =
         |name| claims.get(CLAIM_NAMES).is_some_and(|names| names.get(name).is_some());
     if is_elsewhere(name) || name == "groups" && claims.contains_key("hasgroups") {
-        NoValue::LeftOut
+        ClaimError::LeftOut
     } else if is_elsewhere(ANY_CLAIM) {
-        NoValue::NoUserInfo
+        ClaimError::NoUserInfo
     } else {
-        NoValue::Missing
+        ClaimError::Missing
     }
 }
 
@@ -96,7 +95,7 @@ fn text(value: &Value) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn read(claims: &Value, name: &str) -> Result<String, NoValue> {
+    fn read(claims: &Value, name: &str) -> Result<String, ClaimError> {
         claim(claims.as_object().unwrap(), name).map(|values| values.join(" "))
     }
 
@@ -114,9 +113,9 @@ mod tests {
             ("https://example.com/team", Ok("d")),
             ("x.y", Ok("outer")),
             ("realm_access", Ok("")),
-            ("roles", Err(NoValue::Missing)),
-            ("realm_access.roles.a", Err(NoValue::Missing)),
-            (".é.", Err(NoValue::Missing)),
+            ("roles", Err(ClaimError::Missing)),
+            ("realm_access.roles.a", Err(ClaimError::Missing)),
+            (".é.", Err(ClaimError::Missing)),
         ] {
             assert_eq!(read(&claims, name), expected.map(str::to_owned), "{name}");
         }
@@ -130,20 +129,20 @@ mod tests {
                 assert_eq!(email(answer), Ok("a@b".to_owned()));
             }
             for answer in [json!(false), json!("false"), json!("0")] {
-                assert_eq!(email(answer), Err(NoValue::Unverified));
+                assert_eq!(email(answer), Err(ClaimError::Unverified));
             }
         }
     }
 
     #[test]
     fn a_claim_that_was_left_out_is_not_missing() {
-        assert_eq!(read(&json!({ "hasgroups": true }), "groups"), Err(NoValue::LeftOut));
+        assert_eq!(read(&json!({ "hasgroups": true }), "groups"), Err(ClaimError::LeftOut));
         let mut claims = json!({ "_claim_names": { "groups": "src1" }, "name": "Ann" });
-        assert_eq!(read(&claims, "roles"), Err(NoValue::Missing));
+        assert_eq!(read(&claims, "roles"), Err(ClaimError::Missing));
         mark_user_info_failed(claims.as_object_mut().unwrap());
         assert_eq!(
             ["groups", "roles", "name"].map(|name| read(&claims, name)),
-            [Err(NoValue::LeftOut), Err(NoValue::NoUserInfo), Ok("Ann".to_owned())]
+            [Err(ClaimError::LeftOut), Err(ClaimError::NoUserInfo), Ok("Ann".to_owned())]
         );
     }
 }

@@ -12,8 +12,8 @@ mod signature;
 #[cfg(test)]
 mod tests;
 
-pub use claims::{Claims, NoValue, claim};
+pub use claims::{ClaimError, Claims, claim};
 pub use error::Error;
 pub use fetch::secure_url;
 pub use issuer::{Issuer, LEEWAY_SECONDS, is_issuer, unverified_claims};
-pub use sign_in::{Attempt, OWN_PARAMETERS, Refusal, Registration};
+pub use sign_in::{ClientRegistration, OAuthErrorResponse, RESERVED_PARAMETERS, SignInAttempt};

@@ -12,9 +12,8 @@ use crate::{
     Claims, Error, Issuer, claims::mark_user_info_failed, fetch, issuer::DiscoveryDocument,
 };
 
-/// The parameters of a request for a sign-in that [`Registration::parameters`] must not have.
-// RENAME: RESERVED_PARAMETERS
-pub const OWN_PARAMETERS: [&str; 8] = [
+/// The parameters of a request for a sign-in that [`ClientRegistration::parameters`] must not have.
+pub const RESERVED_PARAMETERS: [&str; 8] = [
     "response_type",
     "client_id",
     "redirect_uri",
@@ -30,8 +29,7 @@ const MAX_CODE_CHARS: usize = 60;
 
 /// This application's OAuth client registration at the issuer.
 #[derive(Clone, Copy)]
-// RENAME: ClientRegistration
-pub struct Registration<'a> {
+pub struct ClientRegistration<'a> {
     /// The client id, which is also the audience of its tokens.
     pub client_id: &'a str,
     /// `None` for a public client.
@@ -48,10 +46,9 @@ pub struct Registration<'a> {
 ///
 /// It is the PKCE verifier, and the state and the nonce derive from it. So any node can finish what another began.
 #[derive(Clone, Copy)]
-// RENAME: SignInAttempt
-pub struct Attempt<'a>(pub &'a str);
+pub struct SignInAttempt<'a>(pub &'a str);
 
-impl Attempt<'_> {
+impl SignInAttempt<'_> {
     /// The parameter `state` that must come back.
     pub fn state(self) -> String {
         self.hash("state ")
@@ -72,15 +69,14 @@ impl Attempt<'_> {
 
 /// An OAuth error response (RFC 6749, sections 4.1.2.1 and 5.2).
 #[derive(Debug, Deserialize)]
-// RENAME: OAuthErrorResponse
-pub struct Refusal {
+pub struct OAuthErrorResponse {
     /// A code, such as `invalid_scope`.
     pub error: String,
     /// The issuer's explanation, if it gives one.
     pub error_description: Option<String>,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for OAuthErrorResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start = |text: &str, chars| text.chars().take(chars).collect::<String>();
         write!(f, "{:?}", start(&self.error, MAX_CODE_CHARS))?;
@@ -104,8 +100,8 @@ impl Issuer {
     /// If the issuer does not answer or has no such page.
     pub async fn sign_in_url(
         &self,
-        registration: Registration<'_>,
-        attempt: Attempt<'_>,
+        registration: ClientRegistration<'_>,
+        attempt: SignInAttempt<'_>,
     ) -> Result<String, Error> {
         let metadata = self.metadata().await?;
         let endpoint = metadata.discovery.authorization_endpoint.as_deref();
@@ -121,21 +117,21 @@ impl Issuer {
             "S256",
         ];
         url.query_pairs_mut()
-            .extend_pairs(OWN_PARAMETERS.into_iter().zip(values))
+            .extend_pairs(RESERVED_PARAMETERS.into_iter().zip(values))
             .extend_pairs(registration.parameters);
         Ok(url.into())
     }
 
     /// Exchanges the `code` with which the browser came back for the claims about the person: those of the ID token,
     /// and further ones from the UserInfo endpoint, where many issuers keep the groups. If that endpoint fails, the
-    /// claims that the token lacks are [unknown](crate::NoValue::NoUserInfo).
+    /// claims that the token lacks are [unknown](crate::ClaimError::NoUserInfo).
     ///
     /// # Errors
     /// If the issuer refuses or does not answer, or its token is not for this attempt.
     pub async fn finish_sign_in(
         &self,
-        registration: Registration<'_>,
-        attempt: Attempt<'_>,
+        registration: ClientRegistration<'_>,
+        attempt: SignInAttempt<'_>,
         code: &str,
     ) -> Result<Claims, Error> {
         let metadata = self.metadata().await?;
@@ -192,11 +188,11 @@ impl Issuer {
 /// RFC 6749, section 2.3.1, allows both, and many issuers accept only the one that was registered for the client.
 async fn exchange_code(
     endpoint: &str,
-    registration: Registration<'_>,
-    attempt: Attempt<'_>,
+    registration: ClientRegistration<'_>,
+    attempt: SignInAttempt<'_>,
     code: &str,
 ) -> Result<TokenResponse, Error> {
-    let Registration { client_id, client_secret, .. } = registration;
+    let ClientRegistration { client_id, client_secret, .. } = registration;
     let mut refusals = Vec::new();
     for header_secret in client_secret.map(Some).into_iter().chain([None]) {
         let is_in_form = header_secret.is_none();
@@ -219,7 +215,7 @@ async fn exchange_code(
             }
         })
         .await?;
-        let refusal = serde_json::from_slice::<Refusal>(&response.body).ok();
+        let refusal = serde_json::from_slice::<OAuthErrorResponse>(&response.body).ok();
         let Some(refusal) = refusal.filter(|_| matches!(response.status.as_u16(), 400 | 401))
         else {
             return response.json();

@@ -19,8 +19,8 @@ use super::*;
 
 const DISCOVERY: &str = "/.well-known/openid-configuration";
 /// The verifier of RFC 7636, appendix B.
-const ATTEMPT: Attempt<'_> = Attempt("dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk");
-const CLIENT: Registration<'_> = Registration {
+const ATTEMPT: SignInAttempt<'_> = SignInAttempt("dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk");
+const CLIENT: ClientRegistration<'_> = ClientRegistration {
     client_id: "builds",
     client_secret: Some("secret"),
     scopes: "openid",
@@ -260,7 +260,7 @@ async fn a_sign_in_ends_only_for_the_attempt_and_the_person_that_began_it() {
     let claims = finish(ATTEMPT).await.unwrap();
     assert_eq!([&claims["name"], &claims["groups"]], ["signed", "eng"]);
     assert!(rig.bodies_sent_to("/token")[0].contains(&format!("code_verifier={}", ATTEMPT.0)));
-    assert_invalid(finish(Attempt("other")).await, "another sign-in");
+    assert_invalid(finish(SignInAttempt("other")).await, "another sign-in");
     rig.serve("/userinfo", json!({ "sub": "bob" }));
     assert_invalid(finish(ATTEMPT).await, "another person");
 }

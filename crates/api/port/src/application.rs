@@ -29,8 +29,7 @@ pub trait Application: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct Routes {
     /// Answers every request.
-    // RENAME: handler
-    pub answer: Answer,
+    pub handler: RequestHandler,
     /// Runs on the connection's task before each request is routed.
     pub classify: Classify,
 }
@@ -39,15 +38,14 @@ impl Routes {
     /// Routes that classify calls as these do, but answer with `router`, so that refusals are counted too.
     pub(crate) fn with_router(&self, router: Router) -> Self {
         let answer = move |request| router.clone().oneshot(request).map(|Ok(it)| it).boxed();
-        Self { answer: Arc::new(answer), classify: self.classify }
+        Self { handler: Arc::new(answer), classify: self.classify }
     }
 }
 
 /// Handles one HTTP request.
-// RENAME: RequestHandler
-pub type Answer = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
+pub type RequestHandler = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// Finds the kind of a call from its path and headers. A call without a kind is an [`Ends::Transfer`] and is not measured.
+/// Finds the kind of a call from its path and headers. A call without a kind is an [`CallType::Transfer`] and is not measured.
 pub type Classify = fn(&str, &HeaderMap) -> Option<CallKind>;
 
 /// How the port treats a call.
@@ -58,16 +56,14 @@ pub struct CallKind {
     /// The label of the call's method in the metrics.
     pub method: &'static str,
     /// The type of the call.
-    // RENAME: call_type
-    pub ends: Ends,
+    pub call_type: CallType,
     /// Replaces UNAVAILABLE as the status of a stream that the port interrupts while no other node continues its work.
     pub status_if_lost: Option<fn() -> Status>,
 }
 
 /// The types of calls, by how long they stay open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: CallType
-pub enum Ends {
+pub enum CallType {
     /// Stays open until an action has finished, such as `Execute`.
     Operation,
     /// Stays open until the client ends it, such as a health watch.

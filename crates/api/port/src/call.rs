@@ -21,7 +21,7 @@ use http_body::{Frame, SizeHint};
 use tonic::Status;
 
 use crate::{
-    application::{CallKind, Ends},
+    application::{CallKind, CallType},
     drain::{CallGuard, Drain},
     metrics::{CallMetrics, CallTimer},
     status,
@@ -72,13 +72,13 @@ impl OpenCall {
     ) -> Self {
         call_counts.started.fetch_add(1, Ordering::Relaxed);
         let timer = metrics.zip(kind).map(|(metrics, kind)| metrics.start(kind));
-        let ends = kind.map_or(Ends::Transfer, |kind| kind.ends);
+        let ends = kind.map_or(CallType::Transfer, |kind| kind.call_type);
         let guard = match ends {
-            Ends::Operation => drain.operations.register(),
-            Ends::Transfer | Ends::Lookup => drain.transfers.register(),
-            Ends::Subscription => None,
+            CallType::Operation => drain.operations.register(),
+            CallType::Transfer | CallType::Lookup => drain.transfers.register(),
+            CallType::Subscription => None,
         };
-        let interrupt = matches!(ends, Ends::Operation | Ends::Subscription).then(|| {
+        let interrupt = matches!(ends, CallType::Operation | CallType::Subscription).then(|| {
             let status_if_lost = kind.and_then(|kind| kind.status_if_lost);
             interruption(stop.clone(), drain.clone(), status_if_lost).boxed()
         });

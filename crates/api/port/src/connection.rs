@@ -117,9 +117,9 @@ impl Connection<'_> {
             service_fn(move |mut request: http::Request<Incoming>| {
                 extensions.add_to(&mut request);
                 let kind = (routes.classify)(request.uri().path(), request.headers());
-                executor.set_next_call_type(kind.map(|kind| kind.ends));
+                executor.set_next_call_type(kind.map(|kind| kind.call_type));
                 let call = OpenCall::start(kind, &call_counts, &drain, metrics.as_ref(), &stop);
-                let response = (routes.answer)(request.map(Body::new));
+                let response = (routes.handler)(request.map(Body::new));
                 response.map(|response| Ok::<_, Infallible>(call.respond(response)))
             })
         };

@@ -15,7 +15,7 @@ use futures::FutureExt as _;
 use hyper::rt::Executor;
 use hyper_util::rt::TokioExecutor;
 
-use crate::application::Ends;
+use crate::application::CallType;
 
 /// Runs the calls of a connection. The connection waits for its calls, and they end with it.
 #[derive(Clone, Debug, Default)]
@@ -25,8 +25,8 @@ pub(crate) struct CallExecutor {
 
 impl CallExecutor {
     /// Sets the type of the next call. hyper executes each call right after it has passed the request to the service.
-    pub(crate) fn set_next_call_type(&self, ends: Option<Ends>) {
-        self.next_is_lookup.store(ends == Some(Ends::Lookup), Ordering::Relaxed);
+    pub(crate) fn set_next_call_type(&self, ends: Option<CallType>) {
+        self.next_is_lookup.store(ends == Some(CallType::Lookup), Ordering::Relaxed);
     }
 }
 
@@ -48,10 +48,10 @@ mod tests {
 
     use super::*;
 
-    const LOOKUP: Option<Ends> = Some(Ends::Lookup);
+    const LOOKUP: Option<CallType> = Some(CallType::Lookup);
 
     /// Starts a call that first awaits `work`. The receiver completes when the call does.
-    fn start(ends: Option<Ends>, work: impl Future + Send + 'static) -> oneshot::Receiver<()> {
+    fn start(ends: Option<CallType>, work: impl Future + Send + 'static) -> oneshot::Receiver<()> {
         let executor = CallExecutor::default();
         let (answer, answered) = oneshot::channel();
         executor.set_next_call_type(ends);
@@ -65,7 +65,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_lookup_runs_on_the_connection() {
         assert_eq!(start(LOOKUP, async {}).try_recv(), Ok(()));
-        for ends in [Some(Ends::Transfer), None] {
+        for ends in [Some(CallType::Transfer), None] {
             let mut answered = start(ends, async {});
             assert_eq!(answered.try_recv(), Err(oneshot::error::TryRecvError::Empty));
             answered.await.unwrap();

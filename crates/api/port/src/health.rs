@@ -88,15 +88,13 @@ impl Health {
     }
 
     /// Returns the current state to an operator or a health check, and records the time of the query.
-    // RENAME: query
-    pub fn ask(&self) -> HealthState {
+    pub fn query(&self) -> HealthState {
         *lock(&self.last_asked) = Some(Instant::now());
         self.state()
     }
 
-    /// When [`Health::ask`] was last called. Checks that cost money can pause while nobody asks.
-    // RENAME: last_queried
-    pub fn last_asked(&self) -> Option<Instant> {
+    /// When [`Health::query`] was last called. Checks that cost money can pause while nobody asks.
+    pub fn last_queried(&self) -> Option<Instant> {
         *lock(&self.last_asked)
     }
 
@@ -109,7 +107,7 @@ impl Health {
 
     /// The response to `GET /healthz`. With the query `strict`, every state but `ok` is an error.
     pub fn page(&self, uri: &Uri, is_port_closing: bool) -> (StatusCode, String) {
-        let state = if is_port_closing { HealthState::Stopping } else { self.ask() };
+        let state = if is_port_closing { HealthState::Stopping } else { self.query() };
         let is_strict = uri.query().is_some_and(|query| query.starts_with("strict"));
         let is_good = if is_strict { state == HealthState::Ok } else { state.is_ready() };
         let code = if is_good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

@@ -30,7 +30,7 @@ mod sniff;
 pub mod status;
 pub mod tls;
 
-pub use application::{Answer, Application, CallKind, Classify, Ends, Routes};
+pub use application::{Application, CallKind, CallType, Classify, RequestHandler, Routes};
 pub use drain::Drain;
 pub use failure_log::OnRefusedNode;
 pub use flow_control::{STREAM_WINDOW_BYTES, WaitBudget};

@@ -85,7 +85,7 @@ impl<'a> RequestContext<'a> {
         key: Digest,
         mut result: ActionResult,
     ) -> impl Future<Output = Result<()>> + use<> {
-        self.settings.gate.attest(&self.caller, &self.instance, "", &mut result);
+        self.settings.gate.attach_provenance(&self.caller, &self.instance, "", &mut result);
         let results = self.stores.action_cache.clone();
         let outage = self.outage.clone();
         async move { outage.run(Operation::Write, results.put(key, result)).await }

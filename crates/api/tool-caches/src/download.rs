@@ -3,7 +3,7 @@
 use axum::{body::Body, response::Response};
 use bbb_digest::Digest;
 use bbb_port::FileSender;
-use bbb_store::{Blob, Content, Encoding, PinnedFile, READ_CHUNK_BYTES, Wanted};
+use bbb_store::{Blob, Content, Encoding, PinnedFile, READ_CHUNK_BYTES, ReadOptions};
 use bbb_sync::Budget;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -53,8 +53,8 @@ impl RequestContext<'_> {
         let length = part.end - part.start;
         let mut body = Body::empty();
         if is_get {
-            let part = Wanted::part(part.start, Some(length));
-            let wanted = if length == size_bytes { Wanted::ALL } else { part };
+            let part = ReadOptions::part(part.start, Some(length));
+            let wanted = if length == size_bytes { ReadOptions::ALL } else { part };
             let blob = self.stores.cas.get(digest, wanted);
             let blob = self.outage.run(Operation::Download, blob).await?;
             body = self.body_of(blob).await?;

@@ -38,8 +38,7 @@ pub trait BucketState: Send + Sync + fmt::Debug {
     fn watch(&self);
 
     /// Whether the bucket answers a request now.
-    // RENAME: is_reachable
-    fn answers(&self) -> BoxFuture<'_, bool>;
+    fn is_reachable(&self) -> BoxFuture<'_, bool>;
 }
 
 /// The kinds of operations. An outage can affect one and spare another.
@@ -108,7 +107,7 @@ impl OutageGuard {
     /// Fails unless the bucket answers now.
     pub(crate) async fn check(&self) -> Result<()> {
         match &self.bucket {
-            Some(bucket) if bucket.is_down() || !bucket.answers().await => Err(bucket_fails()),
+            Some(bucket) if bucket.is_down() || !bucket.is_reachable().await => Err(bucket_fails()),
             _ => Ok(()),
         }
     }
@@ -163,7 +162,7 @@ mod tests {
             self.is_down.fetch_or(self.is_frozen.load(Relaxed), Relaxed);
         }
 
-        fn answers(&self) -> BoxFuture<'_, bool> {
+        fn is_reachable(&self) -> BoxFuture<'_, bool> {
             Box::pin(async { !self.is_frozen.load(Relaxed) })
         }
     }

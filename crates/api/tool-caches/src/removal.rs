@@ -43,7 +43,7 @@ impl RequestContext<'_> {
     }
 
     pub(crate) fn is_administrator(&self) -> bool {
-        self.settings.gate.policy().rights(&self.caller, &self.instance).allow(Rights::ADMIN)
+        self.settings.gate.policy().rights(&self.caller, &self.instance).allows_any(Rights::ADMIN)
     }
 
     pub(crate) fn removals(&self) -> Result<Removals> {

@@ -235,8 +235,8 @@ impl ToolCaches {
             Ok(caller) => caller,
             Err(bbb_access::Error::Unavailable(reason)) => return Err(Error::Unavailable(reason)),
             Err(bbb_access::Error::Invalid(reason)) => {
-                let caller = Caller::ANONYMOUS.at(client.address);
-                gate.audit().refusal(&caller, Rights::READ, "", &reason);
+                let caller = Caller::ANONYMOUS.with_address(client.address);
+                gate.audit().record_refusal(&caller, Rights::READ, "", &reason);
                 return Err(Error::Unauthenticated(reason));
             }
         };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bbb_digest::{Digest, Function};
-use bbb_disk::Intake;
+use bbb_disk::ScratchWriter;
 use bbb_store::zstd;
 use bbb_sync::Reservation;
 use bytes::Bytes;
@@ -24,7 +24,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
 /// A body up to this size needs no scratch file.
 const MAX_SMALL_BYTES: u64 = 128 << 10;
-/// The most that an [`Intake`] holds in memory.
+/// The most that an [`ScratchWriter`] holds in memory.
 const INTAKE_BYTES: u64 = 1200 << 10;
 /// The most that the decoder of a compressed body holds.
 const DECODER_BYTES: u64 = 33 << 20;
@@ -66,7 +66,8 @@ impl RequestContext<'_> {
             }
             None => {
                 let batch = settings.memory.try_reserve_spare(INTAKE_BYTES);
-                let mut intake = Intake::begin(&settings.disk, Function::Sha256, None).await?;
+                let mut intake =
+                    ScratchWriter::begin(&settings.disk, Function::Sha256, None).await?;
                 while let Some(piece) = reader.next().await? {
                     intake.write(piece).await?;
                     if batch.is_none() {

@@ -1,25 +1,24 @@
 //! The JSON messages with which `cache save` and `cache restore` store a CI job's folders on a node and find them again.
 //!
-//! Each side has its own type `P` for a set of paths: a node accepts any text, while the commands refuse a path that leaves their folder. A node also stores a [`Saved`] as JSON, so no field may be renamed.
+//! Each side has its own type `P` for a set of paths: a node accepts any text, while the commands refuse a path that leaves their folder. A node also stores a [`SavedTree`] as JSON, so no field may be renamed.
 
 use serde::{Deserialize, Serialize};
 
-use crate::BlobName;
+use crate::WireDigest;
 
 /// The name of these commands' cache in a node's routes and entries.
 pub const TOOL: &str = "files";
 
 /// A saved tree: the request body of `POST save`.
 #[derive(Debug, Deserialize, Serialize)]
-// RENAME: SavedTree
-pub struct Saved<P> {
+pub struct SavedTree<P> {
     /// The name that the user gave.
     pub key: String,
     /// The root `Directory`.
     #[serde(flatten)]
-    pub root: BlobName,
+    pub root: WireDigest,
     /// The files' times and modes, which only the commands read. Clients and nodes up to f8e1ca7f store none.
-    pub attributes: Option<BlobName>,
+    pub attributes: Option<WireDigest>,
     /// The paths that the user saved.
     pub paths: P,
     /// The size of all files.
@@ -28,8 +27,7 @@ pub struct Saved<P> {
 
 /// The request body of `POST restore`.
 #[derive(Debug, Deserialize, Serialize)]
-// RENAME: RestoreRequest
-pub struct Wanted<P> {
+pub struct RestoreRequest<P> {
     /// The name of the save.
     pub key: String,
     /// Prefixes of other keys, which are tried in this order.
@@ -41,12 +39,11 @@ pub struct Wanted<P> {
 
 /// The saves of one key, as `POST restore` returns them. A miss is `null`.
 #[derive(Debug, Deserialize, Serialize)]
-// RENAME: RestoreResponse
-pub struct Found<P> {
+pub struct RestoreResponse<P> {
     /// The latest save.
     #[serde(flatten)]
-    pub latest: Saved<P>,
+    pub latest: SavedTree<P>,
     /// The other saves, oldest first.
     #[serde(default = "Vec::new")]
-    pub earlier: Vec<Saved<P>>,
+    pub earlier: Vec<SavedTree<P>>,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::BlobName;
+use crate::WireDigest;
 
 /// The name of Go's cache in a node's routes and entries.
 pub const TOOL: &str = "go";
@@ -18,7 +18,7 @@ pub struct Output {
     pub action: String,
     /// The content.
     #[serde(flatten)]
-    pub blob: BlobName,
+    pub blob: WireDigest,
     /// Go's id of the output.
     pub id: String,
     /// How long the action took.

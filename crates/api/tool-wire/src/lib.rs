@@ -8,14 +8,13 @@ use serde::{Deserialize, Serialize};
 
 /// A SHA-256 digest that has not been validated.
 #[derive(Debug, Deserialize, Serialize)]
-// RENAME: WireDigest
-pub struct BlobName {
+pub struct WireDigest {
     hash: String,
     /// In bytes.
     pub size: i64,
 }
 
-impl BlobName {
+impl WireDigest {
     /// The wire form of a SHA-256 digest.
     #[must_use]
     pub fn of(digest: Digest) -> Self {

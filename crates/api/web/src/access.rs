@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bbb_access::{Caller, Credential, Gate, Rights};
 use bbb_digest::InstanceName;
-use bbb_html::Reader;
+use bbb_html::AccessLevel;
 use bbb_rows::InstanceSet;
 use bbb_store::{ActionCache, Stores};
 use bbb_telemetry::Client;
@@ -29,8 +29,7 @@ pub(crate) struct Visitor {
 
 /// How browsers reach the web UI.
 #[derive(Debug, Default)]
-// RENAME: BrowserAccess
-pub struct Access {
+pub struct BrowserAccess {
     /// Whether the port asks for client certificates.
     pub client_certificates: bool,
     /// Whether the port speaks TLS.
@@ -45,42 +44,44 @@ impl Visitor {
     /// Authenticates a request at `now`, in Unix seconds. A rejected credential gives an anonymous visitor.
     pub(crate) async fn of(gate: &Gate, headers: &HeaderMap, client: &Client, now: u64) -> Self {
         let gate = gate.clone();
-        match gate.authenticator().authenticate_visitor(headers, client, now).await {
+        match gate.authenticator().authenticate_web_ui(headers, client, now).await {
             Ok(caller) => Self { gate, caller, rejection: None },
-            Err(error) => {
-                Self { gate, caller: Caller::ANONYMOUS.at(client.address), rejection: Some(error) }
-            }
+            Err(error) => Self {
+                gate,
+                caller: Caller::ANONYMOUS.with_address(client.address),
+                rejection: Some(error),
+            },
         }
     }
 
     /// The holder of a share link, if its `token` opens the build with the id `build`.
     pub(crate) fn from_share_link(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
-        let caller = gate.authenticator().guest(token, build, now)?;
+        let caller = gate.authenticator().authenticate_share_link(token, build, now)?;
         Some(Self { gate: gate.clone(), caller, rejection: None })
     }
 
     /// How much of the site the visitor may open.
-    pub(crate) fn reader(&self) -> Reader {
+    pub(crate) fn reader(&self) -> AccessLevel {
         let credential = self.caller.credential();
         let is_signed_in =
             matches!(credential, Credential::Session(_) | Credential::TokenSession(_));
         match credential {
-            Credential::ShareLink => Reader::Guest,
-            _ if self.only_instances().is_some() => Reader::Restricted { is_signed_in },
-            _ if !self.has_everywhere(Rights::PAGES) => Reader::Guest,
-            _ if is_signed_in => Reader::SignedIn,
-            _ => Reader::Member,
+            Credential::ShareLink => AccessLevel::SharedBuildOnly,
+            _ if self.only_instances().is_some() => AccessLevel::Restricted { is_signed_in },
+            _ if !self.has_everywhere(Rights::PAGES) => AccessLevel::SharedBuildOnly,
+            _ if is_signed_in => AccessLevel::SignedIn,
+            _ => AccessLevel::Unrestricted,
         }
     }
 
     /// Whether the visitor has `right` in all instances.
     pub(crate) fn has_everywhere(&self, right: Rights) -> bool {
-        self.gate.policy().rights_everywhere(&self.caller).allow(right)
+        self.gate.policy().rights_everywhere(&self.caller).allows_any(right)
     }
 
     /// The instances whose pages the visitor may see, if those are some but not all.
     pub(crate) fn only_instances(&self) -> Option<InstanceSet> {
-        let is_limited = self.gate.policy().rights_anywhere(&self.caller).allow(Rights::PAGES)
+        let is_limited = self.gate.policy().rights_anywhere(&self.caller).allows_any(Rights::PAGES)
             && !self.has_everywhere(Rights::PAGES);
         Some(self.caller.identity().filter(|_| is_limited)?.instances_with(Rights::PAGES))
     }
@@ -101,11 +102,11 @@ impl Visitor {
 
     /// The token of a share link that is valid until `expires`, in Unix seconds. `None` if the pages need no sign-in.
     pub(crate) fn share(&self, build: &str, expires: u64) -> Option<String> {
-        self.gate.authenticator().share(&self.caller, build, expires)
+        self.gate.authenticator().share_link_token(&self.caller, build, expires)
     }
 }
 
-impl Access {
+impl BrowserAccess {
     /// Whether pages that need no sign-in may be served under this host name.
     ///
     /// A web site can point its own name at 127.0.0.1 (DNS rebinding), and so read a node that

@@ -2,7 +2,7 @@
 //! instance.
 
 use bbb_digest::{Digest, Function};
-use bbb_store::{Stores, Wanted};
+use bbb_store::{ReadOptions, Stores};
 use futures::TryStreamExt;
 
 use crate::error::{Error, Result};
@@ -37,7 +37,7 @@ impl AddressedBlob {
         offset: u64,
         limit: u64,
     ) -> bbb_store::Result<Vec<u8>> {
-        let blob = self.stores.cas.get(digest, Wanted::part(offset, Some(limit))).await?;
+        let blob = self.stores.cas.get(digest, ReadOptions::part(offset, Some(limit))).await?;
         blob.into_stream().map_ok(Vec::from).try_concat().await
     }
 }

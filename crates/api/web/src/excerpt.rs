@@ -11,7 +11,7 @@ use bbb_build_events::FirstError;
 use bbb_digest::Digest;
 use bbb_html::ansi::Screen;
 use bbb_html::{Url, format};
-use bbb_store::{Cas, Wanted};
+use bbb_store::{Cas, ReadOptions};
 use futures::TryStreamExt;
 use maud::{Markup, Render, html};
 use serde::Serialize;
@@ -154,11 +154,11 @@ pub(crate) async fn read_ends(cas: &dyn Cas, digest: Digest) -> bbb_store::Resul
         cas.get(digest, wanted).await?.into_stream().map_ok(Vec::from).try_concat().await
     };
     if is_read_whole(digest.size_bytes()) {
-        return read(Wanted::ALL).await;
+        return read(ReadOptions::ALL).await;
     }
     let (head, tail) = tokio::try_join!(
-        read(Wanted::part(0, Some(HEAD_BYTES))),
-        read(Wanted::part(digest.size_bytes() - TAIL_BYTES, None)),
+        read(ReadOptions::part(0, Some(HEAD_BYTES))),
+        read(ReadOptions::part(digest.size_bytes() - TAIL_BYTES, None)),
     )?;
     let head_end = head.iter().rposition(u8::is_ascii_whitespace).unwrap_or(head.len());
     Ok([&head[..head_end], b"\n", GAP.as_bytes(), b"\n", without_cut_line(&tail)].concat())

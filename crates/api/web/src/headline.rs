@@ -80,7 +80,7 @@ impl Render for Sentence {
     }
 }
 
-/// Give the result to `Page::findings`, which puts it above the filters.
+/// Give the result to `Page::headlines`, which puts it above the filters.
 pub(crate) fn draw(request: &PageRequest, headlines: &[Headline]) -> Markup {
     html! { @if !headlines.is_empty() { ul.conclusions aria-label="Findings" {
         @for headline in headlines { li {

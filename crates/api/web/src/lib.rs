@@ -35,8 +35,8 @@ mod test_case;
 mod tokens;
 mod urls;
 
-pub use access::Access;
+pub use access::BrowserAccess;
 pub use memo::BuildMemos;
 pub use router::router;
 pub use s3_server::S3Server;
-pub use site::{Cluster, Endpoint, Finding, Node, Site};
+pub use site::{ClusterStatusSource, Finding, GrpcEndpoint, NodeSummary, Site};

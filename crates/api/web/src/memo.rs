@@ -31,7 +31,7 @@ pub struct BuildMemos {
     pub(crate) actions: Memo<ActionSet>,
     pub(crate) timelines: Memo<Timeline>,
     pub(crate) logs: Memo<Screen>,
-    pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::Finding>>,
+    pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::TestFinding>>,
     /// The action totals of each build that shares its invocation id with others.
     pub(crate) totals: Memo<bbb_row_index::ActionTotals>,
     /// The values that the filters of the list of builds suggest. Has one entry.

@@ -4,7 +4,7 @@
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bbb_digest::Digest;
-use bbb_store::{Stores, Wanted};
+use bbb_store::{ReadOptions, Stores};
 use http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -14,7 +14,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Streams a blob as a file called `name`.
 pub(crate) async fn blob(stores: &Stores, digest: &Digest, name: &str) -> PageResult {
-    let blob = stores.cas.get(*digest, Wanted::ALL).await?;
+    let blob = stores.cas.get(*digest, ReadOptions::ALL).await?;
     let mut response = file(name, Body::from_stream(blob.into_stream()));
     response.headers_mut().insert(CONTENT_LENGTH, digest.size_bytes().into());
     Ok(response)

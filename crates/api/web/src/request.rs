@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use bbb_access::{Identities, cookies};
-use bbb_html::{Frame, Page, Reader, Theme, Url, banner};
-use bbb_row_index::Index;
+use bbb_html::{AccessLevel, LayoutContext, Page, Theme, Url, banner};
+use bbb_row_index::RowIndex;
 use bbb_rows::InstanceSet;
 use bbb_store::{ActionCache, Stores};
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub(crate) struct PageRequest {
     pub(crate) body: Bytes,
     pub(crate) visitor: Visitor,
     /// What the layout shows of the site.
-    pub(crate) reader: Reader,
+    pub(crate) reader: AccessLevel,
     /// The decoded values of the route's placeholders.
     pub(crate) params: Vec<(&'static str, String)>,
     /// Whether the page at a URL is open to visitors who may see only some instances. The router knows that.
@@ -99,7 +99,7 @@ impl PageRequest {
 
     /// Whether the visitor may see less than the whole cluster: at most a shared build or some instances. A build's pages then reveal nothing about other builds.
     pub(crate) fn is_restricted(&self) -> bool {
-        matches!(self.reader, Reader::Guest | Reader::Restricted { .. })
+        matches!(self.reader, AccessLevel::SharedBuildOnly | AccessLevel::Restricted { .. })
     }
 
     /// The instances that the visitor may see; `None` for the whole cluster.
@@ -108,7 +108,7 @@ impl PageRequest {
     }
 
     /// The recorded rows that the visitor may see.
-    pub(crate) fn index(&self) -> Index {
+    pub(crate) fn index(&self) -> RowIndex {
         let index = &self.site.index;
         self.instances().map_or_else(|| index.clone(), |instances| index.restricted_to(instances))
     }
@@ -116,9 +116,9 @@ impl PageRequest {
     /// Whether the visitor may follow a link to this kind of page. A share link opens its build, and no kind of page.
     pub(crate) fn may_open(&self, url: &Url) -> bool {
         match self.reader {
-            Reader::Guest => false,
-            Reader::Restricted { .. } => (self.is_by_instance)(url),
-            Reader::Member | Reader::SignedIn => true,
+            AccessLevel::SharedBuildOnly => false,
+            AccessLevel::Restricted { .. } => (self.is_by_instance)(url),
+            AccessLevel::Unrestricted | AccessLevel::SignedIn => true,
         }
     }
 
@@ -159,14 +159,14 @@ impl PageRequest {
     fn document(&self, page: &Page, has_json: bool) -> Response {
         let served_by =
             format!("Served by {} · version {}", self.site.node_name, self.site.version);
-        let frame = Frame {
+        let frame = LayoutContext {
             url: &self.url,
             theme: cookies(&self.headers, THEME_COOKIE)
                 .next()
                 .map(Theme::named)
                 .unwrap_or_default(),
             reader: self.reader,
-            banners: html! { @if self.reader != Reader::Guest { @for notice in self.site.notices() {
+            banners: html! { @if self.reader != AccessLevel::SharedBuildOnly { @for notice in self.site.notices() {
                 // The details are about the whole cluster.
                 @if self.is_restricted() { (banner(notice.tone, &notice.title, "")) } @else { (notice) }
             } } },

@@ -7,7 +7,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use bbb_access::{Credential, Rights};
-use bbb_html::{Nav, Page, Reader, Url};
+use bbb_html::{AccessLevel, Nav, Page, Url};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HOST};
 use http::request::Parts;
 use http::uri::Authority;
@@ -138,7 +138,7 @@ impl WebServer {
             && (sees_some_instances || !request.is_restricted());
         if needs_no_credential && !access.allows_host(&request.host) {
             // The error page then shows no navigation, notices or node name.
-            request.reader = Reader::Guest;
+            request.reader = AccessLevel::SharedBuildOnly;
             return Err(forbidden("Unknown host name"));
         }
         // The OpenID issuer posts to the callback from another origin. That POST only redirects.
@@ -205,7 +205,7 @@ fn unknown_page() -> Error {
 }
 
 fn forbidden(title: &str) -> Error {
-    let detail = "If the pages are behind a proxy or have a DNS name, start the node with \
+    let detail = "If the web UI is behind a proxy or has a DNS name, start the node with \
                   --public_url set to the address in your browser.";
     Error::new(StatusCode::FORBIDDEN, title, detail)
 }
@@ -221,7 +221,7 @@ fn error_response(request: &PageRequest, error: &Error) -> Response {
     } else if request.wants_html() {
         let page = Page::new(Nav::None, &error.title).body(html! {
             p.muted { (error.detail) }
-            @if request.reader != Reader::Guest {
+            @if request.reader != AccessLevel::SharedBuildOnly {
                 div.row { a.button href="/i" { "All builds" } a.button href="/search" { "Search" } }
             }
         });

@@ -148,7 +148,9 @@ async fn builds(request: &PageRequest, text: &str) -> Result<Vec<SearchMatch>> {
 }
 
 async fn recorded_action(request: &PageRequest, hash: &str) -> Result<Option<SearchMatch>> {
-    let Some(row) = request.index().runs(hash, None, 1).await?.pop() else { return Ok(None) };
+    let Some(row) = request.index().action_requests(hash, None, 1).await?.pop() else {
+        return Ok(None);
+    };
     let url =
         bbb_action_diff::action_digest(&row).map(|digest| urls::action(&row.instance, &digest));
     Ok(url.map(|url| SearchMatch::new("action", row.action, url)))

@@ -67,7 +67,7 @@ pub(crate) async fn serve_restricted(request: &PageRequest, handler: &dyn Handle
 pub(crate) fn refuse(request: &PageRequest, needed: Rights) -> PageResult {
     let Visitor { caller, rejection, .. } = &request.visitor;
     let audit = |reason: &str| {
-        request.site.gate.audit().refusal(
+        request.site.gate.audit().record_refusal(
             caller,
             needed,
             "",
@@ -170,7 +170,7 @@ async fn sign_in(request: PageRequest) -> PageResult {
             with_cookie(&request, request.redirect(&next)?, SESSION_COOKIE, &session, SESSION_DAYS)
         }
         Err(bbb_access::Error::Invalid(why)) => {
-            gate.audit().refusal(caller, Rights::NONE, "", &format!("/login: {why}"));
+            gate.audit().record_refusal(caller, Rights::NONE, "", &format!("/login: {why}"));
             Ok(sign_in_form(&request, &next, Some("That value is not correct")))
         }
         Err(fault) => Err(fault.into()),

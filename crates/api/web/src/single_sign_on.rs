@@ -66,7 +66,7 @@ async fn callback(request: PageRequest) -> PageResult {
     let outcome =
         identities.finish_sign_in(caller, &callback_url(&request), secret, parameter).await;
     let (session, lifetime) = outcome.map_err(|error| {
-        request.site.gate.audit().refusal(
+        request.site.gate.audit().record_refusal(
             caller,
             Rights::NONE,
             "",

@@ -1,4 +1,4 @@
-//! [`Site`] holds the web UI's dependencies, which the node supplies at startup. The [`Cluster`] trait gives pages the nodes' status without a dependency on membership. This file also builds the site-wide banners about incomplete data.
+//! [`Site`] holds the web UI's dependencies, which the node supplies at startup. The [`ClusterStatusSource`] trait gives pages the nodes' status without a dependency on membership. This file also builds the site-wide banners about incomplete data.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,13 +8,13 @@ use bbb_access::Gate;
 use bbb_build_events::Builds;
 use bbb_html::{Tone, banner, format};
 use bbb_logs::Logs;
-use bbb_row_index::Index;
+use bbb_row_index::RowIndex;
 use bbb_scheduler::Dispatch;
 use bbb_tracker::Tracker;
 use maud::{Markup, Render};
 use serde::Serialize;
 
-use crate::access::Access;
+use crate::access::BrowserAccess;
 use crate::memo::BuildMemos;
 
 /// The state that all pages share.
@@ -24,13 +24,13 @@ pub struct Site {
     /// The version of its program.
     pub version: &'static str,
     /// How browsers reach the pages.
-    pub access: Access,
+    pub access: BrowserAccess,
     /// The rules that mask secrets in all text that a page shows.
     pub redaction: Arc<bbb_build_events::Redaction>,
     /// How build tools connect.
-    pub endpoint: Endpoint,
+    pub endpoint: GrpcEndpoint,
     /// The cluster as this node sees it.
-    pub cluster: Box<dyn Cluster>,
+    pub cluster: Box<dyn ClusterStatusSource>,
     /// Authenticates visitors, and gives them blobs and action results.
     pub gate: Gate,
     /// The scheduler.
@@ -40,7 +40,7 @@ pub struct Site {
     /// The output of running actions.
     pub logs: Arc<dyn Logs>,
     /// The recorded rows.
-    pub index: Index,
+    pub index: RowIndex,
     /// The build events.
     pub builds: Builds,
     /// Explains cache misses.
@@ -59,8 +59,7 @@ pub struct Site {
 
 /// What the pages need to print flags and commands for clients.
 #[derive(Debug)]
-// RENAME: GrpcEndpoint
-pub struct Endpoint {
+pub struct GrpcEndpoint {
     /// The address of the gRPC services.
     pub address: SocketAddr,
     /// Whether the pages are on that port too, so that the visitor's own address also works.
@@ -70,10 +69,9 @@ pub struct Endpoint {
 }
 
 /// The state of the cluster, answered from memory.
-// RENAME: ClusterStatusSource
-pub trait Cluster: Send + Sync {
+pub trait ClusterStatusSource: Send + Sync {
     /// All nodes, this one included.
-    fn nodes(&self) -> Vec<Node>;
+    fn nodes(&self) -> Vec<NodeSummary>;
 
     /// What is wrong with any node or with the cluster, the most important first.
     fn findings(&self) -> Vec<Finding>;
@@ -104,8 +102,7 @@ pub struct Finding {
 
 /// What a node last reported about itself.
 #[derive(Clone, Debug, Default, Serialize)]
-// RENAME: NodeSummary
-pub struct Node {
+pub struct NodeSummary {
     /// The value of its `--node_name`.
     pub name: String,
     /// The node's host and port.

@@ -40,7 +40,7 @@ impl AuthenticatedWorker {
         let caller =
             gate.authenticator().authenticate(&headers, &client).await.map_err(status_of)?;
         let (identity, rule) = work_rule(&caller).inspect_err(|refusal| {
-            gate.audit().refusal(&caller, Rights::WORK, "", refusal.message());
+            gate.audit().record_refusal(&caller, Rights::WORK, "", refusal.message());
         })?;
         Ok(Self { identities, identity: identity.clone(), rule: Arc::clone(rule), client, headers })
     }
@@ -131,7 +131,7 @@ impl AuthenticatedWorker {
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();
         // Probes and rechecks have the routing of the action that they repeat.
         let is_repeated = submission.key.restrictions.is_check();
-        offered.objection(&submission.requirement).is_none()
+        offered.refusal_reason(&submission.requirement).is_none()
             && (submission.secrets.is_empty() || self.rule.gets_secrets)
             && (is_repeated || self.rule.admits(submission.key.instance.as_str(), scope))
     }

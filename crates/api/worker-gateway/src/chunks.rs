@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bbb_scheduler::Task;
 use bbb_work_wire::{proto, read_digest};
-use bbb_worker::LeaseHolder as _;
+use bbb_worker::Coordinator as _;
 
 use crate::Gateway;
 

@@ -1,7 +1,7 @@
 //! Resolves and pulls container images on behalf of an external worker. Only this node calls the registry, so the worker never sees the operator's or a header's credentials.
 
 use bbb_reapi::{Action, Command, Properties};
-use bbb_registry::{Pull, PullError};
+use bbb_registry::{ImageRequest, PullError};
 use bbb_scheduler::Task;
 use bbb_store::{CasExt as _, MAX_MESSAGE_BYTES};
 use bbb_sync::with_causes;
@@ -35,14 +35,16 @@ impl Gateway {
 
     /// Refuses any image but the action's and the default, because the operator's credentials may give access to others.
     /// An action with Docker may pull whatever its client could name as an action's image.
-    async fn pull(&self, task: &Task, question: &ImageQuestion) -> Result<Pull, PullError> {
+    async fn pull(&self, task: &Task, question: &ImageQuestion) -> Result<ImageRequest, PullError> {
         let ImageQuestion { reference, architecture, .. } = question.clone();
         let properties = self.properties(task).await?;
-        let login = match properties.options().ok().and_then(|options| options.image) {
-            Some(own) if own == reference => bbb_images::login(&task.submission, &properties),
+        let credentials = match properties.options().ok().and_then(|options| options.image) {
+            Some(own) if own == reference => {
+                bbb_images::registry_credentials(&task.submission, &properties)
+            }
             None if self.default_image.as_ref() == Some(&reference) => None,
             _ if task.submission.key.restrictions.may_run_containers => {
-                bbb_images::login_for(&reference, &task.submission, &properties)
+                bbb_images::registry_credentials_for(&reference, &task.submission, &properties)
             }
             _ => {
                 return Err(PullError::Refused(
@@ -50,7 +52,12 @@ impl Gateway {
                 ));
             }
         };
-        Ok(Pull { instance: task.submission.key.instance.clone(), reference, architecture, login })
+        Ok(ImageRequest {
+            instance: task.submission.key.instance.clone(),
+            reference,
+            architecture,
+            credentials,
+        })
     }
 
     async fn properties(&self, task: &Task) -> Result<Properties, PullError> {

@@ -4,9 +4,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_access::{BlobKey, Sealed, Ticket};
+use bbb_access::{BlobKey, SealedKind, Ticket};
 use bbb_logs::RelayedLogs;
-use bbb_scheduler::{Holding, HoldingState, InlineBlobs, Task};
+use bbb_scheduler::{HeldTask, HeldTaskState, InlineBlobs, Task};
 use bbb_work_wire::{id, proto, read};
 use prost::Message as _;
 
@@ -52,15 +52,15 @@ impl LeasedTask {
     pub(crate) fn of_holding(
         worker: &AuthenticatedWorker,
         holding: &proto::SealedHolding,
-    ) -> Option<(Self, Holding)> {
+    ) -> Option<(Self, HeldTask)> {
         let AuthenticatedWorker { identities, identity, .. } = worker;
         let ticket = Ticket::verify(identities, identity, holding.ticket.as_bytes())?;
-        let plain = identities.unseal(Sealed::Task, identity, &holding.sealed_task)?;
+        let plain = identities.unseal(SealedKind::Task, identity, &holding.sealed_task)?;
         let task: Task = read(proto::Task::decode(&*plain).ok()?).ok()?;
         let is_current = !ticket.is_expired_for(ADOPTABLE_FOR);
-        let state = HoldingState::Held(read(holding.progress).ok()?);
+        let state = HeldTaskState::Held(read(holding.progress).ok()?);
         (is_current && ticket.operation == task.operation.0).then(|| {
-            (Self { layers: ticket.layers, ..Self::new(task.clone()) }, Holding { task, state })
+            (Self { layers: ticket.layers, ..Self::new(task.clone()) }, HeldTask { task, state })
         })
     }
 
@@ -96,14 +96,15 @@ impl LeasedTask {
         let mut task = Task::clone(&self.task);
         task.submission.blobs = InlineBlobs::default();
         let plain = proto::Task::from(task).encode_to_vec();
-        let sealed_task = worker.identities.seal(Sealed::Task, &worker.identity, &plain)?.into();
+        let sealed_task =
+            worker.identities.seal(SealedKind::Task, &worker.identity, &plain)?.into();
         Some(proto::LeaseTicket { sealed_task, ..self.ticket(worker)? })
     }
 
     /// The task as the worker gets it, without registry credentials.
     pub(crate) fn redacted_task(&self) -> Box<Task> {
         let mut task = Box::new(Task::clone(&self.task));
-        task.submission.registry_login = None;
+        task.submission.registry_credentials = None;
         task
     }
 }

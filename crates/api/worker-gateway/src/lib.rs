@@ -29,7 +29,7 @@ use bbb_work_wire::{
         from_external::Message,
     },
 };
-use bbb_worker::Member;
+use bbb_worker::NodeCoordinator;
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
@@ -46,7 +46,7 @@ pub struct Gateway {
     /// The scheduler.
     pub dispatch: Arc<dyn Dispatch>,
     /// Caches results and serves logs.
-    pub member: Arc<Member>,
+    pub member: Arc<NodeCoordinator>,
     /// Pulls images, with the registry credentials that workers never see.
     pub images: Arc<dyn ImageSource>,
     /// The image that any worker may ask for.

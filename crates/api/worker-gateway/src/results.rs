@@ -9,8 +9,11 @@ use bbb_reapi::{
 use bbb_scheduler::{Outcome, Task};
 use bbb_store::Provenance;
 use bbb_sync::with_causes;
-use bbb_work_wire::{MAX_ENCLOSED, MAX_ENCLOSED_BYTES, proto};
-use bbb_worker::{FinishedRun, LeaseHolder as _, Member, Outputs, ResultWriter, RunFacts, WarmRun};
+use bbb_work_wire::{MAX_INLINE_OUTPUT_BYTES, MAX_INLINE_OUTPUTS, proto};
+use bbb_worker::{
+    Coordinator as _, ExecutionFacts, FinishedExecution, NodeCoordinator, PersistentExecution,
+    ResultWriter, UploadState,
+};
 use bytes::Bytes;
 use futures::{
     TryFutureExt as _,
@@ -38,7 +41,7 @@ impl ReportedOutcome {
     /// Stores the result, and returns the outcome without the claims that only a node may make: provenance, worker name and `cached_result`.
     pub(crate) async fn accept(
         self,
-        member: &Member,
+        member: &NodeCoordinator,
         writer: ResultWriter<'_>,
         task: &Task,
     ) -> Outcome {
@@ -56,7 +59,7 @@ impl ReportedOutcome {
             Provenance::remove(result);
             writer.name.clone_into(&mut result.execution_metadata.get_or_insert_default().worker);
             let facts = &facts(self.facts, task, !has_status && result.exit_code == 0);
-            let execution = FinishedRun { task, facts, result };
+            let execution = FinishedExecution { task, facts, result };
             if let Err(why) = store(member, writer, execution, self.enclosed).await {
                 return Outcome::Failed(why);
             }
@@ -74,13 +77,13 @@ impl ReportedOutcome {
 
 /// Stores the inline outputs and the result. Like those of a member, they share one write if there are no others.
 async fn store(
-    member: &Member,
+    member: &NodeCoordinator,
     writer: ResultWriter<'_>,
-    execution: FinishedRun<'_>,
+    execution: FinishedExecution<'_>,
     enclosed: Vec<Bytes>,
 ) -> Result<(), String> {
     let bytes: u64 = enclosed.iter().map(|it| it.len() as u64).sum();
-    if enclosed.len() > MAX_ENCLOSED || bytes > MAX_ENCLOSED_BYTES {
+    if enclosed.len() > MAX_INLINE_OUTPUTS || bytes > MAX_INLINE_OUTPUT_BYTES {
         return Err("the worker has enclosed too many outputs".into());
     }
     let function = execution.task.submission.key.action.function();
@@ -101,21 +104,19 @@ async fn store(
     let recording =
         |outputs| member.record_of(writer, execution, outputs).map_err(|it| with_causes(&it));
     if is_one_write {
-        return try_join(storing, recording(Outputs::InFlight)).await.map(drop);
+        return try_join(storing, recording(UploadState::InFlight)).await.map(drop);
     }
     storing.await?;
-    recording(Outputs::Stored).await
+    recording(UploadState::Stored).await
 }
 
 /// The facts that the worker claims, corrected where the task or the result contradicts them.
-fn facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> RunFacts {
+fn facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> ExecutionFacts {
     let submission = &task.submission;
-    let warm = claimed.warm.map(|proto::WarmRun { tool, is_reused, follows_edit }| WarmRun {
-        tool: truncated(&tool).to_owned(),
-        is_reused,
-        follows_edit,
+    let warm = claimed.warm.map(|proto::WarmRun { tool, is_reused, follows_edit }| {
+        PersistentExecution { tool: truncated(&tool).to_owned(), is_reused, follows_edit }
     });
-    RunFacts {
+    ExecutionFacts {
         // Actions that are not mergeable set `do_not_cache`, or are rechecks.
         is_cacheable: claimed.is_cacheable && has_passed && submission.mergeable,
         had_network: claimed.had_network,

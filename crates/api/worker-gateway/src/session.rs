@@ -7,15 +7,15 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use bbb_access::BlobKey;
 use bbb_platform::WRONG_DEFAULT_IMAGE;
 use bbb_scheduler::{
-    DispatchError, FromWorker, HEARTBEAT_EVERY, HoldingState, Lease, MAX_SLOTS, OperationId,
-    Outcome, ProbeResult, Progress, Task, ToWorker, WorkerLink, WorkerOffer,
+    DispatchError, FromWorker, HEARTBEAT_EVERY, HeldTaskState, Lease, MAX_SLOTS, OperationId,
+    Outcome, ProbeResult, Progress, Task, ToWorker, WorkerConnection, WorkerOffer,
 };
 use bbb_work_wire::{
     EXTERNAL_PROTOCOL, MAX_LIVE_LOG_BYTES, Malformed, Write as _,
     proto::{self, FromExternal, ToExternal, answer, from_external, question, to_external},
     read, read_digest, required,
 };
-use bbb_worker::{LeaseHolder as _, ResultWriter};
+use bbb_worker::{Coordinator as _, ResultWriter};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{sync::mpsc, time};
@@ -50,7 +50,7 @@ pub(crate) struct Session {
     gateway: Arc<Gateway>,
     worker: Arc<AuthenticatedWorker>,
     offer: WorkerOffer,
-    scheduler: WorkerLink,
+    scheduler: WorkerConnection,
     outgoing: mpsc::Sender<Outgoing>,
     leases: HashMap<Lease, LeasedTask>,
     /// The tasks from an earlier connection that the scheduler has not answered yet.
@@ -98,7 +98,7 @@ impl Session {
         let (unclaimed, holdings): (HashMap<_, _>, Vec<_>) = (hello.holdings.iter())
             .filter_map(|holding| LeasedTask::of_holding(&worker, holding))
             .filter(|(leased, holding)| match holding.state {
-                HoldingState::Held(Progress::Fetching) => {
+                HeldTaskState::Held(Progress::Fetching) => {
                     worker.may_run(&offer.platform, &leased.task)
                 }
                 _ => worker.may_run(&for_started, &leased.task),
@@ -164,7 +164,7 @@ impl Session {
         beats.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                order = self.scheduler.order() => {
+                order = self.scheduler.recv() => {
                     self.forward_to_worker(order.ok_or_else(|| Status::unavailable("the scheduler has changed"))?)?;
                 }
                 message = incoming.message() => {
@@ -375,7 +375,7 @@ impl Session {
         let gateway = Arc::clone(&self.gateway);
         let answering = match question.ok_or_else(|| malformed(Malformed("question")))? {
             question::Question::IsCold(proto::ToolQuestion { tool, scope }) => async move {
-                let is_cold = gateway.member.is_cold(&tool, &scope).await;
+                let is_cold = gateway.member.is_tool_banned(&tool, &scope).await;
                 Completion::Question(id, None, answer::Answer::IsCold(is_cold))
             }
             .boxed(),

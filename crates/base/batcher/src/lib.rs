@@ -1,6 +1,6 @@
 //! Batches concurrent small requests to one peer into shared RPCs.
 //!
-//! Requests with the same [`LaneKey`] wait in one queue. No timer is involved: a request waits only until the queue may start another call, and that call takes the requests that have arrived by then. So a call always starts after its requests were submitted.
+//! Requests with the same [`BatchKey`] wait in one queue. No timer is involved: a request waits only until the queue may start another call, and that call takes the requests that have arrived by then. So a call always starts after its requests were submitted.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -25,46 +25,41 @@ pub struct BatchLimits {
     /// Calls in flight.
     pub calls: usize,
     /// Requests in one call.
-    // RENAME: requests
-    pub questions: usize,
+    pub requests: usize,
     /// The total size of the responses to one call.
     pub bytes: u64,
 }
 
 /// Identifies the requests that can share a call, and defines their types and limits.
-// RENAME: BatchKey
-pub trait LaneKey: Clone + Eq + Hash + Send + Sync + 'static {
+pub trait BatchKey: Clone + Eq + Hash + Send + Sync + 'static {
     /// One caller's request.
-    // RENAME: Request
-    type Question: Send + 'static;
+    type Request: Send + 'static;
     /// The response to one request.
-    // RENAME: Response
-    type Answer: Send + 'static;
+    type Response: Send + 'static;
 
     /// The bounds of this queue's calls.
     fn limits(&self) -> BatchLimits;
 
     /// The expected size of the response to a request.
-    // RENAME: response_bytes
-    fn answer_bytes(request: &Self::Question) -> u64;
+    fn response_bytes(request: &Self::Request) -> u64;
 }
 
 /// Makes one call, and returns the responses in the order of the requests. The last ones may be absent.
-type BatchCall<K> = dyn Fn(K, Vec<<K as LaneKey>::Question>) -> BoxFuture<'static, Vec<<K as LaneKey>::Answer>>
+type BatchCall<K> = dyn Fn(K, Vec<<K as BatchKey>::Request>) -> BoxFuture<'static, Vec<<K as BatchKey>::Response>>
     + Send
     + Sync;
 
-type Waiter<K> = (<K as LaneKey>::Question, oneshot::Sender<<K as LaneKey>::Answer>);
+type Waiter<K> = (<K as BatchKey>::Request, oneshot::Sender<<K as BatchKey>::Response>);
 
 /// The queues of one kind of request.
-pub struct Batcher<K: LaneKey> {
+pub struct Batcher<K: BatchKey> {
     call: Box<BatchCall<K>>,
     group: TaskGroup,
     /// An entry exists while the queue has a task or a single call.
     queues: Mutex<HashMap<K, BatchQueue<K>>>,
 }
 
-struct BatchQueue<K: LaneKey> {
+struct BatchQueue<K: BatchKey> {
     waiting: VecDeque<Waiter<K>>,
     single_calls: usize,
     /// The tasks that make this queue's shared calls, one at a time each.
@@ -73,31 +68,34 @@ struct BatchQueue<K: LaneKey> {
     is_task_starting: bool,
 }
 
-impl<K: LaneKey> Default for BatchQueue<K> {
+impl<K: BatchKey> Default for BatchQueue<K> {
     fn default() -> Self {
         Self { waiting: VecDeque::new(), single_calls: 0, tasks: 0, is_task_starting: false }
     }
 }
 
 /// Counts a caller's own call until dropped.
-pub struct SingleCall<'a, K: LaneKey> {
+pub struct SingleCall<'a, K: BatchKey> {
     batcher: &'a Batcher<K>,
     key: K,
 }
 
 /// One of the tasks of a queue.
-struct QueueTask<K: LaneKey> {
+struct QueueTask<K: BatchKey> {
     batcher: Arc<Batcher<K>>,
     key: K,
     /// Whether the queue still counts this task.
     is_counted: bool,
 }
 
-impl<K: LaneKey> Batcher<K> {
+impl<K: BatchKey> Batcher<K> {
     /// Creates a batcher whose tasks run in `group`.
     pub fn new(
         group: &TaskGroup,
-        call: impl Fn(K, Vec<K::Question>) -> BoxFuture<'static, Vec<K::Answer>> + Send + Sync + 'static,
+        call: impl Fn(K, Vec<K::Request>) -> BoxFuture<'static, Vec<K::Response>>
+        + Send
+        + Sync
+        + 'static,
     ) -> Arc<Self> {
         Arc::new(Self { call: Box::new(call), group: group.clone(), queues: Mutex::default() })
     }
@@ -114,8 +112,7 @@ impl<K: LaneKey> Batcher<K> {
     }
 
     /// Submits a request for a batched call. Returns `None` if the queue is full, the call has left out the response, or the node stops.
-    // RENAME: submit
-    pub async fn ask(self: &Arc<Self>, key: &K, request: K::Question) -> Option<K::Answer> {
+    pub async fn submit(self: &Arc<Self>, key: &K, request: K::Request) -> Option<K::Response> {
         let (sender, receiver) = oneshot::channel();
         let needs_task = {
             let mut queues = lock(&self.queues);
@@ -149,7 +146,7 @@ impl<K: LaneKey> Batcher<K> {
     }
 }
 
-impl<K: LaneKey> BatchQueue<K> {
+impl<K: BatchKey> BatchQueue<K> {
     /// Counts another task if the waiting requests need one. The caller must spawn it.
     fn count_new_task(&mut self, limits: BatchLimits) -> bool {
         let is_needed =
@@ -165,12 +162,12 @@ impl<K: LaneKey> BatchQueue<K> {
     fn take_batch(&mut self, limits: BatchLimits) -> Vec<Waiter<K>> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        while batch.len() < limits.questions
+        while batch.len() < limits.requests
             && bytes < limits.bytes
             && let Some((request, sender)) = self.waiting.pop_front()
         {
             if !sender.is_closed() {
-                bytes += K::answer_bytes(&request);
+                bytes += K::response_bytes(&request);
                 batch.push((request, sender));
             }
         }
@@ -178,7 +175,7 @@ impl<K: LaneKey> BatchQueue<K> {
     }
 }
 
-impl<K: LaneKey> QueueTask<K> {
+impl<K: BatchKey> QueueTask<K> {
     /// Makes calls until no request waits.
     async fn run(mut self) {
         let limits = self.key.limits();
@@ -211,7 +208,7 @@ impl<K: LaneKey> QueueTask<K> {
     }
 }
 
-impl<K: LaneKey> Drop for QueueTask<K> {
+impl<K: BatchKey> Drop for QueueTask<K> {
     fn drop(&mut self) {
         // The task was cancelled, because the node stops. The waiting callers get no response.
         if self.is_counted {
@@ -224,7 +221,7 @@ impl<K: LaneKey> Drop for QueueTask<K> {
     }
 }
 
-impl<K: LaneKey> Drop for SingleCall<'_, K> {
+impl<K: BatchKey> Drop for SingleCall<'_, K> {
     fn drop(&mut self) {
         self.batcher.update(&self.key, |queue| queue.single_calls -= 1);
     }
@@ -244,16 +241,16 @@ mod tests {
     #[derive(Clone, PartialEq, Eq, Hash)]
     struct Sizes;
 
-    impl LaneKey for Sizes {
-        type Question = u64;
+    impl BatchKey for Sizes {
+        type Request = u64;
         /// The request, and how many shared its call.
-        type Answer = (u64, usize);
+        type Response = (u64, usize);
 
         fn limits(&self) -> BatchLimits {
-            BatchLimits { calls: 2, questions: 4, bytes: 100 }
+            BatchLimits { calls: 2, requests: 4, bytes: 100 }
         }
 
-        fn answer_bytes(request: &u64) -> u64 {
+        fn response_bytes(request: &u64) -> u64 {
             *request
         }
     }
@@ -264,7 +261,8 @@ mod tests {
         let batcher = Batcher::new(&group, |_: Sizes, questions| {
             ready(questions.iter().map(|request| (*request, questions.len())).collect()).boxed()
         });
-        let responses = join_all([1, 2, 3, 4, 60, 70, 5].map(|it| batcher.ask(&Sizes, it))).await;
+        let responses =
+            join_all([1, 2, 3, 4, 60, 70, 5].map(|it| batcher.submit(&Sizes, it))).await;
         assert_eq!(responses, [(1, 4), (2, 4), (3, 4), (4, 4), (60, 2), (70, 2), (5, 1)].map(Some));
         assert_eq!(group.shut_down(Duration::from_secs(60)).await, 0);
         assert!(lock(&batcher.queues).is_empty());
@@ -276,7 +274,7 @@ mod tests {
         let batcher = Batcher::new(&group, |_: Sizes, _| pending().boxed());
         let singles: Vec<_> = (0..10).filter_map(|_| batcher.try_single(&Sizes)).collect();
         assert_eq!(singles.len(), MAX_SINGLE_CALLS);
-        let asking = join_all((0..20).map(|it| batcher.ask(&Sizes, it)));
+        let asking = join_all((0..20).map(|it| batcher.submit(&Sizes, it)));
         let (responses, _) = tokio::join!(asking, group.shut_down(Duration::from_secs(60)));
         assert_eq!(responses, [None; 20]);
     }

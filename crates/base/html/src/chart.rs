@@ -7,7 +7,7 @@ mod scale;
 
 use maud::{Markup, Render, html};
 
-pub use grid::{Cell, Grid, Shade};
+pub use grid::{Cell, HeatMap, Shade};
 pub use scale::Unit;
 
 use crate::asset::Asset;

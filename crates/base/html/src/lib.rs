@@ -20,7 +20,7 @@ pub mod format;
 pub use asset::{Asset, ICON, SITE_CSS, SITE_JS};
 pub use blocks::{Figures, KeyValues, banner, command, empty, section, section_with};
 pub use controls::{Filters, Tabs, copy_button, paging};
-pub use page::{Frame, Nav, Page, Reader, Theme};
+pub use page::{AccessLevel, LayoutContext, Nav, Page, Theme};
 pub use status::{Tone, linked_stacked_bar, meter, stacked_bar, status, status_icon};
 pub use table::{Column, Table};
 pub use url::Url;

@@ -76,11 +76,9 @@ impl Theme {
 
 /// How much of the site the visitor may open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: AccessLevel
-pub enum Reader {
+pub enum AccessLevel {
     /// Everything, without a session: the pages are open, or the request has a valid header.
-    // RENAME: Unrestricted
-    Member,
+    Unrestricted,
     /// Everything, until signing out.
     SignedIn,
     /// The pages of some instances, and none about the cluster.
@@ -89,20 +87,18 @@ pub enum Reader {
         is_signed_in: bool,
     },
     /// A shared build at most, so the navigation is left out.
-    // RENAME: SharedBuildOnly
-    Guest,
+    SharedBuildOnly,
 }
 
 /// What the document shows apart from the page itself.
 #[derive(Debug)]
-// RENAME: LayoutContext
-pub struct Frame<'a> {
+pub struct LayoutContext<'a> {
     /// The page's address, for the link to its JSON and the return from forms.
     pub url: &'a Url,
     /// The visitor's choice of light or dark colours.
     pub theme: Theme,
     /// Decides whether the navigation and the sign-out button appear.
-    pub reader: Reader,
+    pub reader: AccessLevel,
     /// Banners that concern every page.
     pub banners: Markup,
     /// The answering node and its version.
@@ -156,8 +152,7 @@ impl Page {
     }
 
     /// Appends to the page's headlines and notices, which stand above all [`body`](Self::body) content, filters included.
-    // RENAME: headlines
-    pub fn findings(mut self, findings: impl Render) -> Self {
+    pub fn headlines(mut self, findings: impl Render) -> Self {
         findings.render_to(&mut self.findings.0);
         self
     }
@@ -183,7 +178,7 @@ impl Page {
     }
 
     /// The whole HTML document.
-    pub fn document(&self, frame: &Frame<'_>) -> String {
+    pub fn document(&self, frame: &LayoutContext<'_>) -> String {
         let document = html! {
             (DOCTYPE)
             html lang="en" data-theme=(frame.theme.name()) {
@@ -215,19 +210,19 @@ impl Page {
         document.into_string()
     }
 
-    fn top_bar(&self, frame: &Frame<'_>) -> Markup {
+    fn top_bar(&self, frame: &LayoutContext<'_>) -> Markup {
         let query = frame.url.get("q").filter(|_| frame.url.path() == "/search");
         let is_open = |(nav, ..): &(Nav, &str, &str)| {
             !matches!(
                 (frame.reader, nav),
-                (Reader::Restricted { .. }, Nav::Cluster | Nav::Capacity)
+                (AccessLevel::Restricted { .. }, Nav::Cluster | Nav::Capacity)
             )
         };
         html! {
             header.top {
                 a.skip.button href="#main" { "Skip to content" }
                 a.brand href="/" { img src=(ICON.url()) alt="" width="18" height="18"; "buildbuildbuild" }
-                @if frame.reader != Reader::Guest {
+                @if frame.reader != AccessLevel::SharedBuildOnly {
                     nav aria-label="Main" {
                         @for (nav, label, path) in NAVIGATION.into_iter().filter(is_open) {
                             a href=(path) aria-current=[(nav == self.nav).then_some("true")] { (label) }
@@ -243,11 +238,11 @@ impl Page {
         }
     }
 
-    fn heading(&self, frame: &Frame<'_>) -> Markup {
+    fn heading(&self, frame: &LayoutContext<'_>) -> Markup {
         html! {
             header.heading {
                 div.title {
-                    @if !self.crumbs.is_empty() && frame.reader != Reader::Guest {
+                    @if !self.crumbs.is_empty() && frame.reader != AccessLevel::SharedBuildOnly {
                         nav.crumbs aria-label="Parents" { @for crumb in &self.crumbs { (crumb) } }
                     }
                     h1 { (self.title) }
@@ -260,13 +255,13 @@ impl Page {
     }
 }
 
-fn footer(frame: &Frame<'_>) -> Markup {
+fn footer(frame: &LayoutContext<'_>) -> Markup {
     html! {
         footer.bottom {
             span { (frame.served_by) }
             span #connection role="status" {}
             @if frame.has_json { a href=(frame.url.json()) { "JSON" } }
-            @if matches!(frame.reader, Reader::SignedIn | Reader::Restricted { is_signed_in: true }) {
+            @if matches!(frame.reader, AccessLevel::SignedIn | AccessLevel::Restricted { is_signed_in: true }) {
                 form method="post" action="/logout" { button.plain { "Sign out" } }
             }
             form.segmented method="post" action="/theme" aria-label="Theme" {

@@ -38,8 +38,7 @@ pub fn http_client(
 }
 
 /// Encodes a URL's user and password for Basic authentication (RFC 7617).
-// RENAME: basic_auth_header
-pub fn basic_login(url: &Url) -> Option<HeaderValue> {
+pub fn basic_auth_header(url: &Url) -> Option<HeaderValue> {
     if url.username().is_empty() && url.password().is_none() {
         return None;
     }

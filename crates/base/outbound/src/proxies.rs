@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use http::{HeaderValue, Uri};
 use url::Url;
 
-use crate::{NoProxy, basic_login};
+use crate::{NoProxy, basic_auth_header};
 
 /// The proxy for each scheme. An invalid one fails its requests instead of being bypassed.
 #[derive(Debug, Default)]
@@ -22,8 +22,7 @@ pub struct Proxy {
     /// `http://HOST:PORT`, without credentials.
     pub uri: Uri,
     /// The value of `Proxy-Authorization`.
-    // RENAME: authorization
-    pub login: Option<HeaderValue>,
+    pub authorization: Option<HeaderValue>,
     /// The variable that names the proxy.
     pub variable: &'static str,
 }
@@ -135,7 +134,7 @@ impl Proxy {
         let port = url.port().or(parse_as("https")?.port()).unwrap_or(default_port);
         let uri = format!("http://{}:{port}", url.host_str().unwrap_or_default()).parse();
         let uri = uri.map_err(|_| invalid("has an invalid host".to_owned()))?;
-        Ok(Self { uri, login: basic_login(&url), variable })
+        Ok(Self { uri, authorization: basic_auth_header(&url), variable })
     }
 }
 
@@ -224,7 +223,7 @@ mod tests {
     #[test]
     fn user_and_password_are_for_the_proxy() {
         let proxy = read(&NODE_CONVENTION, "HTTP_PROXY=http://me:p%40ss@a").choose("http", "node");
-        let login = proxy.unwrap().unwrap().login.unwrap();
+        let login = proxy.unwrap().unwrap().authorization.unwrap();
         assert_eq!(login, "Basic bWU6cEBzcw==");
         assert!(login.is_sensitive());
     }

@@ -1,7 +1,7 @@
 //! The properties that route actions to external workers, or keep them away. Nodes set them from the policy file.
 
 use crate::{
-    matching::{Routing, as_asked, routing},
+    matching::{Routing, original_property, routing},
     names::{IMAGE, OS_FAMILY, POOL, WORKER},
     offer::DEDICATED,
 };
@@ -18,8 +18,7 @@ pub const WRONG_DEFAULT_IMAGE: (&str, &str) = ("bbb-default-image", "wrong");
 
 /// Why a worker with the properties `offered` declines an action although it may satisfy all that is `required`: a clause
 /// whose subject is "it".
-// RENAME: refusal_reason
-pub fn objection<'a>(
+pub fn refusal_reason<'a>(
     offered: impl Iterator<Item = (&'a str, &'a str)> + Clone,
     required: impl Iterator<Item = (&'a str, &'a str)> + Clone,
 ) -> Option<&'static str> {
@@ -40,7 +39,7 @@ pub fn objection<'a>(
         return Some("its rule in the policy does not admit the action's instance, scope or pool");
     }
     if offered.clone().any(|pair| pair == WRONG_DEFAULT_IMAGE)
-        && !required.clone().any(|pair| as_asked(pair).0.eq_ignore_ascii_case(IMAGE))
+        && !required.clone().any(|pair| original_property(pair).0.eq_ignore_ascii_case(IMAGE))
     {
         return Some("its --default_image is not that of its node, and the action names no image");
     }
@@ -55,7 +54,7 @@ mod tests {
     use super::*;
 
     fn declines(offered: &[(&str, &str)], required: &[(&str, &str)]) -> bool {
-        objection(offered.iter().copied(), required.iter().copied()).is_some()
+        refusal_reason(offered.iter().copied(), required.iter().copied()).is_some()
     }
 
     #[test]

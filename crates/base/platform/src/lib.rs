@@ -3,7 +3,7 @@
 //! Clients send properties that were defined for many different servers. One table (`table.rs`, documented in
 //! `docs/reference/properties.md`) says how each is handled, and four sets of pure functions read it:
 //!
-//! - [`Options`]: how the action runs. Admission and the worker parse the same properties into the same value.
+//! - [`ActionOptions`]: how the action runs. Admission and the worker parse the same properties into the same value.
 //! - [`routing`], [`satisfies`] and [`advice`]: which workers may run the action. The scheduler uses them.
 //! - [`Override`]: whether a property may be set in a request header instead of the action.
 //! - [`redacted`]: the form in which a value may be printed.
@@ -27,14 +27,14 @@ mod table;
 mod tests;
 
 pub use docker::CONTAINERS;
-pub use external::{ADMITTED_BY, EXTERNAL, WRONG_DEFAULT_IMAGE, objection};
+pub use external::{ADMITTED_BY, EXTERNAL, WRONG_DEFAULT_IMAGE, refusal_reason};
 pub use matching::{
-    Routing, advice, as_asked, ignored, is_provided, is_satisfied, offered_or_obeyed, requirement,
-    routing, satisfies,
+    Routing, advice, ignored, is_provided, is_satisfied, offered_or_obeyed, original_property,
+    requirement, routing, satisfies,
 };
 pub use network::forbids_network;
 pub use offer::{DEDICATED, UNIQUE_EXEC_ROOT, implied_offers, is_internal, parse_pool};
-pub use options::{InvalidProperty, Options, Resources, Sharing};
+pub use options::{ActionOptions, InvalidProperty, Resources, Sharing};
 pub use overrides::{Override, overridden};
 pub use redact::redacted;
 pub use secrets::{TAKES_SECRETS, is_secret_name};

@@ -7,7 +7,7 @@ use crate::{
     names::{ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, is_own_property},
     network::{self, forbids_network},
     offer::{UNIQUE_EXEC_ROOT, is_internal, satisfies_unique_exec_root},
-    options::{Options, Sharing},
+    options::{ActionOptions, Sharing},
     secrets::TAKES_SECRETS,
     table::{EDITS_COMMAND, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rule, rules},
 };
@@ -92,7 +92,7 @@ pub fn ignored(name: &str, value: &str) -> Option<&'static str> {
 /// The properties of an action that the scheduler gets. `options` are those parsed from `properties`.
 pub fn requirement<'a>(
     properties: impl Iterator<Item = (&'a str, &'a str)>,
-    options: &'a Options,
+    options: &'a ActionOptions,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
     // Several properties can set the network and the devices. `options` holds their outcome, which is added in one spelling.
     let routed = properties.filter(|(name, value)| {
@@ -122,15 +122,14 @@ pub fn offered_or_obeyed(name: &str, value: &str) -> (String, String) {
 }
 
 /// The property of the action that a requirement stands for.
-// RENAME: original_property
-pub fn as_asked<'a>(required: (&'a str, &'a str)) -> (&'a str, &'a str) {
+pub fn original_property<'a>(required: (&'a str, &'a str)) -> (&'a str, &'a str) {
     match required {
         (OFFERED_OR_OBEYED, pair) => pair.split_once('=').unwrap_or(required),
         _ => required,
     }
 }
 
-/// Whether a worker with the properties `offered` provides `name=value` as it is, and so leaves it out of the [`Options`].
+/// Whether a worker with the properties `offered` provides `name=value` as it is, and so leaves it out of the [`ActionOptions`].
 pub fn is_provided<'a>(
     mut offered: impl Iterator<Item = (&'a str, &'a str)>,
     (name, value): (&str, &str),
@@ -157,7 +156,7 @@ pub fn is_satisfied<'a>(
         return !offered.any(|(name, value)| forbids_network(name, value) == Ok(true));
     }
     let may_be_obeyed = required_name == OFFERED_OR_OBEYED;
-    let asked = as_asked(required);
+    let asked = original_property(required);
     offered.any(|offered| {
         satisfies(offered, asked) || (may_be_obeyed && offered == (IMAGE, ANY_IMAGE))
     })

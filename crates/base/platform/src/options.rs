@@ -34,8 +34,7 @@ const COMPUTE_UNIT_BYTES_PER_MILLICPU: u64 = 2_500_000;
 
 /// How an action asks to be run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME: ActionOptions
-pub struct Options {
+pub struct ActionOptions {
     /// Whether the action sees the host's network. `None` leaves it to the worker.
     pub network: Option<bool>,
     /// Whether it reaches that network from a namespace with ports of its own.
@@ -105,7 +104,7 @@ pub struct InvalidProperty {
 /// Describes the values that a property accepts.
 type Expected = &'static str;
 
-impl Options {
+impl ActionOptions {
     /// Parses an action's properties. If a name is repeated, its first value counts.
     ///
     /// # Errors
@@ -148,8 +147,7 @@ impl Options {
     }
 
     /// Whether the action uses a device or a counted resource, so that more than its inputs can decide its result.
-    // RENAME: uses_devices_or_resources
-    pub fn uses_equipment(&self) -> bool {
+    pub fn uses_devices_or_resources(&self) -> bool {
         !self.devices.is_empty() || self.has_counted_resources
     }
 

@@ -4,14 +4,14 @@
 
 use crate::{
     matching::{Routing, ignored, routing, satisfies},
-    options::Options,
+    options::ActionOptions,
     table::{Rule, Setting, rules},
 };
 
 /// How a property from a header is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Override {
-    /// The override changes only the reservation or the timeout. Parse the [`Options`] with it.
+    /// The override changes only the reservation or the timeout. Parse the [`ActionOptions`] with it.
     Obeyed,
     /// The override changes nothing, or holds registry credentials, which the caller passes on.
     Satisfied,
@@ -41,7 +41,9 @@ impl Override {
             Rule::Reserve(_) | Rule::Obey(Setting::DefaultTimeout) => return Self::Obeyed,
             // Workers read these from the action.
             Rule::Accept | Rule::Obey(Setting::TerminationGrace) => return Self::Ignored(name),
-            Rule::Obey(_) => Options::parse(&overridden(own, name, value)) == Options::parse(own),
+            Rule::Obey(_) => {
+                ActionOptions::parse(&overridden(own, name, value)) == ActionOptions::parse(own)
+            }
             _ => match ignored(name, value) {
                 Some(name) => return Self::Ignored(name),
                 None => asks_nothing(value) && replaced.is_none_or(asks_nothing),

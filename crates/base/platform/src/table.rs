@@ -24,7 +24,7 @@ pub(crate) enum Rule {
     MatchHost,
     /// Has no effect. The result's message says so.
     Ignore,
-    /// Works outside the [`Options`](crate::Options): by being in the action's digest, or for persistent workers.
+    /// Works outside the [`ActionOptions`](crate::ActionOptions): by being in the action's digest, or for persistent workers.
     Accept,
     /// Registry credentials. They are not passed to the scheduler and are never printed.
     Credential,

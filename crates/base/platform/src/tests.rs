@@ -19,9 +19,9 @@ fn pair(text: &str) -> (&str, &str) {
 }
 
 /// Parses `name=value;name=value`.
-fn parse(text: &str) -> Result<Options, InvalidProperty> {
+fn parse(text: &str) -> Result<ActionOptions, InvalidProperty> {
     let pairs = text.split(';').map(pair).map(|(name, value)| (name.into(), value.into()));
-    Options::parse(&pairs.collect::<Vec<_>>())
+    ActionOptions::parse(&pairs.collect::<Vec<_>>())
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn reads_the_image_the_user_and_the_devices() {
     assert_eq!(parse("dockerUser=me;dockerRunAsRoot=1").unwrap().user.unwrap(), "me");
     assert_eq!(
         parse("container-image=None;dockerUser=1000;dockerRunAsRoot=no"),
-        Ok(Options::default())
+        Ok(ActionOptions::default())
     );
 
     let text = "sandbox-device-exclusive=/dev/b;sandbox-device=/dev/a, /dev/b,";
@@ -140,7 +140,7 @@ fn reads_the_image_the_user_and_the_devices() {
 fn an_image_is_satisfied_by_its_own_offer_or_by_the_offer_of_any() {
     let asked = pair("container-image=docker://a");
     let (name, value) = offered_or_obeyed(asked.0, asked.1);
-    assert_eq!(as_asked((&name, &value)), asked);
+    assert_eq!(original_property((&name, &value)), asked);
     for (offer, is_enough, is_there) in
         [("docker://a", true, true), ("docker://*", true, false), ("docker://b", false, false)]
     {
@@ -321,7 +321,7 @@ proptest! {
             0..4,
         )
     ) {
-        match Options::parse(&properties) {
+        match ActionOptions::parse(&properties) {
             Ok(options) => {
                 let reserved = options.reservation();
                 let Resources { millicpus, memory_bytes } = options.limit;
@@ -359,15 +359,15 @@ proptest! {
         )
     ) {
         let (name, value) = properties.remove(0);
-        let seen = |options: Options| Options {
+        let seen = |options: ActionOptions| ActionOptions {
             estimate: Resources::default(),
             default_timeout: None,
             termination_grace: None,
             ..options
         };
         if Override::of(&name.to_lowercase(), &value, &properties) != Override::Refused
-            && let Ok(own) = Options::parse(&properties)
-            && let Ok(asked) = Options::parse(&overridden(&properties, &name, &value))
+            && let Ok(own) = ActionOptions::parse(&properties)
+            && let Ok(asked) = ActionOptions::parse(&overridden(&properties, &name, &value))
             // A repeated name has no one meaning.
             && properties.iter().filter(|(other, _)| *other == name).count() < 2
         {
@@ -390,7 +390,7 @@ fn a_worker_of_0_2_0_serves_a_new_cache_only_if_its_exec_root_is_settled() {
     let (name, path) = UNIQUE_EXEC_ROOT;
     assert!(advice(name, path).unwrap().ends_with(&format!("InputRootAbsolutePath={path}")));
     let of_client = [UNIQUE_EXEC_ROOT, DEDICATED].into_iter();
-    assert_eq!(requirement(of_client, &Options::default()).count(), 0);
+    assert_eq!(requirement(of_client, &ActionOptions::default()).count(), 0);
 }
 
 #[test]
@@ -419,7 +419,7 @@ fn a_worker_with_containers_takes_the_properties_of_other_servers() {
 #[test]
 fn secrets_are_named_without_their_values() {
     assert!(parse("env-secrets= B, a_1 ,B,").unwrap().secret_names.iter().eq(["B", "a_1"]));
-    assert_eq!(parse("env-secrets=False"), Ok(Options::default()));
+    assert_eq!(parse("env-secrets=False"), Ok(ActionOptions::default()));
     let error = parse("env-secrets=TOKEN=hunter2").unwrap_err().to_string();
     assert!(error.contains("without values") && !error.contains("hunter2"), "{error}");
 }

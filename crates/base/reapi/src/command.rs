@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use bbb_platform::{Options, redacted};
+use bbb_platform::{ActionOptions, redacted};
 use prost::Message as _;
 
 use crate::{
@@ -101,8 +101,8 @@ impl Properties {
     ///
     /// # Errors
     /// If a value is invalid. The error names the property.
-    pub fn options(&self) -> Result<Options, Invalid> {
-        Options::parse(&self.0)
+    pub fn options(&self) -> Result<ActionOptions, Invalid> {
+        ActionOptions::parse(&self.0)
             .map_err(|error| Invalid::new(error.name, error.what).within("platform"))
     }
 }

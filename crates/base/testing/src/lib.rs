@@ -16,8 +16,8 @@ pub use wait::{eventually, until};
 
 /// The kernel was built or booted without support for 32-bit programs.
 pub const NO_32_BIT_PROGRAMS: &str = "this kernel runs no 32-bit programs";
-/// `scripts/kernel-trial` runs the same cases with control groups of version 2.
-pub const NO_CGROUP_V1: &str = "this machine has no memory control groups of version 1";
+/// `scripts/kernel-trial` runs the same cases with cgroup v2.
+pub const NO_CGROUP_V1: &str = "this machine has no cgroup v1 memory controller";
 /// The test copies a shell's libraries by their paths on x86-64.
 pub const NOT_X86_64: &str = "this machine has no libraries for x86-64";
 

@@ -10,7 +10,7 @@ use axum::{
 };
 use bbb_access::{Gate, WriterKind};
 use bbb_distrust::{cutoff_time, describe_writer};
-use bbb_row_index::{Index, sql_literal};
+use bbb_row_index::{RowIndex, sql_literal};
 use bbb_rows::AuditEvent;
 
 use super::cutoff::parse_body;
@@ -22,14 +22,14 @@ use crate::{
 /// Longer than any name of an identity or a scope.
 const MAX_NAME_BYTES: usize = 1024;
 
-pub(crate) fn routes(gate: Gate, index: Index) -> Router {
+pub(crate) fn routes(gate: Gate, index: RowIndex) -> Router {
     Router::new()
         .route("/distrust/writer", get(handle).put(handle).delete(handle))
         .with_state((gate, index))
 }
 
 async fn handle(
-    State((gate, index)): State<(Gate, Index)>,
+    State((gate, index)): State<(Gate, RowIndex)>,
     method: Method,
     headers: HeaderMap,
     extensions: Extensions,
@@ -112,7 +112,7 @@ const fn writer_column(kind: WriterKind) -> &'static str {
 }
 
 /// Whether no row of the row index has this name. False if the query fails.
-async fn is_unrecorded(index: &Index, kind: WriterKind, name: &str) -> bool {
+async fn is_unrecorded(index: &RowIndex, kind: WriterKind, name: &str) -> bool {
     let columns: &[_] = match kind {
         WriterKind::Identity => &[("actions", "identity"), ("tool_caches", "identity")],
         WriterKind::Scope => &[("actions", "scope")],
@@ -127,7 +127,7 @@ async fn is_unrecorded(index: &Index, kind: WriterKind, name: &str) -> bool {
 }
 
 /// Whether any build got cache hits from a writer, and lines about those builds.
-async fn affected_builds(index: &Index, kind: WriterKind, name: &str) -> (bool, String) {
+async fn affected_builds(index: &RowIndex, kind: WriterKind, name: &str) -> (bool, String) {
     let condition = name_condition(writer_column(kind), name);
     let sql = format!(
         "SELECT invocation, identity, count(*) FROM actions WHERE outcome = 'hit' AND {condition}

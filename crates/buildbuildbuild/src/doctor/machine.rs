@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use bbb_sandbox::{Config, Enforced, Launched, Mode, Probe, Sandbox as _};
+use bbb_sandbox::{Config, Enforced, LinuxSandbox, Mode, Sandbox as _, SandboxFeatures};
 use bbb_sync::with_causes;
 use rustix::process::{Resource, getrlimit};
 use tempfile::TempDir;
@@ -114,7 +114,8 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
             report_network(&mut check, sandbox.probe(), settings.sandbox_network);
             report_bridge(&mut check, &sandbox).await;
             if settings.actions.containers {
-                let lacks_units_cgroups = unit.is_some() && sandbox.probe().groups.is_none();
+                let lacks_units_cgroups =
+                    unit.is_some() && sandbox.probe().cgroup_version.is_none();
                 report_containers(
                     &mut check,
                     settings.sandbox_config(scratch.path()),
@@ -142,7 +143,7 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
     let kills_together = match unit {
         Some(unit) => (!unit.has("OOMPolicy", "continue"))
             .then(|| "the unit lacks OOMPolicy=continue".to_owned()),
-        None => bbb_sandbox::killed_together().map(|file| format!("{} is set", file.display())),
+        None => bbb_sandbox::oom_group_file().map(|file| format!("{} is set", file.display())),
     };
     if let Some(cause) = kills_together {
         check.warning(
@@ -170,7 +171,7 @@ async fn report_containers(check: &mut Check<'_>, strict: Config, lacks_units_cg
     }
 }
 
-fn report_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) {
+fn report_network(check: &mut Check<'_>, probe: &SandboxFeatures, is_on_by_default: bool) {
     let reach = "whatever this machine reaches, its cloud role included";
     if probe.forbids_network {
         check.ok("no action can use the host network");
@@ -187,7 +188,7 @@ fn report_network(check: &mut Check<'_>, probe: &Probe, is_on_by_default: bool) 
     }
 }
 
-async fn report_bridge(check: &mut Check<'_>, sandbox: &Launched) {
+async fn report_bridge(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
     if sandbox.probe().forbids_network || sandbox.probe().mode == Mode::None {
         return;
     }
@@ -201,7 +202,7 @@ async fn report_bridge(check: &mut Check<'_>, sandbox: &Launched) {
     }
 }
 
-fn report_sandbox(check: &mut Check<'_>, sandbox: &Launched) {
+fn report_sandbox(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
     let probe = sandbox.probe();
     let consequence = "Actions can read and change all that the node can, including the cache.";
     match (probe.mode, sandbox.namespace_error()) {
@@ -229,8 +230,8 @@ fn report_sandbox(check: &mut Check<'_>, sandbox: &Launched) {
     }
 }
 
-fn report_limits(check: &mut Check<'_>, probe: &Probe, unit: Option<&Unit>) {
-    let version = probe.groups.filter(|_| probe.limits.memory == Enforced::Action);
+fn report_limits(check: &mut Check<'_>, probe: &SandboxFeatures, unit: Option<&Unit>) {
+    let version = probe.cgroup_version.filter(|_| probe.limits.memory == Enforced::Action);
     // systemd delegates only cgroup v2 to a user.
     let has_v2_memory = std::fs::read_to_string("/sys/fs/cgroup/cgroup.controllers")
         .is_ok_and(|it| it.contains("memory"));
@@ -244,9 +245,9 @@ fn report_limits(check: &mut Check<'_>, probe: &Probe, unit: Option<&Unit>) {
         "Boot with cgroup v2 and its memory controller. With cgroup v1, run the node as root."
     };
     match version {
-        Some(version) => check.ok(format!("control groups of version {version} limit each action")),
+        Some(version) => check.ok(format!("cgroup v{version} limits each action")),
         None => check.warning(
-            "control groups cannot limit the memory of actions",
+            "cgroups cannot limit the memory of actions",
             "One action can use all memory, and the properties cpus and memory are not enforced.",
             fix,
         ),

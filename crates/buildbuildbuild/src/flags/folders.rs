@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use bbb_sandbox::{DEFAULT_MOUNT_POINT, SYSTEM_FOLDERS, UNIQUE_MOUNT_POINT, is_mount_point};
+use bbb_sandbox::{DEFAULT_MOUNT_POINT, SYSTEM_FOLDERS, UNIQUE_MOUNT_POINT, is_valid_mount_point};
 
 use super::{error::FlagError, raw::Flags};
 
@@ -60,7 +60,7 @@ fn parse_cache_path(
     let path = absolute(text.trim())?;
     let is_in_exec_root =
         [DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT].iter().any(|it| path.starts_with(it));
-    if is_in_exec_root || !is_mount_point(&path) {
+    if is_in_exec_root || !is_valid_mount_point(&path) {
         return Err(
             "each action has its own folder there: use a path like /tmp/NAME or /var/cache/NAME"
                 .into(),

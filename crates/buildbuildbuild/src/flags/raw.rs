@@ -6,7 +6,7 @@ use clap::Parser;
 
 use super::{sources::Sources, subcommand::Subcommand};
 
-/// A remote build cluster for Bazel and every other client of the Remote Execution API.
+/// A remote build cluster for Bazel and other clients of the Remote Execution API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Parser)]
 #[command(
     name = "buildbuildbuild",

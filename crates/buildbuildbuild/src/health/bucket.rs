@@ -43,7 +43,7 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
         let recent = bucket.recent_attempts();
         let is_failing = health.has(&kinds::BUCKET_FAILING);
         let is_watched =
-            is_within(health.healthz.last_asked().max(recent.failed), BUCKET_WATCHED_FOR);
+            is_within(health.healthz.last_queried().max(recent.failed), BUCKET_WATCHED_FOR);
         // Only a check can clear a problem: writes succeed in a bucket that has lost its contents.
         let last_evidence = if is_failing { last_check } else { last_check.max(recent.succeeded) };
         if (is_failing || is_watched) && !is_within(last_evidence, BUCKET_TRUSTED_FOR) {

@@ -1,6 +1,6 @@
 //! Merges the health findings of this node, of other members (from gossip) and of workers (from the scheduler) into the one list that operators see.
 
-use bbb_membership::{ClusterView, Load};
+use bbb_membership::{ClusterView, MemberLoad};
 
 use super::{
     fleet::Fleet,
@@ -60,7 +60,7 @@ impl Finding {
 }
 
 /// Whether a member advertises a kind. Earlier releases advertise only the state of their disk.
-pub(super) fn advertises(load: &Load, kind: &FindingKind) -> bool {
+pub(super) fn advertises(load: &MemberLoad, kind: &FindingKind) -> bool {
     load.findings & kind.bit != 0
         || load.disk_full && *kind == kinds::DISK_FULL
         || load.disk_failing && *kind == kinds::DISK_FAILING
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn the_full_disk_of_an_earlier_release_is_a_finding() {
-        let load = Load { disk_full: true, ..Load::default() };
+        let load = MemberLoad { disk_full: true, ..MemberLoad::default() };
         let found: Vec<_> = kinds::ALL.iter().filter(|kind| advertises(&load, kind)).collect();
         assert_eq!(found, [&&kinds::DISK_FULL]);
     }

@@ -66,7 +66,7 @@ impl Fleet {
         let external = active.clone().filter(|offer| is_external(&offer.name));
         let with_tools = active.clone().filter(|it| !it.platform.contains(WRONG_DEFAULT_IMAGE));
         let taken_out =
-            workers.iter().filter_map(|it| Some((&it.offer.name, it.trouble.as_ref()?)));
+            workers.iter().filter_map(|it| Some((&it.offer.name, it.quarantine_reason.as_ref()?)));
         let causes = |kind: &FindingKind| {
             let cause =
                 |it: &WorkerState| Some((it.offer.name.clone(), it.findings.get(kind.id)?.clone()));

@@ -14,7 +14,7 @@ use bbb_scheduler::{Demand, MAX_SLOTS, Platform, WorkerOffer, core::Limits};
 use bbb_store::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
 use bbb_tracker::Tracker;
-use bbb_worker::{MAX_SLOTS_PER_CORE, Member, default_prefetch, host_tools};
+use bbb_worker::{MAX_SLOTS_PER_CORE, NodeCoordinator, default_prefetch, host_tools};
 
 use super::{
     coordinator::coordinator,
@@ -41,7 +41,7 @@ use crate::{
 pub(super) struct Components {
     pub(super) scheduler: SchedulerHandle,
     pub(super) instances: Arc<Instances>,
-    pub(super) member: Arc<Member>,
+    pub(super) member: Arc<NodeCoordinator>,
     pub(super) offer: WorkerOffer,
     pub(super) logs: NodeLogs,
     pub(super) images: NodeImages,

@@ -7,7 +7,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_rechecks::{Rechecks, WarmResult};
 use bbb_scheduler::Submission;
 use bbb_store::{ActionResult, Instances};
-use bbb_worker::{BackgroundHistory, Member, ToolChecks, WarmRun};
+use bbb_worker::{BackgroundHistory, NodeCoordinator, PersistentExecution, ToolChecks};
 
 use super::data::{NodeStores, direct_results};
 use crate::logs::NodeLogs;
@@ -19,11 +19,11 @@ pub(super) fn coordinator(
     logs: &NodeLogs,
     rechecks: &Arc<Rechecks>,
     tasks: &TaskGroup,
-) -> Member {
+) -> NodeCoordinator {
     let has_write_back = stores.storage.tiers().is_some_and(|it| it.pending_entries().is_some());
     let storage = stores.storage.clone();
     let shortcut_bans = Arc::clone(&stores.distrust.shortcut_bans);
-    Member {
+    NodeCoordinator {
         name: name.to_owned(),
         instances: Arc::clone(instances),
         direct_results: direct_results(stores, instances),
@@ -46,12 +46,17 @@ struct PersistentWorkerChecks {
 
 #[tonic::async_trait]
 impl ToolChecks for PersistentWorkerChecks {
-    async fn is_cold(&self, tool: &str, scope: &str) -> bool {
+    async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool {
         self.shortcut_bans.bans_persistent_worker(tool, scope).await
     }
 
-    fn ran(&self, submission: &Submission, run: &WarmRun, result: &ActionResult) {
-        let WarmRun { ref tool, is_reused, follows_edit } = *run;
+    fn record_result(
+        &self,
+        submission: &Submission,
+        run: &PersistentExecution,
+        result: &ActionResult,
+    ) {
+        let PersistentExecution { ref tool, is_reused, follows_edit } = *run;
         self.rechecks.offer_warm(WarmResult { submission, result, tool, is_reused, follows_edit });
     }
 }

@@ -199,7 +199,7 @@ async fn tiers(
     let write_back = if write_back {
         WriteBackSettings {
             drain: settings.drain_timeout,
-            syncs_copies: must_sync(settings),
+            syncs_replicas: must_sync(settings),
             ..WriteBackSettings::default()
         }
     } else {

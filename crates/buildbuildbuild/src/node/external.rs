@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use bbb_client::WorkerServer;
 use bbb_external_worker::ExternalWorker;
-use bbb_registry::{Image, ImageSource, Pull, PullError, Pulled};
+use bbb_registry::{Image, ImageRequest, ImageSource, PullError, PullProgress};
 use bbb_scheduler::{OperationId, Task};
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer};
 use tokio::sync::watch;
@@ -37,7 +37,7 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     settings.remember_node_name();
     let for_images = external.clone();
     let cluster = ClusterAccess {
-        coordinator: &|worker| external.holder(worker, Arc::clone(&disk), memory.trees_bytes),
+        coordinator: &|worker| external.coordinator(worker, Arc::clone(&disk), memory.trees_bytes),
         image_source: Arc::new(move |task: &Task| {
             Arc::new(LeasedImages { worker: for_images.clone(), operation: task.operation })
         }),
@@ -82,7 +82,11 @@ struct LeasedImages {
 }
 
 impl LeasedImages {
-    async fn request_image(&self, pull: &Pull, needs_layers: bool) -> Result<Image, PullError> {
+    async fn request_image(
+        &self,
+        pull: &ImageRequest,
+        needs_layers: bool,
+    ) -> Result<Image, PullError> {
         let question = ImageQuestion {
             operation: bbb_work_wire::id(self.operation),
             reference: pull.reference.clone(),
@@ -112,15 +116,15 @@ fn unavailable(why: String) -> PullError {
 
 #[tonic::async_trait]
 impl ImageSource for LeasedImages {
-    async fn resolve(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+    async fn resolve(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         self.request_image(pull, /* needs_layers */ false).await.map(Arc::new)
     }
 
     async fn fetch_layers(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         image: &Image,
-        _: &watch::Sender<Pulled>,
+        _: &watch::Sender<PullProgress>,
     ) -> Result<(), PullError> {
         if self.request_image(pull, /* needs_layers */ true).await?.manifest != image.manifest {
             return Err(unavailable(format!(

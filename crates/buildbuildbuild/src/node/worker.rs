@@ -11,10 +11,10 @@ use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{LayerCounts, LayerSettings, LayerStager};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
-use bbb_sandbox::{Launched, Mode, Probe, Sandbox as _};
+use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
-use bbb_worker::{Executor, Keep, LeaseHolder, Local, PersistentWorkers, Slots};
+use bbb_worker::{Coordinator, Executor, KeepExecRoots, LocalExecutor, PersistentWorkers, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{components::Components, data::NodeStores};
@@ -34,7 +34,7 @@ const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 /// How a worker reaches its cluster: directly within a node, or over an external worker's connection.
 pub(super) struct ClusterAccess<'a> {
     /// Returns the worker's coordinator, and adapts the worker's settings to it.
-    pub(super) coordinator: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn LeaseHolder> + Sync),
+    pub(super) coordinator: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn Coordinator> + Sync),
     pub(super) image_source: Arc<SourceOf>,
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn start(
             None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),
         };
         worker.can_refetch = storage.tiers().is_some();
-        Arc::clone(member) as Arc<dyn LeaseHolder>
+        Arc::clone(member) as Arc<dyn Coordinator>
     };
     let source = Arc::clone(&images.shared);
     let cluster = ClusterAccess {
@@ -103,7 +103,7 @@ pub(super) async fn start_executor(
     let coordinator = (cluster.coordinator)(&mut worker);
     let is_isolated = probe.mode == Mode::Namespaces && !settings.sandbox_network;
     let offer = WorkerOffer { is_isolated, ..offer_with_images(offer, images.as_ref()) };
-    let local = Local::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
+    let local = LocalExecutor::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &groups.cleaning)
         .with_tree_cache(disk.external_entries(), &groups.cleaning)
@@ -132,7 +132,7 @@ pub(super) async fn start_executor(
 /// Starts the cache of unpacked images. Returns `None` if the sandbox lacks the overlays that images need.
 fn start_images(
     settings: &Settings,
-    probe: &Probe,
+    probe: &SandboxFeatures,
     image_source: Arc<SourceOf>,
     folder: PathBuf,
     disk: &Arc<Disk>,
@@ -178,7 +178,7 @@ async fn start_docker(
 async fn layer_settings(
     settings: &Settings,
     disk: &Arc<Disk>,
-    sandbox: &Launched,
+    sandbox: &LinuxSandbox,
 ) -> (LayerSettings, Option<String>) {
     let Some(flags) = settings.actions.fuse_layer_flags() else { return Default::default() };
     if let Err(reason) = bbb_input_layer::trial(sandbox).await {
@@ -219,9 +219,9 @@ fn worker_settings(
         .map(|(_, path)| path.into());
     worker.cache_points.clone_from(&settings.folders.caches);
     worker.keep = match settings.keep_exec_root {
-        KeepExecRoot::Never => Keep::None,
-        KeepExecRoot::Failed => Keep::Failed,
-        KeepExecRoot::All => Keep::All,
+        KeepExecRoot::Never => KeepExecRoots::None,
+        KeepExecRoot::Failed => KeepExecRoots::Failed,
+        KeepExecRoot::All => KeepExecRoots::All,
     };
     worker
 }
@@ -242,7 +242,7 @@ async fn start_sandbox(
     settings: &Settings,
     folder: &Path,
     images: &Path,
-) -> anyhow::Result<Launched> {
+) -> anyhow::Result<LinuxSandbox> {
     // The sandbox opens its folders once, at its start.
     for folder in [folder, images] {
         std::fs::create_dir_all(folder).context(
@@ -263,7 +263,7 @@ async fn start_sandbox(
         set_dumpable_behavior(DumpableBehavior::NotDumpable)
             .context("cannot protect the node's memory from actions")?;
     }
-    if let Some(file) = bbb_sandbox::killed_together() {
+    if let Some(file) = bbb_sandbox::oom_group_file() {
         tracing::warn!(file = %file.display(), remedy = OOM_GROUP_REMEDY, "memory.oom.group is set; if actions exhaust the memory, the kernel kills the node and all its actions");
     }
     Ok(sandbox)

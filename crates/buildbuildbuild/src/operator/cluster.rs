@@ -10,7 +10,7 @@ use bbb_membership::{Departure, Member};
 use bbb_node_rpc::PeerStats;
 use bbb_platform::names::{ANY_IMAGE, IMAGE};
 use bbb_rows::Timestamp;
-use bbb_scheduler::{PoolState, Snapshot, WorkerState};
+use bbb_scheduler::{QueueState, Snapshot, WorkerState};
 use serde_json::{Value, json};
 
 use super::{NodeState, metrics::requirements};
@@ -88,7 +88,7 @@ impl NodeState {
     async fn work_as_json(&self) -> Value {
         let LocalWork { busy_slots, accepted } = self.scheduler.local_work().await;
         let scheduler = match self.view() {
-            Some(view) => view.scheduler().id.name.to_string(),
+            Some(view) => view.leader().id.name.to_string(),
             None => self.offer.name.clone(),
         };
         let mut work = json!({
@@ -143,13 +143,13 @@ fn add_scheduler_state(work: &mut Value, snapshot: &Snapshot) {
     work["completed"] = snapshot.completed.into();
     work["granted"] = snapshot.granted.into();
     work["waited_seconds"] = snapshot.waited.as_secs_f64().into();
-    let mut pools: Vec<&PoolState> = snapshot.pools.iter().collect();
+    let mut pools: Vec<&QueueState> = snapshot.queues.iter().collect();
     pools.sort_by_key(|action_queue| std::cmp::Reverse(action_queue.queued));
     work["pools"] = pools.into_iter().take(MAX_SHOWN).map(action_queue).collect();
     work["workers"] = snapshot.workers.iter().take(MAX_SHOWN).map(worker).collect();
 }
 
-fn action_queue(action_queue: &PoolState) -> Value {
+fn action_queue(action_queue: &QueueState) -> Value {
     json!({
         "asks_for": requirements(action_queue),
         "queued": action_queue.queued,
@@ -198,13 +198,13 @@ fn peer_traffic(stats: &PeerStats) -> Value {
         "bytes": stats.bytes,
         "resumed": stats.resumed,
         "fallbacks": stats.fallbacks,
-        "stepped_over": stats.stepped_over,
+        "stepped_over": stats.skipped_by_breaker,
         "existence_calls": stats.existence_calls,
         "results": stats.results,
         "locates": stats.locates,
-        "hints_told": stats.hints_told,
+        "hints_told": stats.hints_sent,
         "hints_dropped": stats.hints_dropped,
-        "hints_heard": stats.hints_heard,
+        "hints_heard": stats.hints_received,
         "hints": stats.hints,
         "same_zone_bytes": stats.zone_bytes.same,
         "other_zone_bytes": stats.zone_bytes.other,

@@ -8,7 +8,7 @@ use axum::{
     http::StatusCode,
 };
 use bbb_rows::PoolRow;
-use bbb_scheduler::{PoolState, Snapshot, WorkerState};
+use bbb_scheduler::{QueueState, Snapshot, WorkerState};
 use bbb_tracker::pools;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -55,11 +55,11 @@ fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
     let PoolRow { queued, running, slots, .. } =
         pool_loads(snapshot).remove(pool).unwrap_or_default();
     let queues = snapshot
-        .pools
+        .queues
         .iter()
         .filter(|queue| pools(queue.requirement.iter()).next().unwrap_or_default() == pool);
     // A leader of an earlier release does not report `wanted_slots`.
-    let wanted = |queue: &PoolState| match queue.wanted_slots {
+    let wanted = |queue: &QueueState| match queue.wanted_slots {
         0 => (queue.queued + queue.executing) as u64,
         wanted => wanted,
     };
@@ -86,16 +86,16 @@ mod tests {
             offer: WorkerOffer { platform: platform.clone(), ..WorkerOffer::of(name, 4) },
             busy,
             draining,
-            trouble: None,
+            quarantine_reason: None,
             findings: Default::default(),
         };
-        let queue = |queued, executing, wanted_slots| PoolState {
+        let queue = |queued, executing, wanted_slots| QueueState {
             requirement: gpu.clone(),
             queued,
             executing,
             slots: 4,
             wanted_slots,
-            ..PoolState::default()
+            ..QueueState::default()
         };
         let snapshot = Snapshot {
             workers: vec![
@@ -103,7 +103,7 @@ mod tests {
                 worker("leaving", &gpu, 0, true),
                 worker("idle", &Platform::default(), 0, false),
             ],
-            pools: vec![queue(98, 6, 14), queue(3, 0, 0)],
+            queues: vec![queue(98, 6, 14), queue(3, 0, 0)],
             ..Snapshot::default()
         };
         // Of the 6 executing actions, 2 have no slot and count as queued.

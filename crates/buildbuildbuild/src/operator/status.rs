@@ -176,7 +176,7 @@ fn members(view: &ClusterView) -> Vec<String> {
     let mut lines = vec![format!(
         "{}; {} schedules",
         plural(view.members().len() as u64, "member"),
-        view.scheduler().id.name
+        view.leader().id.name
     )];
     lines.extend(view.others().filter_map(problem).take(MAX_LISTED));
     lines.extend(view.departures().iter().take(MAX_LISTED).map(|gone| {

@@ -76,10 +76,10 @@ impl BucketState for WatchedBucket {
     }
 
     fn watch(&self) {
-        self.health.healthz.ask();
+        self.health.healthz.query();
     }
 
-    fn answers(&self) -> BoxFuture<'_, bool> {
+    fn is_reachable(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { self.bucket.problem(BUCKET_CHECK_DEADLINE).await.is_none() })
     }
 }

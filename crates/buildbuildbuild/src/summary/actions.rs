@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use bbb_sandbox::{Enforced, Enforcement, Mode, Probe, StartError};
+use bbb_sandbox::{Enforced, Enforcement, Mode, SandboxFeatures, StartError};
 use bbb_worker::StagingChoice;
 
 use crate::flags::{KeepExecRoot, Settings};
@@ -53,7 +53,7 @@ pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'stat
 #[derive(Clone, Debug)]
 pub struct WorkerCapabilities {
     /// The sandbox's capabilities.
-    pub probe: Probe,
+    pub probe: SandboxFeatures,
     /// Why actions have no sandbox, unless `--sandbox=none` has asked for that.
     pub(crate) namespace_refusal: Option<NamespaceRefusal>,
     /// See [`bbb_sandbox::Launched::bridge_trials`].
@@ -90,7 +90,7 @@ impl WorkerCapabilities {
     }
 
     fn sandbox(&self) -> String {
-        let Probe { mode, actor, notes, .. } = &self.probe;
+        let SandboxFeatures { mode, actor, notes, .. } = &self.probe;
         let notes = notes.join("; ");
         match (mode, &self.namespace_refusal) {
             (Mode::None, None) => format!(
@@ -124,7 +124,7 @@ impl WorkerCapabilities {
             (!names.is_empty()).then(|| format!("{} {how}", join_names(&names)))
         });
         let scopes = scopes.collect::<Vec<_>>().join(", ");
-        let groups = match self.probe.groups {
+        let groups = match self.probe.cgroup_version {
             Some(version) => format!("cgroup v{version}"),
             None => "cgroups are unavailable".to_owned(),
         };

@@ -21,7 +21,7 @@ use self::{
     introduction_task::{IntroductionEvent, IntroductionTask},
 };
 use crate::{
-    ClusterView, Introduce, Member, MemberId, Properties, Sealer,
+    ClusterView, Introduce, Member, MemberId, MemberProperties, Sealer,
     gossip::{Gossip, GossipId, InvalidId, MAX_PACKET_BYTES},
 };
 
@@ -38,7 +38,7 @@ mod tests;
 /// It includes connecting, during which each lost packet costs a second.
 pub const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most bytes that an [`Envelope`] may add to a packet.
+/// The most bytes that an [`PacketCipher`] may add to a packet.
 pub const MAX_SEAL_BYTES: usize = 112;
 const _: () = assert!(Sealer::OVERHEAD_BYTES <= MAX_SEAL_BYTES);
 
@@ -55,8 +55,7 @@ const MAX_EVENTS: usize = 4_096;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Seals and verifies gossip packets.
-// RENAME: PacketCipher
-pub trait Envelope: Send + 'static {
+pub trait PacketCipher: Send + 'static {
     /// The datagram that carries `packet`: at most [`MAX_SEAL_BYTES`] longer.
     fn seal(&mut self, packet: &[u8]) -> Vec<u8>;
 
@@ -66,12 +65,11 @@ pub trait Envelope: Send + 'static {
 }
 
 /// Returns this node's current properties.
-pub type OwnProperties = Arc<dyn Fn() -> Properties + Send + Sync>;
+pub type OwnProperties = Arc<dyn Fn() -> MemberProperties + Send + Sync>;
 
 /// A handle to this node's cluster membership.
 #[derive(Clone)]
-// RENAME: MembershipHandle
-pub struct Cluster {
+pub struct MembershipHandle {
     view: watch::Receiver<Arc<ClusterView>>,
     candidates: mpsc::Sender<SocketAddr>,
     introduction_events: mpsc::Sender<IntroductionEvent>,
@@ -95,7 +93,7 @@ struct LiveNodes {
     others: Vec<MemberId>,
 }
 
-impl Cluster {
+impl MembershipHandle {
     /// Starts gossip on `socket` and introductions, both in `tasks`.
     ///
     /// `me` holds the advertised addresses. `own_properties` is called every second and on each
@@ -107,7 +105,7 @@ impl Cluster {
     pub fn start(
         me: MemberId,
         socket: UdpSocket,
-        envelope: impl Envelope,
+        envelope: impl PacketCipher,
         introduce: Arc<dyn Introduce>,
         own_properties: OwnProperties,
         tasks: &TaskGroup,
@@ -171,7 +169,7 @@ impl Cluster {
 
     /// Records the properties from an incoming introduction. A member's entry updates immediately;
     /// a live non-member is contacted immediately. The caller must have authenticated `from`.
-    pub fn update_properties(&self, from: &MemberId, properties: Properties) {
+    pub fn update_properties(&self, from: &MemberId, properties: MemberProperties) {
         let _dropped = self
             .introduction_events
             .try_send(IntroductionEvent::Properties(from.clone(), Box::new(properties)));
@@ -203,7 +201,7 @@ impl Cluster {
     }
 }
 
-impl fmt::Debug for Cluster {
+impl fmt::Debug for MembershipHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Cluster").field("me", self.view.borrow().me()).finish_non_exhaustive()
     }

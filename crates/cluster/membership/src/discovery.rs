@@ -15,7 +15,7 @@ mod method;
 mod resolve;
 mod udp;
 
-pub use bucket::BucketList;
+pub use bucket::BucketDiscovery;
 #[cfg(any(test, feature = "hostile"))]
 pub use bucket::check_entry_name;
 #[cfg(any(test, feature = "hostile"))]
@@ -24,7 +24,7 @@ pub use host::{HostPort, JoinError};
 pub use join::JoinList;
 pub use method::{Discovery, DiscoveryContext};
 pub use resolve::{Resolve, SystemResolver};
-pub use udp::{Udp, UdpTarget, UdpTargetError};
+pub use udp::{UdpAnnouncer, UdpTarget, UdpTargetError};
 
 #[cfg(test)]
 mod tests;

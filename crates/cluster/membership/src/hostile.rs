@@ -7,7 +7,7 @@ use std::{
 
 pub use crate::discovery::{check_contact, check_entry_name};
 use crate::{
-    KeyRing, MemberId, Purpose, Refusal, Sealer,
+    KeyRing, MemberId, SealPurpose, Sealer, UnsealError,
     gossip::{Gossip, GossipId},
 };
 
@@ -32,15 +32,18 @@ pub struct Damage<'a> {
 /// # Panics
 /// If they are accepted.
 pub fn check_packet(bytes: &[u8]) {
-    for ring in [KeyRing::open("hostile"), KeyRing::open("other")] {
-        for purpose in [Purpose::Gossip, Purpose::BucketList] {
+    for ring in [KeyRing::keyless("hostile"), KeyRing::keyless("other")] {
+        for purpose in [SealPurpose::Gossip, SealPurpose::BucketList] {
             let sealer = Sealer::new(&ring, purpose);
             assert!(sealer.open(now(), bytes).is_err(), "an unsealed packet was accepted");
             // The first 12 bytes are the unencrypted header: magic, version, cluster tag and key id.
             let mut headed = sealer.seal(now(), b"")[..12].to_vec();
             headed.extend_from_slice(bytes);
             let opened = sealer.open(now(), &headed);
-            assert!(matches!(opened, Err(Refusal::NotOurs | Refusal::Forged)), "{opened:?}");
+            assert!(
+                matches!(opened, Err(UnsealError::NotOurs | UnsealError::Forged)),
+                "{opened:?}"
+            );
         }
     }
 }
@@ -50,9 +53,9 @@ pub fn check_packet(bytes: &[u8]) {
 /// # Panics
 /// If the check fails.
 pub fn check_damage(payload: &[u8], damage: &Damage<'_>) {
-    let ring = KeyRing::open("hostile");
-    let from = Sealer::new(&ring, Purpose::Udp);
-    let to = Sealer::new(&ring, Purpose::Udp);
+    let ring = KeyRing::keyless("hostile");
+    let from = Sealer::new(&ring, SealPurpose::Udp);
+    let to = Sealer::new(&ring, SealPurpose::Udp);
     let packet = from.seal(now(), payload);
     assert_eq!(packet.len(), payload.len() + Sealer::OVERHEAD_BYTES);
     let mut damaged = packet.clone();
@@ -67,7 +70,7 @@ pub fn check_damage(payload: &[u8], damage: &Damage<'_>) {
     }
     let opened = to.open(now(), &packet);
     assert!(opened.is_ok_and(|opened| opened.payload == payload), "it is as it was");
-    assert_eq!(to.open(now(), &packet), Err(Refusal::Replayed));
+    assert_eq!(to.open(now(), &packet), Err(UnsealError::Replayed));
 }
 
 /// Checks that an arbitrary gossip packet causes only a bounded number of replies.

@@ -7,7 +7,7 @@ use std::{error::Error, time::Duration};
 
 use async_trait::async_trait;
 
-use crate::{Member, MemberId, Properties};
+use crate::{Member, MemberId, MemberProperties};
 
 /// The longest pause between two introductions to one member in a small cluster. It is longer in a large one.
 pub const SMALL_CLUSTER_PAUSE: Duration = Duration::from_secs(6);
@@ -28,7 +28,7 @@ pub trait Introduce: Send + Sync + 'static {
         me: &Member,
         to: &MemberId,
         longest_pause: Duration,
-    ) -> Result<Properties, IntroduceError>;
+    ) -> Result<MemberProperties, IntroduceError>;
 
     /// The version of the data that introductions carry besides the properties. A change repeats the introductions to all members.
     fn revision(&self) -> u64;

@@ -176,8 +176,7 @@ impl KeyRing {
 
     /// Creates the ring of a cluster without a key. Anyone who knows the cluster name can derive
     /// it.
-    // RENAME: keyless
-    pub fn open(cluster_name: &str) -> Self {
+    pub fn keyless(cluster_name: &str) -> Self {
         Self::of(cluster_name, vec![RootKey::new(cluster_name, KEYLESS_SECRET)], true)
     }
 
@@ -203,8 +202,7 @@ impl KeyRing {
     }
 
     /// Whether the cluster has no key, so that any host that reaches it can join.
-    // RENAME: is_keyless
-    pub fn is_open(&self) -> bool {
+    pub fn is_keyless(&self) -> bool {
         self.0.is_open
     }
 

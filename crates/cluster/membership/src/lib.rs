@@ -23,18 +23,18 @@ mod tls;
 mod view;
 
 pub use cluster::{
-    Cluster, Envelope, INTRODUCTION_TIMEOUT, MAX_SEAL_BYTES, OwnProperties, StartError,
+    INTRODUCTION_TIMEOUT, MAX_SEAL_BYTES, MembershipHandle, OwnProperties, PacketCipher, StartError,
 };
 pub use departure::Departure;
 pub use discovery::{
-    BucketList, Discovery, DiscoveryContext, HostPort, JoinError, JoinList, Resolve,
-    SystemResolver, Udp, UdpTarget, UdpTargetError,
+    BucketDiscovery, Discovery, DiscoveryContext, HostPort, JoinError, JoinList, Resolve,
+    SystemResolver, UdpAnnouncer, UdpTarget, UdpTargetError,
 };
 pub use introduce::{Introduce, IntroduceError, SMALL_CLUSTER_PAUSE};
 pub use keys::{ClusterTag, KeyError, KeyPosition, KeyRing, MAX_KEYS, SecretKey};
-pub use member::{Load, Member, MemberId, Properties};
+pub use member::{Member, MemberId, MemberLoad, MemberProperties};
 pub use owners::OWNERS;
 pub use refusal_log::RefusalLog;
-pub use seal::{Opened, Purpose, Refusal, Sealer};
+pub use seal::{SealPurpose, Sealer, UnsealError, UnsealedPacket};
 pub use tls::{NODE_ALPN, NODE_NAME, NodeTls, TlsError};
 pub use view::ClusterView;

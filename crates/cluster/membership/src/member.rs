@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-/// A node's identity and addresses, as carried by gossip. [`Properties`] are fetched from the node
+/// A node's identity and addresses, as carried by gossip. [`MemberProperties`] are fetched from the node
 /// directly.
 ///
 /// A restarted node has a higher generation, which supersedes its old identity.
@@ -29,8 +29,7 @@ impl fmt::Display for MemberId {
 
 /// The properties that a node reports in introductions.
 #[derive(Clone, Debug, Default, PartialEq)]
-// RENAME: MemberProperties
-pub struct Properties {
+pub struct MemberProperties {
     /// The version of the node's binary.
     pub version: String,
     /// How many actions the node runs at a time.
@@ -44,13 +43,12 @@ pub struct Properties {
     /// Whether the node's machine may be taken away at any time. It then owns digests only if no other member of its zone does.
     pub is_preemptible: bool,
     /// Usage and health figures, which may be a few seconds old.
-    pub load: Load,
+    pub load: MemberLoad,
 }
 
 /// A node's load and health figures.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-// RENAME: MemberLoad
-pub struct Load {
+pub struct MemberLoad {
     /// Actions that run.
     pub running: u32,
     /// Actions that wait for a slot.
@@ -81,7 +79,7 @@ pub struct Member {
     /// The name, generation and addresses that gossip carries.
     pub id: MemberId,
     /// The properties that the node last reported.
-    pub properties: Properties,
+    pub properties: MemberProperties,
 }
 
 impl Member {

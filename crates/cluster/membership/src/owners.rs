@@ -53,7 +53,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Member, Properties};
+    use crate::{Member, MemberProperties};
 
     /// Enough keys that, with ten members, a share varies by less than 5% by chance.
     const KEYS: u64 = 20_000;
@@ -61,7 +61,7 @@ mod tests {
     fn member(name: &str, is_leaving: bool) -> Member {
         let address = SocketAddr::from(([10, 0, 0, 1], 7946));
         let id = MemberId { name: name.into(), generation: 1, gossip: address, port: address };
-        Member { id, properties: Properties { is_leaving, ..Properties::default() } }
+        Member { id, properties: MemberProperties { is_leaving, ..MemberProperties::default() } }
     }
 
     fn view<'a>(names: impl IntoIterator<Item = &'a str>) -> ClusterView {
@@ -177,8 +177,11 @@ mod tests {
         let members =
             [("a1", "a", false), ("a2", "a", true), ("a3", "a", false), ("b1", "b", true)].map(
                 |(name, zone, is_preemptible)| {
-                    let properties =
-                        Properties { zone: zone.into(), is_preemptible, ..Default::default() };
+                    let properties = MemberProperties {
+                        zone: zone.into(),
+                        is_preemptible,
+                        ..Default::default()
+                    };
                     let address = ([127, 0, 0, 1], 1).into();
                     Member {
                         id: MemberId {

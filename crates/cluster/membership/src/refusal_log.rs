@@ -13,7 +13,7 @@ use std::{
 
 use bbb_sync::{Throttle, lock};
 
-use crate::Refusal;
+use crate::UnsealError;
 
 /// How many addresses are throttled individually.
 pub(crate) const MAX_ADDRESSES: usize = 128;
@@ -40,7 +40,7 @@ impl RefusalLog {
     }
 
     /// Logs a refused packet. Routine refusals go to the trace level.
-    pub fn packet(&self, from: SocketAddr, refusal: Refusal) {
+    pub fn packet(&self, from: SocketAddr, refusal: UnsealError) {
         if refusal.is_noise() {
             tracing::trace!(%from, %refusal, "{} ignored", self.what);
         } else {

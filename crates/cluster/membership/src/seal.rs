@@ -57,8 +57,7 @@ const MAX_ENTRY_AGE: Duration = Duration::from_mins(10);
 
 /// The use of a sealed packet. Each purpose has its own key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: SealPurpose
-pub enum Purpose {
+pub enum SealPurpose {
     /// Gossip packets. Replays are refused.
     Gossip,
     /// UDP announcements. Replays are refused.
@@ -67,7 +66,7 @@ pub enum Purpose {
     BucketList,
 }
 
-impl Purpose {
+impl SealPurpose {
     const fn label(self) -> &'static [u8] {
         match self {
             Self::Gossip => b"gossip",
@@ -90,7 +89,7 @@ impl Purpose {
 
 /// Seals and opens for one purpose, with the keys of one cluster.
 pub struct Sealer {
-    purpose: Purpose,
+    purpose: SealPurpose,
     ring: KeyRing,
     /// Never empty. The first key seals, and any can open.
     keys: Vec<(KeyId, XChaCha20Poly1305)>,
@@ -101,16 +100,14 @@ pub struct Sealer {
 
 /// An authenticated, decrypted packet.
 #[derive(Debug, PartialEq, Eq)]
-// RENAME: UnsealedPacket
-pub struct Opened {
+pub struct UnsealedPacket {
     /// The plaintext.
     pub payload: Vec<u8>,
 }
 
 /// Why a packet was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME: UnsealError
-pub enum Refusal {
+pub enum UnsealError {
     /// The bytes are not a sealed packet.
     #[error("is not a cluster packet")]
     NotOurs,
@@ -157,7 +154,7 @@ pub enum Refusal {
     },
 }
 
-impl Refusal {
+impl UnsealError {
     /// Whether the refusal is routine and needs no warning. Other programs and clusters may share
     /// the network, and networks duplicate packets.
     pub const fn is_noise(self) -> bool {
@@ -170,7 +167,7 @@ impl Sealer {
     pub const OVERHEAD_BYTES: usize = HEADER_BYTES + NONCE_BYTES + STAMP_BYTES + TAG_BYTES;
 
     /// Creates a sealer with a random boot id.
-    pub fn new(ring: &KeyRing, purpose: Purpose) -> Self {
+    pub fn new(ring: &KeyRing, purpose: SealPurpose) -> Self {
         let keys = ring
             .roots()
             .iter()
@@ -219,8 +216,8 @@ impl Sealer {
     /// caller must bound its size.
     ///
     /// # Errors
-    /// See [`Refusal`]. A refused packet must be ignored.
-    pub fn open(&self, now: SystemTime, packet: &[u8]) -> Result<Opened, Refusal> {
+    /// See [`UnsealError`]. A refused packet must be ignored.
+    pub fn open(&self, now: SystemTime, packet: &[u8]) -> Result<UnsealedPacket, UnsealError> {
         let packet = self.parse(packet)?;
         let mut known = self.keys.iter().filter(|(id, _)| *id == packet.key).peekable();
         if known.peek().is_none() {
@@ -228,54 +225,55 @@ impl Sealer {
             return Err(self.unknown_key_refusal(packet.key));
         }
         let opened = known.find_map(|(_, cipher)| packet.decrypt(cipher));
-        let mut secret = opened.ok_or(Refusal::Forged)?;
-        let [boot, counter, sealed_ms] = stamp(&secret).ok_or(Refusal::Forged)?;
+        let mut secret = opened.ok_or(UnsealError::Forged)?;
+        let [boot, counter, sealed_ms] = stamp(&secret).ok_or(UnsealError::Forged)?;
         secret.drain(..STAMP_BYTES);
         self.check_time(unix_ms(now), sealed_ms)?;
         if self.purpose.opens_once() {
             let mut replays = self.replays.lock().unwrap_or_else(PoisonError::into_inner);
             if !replays.admit(boot, counter, sealed_ms) {
-                return Err(Refusal::Replayed);
+                return Err(UnsealError::Replayed);
             }
         }
-        Ok(Opened { payload: secret })
+        Ok(UnsealedPacket { payload: secret })
     }
 
     /// Splits a packet into fields and checks magic, version and cluster tag.
-    fn parse<'a>(&self, packet: &'a [u8]) -> Result<SealedPacket<'a>, Refusal> {
-        let (header, rest) = packet.split_first_chunk::<HEADER_BYTES>().ok_or(Refusal::NotOurs)?;
+    fn parse<'a>(&self, packet: &'a [u8]) -> Result<SealedPacket<'a>, UnsealError> {
+        let (header, rest) =
+            packet.split_first_chunk::<HEADER_BYTES>().ok_or(UnsealError::NotOurs)?;
         let [m0, m1, m2, version, t0, t1, t2, t3, id @ ..] = *header;
         if [m0, m1, m2] != *MAGIC {
-            return Err(Refusal::NotOurs);
+            return Err(UnsealError::NotOurs);
         }
         if version != VERSION {
-            return Err(Refusal::OtherVersion { version });
+            return Err(UnsealError::OtherVersion { version });
         }
         if [t0, t1, t2, t3] != self.ring.tag().0 {
-            return Err(Refusal::OtherCluster);
+            return Err(UnsealError::OtherCluster);
         }
-        let (nonce, sealed) = rest.split_first_chunk().ok_or(Refusal::NotOurs)?;
+        let (nonce, sealed) = rest.split_first_chunk().ok_or(UnsealError::NotOurs)?;
         Ok(SealedPacket { header, key: KeyId(id), nonce, sealed })
     }
 
     /// The refusal for an unknown key id.
-    fn unknown_key_refusal(&self, id: KeyId) -> Refusal {
+    fn unknown_key_refusal(&self, id: KeyId) -> UnsealError {
         if id == self.ring.keyless_key_id() {
-            Refusal::SenderHasNoKey
-        } else if self.ring.is_open() {
-            Refusal::WeHaveNoKey
+            UnsealError::SenderHasNoKey
+        } else if self.ring.is_keyless() {
+            UnsealError::WeHaveNoKey
         } else {
-            Refusal::OtherKey
+            UnsealError::OtherKey
         }
     }
 
-    fn check_time(&self, now_ms: u64, sealed_ms: u64) -> Result<(), Refusal> {
+    fn check_time(&self, now_ms: u64, sealed_ms: u64) -> Result<(), UnsealError> {
         let late = Duration::from_millis(now_ms.saturating_sub(sealed_ms));
         let early = Duration::from_millis(sealed_ms.saturating_sub(now_ms));
         if late > self.purpose.max_age() {
-            Err(Refusal::Late { by: late })
+            Err(UnsealError::Late { by: late })
         } else if early > MAX_SKEW {
-            Err(Refusal::Early { by: early })
+            Err(UnsealError::Early { by: early })
         } else {
             Ok(())
         }

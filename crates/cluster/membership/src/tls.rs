@@ -71,7 +71,7 @@ impl NodeTls {
         Ok(Self {
             server: Arc::new(server(roots.clone(), &leaf_resolver, &clock, &provider)?),
             client: Arc::new(client(roots, leaf_resolver, clock, provider)?),
-            is_open: ring.is_open(),
+            is_open: ring.is_keyless(),
         })
     }
 

@@ -88,8 +88,7 @@ impl ClusterView {
     /// The leader, which schedules for the cluster: the oldest member, preferring members that are not leaving, and then those that are not preemptible.
     ///
     /// Joining nodes have later generations, so the leader changes only when it leaves, is lost, or is preemptible. This assumes that clock skew, which sealing limits to minutes, is less than its uptime. A lost node rejoins with a new generation.
-    // RENAME: leader
-    pub fn scheduler(&self) -> &Member {
+    pub fn leader(&self) -> &Member {
         let seniority = |Member { id, properties }: &&Member| {
             (properties.is_leaving, properties.is_preemptible, id.generation)
         };
@@ -114,12 +113,12 @@ fn seed(name: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Properties;
+    use crate::MemberProperties;
 
     fn member(name: &str, generation: u64, is_leaving: bool) -> Member {
         let address = ([127, 0, 0, 1], 1).into();
         let id = MemberId { name: name.into(), generation, gossip: address, port: address };
-        Member { id, properties: Properties { is_leaving, ..Properties::default() } }
+        Member { id, properties: MemberProperties { is_leaving, ..MemberProperties::default() } }
     }
 
     #[test]
@@ -134,7 +133,7 @@ mod tests {
 
     #[test]
     fn the_scheduler_stays_when_nodes_join_and_moves_when_it_leaves() {
-        let named = |view: &ClusterView| view.scheduler().id.name.to_string();
+        let named = |view: &ClusterView| view.leader().id.name.to_string();
         let me = member("b", 5, false);
         let old = member("c", 3, false);
         let young = member("a", 9, false);
@@ -152,7 +151,7 @@ mod tests {
         old.properties.is_preemptible = true;
         for (is_leaving, expected) in [(false, "young"), (true, "old")] {
             let view = ClusterView::new(old.clone(), [member("young", 2, is_leaving)]);
-            assert_eq!(&*view.scheduler().id.name, expected);
+            assert_eq!(&*view.leader().id.name, expected);
         }
     }
 }

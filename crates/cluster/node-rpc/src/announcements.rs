@@ -10,7 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_bucket::{Announcement, Announcer, Position};
+use bbb_bucket::{Announcement, Announcer, SeriesPosition};
 use bbb_membership::{MemberId, SMALL_CLUSTER_PAUSE};
 use bbb_sync::lock;
 use futures::future::join_all;
@@ -206,13 +206,13 @@ impl fmt::Debug for Subscribers {
     }
 }
 
-impl From<Position> for proto::Position {
-    fn from(Position { series, end }: Position) -> Self {
+impl From<SeriesPosition> for proto::Position {
+    fn from(SeriesPosition { series, end }: SeriesPosition) -> Self {
         Self { series, end }
     }
 }
 
-impl From<proto::Position> for Position {
+impl From<proto::Position> for SeriesPosition {
     fn from(proto::Position { series, end }: proto::Position) -> Self {
         Self { series, end }
     }

@@ -71,7 +71,7 @@ impl SharedAssets {
             Asset::Blob => FETCH_BLOB,
             Asset::Directory => FETCH_DIRECTORY,
         };
-        let within = timeout.saturating_add(self.connections.timeouts().fetched);
+        let within = timeout.saturating_add(self.connections.timeouts().asset_forwarding);
         // The owner waits for an external server, so a timeout must not open its circuit breaker.
         let call = async {
             peer.call(peer.acquire_permits(WaitsFor::ExternalServer)?, path, request, within).await

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 /// Timeouts for calls to other nodes.
 #[derive(Clone, Copy, Debug)]
-// RENAME: PeerTimeouts
-pub struct Bounds {
+pub struct PeerTimeouts {
     /// For the TCP connection. Allows for a lost SYN, which is resent after a second (RFC 6298).
     pub connect: Duration,
     /// For the TLS handshake.
@@ -18,8 +17,7 @@ pub struct Bounds {
     /// For the first bytes of a blob from its owner, which may have to read the bucket.
     pub owner_first_byte: Duration,
     /// For the first bytes of a blob from a peer's disk.
-    // RENAME: peer_disk_first_byte
-    pub holder_first_byte: Duration,
+    pub peer_disk_first_byte: Duration,
     /// For a batch of reads or `Locate` queries that a peer serves from its disk.
     pub disk_batch: Duration,
     /// Between two chunks of a blob.
@@ -35,22 +33,20 @@ pub struct Bounds {
     /// For getting a pending blob of another zone through the bucket. Well below `owner_first_byte`.
     pub through_bucket: Duration,
     /// For copying a pending write-back to another node, in addition to a time for its size.
-    // RENAME: replication
-    pub copy: Duration,
+    pub replication: Duration,
     /// For delivering a batch of blob-location hints, or a pack announcement.
     pub hint_batch: Duration,
     /// How long a write waits for the delivery of its hints before it is acknowledged anyway.
     pub hint_wait: Duration,
     /// For a forwarded asset fetch, in addition to the fetch's own timeout.
-    // RENAME: asset_forwarding
-    pub fetched: Duration,
+    pub asset_forwarding: Duration,
     /// For an owner to resolve an image, which may take several requests to its registry.
     pub image_resolved: Duration,
     /// For an owner to make progress with an image's layers. Storing a large layer in the bucket shows none.
     pub image_progress: Duration,
 }
 
-impl Default for Bounds {
+impl Default for PeerTimeouts {
     fn default() -> Self {
         Self {
             connect: Duration::from_millis(2_500),
@@ -58,7 +54,7 @@ impl Default for Bounds {
             ping_after: Duration::from_secs(1),
             ping: Duration::from_secs(2),
             owner_first_byte: Duration::from_secs(5),
-            holder_first_byte: Duration::from_secs(1),
+            peer_disk_first_byte: Duration::from_secs(1),
             disk_batch: Duration::from_secs(2),
             idle: Duration::from_secs(5),
             existence: Duration::from_secs(10),
@@ -66,28 +62,27 @@ impl Default for Bounds {
             locate: Duration::from_millis(500),
             pending: Duration::from_secs(5),
             through_bucket: Duration::from_secs(2),
-            copy: Duration::from_secs(5),
+            replication: Duration::from_secs(5),
             hint_batch: Duration::from_secs(1),
             hint_wait: Duration::from_millis(200),
-            fetched: Duration::from_secs(10),
+            asset_forwarding: Duration::from_secs(10),
             image_resolved: Duration::from_secs(20),
             image_progress: Duration::from_secs(120),
         }
     }
 }
 
-impl Bounds {
+impl PeerTimeouts {
     /// Multiplies all timeouts by `factor`, for overloaded machines.
     #[must_use]
-    // RENAME: scaled_by
-    pub fn times(self, factor: u32) -> Self {
+    pub fn scaled_by(self, factor: u32) -> Self {
         Self {
             connect: self.connect * factor,
             handshake: self.handshake * factor,
             ping_after: self.ping_after * factor,
             ping: self.ping * factor,
             owner_first_byte: self.owner_first_byte * factor,
-            holder_first_byte: self.holder_first_byte * factor,
+            peer_disk_first_byte: self.peer_disk_first_byte * factor,
             disk_batch: self.disk_batch * factor,
             idle: self.idle * factor,
             existence: self.existence * factor,
@@ -95,10 +90,10 @@ impl Bounds {
             locate: self.locate * factor,
             pending: self.pending * factor,
             through_bucket: self.through_bucket * factor,
-            copy: self.copy * factor,
+            replication: self.replication * factor,
             hint_batch: self.hint_batch * factor,
             hint_wait: self.hint_wait * factor,
-            fetched: self.fetched * factor,
+            asset_forwarding: self.asset_forwarding * factor,
             image_resolved: self.image_resolved * factor,
             image_progress: self.image_progress * factor,
         }

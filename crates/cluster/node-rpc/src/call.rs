@@ -24,12 +24,10 @@ pub enum CallError {
     Skipped,
     /// The connection failed; the request may have been executed. Try another node.
     #[error("the connection to the peer failed")]
-    // RENAME: ConnectionFailed
-    Lost(#[source] Box<Status>),
+    ConnectionFailed(#[source] Box<Status>),
     /// The call timed out; the request may have been executed. Try another node.
     #[error("the peer did not answer within {0:?}")]
-    // RENAME: TimedOut
-    Late(Duration),
+    TimedOut(Duration),
     /// The node returned an error status.
     #[error("the peer returned {}: {}", .0.code(), .0.message())]
     Refused(#[source] Box<Status>),
@@ -258,13 +256,13 @@ impl BreakerPermits {
             Ok(Err(status)) => {
                 self.connection.failed(Instant::now());
                 self.node.failed(Instant::now());
-                Err(CallError::Lost(Box::new(status)))
+                Err(CallError::ConnectionFailed(Box::new(status)))
             }
             Err(_) => {
                 if self.waits_for != WaitsFor::ExternalServer {
                     self.bucket.as_ref().unwrap_or(&self.node).failed(Instant::now());
                 }
-                Err(CallError::Late(within))
+                Err(CallError::TimedOut(within))
             }
         }
     }

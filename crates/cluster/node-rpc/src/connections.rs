@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 use tokio::sync::watch;
 
 use crate::{
-    Bounds,
+    PeerTimeouts,
     departures::on_departure,
     dial::{Dialer, PeerChannel, TlsDialer},
     traffic::{Traffic, ZoneBytes},
@@ -25,7 +25,7 @@ const MAX_PEERS: usize = 4096;
 /// The connections of this node to others.
 pub struct Connections {
     dialer: Box<dyn Dialer>,
-    timeouts: Bounds,
+    timeouts: PeerTimeouts,
     peers: Mutex<HashMap<MemberId, Arc<Peer>>>,
     traffic: Arc<Traffic>,
 }
@@ -50,14 +50,14 @@ impl Connections {
         server_name: ServerName<'static>,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        Self::with_bounds(tls, server_name, Bounds::default(), group)
+        Self::with_bounds(tls, server_name, PeerTimeouts::default(), group)
     }
 
     /// Like [`Connections::new`], with custom timeouts.
     pub fn with_bounds(
         tls: Arc<rustls::ClientConfig>,
         server_name: ServerName<'static>,
-        timeouts: Bounds,
+        timeouts: PeerTimeouts,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let traffic = Arc::default();
@@ -67,7 +67,7 @@ impl Connections {
     }
 
     /// Creates an empty pool whose channels `dialer` opens.
-    pub fn over(dialer: Box<dyn Dialer>, timeouts: Bounds) -> Arc<Self> {
+    pub fn over(dialer: Box<dyn Dialer>, timeouts: PeerTimeouts) -> Arc<Self> {
         Arc::new(Self { dialer, timeouts, peers: Mutex::default(), traffic: Arc::default() })
     }
 
@@ -76,7 +76,7 @@ impl Connections {
         self.traffic.bytes()
     }
 
-    pub(crate) const fn timeouts(&self) -> Bounds {
+    pub(crate) const fn timeouts(&self) -> PeerTimeouts {
         self.timeouts
     }
 

@@ -12,7 +12,7 @@ use tonic::{body::Body, transport::Endpoint};
 use tower::{ServiceExt as _, service_fn, util::BoxCloneSyncService};
 
 use self::{connector::Connector, on_demand::OnDemandChannel};
-use crate::{Bounds, traffic::Traffic};
+use crate::{PeerTimeouts, traffic::Traffic};
 
 /// HTTP/2 receive windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -27,7 +27,7 @@ pub type PeerChannel = BoxCloneSyncService<http::Request<Body>, http::Response<B
 /// Opens channels to other nodes. The simulation has its own.
 pub trait Dialer: Send + Sync + 'static {
     /// A new channel, which connects on first use and again after a failure. `timeouts` has the timeouts for that.
-    fn dial(&self, to: &MemberId, timeouts: Bounds) -> PeerChannel;
+    fn dial(&self, to: &MemberId, timeouts: PeerTimeouts) -> PeerChannel;
 }
 
 /// Dials the port of a node.
@@ -39,7 +39,7 @@ pub(crate) struct TlsDialer {
 }
 
 impl Dialer for TlsDialer {
-    fn dial(&self, to: &MemberId, timeouts: Bounds) -> PeerChannel {
+    fn dial(&self, to: &MemberId, timeouts: PeerTimeouts) -> PeerChannel {
         let tls = Arc::clone(&self.tls);
         let server_name = self.server_name.clone();
         // The URI is a placeholder; the connector supplies the address and TLS.

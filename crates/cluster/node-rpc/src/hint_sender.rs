@@ -66,7 +66,7 @@ impl HintSender {
         Arc::new(Self { name, connections, counters, group, queues: Mutex::default() })
     }
 
-    /// Sends a hint to `owners` and waits for delivery for at most `Bounds::hint_wait`.
+    /// Sends a hint to `owners` and waits for delivery for at most `PeerTimeouts::hint_wait`.
     pub(crate) async fn notify(
         self: &Arc<Self>,
         owners: impl IntoIterator<Item = &MemberId>,

@@ -11,7 +11,8 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
 use bbb_membership::ClusterView;
 use bbb_registry::{
-    Image, ImageSource, Pull, PullError, Pulled, RecentImages, Reference, Registries, Resolved,
+    Image, ImageRequest, ImageResolution, ImageSource, PullError, PullProgress, RecentImages,
+    Reference, Registries,
 };
 use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
@@ -63,16 +64,16 @@ impl SharedImages {
 
 #[async_trait]
 impl ImageSource for SharedImages {
-    async fn resolve(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+    async fn resolve(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         let look_up = || Arc::clone(&self.forwarder).resolve(pull.clone());
         Ok(self.recent.get(pull, look_up).await?.image)
     }
 
     async fn fetch_layers(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         image: &Image,
-        progress: &watch::Sender<Pulled>,
+        progress: &watch::Sender<PullProgress>,
     ) -> Result<(), PullError> {
         let Forwarder { local, .. } = &*self.forwarder;
         let reference = local.admit(pull)?;
@@ -89,7 +90,7 @@ impl ImageSource for SharedImages {
 }
 
 impl Forwarder {
-    async fn resolve(self: Arc<Self>, pull: Pull) -> Result<Resolved, PullError> {
+    async fn resolve(self: Arc<Self>, pull: ImageRequest) -> Result<ImageResolution, PullError> {
         let reference = self.local.admit(&pull)?;
         if let Some((owner, _call)) = self.owner(&pull, &reference) {
             match self.resolve_at(&owner, &pull).await {
@@ -109,7 +110,7 @@ impl Forwarder {
     /// layers and tokens.
     fn owner(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
     ) -> Option<(Arc<Peer>, SemaphorePermit<'_>)> {
         let name = format!("{}\0{}", pull.instance, reference.name());
@@ -120,7 +121,11 @@ impl Forwarder {
         Some((self.connections.to(owner), self.calls.try_acquire().ok()?))
     }
 
-    async fn resolve_at(&self, owner: &Peer, pull: &Pull) -> Result<Resolved, CallError> {
+    async fn resolve_at(
+        &self,
+        owner: &Peer,
+        pull: &ImageRequest,
+    ) -> Result<ImageResolution, CallError> {
         // Counting from before the call, this node's copy never outlives the owner's.
         let started = Instant::now();
         let permits = owner.acquire_permits(WaitsFor::ExternalServer)?;
@@ -128,7 +133,7 @@ impl Forwarder {
         let within = self.connections.timeouts().image_resolved;
         let answer: ResolveImageResponse = owner.call(permits, RESOLVE, request, within).await?;
         let image = read_image(answer.image).map_err(|it| CallError::Refused(Box::new(it)))?;
-        Ok(Resolved {
+        Ok(ImageResolution {
             image: Arc::new(image),
             expires: started
                 .checked_add(Duration::from_millis(answer.valid_for_ms))
@@ -139,9 +144,9 @@ impl Forwarder {
     async fn fetch_layers_at(
         &self,
         owner: &Peer,
-        pull: &Pull,
+        pull: &ImageRequest,
         image: &Image,
-        progress: &watch::Sender<Pulled>,
+        progress: &watch::Sender<PullProgress>,
     ) -> Result<(), CallError> {
         let permits = owner.acquire_permits(WaitsFor::ExternalServer)?;
         let request =
@@ -151,8 +156,10 @@ impl Forwarder {
             .server_streaming(permits, PeerScope::AllTiers, FETCH_LAYERS, request, within)
             .await?;
         while let Some(FetchLayersResponse { layers, bytes }) = message {
-            progress
-                .send_replace(Pulled { layers: image.layers.len().min(layers as usize), bytes });
+            progress.send_replace(PullProgress {
+                layers: image.layers.len().min(layers as usize),
+                bytes,
+            });
             message = rest.next(within).await?;
         }
         Ok(())

@@ -4,7 +4,7 @@
 //! `bbb-membership` starts introductions through the `Introduce` trait; `service.rs` passes on
 //! incoming ones.
 //!
-//! Each node proves its bucket by a marker object ([`Mark`]), which the other must find in its own bucket. The handshake repeats periodically, and also subscribes the nodes to each other's pack announcements.
+//! Each node proves its bucket by a marker object ([`NodeMark`]), which the other must find in its own bucket. The handshake repeats periodically, and also subscribes the nodes to each other's pack announcements.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,18 +14,18 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_bucket::{Announcement, Bucket, Mark};
+use bbb_bucket::{Announcement, Bucket, NodeMark};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{
-    ClusterView, INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId, OwnProperties,
-    Properties,
+    ClusterView, INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId,
+    MemberProperties, OwnProperties,
 };
 use bbb_sync::lock;
 use tokio::{sync::watch, time::Instant};
 use tonic::Code;
 
 use crate::{
-    CallError, Connections, Writers,
+    CallError, Connections, WriteBackNodes,
     announcements::{Subscribers, relied_on_for},
     departures::on_departure,
     proto,
@@ -40,20 +40,20 @@ pub const PROTOCOL: u32 = 2;
 const MAX_VERIFIED_MARKS: usize = 4096;
 
 /// Receives the identity and properties of each accepted caller.
-type OnIntroduced = Box<dyn Fn(&MemberId, Properties) + Send + Sync>;
+type OnIntroduced = Box<dyn Fn(&MemberId, MemberProperties) + Send + Sync>;
 
 /// Introduces this node to others and validates their introductions.
 pub struct Introductions {
-    mark: Mark,
+    mark: NodeMark,
     bucket: Arc<Bucket>,
     own: OwnProperties,
     connections: Arc<Connections>,
     subscribers: Arc<Subscribers>,
     relay: Arc<Relay>,
-    writers: Arc<Writers>,
+    writers: Arc<WriteBackNodes>,
     callback: OnceLock<OnIntroduced>,
     /// Marks of other nodes that were found in the bucket.
-    verified_marks: Mutex<HashSet<Mark>>,
+    verified_marks: Mutex<HashSet<NodeMark>>,
     /// The series of each member whose announcements this node relies on.
     followed: Mutex<HashMap<MemberId, u64>>,
 }
@@ -63,15 +63,15 @@ impl Introductions {
     /// It adds the nodes with `--write_back` to `writers`.
     pub fn new(
         bucket: Arc<Bucket>,
-        mark: Mark,
+        mark: NodeMark,
         own: OwnProperties,
         connections: Arc<Connections>,
-        writers: Arc<Writers>,
+        writers: Arc<WriteBackNodes>,
     ) -> Arc<Self> {
         let callback = OnceLock::new();
         let verified_marks = Mutex::default();
         let subscribers = Subscribers::new(&connections);
-        bucket.announce_by(Arc::clone(&subscribers) as _);
+        bucket.set_announcer(Arc::clone(&subscribers) as _);
         let followed = Mutex::default();
         Arc::new(Self {
             mark,
@@ -99,8 +99,7 @@ impl Introductions {
     }
 
     /// Registers the callback that repeats an introduction early. Only the first registration has an effect.
-    // RENAME: on_repeat_needed
-    pub fn repeat_by(&self, introduce_again: impl Fn(&MemberId) + Send + Sync + 'static) {
+    pub fn on_repeat_needed(&self, introduce_again: impl Fn(&MemberId) + Send + Sync + 'static) {
         let _already_set = self.subscribers.introduce_again.set(Box::new(introduce_again));
     }
 
@@ -108,7 +107,7 @@ impl Introductions {
     /// has an effect.
     pub fn on_introduction(
         &self,
-        callback: impl Fn(&MemberId, Properties) + Send + Sync + 'static,
+        callback: impl Fn(&MemberId, MemberProperties) + Send + Sync + 'static,
     ) {
         let _already_set = self.callback.set(Box::new(callback));
     }
@@ -159,13 +158,15 @@ impl Introductions {
             request.relayed.iter().chain([&request])
         {
             if let Some(position) = *position {
-                self.bucket
-                    .receive(&Announcement { position: position.into(), head: head.clone() });
+                self.bucket.receive_announcement(&Announcement {
+                    position: position.into(),
+                    head: head.clone(),
+                });
             }
         }
         let reached = self.relay.forward(request).await;
         proto::AnnounceResponse {
-            begun: self.bucket.begun().map(Into::into),
+            begun: self.bucket.started_position().map(Into::into),
             knows_relays: true,
             reached,
         }
@@ -178,7 +179,7 @@ impl Introductions {
             self.writers.add(&member);
         }
         if let Some(position) = introduction.position {
-            self.bucket.note_position(position.into());
+            self.bucket.record_position(position.into());
             self.subscribers.add(member, position.series, longest_pause);
         }
     }
@@ -197,7 +198,7 @@ impl Introductions {
                 me.name
             )));
         }
-        let mark: Mark = bucket_mark
+        let mark: NodeMark = bucket_mark
             .parse()
             .map_err(|error| IntroduceError::Refused(format!("{name} has no bucket: {error}")))?;
         if self.verified_marks().contains(&mark) {
@@ -221,7 +222,7 @@ impl Introductions {
         }
     }
 
-    fn verified_marks(&self) -> MutexGuard<'_, HashSet<Mark>> {
+    fn verified_marks(&self) -> MutexGuard<'_, HashSet<NodeMark>> {
         lock(&self.verified_marks)
     }
 }
@@ -233,7 +234,7 @@ impl Introduce for Introductions {
         me: &Member,
         to: &MemberId,
         longest_pause: Duration,
-    ) -> Result<Properties, IntroduceError> {
+    ) -> Result<MemberProperties, IntroduceError> {
         let began = Instant::now();
         self.subscribers.resume(to);
         let own = self.introduction(&me.id);

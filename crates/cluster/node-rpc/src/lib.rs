@@ -5,7 +5,7 @@
 //!   bucket.
 //! - [`PeerTier`] sits between disk and bucket. Each digest has an owner node, which is asked
 //!   first.
-//! - [`Writers`] finds the writes that nodes with `--write_back` have not uploaded yet, and replicates each of them to a second such node.
+//! - [`WriteBackNodes`] finds the writes that nodes with `--write_back` have not uploaded yet, and replicates each of them to a second such node.
 //! - [`SharedImages`] has one node pull a container image for all.
 //! - [`work`] connects all nodes' clients and workers to one scheduler.
 //!
@@ -38,14 +38,14 @@ mod traffic;
 mod wire;
 pub mod work;
 
-pub use bounds::Bounds;
+pub use bounds::PeerTimeouts;
 pub use call::CallError;
 pub use connections::{Connections, Peer};
 pub use dial::{Dialer, PeerChannel};
 pub use images::{ImagesService, SharedImages, read_image, write_image};
 pub use introduce::{Introductions, PROTOCOL};
 pub use logs::SharedLogs;
-pub use pending::Writers;
+pub use pending::WriteBackNodes;
 pub use proto::{images_server::ImagesServer, node_server::NodeServer};
 pub use service::NodeService;
 pub use stats::PeerStats;

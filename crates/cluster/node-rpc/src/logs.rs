@@ -3,14 +3,14 @@
 //!
 //! If the host is unreachable or no longer knows the log, reads fall back to the finished logs and
 //! the host's journal. A journal's content is final only once the host has left the cluster.
-//! `LogError::Cut` means that a log was interrupted and the rest of it is lost.
+//! `LogError::Truncated` means that a log was interrupted and the rest of it is lost.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_digest::InstanceName;
 use bbb_lifecycle::Stop;
-use bbb_logs::{LocalLogs, LogBytes, LogError, LogPiece, Logs, Written};
+use bbb_logs::{LocalLogs, LogBytes, LogError, LogPiece, LogWriteStatus, Logs};
 use bbb_membership::{ClusterView, MemberId};
 use bbb_reapi::{
     LogHost, LogResource, LogWriteResource,
@@ -127,7 +127,11 @@ impl Logs for SharedLogs {
         self.local.create(instance).await
     }
 
-    async fn append(&self, log: &LogWriteResource, piece: LogPiece) -> Result<Written, LogError> {
+    async fn append(
+        &self,
+        log: &LogWriteResource,
+        piece: LogPiece,
+    ) -> Result<LogWriteStatus, LogError> {
         let Some(host) = self.host(log.log.id.host) else {
             return self.local.append(log, piece).await;
         };
@@ -140,15 +144,16 @@ impl Logs for SharedLogs {
             data: piece.data.into(),
         };
         match write(&peer, request).await {
-            Ok(WriteResponse { committed_size: committed }) => {
-                Ok(Written { committed: u64::try_from(committed).unwrap_or_default(), has_ended })
-            }
+            Ok(WriteResponse { committed_size: committed }) => Ok(LogWriteStatus {
+                committed: u64::try_from(committed).unwrap_or_default(),
+                has_ended,
+            }),
             Err(CallError::Refused(status)) => Err(match status.code() {
                 Code::NotFound => LogError::Unknown,
                 Code::FailedPrecondition => LogError::Ended,
                 Code::ResourceExhausted => LogError::Full(status.message().to_owned()),
                 Code::InvalidArgument => {
-                    LogError::WrongOffset { committed: self.written(log).await?.committed }
+                    LogError::WrongOffset { committed: self.write_status(log).await?.committed }
                 }
                 _ => unreachable(CallError::Refused(status)),
             }),
@@ -156,8 +161,10 @@ impl Logs for SharedLogs {
         }
     }
 
-    async fn written(&self, log: &LogWriteResource) -> Result<Written, LogError> {
-        let Some(host) = self.host(log.log.id.host) else { return self.local.written(log).await };
+    async fn write_status(&self, log: &LogWriteResource) -> Result<LogWriteStatus, LogError> {
+        let Some(host) = self.host(log.log.id.host) else {
+            return self.local.write_status(log).await;
+        };
         let peer = self.connections.to(&host);
         let request = QueryWriteStatusRequest { resource_name: log.to_string() };
         let answer = async {
@@ -165,7 +172,7 @@ impl Logs for SharedLogs {
             peer.call(permits, QUERY, request, WRITE_TIMEOUT).await
         };
         match answer.await {
-            Ok(QueryWriteStatusResponse { committed_size, complete }) => Ok(Written {
+            Ok(QueryWriteStatusResponse { committed_size, complete }) => Ok(LogWriteStatus {
                 committed: u64::try_from(committed_size).unwrap_or_default(),
                 has_ended: complete,
             }),
@@ -209,7 +216,7 @@ impl StoredLog {
         let view = self.view.clone();
         let host = self.log.id.host;
         let cut = move |error| match error {
-            LogError::Cut if member(&view.borrow(), host).is_some() => {
+            LogError::Truncated if member(&view.borrow(), host).is_some() => {
                 let silent = std::io::Error::other("the node does not answer");
                 Error::unavailable("reading a log from its node", silent).into()
             }
@@ -248,7 +255,7 @@ impl RemoteLog {
             }
             let incoming = self.incoming.next(self.idle);
             let Some(incoming) = self.leaving.until_requested(incoming).await else {
-                return Err(LogError::Leaving);
+                return Err(LogError::ShuttingDown);
             };
             match incoming {
                 Ok(Some(ReadChunk { data })) => {
@@ -260,12 +267,12 @@ impl RemoteLog {
                 }
                 Ok(None) => return Ok(None),
                 Err(CallError::Refused(status)) if status.code() == Code::DataLoss => {
-                    return Err(LogError::Cut);
+                    return Err(LogError::Truncated);
                 }
                 Err(error) => {
                     tracing::debug!(log = %self.stored.log, %error, "Log stream from its host was interrupted; reading the stored part");
                     self.rest = Some(match self.stored.read(self.offset).await {
-                        Err(LogError::Unknown) => return Err(LogError::Cut),
+                        Err(LogError::Unknown) => return Err(LogError::Truncated),
                         read => read?,
                     });
                 }
@@ -316,7 +323,7 @@ mod tests {
         let append = tokio::time::timeout(2 * WRITE_TIMEOUT, write(&peer, WriteRequest::default()));
         tokio::select! {
             ended = host.serve_connection(TokioIo::new(theirs), stalling) => panic!("{ended:?}"),
-            answer = append => assert!(matches!(answer, Ok(Err(CallError::Late(_)))), "{answer:?}"),
+            answer = append => assert!(matches!(answer, Ok(Err(CallError::TimedOut(_)))), "{answer:?}"),
         }
     }
 }

@@ -20,7 +20,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_store::{ActionResult, EntryKind, QueueEntry};
 use bbb_sync::{Breaker, Budget, lock};
-use bbb_tiers::{CopyOrigin, Original, PendingEntries, PendingSince};
+use bbb_tiers::{OriginState, PendingAge, PendingEntries, ReplicaOrigin};
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -37,8 +37,7 @@ const NEWCOMER_QUERIED_FOR: Duration = Duration::from_secs(12);
 const MAX_WRITERS: usize = 4096;
 
 /// The nodes that may have pending entries, including this one.
-// RENAME: WriteBackNodes
-pub struct Writers {
+pub struct WriteBackNodes {
     connections: Arc<Connections>,
     group: TaskGroup,
     own: OnceLock<PendingEntries>,
@@ -71,10 +70,10 @@ pub(crate) struct PendingEntry {
     pub(crate) digest: Digest,
     /// `None` for this node.
     pub(crate) node: Option<MemberId>,
-    pub(crate) since: PendingSince,
+    pub(crate) since: PendingAge,
 }
 
-impl Writers {
+impl WriteBackNodes {
     /// Creates an empty set. Tasks in `group` make the calls; stop it after all readers.
     pub fn new(connections: Arc<Connections>, group: &TaskGroup) -> Arc<Self> {
         let group = group.clone();
@@ -241,23 +240,23 @@ impl Writers {
     pub(crate) async fn original(
         &self,
         view: &ClusterView,
-        origin: &CopyOrigin,
+        origin: &ReplicaOrigin,
         copy: &QueueEntry,
-    ) -> Original {
+    ) -> OriginState {
         let writer = self.writers_to_query(view).into_iter().find(|writer| {
             writer.id().name == origin.name && writer.id().generation == origin.generation
         });
-        let Some(writer) = writer else { return Original::Unknown };
+        let Some(writer) = writer else { return OriginState::Unknown };
         let keys = Arc::from([key(&copy.instance, copy.kind, copy.digest)]);
         match writer.query(&keys).await {
             // Another generation at the same address may have started with an empty disk.
             Some(QueryResponse { found, generation }) if generation == origin.generation => {
                 match found[..] {
-                    [] | [(_, PendingSince::Copied(_))] => Original::Finished,
-                    _ => Original::Pending,
+                    [] | [(_, PendingAge::Copied(_))] => OriginState::Finished,
+                    _ => OriginState::Pending,
                 }
             }
-            _ => Original::Unknown,
+            _ => OriginState::Unknown,
         }
     }
 
@@ -294,9 +293,9 @@ impl Writers {
             let (instance, kind, digest) = read_key(key)?;
             let mut found = proto::FoundPending { index, age_us: None, copy_age_us: None };
             match self.own_since(&instance, kind, digest)? {
-                PendingSince::Recently(age) => found.age_us = Some(age.as_micros() as u64),
-                PendingSince::Copied(age) => found.copy_age_us = Some(age.as_micros() as u64),
-                PendingSince::Long => {}
+                PendingAge::Recently(age) => found.age_us = Some(age.as_micros() as u64),
+                PendingAge::Copied(age) => found.copy_age_us = Some(age.as_micros() as u64),
+                PendingAge::Long => {}
             }
             Some(found)
         });
@@ -321,7 +320,7 @@ impl Writers {
         instance: &InstanceName,
         kind: EntryKind,
         digest: Digest,
-    ) -> Option<PendingSince> {
+    ) -> Option<PendingAge> {
         let own = self.own.get()?;
         match kind {
             EntryKind::Blob => own.blob(instance, digest),
@@ -357,7 +356,7 @@ fn read_key(key: &proto::PendingKey) -> Option<(InstanceName, EntryKind, Digest)
     Some((key.instance_name.parse().ok()?, kind, wire::read_digest(key.digest.as_ref()?)?))
 }
 
-impl fmt::Debug for Writers {
+impl fmt::Debug for WriteBackNodes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Writers").field("others", &lock(&self.others).len()).finish_non_exhaustive()
     }

@@ -22,8 +22,7 @@ pub struct PeerStats {
     /// Calls that fell back to the bucket because a peer was unreachable, slow or failing.
     pub fallbacks: u64,
     /// Calls skipped because the peer's circuit breaker was open.
-    // RENAME: skipped_by_breaker
-    pub stepped_over: u64,
+    pub skipped_by_breaker: u64,
     /// `FindMissingBlobs` calls to owners.
     pub existence_calls: u64,
     /// Action result reads and writes forwarded to owners.
@@ -33,15 +32,13 @@ pub struct PeerStats {
     /// Pending write-backs that were copied to another node.
     pub copies: u64,
     /// Hints delivered to owners.
-    // RENAME: hints_sent
-    pub hints_told: u64,
+    pub hints_sent: u64,
     /// Calls that carried hints.
     pub hint_calls: u64,
     /// Hints dropped because the queue was full or the call failed.
     pub hints_dropped: u64,
     /// Hints received.
-    // RENAME: hints_received
-    pub hints_heard: u64,
+    pub hints_received: u64,
     /// Hints currently cached.
     pub hints: u64,
     /// All bytes of the connections that this node opened.
@@ -80,15 +77,15 @@ impl Counters {
             bytes: read(&self.bytes),
             resumed: read(&self.resumed),
             fallbacks: read(&self.fallbacks),
-            stepped_over: read(&self.skipped_by_breaker),
+            skipped_by_breaker: read(&self.skipped_by_breaker),
             existence_calls: read(&self.existence_calls),
             results: read(&self.results),
             locates: read(&self.locates),
             copies: read(&self.copies),
-            hints_told: read(&self.hints_sent),
+            hints_sent: read(&self.hints_sent),
             hint_calls: read(&self.hint_calls),
             hints_dropped: read(&self.hints_dropped),
-            hints_heard: read(&self.hints_received),
+            hints_received: read(&self.hints_received),
             hints: 0,
             zone_bytes: ZoneBytes::default(),
         }

@@ -7,7 +7,7 @@
 //! `remote_owned` for the rest. `own` asks peers only for what is on their disks, so requests cannot
 //! loop even while nodes disagree about ownership.
 //!
-//! Before the bucket, both routes ask the nodes with `--write_back` ([`Writers`]), which wait for
+//! Before the bucket, both routes ask the nodes with `--write_back` ([`WriteBackNodes`]), which wait for
 //! no other node either.
 //!
 //! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded time before
@@ -41,7 +41,7 @@ use bbb_tiers::{Owners, PendingEntries};
 use tokio::sync::watch;
 
 use crate::{
-    Bounds, Connections, Peer, PeerStats, Writers,
+    Connections, Peer, PeerStats, PeerTimeouts, WriteBackNodes,
     hint_sender::{HintSender, LocationHint},
     hints::LocationHints,
     stats::{Counters, add},
@@ -66,7 +66,7 @@ pub struct PeerTier {
     bucket: Arc<dyn SharedStore>,
     view: watch::Receiver<Arc<ClusterView>>,
     connections: Arc<Connections>,
-    writers: Arc<Writers>,
+    writers: Arc<WriteBackNodes>,
     batches: batches::Batches,
     hints: LocationHints,
     hint_sender: Arc<HintSender>,
@@ -82,7 +82,7 @@ impl PeerTier {
         bucket: Arc<dyn SharedStore>,
         view: watch::Receiver<Arc<ClusterView>>,
         connections: Arc<Connections>,
-        writers: Arc<Writers>,
+        writers: Arc<WriteBackNodes>,
         group: &TaskGroup,
     ) -> Arc<Self> {
         let name = Arc::clone(&view.borrow().me().name);
@@ -108,7 +108,7 @@ impl PeerTier {
     /// serves. A task in `group` ends write-back once this node is leaving and the cluster has other members.
     pub fn share_pending(self: &Arc<Self>, entries: PendingEntries, group: &TaskGroup) {
         let replicator: Weak<Self> = Arc::downgrade(self);
-        entries.copy_to(replicator);
+        entries.replicate_to(replicator);
         self.writers.share(entries.clone());
         let mut view = self.view.clone();
         let end_write_back = async move {
@@ -146,7 +146,7 @@ impl PeerTier {
         self.writers.find_by_hash(&view, instance, hash).await
     }
 
-    pub(crate) fn writers(&self) -> &Writers {
+    pub(crate) fn writers(&self) -> &WriteBackNodes {
         &self.writers
     }
 
@@ -179,7 +179,7 @@ impl PeerTier {
             self.hints.insert(instance, *digest, location);
         }
         if is_written {
-            Arc::clone(&self.bucket).existence(instance).note_written(digests);
+            Arc::clone(&self.bucket).existence(instance).record_written(digests);
         }
     }
 
@@ -270,7 +270,7 @@ struct InstanceTier {
 }
 
 impl InstanceTier {
-    fn timeouts(&self) -> Bounds {
+    fn timeouts(&self) -> PeerTimeouts {
         self.tier.connections.timeouts()
     }
 

@@ -1,6 +1,6 @@
 //! Converts a node's identity and advertised properties between the types of `bbb-membership` and the `node.proto` messages of the handshake.
 
-use bbb_membership::{ClusterView, Load, MemberId, Properties};
+use bbb_membership::{ClusterView, MemberId, MemberLoad, MemberProperties};
 pub(crate) use bbb_work_wire::{digest, read_digest};
 
 use crate::proto;
@@ -21,9 +21,9 @@ pub(crate) fn read_member(introduction: &proto::Introduction) -> Option<MemberId
     })
 }
 
-impl From<Properties> for proto::Properties {
-    fn from(properties: Properties) -> Self {
-        let Properties { version, slots, platform, is_leaving, load, zone, is_preemptible } =
+impl From<MemberProperties> for proto::Properties {
+    fn from(properties: MemberProperties) -> Self {
+        let MemberProperties { version, slots, platform, is_leaving, load, zone, is_preemptible } =
             properties;
         Self {
             version,
@@ -49,7 +49,7 @@ impl From<Properties> for proto::Properties {
     }
 }
 
-impl From<proto::Properties> for Properties {
+impl From<proto::Properties> for MemberProperties {
     fn from(message: proto::Properties) -> Self {
         let proto::Properties { version, slots, platform, is_leaving, load, zone, is_preemptible } =
             message;
@@ -61,7 +61,7 @@ impl From<proto::Properties> for Properties {
             is_leaving,
             zone,
             is_preemptible,
-            load: Load {
+            load: MemberLoad {
                 running: load.running,
                 queued: load.queued,
                 per_processor: load.per_processor,

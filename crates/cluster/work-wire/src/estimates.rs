@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use bbb_scheduler::{Basis, Estimate, Measurement, Share};
+use bbb_scheduler::{Estimate, EstimateBasis, Measurement, Share};
 
 use crate::proto::{self, estimate::Basis as WireBasis};
 
 impl From<Estimate> for proto::Estimate {
     fn from(Estimate { basis, run_ms, path_ms, millicpus, memory_mib }: Estimate) -> Self {
         let basis = match basis {
-            Basis::Action => WireBasis::Action,
-            Basis::Target => WireBasis::Target,
-            Basis::Mnemonic => WireBasis::Mnemonic,
+            EstimateBasis::Action => WireBasis::Action,
+            EstimateBasis::Target => WireBasis::Target,
+            EstimateBasis::Mnemonic => WireBasis::Mnemonic,
         };
         Self { basis: basis.into(), run_ms, path_ms, millicpus, memory_mib }
     }
@@ -21,16 +21,16 @@ impl From<proto::Estimate> for Estimate {
     fn from(message: proto::Estimate) -> Self {
         let proto::Estimate { run_ms, path_ms, millicpus, memory_mib, .. } = message;
         let basis = match message.basis() {
-            WireBasis::Action => Basis::Action,
-            WireBasis::Target => Basis::Target,
-            WireBasis::Mnemonic => Basis::Mnemonic,
+            WireBasis::Action => EstimateBasis::Action,
+            WireBasis::Target => EstimateBasis::Target,
+            WireBasis::Mnemonic => EstimateBasis::Mnemonic,
         };
         Self { basis, run_ms, path_ms, millicpus, memory_mib }
     }
 }
 
 impl From<Measurement> for proto::Measurement {
-    fn from(Measurement { has_passed, run, cpu, memory_bytes }: Measurement) -> Self {
+    fn from(Measurement { has_passed, run_time: run, cpu, memory_bytes }: Measurement) -> Self {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self { has_passed, run_ms: ms(run), cpu_ms: ms(cpu), memory_bytes }
     }
@@ -42,7 +42,7 @@ impl From<proto::Measurement> for Measurement {
     ) -> Self {
         Self {
             has_passed,
-            run: Duration::from_millis(run_ms),
+            run_time: Duration::from_millis(run_ms),
             cpu: Duration::from_millis(cpu_ms),
             memory_bytes,
         }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use bbb_scheduler::{DiscardedRun, MAX_DISCARDED_RUNS, ProbeResult, Run, RunState};
+use bbb_scheduler::{
+    DiscardedExecution, Execution, ExecutionState, MAX_DISCARDED_EXECUTIONS, ProbeResult,
+};
 
 use super::{
     read::{Malformed, Read, read, required, time},
@@ -10,14 +12,14 @@ use super::{
 };
 use crate::proto::{self, probed::Ending, run::State};
 
-impl From<&Run> for proto::Run {
-    fn from(run: &Run) -> Self {
+impl From<&Execution> for proto::Run {
+    fn from(run: &Execution) -> Self {
         let state = match run.state {
-            RunState::Running => State::Running,
-            RunState::Overdue => State::Overdue,
-            RunState::Ended => State::Ended,
-            RunState::Passed => State::Passed,
-            RunState::Failed => State::Failed,
+            ExecutionState::Running => State::Running,
+            ExecutionState::Overdue => State::Overdue,
+            ExecutionState::Ended => State::Ended,
+            ExecutionState::Passed => State::Passed,
+            ExecutionState::Failed => State::Failed,
         };
         Self {
             worker: run.worker.to_string(),
@@ -28,14 +30,14 @@ impl From<&Run> for proto::Run {
     }
 }
 
-impl Read<proto::Run> for Run {
+impl Read<proto::Run> for Execution {
     fn read(message: proto::Run) -> Result<Self, Malformed> {
         let state = match message.state() {
-            State::Running => RunState::Running,
-            State::Overdue => RunState::Overdue,
-            State::Ended => RunState::Ended,
-            State::Passed => RunState::Passed,
-            State::Failed => RunState::Failed,
+            State::Running => ExecutionState::Running,
+            State::Overdue => ExecutionState::Overdue,
+            State::Ended => ExecutionState::Ended,
+            State::Passed => ExecutionState::Passed,
+            State::Failed => ExecutionState::Failed,
         };
         Ok(Self {
             worker: message.worker.into(),
@@ -46,18 +48,18 @@ impl Read<proto::Run> for Run {
     }
 }
 
-impl From<&DiscardedRun> for proto::DiscardedRun {
-    fn from(DiscardedRun { run, at, reason }: &DiscardedRun) -> Self {
+impl From<&DiscardedExecution> for proto::DiscardedRun {
+    fn from(DiscardedExecution { execution: run, at, reason }: &DiscardedExecution) -> Self {
         Self { run: Some(run.into()), at_us: time_us(*at), reason: reason.clone() }
     }
 }
 
-impl Read<Vec<proto::DiscardedRun>> for Vec<DiscardedRun> {
+impl Read<Vec<proto::DiscardedRun>> for Vec<DiscardedExecution> {
     fn read(messages: Vec<proto::DiscardedRun>) -> Result<Self, Malformed> {
         let one = |proto::DiscardedRun { run, at_us, reason }| {
-            Ok(DiscardedRun { run: required("run", run)?, at: time(at_us)?, reason })
+            Ok(DiscardedExecution { execution: required("run", run)?, at: time(at_us)?, reason })
         };
-        messages.into_iter().take(MAX_DISCARDED_RUNS).map(one).collect()
+        messages.into_iter().take(MAX_DISCARDED_EXECUTIONS).map(one).collect()
     }
 }
 

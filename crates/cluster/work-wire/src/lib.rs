@@ -21,12 +21,10 @@ pub use write::{Write, digest, id, outcome_bytes};
 pub const EXTERNAL_PROTOCOL: u32 = 1;
 
 /// How many outputs a worker may send inline in the report of its outcome. That saves a round trip and a write to the bucket.
-// RENAME: MAX_INLINE_OUTPUTS
-pub const MAX_ENCLOSED: usize = 16;
+pub const MAX_INLINE_OUTPUTS: usize = 16;
 
 /// The limit on the sum of their sizes.
-// RENAME: MAX_INLINE_OUTPUT_BYTES
-pub const MAX_ENCLOSED_BYTES: u64 = 256 << 10;
+pub const MAX_INLINE_OUTPUT_BYTES: u64 = 256 << 10;
 
 /// How much of stdout, and of stderr, an external worker sends before the command ends.
 pub const MAX_LIVE_LOG_BYTES: u64 = 16 << 20;

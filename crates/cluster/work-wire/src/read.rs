@@ -8,11 +8,11 @@ use std::{
 use bbb_digest::Digest;
 use bbb_reapi::function_from_code;
 use bbb_scheduler::{
-    Absence, ActionKey, AttemptHistory, AttemptId, Demand, Description, End, Failure, FromWorker,
-    Holding, HoldingState, InlineBlobs, InputPart, Kind, Known, LayerUse, Lease, Listing,
-    MAX_INPUT_PARTS, OperationId, OperationState, Outcome, Platform, PoolState, Progress,
-    QueuePosition, RegistryLogin, Restrictions, Snapshot, Stage, StageKind, Staged, Submission,
-    Task, ToWorker, WorkerOffer, WorkerState,
+    Absence, ActionKey, ActionKind, AttemptHistory, AttemptId, Demand, Description, End, Failure,
+    FromWorker, HeldTask, HeldTaskState, InlineBlobs, InputPart, KnownOperation, LayerUse, Lease,
+    Listing, MAX_INPUT_PARTS, OperationId, OperationState, Outcome, Platform, Progress,
+    QueuePosition, QueueState, RegistryCredentials, Restrictions, Snapshot, Stage, StageKind,
+    Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use crate::{FoundOperation, FromScheduler, ToScheduler, proto};
@@ -126,15 +126,15 @@ impl Read<proto::Submission> for Submission {
             demand: read(message.demand.unwrap_or_default())?,
             inputs: message.inputs.into_iter().take(MAX_INPUT_PARTS).map(part).collect(),
             blobs: InlineBlobs::new(&message.blobs),
-            registry_login: message.registry_login.map(
+            registry_credentials: message.registry_login.map(
                 |proto::ClientLogin { username, password }| {
-                    Arc::new(RegistryLogin { username, password })
+                    Arc::new(RegistryCredentials { username, password })
                 },
             ),
             secrets: message.secrets.into_iter().map(|it| (it.name, it.value)).collect(),
             accepts_cached: message.accepts_cached,
             is_retry: message.is_retry,
-            avoids: message.avoids,
+            avoided_workers: message.avoids,
             may_repeat: message.may_repeat,
             runs_once: message.runs_once,
             layer_use: match proto::LayerUse::try_from(message.layer_use).unwrap_or_default() {
@@ -143,7 +143,7 @@ impl Read<proto::Submission> for Submission {
                 proto::LayerUse::Never => LayerUse::Never,
                 proto::LayerUse::Always => LayerUse::Always,
             },
-            after: message.after.into_iter().map(Kind).collect(),
+            predecessors: message.after.into_iter().map(ActionKind).collect(),
             share: message.share.map(Into::into).unwrap_or_default(),
             retry_memory_bytes: message.retry_memory_bytes,
             known: message.known.map(read).transpose()?.map(Box::new),
@@ -151,15 +151,15 @@ impl Read<proto::Submission> for Submission {
     }
 }
 
-impl Read<proto::Known> for Known {
+impl Read<proto::Known> for KnownOperation {
     fn read(message: proto::Known) -> Result<Self, Malformed> {
         Ok(Self {
             id: read(message.id)?,
             queued_at: time(message.queued_at_us)?,
-            held_by: Some(message.held_by).filter(|name| !name.is_empty()).map(Arc::from),
+            assigned_worker: Some(message.held_by).filter(|name| !name.is_empty()).map(Arc::from),
             attempts: message.attempts,
-            run: message.run.map(read).transpose()?,
-            discarded_runs: read(message.discarded_runs)?,
+            execution: message.run.map(read).transpose()?,
+            discarded_executions: read(message.discarded_runs)?,
         })
     }
 }
@@ -210,7 +210,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
             priority: message.priority,
             queued_at: time(message.queued_at_us)?,
             drains: message.drains,
-            discarded_runs: read(message.discarded_runs)?,
+            discarded_executions: read(message.discarded_runs)?,
             estimate: message.estimate.map(Into::into),
             stage,
         }))
@@ -291,12 +291,12 @@ impl Read<proto::Offer> for WorkerOffer {
     }
 }
 
-impl Read<proto::HeldTask> for Holding {
+impl Read<proto::HeldTask> for HeldTask {
     fn read(message: proto::HeldTask) -> Result<Self, Malformed> {
         use proto::held_task::State;
         let state = match message.state.ok_or(Malformed("state"))? {
-            State::Held(progress) => HoldingState::Held(read(progress)?),
-            State::Ended(outcome) => HoldingState::Ended(read(outcome)?),
+            State::Held(progress) => HeldTaskState::Held(read(progress)?),
+            State::Ended(outcome) => HeldTaskState::Ended(read(outcome)?),
         };
         Ok(Self { task: required("task", message.task)?, state })
     }
@@ -405,7 +405,7 @@ impl Read<proto::SnapshotResponse> for Snapshot {
             executing: count(message.executing),
             completed: count(message.completed),
             workers: read_all(message.workers)?,
-            pools: read_all(message.pools)?,
+            queues: read_all(message.pools)?,
             granted: message.granted,
             waited: Duration::from_micros(message.waited_us),
             // The message does not carry `retries`.
@@ -422,13 +422,13 @@ impl Read<proto::WorkerState> for WorkerState {
             offer: required("offer", offer)?,
             busy,
             draining: is_draining,
-            trouble,
+            quarantine_reason: trouble,
             findings,
         })
     }
 }
 
-impl Read<proto::PoolState> for PoolState {
+impl Read<proto::PoolState> for QueueState {
     fn read(message: proto::PoolState) -> Result<Self, Malformed> {
         Ok(Self {
             requirement: platform(message.requirement),

@@ -7,10 +7,10 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_scheduler::{
-    ActionKey, AttemptHistory, AttemptId, Demand, Description, DiscardedRun, End, Failure,
-    FromWorker, Holding, HoldingState, InputPart, Known, Lease, Listing, OperationId,
-    OperationState, Outcome, PoolState, ProbeResult, Progress, QueuePosition, Run, RunState,
-    Snapshot, Stage, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    ActionKey, AttemptHistory, AttemptId, Demand, Description, DiscardedExecution, End, Execution,
+    ExecutionState, Failure, FromWorker, HeldTask, HeldTaskState, InputPart, KnownOperation, Lease,
+    Listing, OperationId, OperationState, Outcome, ProbeResult, Progress, QueuePosition,
+    QueueState, Snapshot, Stage, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
 use super::*;
@@ -21,22 +21,27 @@ fn moment(us: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_micros(us)
 }
 
-fn discarded_runs() -> Vec<DiscardedRun> {
-    use RunState::{Ended, Failed, Overdue, Passed, Running};
-    let run =
-        |state| Run { worker: "w".into(), attempt_id: AttemptId(3), started: moment(4), state };
-    let discarded = |state| DiscardedRun { run: run(state), at: moment(5), reason: "why".into() };
+fn discarded_runs() -> Vec<DiscardedExecution> {
+    use ExecutionState::{Ended, Failed, Overdue, Passed, Running};
+    let run = |state| Execution {
+        worker: "w".into(),
+        attempt_id: AttemptId(3),
+        started: moment(4),
+        state,
+    };
+    let discarded =
+        |state| DiscardedExecution { execution: run(state), at: moment(5), reason: "why".into() };
     [Running, Overdue, Ended, Passed, Failed].map(discarded).into()
 }
 
 fn submission() -> Submission {
-    let known = Known {
+    let known = KnownOperation {
         id: ID,
         queued_at: moment(1),
-        held_by: Some("w".into()),
+        assigned_worker: Some("w".into()),
         attempts: vec!["one".into()],
-        run: discarded_runs().pop().map(|it| it.run),
-        discarded_runs: discarded_runs(),
+        execution: discarded_runs().pop().map(|it| it.execution),
+        discarded_executions: discarded_runs(),
     };
     let key = ActionKey::new("main/ci".parse().unwrap(), Digest::of(Function::Blake3, b"a"));
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
@@ -53,15 +58,15 @@ fn submission() -> Submission {
         accepts_cached: true,
         is_retry: true,
         retry_memory_bytes: 11,
-        avoids: vec!["writer".into()],
+        avoided_workers: vec!["writer".into()],
         may_repeat: true,
         runs_once: true,
         layer_use: bbb_scheduler::LayerUse::Never,
         trust_epoch: 7,
-        after: vec![bbb_scheduler::Kind(u64::MAX)],
+        predecessors: vec![bbb_scheduler::ActionKind(u64::MAX)],
         share: bbb_scheduler::Share { name: "token:ci".into(), weight: 3, max_slots: 4 },
         secrets: [("TOKEN".into(), "value".into())].into_iter().collect(),
-        registry_login: Some(Arc::new(bbb_scheduler::RegistryLogin {
+        registry_credentials: Some(Arc::new(bbb_scheduler::RegistryCredentials {
             username: "u".into(),
             password: "p".into(),
         })),
@@ -79,9 +84,9 @@ fn state(stage: Stage) -> Arc<OperationState> {
         priority: 5,
         queued_at: moment(2),
         drains: 2,
-        discarded_runs: discarded_runs(),
+        discarded_executions: discarded_runs(),
         estimate: Some(bbb_scheduler::Estimate {
-            basis: bbb_scheduler::Basis::Target,
+            basis: bbb_scheduler::EstimateBasis::Target,
             run_ms: 1,
             path_ms: 2,
             millicpus: 3,
@@ -164,7 +169,7 @@ fn worker_messages_round_trip() {
             lease,
             bbb_scheduler::Measurement {
                 has_passed: true,
-                run: Duration::from_millis(1),
+                run_time: Duration::from_millis(1),
                 cpu: Duration::from_millis(2),
                 memory_bytes: 3,
             },
@@ -191,10 +196,12 @@ fn worker_messages_round_trip() {
     ] {
         assert_round_trip::<_, proto::Order>(message);
     }
-    let states =
-        [HoldingState::Held(Progress::Running), HoldingState::Ended(Outcome::Failed("why".into()))];
+    let states = [
+        HeldTaskState::Held(Progress::Running),
+        HeldTaskState::Ended(Outcome::Failed("why".into())),
+    ];
     for state in states {
-        let holding = Holding { task: task(), state };
+        let holding = HeldTask { task: task(), state };
         assert_eq!(read(proto::HeldTask::from(holding.clone())), Ok(holding));
     }
 }
@@ -229,10 +236,10 @@ fn answers_round_trip() {
             offer,
             busy: 3,
             draining: true,
-            trouble: Some("slow".into()),
+            quarantine_reason: Some("slow".into()),
             findings: [("disk_full".into(), "/cache".into())].into(),
         }],
-        pools: vec![PoolState {
+        queues: vec![QueueState {
             requirement: submission().requirement,
             demand: submission().demand,
             queued: 4,

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 use bbb_digest::Digest;
 use bbb_reapi::function_code;
 use bbb_scheduler::{
-    Absence, AttemptId, Demand, Description, End, Failure, FromWorker, Holding, HoldingState,
-    InputPart, Known, LayerUse, Listing, OperationId, OperationState, Outcome, Platform, PoolState,
-    Progress, QueuePosition, Restrictions, Snapshot, Stage, StageKind, Submission, Task, ToWorker,
-    WorkerOffer, WorkerState,
+    Absence, AttemptId, Demand, Description, End, Failure, FromWorker, HeldTask, HeldTaskState,
+    InputPart, KnownOperation, LayerUse, Listing, OperationId, OperationState, Outcome, Platform,
+    Progress, QueuePosition, QueueState, Restrictions, Snapshot, Stage, StageKind, Submission,
+    Task, ToWorker, WorkerOffer, WorkerState,
 };
 use bytes::Bytes;
 
@@ -121,16 +121,18 @@ impl From<&Submission> for proto::Submission {
             demand: Some(submission.demand.into()),
             inputs: submission.inputs.iter().map(part).collect(),
             blobs: submission.blobs.all().to_vec(),
-            registry_login: submission.registry_login.as_deref().map(|login| proto::ClientLogin {
-                username: login.username.clone(),
-                password: login.password.clone(),
+            registry_login: submission.registry_credentials.as_deref().map(|login| {
+                proto::ClientLogin {
+                    username: login.username.clone(),
+                    password: login.password.clone(),
+                }
             }),
             secrets: (submission.secrets.expose().iter().cloned())
                 .map(|(name, value)| proto::Secret { name, value })
                 .collect(),
             accepts_cached: submission.accepts_cached,
             is_retry: submission.is_retry,
-            avoids: submission.avoids.clone(),
+            avoids: submission.avoided_workers.clone(),
             may_repeat: submission.may_repeat,
             runs_once: submission.runs_once,
             layer_use: i32::from(match submission.layer_use {
@@ -139,7 +141,7 @@ impl From<&Submission> for proto::Submission {
                 LayerUse::Never => proto::LayerUse::Never,
                 LayerUse::Always => proto::LayerUse::Always,
             }),
-            after: submission.after.iter().map(|kind| kind.0).collect(),
+            after: submission.predecessors.iter().map(|kind| kind.0).collect(),
             share: Some((&submission.share).into()),
             retry_memory_bytes: submission.retry_memory_bytes,
             known: submission.known.as_deref().map(Into::into),
@@ -147,15 +149,15 @@ impl From<&Submission> for proto::Submission {
     }
 }
 
-impl From<&Known> for proto::Known {
-    fn from(known: &Known) -> Self {
+impl From<&KnownOperation> for proto::Known {
+    fn from(known: &KnownOperation) -> Self {
         Self {
             id: id(known.id),
             queued_at_us: time_us(known.queued_at),
-            held_by: known.held_by.as_deref().unwrap_or_default().to_owned(),
+            held_by: known.assigned_worker.as_deref().unwrap_or_default().to_owned(),
             attempts: known.attempts.clone(),
-            run: known.run.as_ref().map(Into::into),
-            discarded_runs: known.discarded_runs.iter().map(Into::into).collect(),
+            run: known.execution.as_ref().map(Into::into),
+            discarded_runs: known.discarded_executions.iter().map(Into::into).collect(),
         }
     }
 }
@@ -191,7 +193,7 @@ impl From<&OperationState> for proto::OperationState {
             priority: state.priority,
             queued_at_us: time_us(state.queued_at),
             drains: state.drains,
-            discarded_runs: state.discarded_runs.iter().map(Into::into).collect(),
+            discarded_runs: state.discarded_executions.iter().map(Into::into).collect(),
             estimate: state.estimate.map(Into::into),
             stage: Some(stage),
         }
@@ -285,12 +287,12 @@ impl From<WorkerOffer> for proto::Offer {
     }
 }
 
-impl From<Holding> for proto::HeldTask {
-    fn from(holding: Holding) -> Self {
+impl From<HeldTask> for proto::HeldTask {
+    fn from(holding: HeldTask) -> Self {
         use proto::held_task::State;
         let state = match holding.state {
-            HoldingState::Held(progress) => State::Held(proto::Progress::from(progress).into()),
-            HoldingState::Ended(outcome) => State::Ended(outcome.into()),
+            HeldTaskState::Held(progress) => State::Held(proto::Progress::from(progress).into()),
+            HeldTaskState::Ended(outcome) => State::Ended(outcome.into()),
         };
         Self { task: Some(holding.task.into()), state: Some(state) }
     }
@@ -400,7 +402,7 @@ impl From<Snapshot> for proto::SnapshotResponse {
             executing: snapshot.executing as u64,
             completed: snapshot.completed as u64,
             workers: snapshot.workers.into_iter().map(Into::into).collect(),
-            pools: snapshot.pools.into_iter().map(Into::into).collect(),
+            pools: snapshot.queues.into_iter().map(Into::into).collect(),
             granted: snapshot.granted,
             waited_us: us(snapshot.waited),
         }
@@ -409,14 +411,14 @@ impl From<Snapshot> for proto::SnapshotResponse {
 
 impl From<WorkerState> for proto::WorkerState {
     fn from(worker: WorkerState) -> Self {
-        let WorkerState { offer, busy, draining, trouble, findings } = worker;
+        let WorkerState { offer, busy, draining, quarantine_reason: trouble, findings } = worker;
         let findings = Some(findings.into());
         Self { offer: Some(offer.into()), busy, is_draining: draining, trouble, findings }
     }
 }
 
-impl From<PoolState> for proto::PoolState {
-    fn from(pool: PoolState) -> Self {
+impl From<QueueState> for proto::PoolState {
+    fn from(pool: QueueState) -> Self {
         Self {
             requirement: properties(&pool.requirement),
             demand: Some(pool.demand.into()),

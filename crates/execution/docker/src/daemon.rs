@@ -10,7 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_sandbox_api::{
-    CacheMount, Error, Exit, LoopbackPort, Network, Probe, Request, Sandbox, Spawned,
+    CacheMount, Error, Exit, LoopbackPort, Network, Request, Sandbox, SandboxFeatures, Spawned,
 };
 use tokio::{fs, sync::mpsc};
 
@@ -71,7 +71,7 @@ impl Sandbox for DaemonSandbox {
         self.inner.bridge_refusal().await
     }
 
-    fn probe(&self) -> &Probe {
+    fn probe(&self) -> &SandboxFeatures {
         self.inner.probe()
     }
 }

@@ -7,9 +7,9 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_images::{ARCHITECTURE, login_for};
-use bbb_registry::{Image, ImageSource, Pull, PullError};
-use bbb_store::Wanted;
+use bbb_images::{ARCHITECTURE, registry_credentials_for};
+use bbb_registry::{Image, ImageRequest, ImageSource, PullError};
+use bbb_store::ReadOptions;
 use bbb_sync::{lock, with_causes};
 use bbb_worker::LoadedAction;
 use bytes::Bytes;
@@ -115,7 +115,7 @@ impl Pulls {
             let _permit = self.calls.acquire().await;
             let pull = self.pull_of(&image.pinned);
             self.source.fetch_layers(&pull, &image, &watch::Sender::default()).await?;
-            Ok(self.action.stores.cas.get(digest, Wanted::ALL).await?)
+            Ok(self.action.stores.cas.get(digest, ReadOptions::ALL).await?)
         };
         let blob = opening.await.inspect_err(|error| self.record_failure(error))?;
         Ok(blob.into_stream().err_into().inspect_err(move |error| self.record_failure(error)))
@@ -140,13 +140,13 @@ impl Pulls {
         pulled.chain(refused).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    fn pull_of(&self, reference: &str) -> Pull {
+    fn pull_of(&self, reference: &str) -> ImageRequest {
         let submission = &self.action.task.submission;
-        Pull {
+        ImageRequest {
             instance: submission.key.instance.clone(),
             reference: reference.to_owned(),
             architecture: ARCHITECTURE.to_owned(),
-            login: login_for(reference, submission, self.action.properties()),
+            credentials: registry_credentials_for(reference, submission, self.action.properties()),
         }
     }
 

@@ -5,7 +5,9 @@ use std::{io, sync::Arc};
 use async_trait::async_trait;
 use bbb_images::SourceOf;
 use bbb_sandbox_api::Sandbox;
-use bbb_worker::{Error, LoadedAction, Prepared, Ran, Report, Runner, Stager};
+use bbb_worker::{
+    Error, FinishedCommand, LoadedAction, PreparedAction, Runner, Stager, TaskReporter,
+};
 use tokio::sync::mpsc;
 
 use crate::{ca::ProxyCa, daemon::DaemonSandbox, proxy, pulls::Pulls};
@@ -51,7 +53,11 @@ impl Docker {
         Ok(())
     }
 
-    async fn run(&self, runner: &impl Runner, mut prepared: Prepared) -> Result<Ran, Error> {
+    async fn run(
+        &self,
+        runner: &impl Runner,
+        mut prepared: PreparedAction,
+    ) -> Result<FinishedCommand, Error> {
         let loaded = Arc::clone(&prepared.loaded);
         let (proxy_listener, listeners) = mpsc::channel(1);
         prepared.sandbox = Some(Arc::new(DaemonSandbox {
@@ -96,7 +102,11 @@ impl<T> WithDocker<T> {
 
 #[async_trait]
 impl<S: Stager> Stager for WithDocker<S> {
-    async fn stage(&self, mut loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+    async fn stage(
+        &self,
+        mut loaded: LoadedAction,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
         let Some(docker) = self.docker_for(&loaded)? else {
             return self.inner.stage(loaded, report).await;
         };
@@ -117,7 +127,7 @@ impl<S: Stager> Stager for WithDocker<S> {
 
 #[async_trait]
 impl<R: Runner> Runner for WithDocker<R> {
-    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
+    async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         match self.docker_for(&prepared.loaded)? {
             Some(docker) => Box::pin(docker.run(&self.inner, prepared)).await,
             None => self.inner.run(prepared).await,

@@ -23,7 +23,7 @@ use std::{
 use bbb_digest::Digest;
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
-use bbb_registry::{Image, ImageSource, Pull};
+use bbb_registry::{Image, ImageRequest, ImageSource};
 use bbb_store::Cas;
 use bbb_sync::{lock, with_causes};
 use tokio::{
@@ -107,7 +107,7 @@ enum UnpackingState {
 
 struct Failure {
     error: ImageError,
-    pull: Pull,
+    pull: ImageRequest,
     at: Instant,
 }
 
@@ -147,7 +147,7 @@ impl UnpackedImages {
     pub async fn get(
         self: &Arc<Self>,
         source: &Arc<dyn ImageSource>,
-        pull: &Pull,
+        pull: &ImageRequest,
         image: &Arc<Image>,
         cas: &Arc<dyn Cas>,
         on_progress: &(dyn Fn(ImageProgress) + Send + Sync),
@@ -277,7 +277,7 @@ impl Failure {
         self.at.elapsed() < FAILURE_LIFETIME
     }
 
-    fn applies_to(&self, pull: &Pull) -> bool {
+    fn applies_to(&self, pull: &ImageRequest) -> bool {
         !self.error.depends_on_pull() || self.pull == *pull
     }
 }

@@ -33,12 +33,12 @@ impl ImageError {
                 PullError::Invalid(why) => PullError::Invalid(why.clone()),
                 PullError::Refused(why) => PullError::Refused(why.clone()),
                 PullError::Unreachable(why) => PullError::Unreachable(why.clone()),
-                PullError::Storage(error) => PullError::Storage(error.again()),
+                PullError::Storage(error) => PullError::Storage(error.duplicate()),
             }),
             Self::Broken(why) => Self::Broken(why.clone()),
             Self::TooLarge(why) => Self::TooLarge(why.clone()),
             Self::Fault(error) => Self::Fault(io::Error::new(error.kind(), with_causes(error))),
-            Self::Storage(error) => Self::Storage(error.again()),
+            Self::Storage(error) => Self::Storage(error.duplicate()),
         }
     }
 

@@ -14,6 +14,8 @@ mod tree;
 pub use cache::{ImageProgress, PinnedImage, UnpackedImages};
 pub use error::ImageError;
 pub use once::unpack_once;
-pub use stager::{ARCHITECTURE, ImageStager, Images, SourceOf, login, login_for};
+pub use stager::{
+    ARCHITECTURE, ImageStager, Images, SourceOf, registry_credentials, registry_credentials_for,
+};
 pub use stats::ImageStats;
 pub use tree::{FlatTree, TreeError, TreeLimits};

@@ -16,11 +16,11 @@ use bbb_platform::{
     redacted,
 };
 use bbb_reapi::{Invalid, Properties};
-use bbb_registry::{Image, ImageSource, Login, Pull, PullError, Reference};
+use bbb_registry::{Image, ImageRequest, ImageSource, PullCredentials, PullError, Reference};
 use bbb_sandbox::User;
 use bbb_scheduler::{IMAGE_PART_BYTES, Submission, Task};
 use bbb_sync::lock;
-use bbb_worker::{Error, LoadedAction, Prepared, Report, StagedImage, Stager};
+use bbb_worker::{Error, LoadedAction, PreparedAction, StagedImage, Stager, TaskReporter};
 use tokio::time::{self, Instant};
 
 use crate::{ImageError, ImageProgress, PinnedImage, UnpackedImages, accounts::Accounts};
@@ -78,7 +78,11 @@ impl<S> ImageStager<S> {
 
 #[async_trait]
 impl<S: Stager> Stager for ImageStager<S> {
-    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+    async fn stage(
+        &self,
+        loaded: LoadedAction,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
         let options = &loaded.options;
         let Some(images) = &self.images else {
             if options.image.is_some() || options.user.is_some() {
@@ -114,7 +118,7 @@ impl<S: Stager> Stager for ImageStager<S> {
 
 impl Images {
     /// The image that an action runs in, if any.
-    fn pull_of(&self, loaded: &LoadedAction) -> Result<Option<Pull>, Error> {
+    fn pull_of(&self, loaded: &LoadedAction) -> Result<Option<ImageRequest>, Error> {
         let are_inputs_the_root =
             loaded.options.input_root.as_deref().map(Path::new) == Some(Path::new("/"));
         let (reference, login) = match (&loaded.options.image, &self.default) {
@@ -123,26 +127,28 @@ impl Images {
                     format!("{IMAGE} and {INPUT_ROOT}=/ both name the action's root: remove one");
                 return Err(Invalid::new("platform", what).into());
             }
-            (Some(named), _) => (named, login(&loaded.task.submission, loaded.properties())),
+            (Some(named), _) => {
+                (named, registry_credentials(&loaded.task.submission, loaded.properties()))
+            }
             // The client's credentials are meant for another registry.
             (None, Some(default)) if !are_inputs_the_root && !loaded.is_image_provided => {
                 (default, None)
             }
             (None, _) => return Ok(None),
         };
-        Ok(Some(Pull {
+        Ok(Some(ImageRequest {
             instance: loaded.task.submission.key.instance.clone(),
             reference: reference.clone(),
             architecture: ARCHITECTURE.to_owned(),
-            login,
+            credentials: login,
         }))
     }
 
     async fn ready(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         loaded: &LoadedAction,
-        report: &Report,
+        report: &TaskReporter,
     ) -> Result<ReadyImage, Error> {
         let name = redacted(IMAGE, &pull.reference);
         let advanced_at = Mutex::new(Instant::now());
@@ -181,7 +187,7 @@ impl Images {
 async fn await_image<T, E>(
     getting: impl Future<Output = Result<T, E>>,
     advanced_at: &Mutex<Instant>,
-    report: &Report,
+    report: &TaskReporter,
 ) -> Result<Result<T, E>, Error> {
     let mut getting = pin!(getting);
     if let Ok(got) = time::timeout(SET_ASIDE_AFTER, &mut getting).await {
@@ -201,7 +207,7 @@ async fn await_image<T, E>(
 }
 
 impl ReadyImage {
-    async fn add_to(self, prepared: &mut Prepared, pull: &Pull) -> Result<(), Error> {
+    async fn add_to(self, prepared: &mut PreparedAction, pull: &ImageRequest) -> Result<(), Error> {
         let Self { image, files, was_awaited } = self;
         let options = &prepared.loaded.options;
         let entrypoint = if options.uses_entrypoint { entrypoint(&image)? } else { Vec::new() };
@@ -241,30 +247,36 @@ fn entrypoint(image: &Image) -> Result<Vec<String>, Error> {
 }
 
 /// The client's registry credentials: from its headers, or else from the action's properties.
-// RENAME: registry_credentials
-pub fn login(submission: &Submission, properties: &Properties) -> Option<Login> {
-    if let Some(login) = &submission.registry_login {
-        return Some(Login { username: login.username.clone(), password: login.password.clone() });
+pub fn registry_credentials(
+    submission: &Submission,
+    properties: &Properties,
+) -> Option<PullCredentials> {
+    if let Some(login) = &submission.registry_credentials {
+        return Some(PullCredentials {
+            username: login.username.clone(),
+            password: login.password.clone(),
+        });
     }
     let property = |wanted: &str| {
         let found = properties.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
         found.map(|(_, value)| value.to_owned()).unwrap_or_default()
     };
-    let login =
-        Login { username: property(REGISTRY_USERNAME), password: property(REGISTRY_PASSWORD) };
+    let login = PullCredentials {
+        username: property(REGISTRY_USERNAME),
+        password: property(REGISTRY_PASSWORD),
+    };
     (!login.username.is_empty() || !login.password.is_empty()).then_some(login)
 }
 
 /// The client's registry credentials for an image that the action's Docker pulls. Only the registry of the action's own image gets them.
-// RENAME: registry_credentials_for
-pub fn login_for(
+pub fn registry_credentials_for(
     reference: &str,
     submission: &Submission,
     properties: &Properties,
-) -> Option<Login> {
+) -> Option<PullCredentials> {
     let own: Reference = properties.options().ok()?.image?.parse().ok()?;
     let pulled: Reference = reference.parse().ok()?;
-    login(submission, properties).filter(|_| pulled.has_registry_of(&own))
+    registry_credentials(submission, properties).filter(|_| pulled.has_registry_of(&own))
 }
 
 /// The user that `dockerUser` names, if it is set.
@@ -324,7 +336,7 @@ mod tests {
         let updates = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&updates);
         let report =
-            Report::with_slot_signal(move |it| lock(&seen).push(it), watch::channel(true).1);
+            TaskReporter::with_slot_signal(move |it| lock(&seen).push(it), watch::channel(true).1);
         let advanced_at = Mutex::new(Instant::now());
         let getting = async {
             for pause in pauses {

@@ -6,7 +6,7 @@
 
 use std::{collections::HashMap, mem, sync::Arc};
 
-use bbb_reads::{Entry, Marks, PathId, ReadSet};
+use bbb_reads::{AccessMarks, PathId, ReadSet, SubtreeEntry};
 use bbb_staging::{Error, InputDirectory, InputFile};
 use bbb_store::Subtree;
 use fuser::FileAttr;
@@ -81,13 +81,14 @@ impl InodeTable {
             file.last_listing = parent.listings;
             // If the command has left the listing early, this lookup may be its own. The overlay
             // can then refuse `access(2)` by the mode alone, without a further request.
-            parent.path.into_iter().for_each(|path| self.reads.mark(path, Marks::MODES));
+            parent.path.into_iter().for_each(|path| self.reads.mark(path, AccessMarks::MODES));
             return Ok(LookupResult::Unrecorded(file.attributes));
         }
-        let path = parent.path.and_then(|parent| self.reads.look_up(parent, name, Marks::NONE));
+        let path =
+            parent.path.and_then(|parent| self.reads.look_up(parent, name, AccessMarks::NONE));
         let index =
             index.and_then(|it| it.checked_sub(message.files.len() + message.symlinks.len()));
-        let Some((index, (_, tree))) = index.and_then(|it| Some((it, parent.tree.below_at(it)?)))
+        let Some((index, (_, tree))) = index.and_then(|it| Some((it, parent.tree.child_at(it)?)))
         else {
             return Ok(LookupResult::NotHere);
         };
@@ -112,7 +113,7 @@ impl InodeTable {
     pub(crate) fn list(&mut self, inode: u64) -> Option<()> {
         let directory = self.directories.get_mut(&inode)?;
         directory.listings += 1;
-        directory.path.into_iter().for_each(|path| self.reads.mark(path, Marks::LISTED));
+        directory.path.into_iter().for_each(|path| self.reads.mark(path, AccessMarks::LISTED));
         Some(())
     }
 
@@ -120,7 +121,7 @@ impl InodeTable {
     pub(crate) fn read(&mut self, inode: u64) -> Option<InputFile> {
         let file = self.files.get_mut(&inode)?;
         if let Some(path) = file.record(&mut self.reads) {
-            self.reads.unmark(path, Marks::UNREAD);
+            self.reads.unmark(path, AccessMarks::UNREAD);
         }
         Some(file.staged.clone())
     }
@@ -153,7 +154,7 @@ impl Directory {
     }
 
     fn index_of(&mut self, name: &str) -> Option<usize> {
-        let name_at = |index: &usize| Entry::at(&self.tree, *index).map(|(name, _)| name);
+        let name_at = |index: &usize| SubtreeEntry::at(&self.tree, *index).map(|(name, _)| name);
         if self.by_name.is_empty() {
             self.by_name.extend(0..self.tree.directory().names().count());
             self.by_name.sort_by_key(name_at);
@@ -186,6 +187,6 @@ impl Directory {
 impl ServedFile {
     fn record(&mut self, reads: &mut ReadSet) -> Option<PathId> {
         self.last_listing = RECORDED;
-        reads.look_up(self.parent?, self.staged.declared().name.as_str(), Marks::UNREAD)
+        reads.look_up(self.parent?, self.staged.declared().name.as_str(), AccessMarks::UNREAD)
     }
 }

@@ -10,9 +10,9 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_sandbox_api::TopLayer;
-use bbb_staging::{Error, Inputs};
+use bbb_staging::{Error, StagedInputs};
 use bbb_sync::lock;
-use bbb_worker::{InputLayer, Observed, Prepared};
+use bbb_worker::{InputLayer, ObservedReads, PreparedAction};
 
 use crate::{
     inodes::InodeTable,
@@ -26,7 +26,7 @@ pub(crate) struct Layer {
 }
 
 impl Layer {
-    pub(crate) fn above(prepared: &Prepared) -> Self {
+    pub(crate) fn above(prepared: &PreparedAction) -> Self {
         let inodes = Mutex::new(InodeTable::new(prepared.loaded.tree(), prepared.inputs.root()));
         Self { inodes, read_queue: ReadQueue::new() }
     }
@@ -46,11 +46,11 @@ impl TopLayer for Layer {
 
 #[async_trait]
 impl InputLayer for Layer {
-    async fn answer_reads(&self, inputs: &Arc<Inputs>) -> Error {
+    async fn serve_reads(&self, inputs: &Arc<StagedInputs>) -> Error {
         self.read_queue.run(inputs).await
     }
 
-    fn finish(&self) -> Observed {
-        Observed { reads: lock(&self.inodes).take_reads(), waited: self.read_queue.waited() }
+    fn finish(&self) -> ObservedReads {
+        ObservedReads { reads: lock(&self.inodes).take_reads(), waited: self.read_queue.waited() }
     }
 }

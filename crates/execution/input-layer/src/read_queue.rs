@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bbb_staging::{Error, InputFile, Inputs};
+use bbb_staging::{Error, InputFile, StagedInputs};
 use bbb_sync::lock;
 use fuser::ReplyData;
 use futures::{TryStreamExt as _, stream};
@@ -67,7 +67,7 @@ impl ReadQueue {
     }
 
     /// Answers reads until one fails.
-    pub(crate) async fn run(&self, inputs: &Arc<Inputs>) -> Error {
+    pub(crate) async fn run(&self, inputs: &Arc<StagedInputs>) -> Error {
         let stopped = || Error::Unable("the reads of lazy inputs were stopped".into());
         let Some(mut reads) = lock(&self.reads).take() else { return stopped() };
         let answering = stream::poll_fn(|context| reads.poll_recv(context))

@@ -14,7 +14,7 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_reads::ReadSet;
 use bbb_scheduler::LayerUse;
 use bbb_store::LocalStore;
-use bbb_worker::{Error, InputStager, LoadedAction, Prepared, Report, Stager};
+use bbb_worker::{Error, InputStager, LoadedAction, PreparedAction, Stager, TaskReporter};
 use quick_cache::sync::Cache;
 use tokio::time::timeout;
 
@@ -91,7 +91,7 @@ impl LayerStager {
             let is_fetched = self.fetched.get(&(instance.clone(), tree.digest())).is_some();
             if !is_fetched && visited.insert(tree.digest()) {
                 files.extend(tree.directory().files.iter().map(|file| file.digest));
-                pending.extend(tree.below().map(|(_, below)| below));
+                pending.extend(tree.children().map(|(_, below)| below));
             }
             if files.len() >= BATCH_FILES || pending.is_empty() {
                 let Ok(missing) = cache.find_missing(&files).await else { return true };
@@ -110,7 +110,11 @@ impl LayerStager {
 
 #[async_trait]
 impl Stager for LayerStager {
-    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+    async fn stage(
+        &self,
+        loaded: LoadedAction,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
         let LayerSettings { records, lazy, .. } = &self.settings;
         let layer_use = loaded.task.submission.layer_use;
         let may_be_reused = loaded.task.submission.mergeable && !loaded.options.forbids_reuse;
@@ -136,7 +140,7 @@ async fn last_reads(loaded: &LoadedAction) -> bbb_store::Result<Option<ReadSet>>
     let own = loaded.task.submission.key.restrictions.scope.as_deref();
     for scope in own.map(Some).into_iter().chain([None]) {
         let history = loaded.history(scope);
-        if let Some(latest) = history.runs().await?.first() {
+        if let Some(latest) = history.executions().await?.first() {
             return history.reads(latest).await;
         }
     }

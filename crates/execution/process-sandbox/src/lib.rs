@@ -22,8 +22,8 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_sandbox_api::{
-    Actor, Capabilities, DEFAULT_SEARCH_PATH, Enforced, Enforcement, Error, Exit, Mode, Probe,
-    Request, Sandbox, Spawned, Staging, User,
+    Capabilities, DEFAULT_SEARCH_PATH, Enforced, Enforcement, Error, Exit, HostUser, Mode, Request,
+    Sandbox, SandboxFeatures, Spawned, Staging, User,
 };
 use tokio::sync::oneshot;
 
@@ -32,7 +32,7 @@ pub use xcode::{Xcode, Xcodes};
 /// Runs each command as a child of this process.
 #[derive(Debug)]
 pub struct ProcessSandbox {
-    probe: Probe,
+    probe: SandboxFeatures,
     xcodes: Arc<Xcodes>,
 }
 
@@ -40,15 +40,15 @@ impl ProcessSandbox {
     /// A sandbox whose commands may choose among `xcodes`.
     pub fn new(xcodes: Xcodes) -> Self {
         let not = Enforced::Not;
-        let probe = Probe {
+        let probe = SandboxFeatures {
             mode: Mode::None,
             capabilities: Capabilities::NONE,
             staging: Staging::Plain,
             overlay_refused: Some("mounting them requires namespaces".into()),
             input_owner: Err("actions run as the owner of the files".into()),
-            actor: Actor::Node(rustix::process::geteuid().as_raw()),
+            actor: HostUser::Node(rustix::process::geteuid().as_raw()),
             limits: Enforcement { memory: not, processes: not, cpu: not },
-            groups: None,
+            cgroup_version: None,
             forbids_network: false,
             notes: Vec::new(),
         };
@@ -79,7 +79,7 @@ impl Sandbox for ProcessSandbox {
         Err(Error::Invalid("a persistent worker requires namespaces".into()))
     }
 
-    fn probe(&self) -> &Probe {
+    fn probe(&self) -> &SandboxFeatures {
         &self.probe
     }
 }

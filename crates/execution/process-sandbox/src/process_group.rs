@@ -10,7 +10,7 @@ use std::{
 
 use bbb_sandbox_api::{
     Error, ExecRoot, Exit, Request, Status, Usage,
-    streams::{NoStream, Streams, Truncation},
+    streams::{OpenStreamError, Streams, Truncation},
 };
 use rustix::{
     event::{PollFd, PollFlags},
@@ -55,7 +55,7 @@ pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Err
     let lock = start::spawn_lock();
     let opened = Streams::open(&request.stdout, &request.stderr, request.limits.file_bytes);
     drop(lock);
-    let (mut streams, stdio) = opened.map_err(|NoStream { path, source }| {
+    let (mut streams, stdio) = opened.map_err(|OpenStreamError { path, source }| {
         setup_error(format!("open {}", path.display()))(source)
     })?;
     streams.mask(&request.secrets);

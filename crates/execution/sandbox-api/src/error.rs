@@ -29,7 +29,7 @@ pub enum Error {
     OutOfMemory(Box<Exit>),
     /// Like [`Error::OutOfMemory`], but the victim is unknown because the action had no cgroup.
     #[error(
-        "the machine ran out of memory and killed a process, possibly of this action (the action has no control group, so the process is unknown)"
+        "the machine ran out of memory and killed a process, possibly of this action (the action has no cgroup, so the process is unknown)"
     )]
     PossiblyOutOfMemory(Box<Exit>),
     /// Part of the command's output is lost, for example to a full disk. The command was killed.

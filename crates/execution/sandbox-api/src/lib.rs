@@ -4,7 +4,7 @@
 //! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the action.
 //! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
 //! - [`Sandbox::probe`] has the [`Capabilities`], by which a worker decides which actions it accepts.
-//! - [`View`] reads an exec root after the action, without following symlinks out of it, and [`removal`] removes it.
+//! - [`ExecRootView`] reads an exec root after the action, without following symlinks out of it, and [`removal`] removes it.
 //! - [`program`] and [`streams`] are for implementations, so that all start a command and keep its output alike.
 //!
 //! The crate knows nothing of digests, storage or REAPI. The caller stages files and owns all folders.
@@ -26,15 +26,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 pub use error::{Error, StartError};
-pub use probe::{Actor, Capabilities, Enforced, Enforcement, Probe};
+pub use probe::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
 pub use removal::remove_tree;
 pub use request::{
     CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,
-    Limits, LoopbackPort, Network, Request, Staging, Status, TopLayer, UNIQUE_MOUNT_POINT,
-    Uncovered, Usage, User, below_exec_root, is_mount_point, is_plain,
+    Limits, LoopbackPort, Network, Request, SkippedMounts, Staging, Status, TopLayer,
+    UNIQUE_MOUNT_POINT, Usage, User, below_exec_root, is_normal_path, is_valid_mount_point,
 };
-pub use spawned::{Control, OpenFolders, Process, Sample, Spawned};
-pub use view::{FileKind, Origin, View, ViewEntry, ViewError};
+pub use spawned::{Control, OpenFolders, Process, Spawned, UsageSample};
+pub use view::{ExecRootEntry, ExecRootView, FileKind, Origin, ViewError};
 
 /// The executable input of [`Sandbox::try_top_layer`], in the exec root.
 pub const TRIAL_INPUT: &str = "input";
@@ -78,7 +78,7 @@ pub trait Sandbox: Send + Sync {
     }
 
     /// The features detected at startup.
-    fn probe(&self) -> &Probe;
+    fn probe(&self) -> &SandboxFeatures;
 }
 
 /// How actions are isolated, for flags and status output. A worker decides by [`Capabilities`] instead.

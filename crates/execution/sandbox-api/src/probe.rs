@@ -8,8 +8,7 @@ use crate::request::Staging;
 
 /// The features detected at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: SandboxFeatures
-pub struct Probe {
+pub struct SandboxFeatures {
     /// The effective mode: [`Mode::Namespaces`] or [`Mode::None`].
     pub mode: Mode,
     /// What the sandbox can do for an action.
@@ -22,12 +21,11 @@ pub struct Probe {
     /// write or chmod. Probed only without overlays. The error says why there is no such uid.
     pub input_owner: Result<u32, String>,
     /// The host identity of actions.
-    pub actor: Actor,
+    pub actor: HostUser,
     /// How each limit of a request is enforced.
     pub limits: Enforcement,
     /// The cgroup version, if cgroups can be created.
-    // RENAME: cgroup_version
-    pub groups: Option<u32>,
+    pub cgroup_version: Option<u32>,
     /// Whether requests for the host's network are refused.
     pub forbids_network: bool,
     /// Explanations of missing isolation features, as sentences without a full stop.
@@ -66,8 +64,7 @@ impl Capabilities {
 
 /// The host identity of an action's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: HostUser
-pub enum Actor {
+pub enum HostUser {
     /// The node's own uid.
     Node(u32),
     /// A uid that owns no host files. Id-mapped mounts make it the owner of the node's files.
@@ -98,13 +95,13 @@ pub enum Enforced {
     Not,
 }
 
-impl fmt::Display for Actor {
+impl fmt::Display for HostUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Actor::Node(0) => f.write_str("root"),
-            Actor::Node(user) => write!(f, "the node's own user ({user})"),
-            Actor::Unprivileged(user) => write!(f, "an unprivileged user ({user})"),
-            Actor::RootWithoutCapabilities => f.write_str("root without capabilities"),
+            HostUser::Node(0) => f.write_str("root"),
+            HostUser::Node(user) => write!(f, "the node's own user ({user})"),
+            HostUser::Unprivileged(user) => write!(f, "an unprivileged user ({user})"),
+            HostUser::RootWithoutCapabilities => f.write_str("root without capabilities"),
         }
     }
 }

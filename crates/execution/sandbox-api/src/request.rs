@@ -57,8 +57,7 @@ pub struct Request {
     /// With `/`, the exec root is the whole file system. Ignored without namespaces.
     pub mount_point: PathBuf,
     /// Applies only if `mount_point` is `/`.
-    // RENAME: skipped_mounts
-    pub uncovered: Uncovered,
+    pub skipped_mounts: SkippedMounts,
     /// Relative to the exec root; empty for the exec root itself. It must exist.
     pub working_directory: PathBuf,
     /// A folder that becomes `/tmp`, or `TMPDIR` for plain processes: on disk, so that what an action leaves there costs no memory.
@@ -105,7 +104,7 @@ impl Request {
             user: User::DEFAULT,
             devices: Vec::new(),
             mount_point: DEFAULT_MOUNT_POINT.into(),
-            uncovered: Uncovered::default(),
+            skipped_mounts: SkippedMounts::default(),
             working_directory: PathBuf::new(),
             temporary,
             stdout,
@@ -140,7 +139,7 @@ impl Request {
                 return invalid(format!("environment variable {} is invalid", name.display()));
             }
         }
-        if !is_plain(&self.working_directory, /* is_absolute */ false) {
+        if !is_normal_path(&self.working_directory, /* is_absolute */ false) {
             return invalid(format!(
                 "working directory {} leaves the exec root",
                 self.working_directory.display()
@@ -168,8 +167,7 @@ const MAX_NAME_LEN: usize = 255;
 
 /// Whether an exec root may be mounted at `point`: absolute, without `..`, not too long, and
 /// outside the directories that the sandbox reserves.
-// RENAME: is_valid_mount_point
-pub fn is_mount_point(point: &Path) -> bool {
+pub fn is_valid_mount_point(point: &Path) -> bool {
     let mut parts = point.components();
     // `.folders` is `template::FOLDERS` in `bbb-sandbox`.
     let reserved = ["proc", "dev", "sys", ".folders"].map(OsStr::new);
@@ -184,8 +182,7 @@ pub fn is_mount_point(point: &Path) -> bool {
 }
 
 /// Whether `path` is absolute or relative as requested, and has only normal components without NUL.
-// RENAME: is_normal_path
-pub fn is_plain(path: &Path, is_absolute: bool) -> bool {
+pub fn is_normal_path(path: &Path, is_absolute: bool) -> bool {
     let mut parts = path.components();
     (!is_absolute || parts.next() == Some(Component::RootDir))
         && parts
@@ -253,8 +250,7 @@ impl User {
 
 /// Directories of an exec root at `/` that the sandbox must not mount over, because they hold inputs or outputs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME: SkippedMounts
-pub struct Uncovered {
+pub struct SkippedMounts {
     /// `/tmp` belongs to the exec root; [`Request::temporary`] is not used.
     pub tmp: bool,
     /// `/sys` belongs to the exec root and does not show the machine's topology.
@@ -303,7 +299,7 @@ pub enum Staging {
     Plain,
 }
 
-/// Resource limits; `None` means unlimited. [`crate::Probe::limits`] says which are enforced.
+/// Resource limits; `None` means unlimited. [`crate::SandboxFeatures::limits`] says which are enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     /// Memory of all processes together, in bytes, page cache included.

@@ -55,20 +55,18 @@ pub trait Control: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// If the command has ended.
-    // RENAME: idle_context_switches
-    async fn switches_at_rest(&mut self) -> Result<Option<u64>, Error>;
+    async fn idle_context_switches(&mut self) -> Result<Option<u64>, Error>;
 
     /// Measures the command.
     ///
     /// # Errors
     /// If the command has ended.
-    async fn measure(&mut self) -> Result<Sample, Error>;
+    async fn measure(&mut self) -> Result<UsageSample, Error>;
 }
 
 /// A command's resource usage since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME: UsageSample
-pub struct Sample {
+pub struct UsageSample {
     /// Processor time in user mode, in steps of 10 ms.
     pub user: Duration,
     /// Processor time in the kernel, in steps of 10 ms.

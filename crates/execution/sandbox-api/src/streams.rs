@@ -35,8 +35,7 @@ pub struct Stdio {
 
 /// The file for stdout or stderr could not be opened, or no pipe to it created.
 #[derive(Debug)]
-// RENAME: OpenStreamError
-pub struct NoStream {
+pub struct OpenStreamError {
     /// The file.
     pub path: PathBuf,
     /// The OS error.
@@ -66,9 +65,9 @@ impl Streams {
         stdout: &Path,
         stderr: &Path,
         limit_bytes: Option<u64>,
-    ) -> Result<(Self, Stdio), NoStream> {
+    ) -> Result<(Self, Stdio), OpenStreamError> {
         let mut streams = Vec::new();
-        let failed = |path: &Path, source| NoStream { path: path.to_owned(), source };
+        let failed = |path: &Path, source| OpenStreamError { path: path.to_owned(), source };
         let mut open = |path: &Path| {
             let (stream, writer) = Stream::open(path, limit_bytes.unwrap_or(u64::MAX))
                 .map_err(|error| failed(path, error))?;
@@ -92,7 +91,7 @@ impl Streams {
         stdout: OwnedFd,
         stderr: &Path,
         limit_bytes: Option<u64>,
-    ) -> Result<(Self, Stdio), NoStream> {
+    ) -> Result<(Self, Stdio), OpenStreamError> {
         let (streams, Stdio { stderr, .. }) = Self::open(stderr, stderr, limit_bytes)?;
         Ok((streams, Stdio { stdin: Some(stdin), stdout, stderr }))
     }

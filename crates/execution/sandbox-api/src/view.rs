@@ -26,8 +26,7 @@ use layer::{EntryStat, OriginalModes};
 const MAX_LINKS: u32 = 40;
 
 /// The merged state of an exec root.
-// RENAME: ExecRootView
-pub struct View {
+pub struct ExecRootView {
     /// Host paths of the layers, uppermost first.
     layers: Vec<PathBuf>,
     is_overlay: bool,
@@ -39,8 +38,7 @@ pub struct View {
 
 /// The metadata of one path in the exec root.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: ExecRootEntry
-pub struct ViewEntry {
+pub struct ExecRootEntry {
     /// The file type.
     pub kind: FileKind,
     /// Permission bits as the action left them.
@@ -101,13 +99,13 @@ pub struct ViewError {
 
 /// A merged folder: its descriptors in all layers that contain it, uppermost first.
 struct Folder {
-    /// Each with its index in `View::layers`.
+    /// Each with its index in `ExecRootView::layers`.
     parts: Vec<(usize, OwnedFd)>,
     /// The path relative to each layer's root.
     path: PathBuf,
 }
 
-impl View {
+impl ExecRootView {
     /// A view of `root`, which was mounted at `mount_point`. Absolute symlinks below `mount_point`
     /// resolve inside the view.
     #[must_use]
@@ -118,7 +116,7 @@ impl View {
                 (std::iter::once(upper).chain(lowers).cloned().collect(), true)
             }
         };
-        View {
+        ExecRootView {
             layers,
             is_overlay,
             mount_point: mount_point.to_owned(),
@@ -133,7 +131,7 @@ impl View {
     ///
     /// # Errors
     /// If the host's file system fails.
-    pub fn look_up(&self, path: &Path) -> Result<Option<ViewEntry>, ViewError> {
+    pub fn look_up(&self, path: &Path) -> Result<Option<ExecRootEntry>, ViewError> {
         self.walk_from_parent(path)
             .map(|found| found.map(|(entry, _)| entry))
             .map_err(error_at(path))
@@ -143,7 +141,7 @@ impl View {
     ///
     /// # Errors
     /// If the host's file system fails.
-    pub fn list(&self, path: &Path) -> Result<Option<Vec<(OsString, ViewEntry)>>, ViewError> {
+    pub fn list(&self, path: &Path) -> Result<Option<Vec<(OsString, ExecRootEntry)>>, ViewError> {
         let Some((_, Resolved::Folder(folder))) = self.walk(path).map_err(error_at(path))? else {
             return Ok(None);
         };
@@ -164,7 +162,7 @@ impl View {
     /// If the host's file system fails.
     pub fn open(&self, path: &Path) -> Result<Option<File>, ViewError> {
         match self.walk(path).map_err(error_at(path))? {
-            Some((ViewEntry { kind: FileKind::File, .. }, Resolved::Leaf { folder, name })) => {
+            Some((ExecRootEntry { kind: FileKind::File, .. }, Resolved::Leaf { folder, name })) => {
                 layer::open_file(&folder, &name, &self.original_modes).map_err(error_at(path))
             }
             _ => Ok(None),
@@ -172,7 +170,7 @@ impl View {
     }
 
     /// Like `walk`, but takes one step if the parent is the same folder as last time.
-    fn walk_from_parent(&self, path: &Path) -> io::Result<Option<(ViewEntry, Resolved)>> {
+    fn walk_from_parent(&self, path: &Path) -> io::Result<Option<(ExecRootEntry, Resolved)>> {
         let Some((parent, name)) = path.parent().zip(path.file_name()) else {
             return self.walk(path);
         };
@@ -191,7 +189,7 @@ impl View {
     }
 
     /// Resolves `path` from the root, one name at a time. `None` if it is absent or leaves the exec root.
-    fn walk(&self, path: &Path) -> io::Result<Option<(ViewEntry, Resolved)>> {
+    fn walk(&self, path: &Path) -> io::Result<Option<(ExecRootEntry, Resolved)>> {
         let mut remaining = VecDeque::new();
         if !push_front(&mut remaining, path, None) {
             return Ok(None);
@@ -207,7 +205,7 @@ impl View {
             match self.look_up_child(folder, &name)? {
                 None => return Ok(None),
                 Some((_, Resolved::Folder(folder))) => folders.push(folder),
-                Some((ViewEntry { kind: FileKind::Link(target), .. }, _))
+                Some((ExecRootEntry { kind: FileKind::Link(target), .. }, _))
                     if !remaining.is_empty() =>
                 {
                     links += 1;
@@ -250,9 +248,9 @@ impl View {
         &self,
         folder: &Folder,
         name: &OsStr,
-    ) -> io::Result<Option<(ViewEntry, Resolved)>> {
+    ) -> io::Result<Option<(ExecRootEntry, Resolved)>> {
         let path = folder.path.join(name);
-        let mut merged: Option<(ViewEntry, Vec<(usize, OwnedFd)>)> = None;
+        let mut merged: Option<(ExecRootEntry, Vec<(usize, OwnedFd)>)> = None;
         for (layer, parent) in &folder.parts {
             let Some(entry_stat) = layer::stat_entry(parent, name, &self.original_modes)? else {
                 continue;
@@ -304,9 +302,9 @@ fn error_at(path: &Path) -> impl FnOnce(io::Error) -> ViewError {
     move |source| ViewError { path: path.to_owned(), source }
 }
 
-fn entry(entry_stat: EntryStat, origin: Origin) -> ViewEntry {
+fn entry(entry_stat: EntryStat, origin: Origin) -> ExecRootEntry {
     let EntryStat { kind, mode, size_bytes, modified, links, .. } = entry_stat;
-    ViewEntry { kind, mode, size_bytes, modified, links, origin }
+    ExecRootEntry { kind, mode, size_bytes, modified, links, origin }
 }
 
 /// Prepends the components of `path` to `remaining`. Returns false if the path starts outside the exec

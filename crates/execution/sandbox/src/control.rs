@@ -10,7 +10,7 @@ use tokio::net::UnixStream;
 
 use crate::message::ControlCall;
 use crate::wire;
-use crate::{Control, Error, OpenFolders, Sample};
+use crate::{Control, Error, OpenFolders, UsageSample};
 
 /// Controls a command that was spawned with namespaces. For any other, calls return [`Error::Lost`].
 #[derive(Debug)]
@@ -49,11 +49,11 @@ impl Control for ControlSocket {
         self.call(&ControlCall::Resume).await
     }
 
-    async fn switches_at_rest(&mut self) -> Result<Option<u64>, Error> {
+    async fn idle_context_switches(&mut self) -> Result<Option<u64>, Error> {
         self.call(&ControlCall::IdleContextSwitches).await
     }
 
-    async fn measure(&mut self) -> Result<Sample, Error> {
+    async fn measure(&mut self) -> Result<UsageSample, Error> {
         self.call(&ControlCall::Measure).await
     }
 }

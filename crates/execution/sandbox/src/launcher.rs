@@ -47,7 +47,7 @@ mod syscalls;
 mod template;
 mod top_layer;
 
-pub use oom::killed_together;
+pub use oom::oom_group_file;
 pub(crate) use template::{RESOLV_CONF, account_files, root_only_paths};
 
 use std::collections::HashMap;

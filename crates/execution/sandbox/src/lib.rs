@@ -51,8 +51,8 @@ use std::path::PathBuf;
 
 pub use bbb_sandbox_api::*;
 pub use conceal::conceal_secrets;
-pub use launcher::killed_together;
-pub use linux_sandbox::{Launched, start};
+pub use launcher::oom_group_file;
+pub use linux_sandbox::{LinuxSandbox, start};
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 
 /// Host folders that actions see, read-only, where they exist. Those that are links stay links.

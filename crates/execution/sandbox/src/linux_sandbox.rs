@@ -20,18 +20,17 @@ use crate::process::{self, Submitted};
 use crate::trial::Trial;
 use crate::validation::{is_in_read_only_folder, validate, validate_features};
 use crate::wire;
-use crate::{Actor, Enforced, Enforcement, Probe, SYSTEM_FOLDERS, TOPOLOGY_FOLDERS};
-use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_plain};
+use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_normal_path};
+use crate::{Enforced, Enforcement, HostUser, SYSTEM_FOLDERS, SandboxFeatures, TOPOLOGY_FOLDERS};
 use crate::{Error, StartError};
 use crate::{Exit, Network, Request, Staging, Status, TopLayer};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
 /// are outdated.
-// RENAME: LinuxSandbox
-pub struct Launched {
+pub struct LinuxSandbox {
     config: Config,
     settings: Settings,
-    probe: Probe,
+    probe: SandboxFeatures,
     namespace_error: Option<StartError>,
     /// The outcome of the last bridge network trial. A success is final, so that a transient fault cannot put an action on the host's network.
     bridge_trial: watch::Sender<Option<Result<(), String>>>,
@@ -53,7 +52,7 @@ struct CurrentLauncher {
 /// # Errors
 /// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or hidden, actions cannot
 /// work in the first folder, or namespaces are required but do not work.
-pub async fn start(config: Config) -> Result<Launched, StartError> {
+pub async fn start(config: Config) -> Result<LinuxSandbox, StartError> {
     check_config(&config)?;
     match config.mode {
         Mode::None if config.containers => {
@@ -71,17 +70,17 @@ pub async fn start(config: Config) -> Result<Launched, StartError> {
         Mode::Auto
             if config.containers || config.forbids_network || !config.cache_points.is_empty() =>
         {
-            Launched::start_in(config, Mode::Namespaces).await
+            LinuxSandbox::start_in(config, Mode::Namespaces).await
         }
-        Mode::None => Launched::start_in(config, Mode::None).await,
-        Mode::Namespaces => Launched::start_in(config, Mode::Namespaces).await,
-        Mode::Auto => match Launched::start_in(config.clone(), Mode::Namespaces).await {
+        Mode::None => LinuxSandbox::start_in(config, Mode::None).await,
+        Mode::Namespaces => LinuxSandbox::start_in(config, Mode::Namespaces).await,
+        Mode::Auto => match LinuxSandbox::start_in(config.clone(), Mode::Namespaces).await {
             Ok(sandbox) => Ok(sandbox),
             // Namespaces work, and a wrong path is no reason to expose everything.
             Err(error @ (StartError::Show { .. } | StartError::Hide { .. })) => Err(error),
             Err(error) => {
-                let fallback = Launched::start_in(config, Mode::None).await?;
-                Ok(Launched { namespace_error: Some(error), ..fallback })
+                let fallback = LinuxSandbox::start_in(config, Mode::None).await?;
+                Ok(LinuxSandbox { namespace_error: Some(error), ..fallback })
             }
         },
     }
@@ -97,7 +96,7 @@ fn check_config(config: &Config) -> Result<(), StartError> {
         .chain(&config.extra_system_folders)
         .chain(&config.cache_points)
         .chain(&config.devices)
-        .find(|folder| !is_plain(folder, /* is_absolute */ true))
+        .find(|folder| !is_normal_path(folder, /* is_absolute */ true))
     {
         Some(folder) => Err(StartError::Config(format!(
             "{} is not an absolute path without '..'",
@@ -107,7 +106,7 @@ fn check_config(config: &Config) -> Result<(), StartError> {
     }
 }
 
-impl Launched {
+impl LinuxSandbox {
     /// Starts a sandbox in `mode`, which is not [`Mode::Auto`].
     async fn start_in(config: Config, mode: Mode) -> Result<Self, StartError> {
         let namespaces = mode == Mode::Namespaces;
@@ -134,10 +133,10 @@ impl Launched {
         let current = start_launcher(&config, &settings, &HiddenPaths::default()).await?;
         let features = current.connection.features().clone();
         let forbids_network = config.forbids_network;
-        let mut sandbox = Launched {
+        let mut sandbox = LinuxSandbox {
             config,
             settings,
-            probe: Probe {
+            probe: SandboxFeatures {
                 mode,
                 capabilities: if namespaces { Capabilities::ALL } else { Capabilities::NONE },
                 staging: Staging::Plain,
@@ -145,7 +144,7 @@ impl Launched {
                 input_owner: Err("actions run as the owner of the files".into()),
                 actor: actor(&features, namespaces),
                 limits: enforcement(&features, namespaces),
-                groups: features.cgroup_version,
+                cgroup_version: features.cgroup_version,
                 forbids_network,
                 notes: features.notes.clone(),
             },
@@ -325,7 +324,7 @@ impl Launched {
 }
 
 #[async_trait]
-impl Sandbox for Launched {
+impl Sandbox for LinuxSandbox {
     async fn run(&self, request: Request) -> Result<Exit, Error> {
         self.run_to_end(request, None).await?.wait().await
     }
@@ -359,7 +358,7 @@ impl Sandbox for Launched {
         self.trial(Trial::Overlay, Some(layer)).await.map_err(unavailable_reason)
     }
 
-    fn probe(&self) -> &Probe {
+    fn probe(&self) -> &SandboxFeatures {
         &self.probe
     }
 }
@@ -378,12 +377,12 @@ fn package_store() -> Option<&'static str> {
     ["/nix/store", "/gnu/store"].into_iter().find(|store| shell.starts_with(store))
 }
 
-fn actor(features: &Features, namespaces: bool) -> Actor {
+fn actor(features: &Features, namespaces: bool) -> HostUser {
     match (namespaces, features.input_owner, features.user) {
         // There is an input owner exactly if the node is root and its folders are id-mapped.
-        (true, Some(_), user) => Actor::Unprivileged(user),
-        (true, None, 0) => Actor::RootWithoutCapabilities,
-        (_, _, user) => Actor::Node(user),
+        (true, Some(_), user) => HostUser::Unprivileged(user),
+        (true, None, 0) => HostUser::RootWithoutCapabilities,
+        (_, _, user) => HostUser::Node(user),
     }
 }
 

@@ -13,7 +13,8 @@ use crate::hidden::HiddenPaths;
 use crate::trial::Trial;
 use crate::wire;
 use crate::{
-    CacheMount, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot, Limits, Network, Request, Uncovered, User,
+    CacheMount, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot, Limits, Network, Request, SkippedMounts,
+    User,
 };
 
 /// The first message to a launcher: settings for all actions.
@@ -69,7 +70,7 @@ pub(crate) struct LaunchRequest {
     #[serde(with = "wire::paths")]
     pub(crate) devices: Vec<PathBuf>,
     /// Whether `/tmp` and `/sys` hold the action's files, and so get no mounts of their own.
-    pub(crate) uncovered: Uncovered,
+    pub(crate) uncovered: SkippedMounts,
     #[serde(with = "wire::path")]
     pub(crate) working_directory: PathBuf,
     #[serde(with = "wire::path")]
@@ -113,7 +114,7 @@ impl LaunchRequest {
             image: request.image,
             user: request.user,
             devices: request.devices,
-            uncovered: request.uncovered,
+            uncovered: request.skipped_mounts,
             working_directory: request.working_directory,
             temporary: request.temporary,
             stdout: request.stdout,

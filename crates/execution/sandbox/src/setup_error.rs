@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 
-use crate::streams::NoStream;
+use crate::streams::OpenStreamError;
 
 /// A step of setting a sandbox up, as an error message names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl SetupStep {
             SetupStep::DeathSignal => "set the parent-death signal",
             SetupStep::Device => "create a device",
             SetupStep::Fork => "fork a process",
-            SetupStep::Cgroup => "set up a control group",
+            SetupStep::Cgroup => "set up a cgroup",
             SetupStep::Hide => "hide a path from actions",
             SetupStep::HostName => "set the host name",
             SetupStep::IdMap => "map user and group ids",
@@ -184,8 +184,8 @@ impl SetupError {
     }
 }
 
-impl From<NoStream> for SetupError {
-    fn from(NoStream { path, source }: NoStream) -> Self {
+impl From<OpenStreamError> for SetupError {
+    fn from(OpenStreamError { path, source }: OpenStreamError) -> Self {
         SetupError::new(SetupStep::OpenOutput, source).about(path.display())
     }
 }

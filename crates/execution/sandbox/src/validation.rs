@@ -5,15 +5,15 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::{Config, Error, ExecRoot, Mode, Network, Probe, Request, Staging, User};
-use crate::{is_mount_point, is_plain};
+use crate::{Config, Error, ExecRoot, Mode, Network, Request, SandboxFeatures, Staging, User};
+use crate::{is_normal_path, is_valid_mount_point};
 
 /// Rejects malformed requests and paths outside the configured folders.
 pub(crate) fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Result<(), Error> {
     let invalid = |reason: String| Err(Error::Invalid(reason));
     let has_nul = |text: &OsStr| text.as_bytes().contains(&0);
     request.check_command()?;
-    if !is_mount_point(&request.mount_point) {
+    if !is_valid_mount_point(&request.mount_point) {
         return invalid(format!("exec root cannot be at {}", request.mount_point.display()));
     }
     let mut paths = vec![&request.temporary, &request.stdout, &request.stderr];
@@ -33,7 +33,7 @@ pub(crate) fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Re
         }
     }
     for path in paths {
-        if !is_plain(path, /* is_absolute */ true)
+        if !is_normal_path(path, /* is_absolute */ true)
             || has_nul(path.as_os_str())
             || !folders.iter().any(|folder| path.starts_with(folder))
         {
@@ -46,7 +46,7 @@ pub(crate) fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Re
 /// Rejects a request for something that this sandbox does not offer.
 pub(crate) fn validate_features(
     request: &Request,
-    probe: &Probe,
+    probe: &SandboxFeatures,
     config: &Config,
 ) -> Result<(), Error> {
     let invalid = |reason: &str| Err(Error::Invalid(reason.into()));

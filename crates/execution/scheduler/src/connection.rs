@@ -26,7 +26,7 @@ const REPORTS_PER_LEASE: usize = 8;
 /// Channel capacity for reports that concern no lease.
 const SPARE_REPORTS: usize = 8;
 
-/// Messages to the worker per lease: one of `Run`, `Keep` or `Abandon`, one `Recall` and one `Revoke`.
+/// Messages to the worker per lease: one of `Execution`, `Keep` or `Abandon`, one `Recall` and one `Revoke`.
 const MESSAGES_PER_LEASE: usize = 3;
 
 /// Maximum number of leases that a connection is sized for, covering slots, prefetched tasks and
@@ -36,11 +36,10 @@ const MAX_LEASES: u32 = 4 * MAX_SLOTS;
 /// Channel capacity for messages to the worker that concern no lease.
 const SPARE_MESSAGES: usize = 8;
 
-/// The worker's end of a connection. Poll [`order`](Self::order) continuously, even while all slots are
+/// The worker's end of a connection. Poll [`order`](Self::recv) continuously, even while all slots are
 /// busy: it sends the heartbeats and receives revocations.
 #[derive(Debug)]
-// RENAME: WorkerConnection
-pub struct WorkerLink {
+pub struct WorkerConnection {
     orders: mpsc::Receiver<ToWorker>,
     reports: mpsc::Sender<FromWorker>,
     /// An activity is sent only while fewer reports than this are queued.
@@ -54,13 +53,12 @@ pub struct WorkerLink {
 #[derive(Debug)]
 pub struct SchedulerEnd {
     /// Messages to the worker.
-    // RENAME: to_worker
-    pub orders: mpsc::Sender<ToWorker>,
+    pub to_worker: mpsc::Sender<ToWorker>,
     /// Messages from the worker. Closes when the worker is gone.
     pub reports: mpsc::Receiver<FromWorker>,
 }
 
-impl WorkerLink {
+impl WorkerConnection {
     /// Creates a connection for up to `max_leases` concurrent leases: the sum of slots, prefetched tasks and
     /// holdings. Must be called within a runtime.
     pub fn pair(max_leases: u32) -> (Self, SchedulerEnd) {
@@ -76,14 +74,13 @@ impl WorkerLink {
             heartbeat,
             silent_heartbeats: 0,
         };
-        (link, SchedulerEnd { orders: order, reports })
+        (link, SchedulerEnd { to_worker: order, reports })
     }
 
     /// Waits for the scheduler's next message. Returns `None` if the scheduler is gone, was silent for
     /// [`LOST_AFTER_BEATS`] or has dismissed this worker. The caller then reattaches with its
     /// remaining tasks.
-    // RENAME: recv
-    pub async fn order(&mut self) -> Option<ToWorker> {
+    pub async fn recv(&mut self) -> Option<ToWorker> {
         loop {
             // The channel is polled first, so that messages that arrived during a pause of this process reset the
             // silence counter.
@@ -163,20 +160,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delivers_orders_and_reports_until_the_other_end_is_dropped() {
-        let (mut link, mut end) = WorkerLink::pair(1);
-        end.orders.send(ToWorker::Recall(Lease(1))).await.unwrap();
-        assert_eq!(link.order().await, Some(ToWorker::Recall(Lease(1))));
+        let (mut link, mut end) = WorkerConnection::pair(1);
+        end.to_worker.send(ToWorker::Recall(Lease(1))).await.unwrap();
+        assert_eq!(link.recv().await, Some(ToWorker::Recall(Lease(1))));
         assert!(link.report(FromWorker::Returned(Lease(1))));
         assert_eq!(end.reports.recv().await, Some(FromWorker::Returned(Lease(1))));
         drop(end);
-        assert!(link.order().await.is_none());
+        assert!(link.recv().await.is_none());
         assert!(!link.report(FromWorker::Draining));
     }
 
     #[tokio::test(start_paused = true)]
     async fn polled_link_sends_heartbeats() {
-        let (mut link, mut end) = WorkerLink::pair(1);
-        let poll = async { link.order().await.is_some() };
+        let (mut link, mut end) = WorkerConnection::pair(1);
+        let poll = async { link.recv().await.is_some() };
         let receive = async {
             for _ in 0..3 {
                 assert_eq!(end.reports.recv().await, Some(FromWorker::Alive));
@@ -188,25 +185,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scheduler_that_falls_silent_is_lost() {
-        let (mut link, end) = WorkerLink::pair(1);
-        end.orders.send(ToWorker::Alive).await.unwrap();
+        let (mut link, end) = WorkerConnection::pair(1);
+        end.to_worker.send(ToWorker::Alive).await.unwrap();
         let began = time::Instant::now();
-        assert!(link.order().await.is_none());
+        assert!(link.recv().await.is_none());
         let after = began.elapsed();
         assert!(after >= Duration::from_secs(4) && after < Duration::from_secs(6), "{after:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn process_pause_does_not_count_as_scheduler_silence() {
-        let (mut link, end) = WorkerLink::pair(1);
-        end.orders.send(ToWorker::Alive).await.unwrap();
-        let early = time::timeout(Duration::from_secs(2), link.order()).await;
+        let (mut link, end) = WorkerConnection::pair(1);
+        end.to_worker.send(ToWorker::Alive).await.unwrap();
+        let early = time::timeout(Duration::from_secs(2), link.recv()).await;
         assert!(early.is_err(), "{early:?}");
         time::advance(Duration::from_secs(3600)).await;
-        end.orders.send(ToWorker::Recall(Lease(1))).await.unwrap();
-        assert_eq!(link.order().await, Some(ToWorker::Recall(Lease(1))));
+        end.to_worker.send(ToWorker::Recall(Lease(1))).await.unwrap();
+        assert_eq!(link.recv().await, Some(ToWorker::Recall(Lease(1))));
         time::advance(Duration::from_secs(3600)).await;
-        let early = time::timeout(Duration::from_secs(2), link.order()).await;
+        let early = time::timeout(Duration::from_secs(2), link.recv()).await;
         assert!(early.is_err(), "{early:?}");
     }
 }

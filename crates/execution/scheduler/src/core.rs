@@ -122,8 +122,7 @@ pub enum Effect {
 
 /// A limit was reached and the request had no effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: LimitReached
-pub struct Full(pub String);
+pub struct LimitReached(pub String);
 
 /// The complete state of a scheduler.
 #[derive(Debug)]

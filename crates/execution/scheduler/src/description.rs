@@ -29,10 +29,9 @@ impl Description {
 
 /// Names the actions that do the same work in different builds. It is stored, so its derivation must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-// RENAME: ActionKind
-pub struct Kind(pub u64);
+pub struct ActionKind(pub u64);
 
-impl Kind {
+impl ActionKind {
     /// The kind of one action of one target. `None` if nothing tells the action from others.
     pub fn of_action(instance: &InstanceName, description: &Description) -> Option<Self> {
         let Description { target, mnemonic, output, .. } = description;
@@ -64,6 +63,6 @@ mod tests {
 
     #[test]
     fn kinds_never_change() {
-        assert_eq!(Kind::of(&["main", "Javac"]), Kind(0xbe5d_8950_7821_b227));
+        assert_eq!(ActionKind::of(&["main", "Javac"]), ActionKind(0xbe5d_8950_7821_b227));
     }
 }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_digest::InstanceName;
 
 use crate::{
-    Demand, Holding, OperationId, OperationState, Platform, Submission, Watch, WorkerLink,
+    Demand, HeldTask, OperationId, OperationState, Platform, Submission, Watch, WorkerConnection,
     WorkerOffer,
 };
 
@@ -31,7 +31,7 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
     ///
     /// # Errors
     /// [`DispatchError::Stopped`] if the scheduler is gone.
-    async fn list(&self, filter: Filter, page: Page) -> Result<Listing, DispatchError>;
+    async fn list(&self, filter: OperationFilter, page: Page) -> Result<Listing, DispatchError>;
 
     /// Cancels an unfinished operation for all its watchers and kills its processes.
     ///
@@ -55,8 +55,8 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError>;
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError>;
 
     /// Summarizes the scheduler's state for status pages and autoscalers.
     ///
@@ -86,8 +86,7 @@ pub enum DispatchError {
 
 /// Which operations to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: OperationFilter
-pub struct Filter {
+pub struct OperationFilter {
     /// If set, only operations of this instance.
     pub instance: Option<InstanceName>,
     /// If set, only operations in this stage.
@@ -135,8 +134,7 @@ pub struct Snapshot {
     /// The workers, sorted by name.
     pub workers: Vec<WorkerState>,
     /// Unfinished operations, grouped by requirement and demand.
-    // RENAME: queues
-    pub pools: Vec<PoolState>,
+    pub queues: Vec<QueueState>,
     /// How many tasks were given to workers since this scheduler began.
     pub granted: u64,
     /// The total queue time of the granted tasks.
@@ -156,8 +154,7 @@ pub struct Retries {
 
 /// A summary of the operations with the same requirement and demand.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME: QueueState
-pub struct PoolState {
+pub struct QueueState {
     /// The required platform properties.
     pub requirement: Platform,
     /// The resources that each operation needs in addition to a slot.
@@ -190,8 +187,7 @@ pub struct WorkerState {
     /// Whether it takes no further tasks.
     pub draining: bool,
     /// Why the worker is quarantined, until it passes a health check.
-    // RENAME: quarantine_reason
-    pub trouble: Option<String>,
+    pub quarantine_reason: Option<String>,
     /// The worker's other health findings.
     pub findings: crate::findings::WorkerFindings,
 }

@@ -19,9 +19,9 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    Dispatch, DispatchError, Filter, FromWorker, History, Holding, Ids, Listing, OperationId,
-    OperationState, Page, Snapshot, Stage, StageKind, Submission, SystemIds, ToWorker, Watch,
-    Watched, WorkerLink, WorkerOffer,
+    Dispatch, DispatchError, DroppedWatches, FromWorker, HeldTask, History, Ids, Listing,
+    OperationFilter, OperationId, OperationState, Page, Snapshot, Stage, StageKind, Submission,
+    SystemIds, ToWorker, Watch, WorkerConnection, WorkerOffer,
     connection::HEARTBEAT_EVERY,
     core::{Core, Effect, Limits, Now, WorkerId},
 };
@@ -51,10 +51,10 @@ pub struct Scheduler {
 enum Request {
     Submit(Submission, Reply<Result<Watch, DispatchError>>),
     Find(OperationId, Reply<Option<Watch>>),
-    List(Filter, Page, Reply<Listing>),
+    List(OperationFilter, Page, Reply<Listing>),
     Cancel(OperationId, Reply<()>),
     Forget(OperationId, Reply<()>),
-    Attach(WorkerOffer, Vec<Holding>, Reply<Result<WorkerLink, DispatchError>>),
+    Attach(WorkerOffer, Vec<HeldTask>, Reply<Result<WorkerConnection, DispatchError>>),
     /// Carries the worker pool if an autoscaler asks.
     Snapshot(Option<String>, Reply<Snapshot>),
     History(u64, Reply<Option<History>>),
@@ -123,7 +123,7 @@ impl Dispatch for Scheduler {
         self.call(|reply| Request::Find(id, reply)).await
     }
 
-    async fn list(&self, filter: Filter, page: Page) -> Result<Listing, DispatchError> {
+    async fn list(&self, filter: OperationFilter, page: Page) -> Result<Listing, DispatchError> {
         self.call(|reply| Request::List(filter, page, reply)).await
     }
 
@@ -138,8 +138,8 @@ impl Dispatch for Scheduler {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
         self.call(|reply| Request::Attach(offer, holdings, reply)).await?
     }
 
@@ -171,7 +171,7 @@ struct Driver {
     /// The latest published state of each operation id. Its receivers are the watches.
     states: BTreeMap<OperationId, watch::Sender<Arc<OperationState>>>,
     /// Collects the ids of dropped watches.
-    watched: Arc<Watched>,
+    watched: Arc<DroppedWatches>,
     /// The channel to each attached worker.
     orders: BTreeMap<WorkerId, mpsc::Sender<ToWorker>>,
     reports: SelectAll<BoxStream<'static, Report>>,
@@ -310,7 +310,7 @@ impl Driver {
             }
             Request::Snapshot(pool, reply) => {
                 if let Some(pool) = pool {
-                    self.core.note_autoscaler(now, &pool);
+                    self.core.record_autoscaler_poll(now, &pool);
                 }
                 drop(reply.send(self.core.snapshot(now)));
             }
@@ -337,7 +337,7 @@ impl Driver {
         Some(Watch::new(self.states.get(&id)?.subscribe(), &self.watched))
     }
 
-    fn list(&self, filter: &Filter, page: Page) -> Listing {
+    fn list(&self, filter: &OperationFilter, page: Page) -> Listing {
         let mut listing = Listing::default();
         let size = page.size.clamp(1, MAX_PAGE);
         let from = match page.after {
@@ -364,11 +364,11 @@ impl Driver {
         &mut self,
         now: Now,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
         let holding_count = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
         let max_leases = offer.max_leases().saturating_add(holding_count);
-        let (link, end) = WorkerLink::pair(max_leases);
+        let (link, end) = WorkerConnection::pair(max_leases);
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
         tracing::info!(
@@ -380,7 +380,7 @@ impl Driver {
         self.core
             .join_worker(now, id, offer, holdings)
             .map_err(|full| DispatchError::Full(full.0))?;
-        self.orders.insert(id, end.orders);
+        self.orders.insert(id, end.to_worker);
         let reports = ReceiverStream::new(end.reports).map(move |report| (id, Some(report)));
         self.reports.push(reports.chain(stream::iter([(id, None)])).boxed());
         Ok(link)

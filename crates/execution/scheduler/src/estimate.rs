@@ -8,8 +8,7 @@ pub struct Measurement {
     /// Whether the command exited with 0 within its timeout.
     pub has_passed: bool,
     /// The command's wall time.
-    // RENAME: run_time
-    pub run: Duration,
+    pub run_time: Duration,
     /// The processor time of all its processes.
     pub cpu: Duration,
     /// The largest resident set of any of its processes.
@@ -20,7 +19,7 @@ pub struct Measurement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Estimate {
     /// The executions that the estimate comes from.
-    pub basis: Basis,
+    pub basis: EstimateBasis,
     /// The run time.
     pub run_ms: u32,
     /// The run time of the longest known chain of actions that begins with this one.
@@ -34,14 +33,13 @@ pub struct Estimate {
 impl Estimate {
     /// Whether the estimate comes from executions of the action's own target. Any other only ranks the action.
     pub(crate) fn is_of_own_target(&self) -> bool {
-        self.basis != Basis::Mnemonic
+        self.basis != EstimateBasis::Mnemonic
     }
 }
 
 /// The executions behind an [`Estimate`], the closest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: EstimateBasis
-pub enum Basis {
+pub enum EstimateBasis {
     /// Executions with the same target, mnemonic and first output.
     Action,
     /// Executions with the same target and mnemonic.

@@ -5,13 +5,11 @@ use std::{fmt, sync::Arc, time::SystemTime};
 use crate::AttemptId;
 
 /// The most discarded executions that one operation remembers. Only drains and returning clients can cause more than a few.
-// RENAME: MAX_DISCARDED_EXECUTIONS
-pub const MAX_DISCARDED_RUNS: usize = 32;
+pub const MAX_DISCARDED_EXECUTIONS: usize = 32;
 
 /// One start of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: Execution
-pub struct Run {
+pub struct Execution {
     /// The name of its worker.
     pub worker: Arc<str>,
     /// With `worker`, this names its logs.
@@ -19,10 +17,10 @@ pub struct Run {
     /// When the scheduler learned of the start.
     pub started: SystemTime,
     /// The command's last known state.
-    pub state: RunState,
+    pub state: ExecutionState,
 }
 
-impl Run {
+impl Execution {
     /// Whether both describe the same start.
     pub fn is_same(&self, other: &Self) -> bool {
         self.attempt_id == other.attempt_id && self.worker == other.worker
@@ -31,8 +29,7 @@ impl Run {
 
 /// How far a command has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: ExecutionState
-pub enum RunState {
+pub enum ExecutionState {
     /// The command has not ended.
     Running,
     /// The command has not ended, and has taken far longer than the earlier executions of its target.
@@ -45,7 +42,7 @@ pub enum RunState {
     Failed,
 }
 
-impl RunState {
+impl ExecutionState {
     /// Whether the command has ended by itself.
     pub const fn has_ended(self) -> bool {
         !matches!(self, Self::Running | Self::Overdue)
@@ -54,26 +51,24 @@ impl RunState {
 
 /// An execution whose outcome the client does not get.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: DiscardedExecution
-pub struct DiscardedRun {
+pub struct DiscardedExecution {
     /// The execution, in the state in which it was discarded.
-    // RENAME: execution
-    pub run: Run,
+    pub execution: Execution,
     /// When the scheduler gave it up.
     pub at: SystemTime,
     /// Why, in lowercase words for people.
     pub reason: String,
 }
 
-impl fmt::Display for DiscardedRun {
+impl fmt::Display for DiscardedExecution {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = match self.run.state {
-            RunState::Running => "had not ended",
-            RunState::Overdue => "was overdue",
-            RunState::Ended => "had ended",
-            RunState::Passed => "had passed",
-            RunState::Failed => "had failed",
+        let state = match self.execution.state {
+            ExecutionState::Running => "had not ended",
+            ExecutionState::Overdue => "was overdue",
+            ExecutionState::Ended => "had ended",
+            ExecutionState::Passed => "had passed",
+            ExecutionState::Failed => "had failed",
         };
-        write!(f, "a run on {} {state}, and was discarded: {}", self.run.worker, self.reason)
+        write!(f, "a run on {} {state}, and was discarded: {}", self.execution.worker, self.reason)
     }
 }

@@ -1,6 +1,6 @@
 //! [`History`]: statistics of earlier executions, from which the scheduler estimates an action's run time, resources and critical path. It is stored, so that it survives a failover. This file does no I/O.
 //!
-//! Each [`Kind`] of action has one record of moving averages. The record also names the dependent kind with the longest chain, so following these links gives the remaining critical path of a build.
+//! Each [`ActionKind`] of action has one record of moving averages. The record also names the dependent kind with the longest chain, so following these links gives the remaining critical path of a build.
 
 use std::{
     collections::HashMap,
@@ -10,7 +10,9 @@ use std::{
 use bbb_digest::InstanceName;
 use prost::Message as _;
 
-use crate::{Basis, Demand, Description, Estimate, Kind, Measurement, Platform, WorkerOffer};
+use crate::{
+    ActionKind, Demand, Description, Estimate, EstimateBasis, Measurement, Platform, WorkerOffer,
+};
 
 /// The number of records in one generation. When the newer is full, the older is dropped with the kinds that have not run since.
 const GENERATION: usize = 100_000;
@@ -24,8 +26,8 @@ const MAX_SCALED_POOLS: usize = 256;
 /// The statistics of earlier executions, and the workers that autoscalers may start.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    newer: HashMap<Kind, KindStats>,
-    older: HashMap<Kind, KindStats>,
+    newer: HashMap<ActionKind, KindStats>,
+    older: HashMap<ActionKind, KindStats>,
     /// The distinct properties and capacities of the latest workers, the newest last.
     pub(crate) worker_shapes: Vec<(Platform, Demand)>,
     /// When an autoscaler last asked about each pool, the latest last.
@@ -161,7 +163,8 @@ impl History {
     /// How long the slowest of the latest executions had its slot.
     pub(crate) fn longest(&self, action: Action<'_>) -> Option<Duration> {
         let (basis, record) = self.closest(action)?;
-        let is_reliable = basis != Basis::Mnemonic || record.executions >= MIN_MNEMONIC_EXECUTIONS;
+        let is_reliable =
+            basis != EstimateBasis::Mnemonic || record.executions >= MIN_MNEMONIC_EXECUTIONS;
         is_reliable.then(|| Duration::from_millis(record.longest_ms.into()))
     }
 
@@ -171,9 +174,9 @@ impl History {
         action: Action<'_>,
         measured: Measurement,
         slot_time: Duration,
-        after: &[Kind],
+        after: &[ActionKind],
     ) {
-        let run_ms = millis(measured.run);
+        let run_ms = millis(measured.run_time);
         let millicpus = (u64::from(millis(measured.cpu)) * 1000 / u64::from(run_ms.max(1)))
             .min(u32::MAX.into()) as u32;
         let memory_mib = u32::try_from(measured.memory_bytes >> 20).unwrap_or(u32::MAX);
@@ -184,20 +187,20 @@ impl History {
                 .unwrap_or(KindStats { kind: kind.0, ..KindStats::default() });
             record.executions = record.executions.saturating_add(1);
             // The new execution has a weight of 1/2, or 1/16 in the record of a mnemonic.
-            let span = record.executions.min(if basis == Basis::Mnemonic { 16 } else { 2 });
+            let span = record.executions.min(if basis == EstimateBasis::Mnemonic { 16 } else { 2 });
             record.run_ms = moving_average(record.run_ms, run_ms, span);
             record.millicpus = moving_average(record.millicpus, millicpus, span);
             record.longest_ms =
                 moving_average(record.longest_ms, millis(slot_time), span * span * 2)
                     .max(millis(slot_time));
             record.memory_mib = moving_average(record.memory_mib, memory_mib, span);
-            if basis != Basis::Mnemonic {
+            if basis != EstimateBasis::Mnemonic {
                 record.memory_mib = record.memory_mib.max(memory_mib);
             }
             self.put(record);
         }
         let (instance, description) = action;
-        if let Some(kind) = Kind::of_action(instance, description) {
+        if let Some(kind) = ActionKind::of_action(instance, description) {
             after
                 .iter()
                 .filter(|earlier| **earlier != kind)
@@ -208,7 +211,7 @@ impl History {
     /// Doubles the memory estimate of an action that was killed for lack of memory although its own estimate was reserved.
     pub(crate) fn raise_memory(&mut self, (instance, description): Action<'_>) {
         if let Some(&record) =
-            Kind::of_action(instance, description).and_then(|kind| self.get(kind))
+            ActionKind::of_action(instance, description).and_then(|kind| self.get(kind))
         {
             // The next execution halves the difference again.
             self.put(KindStats { memory_mib: record.memory_mib.saturating_mul(2), ..record });
@@ -245,24 +248,24 @@ impl History {
         push_bounded(&mut self.worker_shapes, shape, MAX_WORKER_SHAPES);
     }
 
-    fn link(&mut self, earlier: Kind, later: Kind) {
+    fn link(&mut self, earlier: ActionKind, later: ActionKind) {
         let Some(&record) = self.get(earlier) else { return };
         let path_ms = |kind| self.get(kind).map_or(0, |record| self.path_ms(record));
-        if record.next != later.0 && path_ms(later) >= path_ms(Kind(record.next)) {
+        if record.next != later.0 && path_ms(later) >= path_ms(ActionKind(record.next)) {
             self.put(KindStats { next: later.0, ..record });
         }
     }
 
     fn path_ms(&self, first: &KindStats) -> u32 {
-        let path = std::iter::successors(Some(first), |record| self.get(Kind(record.next)));
+        let path = std::iter::successors(Some(first), |record| self.get(ActionKind(record.next)));
         path.take(MAX_PATH).fold(0, |sum, record| sum.saturating_add(record.run_ms))
     }
 
-    fn closest(&self, action: Action<'_>) -> Option<(Basis, &KindStats)> {
+    fn closest(&self, action: Action<'_>) -> Option<(EstimateBasis, &KindStats)> {
         kinds(action).find_map(|(basis, kind)| Some((basis, self.get(kind)?)))
     }
 
-    fn get(&self, kind: Kind) -> Option<&KindStats> {
+    fn get(&self, kind: ActionKind) -> Option<&KindStats> {
         self.newer.get(&kind).or_else(|| self.older.get(&kind))
     }
 
@@ -270,22 +273,24 @@ impl History {
         if self.newer.len() >= GENERATION {
             self.older = std::mem::take(&mut self.newer);
         }
-        self.older.remove(&Kind(record.kind));
-        self.newer.insert(Kind(record.kind), record);
+        self.older.remove(&ActionKind(record.kind));
+        self.newer.insert(ActionKind(record.kind), record);
         self.changes += 1;
     }
 }
 
 /// The kinds of an action, the closest first.
-fn kinds((instance, description): Action<'_>) -> impl Iterator<Item = (Basis, Kind)> {
-    [Basis::Action, Basis::Target, Basis::Mnemonic].into_iter().filter_map(move |basis| {
-        let kind = match basis {
-            Basis::Action => Kind::of_action(instance, description)?,
-            Basis::Target => Kind::of_target(instance, description)?,
-            Basis::Mnemonic => Kind::of_mnemonic(instance, description),
-        };
-        Some((basis, kind))
-    })
+fn kinds((instance, description): Action<'_>) -> impl Iterator<Item = (EstimateBasis, ActionKind)> {
+    [EstimateBasis::Action, EstimateBasis::Target, EstimateBasis::Mnemonic].into_iter().filter_map(
+        move |basis| {
+            let kind = match basis {
+                EstimateBasis::Action => ActionKind::of_action(instance, description)?,
+                EstimateBasis::Target => ActionKind::of_target(instance, description)?,
+                EstimateBasis::Mnemonic => ActionKind::of_mnemonic(instance, description),
+            };
+            Some((basis, kind))
+        },
+    )
 }
 
 /// Moves `mean` by the `span`-th part of its distance from `new`.

@@ -1,7 +1,7 @@
 //! Decides which worker runs which action: a pure core and its driver.
 //!
 //! The interface is [`Dispatch`]. Clients submit actions and watch them; workers attach and get a
-//! [`WorkerLink`].
+//! [`WorkerConnection`].
 //!
 //! This crate does not depend on REAPI messages, files or commands. Results are opaque bytes.
 
@@ -23,26 +23,26 @@ mod types;
 mod watch;
 
 pub use bbb_platform::names::EXCLUSIVE_DEVICE;
-pub use connection::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerLink};
-pub use description::{Description, Kind};
+pub use connection::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerConnection};
+pub use description::{ActionKind, Description};
 pub use dispatch::{
-    Dispatch, DispatchError, Filter, Listing, Page, PoolState, Retries, Snapshot, StageKind,
-    WorkerState,
+    Dispatch, DispatchError, Listing, OperationFilter, Page, QueueState, Retries, Snapshot,
+    StageKind, WorkerState,
 };
 pub use driver::Scheduler;
-pub use estimate::{Basis, Estimate, Measurement};
-pub use execution::{DiscardedRun, MAX_DISCARDED_RUNS, Run, RunState};
+pub use estimate::{Estimate, EstimateBasis, Measurement};
+pub use execution::{DiscardedExecution, Execution, ExecutionState, MAX_DISCARDED_EXECUTIONS};
 pub use history::History;
 pub use ids::{AttemptId, Ids, OperationId, SystemIds};
 pub use inline::InlineBlobs;
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use protocol::{
-    FromWorker, Holding, HoldingState, Lease, MAX_AWAITING_IMAGE, MAX_SLOTS, MAX_WARM_TASKS,
+    FromWorker, HeldTask, HeldTaskState, Lease, MAX_AWAITING_IMAGE, MAX_SLOTS, MAX_WARM_TASKS,
     Outcome, ProbeResult, Progress, Staged, Task, ToWorker, WorkerOffer, is_external,
 };
 pub use secrets::Secrets;
 pub use types::{
-    ActionKey, Demand, IMAGE_PART_BYTES, InputPart, Known, LayerUse, MAX_INPUT_PARTS, PRIORITIES,
-    Platform, RegistryLogin, Restrictions, Share, Submission, TOOL_PART_BYTES,
+    ActionKey, Demand, IMAGE_PART_BYTES, InputPart, KnownOperation, LayerUse, MAX_INPUT_PARTS,
+    PRIORITIES, Platform, RegistryCredentials, Restrictions, Share, Submission, TOOL_PART_BYTES,
 };
-pub use watch::{Absence, Watch, Watched};
+pub use watch::{Absence, DroppedWatches, Watch};

@@ -4,7 +4,9 @@ use std::{fmt, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 
-use crate::{ActionKey, AttemptId, Description, DiscardedRun, Estimate, OperationId, Progress};
+use crate::{
+    ActionKey, AttemptId, Description, DiscardedExecution, Estimate, OperationId, Progress,
+};
 
 /// An operation at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +26,7 @@ pub struct OperationState {
     /// How often a draining worker stopped the command. A drain is not an attempt.
     pub drains: u32,
     /// The executions that have started and whose outcome the client does not get, oldest first.
-    // RENAME: discarded_executions
-    pub discarded_runs: Vec<DiscardedRun>,
+    pub discarded_executions: Vec<DiscardedExecution>,
     /// The scheduler's estimate when it admitted the action.
     pub estimate: Option<Estimate>,
     /// Where the operation is queued or runs, or how it ended.

@@ -109,9 +109,9 @@ pub enum ToWorker {
     Alive,
     /// Fetch the task's inputs and run it as soon as a slot is free.
     Run(Lease, Box<Task>),
-    /// Continue this [`Holding`] under the new lease.
+    /// Continue this [`HeldTask`] under the new lease.
     Keep(Lease, OperationId),
-    /// Stop and forget this [`Holding`]. It is no longer needed, or its outcome was received.
+    /// Stop and forget this [`HeldTask`]. It is no longer needed, or its outcome was received.
     Abandon(OperationId),
     /// Return the task with [`FromWorker::Returned`], unless its command has started.
     Recall(Lease),
@@ -195,18 +195,16 @@ pub struct Task {
 /// A task that an attaching worker still holds from an earlier connection, to this scheduler or
 /// another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: HeldTask
-pub struct Holding {
+pub struct HeldTask {
     /// The task as the earlier scheduler sent it.
     pub task: Task,
     /// The task's progress or outcome.
-    pub state: HoldingState,
+    pub state: HeldTaskState,
 }
 
-/// The state of a [`Holding`].
+/// The state of a [`HeldTask`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: HeldTaskState
-pub enum HoldingState {
+pub enum HeldTaskState {
     /// The task is in progress.
     Held(Progress),
     /// The task has ended, and no scheduler has received the outcome.

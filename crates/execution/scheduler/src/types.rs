@@ -11,7 +11,9 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 
-use crate::{Description, DiscardedRun, InlineBlobs, Kind, OperationId, Run, Secrets};
+use crate::{
+    ActionKind, Description, DiscardedExecution, Execution, InlineBlobs, OperationId, Secrets,
+};
 
 /// Identifies an action. Submissions with the same key can be merged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -80,7 +82,7 @@ impl Platform {
     pub fn redacted(&self) -> impl Iterator<Item = (&str, &str)> {
         self.iter()
             .filter(|(name, _)| !bbb_platform::is_internal(name))
-            .map(bbb_platform::as_asked)
+            .map(bbb_platform::original_property)
             .map(|(name, value)| (name, bbb_platform::redacted(name, value)))
     }
 
@@ -109,9 +111,8 @@ impl Platform {
     }
 
     /// Why a worker with these properties declines actions with `requirement`; see [`bbb_platform::objection`].
-    // RENAME: refusal_reason
-    pub fn objection(&self, requirement: &Self) -> Option<&'static str> {
-        bbb_platform::objection(self.iter(), requirement.iter())
+    pub fn refusal_reason(&self, requirement: &Self) -> Option<&'static str> {
+        bbb_platform::refusal_reason(self.iter(), requirement.iter())
     }
 
     /// Whether a worker with these properties satisfies one required property.
@@ -155,8 +156,7 @@ pub struct Submission {
     /// The encoded action and command, if they are small.
     pub blobs: InlineBlobs,
     /// The credentials for the registry of the action's image, if the client sent one in headers.
-    // RENAME: registry_credentials
-    pub registry_login: Option<Arc<RegistryLogin>>,
+    pub registry_credentials: Option<Arc<RegistryCredentials>>,
     /// The values of the secrets that the action names.
     pub secrets: Secrets,
     /// Whether any result in the action cache will do. False if a client asked to skip the cache.
@@ -164,8 +164,7 @@ pub struct Submission {
     /// Whether a worker may have run the command already. The next worker then looks in the action cache first.
     pub is_retry: bool,
     /// The names of workers that get the action only if no other can start it as soon.
-    // RENAME: avoided_workers
-    pub avoids: Vec<String>,
+    pub avoided_workers: Vec<String>,
     /// Whether a second execution can do no harm: the action asks for no network, device, counted resource,
     /// Docker or secret.
     pub may_repeat: bool,
@@ -177,13 +176,12 @@ pub struct Submission {
     /// Changes whenever results are distrusted. A worker keeps no files from actions with another value.
     pub trust_epoch: u64,
     /// The kinds of some actions of the same build whose outputs it reads.
-    // RENAME: predecessors
-    pub after: Vec<Kind>,
+    pub predecessors: Vec<ActionKind>,
     /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
     pub retry_memory_bytes: u64,
     /// Set if the submitter has already assigned an operation id. This makes it safe to submit
     /// again after a lost response or a scheduler failover.
-    pub known: Option<Box<Known>>,
+    pub known: Option<Box<KnownOperation>>,
 }
 
 /// Whether a worker with `--reuse` or `--lazy_inputs` runs an action below its input layer.
@@ -220,16 +218,16 @@ impl Submission {
             demand: Demand::default(),
             inputs: Arc::default(),
             blobs: InlineBlobs::default(),
-            registry_login: None,
+            registry_credentials: None,
             secrets: Secrets::default(),
             accepts_cached: false,
             is_retry: false,
-            avoids: Vec::new(),
+            avoided_workers: Vec::new(),
             may_repeat: true,
             runs_once: false,
             layer_use: LayerUse::Auto,
             trust_epoch: 0,
-            after: Vec::new(),
+            predecessors: Vec::new(),
             retry_memory_bytes: 0,
             known: None,
         }
@@ -255,15 +253,14 @@ impl Default for Share {
 
 /// A user name and password that the scheduler only passes on.
 #[derive(Clone, PartialEq, Eq)]
-// RENAME: RegistryCredentials
-pub struct RegistryLogin {
+pub struct RegistryCredentials {
     /// The user name.
     pub username: String,
     /// The password or access token.
     pub password: String,
 }
 
-impl fmt::Debug for RegistryLogin {
+impl fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RegistryLogin")
     }
@@ -271,36 +268,32 @@ impl fmt::Debug for RegistryLogin {
 
 /// The submitter's record of an operation that it submits or resubmits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: KnownOperation
-pub struct Known {
+pub struct KnownOperation {
     /// Chosen by the submitter, and the same in every resubmission.
     pub id: OperationId,
     /// When it was queued first.
     pub queued_at: SystemTime,
     /// The worker that last had the operation, if it may still be alive. The scheduler waits
     /// briefly for it, so that the action does not run twice.
-    // RENAME: assigned_worker
-    pub held_by: Option<Arc<str>>,
+    pub assigned_worker: Option<Arc<str>>,
     /// Why each earlier attempt failed.
     pub attempts: Vec<String>,
     /// The execution that the submitter last saw in progress.
-    // RENAME: execution
-    pub run: Option<Run>,
-    /// See [`crate::OperationState::discarded_runs`].
-    // RENAME: discarded_executions
-    pub discarded_runs: Vec<DiscardedRun>,
+    pub execution: Option<Execution>,
+    /// See [`crate::OperationState::discarded_executions`].
+    pub discarded_executions: Vec<DiscardedExecution>,
 }
 
-impl Known {
+impl KnownOperation {
     /// The record of an operation that no worker has had.
     pub const fn new(id: OperationId, queued_at: SystemTime) -> Self {
         Self {
             id,
             queued_at,
-            held_by: None,
+            assigned_worker: None,
             attempts: Vec::new(),
-            run: None,
-            discarded_runs: Vec::new(),
+            execution: None,
+            discarded_executions: Vec::new(),
         }
     }
 }

@@ -30,20 +30,22 @@ pub struct Watch {
 struct DropNotice {
     id: OperationId,
     absence: Absence,
-    watched: Weak<Watched>,
+    watched: Weak<DroppedWatches>,
 }
 
 /// Collects the operation ids of dropped watches, one entry per watch.
 #[derive(Debug, Default)]
-// RENAME: DroppedWatches
-pub struct Watched {
+pub struct DroppedWatches {
     dropped: Mutex<Vec<(OperationId, Absence)>>,
     left: Notify,
 }
 
 impl Watch {
     /// Creates a watch that records its operation id in `watched` when it is dropped.
-    pub fn new(states: watch::Receiver<Arc<OperationState>>, watched: &Arc<Watched>) -> Self {
+    pub fn new(
+        states: watch::Receiver<Arc<OperationState>>,
+        watched: &Arc<DroppedWatches>,
+    ) -> Self {
         let id = states.borrow().id;
         let notice =
             DropNotice { id, absence: Absence::MayReturn, watched: Arc::downgrade(watched) };
@@ -83,7 +85,7 @@ impl Drop for DropNotice {
     }
 }
 
-impl Watched {
+impl DroppedWatches {
     /// Takes the entries collected since the last call, oldest first.
     pub fn take_dropped(&self) -> Vec<(OperationId, Absence)> {
         std::mem::take(&mut lock(&self.dropped))

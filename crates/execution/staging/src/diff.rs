@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::FileName;
 use bbb_store::Subtree;
 
@@ -33,7 +33,7 @@ pub(crate) enum BaseEntry<'a> {
 /// How one directory differs from the base's directory at its path.
 #[derive(Default)]
 pub(crate) struct DirectoryDiff<'a> {
-    /// In the order of [`Entry::all_of`].
+    /// In the order of [`SubtreeEntry::all_of`].
     pub(crate) entries: Vec<BaseEntry<'a>>,
     /// The names that only the base has.
     pub(crate) whiteouts: Vec<FileName>,
@@ -83,10 +83,10 @@ pub(crate) fn delta_size(
         let diff = DirectoryDiff::between(base, tree);
         size += StagingCost::ONE_ENTRY;
         size.weight += diff.whiteouts.len() as u64 / WHITEOUTS_PER_WEIGHT;
-        for ((_, entry), in_base) in Entry::all_of(tree).zip(diff.entries) {
+        for ((_, entry), in_base) in SubtreeEntry::all_of(tree).zip(diff.entries) {
             match (in_base, entry) {
                 (BaseEntry::Unusable, _) => size += StagingCost::of_entry(entry),
-                (BaseEntry::OtherDirectory(base), Entry::Directory(tree)) => {
+                (BaseEntry::OtherDirectory(base), SubtreeEntry::Directory(tree)) => {
                     pending.push((base, tree));
                 }
                 _ => {}

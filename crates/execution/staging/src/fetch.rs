@@ -10,7 +10,7 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
-    Blob, Content, Encoding, Error as Storage, LocalFiles, PinnedBlob, Stores, Wanted,
+    Blob, Content, Encoding, Error as Storage, LocalFiles, PinnedBlob, ReadOptions, Stores,
 };
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -23,8 +23,7 @@ static NEXT_DOWNLOAD: AtomicU64 = AtomicU64::new(0);
 
 /// Where the inputs of an action come from.
 #[derive(Clone, Debug)]
-// RENAME: BlobSources
-pub struct Sources {
+pub struct BlobSources {
     /// The action's instance. Instances share no staged files.
     pub instance: InstanceName,
     /// The stores of that instance.
@@ -35,7 +34,7 @@ pub struct Sources {
     pub concurrency: usize,
 }
 
-impl Sources {
+impl BlobSources {
     /// Brings a blob into this machine's store and keeps it there. `None` if that cannot be done;
     /// [`Self::content`] then streams it, or finds it missing.
     pub(crate) async fn pin(
@@ -60,7 +59,7 @@ impl Sources {
         if digest.is_empty() {
             return Ok(FileContent::Bytes(Bytes::new()));
         }
-        let blob = self.stores.cas.get(digest, Wanted::ALL).await;
+        let blob = self.stores.cas.get(digest, ReadOptions::ALL).await;
         let Blob { size_bytes, encoding, content } =
             blob.map_err(|error| Error::of_fetch(digest, error))?;
         match (encoding, content) {

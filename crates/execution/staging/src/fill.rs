@@ -10,15 +10,15 @@ use std::{
 };
 
 use bbb_digest::Digest;
-use bbb_reads::{ReadSet, Selection};
+use bbb_reads::{PrefetchSelection, ReadSet};
 use bbb_reapi::NodeProperties;
-use bbb_store::{PinnedBlob, Transfers};
+use bbb_store::{PinnedBlob, TransferPlan};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::{
     error::{Error, blocking},
-    fetch::Sources,
-    inputs::{InputDirectory, InputFile, Inputs},
+    fetch::BlobSources,
+    inputs::{InputDirectory, InputFile, StagedInputs},
     layout::{FileCreation, creation_error},
     tree_writer::{FileContent, TreeWriter},
 };
@@ -52,7 +52,7 @@ struct FetchedBlob {
     was_downloaded: bool,
 }
 
-impl Inputs {
+impl StagedInputs {
     /// Writes all files that lazy staging has left out.
     ///
     /// # Errors
@@ -67,12 +67,13 @@ impl Inputs {
         let select = |parent, name: &str| ahead.map_or(parent, |ahead| ahead.select(parent, name));
         let mut unwritten = UnwrittenFiles::default();
         let mut blob_indices = HashMap::new();
-        let mut pending = vec![(self.root(), ahead.map_or(Selection::Whole, ReadSet::select_root))];
+        let mut pending =
+            vec![(self.root(), ahead.map_or(PrefetchSelection::Whole, ReadSet::select_root))];
         while let Some((directory, selection)) = pending.pop() {
             let node = &directory.node;
             for (index, file) in node.directory.files.iter().enumerate() {
                 if !node.files[index].is_written()
-                    && select(selection, file.name.as_str()) != Selection::Nothing
+                    && select(selection, file.name.as_str()) != PrefetchSelection::Nothing
                 {
                     let blob = *blob_indices.entry(file.digest).or_insert_with(|| {
                         unwritten.blobs.push((file.digest, Vec::with_capacity(1)));
@@ -85,7 +86,7 @@ impl Inputs {
             for (index, below) in node.directory.directories.iter().enumerate() {
                 let selection = select(selection, below.name.as_str());
                 let is_complete = node.below[index].is_complete.load(Ordering::Acquire);
-                if !is_complete && selection != Selection::Nothing {
+                if !is_complete && selection != PrefetchSelection::Nothing {
                     pending.push((directory.directory(index), selection));
                 }
             }
@@ -130,9 +131,9 @@ impl Inputs {
         if blobs.is_empty() {
             return Ok(0);
         }
-        let Sources { stores, instance, concurrency, .. } = &self.sources;
+        let BlobSources { stores, instance, concurrency, .. } = &self.sources;
         let digests = blobs.iter().map(|(digest, _)| *digest).collect();
-        let transfers = Transfers::of_inputs(stores, instance, digests, *concurrency).await;
+        let transfers = TransferPlan::of_inputs(stores, instance, digests, *concurrency).await;
         let fetched = transfers.run(|index| self.fetch(&blobs[index].1, link_owner.is_some()));
         let write = move |batch: Vec<Result<FetchedBlob, Error>>| {
             blocking(move || {

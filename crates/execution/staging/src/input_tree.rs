@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::{Invalid, OutputPath, Outputs};
 use bbb_store::Subtree;
 
@@ -39,11 +39,11 @@ impl InputTree {
     }
 
     /// Looks up a path without following symlinks.
-    pub fn at(&self, path: &OutputPath) -> Option<Entry<'_>> {
-        let mut entry = Entry::Directory(&self.0);
+    pub fn at(&self, path: &OutputPath) -> Option<SubtreeEntry<'_>> {
+        let mut entry = SubtreeEntry::Directory(&self.0);
         for segment in path.segments() {
-            let Entry::Directory(directory) = entry else { return None };
-            entry = Entry::named(directory, segment)?;
+            let SubtreeEntry::Directory(directory) = entry else { return None };
+            entry = SubtreeEntry::named(directory, segment)?;
         }
         Some(entry)
     }
@@ -60,7 +60,7 @@ impl InputTree {
         outputs: &Outputs,
     ) -> Result<Vec<OutputPath>, Invalid> {
         let mut directories = BTreeSet::new();
-        if !matches!(self.at(working_directory), Some(Entry::Directory(_))) {
+        if !matches!(self.at(working_directory), Some(SubtreeEntry::Directory(_))) {
             self.add_with_parents(&mut directories, Some(working_directory.clone())).map_err(
                 |obstacle| {
                     let what =
@@ -84,7 +84,7 @@ impl InputTree {
         let mut pending = vec![&self.0];
         while let Some(tree) = pending.pop() {
             blobs.extend(tree.directory().files.iter().map(|file| file.digest));
-            pending.extend(tree.below().map(|(_, below)| below));
+            pending.extend(tree.children().map(|(_, below)| below));
         }
         blobs.iter().fold(self.totals().bytes, |left, blob| left.saturating_sub(blob.size_bytes()))
     }
@@ -100,11 +100,13 @@ impl InputTree {
                 break;
             }
             match self.at(&path) {
-                Some(Entry::File(_)) => return Err(format!("{path}, a file of the input tree")),
-                Some(Entry::Symlink(_)) => {
+                Some(SubtreeEntry::File(_)) => {
+                    return Err(format!("{path}, a file of the input tree"));
+                }
+                Some(SubtreeEntry::Symlink(_)) => {
                     return Err(format!("{path}, a symlink of the input tree"));
                 }
-                Some(Entry::Directory(_)) | None => {}
+                Some(SubtreeEntry::Directory(_)) | None => {}
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! [`Inputs`]: the staged inputs of one action, and where each of them lies on the disk.
+//! [`StagedInputs`]: the staged inputs of one action, and where each of them lies on the disk.
 
 use std::{
     fmt,
@@ -15,7 +15,7 @@ use bbb_sandbox_api::ExecRoot;
 
 use crate::{
     error::{Error, blocking},
-    fetch::Sources,
+    fetch::BlobSources,
     layout::FileCreation,
     node::{FileState, StagedDirectory, join},
     overlay::OverlayFolders,
@@ -43,8 +43,7 @@ pub trait ActionSpace: Send + Sync + 'static {
 
 /// The staged inputs of one action. They stay in place while this value lives, so it must outlive
 /// all processes of the action.
-// RENAME: StagedInputs
-pub struct Inputs {
+pub struct StagedInputs {
     pub(crate) exec_root: ExecRoot,
     /// Declared before the leases, to be dropped before them; see [`StagedDirectory::watch`].
     pub(crate) root: Arc<StagedDirectory>,
@@ -55,27 +54,27 @@ pub struct Inputs {
     pub(crate) file_creation: FileCreation,
     /// Set if files are hard links into the store: the user that must own them.
     pub(crate) link_owner: Option<u32>,
-    pub(crate) sources: Sources,
+    pub(crate) sources: BlobSources,
     pub(crate) space: Arc<dyn ActionSpace>,
 }
 
-/// A directory among [`Inputs`].
+/// A directory among [`StagedInputs`].
 #[derive(Clone)]
 pub struct InputDirectory {
     pub(crate) node: Arc<StagedDirectory>,
     pub(crate) path: Arc<str>,
     is_in_base: bool,
-    pub(crate) inputs: Arc<Inputs>,
+    pub(crate) inputs: Arc<StagedInputs>,
 }
 
-/// A file among [`Inputs`].
+/// A file among [`StagedInputs`].
 #[derive(Clone)]
 pub struct InputFile {
     pub(crate) parent: InputDirectory,
     index: usize,
 }
 
-impl Inputs {
+impl StagedInputs {
     /// The folder or overlay that the sandbox mounts.
     pub fn exec_root(&self) -> &ExecRoot {
         &self.exec_root
@@ -191,7 +190,7 @@ fn read_error(path: &str, error: io::Error) -> Error {
     Error::fault(format!("read the staged input {path:?}"), error)
 }
 
-impl fmt::Debug for Inputs {
+impl fmt::Debug for StagedInputs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Inputs").field(&self.exec_root).finish()
     }

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::Directory;
 
 use crate::{
@@ -47,14 +47,14 @@ impl PlannedDirectory {
     fn lay_out(&self, writer: &mut TreeWriter, files: FileCreation) -> Result<(), Error> {
         let path = self.path.as_str();
         let fault = |name, error| creation_error(path, &self.node.directory, name, error);
-        for ((name, entry), origin) in Entry::all_of(&self.tree).zip(&self.origins) {
+        for ((name, entry), origin) in SubtreeEntry::all_of(&self.tree).zip(&self.origins) {
             let made = match (origin, entry) {
                 (Origin::Base, _) => Ok(()),
                 (Origin::Moved(from), _) => writer.move_in(&from.layer, &from.path, path, name),
-                (_, Entry::File(_)) if files == FileCreation::WithContent => Ok(()),
-                (_, Entry::File(_)) => writer.make_empty_file(path, name).map(drop),
-                (_, Entry::Symlink(symlink)) => writer.make_symlink(path, symlink),
-                (_, Entry::Directory(_)) => writer.make_directory(path, name),
+                (_, SubtreeEntry::File(_)) if files == FileCreation::WithContent => Ok(()),
+                (_, SubtreeEntry::File(_)) => writer.make_empty_file(path, name).map(drop),
+                (_, SubtreeEntry::Symlink(symlink)) => writer.make_symlink(path, symlink),
+                (_, SubtreeEntry::Directory(_)) => writer.make_directory(path, name),
             };
             made.map_err(|error| fault(name, error))?;
         }

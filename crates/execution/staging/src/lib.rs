@@ -41,12 +41,12 @@ mod tools;
 mod tree_writer;
 
 pub use error::Error;
-pub use fetch::Sources;
+pub use fetch::BlobSources;
 pub use input_tree::InputTree;
-pub use inputs::{ActionSpace, InputDirectory, InputFile, Inputs};
+pub use inputs::{ActionSpace, InputDirectory, InputFile, StagedInputs};
 pub use method::{StagingChoice, StagingMethod};
 pub use os::{NOATIME, open_beneath};
 pub use overlay::OverlayFolders;
-pub use pool::Budget;
-pub use staging::{Request, Staging};
+pub use pool::LayerBudget;
+pub use staging::{Staging, StagingRequest};
 pub use tree_writer::{DIRECTORY_MODE, mode};

@@ -14,7 +14,7 @@ use std::{
     path::Path,
 };
 
-use bbb_sandbox_api::Probe;
+use bbb_sandbox_api::SandboxFeatures;
 
 use crate::{os, tree_writer::TreeWriter};
 
@@ -50,7 +50,7 @@ impl StagingChoice {
         Self { best: StagingMethod::Copies, refused: Vec::new(), link_owner: None };
 
     /// Probes `folder` and combines the result with the sandbox's `probe`. Blocks briefly.
-    pub fn find(folder: &Path, probe: &Probe, allows_hard_links: bool) -> Self {
+    pub fn find(folder: &Path, probe: &SandboxFeatures, allows_hard_links: bool) -> Self {
         let mut probe = probe.clone();
         if probe.input_owner.is_ok() && !allows_hard_links {
             probe.input_owner =
@@ -65,7 +65,7 @@ impl StagingChoice {
         Self::of(&probe, reflinks)
     }
 
-    fn of(probe: &Probe, reflinks: Result<(), String>) -> Self {
+    fn of(probe: &SandboxFeatures, reflinks: Result<(), String>) -> Self {
         let overlays = match &probe.overlay_refused {
             None => Ok(()),
             Some(reason) => Err(reason.clone()),
@@ -158,13 +158,17 @@ fn try_reflink(folder: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use bbb_sandbox_api::{Actor, Capabilities, Enforced, Enforcement, Mode, Staging};
+    use bbb_sandbox_api::{Capabilities, Enforced, Enforcement, HostUser, Mode, Staging};
 
     use super::*;
 
-    fn probe(overlay: Result<(), &str>, input_owner: Result<u32, &str>, actor: Actor) -> Probe {
+    fn probe(
+        overlay: Result<(), &str>,
+        input_owner: Result<u32, &str>,
+        actor: HostUser,
+    ) -> SandboxFeatures {
         let not = Enforced::Not;
-        Probe {
+        SandboxFeatures {
             mode: Mode::Namespaces,
             capabilities: Capabilities::ALL,
             staging: if overlay.is_ok() { Staging::Overlay } else { Staging::Plain },
@@ -172,7 +176,7 @@ mod tests {
             input_owner: input_owner.map_err(str::to_owned),
             actor,
             limits: Enforcement { memory: not, processes: not, cpu: not },
-            groups: None,
+            cgroup_version: None,
             forbids_network: false,
             notes: Vec::new(),
         }
@@ -186,7 +190,7 @@ mod tests {
         input_owner: Result<u32, &str>,
     ) -> StagingChoice {
         let reflinks = if reflinks { Ok(()) } else { Err("not this file system".to_owned()) };
-        StagingChoice::of(&probe(overlay, input_owner, Actor::Unprivileged(7)), reflinks)
+        StagingChoice::of(&probe(overlay, input_owner, HostUser::Unprivileged(7)), reflinks)
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::{
 
 use bbb_digest::Digest;
 use bbb_disk::TreeWatch;
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::{Directory, FileNode, NodeProperties};
 use bbb_sync::lock;
 
@@ -23,7 +23,7 @@ pub(crate) struct StagedDirectory {
     /// In the order of `directory.directories`.
     pub(crate) below: Vec<Arc<StagedDirectory>>,
     /// For a directory that a delta merges with the base: whether the base provides each entry, in
-    /// the order of [`Entry::all_of`].
+    /// the order of [`SubtreeEntry::all_of`].
     pub(crate) from_base: Option<Vec<bool>>,
     /// Set once all files at and below it are known to be written.
     pub(crate) is_complete: AtomicBool,
@@ -113,11 +113,11 @@ impl ContentKey {
         Self::File { digest, is_executable, properties }
     }
 
-    pub(crate) fn of_entry(entry: Entry<'_>) -> Option<Self> {
+    pub(crate) fn of_entry(entry: SubtreeEntry<'_>) -> Option<Self> {
         match entry {
-            Entry::File(file) => Some(Self::of_file(file)),
-            Entry::Symlink(_) => None,
-            Entry::Directory(tree) => Some(Self::Directory(tree.digest())),
+            SubtreeEntry::File(file) => Some(Self::of_file(file)),
+            SubtreeEntry::Symlink(_) => None,
+            SubtreeEntry::Directory(tree) => Some(Self::Directory(tree.digest())),
         }
     }
 }

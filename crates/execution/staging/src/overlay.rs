@@ -11,7 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::{NodeProperties, OutputPath};
 use bbb_sandbox_api::ExecRoot;
 use bbb_store::Subtree;
@@ -40,7 +40,7 @@ pub(crate) struct Overlay<'a> {
     pub(crate) layers: Vec<PathBuf>,
     /// The directories that exist in both delta and base, parents first.
     pub(crate) merged: Vec<&'a PlannedDirectory>,
-    /// See [`Request`](crate::Request).
+    /// See [`StagingRequest`](crate::StagingRequest).
     pub(crate) directories: &'a [OutputPath],
     pub(crate) outputs: &'a [OutputPath],
 }
@@ -63,7 +63,7 @@ impl Overlay<'_> {
         let changed = self.merged.iter().filter(|merged| merged.has_other_names);
         let paths: BTreeSet<_> = changed.flat_map(|merged| ancestors(&merged.path)).collect();
         for merged in self.merged.iter().filter(|merged| paths.contains(&*merged.path)) {
-            for (name, _) in Entry::all_of(&merged.tree) {
+            for (name, _) in SubtreeEntry::all_of(&merged.tree) {
                 if paths.contains(&*join(&merged.path, name)) {
                     writer.make_directory(&merged.path, name)?;
                 } else {

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::FileName;
 use bbb_store::Subtree;
 
@@ -26,7 +26,7 @@ pub(crate) struct PlannedDirectory {
     pub(crate) path: String,
     pub(crate) tree: Arc<Subtree>,
     pub(crate) node: Arc<StagedDirectory>,
-    /// In the order of [`Entry::all_of`].
+    /// In the order of [`SubtreeEntry::all_of`].
     pub(crate) origins: Vec<Origin>,
     pub(crate) whiteouts: Vec<FileName>,
     /// Whether it has other names than the base's directory that it merges with.
@@ -47,7 +47,8 @@ pub(crate) struct Location {
 }
 
 /// Takes a staged copy of an entry from an idle layer, if one has it.
-pub(crate) type TakeSpare<'a> = &'a mut dyn FnMut(Entry<'_>) -> Option<(MovableEntry, Location)>;
+pub(crate) type TakeSpare<'a> =
+    &'a mut dyn FnMut(SubtreeEntry<'_>) -> Option<(MovableEntry, Location)>;
 
 /// A planned directory whose subdirectories have no nodes yet.
 struct Draft<'a> {
@@ -102,7 +103,7 @@ impl<'a> Draft<'a> {
         let mut drafts = Vec::new();
         let compared = self.diff.iter().flat_map(|diff| diff.entries.iter().copied());
         let compared = compared.chain(iter::repeat(BaseEntry::Unusable));
-        for ((name, entry), in_base) in Entry::all_of(self.tree).zip(compared) {
+        for ((name, entry), in_base) in SubtreeEntry::all_of(self.tree).zip(compared) {
             let mut origin = match in_base {
                 BaseEntry::Unusable | BaseEntry::OtherDirectory(_) => Origin::Created,
                 _ => Origin::Base,
@@ -120,9 +121,9 @@ impl<'a> Draft<'a> {
                 (_, _, Some(MovableEntry::Directory(node))) => self.below.push(Some(node)),
                 (_, BaseEntry::SameFile(state), _) => self.files.push(Arc::clone(state)),
                 (_, BaseEntry::SameDirectory(node), _) => self.below.push(Some(Arc::clone(node))),
-                (Entry::File(_), ..) => self.files.push(Arc::default()),
-                (Entry::Symlink(_), ..) => {}
-                (Entry::Directory(tree), ..) => {
+                (SubtreeEntry::File(_), ..) => self.files.push(Arc::default()),
+                (SubtreeEntry::Symlink(_), ..) => {}
+                (SubtreeEntry::Directory(tree), ..) => {
                     let base = if let BaseEntry::OtherDirectory(base) = in_base {
                         Some(base)
                     } else {

@@ -34,8 +34,7 @@ const MAX_GARBAGE: usize = 256;
 
 /// The limits of one worker's layers.
 #[derive(Clone, Copy, Debug)]
-// RENAME: LayerBudget
-pub struct Budget {
+pub struct LayerBudget {
     /// The disk space of all layers together.
     pub disk_bytes: u64,
     /// The memory for the records of idle layers. The largest is not counted, so that any one tree can stay.
@@ -94,7 +93,7 @@ impl LayerPool {
     pub(crate) fn start(
         folder: PathBuf,
         store: Arc<dyn ExternalEntries>,
-        Budget { disk_bytes, memory_bytes }: Budget,
+        LayerBudget { disk_bytes, memory_bytes }: LayerBudget,
         tasks: &TaskGroup,
     ) -> io::Result<Arc<Self>> {
         fs::create_dir_all(&folder)?;
@@ -261,7 +260,7 @@ impl LayerLease {
         let Some(size) = self.with_record(due).flatten() else { return };
         let (pool, layer) = (Arc::downgrade(&self.pool), Arc::clone(&self.layer));
         let on_eviction = move || pool.upgrade().iter().for_each(|pool| pool.on_eviction(&layer));
-        if let Ok(space) = self.pool.store.take(size.disk_bytes, Box::new(on_eviction)).await {
+        if let Ok(space) = self.pool.store.add(size.disk_bytes, Box::new(on_eviction)).await {
             self.with_record(|record| (record.pin, record.space) = (space.pin(), Some(space)));
         }
     }

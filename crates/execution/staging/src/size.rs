@@ -2,7 +2,7 @@
 
 use std::ops::{AddAssign, SubAssign};
 
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::FileNode;
 use bbb_store::Totals;
 
@@ -37,11 +37,11 @@ impl StagingCost {
         Self::new(1, file.digest.size_bytes(), 0)
     }
 
-    pub(crate) fn of_entry(entry: Entry<'_>) -> Self {
+    pub(crate) fn of_entry(entry: SubtreeEntry<'_>) -> Self {
         match entry {
-            Entry::File(file) => Self::of_file(file),
-            Entry::Symlink(_) => Self::ONE_ENTRY,
-            Entry::Directory(tree) => Self::of_tree(tree.totals()),
+            SubtreeEntry::File(file) => Self::of_file(file),
+            SubtreeEntry::Symlink(_) => Self::ONE_ENTRY,
+            SubtreeEntry::Directory(tree) => Self::of_tree(tree.totals()),
         }
     }
 

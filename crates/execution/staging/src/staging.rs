@@ -11,17 +11,17 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     error::{Error, blocking},
-    fetch::Sources,
+    fetch::BlobSources,
     fill::UnwrittenFiles,
     input_tree::InputTree,
-    inputs::{ActionSpace, Inputs},
+    inputs::{ActionSpace, StagedInputs},
     layout::FileCreation,
     method::{StagingChoice, StagingMethod},
     node::split,
     os,
     overlay::Overlay,
     plan::Plan,
-    pool::{ActionLayers, Budget, LayerPool, WhenFull},
+    pool::{ActionLayers, LayerBudget, LayerPool, WhenFull},
     size::StagingCost,
     tools::ToolInodeCache,
     tree_writer::TreeWriter,
@@ -38,8 +38,7 @@ pub struct Staging {
 }
 
 /// A request to stage one action's inputs.
-// RENAME: StagingRequest
-pub struct Request {
+pub struct StagingRequest {
     /// The inputs.
     pub tree: InputTree,
     /// The directories that must exist; see [`InputTree::directories_to_make`].
@@ -49,10 +48,9 @@ pub struct Request {
     /// Whether it may share files with other actions, through an overlay or else hard links.
     pub may_share: bool,
     /// For lazy inputs in an overlay: selects the files to write before the command starts.
-    // RENAME: prefetch
-    pub ahead: Option<ReadSet>,
+    pub prefetch: Option<ReadSet>,
     /// Where the content comes from.
-    pub sources: Sources,
+    pub sources: BlobSources,
     /// The action's folder.
     pub space: Arc<dyn ActionSpace>,
 }
@@ -72,7 +70,7 @@ impl Staging {
         &mut self,
         folder: PathBuf,
         store: Arc<dyn ExternalEntries>,
-        budget: Budget,
+        budget: LayerBudget,
         tasks: &TaskGroup,
     ) -> io::Result<()> {
         self.pool = Some(LayerPool::start(folder, store, budget, tasks)?);
@@ -115,7 +113,7 @@ impl Staging {
     ///
     /// # Errors
     /// [`Error::Missing`] names only one of the missing blobs.
-    pub async fn stage(&self, request: Request) -> Result<(Arc<Inputs>, u64), Error> {
+    pub async fn stage(&self, request: StagingRequest) -> Result<(Arc<StagedInputs>, u64), Error> {
         match &self.pool {
             Some(pool) if request.may_share && self.can_overlay(&request.tree) => {
                 stage_overlay(pool, Arc::new(request)).await
@@ -131,11 +129,11 @@ impl Staging {
 }
 
 async fn stage_plain(
-    request: Request,
+    request: StagingRequest,
     link_owner: Option<u32>,
     tools: Option<&Arc<ToolInodeCache>>,
-) -> Result<(Arc<Inputs>, u64), Error> {
-    let Request { tree, directories, mut sources, space, .. } = request;
+) -> Result<(Arc<StagedInputs>, u64), Error> {
+    let StagingRequest { tree, directories, mut sources, space, .. } = request;
     sources.files.take_if(|_| link_owner.is_none());
     let is_finished_late = link_owner.is_some()
         || tools.is_some()
@@ -152,7 +150,7 @@ async fn stage_plain(
         if !is_finished_late {
             plan.finish_directories(&mut writer)?;
         }
-        let inputs = Arc::new(Inputs {
+        let inputs = Arc::new(StagedInputs {
             root: Arc::clone(plan.root()),
             top: folder.as_path().into(),
             exec_root: ExecRoot::Plain(folder),
@@ -195,8 +193,8 @@ fn make_directories(
 
 async fn stage_overlay(
     pool: &Arc<LayerPool>,
-    request: Arc<Request>,
-) -> Result<(Arc<Inputs>, u64), Error> {
+    request: Arc<StagingRequest>,
+) -> Result<(Arc<StagedInputs>, u64), Error> {
     let deadline = Instant::now() + MAX_WAIT_FOR_SPACE;
     let (inputs, unwritten) = loop {
         let released = pool.released.notified();
@@ -220,8 +218,8 @@ async fn stage_overlay(
 
 fn prepare_overlay(
     claim: ActionLayers,
-    request: &Request,
-) -> Result<(Arc<Inputs>, UnwrittenFiles), Error> {
+    request: &StagingRequest,
+) -> Result<(Arc<StagedInputs>, UnwrittenFiles), Error> {
     let folders = request.space.make_overlay().map_err(root_error)?;
     let planned = claim.plan.iter().flat_map(|plan| &plan.directories);
     let layers = claim.delta.iter().chain([&claim.base]);
@@ -234,7 +232,7 @@ fn prepare_overlay(
     };
     // Another program may have moved the base away, which no watch reports.
     let exec_root = overlay.prepare(folders).inspect_err(|_| claim.base.retire());
-    let inputs = Arc::new(Inputs {
+    let inputs = Arc::new(StagedInputs {
         exec_root: exec_root.map_err(root_error)?,
         root: claim.root,
         top: Arc::clone(&claim.delta.as_ref().unwrap_or(&claim.base).layer.path),
@@ -245,7 +243,7 @@ fn prepare_overlay(
         sources: request.sources.clone(),
         space: Arc::clone(&request.space),
     });
-    let unwritten = inputs.unwritten(request.ahead.as_ref());
+    let unwritten = inputs.unwritten(request.prefetch.as_ref());
     Ok((inputs, unwritten))
 }
 

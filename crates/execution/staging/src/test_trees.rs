@@ -13,7 +13,7 @@ use bbb_reapi::{
     Directory, DirectoryNode, FileName, FileNode, NodeProperties, SymlinkNode, ToProto as _,
 };
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, Result, Source, Subtree, TreeCache, Trees, Wanted,
+    Blob, Cas, Content, Encoding, Error, ReadOptions, Result, Source, Subtree, TreeCache, Trees,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -96,7 +96,7 @@ struct Messages(Mutex<HashMap<Digest, Bytes>>);
 
 #[async_trait]
 impl Cas for Messages {
-    async fn get(&self, digest: Digest, _: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
         let found = self.0.lock().unwrap().get(&digest).cloned();
         let content = Content::Bytes(found.ok_or(Error::Missing(digest))?);
         Ok(Blob { size_bytes: digest.size_bytes(), encoding: Encoding::Identity, content })

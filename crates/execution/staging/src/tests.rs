@@ -6,14 +6,14 @@ mod tools;
 
 use std::{fs, os::unix::fs::MetadataExt as _, pin::pin};
 
-use bbb_reads::{Marks, ReadSet};
+use bbb_reads::{AccessMarks, ReadSet};
 use proptest::{
     collection::{btree_map, vec},
     prelude::*,
 };
 
 use self::fixture::{Fixture, host_path, layers, shown, until};
-use crate::{Error, Inputs, Request, test_trees::NodeSpec};
+use crate::{Error, StagedInputs, StagingRequest, test_trees::NodeSpec};
 
 /// A directory of `count` different files.
 fn package(of: &str, count: usize) -> NodeSpec {
@@ -31,11 +31,11 @@ fn compile(source: &str) -> NodeSpec {
 }
 
 /// Keeps the inode of an input from being used for another file, so that its number identifies it.
-fn open(inputs: &Inputs, path: &str) -> fs::File {
+fn open(inputs: &StagedInputs, path: &str) -> fs::File {
     fs::File::open(host_path(inputs, path)).unwrap()
 }
 
-fn is_same(file: &fs::File, inputs: &Inputs, path: &str) -> bool {
+fn is_same(file: &fs::File, inputs: &StagedInputs, path: &str) -> bool {
     file.metadata().unwrap().ino() == open(inputs, path).metadata().unwrap().ino()
 }
 
@@ -134,8 +134,8 @@ async fn staging_can_be_cancelled_at_any_step() {
 async fn a_lazy_action_writes_only_what_it_needs_and_the_next_one_the_rest() {
     let fixture = Fixture::new(1 << 30);
     let mut ahead = ReadSet::default();
-    ahead.add(["sdk", "f0"], Marks::NONE);
-    let request = Request { ahead: Some(ahead), ..fixture.request(&compile("")).await };
+    ahead.add(["sdk", "f0"], AccessMarks::NONE);
+    let request = StagingRequest { prefetch: Some(ahead), ..fixture.request(&compile("")).await };
     let (lazy, _) = fixture.staging.stage(request).await.unwrap();
     let sdk = lazy.root().directory(0);
     sdk.file(1).fetch().await.unwrap();

@@ -22,7 +22,7 @@ use bbb_sync::lock;
 use crate::{
     error::{Error, blocking},
     fill::UnwrittenFiles,
-    inputs::{InputFile, Inputs},
+    inputs::{InputFile, StagedInputs},
 };
 
 /// One page on Apple silicon, which no program is below. Bazel marks all inputs as executable, and most are smaller.
@@ -42,7 +42,7 @@ pub(crate) struct ToolInodeCache {
 struct Spare {
     path: PathBuf,
     /// The action that has it, or had it last.
-    borrower: Weak<Inputs>,
+    borrower: Weak<StagedInputs>,
     space: ExternalEntry,
 }
 
@@ -53,10 +53,10 @@ impl ToolInodeCache {
         Ok(Arc::new(Self { folder, store, next_name: 0.into(), spares: Mutex::default() }))
     }
 
-    /// Like [`Inputs::fill`], but links idle spares first, and makes spares of the tools that it had to write.
+    /// Like [`StagedInputs::fill`], but links idle spares first, and makes spares of the tools that it had to write.
     pub(crate) async fn fill(
         self: &Arc<Self>,
-        inputs: &Inputs,
+        inputs: &StagedInputs,
         unwritten: UnwrittenFiles,
     ) -> Result<u64, Error> {
         let tools = Arc::clone(self);
@@ -103,7 +103,7 @@ impl ToolInodeCache {
             move || tools.upgrade().iter().for_each(|tools| tools.remove(&key, &path))
         };
         let Ok(space) =
-            self.store.take(file.declared().digest.size_bytes(), Box::new(on_eviction)).await
+            self.store.add(file.declared().digest.size_bytes(), Box::new(on_eviction)).await
         else {
             return Ok(());
         };

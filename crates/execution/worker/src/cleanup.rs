@@ -1,4 +1,4 @@
-//! Gives `Local` a folder for each action, and cleans it up in the background after the last
+//! Gives `LocalExecutor` a folder for each action, and cleans it up in the background after the last
 //! reference is dropped.
 //!
 //! The number of folders in use or awaiting cleanup is bounded; below that bound, cleanup never
@@ -38,7 +38,7 @@ use tokio::sync::mpsc;
 use crate::{
     block_groups::spread_subdirectories,
     error::Error,
-    executor::Report,
+    executor::TaskReporter,
     folder_parts::{FolderPart, FolderParts, reset},
     scratch::SpaceClaim,
 };
@@ -111,7 +111,7 @@ pub(crate) struct ActionFolder {
     /// The folder's space in the store.
     claim: Arc<SpaceClaim>,
     /// Holds the action's slot while any remaining work still references the folder.
-    report: Report,
+    report: TaskReporter,
 }
 
 impl Cleaner {
@@ -171,7 +171,11 @@ impl Cleaner {
     ///
     /// # Errors
     /// If the worker is shutting down.
-    pub(crate) async fn folder(&self, name: &str, report: &Report) -> Result<ActionFolder, Error> {
+    pub(crate) async fn folder(
+        &self,
+        name: &str,
+        report: &TaskReporter,
+    ) -> Result<ActionFolder, Error> {
         let cleanup_permit = self.queue.clone().reserve_owned().await;
         let cleanup_permit =
             cleanup_permit.map_err(|error| Error::fault("create a folder", error))?;

@@ -8,7 +8,7 @@
 //!   symlink that dangles or leaves the input root is accepted unchecked.
 //! - Symlinks among an output's parents are followed as long as they stay inside the root.
 //!
-//! The exec root is only read through [`View`], whose calls do blocking I/O.
+//! The exec root is only read through [`ExecRootView`], whose calls do blocking I/O.
 
 use std::{
     ffi::OsStr,
@@ -17,9 +17,9 @@ use std::{
 };
 
 use bbb_digest::Digest;
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::{FileName, NodeProperties, Output, OutputPath, Outputs};
-use bbb_sandbox_api::{ExecRoot, FileKind, Origin, View, ViewEntry};
+use bbb_sandbox_api::{ExecRoot, ExecRootEntry, ExecRootView, FileKind, Origin};
 
 use crate::{error::Error, load::LoadedAction};
 
@@ -44,7 +44,7 @@ const MAX_PATH_LEN: usize = 4096;
 pub(crate) struct OutputContext<'a> {
     pub(crate) loaded: &'a LoadedAction,
     pub(crate) root: &'a ExecRoot,
-    pub(crate) view: View,
+    pub(crate) view: ExecRootView,
     /// The path at which the command saw the exec root.
     pub(crate) mount_point: &'a Path,
 }
@@ -140,7 +140,7 @@ impl OutputScan {
         &mut self,
         path: &str,
         declared: DeclaredKind,
-        entry: &ViewEntry,
+        entry: &ExecRootEntry,
         kind: Option<&FileKind>,
     ) {
         let is_link = matches!(entry.kind, FileKind::Link(_));
@@ -158,7 +158,7 @@ impl OutputScan {
         &mut self,
         context: &OutputContext<'_>,
         at: &Path,
-        entry: &ViewEntry,
+        entry: &ExecRootEntry,
         depth: usize,
     ) -> Result<Option<OutputNode>, Error> {
         self.nodes += 1;
@@ -279,7 +279,7 @@ fn unreadable(error: bbb_sandbox_api::ViewError) -> Error {
     Error::fault("scan the outputs", error)
 }
 
-fn properties(loaded: &LoadedAction, entry: &ViewEntry) -> NodeProperties {
+fn properties(loaded: &LoadedAction, entry: &ExecRootEntry) -> NodeProperties {
     let command = &loaded.command;
     let is_link = matches!(entry.kind, FileKind::Link(_));
     let mtime = entry.modified.max(SystemTime::UNIX_EPOCH);
@@ -290,7 +290,7 @@ fn properties(loaded: &LoadedAction, entry: &ViewEntry) -> NodeProperties {
 }
 
 /// Classifies an output file. A file from a lower overlay layer is an unmodified input.
-fn output_file(context: &OutputContext<'_>, entry: &ViewEntry) -> OutputFile {
+fn output_file(context: &OutputContext<'_>, entry: &ExecRootEntry) -> OutputFile {
     let path = entry.origin.path();
     match unchanged(context, &entry.origin) {
         Some(digest) => OutputFile::Unchanged(digest),
@@ -305,7 +305,7 @@ fn unchanged(context: &OutputContext<'_>, origin: &Origin) -> Option<Digest> {
     let inside = lowers.iter().find_map(|lower| path.strip_prefix(lower).ok())?;
     let inside = OutputPath::new(inside.to_str()?).ok()?;
     match context.loaded.inputs.at(&inside) {
-        Some(Entry::File(file)) => Some(file.digest),
+        Some(SubtreeEntry::File(file)) => Some(file.digest),
         _ => None,
     }
 }

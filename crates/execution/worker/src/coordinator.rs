@@ -1,4 +1,4 @@
-//! [`LeaseHolder`]: a worker's interface to the node through which it gets leases and stores blobs, results and logs. That is the worker's own node, or the node that an external worker has dialled. The worker reports facts about an execution, and the coordinator decides where the result is cached.
+//! [`Coordinator`]: a worker's interface to the node through which it gets leases and stores blobs, results and logs. That is the worker's own node, or the node that an external worker has dialled. The worker reports facts about an execution, and the coordinator decides where the result is cached.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -12,8 +12,7 @@ use crate::error::Error;
 
 /// The node through which a worker gets its leases and stores its results.
 #[async_trait]
-// RENAME: Coordinator
-pub trait LeaseHolder: Send + Sync + fmt::Debug + 'static {
+pub trait Coordinator: Send + Sync + fmt::Debug + 'static {
     /// The stores in which `task` finds its inputs and puts its outputs. A worker uses only their blobs and trees.
     fn stores(&self, task: &Task) -> Stores;
 
@@ -30,11 +29,14 @@ pub trait LeaseHolder: Send + Sync + fmt::Debug + 'static {
     ///
     /// # Errors
     /// If the outputs are lost.
-    async fn record(&self, execution: FinishedRun<'_>, outputs: Outputs) -> Result<(), Error>;
+    async fn record(
+        &self,
+        execution: FinishedExecution<'_>,
+        outputs: UploadState,
+    ) -> Result<(), Error>;
 
     /// Whether `tool` is banned as a persistent worker for clients with `scope`, which is empty for none.
-    // RENAME: is_tool_banned
-    async fn is_cold(&self, tool: &str, scope: &str) -> bool;
+    async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool;
 
     /// Lets clients read these files, stdout and stderr, while they grow.
     fn begin_logs(&self, task: &Task, files: [PathBuf; 2]) -> Option<Box<dyn LiveLogs>>;
@@ -48,30 +50,27 @@ pub trait LiveLogs: Send {
 
 /// An execution with its result.
 #[derive(Clone, Copy, Debug)]
-// RENAME: FinishedExecution
-pub struct FinishedRun<'a> {
+pub struct FinishedExecution<'a> {
     /// The executed task.
     pub task: &'a Task,
     /// The conditions of the execution.
-    pub facts: &'a RunFacts,
+    pub facts: &'a ExecutionFacts,
     /// The result.
     pub result: &'a ActionResult,
 }
 
 /// The upload state of a result's outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: UploadState
-pub enum Outputs {
+pub enum UploadState {
     /// The outputs are durable.
     Stored,
-    /// The outputs are being written; see [`LeaseHolder::records_with_outputs`].
+    /// The outputs are being written; see [`Coordinator::records_with_outputs`].
     InFlight,
 }
 
 /// The conditions of an execution that decide whether and where its result is cached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME: ExecutionFacts
-pub struct RunFacts {
+pub struct ExecutionFacts {
     /// Whether the command passed undisturbed, and its action allows caching.
     pub is_cacheable: bool,
     /// Whether the command could reach the host's network.
@@ -81,12 +80,12 @@ pub struct RunFacts {
     /// Whether the action's digest covers every influence that a client has on the execution.
     pub is_hermetic: bool,
     /// Set if a persistent worker ran the action.
-    pub warm: Option<WarmRun>,
+    pub warm: Option<PersistentExecution>,
     /// The command's read set, if a member's sandbox has recorded it.
     pub recording: Option<Arc<Recording>>,
 }
 
-impl RunFacts {
+impl ExecutionFacts {
     /// The fingerprint by which other actions may reuse the result; empty if they may not.
     pub(crate) fn reuse_fingerprint(&self) -> &[u8] {
         let recording = self.recording.as_ref().filter(|_| self.is_cacheable && self.is_hermetic);
@@ -96,8 +95,7 @@ impl RunFacts {
 
 /// How a persistent worker ran an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: PersistentExecution
-pub struct WarmRun {
+pub struct PersistentExecution {
     /// Names the tool on all nodes: a hash of its instance, files, start arguments and image.
     pub tool: String,
     /// Whether the process had answered a request before.

@@ -1,4 +1,4 @@
-//! The interface between the worker loop (`slots`) and the code that runs one task: the loop calls an [`Executor`], which reports progress and waits for its slot through a [`Report`].
+//! The interface between the worker loop (`slots`) and the code that runs one task: the loop calls an [`Executor`], which reports progress and waits for its slot through a [`TaskReporter`].
 
 use std::{fmt, future, sync::Arc};
 
@@ -15,7 +15,7 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
     ///
     /// Dropping the future kills the task's processes and releases its folder. A clone of `report`
     /// stays alive until that is done.
-    async fn execute(&self, task: Task, report: Report) -> Outcome;
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome;
 
     /// Fetches what a task needs into this machine's caches, without running it. Failures are only logged.
     async fn warm(&self, _task: Task) {}
@@ -26,8 +26,7 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
 /// A task counts as ended only when all clones are dropped. Work that outlives the future of
 /// [`Executor::execute`], such as killing processes, must hold a clone.
 #[derive(Clone)]
-// RENAME: TaskReporter
-pub struct Report {
+pub struct TaskReporter {
     notify: Arc<dyn Fn(TaskUpdate) + Send + Sync>,
     has_slot: Option<watch::Receiver<bool>>,
 }
@@ -49,7 +48,7 @@ pub enum TaskUpdate {
     Ready,
 }
 
-impl Report {
+impl TaskReporter {
     /// Reports progress to `notify`, which must not block. The task never waits for a slot.
     pub fn to(notify: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         let notify = move |update| match update {
@@ -118,7 +117,7 @@ impl Report {
     }
 }
 
-impl fmt::Debug for Report {
+impl fmt::Debug for TaskReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Report")
     }

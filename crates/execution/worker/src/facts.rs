@@ -1,25 +1,25 @@
-//! Derives the [`RunFacts`] of a finished command, such as whether it is cacheable and hermetic. The coordinator uses them to decide whether, and in which scope, to cache the result.
+//! Derives the [`ExecutionFacts`] of a finished command, such as whether it is cacheable and hermetic. The coordinator uses them to decide whether, and in which scope, to cache the result.
 
 use bbb_reapi::{proto::rpc, status::Code};
 use bbb_sandbox_api::Capabilities;
 
-use crate::{coordinator::RunFacts, run::Ran, settings::Settings};
+use crate::{coordinator::ExecutionFacts, run::FinishedCommand, settings::Settings};
 
-impl Ran {
+impl FinishedCommand {
     /// The facts of this execution, whose response has `status`.
     pub(crate) fn facts(
         &self,
         status: &rpc::Status,
         settings: &Settings,
         sandbox: Capabilities,
-    ) -> RunFacts {
+    ) -> ExecutionFacts {
         let loaded = &self.prepared.loaded;
         let options = &loaded.options;
         let has_succeeded = status.code == Code::Ok as i32 && self.exit.status.code() == 0;
         let had_network = !sandbox.isolates_network || loaded.gets_network(settings.network);
         // An image tag can move, so it does not identify the image.
         let has_tag = options.image.as_ref().is_some_and(|image| !image.contains("@sha256:"));
-        RunFacts {
+        ExecutionFacts {
             // A script can ignore that its memory limit killed a child, and another execution may not lose that child.
             is_cacheable: has_succeeded && !self.exit.out_of_memory && !loaded.action.do_not_cache,
             had_network,
@@ -27,7 +27,7 @@ impl Ran {
             is_hermetic: sandbox.isolates_files
                 && !had_network
                 && !has_tag
-                && !options.uses_equipment()
+                && !options.uses_devices_or_resources()
                 && !options.uses_docker_or_secrets()
                 && self.prepared.cache.is_none()
                 && self.warm.is_none(),

@@ -3,15 +3,15 @@
 use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bbb_reads::{Entry, Marks, ReadSet, Recording};
+use bbb_reads::{AccessMarks, ReadSet, Recording, SubtreeEntry};
 use bbb_sandbox_api::{ExecRoot, TopLayer};
-use bbb_staging::Inputs;
+use bbb_staging::StagedInputs;
 
 use crate::{
     error::{Error, blocking, within},
     load::LoadedAction,
-    prepared::Prepared,
-    run::{Ran, Runner},
+    prepared::PreparedAction,
+    run::{FinishedCommand, Runner},
     settings::Settings,
 };
 
@@ -23,17 +23,15 @@ const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(10);
 #[async_trait]
 pub trait InputLayer: TopLayer + fmt::Debug {
     /// Serves reads of lazy inputs while the command runs. Returns only if that fails.
-    // RENAME: serve_reads
-    async fn answer_reads(&self, inputs: &Arc<Inputs>) -> bbb_staging::Error;
+    async fn serve_reads(&self, inputs: &Arc<StagedInputs>) -> bbb_staging::Error;
 
     /// Returns the observed reads. Called once, after all processes of the command have ended.
-    fn finish(&self) -> Observed;
+    fn finish(&self) -> ObservedReads;
 }
 
 /// The reads that an [`InputLayer`] has observed.
 #[derive(Debug)]
-// RENAME: ObservedReads
-pub struct Observed {
+pub struct ObservedReads {
     /// All paths that the command has looked at.
     pub reads: ReadSet,
     /// How long its reads have waited, in sum.
@@ -43,9 +41,9 @@ pub struct Observed {
 impl LoadedAction {
     /// Adds the paths that the worker looks at outside the sandbox: the working directory, the outputs and their parents.
     pub fn add_own_reads(&self, reads: &mut ReadSet) {
-        reads.add(self.command.working_directory.segments(), Marks::NONE);
+        reads.add(self.command.working_directory.segments(), AccessMarks::NONE);
         for output in self.command.outputs.iter() {
-            reads.add(output.path.segments(), Marks::OUTPUT);
+            reads.add(output.path.segments(), AccessMarks::OUTPUT);
         }
     }
 
@@ -60,7 +58,7 @@ impl LoadedAction {
                 !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
             }
         };
-        outputs().any(|path| matches!(self.inputs.at(path), Some(Entry::Symlink(_))))
+        outputs().any(|path| matches!(self.inputs.at(path), Some(SubtreeEntry::Symlink(_))))
             || self.directories.iter().chain(outputs()).any(|path| is_linked(path.as_str()))
     }
 }
@@ -68,19 +66,19 @@ impl LoadedAction {
 /// Runs the command, and answers its reads meanwhile if it has a layer.
 pub(crate) async fn run(
     runner: &impl Runner,
-    prepared: Prepared,
+    prepared: PreparedAction,
     settings: &Settings,
-) -> Result<Ran, Error> {
+) -> Result<FinishedCommand, Error> {
     let Some(layer) = prepared.input_layer.clone() else { return runner.run(prepared).await };
     let loaded = Arc::clone(&prepared.loaded);
     let inputs = Arc::clone(&prepared.inputs);
     // A command that could not read an input may still exit with 0. Dropping its future kills it.
     let mut ran = tokio::select! {
         biased;
-        failure = layer.answer_reads(&inputs) => return Err(loaded.staging_error(failure).await),
+        failure = layer.serve_reads(&inputs) => return Err(loaded.staging_error(failure).await),
         ran = runner.run(prepared) => ran?,
     };
-    let Observed { reads, waited } = layer.finish();
+    let ObservedReads { reads, waited } = layer.finish();
     if (ran.exit.timed_out || ran.exit.status.code() != 0) && waited > NEGLIGIBLE_WAIT {
         let how = if ran.exit.timed_out { "timed out" } else { "failed" };
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
@@ -97,7 +95,7 @@ pub(crate) async fn run(
     Ok(ran)
 }
 
-impl Ran {
+impl FinishedCommand {
     /// Turns a failed execution into a retryable error, so that the next attempt has no layer. A command that had the network
     /// must not run twice, and only gets `why` in its message.
     pub(crate) fn retry_without_layer(

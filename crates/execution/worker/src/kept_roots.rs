@@ -15,14 +15,14 @@ use std::{
 
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
-use bbb_sandbox_api::{ExecRoot, FileKind, Origin, View, remove_tree};
+use bbb_sandbox_api::{ExecRoot, ExecRootView, FileKind, Origin, remove_tree};
 use bbb_store::Error as Storage;
 use bbb_sync::with_causes;
 
 use crate::{
     error::{Error, blocking},
     folder_parts::FolderPart,
-    run::Ran,
+    run::FinishedCommand,
     scratch::measure_unshared,
 };
 
@@ -85,15 +85,12 @@ impl KeptRoots {
             measure_unshared(&from).map_err(|error| Error::fault("measure an exec root", error))
         })
         .await?;
-        let external_entry = match self
-            .external_entries
-            .take(usage.bytes, self.on_eviction(path.to_owned()))
-            .await
-        {
-            Ok(external_entry) => external_entry,
-            Err(Storage::Full { .. }) => return Ok(None),
-            Err(error) => return Err(Error::storage("reserve space for an exec root", error)),
-        };
+        let external_entry =
+            match self.external_entries.add(usage.bytes, self.on_eviction(path.to_owned())).await {
+                Ok(external_entry) => external_entry,
+                Err(Storage::Full { .. }) => return Ok(None),
+                Err(error) => return Err(Error::storage("reserve space for an exec root", error)),
+            };
         let pin = external_entry.pin();
         if pin.is_some() {
             let before = self.all().insert(path.to_owned(), external_entry);
@@ -126,7 +123,7 @@ async fn remove_root(path: PathBuf) -> Result<(), Error> {
     .await
 }
 
-impl Ran {
+impl FinishedCommand {
     /// Keeps the action's folder. Returns its path after the action has fully ended, or `None` if
     /// the store is full.
     pub(crate) async fn keep(
@@ -135,7 +132,7 @@ impl Ran {
     ) -> Result<Option<PathBuf>, Error> {
         let folder = Arc::clone(&self.prepared.folder);
         if let root @ ExecRoot::Overlay { .. } = &self.prepared.root {
-            let view = View::new(root, &self.mount_point);
+            let view = ExecRootView::new(root, &self.mount_point);
             let folder = Arc::clone(&folder);
             blocking("keep the exec root", move || {
                 let to = folder.part(FolderPart::Root);
@@ -164,7 +161,7 @@ impl Ran {
 }
 
 /// Recreates the merged view in `to`. Blocks.
-fn merge_layers(view: &View, to: &Path) -> io::Result<()> {
+fn merge_layers(view: &ExecRootView, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     let mut modes = Vec::new();
     let mut pending = vec![PathBuf::new()];

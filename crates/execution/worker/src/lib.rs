@@ -1,10 +1,10 @@
 //! Fetches an action's inputs, runs it and stores its outputs.
 //!
-//! [`Slots`] receives tasks and passes them to an [`Executor`]; [`Local`] is the executor for this
+//! [`Slots`] receives tasks and passes them to an [`Executor`]; [`LocalExecutor`] is the executor for this
 //! machine. Each stage of a task is a type that the next stage consumes: [`LoadedAction`] (`load`),
-//! [`Prepared`] (from a [`Stager`]), [`Ran`] (from a [`Runner`]) and `Outcome` (`collect`, `upload`,
-//! `outcome`). Another way to stage or run is a wrapper with the same trait; see [`Local::wrap`].
-//! Blobs, results and logs go through a [`LeaseHolder`].
+//! [`PreparedAction`] (from a [`Stager`]), [`FinishedCommand`] (from a [`Runner`]) and `Outcome` (`collect`, `upload`,
+//! `outcome`). Another way to stage or run is a wrapper with the same trait; see [`LocalExecutor::wrap`].
+//! Blobs, results and logs go through a [`Coordinator`].
 //!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
@@ -54,21 +54,23 @@ mod usage;
 mod whole_root;
 
 pub use bbb_staging::{StagingChoice, StagingMethod};
-pub use coordinator::{FinishedRun, LeaseHolder, LiveLogs, Outputs, RunFacts, WarmRun};
+pub use coordinator::{
+    Coordinator, ExecutionFacts, FinishedExecution, LiveLogs, PersistentExecution, UploadState,
+};
 pub use error::Error;
-pub use executor::{Executor, Report, TaskUpdate};
+pub use executor::{Executor, TaskReporter, TaskUpdate};
 pub use host_tools::host_tools;
 pub use image::StagedImage;
 pub use inheritance::stop_inheritance;
-pub use input_layer::{InputLayer, Observed};
+pub use input_layer::{InputLayer, ObservedReads};
 pub use load::LoadedAction;
-pub use local::Local;
-pub use member::{BackgroundHistory, Member, ResultWriter, ToolChecks};
+pub use local::LocalExecutor;
+pub use member::{BackgroundHistory, NodeCoordinator, ResultWriter, ToolChecks};
 pub use persistent::{
-    NoResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
+    MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };
-pub use prepared::Prepared;
-pub use run::{Ran, Runner, SandboxRunner};
-pub use settings::{Keep, Settings};
+pub use prepared::PreparedAction;
+pub use run::{FinishedCommand, Runner, SandboxRunner};
+pub use settings::{KeepExecRoots, Settings};
 pub use slots::{Attach, MAX_SLOTS_PER_CORE, Slots, default_prefetch};
 pub use stage::{InputStager, Stager};

@@ -10,7 +10,7 @@ use bbb_store::Subtree;
 
 use crate::{
     error::{Error, blocking},
-    run::Ran,
+    run::FinishedCommand,
     settings::Settings,
 };
 
@@ -19,7 +19,7 @@ pub(crate) const REPEATED: &str = "ran again in a plain folder, because it made 
 const NOT_REPEATED: &str = "made a hard link to an input, which has another inode number in an \
                             overlay; if that matters, give it the platform property staging=plain";
 
-impl Ran {
+impl FinishedCommand {
     /// Whether the execution must be repeated in a plain folder. One that cannot be gets a note.
     pub(crate) async fn needs_plain_rerun(&mut self, settings: &Settings) -> Result<bool, Error> {
         let ExecRoot::Overlay { upper, .. } = self.prepared.root.clone() else { return Ok(false) };
@@ -36,7 +36,7 @@ impl Ran {
         // The scheduler allows both executions together little more than one timeout.
         let may_repeat = self.exit.usage.wall < loaded.task.submission.timeout / 2
             && !loaded.gets_network(settings.network)
-            && !loaded.options.uses_equipment();
+            && !loaded.options.uses_devices_or_resources();
         if !may_repeat {
             self.prepared.notes.push(NOT_REPEATED.to_owned());
         }

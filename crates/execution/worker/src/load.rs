@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bbb_digest::Digest;
-use bbb_platform::{CONTAINERS, Options, ignored, is_provided, names::IMAGE};
-use bbb_reads::{CommandKey, History};
+use bbb_platform::{ActionOptions, CONTAINERS, ignored, is_provided, names::IMAGE};
+use bbb_reads::{CommandKey, ReadSetHistory};
 use bbb_reapi::{Action, Command, OutputPath, Properties};
 use bbb_scheduler::{Platform, Task};
 use bbb_staging::InputTree;
@@ -27,7 +27,7 @@ pub struct LoadedAction {
     /// The arguments, environment and declared outputs.
     pub command: Command,
     /// What the platform properties ask for.
-    pub options: Options,
+    pub options: ActionOptions,
     /// Whether the action names an image that this worker offers as its own tools.
     pub is_image_provided: bool,
     /// The properties that have no effect, and that this worker does not offer either.
@@ -125,9 +125,9 @@ impl LoadedAction {
     }
 
     /// The recorded read sets of the action's command in `scope`.
-    pub fn history<'a>(&'a self, scope: Option<&'a str>) -> History<'a> {
+    pub fn history<'a>(&'a self, scope: Option<&'a str>) -> ReadSetHistory<'a> {
         let function = self.task.submission.key.action.function();
-        History { stores: &self.stores, command: self.command_key(), function, scope }
+        ReadSetHistory { stores: &self.stores, command: self.command_key(), function, scope }
     }
 
     pub(crate) fn command_key(&self) -> CommandKey {

@@ -10,16 +10,16 @@ use bbb_platform::requirement;
 use bbb_reapi::proto::reapi;
 use bbb_sandbox_api::{Capabilities, Sandbox};
 use bbb_scheduler::{Outcome, Progress, Task};
-use bbb_staging::{Budget, StagingChoice};
+use bbb_staging::{LayerBudget, StagingChoice};
 use prost::Message as _;
 
 use crate::{
     block_groups::spread_subdirectories,
     cleanup::{KEPT, TREES},
-    coordinator::LeaseHolder,
+    coordinator::Coordinator,
     devices::{DeviceGrant, Devices},
     error::{Error, within},
-    executor::{Executor, Report},
+    executor::{Executor, TaskReporter},
     free_space::DiskSample,
     input_layer,
     kept_roots::KeptRoots,
@@ -27,9 +27,9 @@ use crate::{
     load::LoadedAction,
     outcome::FinishContext,
     persistent::{PersistentRunner, PersistentWorkers},
-    prepared::Prepared,
+    prepared::PreparedAction,
     reclaim::Reclaimer,
-    run::{Ran, Runner, SandboxRunner},
+    run::{FinishedCommand, Runner, SandboxRunner},
     sandbox_cache::SandboxCaches,
     sandbox_config::{self, check_input_root},
     settings::Settings,
@@ -45,10 +45,9 @@ const STAGED_PERCENT: u64 = 70;
 const STAGED_PERCENT_OF_ONLY_STORE: u64 = 45;
 
 /// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the outputs.
-// RENAME: LocalExecutor
-pub struct Local<S = InputStager, R = PersistentRunner> {
+pub struct LocalExecutor<S = InputStager, R = PersistentRunner> {
     settings: Settings,
-    coordinator: Arc<dyn LeaseHolder>,
+    coordinator: Arc<dyn Coordinator>,
     /// What the sandbox can do.
     capabilities: Capabilities,
     reclaimer: Arc<Reclaimer>,
@@ -59,7 +58,7 @@ pub struct Local<S = InputStager, R = PersistentRunner> {
     kept_roots: Option<Arc<KeptRoots>>,
 }
 
-impl Local {
+impl LocalExecutor {
     /// Creates an executor. Cleanup runs in `tasks`, which must outlive the executor's work.
     ///
     /// # Errors
@@ -67,7 +66,7 @@ impl Local {
     /// root.
     pub fn new(
         settings: Settings,
-        coordinator: Arc<dyn LeaseHolder>,
+        coordinator: Arc<dyn Coordinator>,
         sandbox: Arc<dyn Sandbox>,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
@@ -143,7 +142,7 @@ impl Local {
         let folder = self.settings.folder.join(TREES);
         let percent =
             if self.settings.can_refetch { STAGED_PERCENT } else { STAGED_PERCENT_OF_ONLY_STORE };
-        let budget = Budget {
+        let budget = LayerBudget {
             disk_bytes: external_entries.limit_bytes() / 100 * percent,
             memory_bytes: self.settings.staged_bytes,
         };
@@ -167,8 +166,8 @@ impl Local {
         self,
         stager: impl FnOnce(InputStager) -> S,
         runner: impl FnOnce(PersistentRunner) -> R,
-    ) -> Local<S, R> {
-        Local {
+    ) -> LocalExecutor<S, R> {
+        LocalExecutor {
             settings: self.settings,
             coordinator: self.coordinator,
             capabilities: self.capabilities,
@@ -182,9 +181,9 @@ impl Local {
     }
 }
 
-impl<S: Stager, R: Runner> Local<S, R> {
+impl<S: Stager, R: Runner> LocalExecutor<S, R> {
     /// Runs a task unless an earlier attempt has cached its result. Ensures free disk space first, and frees more for the next attempt if that was not enough.
-    async fn attempt(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
+    async fn attempt(&self, task: Task, report: &TaskReporter) -> Result<Outcome, Error> {
         if let Some(outcome) = self.coordinator.earlier_outcome(&task).await {
             return Ok(outcome);
         }
@@ -205,12 +204,16 @@ impl<S: Stager, R: Runner> Local<S, R> {
     }
 
     /// Loads a task and builds its exec root.
-    async fn stage(&self, task: Task, report: &Report) -> Result<Prepared, Error> {
+    async fn stage(&self, task: Task, report: &TaskReporter) -> Result<PreparedAction, Error> {
         self.stager.stage(self.load(task).await?, report).await
     }
 
     /// Runs the command of `first` again in the same slot, without an overlay.
-    async fn rerun_without_overlay(&self, first: Ran, report: &Report) -> Result<Ran, Error> {
+    async fn rerun_without_overlay(
+        &self,
+        first: FinishedCommand,
+        report: &TaskReporter,
+    ) -> Result<FinishedCommand, Error> {
         let mut loaded = self.load(first.prepared.loaded.task.clone()).await?;
         loaded.options.plain_staging = true;
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
@@ -219,7 +222,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
     }
 
     /// Takes a task through all stages.
-    async fn run_stages(&self, task: Task, report: &Report) -> Result<Outcome, Error> {
+    async fn run_stages(&self, task: Task, report: &TaskReporter) -> Result<Outcome, Error> {
         let settings = &self.settings;
         let clock = Clock::start();
         report.progress(Progress::Fetching);
@@ -271,7 +274,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
     }
 
     /// Runs the command, with the worker's caches unless its inputs are its whole file system.
-    async fn run_command(&self, mut prepared: Prepared) -> Result<Ran, Error> {
+    async fn run_command(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let mount_point = sandbox_config::mount_point(
             &prepared,
             self.settings.input_root.as_deref(),
@@ -298,7 +301,7 @@ impl<S: Stager, R: Runner> Local<S, R> {
     }
 
     /// Fails if the command failed while the disk was almost full, because a retry may then succeed.
-    fn check_space_after_failure(&self, ran: &Ran) -> Result<(), Error> {
+    fn check_space_after_failure(&self, ran: &FinishedCommand) -> Result<(), Error> {
         if ran.exit.status.code() != 0
             && ran.excess.is_none()
             && !DiskSample::of(&self.settings.folder)?.shortfall(0).is_zero()
@@ -311,8 +314,8 @@ impl<S: Stager, R: Runner> Local<S, R> {
 }
 
 #[async_trait]
-impl<S: Stager, R: Runner> Executor for Local<S, R> {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let operation = task.operation;
         let action = task.submission.key.action;
         let outcome = self.attempt(task, &report).await.unwrap_or_else(|error| {
@@ -335,8 +338,8 @@ impl<S: Stager, R: Runner> Executor for Local<S, R> {
 
     async fn warm(&self, task: Task) {
         let action = task.submission.key.action;
-        match self.stage(task, &Report::to(drop)).await {
-            Ok(Prepared { staged, .. }) => {
+        match self.stage(task, &TaskReporter::to(drop)).await {
+            Ok(PreparedAction { staged, .. }) => {
                 tracing::info!(%action, bytes = staged.fetched_bytes, "Loaded inputs that many actions have");
             }
             Err(error) => {
@@ -346,13 +349,13 @@ impl<S: Stager, R: Runner> Executor for Local<S, R> {
     }
 }
 
-impl<S, R> fmt::Display for Local<S, R> {
+impl<S, R> fmt::Display for LocalExecutor<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "local({})", self.settings.worker)
     }
 }
 
-impl<S, R> fmt::Debug for Local<S, R> {
+impl<S, R> fmt::Debug for LocalExecutor<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Local").field("settings", &self.settings).finish_non_exhaustive()
     }

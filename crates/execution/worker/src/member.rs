@@ -1,4 +1,4 @@
-//! [`Member`]: a node in its role as coordinator. It caches the results of its own worker and of external workers, and gives them its stores and live logs.
+//! [`NodeCoordinator`]: a node in its role as coordinator. It caches the results of its own worker and of external workers, and gives them its stores and live logs.
 
 mod destination;
 mod earlier_result;
@@ -15,20 +15,19 @@ use bbb_sync::with_causes;
 
 pub use self::{destination::ResultWriter, history::BackgroundHistory};
 use crate::{
-    coordinator::{FinishedRun, LeaseHolder, LiveLogs, Outputs, WarmRun},
+    coordinator::{Coordinator, FinishedExecution, LiveLogs, PersistentExecution, UploadState},
     error::Error,
 };
 
-/// A node with its stores. It is the [`LeaseHolder`] of its own worker.
-// RENAME: NodeCoordinator
-pub struct Member {
+/// A node with its stores. It is the [`Coordinator`] of its own worker.
+pub struct NodeCoordinator {
     /// The node's name.
     pub name: String,
     /// The node's stores.
     pub instances: Arc<Instances>,
     /// Stores whose action cache writes straight to the bucket, without checking that the outputs are there.
     pub direct_results: Option<Arc<Instances>>,
-    /// The files of an instance's blobs; see [`LeaseHolder::local_files`].
+    /// The files of an instance's blobs; see [`Coordinator::local_files`].
     pub files: Option<Box<FilesOf>>,
     /// Serves the stdout and stderr of running commands.
     pub logs: Option<Arc<LocalLogs>>,
@@ -43,16 +42,19 @@ type FilesOf = dyn Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync;
 /// Compares the results of persistent workers with those of plain executions, and knows the tools that have given wrong ones.
 #[async_trait]
 pub trait ToolChecks: Send + Sync + fmt::Debug {
-    /// See [`LeaseHolder::is_cold`].
-    // RENAME: is_tool_banned
-    async fn is_cold(&self, tool: &str, scope: &str) -> bool;
+    /// See [`Coordinator::is_tool_banned`].
+    async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool;
 
     /// Receives each result of a persistent worker, also a failure. Must not block.
-    // RENAME: record_result
-    fn ran(&self, submission: &Submission, execution: &WarmRun, result: &ActionResult);
+    fn record_result(
+        &self,
+        submission: &Submission,
+        execution: &PersistentExecution,
+        result: &ActionResult,
+    );
 }
 
-impl Member {
+impl NodeCoordinator {
     /// A node with nothing but its stores.
     pub fn new(name: impl Into<String>, instances: Arc<Instances>) -> Self {
         let name = name.into();
@@ -67,15 +69,15 @@ impl Member {
         }
     }
 
-    /// [`LeaseHolder::record`] for any worker.
+    /// [`Coordinator::record`] for any worker.
     ///
     /// # Errors
     /// If the outputs are not stored.
     pub async fn record_of(
         &self,
         writer: ResultWriter<'_>,
-        execution: FinishedRun<'_>,
-        outputs: Outputs,
+        execution: FinishedExecution<'_>,
+        outputs: UploadState,
     ) -> Result<(), Error> {
         let (cached, ()) = tokio::join!(
             self.cache(writer, execution, outputs),
@@ -83,7 +85,7 @@ impl Member {
         );
         cached?;
         if let Some((checks, warm)) = self.tool_checks.as_ref().zip(execution.facts.warm.as_ref()) {
-            checks.ran(&execution.task.submission, warm, execution.result);
+            checks.record_result(&execution.task.submission, warm, execution.result);
         }
         Ok(())
     }
@@ -91,12 +93,12 @@ impl Member {
     async fn cache(
         &self,
         writer: ResultWriter<'_>,
-        execution: FinishedRun<'_>,
-        outputs: Outputs,
+        execution: FinishedExecution<'_>,
+        outputs: UploadState,
     ) -> Result<(), Error> {
         let submission = &execution.task.submission;
         if execution.facts.is_cacheable {
-            let direct = self.direct_results.as_ref().filter(|_| outputs == Outputs::InFlight);
+            let direct = self.direct_results.as_ref().filter(|_| outputs == UploadState::InFlight);
             let stores = direct.unwrap_or(&self.instances).get(&submission.key.instance);
             match stores.action_cache.put(writer.key(execution), writer.stored(execution)).await {
                 Ok(()) => {}
@@ -114,7 +116,7 @@ impl Member {
 }
 
 #[async_trait]
-impl LeaseHolder for Member {
+impl Coordinator for NodeCoordinator {
     fn stores(&self, task: &Task) -> Stores {
         self.instances.get(&task.submission.key.instance)
     }
@@ -131,14 +133,18 @@ impl LeaseHolder for Member {
         self.direct_results.is_some()
     }
 
-    async fn record(&self, execution: FinishedRun<'_>, outputs: Outputs) -> Result<(), Error> {
+    async fn record(
+        &self,
+        execution: FinishedExecution<'_>,
+        outputs: UploadState,
+    ) -> Result<(), Error> {
         let writer = ResultWriter { name: &self.name, identity: "", may_share: true };
         self.record_of(writer, execution, outputs).await
     }
 
-    async fn is_cold(&self, tool: &str, scope: &str) -> bool {
+    async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool {
         match &self.tool_checks {
-            Some(checks) => checks.is_cold(tool, scope).await,
+            Some(checks) => checks.is_tool_banned(tool, scope).await,
             None => false,
         }
     }
@@ -155,7 +161,7 @@ impl LiveLogs for ActionLogs {
     }
 }
 
-impl fmt::Debug for Member {
+impl fmt::Debug for NodeCoordinator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Member").field("name", &self.name).finish_non_exhaustive()
     }

@@ -18,7 +18,7 @@ use bbb_reapi::{
     status::{self, Code},
     to_duration, to_timestamp,
 };
-use bbb_sandbox_api::{Capabilities, ExecRoot, View, removal};
+use bbb_sandbox_api::{Capabilities, ExecRoot, ExecRootView, removal};
 use bbb_scheduler::Outcome;
 use prost::Message as _;
 use rustix::fs::OFlags;
@@ -26,11 +26,11 @@ use rustix::fs::OFlags;
 use crate::{
     cleanup::ActionFolder,
     collect::{OutputContext, OutputFile, OutputScan},
-    coordinator::{FinishedRun, LeaseHolder, LiveLogs, Outputs, RunFacts},
+    coordinator::{Coordinator, ExecutionFacts, FinishedExecution, LiveLogs, UploadState},
     error::{Error, blocking},
     folder_parts::FolderPart,
     kept_roots::KeptRoots,
-    run::{Ran, is_too_large},
+    run::{FinishedCommand, is_too_large},
     settings::Settings,
     times::{Clock, Times},
     upload::{Hashing, OutputBlobs, PartlyHashed, Upload, assemble},
@@ -50,11 +50,11 @@ struct HashedOutputs {
 #[derive(Clone, Copy)]
 pub(crate) struct FinishContext<'a> {
     pub(crate) settings: &'a Settings,
-    pub(crate) coordinator: &'a dyn LeaseHolder,
+    pub(crate) coordinator: &'a dyn Coordinator,
     pub(crate) kept_roots: Option<&'a Arc<KeptRoots>>,
 }
 
-impl Ran {
+impl FinishedCommand {
     /// Stores the outputs and, if it is cacheable, the result.
     pub(crate) async fn finish(
         self,
@@ -93,8 +93,8 @@ impl Ran {
             if refused_if_too_large(&result).is_some() {
                 store.await?;
             } else {
-                let execution = FinishedRun { task, facts, result: &result };
-                futures::try_join!(store, coordinator.record(execution, Outputs::InFlight))?;
+                let execution = FinishedExecution { task, facts, result: &result };
+                futures::try_join!(store, coordinator.record(execution, UploadState::InFlight))?;
             }
         } else {
             store.await?;
@@ -111,7 +111,7 @@ impl Ran {
         }
         if !is_direct {
             coordinator
-                .record(FinishedRun { task, facts, result: &result }, Outputs::Stored)
+                .record(FinishedExecution { task, facts, result: &result }, UploadState::Stored)
                 .await?;
         }
         let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
@@ -204,7 +204,7 @@ impl Ran {
             _ => &self.mount_point,
         };
         let root = &self.prepared.root;
-        let view = View::new(root, mount_point);
+        let view = ExecRootView::new(root, mount_point);
         OutputScan::of(&OutputContext { loaded: &self.prepared.loaded, root, view, mount_point })
     }
 
@@ -226,7 +226,12 @@ impl Ran {
     }
 
     /// The response's human-readable message, one note per line.
-    fn message(&self, scan: OutputScan, facts: &RunFacts, kept_path: Option<PathBuf>) -> String {
+    fn message(
+        &self,
+        scan: OutputScan,
+        facts: &ExecutionFacts,
+        kept_path: Option<PathBuf>,
+    ) -> String {
         let mut notes = scan.notes;
         if scan.further_notes > 0 {
             notes.push(format!("and {} more", scan.further_notes));
@@ -299,7 +304,7 @@ fn truncate_streams(folder: &ActionFolder, sandbox: Capabilities) -> Result<bool
 }
 
 fn metadata(
-    ran: &Ran,
+    ran: &FinishedCommand,
     settings: &Settings,
     clock: Clock,
     times: Times,

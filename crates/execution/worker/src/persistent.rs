@@ -24,15 +24,15 @@ use self::{
 };
 pub use self::{
     pool::PersistentWorkers,
-    protocol::{NoResponse, Protocol, WorkResponse},
+    protocol::{MalformedResponse, Protocol, WorkResponse},
     stats::PersistentStats,
 };
 use crate::{
     cleanup::Cleaner,
-    coordinator::{LeaseHolder, WarmRun},
+    coordinator::{Coordinator, PersistentExecution},
     error::{Error, blocking},
-    prepared::Prepared,
-    run::{Ran, Runner, SandboxRunner, killed},
+    prepared::PreparedAction,
+    run::{FinishedCommand, Runner, SandboxRunner, killed},
     settings::Settings,
 };
 
@@ -42,7 +42,7 @@ pub struct PersistentRunner {
     /// `None` if persistent workers are off.
     pool: Option<Arc<ProcessPool>>,
     cleaner: Arc<Cleaner>,
-    coordinator: Arc<dyn LeaseHolder>,
+    coordinator: Arc<dyn Coordinator>,
 }
 
 /// Why a persistent worker gave no result.
@@ -72,12 +72,12 @@ struct Served {
     exit: Exit,
     /// A note for the response's message.
     note: String,
-    warm: WarmRun,
+    warm: PersistentExecution,
 }
 
 #[async_trait]
 impl Runner for PersistentRunner {
-    async fn run(&self, mut prepared: Prepared) -> Result<Ran, Error> {
+    async fn run(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let has_tools = prepared.loaded.inputs.totals().has_tools;
         let Some(pool) = &self.pool else {
             prepared.persistent_worker =
@@ -103,7 +103,10 @@ impl Runner for PersistentRunner {
                     pool.put(kept);
                 }
                 prepared.set_persistent_worker_note(format!("used: {note}"));
-                Ok(Ran { warm: Some(warm), ..Ran::new(prepared, mount_point, exit) })
+                Ok(FinishedCommand {
+                    warm: Some(warm),
+                    ..FinishedCommand::new(prepared, mount_point, exit)
+                })
             }
             Err(Declined::Because(reason)) => {
                 pool.count_action(None);
@@ -120,7 +123,7 @@ impl PersistentRunner {
     pub(crate) fn start(
         plain: SandboxRunner,
         settings: &Settings,
-        coordinator: Arc<dyn LeaseHolder>,
+        coordinator: Arc<dyn Coordinator>,
         cleaner: Arc<Cleaner>,
         tasks: &TaskGroup,
     ) -> Self {
@@ -141,7 +144,7 @@ impl PersistentRunner {
         action: &PersistentAction<'_>,
     ) -> Result<(Served, Option<IdleProcess>), Declined> {
         let tool = action.key.tool();
-        if self.coordinator.is_cold(&tool, action.prepared.loaded.scope()).await {
+        if self.coordinator.is_tool_banned(&tool, action.prepared.loaded.scope()).await {
             return decline(format!("the tool {tool} is cold: its warm results are not trusted"));
         }
         let protocols = pool.protocols(&action.key, action.named_protocol)?;
@@ -208,7 +211,7 @@ impl PersistentRunner {
         is_trial: bool,
     ) -> Result<Served, Declined> {
         const WHAT: &str = "store the outputs of a persistent worker";
-        let warm = WarmRun {
+        let warm = PersistentExecution {
             tool: action.key.tool(),
             is_reused: process.answered > 0,
             follows_edit: process.changes.edited > 0,
@@ -244,7 +247,7 @@ impl PersistentRunner {
     }
 }
 
-impl Prepared {
+impl PreparedAction {
     fn set_persistent_worker_note(&mut self, text: String) {
         self.notes.push(format!("persistent worker {text}"));
         self.persistent_worker = Some(text);

@@ -1,4 +1,4 @@
-//! [`Prepared`]: an action with its staged exec root, image and devices, which a [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
+//! [`PreparedAction`]: an action with its staged exec root, image and devices, which a [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
 
 use std::{
     fmt,
@@ -8,7 +8,7 @@ use std::{
 
 use bbb_sandbox_api::{ExecRoot, ImageRoot, Sandbox, User};
 use bbb_scheduler::Staged;
-use bbb_staging::Inputs;
+use bbb_staging::StagedInputs;
 
 use crate::{
     cleanup::{ActionFolder, SharedFolder},
@@ -23,8 +23,7 @@ use crate::{
 };
 
 /// A task whose exec root is complete. Dropping it releases the action's folder.
-// RENAME: PreparedAction
-pub struct Prepared {
+pub struct PreparedAction {
     /// The action that was staged.
     pub loaded: Arc<LoadedAction>,
     /// The files that the command gets, and in which its outputs are looked for.
@@ -41,7 +40,7 @@ pub struct Prepared {
     /// Runs the command in the place of the worker's usual sandbox.
     pub sandbox: Option<Arc<dyn Sandbox>>,
     /// The staged files behind `root`.
-    pub inputs: Arc<Inputs>,
+    pub inputs: Arc<StagedInputs>,
     /// For an action with a marked tool: whether a persistent worker ran it, and why not.
     pub(crate) persistent_worker: Option<String>,
     /// Set while the command runs, if it takes counted resources.
@@ -51,11 +50,11 @@ pub struct Prepared {
     pub(crate) damage_check: DiskDamageCheck,
 }
 
-impl Prepared {
+impl PreparedAction {
     /// An action with nothing but its inputs.
     pub(crate) fn new(
         loaded: Arc<LoadedAction>,
-        inputs: Arc<Inputs>,
+        inputs: Arc<StagedInputs>,
         staged: Staged,
         folder: SharedFolder,
         damage_check: DiskDamageCheck,
@@ -145,7 +144,7 @@ impl Prepared {
     }
 }
 
-impl fmt::Debug for Prepared {
+impl fmt::Debug for PreparedAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Prepared").field("root", &self.root).finish_non_exhaustive()
     }

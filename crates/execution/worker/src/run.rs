@@ -16,16 +16,16 @@ use bbb_sandbox_api::{
     Exit, Limits, Network, Request, Sandbox, Status, Usage,
 };
 use bbb_scheduler::core::MAX_ATTEMPTS;
-use bbb_staging::Inputs;
+use bbb_staging::StagedInputs;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 
 use crate::{
-    coordinator::WarmRun,
+    coordinator::PersistentExecution,
     devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
-    prepared::Prepared,
+    prepared::PreparedAction,
     reclaim::Reclaimer,
     sandbox_cache::CacheGuard,
     sandbox_config::SandboxConfig,
@@ -42,20 +42,19 @@ pub(crate) const SANDBOX_GRACE: Duration = Duration::from_secs(60);
 pub trait Runner: Send + Sync + 'static {
     /// Runs the command of `prepared` while the task has a slot, and enforces the action's timeout.
     ///
-    /// On success the outputs are in [`Prepared::root`], and no process can still write there. Dropping the future
+    /// On success the outputs are in [`PreparedAction::root`], and no process can still write there. Dropping the future
     /// stops the command.
     ///
     /// # Errors
     /// If the command could not be run, or a fault of the machine may have changed its result. A command that fails
     /// is no error.
-    async fn run(&self, prepared: Prepared) -> Result<Ran, Error>;
+    async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error>;
 }
 
 /// A finished command.
 #[derive(Debug)]
-// RENAME: FinishedCommand
-pub struct Ran {
-    pub(crate) prepared: Prepared,
+pub struct FinishedCommand {
+    pub(crate) prepared: PreparedAction,
     /// The path at which the command saw the exec root.
     pub(crate) mount_point: PathBuf,
     pub(crate) exit: Exit,
@@ -65,14 +64,14 @@ pub struct Ran {
     /// command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
     /// Set if a persistent worker ran the command.
-    pub(crate) warm: Option<WarmRun>,
+    pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
 }
 
-impl Ran {
+impl FinishedCommand {
     /// The result of a command that saw its exec root at `mount_point`, and that the worker did not have to kill.
-    pub fn new(prepared: Prepared, mount_point: PathBuf, exit: Exit) -> Self {
+    pub fn new(prepared: PreparedAction, mount_point: PathBuf, exit: Exit) -> Self {
         Self {
             prepared,
             mount_point,
@@ -134,7 +133,7 @@ impl SandboxRunner {
 
 #[async_trait]
 impl Runner for SandboxRunner {
-    async fn run(&self, mut prepared: Prepared) -> Result<Ran, Error> {
+    async fn run(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let own_sandbox = prepared.sandbox.take();
         let sandbox = own_sandbox.as_ref().unwrap_or(&self.sandbox);
         let mut sandbox_config = self.sandbox_config(&prepared)?;
@@ -148,7 +147,7 @@ impl Runner for SandboxRunner {
         let mut request = prepared.request(sandbox_config, alive);
         request.grace = prepared.loaded.options.termination_grace.unwrap_or(request.grace);
         if mount_point == Path::new("/") {
-            request.uncovered =
+            request.skipped_mounts =
                 whole_root::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
         }
         let limit = prepared
@@ -175,14 +174,17 @@ impl Runner for SandboxRunner {
                 prepared.folder.set_reusable(is_isolated);
                 let excess = check_disk_usage(&exit, &monitored).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
-                Ok(Ran { excess, ..Ran::new(prepared, mount_point, exit) })
+                Ok(FinishedCommand { excess, ..FinishedCommand::new(prepared, mount_point, exit) })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
                 if prepared.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
             {
                 let memory_fault = Some(format!("{fault}, on the last of {MAX_ATTEMPTS} attempts"));
                 let exit = Exit::clone(exit);
-                Ok(Ran { memory_fault, ..Ran::new(prepared, mount_point, exit) })
+                Ok(FinishedCommand {
+                    memory_fault,
+                    ..FinishedCommand::new(prepared, mount_point, exit)
+                })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
                 // A command that has survived the kill of some process may have had all its effects.
@@ -202,7 +204,7 @@ impl Runner for SandboxRunner {
     }
 }
 
-impl Prepared {
+impl PreparedAction {
     fn request(
         &self,
         SandboxConfig { mount_point, limits, network, caches }: SandboxConfig,
@@ -250,7 +252,7 @@ impl Prepared {
         all_exited: oneshot::Receiver<()>,
         started: SystemTime,
         mount_point: PathBuf,
-    ) -> Result<Ran, Error> {
+    ) -> Result<FinishedCommand, Error> {
         let action = self.loaded.task.submission.key.action;
         tracing::warn!(%action, %excess, "Killing an action that writes too much; if it needs the space, raise --cache_size or free the disk");
         if !excess.is_actions_fault() {
@@ -263,7 +265,10 @@ impl Prepared {
         if tokio::time::timeout(SANDBOX_GRACE, all_exited).await.is_err() {
             return Err(Error::Late { phase: "killing the command", limit: SANDBOX_GRACE });
         }
-        Ok(Ran { excess: Some(excess), ..Ran::new(self, mount_point, killed(started)) })
+        Ok(FinishedCommand {
+            excess: Some(excess),
+            ..FinishedCommand::new(self, mount_point, killed(started))
+        })
     }
 }
 
@@ -281,7 +286,7 @@ pub(crate) fn killed(started: SystemTime) -> Exit {
 /// Held by the sandbox until all processes of the action have exited.
 struct ExecutionGuard {
     /// The inputs hold the action's folder too.
-    _inputs: Arc<Inputs>,
+    _inputs: Arc<StagedInputs>,
     _image: Option<Arc<dyn Any + Send + Sync>>,
     _devices: Option<Arc<DeviceGrant>>,
     _cache: Option<Arc<CacheGuard>>,

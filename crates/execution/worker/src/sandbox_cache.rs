@@ -146,7 +146,7 @@ impl SandboxCaches {
         };
         let entry = self
             .store
-            .take(0, Box::new(on_eviction))
+            .add(0, Box::new(on_eviction))
             .await
             .map_err(|error| Error::fault(WHAT, error))?;
         let pin = entry.pin().ok_or_else(|| Error::fault(WHAT, "the store is full"))?;

@@ -5,13 +5,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use bbb_platform::{Options, UNIQUE_EXEC_ROOT, names::INPUT_ROOT};
+use bbb_platform::{ActionOptions, UNIQUE_EXEC_ROOT, names::INPUT_ROOT};
 use bbb_sandbox_api::{
-    CacheMount, Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement, Limits, Network, Probe,
-    Sandbox, UNIQUE_MOUNT_POINT,
+    CacheMount, Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement, Limits, Network, Sandbox,
+    SandboxFeatures, UNIQUE_MOUNT_POINT,
 };
 
-use crate::{error::Error, prepared::Prepared, run::SandboxRunner};
+use crate::{error::Error, prepared::PreparedAction, run::SandboxRunner};
 
 /// The sandbox configuration of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl SandboxConfig {
 
 impl SandboxRunner {
     /// Fails if this worker cannot give the action the sandbox that it asks for.
-    pub(crate) fn sandbox_config(&self, prepared: &Prepared) -> Result<SandboxConfig, Error> {
+    pub(crate) fn sandbox_config(&self, prepared: &PreparedAction) -> Result<SandboxConfig, Error> {
         let probe = self.sandbox.probe();
         let options = &prepared.loaded.options;
         if prepared.loaded.is_recheck() && !probe.capabilities.isolates_network {
@@ -55,7 +55,7 @@ impl SandboxRunner {
 /// Refuses an action that needs namespaces which the sandbox lacks. Before the start, that costs
 /// the action no attempt.
 pub(crate) fn check_capabilities(
-    prepared: &Prepared,
+    prepared: &PreparedAction,
     input_root: Option<&Path>,
     sandbox: Capabilities,
 ) -> Result<(), Error> {
@@ -68,7 +68,7 @@ pub(crate) fn check_capabilities(
 }
 
 /// Lowers the worker's `limits` to what the action asks for.
-fn action_limits(limits: Limits, options: &Options, enforcement: Enforcement) -> Limits {
+fn action_limits(limits: Limits, options: &ActionOptions, enforcement: Enforcement) -> Limits {
     let lower = |limit: Option<u64>, requested: u64| match requested {
         0 => limit,
         _ => Some(limit.map_or(requested, |limit| limit.min(requested))),
@@ -86,7 +86,11 @@ fn action_limits(limits: Limits, options: &Options, enforcement: Enforcement) ->
 }
 
 /// The command's network: the action's choice, or else the worker's default.
-fn network(options: &Options, default: bool, probe: &Probe) -> Result<Network, Error> {
+fn network(
+    options: &ActionOptions,
+    default: bool,
+    probe: &SandboxFeatures,
+) -> Result<Network, Error> {
     let unable = |why: &str| Err(Error::Unable(why.to_owned()));
     match options.network {
         Some(true) if probe.forbids_network => unable(
@@ -100,7 +104,7 @@ fn network(options: &Options, default: bool, probe: &Probe) -> Result<Network, E
 
 /// The exec root's mount point: the action's choice, or else the worker's, or else that of the cache.
 pub(crate) fn mount_point(
-    Prepared { loaded, image, .. }: &Prepared,
+    PreparedAction { loaded, image, .. }: &PreparedAction,
     default: Option<&Path>,
     sandbox: Capabilities,
 ) -> Result<PathBuf, Error> {
@@ -126,7 +130,7 @@ pub(crate) fn check_input_root(point: &Path, sandbox: Capabilities) -> io::Resul
     };
     if !sandbox.mounts_exec_root {
         refused("needs namespaces, which this sandbox does not use")
-    } else if !bbb_sandbox_api::is_mount_point(point) {
+    } else if !bbb_sandbox_api::is_valid_mount_point(point) {
         refused("an input root cannot be mounted there")
     } else {
         Ok(())

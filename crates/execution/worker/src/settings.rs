@@ -1,4 +1,4 @@
-//! The settings of [`crate::Local`] and its stages, with their defaults. The node fills them from its flags.
+//! The settings of [`crate::LocalExecutor`] and its stages, with their defaults. The node fills them from its flags.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -40,7 +40,7 @@ pub struct Settings {
     /// `InputRootAbsolutePath`. Requires namespaces.
     pub input_root: Option<PathBuf>,
     /// Where commands see folders that outlive them. Requires namespaces and
-    /// [`Local::with_disk_accounting`](crate::Local::with_disk_accounting).
+    /// [`LocalExecutor::with_disk_accounting`](crate::LocalExecutor::with_disk_accounting).
     pub cache_points: Vec<PathBuf>,
     /// The platform properties that the worker offers.
     pub offered: Platform,
@@ -53,7 +53,7 @@ pub struct Settings {
     /// The memory that the worker offers. Idle persistent workers get what running actions have not reserved of it.
     pub memory_bytes: u64,
     /// Which exec roots are kept for debugging.
-    pub keep: Keep,
+    pub keep: KeepExecRoots,
     /// How long fetching and staging may take.
     pub fetch_deadline: Duration,
     /// How long hashing and storing of outputs may take.
@@ -62,8 +62,7 @@ pub struct Settings {
 
 /// Which exec roots are kept for debugging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: KeepExecRoots
-pub enum Keep {
+pub enum KeepExecRoots {
     /// No exec root is kept.
     None,
     /// Those of commands that failed or timed out.
@@ -112,14 +111,14 @@ impl Settings {
             default_image: None,
             persistent_workers: 0,
             memory_bytes: u64::MAX,
-            keep: Keep::None,
+            keep: KeepExecRoots::None,
             fetch_deadline: DEADLINE,
             upload_deadline: DEADLINE,
         }
     }
 }
 
-impl Keep {
+impl KeepExecRoots {
     /// Whether to keep the exec root of an action with this outcome.
     pub(crate) fn keeps(self, has_succeeded: bool) -> bool {
         match self {

@@ -23,7 +23,7 @@ use tokio::{
 
 pub use self::{auto::MAX_SLOTS_PER_CORE, connection::Attach};
 use crate::{
-    Executor, Report,
+    Executor, TaskReporter,
     executor::TaskUpdate,
     slots::{
         auto::AutoSlots,
@@ -307,7 +307,7 @@ async fn execute(executor: &dyn Executor, task: Task, channels: TaskChannels) {
     };
     tokio::select! {
         biased;
-        outcome = executor.execute(task, Report::with_slot_signal(notify, has_slot)) => {
+        outcome = executor.execute(task, TaskReporter::with_slot_signal(notify, has_slot)) => {
             end.outcome = Some(outcome);
         }
         _ = stopped => end.outcome = Some(Outcome::Failed("task was stopped".into())),

@@ -12,18 +12,18 @@ use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::names::PERSISTENT_WORKER_KEY;
 use bbb_reads::ReadSet;
-use bbb_sandbox_api::Probe;
+use bbb_sandbox_api::SandboxFeatures;
 use bbb_scheduler::{LayerUse, Staged, TOOL_PART_BYTES};
-use bbb_staging::{Request, Sources, Staging, StagingChoice};
+use bbb_staging::{BlobSources, Staging, StagingChoice, StagingRequest};
 
 use crate::{
     cleanup::Cleaner,
-    coordinator::LeaseHolder,
+    coordinator::Coordinator,
     damage_check::DiskDamageCheck,
     error::{Error, within},
-    executor::Report,
+    executor::TaskReporter,
     load::LoadedAction,
-    prepared::Prepared,
+    prepared::PreparedAction,
     settings::Settings,
 };
 
@@ -36,7 +36,11 @@ pub trait Stager: Send + Sync + 'static {
     ///
     /// # Errors
     /// The variant decides whether the client gets the error or the task is retried.
-    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error>;
+    async fn stage(
+        &self,
+        loaded: LoadedAction,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error>;
 }
 
 /// The innermost stager: gives each action a folder, and stages the input tree there.
@@ -52,14 +56,18 @@ pub struct InputStager {
     /// See [`Settings::input_root`].
     input_root: Option<PathBuf>,
     has_persistent_workers: bool,
-    coordinator: Arc<dyn LeaseHolder>,
+    coordinator: Arc<dyn Coordinator>,
     /// The store on the file system of the exec root.
     pub(crate) store: Option<Arc<dyn ExternalEntries>>,
 }
 
 #[async_trait]
 impl Stager for InputStager {
-    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+    async fn stage(
+        &self,
+        loaded: LoadedAction,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
         // Hard links are cheaper than copies at any size, but an overlay is not.
         let is_cheaper_to_copy = self.staging.can_overlay(&loaded.inputs)
             && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
@@ -72,8 +80,8 @@ impl InputStager {
     /// Takes over the worker's folder and probes the staging methods. Cleanup runs in `tasks`.
     pub(crate) fn start(
         settings: &Settings,
-        coordinator: Arc<dyn LeaseHolder>,
-        probe: &Probe,
+        coordinator: Arc<dyn Coordinator>,
+        probe: &SandboxFeatures,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
         // Reuse is safe if an action can only reach the parts mounted for it.
@@ -127,8 +135,8 @@ impl InputStager {
         &self,
         loaded: LoadedAction,
         ahead: Option<ReadSet>,
-        report: &Report,
-    ) -> Result<Prepared, Error> {
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
         self.prepare(loaded, /* may_share */ true, ahead, report).await
     }
 
@@ -136,9 +144,9 @@ impl InputStager {
         &self,
         loaded: LoadedAction,
         may_share: bool,
-        ahead: Option<ReadSet>,
-        report: &Report,
-    ) -> Result<Prepared, Error> {
+        prefetch: Option<ReadSet>,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
         if let Some(store) = &self.store {
             self.cleaner.check_spares(store.damage_count());
         }
@@ -147,13 +155,13 @@ impl InputStager {
             let name = format!("{}-{}", task.operation, task.attempt);
             let folder = Arc::new(self.cleaner.folder(&name, report).await?);
             let damage_check = DiskDamageCheck::from_now(self.store.as_ref());
-            let request = Request {
+            let request = StagingRequest {
                 tree: loaded.inputs.clone(),
                 directories: loaded.directories.clone(),
                 outputs: loaded.command.outputs.iter().map(|it| it.path.clone()).collect(),
                 may_share,
-                ahead,
-                sources: Sources {
+                prefetch,
+                sources: BlobSources {
                     instance: task.submission.key.instance.clone(),
                     stores: loaded.stores.clone(),
                     files: self.coordinator.local_files(task),
@@ -166,7 +174,7 @@ impl InputStager {
                 Err(error) => return Err(loaded.staging_error(error).await),
             };
             let staged = Staged { needed_bytes: needed_bytes(&loaded), fetched_bytes };
-            Ok(Prepared::new(Arc::new(loaded), inputs, staged, folder, damage_check))
+            Ok(PreparedAction::new(Arc::new(loaded), inputs, staged, folder, damage_check))
         })
         .await
     }

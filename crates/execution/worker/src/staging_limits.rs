@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 use crate::{
     error::{Error, blocking},
-    run::Ran,
+    run::FinishedCommand,
     settings::Settings,
 };
 
@@ -36,7 +36,7 @@ const LINK_HINT: &str = "inputs are read-only hard links on this worker (--hard_
 const RENAME_HINT: &str = "if the command renames an input directory, which an overlay refuses as \
                            a cross-device link, give it the platform property staging=plain";
 
-impl Ran {
+impl FinishedCommand {
     /// Adds the remedy to the message of a command that an overlay or hard links may have failed.
     ///
     /// # Errors

@@ -17,7 +17,7 @@ use bbb_reapi::{
     Directory, DirectoryNode, FileNode, OutputDirectoryFormat, SymlinkNode, ToProto as _,
     TreeBuilder, proto::reapi,
 };
-use bbb_store::{HashedFile, Source, SourceContent, Stores, Transfers};
+use bbb_store::{HashedFile, Source, SourceContent, Stores, TransferPlan};
 use bbb_sync::lock;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -57,7 +57,7 @@ impl OutputBlobs {
             let missing = stores.cas.find_missing(&digests).await;
             digests = missing.map_err(|error| Error::fault("look for outputs", error))?;
         }
-        let transfers = Transfers::of_outputs(stores, &digests, settings.upload_concurrency);
+        let transfers = TransferPlan::of_outputs(stores, &digests, settings.upload_concurrency);
         let sources = digests.into_iter().map(|digest| Some((digest, self.0.remove(&digest)?)));
         Ok(Upload { sources: Mutex::new(sources.collect()), transfers })
     }
@@ -67,13 +67,13 @@ impl OutputBlobs {
 pub(crate) struct Upload {
     /// Each is taken when its transfer begins.
     sources: Mutex<Vec<Option<(Digest, Source)>>>,
-    transfers: Transfers,
+    transfers: TransferPlan,
 }
 
 impl Upload {
     /// Whether all blobs can share one request to the bucket, and the result with them.
     pub(crate) fn is_one_step(&self) -> bool {
-        self.transfers.is_one_step()
+        self.transfers.is_single_group()
     }
 
     /// Stores all blobs durably. The space of each file moves from `claim` to the store.

@@ -17,7 +17,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
     let Usage { wall, user, system, max_rss_bytes, .. } = exit.usage;
     Measurement {
         has_passed: exit.status.code() == 0 && !exit.timed_out,
-        run: wall,
+        run_time: wall,
         cpu: user + system,
         memory_bytes: max_rss_bytes,
     }

@@ -1,9 +1,9 @@
 //! Checks an action whose input root is mounted at `/`. Its inputs then share `tmp`, `sys`, `proc` and `dev` with the sandbox's own mounts, and no mount may silently hide an input or an output.
 
 use bbb_platform::names::INPUT_ROOT;
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::{Command, Invalid, OutputPath};
-use bbb_sandbox_api::Uncovered;
+use bbb_sandbox_api::SkippedMounts;
 use bbb_staging::InputTree;
 use bbb_store::Subtree;
 
@@ -17,9 +17,11 @@ const DEVICE_PLACEHOLDERS: &[&str] = &[
 ///
 /// # Errors
 /// If the action uses `proc` or `dev`, which are always mounted, or if a mount point is not a directory.
-pub(crate) fn plan(inputs: &InputTree, command: &Command) -> Result<Uncovered, Invalid> {
+pub(crate) fn plan(inputs: &InputTree, command: &Command) -> Result<SkippedMounts, Invalid> {
     for name in ["proc", "dev", "tmp"] {
-        if let Some(Entry::File(_) | Entry::Symlink(_)) = inputs.at(&OutputPath::new(name)?) {
+        if let Some(SubtreeEntry::File(_) | SubtreeEntry::Symlink(_)) =
+            inputs.at(&OutputPath::new(name)?)
+        {
             let what = format!("with {INPUT_ROOT}=/ its {name} must be a directory or absent");
             return Err(Invalid::new("action.input_root_digest", what));
         }
@@ -33,7 +35,7 @@ pub(crate) fn plan(inputs: &InputTree, command: &Command) -> Result<Uncovered, I
         }
     }
     let is_used = |name| first_use(name, inputs, command).is_some();
-    Ok(Uncovered { tmp: is_used("tmp"), sys: is_used("sys") })
+    Ok(SkippedMounts { tmp: is_used("tmp"), sys: is_used("sys") })
 }
 
 /// A path of the action in the top-level directory `name`, with the field that declares it.
@@ -53,7 +55,7 @@ fn first_use(name: &str, inputs: &InputTree, command: &Command) -> Option<(&'sta
 fn first_entry<'a>(tree: &'a Subtree, placeholders: &[&str]) -> Option<&'a str> {
     let directory = tree.directory();
     let files = directory.files.iter().map(|file| (&file.name, file.digest.is_empty()));
-    let directories = tree.below().map(|(node, below)| (&node.name, below.totals().nodes == 0));
+    let directories = tree.children().map(|(node, below)| (&node.name, below.totals().nodes == 0));
     let symlinks = directory.symlinks.iter().map(|symlink| (&symlink.name, true));
     (files.chain(directories).chain(symlinks))
         .find(|(name, is_empty)| !(*is_empty && placeholders.contains(&name.as_str())))

@@ -23,8 +23,7 @@ const MAX_OPTIONS: usize = 16;
 
 /// What differs between two actions.
 #[derive(Clone, Debug)]
-// RENAME: ChangeSummary
-pub struct Changes {
+pub struct ChangeSummary {
     /// The main difference.
     pub reason: MissReason,
     /// The differences outside of the inputs. A cause of the kind `Command` has no name.
@@ -44,14 +43,19 @@ pub async fn compare_actions(
     rules: &Arc<Redaction>,
     before: Digest,
     after: Digest,
-) -> Result<Changes, Error> {
+) -> Result<ChangeSummary, Error> {
     let (old, new) = tokio::try_join!(ActionSide::read(cas, before), ActionSide::read(cas, after))?;
     let has_other_outputs = !outputs(&old).eq(outputs(&new));
     if let Some(name) = new_configuration(&old, &new) {
         // Every path and many arguments differ as a consequence.
         let settings = vec![Cause::new(CauseKind::Configuration, Change::Changed, name)];
         let inputs = TreeDiff::default();
-        return Ok(Changes { reason: MissReason::Config, settings, inputs, has_other_outputs });
+        return Ok(ChangeSummary {
+            reason: MissReason::Config,
+            settings,
+            inputs,
+            has_other_outputs,
+        });
     }
     let inputs = changed_paths(cas, old.action.input_root, new.action.input_root).await?;
     let mut settings = settings(&old, &new, rules);
@@ -64,7 +68,7 @@ pub async fn compare_actions(
         Some(_) => MissReason::Command,
         None => MissReason::Input,
     };
-    Ok(Changes { reason, settings, inputs, has_other_outputs })
+    Ok(ChangeSummary { reason, settings, inputs, has_other_outputs })
 }
 
 /// The declared outputs without their configuration.

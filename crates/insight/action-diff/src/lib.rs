@@ -24,7 +24,7 @@ mod whitespace;
 
 pub use action::{ActionView, Variable, load_action};
 pub use action_diff::{ActionDiff, ValueChange, diff_actions};
-pub use changes::{Changes, compare_actions};
+pub use changes::{ChangeSummary, compare_actions};
 pub use configuration::around_configuration;
 pub use execution_log::ExecutionLog;
 pub use explanation::{EarlierBuild, Explanation, explain_against};

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_rows::RunId;
+use bbb_rows::InvocationAttemptId;
 use bbb_sync::lock;
 use bbb_sync::spawn_blocking;
 use bytes::{Buf as _, Bytes};
@@ -114,7 +114,7 @@ impl Builds {
         }
     }
 
-    /// The build with this [`RunId`], whichever node receives its events. A repeated call reads
+    /// The build with this [`InvocationAttemptId`], whichever node receives its events. A repeated call reads
     /// only the new events.
     ///
     /// # Errors
@@ -159,7 +159,7 @@ impl Builds {
     /// # Errors
     /// If the store is unavailable. The call can be repeated.
     pub async fn forget(&self, id: &str) -> Result<(), Error> {
-        self.delete(&BuildKey::new(RunId::parse(id).invocation)).await
+        self.delete(&BuildKey::new(InvocationAttemptId::parse(id).invocation)).await
     }
 
     /// What this node has acknowledged and could not store.

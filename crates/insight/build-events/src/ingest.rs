@@ -24,11 +24,11 @@ use self::{
     writer::{ChunkWriter, WriterContext},
 };
 pub use self::{
-    reader::{Piece, StreamError},
+    reader::{MessagePiece, StreamError},
     stats::{ACK_LAG_BOUNDS, IngestStats},
     writer::Acks,
 };
-use crate::{maintenance::Upkeep, redact::Redaction, sender::Sender};
+use crate::{maintenance::BuildMaintenance, redact::Redaction, sender::Sender};
 
 /// How many chunks' acknowledgements wait for a client that does not read them.
 const MAX_UNREAD_ACKS: usize = 4096;
@@ -47,7 +47,7 @@ impl Ingest {
     /// Stores events among the builds of `maintenance`. Busy streams share `memory_bytes`. Streams run in
     /// `tasks`, and end with [`StreamError::Stopping`] when that group stops.
     pub fn new(
-        maintenance: Upkeep,
+        maintenance: BuildMaintenance,
         redaction: Arc<Redaction>,
         memory_bytes: u64,
         tasks: &TaskGroup,
@@ -64,7 +64,7 @@ impl Ingest {
     pub fn receive(
         &self,
         sender: Option<Sender>,
-        requests: BoxStream<'static, Result<Piece, StreamError>>,
+        requests: BoxStream<'static, Result<MessagePiece, StreamError>>,
     ) -> BoxStream<'static, Result<Acks, StreamError>> {
         let (acks, mut responses) = mpsc::channel(MAX_UNREAD_ACKS);
         let ingest = self.clone();

@@ -6,7 +6,7 @@
 //!    `proto/events.proto`, redacts them, stores them in chunks, and only then acknowledges them.
 //! 2. [`Builds`] lists a build's chunks and folds them into a [`Build`]. Nodes share nothing but
 //!    the object store, so any node can continue or show any build.
-//! 3. [`Upkeep`] records the rows of ended builds, renews the blobs they name and deletes old ones.
+//! 3. [`BuildMaintenance`] records the rows of ended builds, renews the blobs they name and deletes old ones.
 //!
 //! [`Profile`], [`TestReport`] and [`FirstError`] read files that a build names. This crate does not know gRPC or
 //! where blobs are stored.
@@ -39,8 +39,8 @@ pub use builds::Builds;
 pub use error::Error;
 pub use first_error::FirstError;
 pub use forge::CommitLink;
-pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, Piece, StreamError};
-pub use maintenance::{Retention, Upkeep, UpkeepHost};
+pub use ingest::{ACK_LAG_BOUNDS, Acks, Ingest, IngestStats, MessagePiece, StreamError};
+pub use maintenance::{BuildMaintenance, MaintenanceHost, Retention};
 pub use model::{
     Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
     MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, REDACTED, RunnerCount, Target,

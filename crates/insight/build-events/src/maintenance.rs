@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use self::finalize::Finalizer;
-pub use self::{host::UpkeepHost, sweep::Retention};
+pub use self::{host::MaintenanceHost, sweep::Retention};
 use crate::{builds::Builds, keys::BuildKey};
 
 /// The most jobs that wait. Further builds are left to the sweep.
@@ -37,8 +37,7 @@ const STOP_GRACE: Duration = Duration::from_secs(8);
 
 /// A handle to the background work.
 #[derive(Clone)]
-// RENAME: BuildMaintenance
-pub struct Upkeep(Arc<MaintenanceState>);
+pub struct BuildMaintenance(Arc<MaintenanceState>);
 
 struct MaintenanceState {
     finalizer: Finalizer,
@@ -53,12 +52,12 @@ enum MaintenanceJob {
     Finalize,
 }
 
-impl Upkeep {
+impl BuildMaintenance {
     /// Starts the work in `tasks`. It makes no request to the bucket in the first minutes,
     /// unless there are events.
     pub fn start(
         builds: Builds,
-        host: Arc<dyn UpkeepHost>,
+        host: Arc<dyn MaintenanceHost>,
         retention: Retention,
         tasks: &TaskGroup,
     ) -> Self {

@@ -72,7 +72,7 @@ pub(crate) async fn between(
 /// Explains one request without the rest of its build, and so without following its inputs.
 pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Option<MissRow>> {
     let index = &sources.index;
-    let mut rows = index.runs(&row.action, Some(row.ts), MAX_REQUESTS).await?;
+    let mut rows = index.action_requests(&row.action, Some(row.ts), MAX_REQUESTS).await?;
     rows.retain(|other| other.invocation == row.invocation);
     let mut names = Interner::default();
     let Some(alone) = Request::of(row, &mut names) else { return Ok(None) };

@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bbb_action_diff::{
-    Changes, ExecutionLog, FileChange, TreeDiff, TreeEntry, changed_paths_among, compare_actions,
-    if_readable, read_action,
+    ChangeSummary, ExecutionLog, FileChange, TreeDiff, TreeEntry, changed_paths_among,
+    compare_actions, if_readable, read_action,
 };
 use bbb_build_events::{Build, File};
 use bbb_digest::Function;
@@ -34,7 +34,7 @@ pub(crate) struct Comparer<'a> {
 /// An earlier version of an action, and what has changed since.
 pub(crate) struct VersionDiff<'a> {
     pub(crate) earlier: &'a Request,
-    pub(crate) changes: Changes,
+    pub(crate) changes: ChangeSummary,
 }
 
 impl<'a> Comparer<'a> {
@@ -64,7 +64,7 @@ impl<'a> Comparer<'a> {
         &self,
         before: &Request,
         after: &Request,
-    ) -> Result<Option<Changes>> {
+    ) -> Result<Option<ChangeSummary>> {
         let Some(stores) = self.stores(after) else { return Ok(None) };
         let rules = &self.sources.redaction;
         let changes = compare_actions(&*stores.cas, rules, before.digest, after.digest).await;
@@ -177,7 +177,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 /// Whether `changes` has fewer changes than `other` to sources and command or to the environment, and more to neither.
 /// So a version of another person wins only if it does not add that person's edits or settings.
-fn is_closer(changes: &Changes, other: &Changes) -> bool {
+fn is_closer(changes: &ChangeSummary, other: &ChangeSummary) -> bool {
     let is_known = |inputs: &TreeDiff| !inputs.is_opaque() && !inputs.truncated;
     let (own_code, own_environment) = differences(changes);
     let (other_code, other_environment) = differences(other);
@@ -192,7 +192,7 @@ fn is_closer(changes: &Changes, other: &Changes) -> bool {
 }
 
 /// The names of the changed inputs and options, and the number of changed variables and properties.
-fn differences(changes: &Changes) -> (BTreeSet<&str>, usize) {
+fn differences(changes: &ChangeSummary) -> (BTreeSet<&str>, usize) {
     let (environment, command): (Vec<_>, Vec<_>) = (changes.settings.iter())
         .partition(|cause| matches!(cause.kind, CauseKind::Variable | CauseKind::Property));
     let paths = changes.inputs.changes.iter().map(|change| &*change.path);

@@ -61,7 +61,8 @@ async fn earlier_row(sources: &Sources, miss: &MissRow) -> Result<Option<ActionR
         return Ok(None);
     }
     let before = Timestamp(miss.previous_ts.0.saturating_add(1));
-    let rows = sources.index.runs(&miss.previous, Some(before), MAX_SIMULTANEOUS).await?;
+    let rows =
+        sources.index.action_requests(&miss.previous, Some(before), MAX_SIMULTANEOUS).await?;
     Ok(rows.into_iter().find(|row| row.ts == miss.previous_ts && row.instance == miss.instance))
 }
 

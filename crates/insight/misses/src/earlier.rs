@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bbb_row_index::{ActionSearch, BuildFilter, Index, LookupKey};
+use bbb_row_index::{ActionSearch, BuildFilter, LookupKey, RowIndex};
 use bbb_rows::spelling::DEFAULT_BRANCHES;
 use bbb_rows::{ActionRow, Baseline, InvocationRow, Outcome, Timestamp};
 
@@ -47,7 +47,7 @@ struct OriginHash(u64);
 impl EarlierRequests {
     /// Searches all that was recorded before `misses`, which belong to `build`.
     pub(crate) async fn in_history(
-        index: &Index,
+        index: &RowIndex,
         build: &InvocationRow,
         misses: &[&Request],
     ) -> Result<Self> {
@@ -251,7 +251,7 @@ impl EarlierRequests {
 
 /// What all searches for one build have in common.
 struct SearchScope<'a> {
-    index: &'a Index,
+    index: &'a RowIndex,
     own_id: Arc<str>,
     until: Timestamp,
 }
@@ -273,7 +273,7 @@ fn digest_key(request: &Request) -> MatchKey {
 }
 
 async fn related_builds(
-    index: &Index,
+    index: &RowIndex,
     build: &InvocationRow,
     until: Timestamp,
 ) -> Result<HashMap<String, RelatedBuild>> {

@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use bbb_html::format;
 use bbb_rows::{Baseline, Cause, CauseKind, MissReason};
 
-use crate::misses::{Group, Misses};
+use crate::misses::{MissGroup, Misses};
 
 /// How many groups get a sentence.
 const MAX_FINDINGS: usize = 3;
@@ -14,18 +14,16 @@ const MAX_NAMED: usize = 3;
 
 /// One sentence about a group. `Display` gives its plain text.
 #[derive(Clone, Debug)]
-// RENAME: MissSentence
-pub struct Finding<'a> {
+pub struct MissSentence<'a> {
     /// The group; `None` for the last sentence, which counts the groups that have none of their own.
-    pub group: Option<&'a Group>,
+    pub group: Option<&'a MissGroup>,
     /// The sentence, split so that a page can style names differently.
-    pub pieces: Vec<Piece>,
+    pub pieces: Vec<SentencePiece>,
 }
 
 /// A part of a sentence.
 #[derive(Clone, Debug)]
-// RENAME: SentencePiece
-pub enum Piece {
+pub enum SentencePiece {
     /// Fixed text of the sentence.
     Words(String),
     /// A path or name that came from a user.
@@ -34,8 +32,7 @@ pub enum Piece {
 
 /// What the misses were compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: ComparedWith
-pub enum Wording {
+pub enum ComparedWith {
     /// With their closest earlier versions.
     Build,
     /// With their counterparts in a build that the reader chose.
@@ -44,13 +41,13 @@ pub enum Wording {
 
 impl Misses {
     /// The answer to "why did actions run?" in a few sentences. It says nothing about misses without a known reason.
-    pub fn findings(&self, wording: Wording) -> Vec<Finding<'_>> {
+    pub fn findings(&self, wording: ComparedWith) -> Vec<MissSentence<'_>> {
         let mut findings: Vec<_> = Vec::new();
         let mut left_out = 0;
         for group in self.groups() {
             if findings.len() < MAX_FINDINGS {
                 let pieces = sentence(group, wording);
-                findings.extend(pieces.map(|pieces| Finding { group: Some(group), pieces }));
+                findings.extend(pieces.map(|pieces| MissSentence { group: Some(group), pieces }));
             } else if !group.causes.is_empty()
                 || reason_clause(group.reason, /* is_one */ true).is_some()
             {
@@ -63,44 +60,47 @@ impl Misses {
                 "{} {verb} no more actions than these.",
                 format::plural(left_out, "further cause")
             );
-            findings.push(Finding { group: None, pieces: vec![Piece::Words(text)] });
+            findings.push(MissSentence { group: None, pieces: vec![SentencePiece::Words(text)] });
         }
         findings
     }
 }
 
-impl Display for Finding<'_> {
+impl Display for MissSentence<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.pieces
-            .iter()
-            .try_for_each(|(Piece::Words(text) | Piece::Name(text))| f.write_str(text))
+        self.pieces.iter().try_for_each(
+            |(SentencePiece::Words(text) | SentencePiece::Name(text))| f.write_str(text),
+        )
     }
 }
 
-fn sentence(group: &Group, wording: Wording) -> Option<Vec<Piece>> {
+fn sentence(group: &MissGroup, wording: ComparedWith) -> Option<Vec<SentencePiece>> {
     let bound = if group.is_lower_bound { "At least " } else { "" };
-    let verb =
-        if wording == Wording::Build { "ran" } else { "could not reuse the first build's results" };
+    let verb = if wording == ComparedWith::Build {
+        "ran"
+    } else {
+        "could not reuse the first build's results"
+    };
     let start = format!("{bound}{} {verb} because ", format::plural(group.actions, "action"));
     if group.causes.is_empty() {
         let reason_clause = reason_clause(group.reason, group.actions == 1)?;
-        return Some(vec![Piece::Words(format!("{start}{reason_clause}."))]);
+        return Some(vec![SentencePiece::Words(format!("{start}{reason_clause}."))]);
     }
-    let mut pieces = vec![Piece::Words(start)];
+    let mut pieces = vec![SentencePiece::Words(start)];
     pieces.extend(cause_clauses(&group.causes));
-    pieces.push(Piece::Words(format!("{}.{}", compared_with(group), other_causes(group))));
+    pieces.push(SentencePiece::Words(format!("{}.{}", compared_with(group), other_causes(group))));
     if group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
-        pieces.push(Piece::Words(
+        pieces.push(SentencePiece::Words(
             " The cache does not have their names; Bazel reports them with ".into(),
         ));
-        pieces.push(Piece::Name("--execution_log_compact_file".into()));
-        pieces.push(Piece::Words(".".into()));
+        pieces.push(SentencePiece::Name("--execution_log_compact_file".into()));
+        pieces.push(SentencePiece::Words(".".into()));
     }
     Some(pieces)
 }
 
 /// `a.c changed, b.c was added and the variable TZ changed`.
-fn cause_clauses(causes: &[Cause]) -> Vec<Piece> {
+fn cause_clauses(causes: &[Cause]) -> Vec<SentencePiece> {
     let named = if causes.len() > MAX_NAMED { MAX_NAMED - 1 } else { causes.len() };
     let mut pieces = Vec::new();
     for (at, cause) in causes.iter().take(named).enumerate() {
@@ -110,19 +110,19 @@ fn cause_clauses(causes: &[Cause]) -> Vec<Piece> {
             _ => ", ",
         };
         let (before, after) = cause.words();
-        pieces.push(Piece::Words(format!("{separator}{before}")));
-        pieces.extend((!cause.name.is_empty()).then(|| Piece::Name(cause.name.clone())));
-        pieces.push(Piece::Words(after));
+        pieces.push(SentencePiece::Words(format!("{separator}{before}")));
+        pieces.extend((!cause.name.is_empty()).then(|| SentencePiece::Name(cause.name.clone())));
+        pieces.push(SentencePiece::Words(after));
     }
     if named < causes.len() {
         let others = format::plural((causes.len() - named) as u64, "other change");
-        pieces.push(Piece::Words(format!(", along with {others}")));
+        pieces.push(SentencePiece::Words(format!(", along with {others}")));
     }
     pieces
 }
 
 /// Says so if the change is not one since the user's own last build of the branch.
-fn compared_with(group: &Group) -> &'static str {
+fn compared_with(group: &MissGroup) -> &'static str {
     let baselines: Vec<_> = group.baselines.iter().collect();
     match baselines[..] {
         [] | [Baseline::Own | Baseline::Unknown] => "",
@@ -135,7 +135,7 @@ fn compared_with(group: &Group) -> &'static str {
     }
 }
 
-fn other_causes(group: &Group) -> String {
+fn other_causes(group: &MissGroup) -> String {
     match group.with_other_causes {
         0 => String::new(),
         _ if group.actions == 1 => " It had other causes too.".to_owned(),

@@ -21,14 +21,14 @@ mod tests;
 use std::sync::Arc;
 
 pub use explainer::Explainer;
-pub use finding::{Finding, Piece, Wording};
-pub use misses::{Group, Misses};
+pub use finding::{ComparedWith, MissSentence, SentencePiece};
+pub use misses::{MissGroup, Misses};
 
 /// What an analysis reads.
 #[derive(Clone)]
 pub struct Sources {
     /// The recorded rows.
-    pub index: bbb_row_index::Index,
+    pub index: bbb_row_index::RowIndex,
     /// The build events, which name execution logs.
     pub builds: bbb_build_events::Builds,
     /// Actions, their inputs and their results.

@@ -11,14 +11,13 @@ use serde::Serialize;
 pub struct Misses {
     /// Ordered by `ts`.
     rows: Vec<MissRow>,
-    groups: Vec<Group>,
+    groups: Vec<MissGroup>,
 }
 
 /// The actions that ran for the same root causes, or without one for the same reason. An action with several causes
 /// can be in several groups.
 #[derive(Clone, Debug, Default, Serialize)]
-// RENAME: MissGroup
-pub struct Group {
+pub struct MissGroup {
     /// The causes that exactly these actions have.
     pub causes: Vec<Cause>,
     /// The reason of the first action.
@@ -52,7 +51,7 @@ impl Misses {
     }
 
     /// The groups, the largest first.
-    pub fn groups(&self) -> &[Group] {
+    pub fn groups(&self) -> &[MissGroup] {
         &self.groups
     }
 
@@ -68,7 +67,7 @@ impl Misses {
     }
 }
 
-fn groups(rows: &[MissRow], is_partial: bool) -> Vec<Group> {
+fn groups(rows: &[MissRow], is_partial: bool) -> Vec<MissGroup> {
     let mut by_cause = BTreeMap::<Cause, Vec<usize>>::new();
     let mut by_reason = BTreeMap::<MissReason, Vec<usize>>::new();
     for (at, row) in rows.iter().enumerate() {
@@ -90,7 +89,7 @@ fn groups(rows: &[MissRow], is_partial: bool) -> Vec<Group> {
             |row: &&MissRow| row.more_causes || row.causes.lines().count() > causes.len();
         // A row outside the group, whose causes are not all listed, may have this cause too.
         let may_lack_rows = members().filter(|row| row.more_causes).count() < incomplete_rows;
-        Some(Group {
+        Some(MissGroup {
             reason: first.reason,
             actions: members().count() as u64,
             with_other_causes: members().filter(has_others).count() as u64,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bbb_action_diff::action_digest;
 use bbb_digest::Digest;
-use bbb_row_index::{Index, LookupKey};
+use bbb_row_index::{LookupKey, RowIndex};
 use bbb_rows::{ActionRow, MissReason, MissRow, NotReused, Outcome, Timestamp};
 
 use crate::Result;
@@ -182,7 +182,7 @@ impl Interner {
 pub(crate) struct Requests(pub(crate) Vec<Request>);
 
 impl Requests {
-    pub(crate) async fn load(index: &Index, id: &str) -> Result<Self> {
+    pub(crate) async fn load(index: &RowIndex, id: &str) -> Result<Self> {
         let mut names = Interner::default();
         let all = index.map_actions_of(id, move |row| Request::of(&row, &mut names)).await?;
         Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(Self::new(all))).await?)

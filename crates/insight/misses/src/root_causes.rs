@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
-use bbb_action_diff::{Changes, FileChange, TreeEntry, TreeNode, around_configuration};
+use bbb_action_diff::{ChangeSummary, FileChange, TreeEntry, TreeNode, around_configuration};
 use bbb_digest::Digest;
 use bbb_rows::{Cause, CauseKind, Change, Outcome};
 use futures::FutureExt as _;
@@ -147,7 +147,7 @@ impl<'a> CauseTracer<'a> {
         &'s mut self,
         before: &'s Request,
         after: &'s Request,
-        changes: &'s Changes,
+        changes: &'s ChangeSummary,
         depth: usize,
     ) -> BoxFuture<'s, Result<RootCauses>> {
         let roots = async move {

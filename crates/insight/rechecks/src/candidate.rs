@@ -5,9 +5,11 @@ use std::sync::Arc;
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::{ADMITTED_BY, EXTERNAL, names::POOL};
 use bbb_reapi::RequestMetadata;
-use bbb_scheduler::{ActionKey, Description, Platform, RegistryLogin, Restrictions, Submission};
+use bbb_scheduler::{
+    ActionKey, Description, Platform, RegistryCredentials, Restrictions, Submission,
+};
 use bbb_store::{ActionResult, Provenance, Scoped};
-use bbb_tracker::{ResultSummary, Reusable};
+use bbb_tracker::{ResultSummary, ReusableResult};
 use tokio::time::Instant;
 
 use crate::warm::WarmResult;
@@ -20,7 +22,7 @@ pub(crate) struct Candidate {
     pub(crate) cached: ResultSummary,
     /// A plain execution that a client has asked for. It saves the recheck its first execution.
     pub(crate) client_execution: Option<ResultSummary>,
-    pub(crate) registry_login: Option<Arc<RegistryLogin>>,
+    pub(crate) registry_login: Option<Arc<RegistryCredentials>>,
     /// The properties by which the policy has routed the action of a scope. `None` without a scope.
     pub(crate) routing: Option<Platform>,
 }
@@ -63,7 +65,7 @@ impl Candidate {
         let writer = Provenance {
             identity: submission.description.identity.clone(),
             scope: warm.scope().to_owned(),
-            warm_tool: tool.to_owned(),
+            persistent_tool: tool.to_owned(),
             ..Provenance::default()
         };
         let mut candidate = Self::of_submission(submission, result, writer);
@@ -76,7 +78,7 @@ impl Candidate {
         let metadata = RequestMetadata { target, mnemonic, ..RequestMetadata::default() };
         let cached = ResultSummary::of(submission.key.action, &metadata.mnemonic, result);
         let key = recheck_key(&submission.key);
-        let registry_login = submission.registry_login.clone();
+        let registry_login = submission.registry_credentials.clone();
         let routing = (submission.requirement.iter()).filter(|&(name, value)| {
             (name, value) == EXTERNAL || [ADMITTED_BY, POOL].contains(&name)
         });
@@ -100,10 +102,13 @@ impl Candidate {
 
     /// Whether the result was reused or came from a persistent worker. Such a shortcut keeps giving wrong results until it is banned.
     pub(crate) fn is_urgent(&self) -> bool {
-        !self.writer.warm_tool.is_empty() || self.writer.reused.is_some()
+        !self.writer.persistent_tool.is_empty() || self.writer.reused.is_some()
     }
 
-    pub(crate) fn of_reuse(submission: &Submission, Reusable { result, .. }: &Reusable) -> Self {
+    pub(crate) fn of_reuse(
+        submission: &Submission,
+        ReusableResult { result, .. }: &ReusableResult,
+    ) -> Self {
         Self::of_submission(submission, result, Provenance::of(result).unwrap_or_default())
     }
 

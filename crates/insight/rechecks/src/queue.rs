@@ -18,7 +18,7 @@ use bbb_rows::{RecheckRow, Recorder};
 use bbb_scheduler::{ActionKey, Dispatch, Submission};
 use bbb_store::{ActionResult, Provenance};
 use bbb_sync::lock;
-use bbb_tracker::{CacheObserver, ResultSummary, Reusable};
+use bbb_tracker::{CacheObserver, ResultSummary, ReusableResult};
 use quick_cache::sync::Cache;
 use tokio::sync::Notify;
 
@@ -84,7 +84,7 @@ impl CacheObserver for Rechecks {
         self.has_queued_hits.notify_one();
     }
 
-    fn reuse_served(&self, submission: &Submission, reusable: &Reusable) {
+    fn reuse_served(&self, submission: &Submission, reusable: &ReusableResult) {
         if self.count_and_sample(&self.reuses) {
             self.queue_urgent(Candidate::of_reuse(submission, reusable));
         }
@@ -93,7 +93,7 @@ impl CacheObserver for Rechecks {
     fn reuse_differed(
         &self,
         submission: &Submission,
-        reusable: &Reusable,
+        reusable: &ReusableResult,
         executed: ResultSummary,
     ) {
         let candidate = Candidate::of_reuse(submission, reusable);

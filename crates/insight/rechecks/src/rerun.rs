@@ -65,8 +65,8 @@ impl Candidate {
                 layer_use,
                 priority: if is_overdue { 0 } else { *PRIORITIES.end() },
                 description: Description { target, mnemonic, ..Description::default() }.into(),
-                avoids: avoids.clone(),
-                registry_login: self.registry_login.clone(),
+                avoided_workers: avoids.clone(),
+                registry_credentials: self.registry_login.clone(),
                 ..submission
             };
             let limit = submission.timeout.saturating_add(MAX_WAIT);

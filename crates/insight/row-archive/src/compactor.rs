@@ -5,7 +5,7 @@
 //! - It is written only if that version was still current one request earlier. Two writers can both pass this check,
 //!   and the later one then undoes the additions of the other.
 //! - So a segment is deleted only after the files that contain it have stayed unchanged for
-//!   [`CompactionSchedule::settle_after`], when no such write can be under way.
+//!   [`CompactionSchedule::delete_segments_after`], when no such write can be under way.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -36,7 +36,7 @@ const MARKER: &str = "compactor";
 
 const CONCURRENT_REQUESTS: usize = 8;
 
-/// S3 dates a multipart upload by its start, so writing a file must take much less than [`CompactionSchedule::settle_after`].
+/// S3 dates a multipart upload by its start, so writing a file must take much less than [`CompactionSchedule::delete_segments_after`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// How long passes check that a tombstone was applied, in case its request failed or lost a race.
@@ -53,8 +53,7 @@ pub struct CompactionSchedule {
     /// A day is compacted once its oldest pending segment is this old.
     pub compact_after: Duration,
     /// How long a file stays unchanged before its segments are deleted.
-    // RENAME: delete_segments_after
-    pub settle_after: Duration,
+    pub delete_segments_after: Duration,
     /// A day is deleted once all of it is this old.
     pub keep: Duration,
 }
@@ -65,7 +64,7 @@ impl CompactionSchedule {
         Self {
             pass_every: Duration::from_secs(10 * 60),
             compact_after: Duration::from_secs(50 * 60),
-            settle_after: Duration::from_secs(30 * 60),
+            delete_segments_after: Duration::from_secs(30 * 60),
             keep,
         }
     }
@@ -113,7 +112,8 @@ impl<S: RowSummary> Compactor<S> {
         let days: BTreeSet<_> = segments.iter().map(|segment| segment.day).collect();
         for &day in days.range(first_day..) {
             let files: Vec<_> = files.iter().filter(|file| file.day == day).cloned().collect();
-            if files.iter().any(|file| file.modified > before(now, schedule.settle_after)) {
+            if files.iter().any(|file| file.modified > before(now, schedule.delete_segments_after))
+            {
                 continue;
             }
             // Compacting a segment of a newer release would lose the columns that this one does not know.

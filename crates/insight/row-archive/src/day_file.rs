@@ -1,6 +1,6 @@
 //! Day files: the rows of one table and day, as Parquet.
 //!
-//! Between the row groups lie [blocks](Block) with all that an index needs, which other Parquet readers never visit.
+//! Between the row groups lie [blocks](IndexBlock) with all that an index needs, which other Parquet readers never visit.
 //! The footer lists the blocks and the compacted segments. One write thus replaces rows, totals and that list together.
 //!
 //! The compactor writes day files, and `bbb-row-index` reads them.
@@ -10,6 +10,6 @@ mod read;
 mod write;
 
 pub use columns::GroupLayout;
-pub use read::{Block, DayFile, Footer};
+pub use read::{DayFile, Footer, IndexBlock};
 pub(crate) use write::DayWriter;
 pub use write::RowSummary;

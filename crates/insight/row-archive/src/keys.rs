@@ -40,7 +40,7 @@ impl LookupKey {
     }
 
     /// Whether a batch may hold the key, judged by the page that `page_selector` selects. Not for invocations, which are
-    /// listed in `PartKeys::invocations` instead.
+    /// listed in `BatchKeys::invocations` instead.
     pub fn may_be_in(&self, page: &[u8]) -> bool {
         page.len() >= FILTER_BLOCK_BYTES && Sbbf::new(page).check(&self.bytes())
     }
@@ -82,8 +82,7 @@ impl LookupKey {
 
 /// What an index knows about a batch. Day files store this with postcard, so the fields are fixed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-// RENAME: BatchKeys
-pub struct PartKeys {
+pub struct BatchKeys {
     /// The number of rows.
     pub rows: u32,
     /// The earliest `ts`.
@@ -96,7 +95,7 @@ pub struct PartKeys {
     pub filter: Vec<u8>,
 }
 
-impl PartKeys {
+impl BatchKeys {
     /// Describes rows of one table.
     pub fn of(table: RowTable, rows: &[AnyRow]) -> Result<Self> {
         let values =

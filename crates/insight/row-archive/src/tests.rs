@@ -58,7 +58,7 @@ async fn pass(archive: &RowArchive, keep: Duration, now_us: i64) -> [Vec<String>
     ]
 }
 
-async fn store_tombstone(archive: &RowArchive, subject: Subject, written_us: i64) {
+async fn store_tombstone(archive: &RowArchive, subject: ForgetSubject, written_us: i64) {
     let tombstone = Tombstone { subject, written: Timestamp(written_us), days: Day(0)..=Day(0) };
     archive.put(&tombstone.key(), Bytes::new()).await.unwrap();
 }
@@ -70,7 +70,7 @@ async fn stored_names_never_change() {
     let name = "0000000000000007_00000000000000ab_10_2024-10-04_11_12.jsonl.zst";
     assert_eq!(segment.key(), Path::from(format!("journal/{name}")));
     assert_eq!(Segment::parse(&name.replace("_10_", "_010_")), None, "its key would be another");
-    let tombstone = Tombstone { subject: Subject::user(" Ann"), written, days: Day(0)..=day };
+    let tombstone = Tombstone { subject: ForgetSubject::user(" Ann"), written, days: Day(0)..=day };
     let hash = blake3::hash(b"ann");
     assert_eq!(tombstone.key().as_ref(), format!("forgotten/7_user_{hash}_1970-01-01_2024-10-04"));
     let archive = archive();
@@ -106,7 +106,7 @@ async fn a_day_expires_with_its_tombstones_once_all_of_it_is_old_and_other_objec
     let compactor = Compactor::<NoSummary>::new(archive.clone());
     compactor.import(Day(20_000), [action(MIDNIGHT_US)]).await.unwrap();
     write(&archive, vec![action(MIDNIGHT_US)]).await;
-    store_tombstone(&archive, Subject::build("a"), MIDNIGHT_US).await;
+    store_tombstone(&archive, ForgetSubject::build("a"), MIDNIGHT_US).await;
     let others = ["journal/notes", "tables/actions/dt=2024-10-04/copy.parquet"].map(Path::from);
     for key in &others {
         archive.put(key, Bytes::new()).await.unwrap();
@@ -134,7 +134,7 @@ async fn a_file_is_not_replaced_if_another_writer_was_faster() {
 #[tokio::test]
 async fn a_name_is_forgotten_as_a_whole_word_in_the_builds_started_so_far() {
     let archive = archive();
-    store_tombstone(&archive, Subject::user("ann"), 10).await;
+    store_tombstone(&archive, ForgetSubject::user("ann"), 10).await;
     let build = |started, user: &str, branch: &str| {
         let (started, user_name, branch) = (Timestamp(started), user.into(), branch.into());
         AnyRow::from(InvocationRow { started, user_name, branch, ..InvocationRow::default() })
@@ -151,7 +151,7 @@ fn a_filter_of_several_pages_has_every_key_and_few_others() {
     let label = |number| format!("//:{number}");
     let row = |number| ActionRow { target: label(number), ..ActionRow::default() }.into();
     let rows: Vec<AnyRow> = (0..2000).map(row).collect();
-    let filter = PartKeys::of(RowTable::Actions, &rows).unwrap().filter;
+    let filter = BatchKeys::of(RowTable::Actions, &rows).unwrap().filter;
     let pages: Vec<_> = filter.chunks(FILTER_PAGE_BYTES).collect();
     let may_have = |number| {
         let key = LookupKey::Target(label(number));

@@ -19,15 +19,14 @@ const PLACEHOLDER: &str = "<forgotten>";
 
 /// What to forget. It holds only a hash of the id or name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-// RENAME: ForgetSubject
-pub enum Subject {
+pub enum ForgetSubject {
     /// All rows of an invocation.
     Build(blake3::Hash),
     /// A user's name, in the builds started so far.
     User(blake3::Hash),
 }
 
-impl Subject {
+impl ForgetSubject {
     /// The invocation with this id, in either case.
     pub fn build(id: &str) -> Self {
         Self::Build(hash(id))
@@ -43,7 +42,7 @@ impl Subject {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tombstone {
     /// The build or user name to forget.
-    pub subject: Subject,
+    pub subject: ForgetSubject,
     /// When the request was made.
     pub written: Timestamp,
     /// The days whose files must be rewritten.
@@ -55,8 +54,8 @@ impl Tombstone {
     pub(crate) fn affects(&self, table: RowTable, day: Day) -> bool {
         self.days.contains(&day)
             && match self.subject {
-                Subject::Build(_) => table.column("invocation").is_some(),
-                Subject::User(_) => matches!(table, RowTable::Invocations | RowTable::Tests),
+                ForgetSubject::Build(_) => table.column("invocation").is_some(),
+                ForgetSubject::User(_) => matches!(table, RowTable::Invocations | RowTable::Tests),
             }
     }
 
@@ -69,8 +68,8 @@ impl Tombstone {
         let mut fields = name.split('_');
         let written = Timestamp(fields.next()?.parse().ok()?);
         let subject = match (fields.next()?, fields.next()?.parse().ok()?) {
-            ("build", hash) => Subject::Build(hash),
-            ("user", hash) => Subject::User(hash),
+            ("build", hash) => ForgetSubject::Build(hash),
+            ("user", hash) => ForgetSubject::User(hash),
             _ => return None,
         };
         let days = Day::parse(fields.next()?)?..=Day::parse(fields.next()?)?;
@@ -81,8 +80,8 @@ impl Tombstone {
 impl fmt::Display for Tombstone {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, hash) = match self.subject {
-            Subject::Build(hash) => ("build", hash),
-            Subject::User(hash) => ("user", hash),
+            ForgetSubject::Build(hash) => ("build", hash),
+            ForgetSubject::User(hash) => ("user", hash),
         };
         write!(f, "{}_{kind}_{hash}_{}_{}", self.written.0, self.days.start(), self.days.end())
     }
@@ -93,7 +92,7 @@ impl fmt::Display for Tombstone {
 pub struct Tombstones {
     pub(crate) all: Vec<Tombstone>,
     /// When each subject was last asked to be forgotten.
-    latest: HashMap<Subject, Timestamp>,
+    latest: HashMap<ForgetSubject, Timestamp>,
 }
 
 impl Tombstones {
@@ -107,7 +106,7 @@ impl Tombstones {
     }
 
     /// The earlier requests to forget `subject`.
-    pub fn of(&self, subject: Subject) -> impl Iterator<Item = &Tombstone> {
+    pub fn of(&self, subject: ForgetSubject) -> impl Iterator<Item = &Tombstone> {
         self.all.iter().filter(move |tombstone| tombstone.subject == subject)
     }
 
@@ -132,7 +131,8 @@ impl Tombstones {
     /// Whether the row belongs to a forgotten build.
     pub(crate) fn hides(&self, row: &AnyRow) -> bool {
         !self.all.is_empty()
-            && invocation_of(row).is_some_and(|id| self.latest.contains_key(&Subject::build(id)))
+            && invocation_of(row)
+                .is_some_and(|id| self.latest.contains_key(&ForgetSubject::build(id)))
     }
 
     /// Replaces the names of forgotten users in the row. Returns whether it had any.
@@ -160,7 +160,7 @@ impl Tombstones {
             let typed = bbb_rows::spelling::decode_twice_encoded(name);
             let spellings = typed.as_deref().into_iter().chain([name]);
             spellings
-                .filter_map(|name| self.latest.get(&Subject::user(name)))
+                .filter_map(|name| self.latest.get(&ForgetSubject::user(name)))
                 .any(|&requested_at| started <= requested_at)
         };
         // A name is recognised as a whole value, or as a component of a path such as the branch `dev1/fix`.

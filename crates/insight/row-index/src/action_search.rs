@@ -8,13 +8,13 @@ use std::{
 };
 
 use bbb_row_archive::{LookupKey, blocking};
-use bbb_rows::{ActionRow, AnyRow, RowTable, RunId, Timestamp};
+use bbb_rows::{ActionRow, AnyRow, InvocationAttemptId, RowTable, Timestamp};
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::{
     batches::RowBatch,
     error::Result,
-    index::{Index, Snapshot},
+    index::{RowIndex, Snapshot},
     sqlite::to_json,
 };
 
@@ -32,7 +32,7 @@ pub struct ActionSearch {
     pub keys: HashMap<u64, LookupKey>,
     /// The group that a row belongs to, if any.
     pub group_of: Arc<GroupOf>,
-    /// Only rows of the builds with these `RunId`s count; `None` for all.
+    /// Only rows of the builds with these `InvocationAttemptId`s count; `None` for all.
     pub builds: Option<Vec<String>>,
     /// Only rows from before this time count.
     pub before: Timestamp,
@@ -49,7 +49,7 @@ pub struct FoundActions {
     pub gave_up: bool,
 }
 
-impl Index {
+impl RowIndex {
     /// Reads batches, latest first, until each group is full or no further batch can hold one of its rows.
     pub async fn search_actions(&self, search: ActionSearch) -> Result<FoundActions> {
         if search.keys.is_empty() || search.builds.as_ref().is_some_and(Vec::is_empty) {
@@ -187,7 +187,9 @@ impl BatchScan {
     }
 }
 
-/// The invocation ids in these `RunId`s, as JSON.
+/// The invocation ids in these `InvocationAttemptId`s, as JSON.
 fn invocations(attempt_ids: &[String]) -> rusqlite::Result<String> {
-    to_json(&attempt_ids.iter().map(|id| RunId::parse(id).invocation).collect::<Vec<_>>())
+    to_json(
+        &attempt_ids.iter().map(|id| InvocationAttemptId::parse(id).invocation).collect::<Vec<_>>(),
+    )
 }

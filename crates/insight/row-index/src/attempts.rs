@@ -1,18 +1,18 @@
 //! Finds the other attempts of a build, to which its page links: invocations that were given the same id, and Bazel's automatic retries after a cache eviction.
 
 use bbb_row_archive::LookupKey;
-use bbb_rows::{AnyRow, MAX_RUNS, RowTable, RunId};
+use bbb_rows::{AnyRow, InvocationAttemptId, MAX_INVOCATION_ATTEMPTS, RowTable};
 use rusqlite::Connection;
 
 use crate::{
     batches,
     build::{self, ActionTotals, Build, read_summary, retries, with_status},
     error::Result,
-    index::{Index, Snapshot},
+    index::{RowIndex, Snapshot},
 };
 
 /// The most attempts that are returned.
-const MAX_ATTEMPTS: usize = 2 * MAX_RUNS;
+const MAX_ATTEMPTS: usize = 2 * MAX_INVOCATION_ATTEMPTS;
 
 /// The attempts to run one command.
 #[derive(Clone, Debug, Default)]
@@ -20,14 +20,14 @@ pub struct Attempts {
     /// The earliest first. Nearly every command has one.
     pub builds: Vec<Build>,
     /// If several attempts have the invocation id that was asked for, the sums of the action rows of all of them.
-    /// [`Index::action_totals`] has those of one.
+    /// [`RowIndex::action_totals`] has those of one.
     pub shared_totals: Option<ActionTotals>,
 }
 
-impl Index {
-    /// All attempts of the invocation in this [`RunId`], with the builds that repeat them or that they repeat.
+impl RowIndex {
+    /// All attempts of the invocation in this [`InvocationAttemptId`], with the builds that repeat them or that they repeat.
     pub async fn attempts(&self, id: &str) -> Result<Attempts> {
-        let invocation = RunId::parse(id.trim()).invocation.to_owned();
+        let invocation = InvocationAttemptId::parse(id.trim()).invocation.to_owned();
         self.read(move |db| match attempts(db, &invocation)? {
             none if none.builds.is_empty() => attempts(db, &invocation.to_ascii_lowercase()),
             found => Ok(found),

@@ -1,10 +1,10 @@
 //! The SQLite catalog of [`RowBatch`]es: where each is stored, and a Bloom filter of its keys. Queries use it to read only the batches that may hold their rows. The SQL tables call a batch a `part`.
 
 use bbb_row_archive::{
-    Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, PartKeys, RowArchive, blocking,
+    BatchKeys, Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, RowArchive, blocking,
     decode_rows,
 };
-use bbb_rows::{AnyRow, RowTable, RunId, Timestamp};
+use bbb_rows::{AnyRow, InvocationAttemptId, RowTable, Timestamp};
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension as _};
 
@@ -68,7 +68,7 @@ pub(crate) fn find(
         None => ("NULL FROM parts WHERE ?3", 1.into()),
         Some(LookupKey::Invocation(id)) => (
             "NULL FROM part_builds CROSS JOIN parts ON part = id WHERE invocation = ?3",
-            RunId::parse(id).invocation.to_owned().into(),
+            InvocationAttemptId::parse(id).invocation.to_owned().into(),
         ),
         Some(key) => (
             "bits FROM parts CROSS JOIN part_filters ON part = id WHERE page = ?3 % filter_pages",
@@ -93,7 +93,7 @@ pub(crate) fn find(
 /// The ids of all batches with rows of an invocation.
 pub(crate) fn of_build(db: &Connection, id: &str) -> rusqlite::Result<Vec<i64>> {
     let mut select = db.prepare_cached("SELECT part FROM part_builds WHERE invocation = ?")?;
-    select.query_map([RunId::parse(id).invocation], |row| row.get(0))?.collect()
+    select.query_map([InvocationAttemptId::parse(id).invocation], |row| row.get(0))?.collect()
 }
 
 /// The first and last day with rows of an invocation.
@@ -108,7 +108,7 @@ pub(crate) fn add(
     db: &Connection,
     table: RowTable,
     day: Day,
-    keys: &PartKeys,
+    keys: &BatchKeys,
     source: &BatchSource,
 ) -> rusqlite::Result<()> {
     let pages = keys.filter.chunks(FILTER_PAGE_BYTES);

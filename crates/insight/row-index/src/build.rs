@@ -7,7 +7,9 @@ pub(crate) mod repeated_ids;
 pub(crate) mod retries;
 
 use bbb_row_archive::Day;
-use bbb_rows::{ActionRow, BuildStatus, Cell, InvocationRow, Outcome, Reuse, RunId, Value};
+use bbb_rows::{
+    ActionRow, BuildStatus, Cell, InvocationAttemptId, InvocationRow, Outcome, Reuse, Value,
+};
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +41,7 @@ const MIXED_SCHEMA: &str = "
 /// The gRPC status of an execution that its client gave up.
 const CANCELLED: u64 = 1;
 
-/// One invocation attempt. Its `row.invocation` is a [`RunId`].
+/// One invocation attempt. Its `row.invocation` is a [`InvocationAttemptId`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The last row from its build events, or one made from its action rows.
@@ -157,9 +159,9 @@ pub(crate) fn schema() -> String {
     [repeated_ids::SCHEMA, retries::SCHEMA, MIXED_SCHEMA].concat()
 }
 
-/// The build with this [`RunId`].
+/// The build with this [`InvocationAttemptId`].
 pub(crate) fn get(db: &Connection, id: &str) -> rusqlite::Result<Option<Build>> {
-    let RunId { invocation, start_ms } = RunId::parse(id);
+    let InvocationAttemptId { invocation, start_ms } = InvocationAttemptId::parse(id);
     let builds =
         read_summary(db, invocation)?.map(InvocationSummary::into_builds).unwrap_or_default();
     let is_wanted =

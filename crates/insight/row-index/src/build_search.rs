@@ -11,7 +11,7 @@ use crate::{
     batches,
     build::{self, Build},
     error::{Error, Result},
-    index::{Index, Snapshot},
+    index::{RowIndex, Snapshot},
     sqlite::to_json,
 };
 
@@ -65,7 +65,7 @@ pub struct BuildPage {
     pub next: Option<String>,
 }
 
-impl Index {
+impl RowIndex {
     /// The build with this [`RunId`](bbb_rows::RunId).
     pub async fn build(&self, id: &str) -> Result<Option<Build>> {
         let id = id.trim().to_owned();

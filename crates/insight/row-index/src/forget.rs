@@ -1,12 +1,12 @@
 //! Erases a build or a user's name from the row archive, for `buildbuildbuild forget`. The index finds the affected days, and the compactor stores a [`Tombstone`] and rewrites them.
 
-use bbb_row_archive::{Day, Subject, Tombstone, Tombstones};
-use bbb_rows::{RunId, Timestamp};
+use bbb_row_archive::{Day, ForgetSubject, Tombstone, Tombstones};
+use bbb_rows::{InvocationAttemptId, Timestamp};
 
 use crate::{
     batches,
     error::{Error, Result},
-    index::Index,
+    index::RowIndex,
     sqlite::to_json,
     summary::Compactor,
 };
@@ -14,28 +14,32 @@ use crate::{
 /// How far the clock of a client may be ahead, for its stored builds to count as started.
 const MAX_CLOCK_LEAD_US: i64 = 86_400_000_000;
 
-impl Index {
+impl RowIndex {
     /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days that the index lacks.
-    pub async fn builds_of(&self, subject: Subject) -> Result<Vec<String>> {
+    pub async fn builds_of(&self, subject: ForgetSubject) -> Result<Vec<String>> {
         let synced = self.sync().await;
         // Both statements select the id of a build, then the text to compare with the subject.
-        let (sql, subject_of): (_, fn(&str) -> Subject) = match subject {
-            Subject::Build(_) => {
-                ("SELECT DISTINCT invocation, invocation FROM part_builds", Subject::build)
+        let (sql, subject_of): (_, fn(&str) -> ForgetSubject) = match subject {
+            ForgetSubject::Build(_) => {
+                ("SELECT DISTINCT invocation, invocation FROM part_builds", ForgetSubject::build)
             }
-            Subject::User(_) => ("SELECT invocation, user_name FROM builds", Subject::user),
+            ForgetSubject::User(_) => {
+                ("SELECT invocation, user_name FROM builds", ForgetSubject::user)
+            }
         };
         let ids = self.read(move |db| {
             let mut select = db.prepare(sql)?;
             let ids = select.query_map([], |row| {
-                let id = || Ok(RunId::parse(row.get_ref(0)?.as_str()?).invocation.to_owned());
+                let id = || {
+                    Ok(InvocationAttemptId::parse(row.get_ref(0)?.as_str()?).invocation.to_owned())
+                };
                 (subject_of(&row.get::<_, String>(1)?) == subject).then(id).transpose()
             })?;
             ids.filter_map(Result::transpose).collect()
         });
         let ids: Vec<_> = ids.await?;
         // A build that was found needs no complete index. An empty result, or the builds of a user, do.
-        if ids.is_empty() || matches!(subject, Subject::User(_)) {
+        if ids.is_empty() || matches!(subject, ForgetSubject::User(_)) {
             synced?;
             // Older days were left out for lack of space.
             if self.progress.borrow().first_day > Day::default() {
@@ -46,8 +50,8 @@ impl Index {
     }
 
     /// Removes `subject` from the row archive and this index; other indexes follow. `builds` is the result
-    /// of [`Index::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
-    pub async fn forget(&self, subject: Subject, builds: Vec<String>) -> Result<bool> {
+    /// of [`RowIndex::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
+    pub async fn forget(&self, subject: ForgetSubject, builds: Vec<String>) -> Result<bool> {
         let now = Timestamp::now().0;
         let ids = to_json(&builds)?;
         let sql = "SELECT coalesce(max(started), 0) FROM builds WHERE invocation IN (SELECT value FROM json_each(?))";
@@ -64,9 +68,9 @@ impl Index {
             subject,
             written,
             days: match subject {
-                Subject::Build(_) => first..=last,
+                ForgetSubject::Build(_) => first..=last,
                 // The name can also be in the branches of other users' builds.
-                Subject::User(_) => Day::default()..=last.max(Day::of(written)),
+                ForgetSubject::User(_) => Day::default()..=last.max(Day::of(written)),
             },
         });
         // The index hides what an earlier request has forgotten, but that request may have failed halfway.

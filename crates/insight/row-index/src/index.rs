@@ -1,4 +1,4 @@
-//! [`Index`], the handle through which the web UI queries rows, and the snapshots (read transactions) on which queries run.
+//! [`RowIndex`], the handle through which the web UI queries rows, and the snapshots (read transactions) on which queries run.
 //!
 //! The [`Updater`] loads the row archive into SQLite in the background. A query first requests an update and waits for it briefly, so that results are fresh without constant polling of the bucket.
 
@@ -52,8 +52,7 @@ pub struct IndexSettings {
 
 /// Answers questions about the rows in a row archive. Clones share one index.
 #[derive(Clone, Debug)]
-// RENAME: RowIndex
-pub struct Index {
+pub struct RowIndex {
     pub(crate) archive: RowArchive,
     database: Database,
     control: Arc<UpdaterControl>,
@@ -84,7 +83,7 @@ pub(crate) struct Snapshot {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Index {
+impl RowIndex {
     /// Starts the index. It touches neither disk nor bucket before the first query, unless its file exists already.
     pub fn start(archive: RowArchive, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
         let database = Database::in_folder(&settings.folder);

@@ -33,7 +33,7 @@ pub use bbb_row_archive::LookupKey;
 pub use build::{ActionTotals, Build};
 pub use build_search::{BuildFilter, BuildPage};
 pub use error::{Error, Result};
-pub use index::{Index, IndexSettings, TableCount};
+pub use index::{IndexSettings, RowIndex, TableCount};
 pub use literal::sql_literal;
 pub use lookup::MAX_ROWS_OF_BUILD;
 pub use restriction::is_by_instance;

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 use bbb_row_archive::{
-    Block, Day, DayFile, Footer, PartKeys, RowArchive, RowSummary as _, Segment, SegmentSet,
+    BatchKeys, Day, DayFile, Footer, IndexBlock, RowArchive, RowSummary as _, Segment, SegmentSet,
     Tombstones, decode_rows, encode_rows,
 };
 use bbb_rows::{AnyRow, RowTable};
@@ -169,7 +169,7 @@ impl DayLoad<'_> {
         for range in blocks {
             let bytes = footer.file.fetch(self.archive, range.clone()).await?;
             let add = move |db: &mut Connection| -> Result<_> {
-                let block = Block::decode(&bytes)?;
+                let block = IndexBlock::decode(&bytes)?;
                 for (keys, source) in block.groups.iter().zip(&mut sources) {
                     batches::add(db, table, day, keys, &source)?;
                 }
@@ -220,7 +220,7 @@ impl PendingSummary {
         rows: &[AnyRow],
         source: &BatchSource,
     ) -> Result<Self> {
-        batches::add(db, table, self.day, &PartKeys::of(table, rows)?, source)?;
+        batches::add(db, table, self.day, &BatchKeys::of(table, rows)?, source)?;
         rows.iter().for_each(|row| self.summary.add(row));
         if self.summary.heap_bytes() >= MAX_SUMMARY_BYTES {
             take(&mut self.summary).apply(db, self.day)?;

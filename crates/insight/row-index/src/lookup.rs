@@ -17,7 +17,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use crate::{
     batches,
     error::Result,
-    index::{Index, Snapshot},
+    index::{RowIndex, Snapshot},
 };
 
 /// The most rows of one table that are returned for a build. A larger build loses its earliest rows.
@@ -54,7 +54,7 @@ stored! {
     Transfers: Transfer(TransferRow),
 }
 
-impl Index {
+impl RowIndex {
     /// The action rows of an invocation, earliest first.
     pub async fn actions_of(&self, id: &str) -> Result<Vec<ActionRow>> {
         self.of_build(id).await
@@ -91,8 +91,7 @@ impl Index {
     }
 
     /// The requests for an action, given as `hash` or `hash/size`, in all instances, with the miss reasons that `bbb-misses` has found.
-    // RENAME: action_requests
-    pub async fn runs(
+    pub async fn action_requests(
         &self,
         digest: &str,
         before: Option<Timestamp>,

@@ -33,7 +33,9 @@ pub use pools::{HOUR_US, PoolHour, PoolLoad, SLICE_MS};
 pub use reuse::ReuseUsage;
 pub use series::Series;
 pub use storage::{Conflict, Conflicts, Evictions};
-pub use test_runs::{Flake, MAX_FAILURES, Same, TestRun, TestTotals, flakes, flakes_of, log_of};
+pub use test_runs::{
+    Flake, MAX_FAILURES, SameInputs, TestRun, TestTotals, flakes, flakes_of, log_of,
+};
 pub use usage::{BuildUsage, Usage};
 pub use workers::{Work, WorkerTimes};
 

@@ -29,7 +29,7 @@ use crate::{
     batches,
     database::build_columns,
     error::{Error, Result},
-    index::{Index, Snapshot},
+    index::{RowIndex, Snapshot},
     restriction::is_by_instance,
     sqlite::{AsyncConnection, column_definitions, insert},
 };
@@ -64,7 +64,7 @@ pub struct SqlResult {
     pub notes: Vec<String>,
 }
 
-impl Index {
+impl RowIndex {
     /// Runs a statement from a user, in SQLite's dialect. One runs at a time.
     pub async fn sql(&self, text: &str) -> Result<SqlResult> {
         self.sql_within(text, TIME_LIMIT).await

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::{
     error::Result,
-    index::Index,
+    index::RowIndex,
     rollup::{TARGETS, TESTS},
 };
 
@@ -38,7 +38,7 @@ pub struct LabelMatches {
     pub partial: BTreeSet<String>,
 }
 
-impl Index {
+impl RowIndex {
     /// The values to suggest in the filters of a list of builds.
     pub async fn filter_values(&self) -> Result<FilterValues> {
         const FIELDS: [&str; 6] = ["user", "branch", "repo", "command", "tool", "pattern"];

@@ -40,5 +40,5 @@ pub use miss::{Baseline, Cause, CauseKind, Change, MissRow};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
 pub use recheck::{RecheckRow, Verdict};
 pub use recorder::{Recorder, RowReceiver};
-pub use run_id::{MAX_RUNS, RunId, build_id_in};
+pub use run_id::{InvocationAttemptId, MAX_INVOCATION_ATTEMPTS, build_id_in};
 pub use tool_cache::ToolCacheRow;

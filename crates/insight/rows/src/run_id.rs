@@ -3,22 +3,20 @@
 use std::fmt;
 
 /// The most attempts of one invocation id that are told apart. Older ones have no page.
-// RENAME: MAX_INVOCATION_ATTEMPTS
-pub const MAX_RUNS: usize = 20;
+pub const MAX_INVOCATION_ATTEMPTS: usize = 20;
 
 /// One start of a build tool. Its text is `INVOCATION` for the latest attempt, and `INVOCATION~START_MS` for any attempt.
 ///
 /// Stored rows hold only the invocation id, because a node that records an action cannot know of other attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: InvocationAttemptId
-pub struct RunId<'a> {
+pub struct InvocationAttemptId<'a> {
     /// The id that the client sent.
     pub invocation: &'a str,
     /// When the attempt began, in Unix milliseconds by the client's clock. `None` means the latest attempt.
     pub start_ms: Option<u64>,
 }
 
-impl<'a> RunId<'a> {
+impl<'a> InvocationAttemptId<'a> {
     /// Text without a start time at its end is an invocation id.
     pub fn parse(text: &'a str) -> Self {
         let with_start = text.rsplit_once('~').and_then(|(invocation, digits)| {
@@ -30,7 +28,7 @@ impl<'a> RunId<'a> {
     }
 }
 
-impl fmt::Display for RunId<'_> {
+impl fmt::Display for InvocationAttemptId<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.invocation)?;
         self.start_ms.map_or(Ok(()), |start_ms| write!(formatter, "~{start_ms:013}"))
@@ -50,8 +48,8 @@ mod tests {
     #[test]
     fn reads_what_it_writes_and_leaves_other_ids_whole() {
         for start_ms in [None, Some(7), Some(1_798_333_008_866)] {
-            let run = RunId { invocation: "job~7", start_ms };
-            assert_eq!(RunId::parse(&run.to_string()), run);
+            let run = InvocationAttemptId { invocation: "job~7", start_ms };
+            assert_eq!(InvocationAttemptId::parse(&run.to_string()), run);
         }
     }
 }

@@ -9,7 +9,7 @@ use bbb_build_events::Profile;
 
 use crate::action_set::{Action, ActionSet};
 use crate::clocks::Clocks;
-use crate::step::Step;
+use crate::step::TimelineStep;
 
 /// The most steps of an estimated path.
 const MAX_ESTIMATED_STEPS: usize = 10_000;
@@ -17,7 +17,7 @@ const MAX_ESTIMATED_STEPS: usize = 10_000;
 /// The chain of steps that determined the duration of a build.
 pub struct CriticalPath {
     /// The steps, from first to last.
-    pub steps: Vec<Step>,
+    pub steps: Vec<TimelineStep>,
     /// Whether the chain is inferred from the order of requests, because no profile has it.
     pub is_estimated: bool,
 }
@@ -26,10 +26,13 @@ impl CriticalPath {
     pub(crate) fn find(actions: &ActionSet, profile: &Profile, clocks: Clocks) -> Self {
         let is_estimated = profile.critical_path.is_empty();
         let steps = if is_estimated {
-            estimate(actions).into_iter().map(|action| Step::of_request(action, clocks)).collect()
+            estimate(actions)
+                .into_iter()
+                .map(|action| TimelineStep::of_request(action, clocks))
+                .collect()
         } else {
             let spans = profile.critical_path.iter();
-            spans.map(|span| Step::of_span_with_action(span, actions, clocks)).collect()
+            spans.map(|span| TimelineStep::of_span_with_action(span, actions, clocks)).collect()
         };
         Self { steps, is_estimated }
     }

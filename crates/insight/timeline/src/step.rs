@@ -9,8 +9,7 @@ use crate::span_match::action_of_span;
 
 /// One of Bazel's phases, or the time in which the client waited for one action.
 #[derive(Clone, Debug, Serialize)]
-// RENAME: TimelineStep
-pub struct Step {
+pub struct TimelineStep {
     /// Bazel's description, such as `Compiling a/b.cc`, or else the action's [`title`](Action::title).
     pub name: String,
     /// Microseconds since the start of the build; negative for a step that began before it.
@@ -21,7 +20,7 @@ pub struct Step {
     pub action: Option<Action>,
 }
 
-impl Step {
+impl TimelineStep {
     /// The step of a span, without an action.
     pub(crate) fn of_span(span: &Span, clocks: Clocks) -> Self {
         Self {

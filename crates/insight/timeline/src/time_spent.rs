@@ -20,7 +20,7 @@ use self::intervals::Intervals;
 use crate::action_set::{Action, ActionSet};
 use crate::clocks::Clocks;
 use crate::critical_path::CriticalPath;
-use crate::step::Step;
+use crate::step::TimelineStep;
 use crate::summary::BuildSummary;
 
 /// A long step is a cause only if it was the only one in progress for at least a tenth of the build.
@@ -57,19 +57,19 @@ pub enum TimeCause {
     /// Startup, fetching repositories and analysis together.
     Preparation,
     /// One step. Also has its main delay with the microseconds of that, if it took a third of the step or more.
-    Step(Step, Option<(Delay, u64)>),
+    Step(TimelineStep, Option<(Delay, u64)>),
     /// Several long steps at the same time. Has their number and the longest.
-    Parallel(usize, Step),
+    Parallel(usize, TimelineStep),
     /// The critical path. Has the number of its steps and the longest.
-    Chain(usize, Step),
+    Chain(usize, TimelineStep),
     /// The same delay of many actions.
     Delay(Delay),
     /// Only one action was in progress at a time, for whatever reason. Has the longest step.
-    Serial(Step),
+    Serial(TimelineStep),
     /// No known action was in progress.
     Idle,
     /// No cause stands out. Has the longest step.
-    Spread(Step),
+    Spread(TimelineStep),
 }
 
 /// What an action spends time on apart from its command.
@@ -122,7 +122,7 @@ struct FinishedBuild<'a> {
     /// Only a profile that was read to its end.
     profile: Option<&'a Profile>,
     /// Bazel's own critical path, never an estimate.
-    critical_path: &'a [Step],
+    critical_path: &'a [TimelineStep],
     clocks: Clocks,
 }
 
@@ -218,7 +218,7 @@ impl<'a> FinishedBuild<'a> {
     }
 
     /// The longest delay of a step and its microseconds, if it took at least a third of the step.
-    fn main_delay_of(&self, step: &Step) -> Option<(Delay, u64)> {
+    fn main_delay_of(&self, step: &TimelineStep) -> Option<(Delay, u64)> {
         let action = step.action.as_ref()?;
         if !matches!(action.outcome, Outcome::Executed | Outcome::Hit) {
             return None;
@@ -288,7 +288,11 @@ impl<'a> FinishedBuild<'a> {
     }
 
     /// Several activities that each lasted for most of the build.
-    fn parallel(&self, activities: &[Activity<'_>], longest: &Step) -> Option<CauseAndTime> {
+    fn parallel(
+        &self,
+        activities: &[Activity<'_>],
+        longest: &TimelineStep,
+    ) -> Option<CauseAndTime> {
         let (long, short): (Vec<_>, Vec<_>) = activities
             .iter()
             .copied()
@@ -300,7 +304,7 @@ impl<'a> FinishedBuild<'a> {
     }
 
     /// The time in which exactly one activity was in progress, if that is most of the build.
-    fn serial(&self, activities: &[Activity<'_>], longest: &Step) -> Option<CauseAndTime> {
+    fn serial(&self, activities: &[Activity<'_>], longest: &TimelineStep) -> Option<CauseAndTime> {
         let ranges = || activities.iter().map(|activity| self.range(*activity));
         self.if_over_half(
             TimeCause::Serial(longest.clone()),
@@ -320,10 +324,12 @@ impl<'a> FinishedBuild<'a> {
         }
     }
 
-    fn step(&self, activity: Activity<'_>) -> Step {
+    fn step(&self, activity: Activity<'_>) -> TimelineStep {
         match activity {
-            Activity::Span(span) => Step::of_span_with_action(span, self.actions, self.clocks),
-            Activity::Request(action) => Step::of_request(action, self.clocks),
+            Activity::Span(span) => {
+                TimelineStep::of_span_with_action(span, self.actions, self.clocks)
+            }
+            Activity::Request(action) => TimelineStep::of_request(action, self.clocks),
         }
     }
 

@@ -16,10 +16,10 @@ pub use self::palette::LegendEntry;
 use crate::action_set::ActionSet;
 use crate::clocks::Clocks;
 use crate::critical_path::CriticalPath;
-use crate::step::Step;
+use crate::step::TimelineStep;
 use crate::summary::BuildSummary;
 use crate::time_spent::TimeSpent;
-use crate::totals::{RunTotals, WorkerTotals};
+use crate::totals::{ExecutionTotals, WorkerTotals};
 
 /// The content of a build's timing page. Times are microseconds since the start of the build.
 pub struct Timeline {
@@ -30,13 +30,13 @@ pub struct Timeline {
     /// The colours that occur in the chart, and their meanings.
     pub legend: Vec<LegendEntry>,
     /// Bazel's phases, such as loading and analysis. Empty without a profile.
-    pub phases: Vec<Step>,
+    pub phases: Vec<TimelineStep>,
     /// The chain of steps that determined the build's duration.
     pub critical_path: CriticalPath,
     /// What each worker ran, ordered by the worker's name.
     pub workers: Vec<WorkerTotals>,
     /// What ran of each mnemonic, the longest run time first.
-    pub mnemonics: Vec<RunTotals>,
+    pub mnemonics: Vec<ExecutionTotals>,
     /// The main cause of the build's duration. `None` while the build runs, or if too little is known.
     pub time_spent: Option<TimeSpent>,
     /// Sentences that tell the reader what the chart lacks or has corrected.
@@ -56,7 +56,7 @@ impl Timeline {
     ) -> std::io::Result<Self> {
         let clocks = Clocks::align(build, actions, profile);
         let phases: Vec<_> =
-            profile.phases.iter().map(|span| Step::of_span(span, clocks)).collect();
+            profile.phases.iter().map(|span| TimelineStep::of_span(span, clocks)).collect();
         let critical_path = CriticalPath::find(actions, profile, clocks);
         let time_spent =
             TimeSpent::find(build, actions, profile, analysis_ms, &critical_path, clocks);
@@ -77,7 +77,7 @@ impl Timeline {
             phases,
             critical_path,
             workers,
-            mnemonics: RunTotals::by_mnemonic(actions),
+            mnemonics: ExecutionTotals::by_mnemonic(actions),
             time_spent,
             notes: notes(clocks, profile, chart.omitted_bars),
         })

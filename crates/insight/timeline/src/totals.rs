@@ -9,8 +9,7 @@ use crate::action_set::{Action, ActionSet};
 
 /// The actions that ran on one worker, or that have one mnemonic.
 #[derive(Serialize)]
-// RENAME: ExecutionTotals
-pub struct RunTotals {
+pub struct ExecutionTotals {
     /// The name of the worker, or the mnemonic.
     pub name: String,
     /// The number of actions that ran.
@@ -24,12 +23,12 @@ pub struct RunTotals {
 pub struct WorkerTotals {
     /// The worker's name, the number of actions and their run time.
     #[serde(flatten)]
-    pub totals: RunTotals,
+    pub totals: ExecutionTotals,
     /// The most actions of this build that ran on the worker at a time.
     pub slots: usize,
 }
 
-impl RunTotals {
+impl ExecutionTotals {
     pub(crate) fn new(name: &str, executions: &[&Action]) -> Self {
         let exec_us = executions.iter().map(|action| action.busy_us()).fold(0, u64::saturating_add);
         Self { name: name.to_owned(), actions: executions.len() as u64, exec_us }

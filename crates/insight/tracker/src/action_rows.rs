@@ -22,7 +22,7 @@ use crate::comparison::{ActionFieldHashes, compare_stored};
 use crate::history::{ActionHistory, MissCause};
 use crate::request::{ActionRequest, digest_text};
 use crate::result;
-use crate::reuse::Reusable;
+use crate::reuse::ReusableResult;
 use crate::shape::shape;
 
 /// The most rows that wait for a comparison. Further rows are recorded without a miss reason.
@@ -93,7 +93,7 @@ impl ActionRows {
         &self,
         request: ActionRequest,
         result: &ActionResult,
-        reusable: Option<&Reusable>,
+        reusable: Option<&ReusableResult>,
     ) {
         let (key, mut row, client) = request.into_row(Outcome::Hit);
         if let Some(reusable) = reusable {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bbb_build_events::Redaction;
 use bbb_digest::InstanceName;
 use bbb_rows::{ActionRow, DiscardedRunRow, Timestamp};
-use bbb_scheduler::{DiscardedRun, RunState};
+use bbb_scheduler::{DiscardedExecution, ExecutionState};
 
 use crate::{live::log_names, request::bounded};
 
@@ -13,12 +13,12 @@ use crate::{live::log_names, request::bounded};
 pub(crate) fn row(
     instance: &InstanceName,
     request: &ActionRow,
-    discarded: &DiscardedRun,
+    discarded: &DiscardedExecution,
     redaction: &Arc<Redaction>,
 ) -> DiscardedRunRow {
-    let DiscardedRun { run, at, reason } = discarded;
+    let DiscardedExecution { execution, at, reason } = discarded;
     let ts = Timestamp::from(*at);
-    let [stdout_log, stderr_log] = log_names(instance, &run.worker, run.attempt_id);
+    let [stdout_log, stderr_log] = log_names(instance, &execution.worker, execution.attempt_id);
     DiscardedRunRow {
         ts,
         instance: request.instance.clone(),
@@ -27,16 +27,16 @@ pub(crate) fn row(
         mnemonic: request.mnemonic.clone(),
         digest_function: request.digest_function.clone(),
         action: request.action.clone(),
-        worker: bounded(&run.worker),
-        state: match run.state {
-            RunState::Running => bbb_rows::RunState::Running,
-            RunState::Overdue => bbb_rows::RunState::Overdue,
-            RunState::Ended => bbb_rows::RunState::Ended,
-            RunState::Passed => bbb_rows::RunState::Passed,
-            RunState::Failed => bbb_rows::RunState::Failed,
+        worker: bounded(&execution.worker),
+        state: match execution.state {
+            ExecutionState::Running => bbb_rows::RunState::Running,
+            ExecutionState::Overdue => bbb_rows::RunState::Overdue,
+            ExecutionState::Ended => bbb_rows::RunState::Ended,
+            ExecutionState::Passed => bbb_rows::RunState::Passed,
+            ExecutionState::Failed => bbb_rows::RunState::Failed,
         },
         reason: bounded(redaction.text(reason).as_ref().unwrap_or(reason)),
-        total_us: ts.micros_since(run.started.into()),
+        total_us: ts.micros_since(execution.started.into()),
         stdout_log,
         stderr_log,
         ..DiscardedRunRow::default()

@@ -13,8 +13,8 @@ use bbb_build_events::Redaction;
 use bbb_reapi::{Action, Command, status::Code};
 use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Reuse, Timestamp};
 use bbb_scheduler::{
-    ActionKey, Description, DiscardedRun, Dispatch, Filter, OperationId, OperationState, Page,
-    Progress, Stage, Submission,
+    ActionKey, Description, DiscardedExecution, Dispatch, OperationFilter, OperationId,
+    OperationState, Page, Progress, Stage, Submission,
 };
 use bbb_store::Totals;
 use bbb_sync::lock;
@@ -31,7 +31,7 @@ use crate::queue_cause::{ActionCounts, QueueObserver};
 use crate::request::{ActionRequest, bounded};
 use crate::result;
 use crate::result_summary::ResultSummary;
-use crate::reuse::Reusable;
+use crate::reuse::ReusableResult;
 use crate::shape::{hash, shape};
 
 /// The most executions that are followed without a client. Further ones are recorded as cancelled.
@@ -42,8 +42,7 @@ const MAX_TIME_UNKNOWN: Duration = Duration::from_secs(30);
 
 /// What `Execute` has learned about an action that it is about to submit.
 #[derive(Clone, Copy, Debug)]
-// RENAME: AdmittedAction
-pub struct Admitted<'a> {
+pub struct AdmittedAction<'a> {
     /// The parsed `Action` message.
     pub action: &'a Action,
     /// The parsed `Command` message that the action names.
@@ -55,7 +54,7 @@ pub struct Admitted<'a> {
     /// Whether the request skipped the cache.
     pub skip_cache_lookup: bool,
     /// The result that reuse would have given for this submission, to be compared with that of the run; or why there is none.
-    pub reusable: Result<(&'a Submission, &'a Reusable), NotReused>,
+    pub reusable: Result<(&'a Submission, &'a ReusableResult), NotReused>,
 }
 
 /// An execution that is not submitted yet. Nothing is recorded if this is dropped.
@@ -122,8 +121,8 @@ struct Execution {
     runs_as_other: bool,
     /// When the command was first seen running.
     attempt_started: Option<Timestamp>,
-    discarded_runs: Vec<DiscardedRun>,
-    reusable: Option<Box<(Submission, Reusable)>>,
+    discarded_runs: Vec<DiscardedExecution>,
+    reusable: Option<Box<(Submission, ReusableResult)>>,
 }
 
 impl PendingExecution {
@@ -192,9 +191,9 @@ impl Executions {
     pub(crate) fn admit(
         self: &Arc<Self>,
         request: ActionRequest,
-        admitted: Admitted<'_>,
+        admitted: AdmittedAction<'_>,
     ) -> PendingExecution {
-        let Admitted { action, command, description, inputs, skip_cache_lookup, reusable } =
+        let AdmittedAction { action, command, description, inputs, skip_cache_lookup, reusable } =
             admitted;
         let (key, mut row, client) = request.into_row(Outcome::Executed);
         let mut paths: Vec<_> = command.outputs.iter().map(|output| &*output.declared).collect();
@@ -247,7 +246,8 @@ impl Executions {
             let OperationId(operation) = id.operation;
             // A page of one, after the preceding id, holds this operation if the scheduler knows it.
             let page = Page { after: operation.checked_sub(1).map(OperationId), size: 1 };
-            let Ok(listing) = dispatch.list(Filter { instance: None, stage: None }, page).await
+            let Ok(listing) =
+                dispatch.list(OperationFilter { instance: None, stage: None }, page).await
             else {
                 return;
             };
@@ -439,7 +439,7 @@ impl Execution {
     fn observe(&mut self, state: &OperationState) {
         let now = Timestamp::now();
         self.queue.observe(now, &state.stage, state.drains);
-        self.discarded_runs.clone_from(&state.discarded_runs);
+        self.discarded_runs.clone_from(&state.discarded_executions);
         if let Some(estimate) = state.estimate.filter(|_| self.row.estimate_basis.is_empty()) {
             result::fill_estimate(&mut self.row, estimate);
         }

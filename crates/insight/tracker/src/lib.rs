@@ -24,13 +24,13 @@ mod transfers;
 
 pub use action_rows::PendingUpload;
 pub use bbb_rows::NotReused;
-pub use execution::{Admitted, PendingExecution, TrackedExecution};
+pub use execution::{AdmittedAction, PendingExecution, TrackedExecution};
 pub use history::conflict_row;
 pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
 pub use observer::CacheObserver;
 pub use request::{ActionRequest, digest_text};
 pub use result::{is_test, worker_text};
 pub use result_summary::ResultSummary;
-pub use reuse::Reusable;
+pub use reuse::ReusableResult;
 pub use tracker::Tracker;
-pub use transfers::{Meter, Transfer};
+pub use transfers::{Transfer, TransferMeter};

@@ -5,8 +5,8 @@ use bbb_digest::InstanceName;
 use bbb_reapi::{Action, Channel, Command, LogHost, LogId, LogResource};
 use bbb_rows::Timestamp;
 use bbb_scheduler::{
-    AttemptId, Description, Dispatch, Filter, OperationState, Page, Progress, QueuePosition, Stage,
-    StageKind,
+    AttemptId, Description, Dispatch, OperationFilter, OperationState, Page, Progress,
+    QueuePosition, Stage, StageKind,
 };
 use serde::Serialize;
 
@@ -149,7 +149,7 @@ async fn search(
     for stage in [StageKind::Executing, StageKind::Queued] {
         let mut after = None;
         for _ in 0..MAX_PAGES {
-            let filter = Filter { instance: instance.cloned(), stage: Some(stage) };
+            let filter = OperationFilter { instance: instance.cloned(), stage: Some(stage) };
             let listing = dispatch.list(filter, Page { after, size: PAGE_SIZE }).await;
             complete &= listing.is_ok();
             let listing = listing.unwrap_or_default();

@@ -4,7 +4,7 @@ use bbb_reapi::RequestMetadata;
 use bbb_scheduler::{ActionKey, Submission};
 use bbb_store::ActionResult;
 
-use crate::{result_summary::ResultSummary, reuse::Reusable};
+use crate::{result_summary::ResultSummary, reuse::ReusableResult};
 
 /// Is notified of cache hits and reuses. The methods are called while a request is served, and must not block.
 pub trait CacheObserver: Send + Sync {
@@ -12,8 +12,13 @@ pub trait CacheObserver: Send + Sync {
     fn cache_hit(&self, key: &ActionKey, metadata: &RequestMetadata, result: &ActionResult);
 
     /// A client gets the result of `reusable` instead of an execution of `submission`.
-    fn reuse_served(&self, submission: &Submission, reusable: &Reusable);
+    fn reuse_served(&self, submission: &Submission, reusable: &ReusableResult);
 
     /// `submission` was executed, and its result differs from the one that reuse would have served.
-    fn reuse_differed(&self, submission: &Submission, reusable: &Reusable, executed: ResultSummary);
+    fn reuse_differed(
+        &self,
+        submission: &Submission,
+        reusable: &ReusableResult,
+        executed: ResultSummary,
+    );
 }

@@ -5,7 +5,7 @@ use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Function;
 use bbb_reapi::proto::{protobuf, reapi};
 use bbb_rows::{ActionRow, MissReason, Outcome};
-use bbb_scheduler::{Basis, Estimate};
+use bbb_scheduler::{Estimate, EstimateBasis};
 use bbb_store::ActionResult;
 use prost::Message as _;
 use prost_types::{Struct, value::Kind};
@@ -44,9 +44,9 @@ pub(crate) fn fill(
 /// Fills in what the scheduler has expected.
 pub(crate) fn fill_estimate(row: &mut ActionRow, estimate: Estimate) {
     let basis = match estimate.basis {
-        Basis::Action => "action",
-        Basis::Target => "target",
-        Basis::Mnemonic => "mnemonic",
+        EstimateBasis::Action => "action",
+        EstimateBasis::Target => "target",
+        EstimateBasis::Mnemonic => "mnemonic",
     };
     row.estimate_basis = basis.to_owned();
     row.estimated_us = u64::from(estimate.run_ms) * 1000;

@@ -14,8 +14,7 @@ const MAX_CHANGES: usize = 20;
 
 /// The result of an earlier execution whose read set is unchanged in the requested action.
 #[derive(Clone, Debug)]
-// RENAME: ReusableResult
-pub struct Reusable {
+pub struct ReusableResult {
     /// The action that ran.
     pub original: Digest,
     /// Its result, whose provenance says that it is reused.
@@ -24,7 +23,7 @@ pub struct Reusable {
     pub changes: Vec<FileChange>,
 }
 
-impl Reusable {
+impl ReusableResult {
     /// The message for the client that gets the result.
     pub fn message(&self) -> String {
         let mut row = ActionRow::default();

@@ -15,12 +15,12 @@ use bbb_telemetry::{Client, Telemetry};
 
 use crate::action_rows::{ActionRows, PendingUpload};
 use crate::anonymous::{AnonymousInvocations, host_of_recc};
-use crate::execution::{Admitted, Executions, PendingExecution};
+use crate::execution::{AdmittedAction, Executions, PendingExecution};
 use crate::live::{self, LiveAction};
 use crate::observer::CacheObserver;
 use crate::request::ActionRequest;
-use crate::reuse::Reusable;
-use crate::transfers::{Meter, MeteredInvocation, Transfer, Transfers};
+use crate::reuse::ReusableResult;
+use crate::transfers::{MeteredInvocation, Transfer, TransferMeter, Transfers};
 
 const TICK: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for the scheduler's last answers.
@@ -120,7 +120,12 @@ impl Tracker {
     }
 
     /// Records that a client gets the result of another action, instead of an execution of `submission`.
-    pub fn reused(&self, request: ActionRequest, submission: &Submission, reusable: &Reusable) {
+    pub fn reused(
+        &self,
+        request: ActionRequest,
+        submission: &Submission,
+        reusable: &ReusableResult,
+    ) {
         let Some(recording) = &self.recording else { return };
         recording.observer.reuse_served(submission, reusable);
         recording.rows.hit(request, &reusable.result, Some(reusable));
@@ -142,7 +147,7 @@ impl Tracker {
     pub fn execute(
         &self,
         request: ActionRequest,
-        admitted: Admitted<'_>,
+        admitted: AdmittedAction<'_>,
     ) -> Option<PendingExecution> {
         Some(self.recording.as_ref()?.executions.admit(request, admitted))
     }
@@ -154,8 +159,12 @@ impl Tracker {
     }
 
     /// A meter for one call. `client` is called only if the invocation depends on it.
-    pub fn meter(&self, metadata: RequestMetadata, client: impl FnOnce() -> Client) -> Meter<'_> {
-        Meter(self.recording.as_ref().map(|recording| {
+    pub fn meter(
+        &self,
+        metadata: RequestMetadata,
+        client: impl FnOnce() -> Client,
+    ) -> TransferMeter<'_> {
+        TransferMeter(self.recording.as_ref().map(|recording| {
             let invocation = if host_of_recc(&metadata).is_some() {
                 MeteredInvocation::Recc(&recording.anonymous, Box::new((metadata, client())))
             } else {

@@ -1,5 +1,5 @@
 //! Sums up the blobs that each invocation reads, writes and checks for existence, as rows of `transfers`. The CAS and
-//! ByteStream services count through a [`Meter`], and the tracker's task records the sums once the invocation pauses, or after a minute.
+//! ByteStream services count through a [`TransferMeter`], and the tracker's task records the sums once the invocation pauses, or after a minute.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -36,8 +36,7 @@ pub enum Transfer {
 const OPS: [&str; 4] = ["read", "write", "present", "missing"];
 
 /// Counts the blobs of one call, under its invocation id. It holds `None` if the tracker is off.
-// RENAME: TransferMeter
-pub struct Meter<'a>(pub(crate) Option<(&'a Transfers, MeteredInvocation<'a>)>);
+pub struct TransferMeter<'a>(pub(crate) Option<(&'a Transfers, MeteredInvocation<'a>)>);
 
 pub(crate) enum MeteredInvocation<'a> {
     Named(String),
@@ -59,7 +58,7 @@ impl MeteredInvocation<'_> {
     }
 }
 
-impl Meter<'_> {
+impl TransferMeter<'_> {
     /// Counts `blobs` with a total uncompressed size of `bytes`.
     pub fn count(&self, instance: &str, transfer: Transfer, blobs: usize, bytes: u64) {
         let Some((transfers, invocation)) = self.0.as_ref().filter(|_| blobs > 0) else { return };

@@ -36,10 +36,9 @@ pub enum Dimension {
 
 /// The builds that have all of these values, ignoring ASCII case.
 #[derive(Clone, Debug, Default)]
-// RENAME: BuildSelection
-pub struct Selection(pub Vec<(Dimension, String)>);
+pub struct BuildSelection(pub Vec<(Dimension, String)>);
 
-impl Selection {
+impl BuildSelection {
     /// Whether the build is selected, and ran to its end so that its time means something.
     pub(crate) fn includes(&self, build: &ScannedBuild<'_>) -> bool {
         matches!(build.status, BuildStatus::Passed | BuildStatus::Failed | BuildStatus::Unknown)
@@ -49,8 +48,7 @@ impl Selection {
 
 /// Wall time, split by what the user waited for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-// RENAME: WallTimeSplit
-pub struct Waits {
+pub struct WallTimeSplit {
     /// Waiting in the queue for a free slot.
     pub queue_us: u64,
     /// Workers fetching inputs.
@@ -65,7 +63,7 @@ pub struct Waits {
     pub other_us: u64,
 }
 
-impl Waits {
+impl WallTimeSplit {
     /// The fields in their order.
     pub fn parts(self) -> [u64; 6] {
         [self.queue_us, self.fetch_us, self.run_us, self.upload_us, self.analysis_us, self.other_us]
@@ -128,7 +126,7 @@ impl ScannedBuild<'_> {
     }
 
     /// Actions overlap, so the time in which they were under way is divided in the ratio of their phases.
-    pub(crate) fn waits(&self) -> Waits {
+    pub(crate) fn waits(&self) -> WallTimeSplit {
         let usage = &self.cluster.usage;
         let analysis_us = self.analysis_us.min(self.wall_us);
         let rest = self.wall_us - analysis_us;
@@ -138,7 +136,7 @@ impl ScannedBuild<'_> {
             .map(|phase| scaled(in_progress_us, phase, all_phases));
         let other_us = rest.saturating_sub(phases.iter().sum());
         let [queue_us, fetch_us, run_us, upload_us] = phases;
-        Waits { queue_us, fetch_us, run_us, upload_us, analysis_us, other_us }
+        WallTimeSplit { queue_us, fetch_us, run_us, upload_us, analysis_us, other_us }
     }
 }
 

@@ -27,16 +27,15 @@ const MAX_REPLAYED: u64 = 100_000;
 
 /// An acceptable time in the queue, in microseconds. Parsed from `30`, `30s`, `1.5 min` and the like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-// RENAME: AcceptableWait
-pub struct Wait(pub u64);
+pub struct AcceptableWait(pub u64);
 
-impl Default for Wait {
+impl Default for AcceptableWait {
     fn default() -> Self {
         Self(10_000_000)
     }
 }
 
-impl FromStr for Wait {
+impl FromStr for AcceptableWait {
     type Err = InvalidInput;
 
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
@@ -64,7 +63,7 @@ pub struct Report {
     /// The days covered.
     pub period: Period,
     /// The wait that `slots_needed` refers to.
-    pub wait_us: Wait,
+    pub wait_us: AcceptableWait,
     /// The pools that had actions, the busiest first.
     pub pools: Vec<Pool>,
     /// The pool that the following lists describe.
@@ -120,7 +119,12 @@ pub struct Hour {
 }
 
 /// All pools, and the hours of `pool` or else of the busiest, for at most [`MAX_DAYS`].
-pub fn report(db: &Connection, period: Period, wait: Wait, pool: Option<&str>) -> Result<Report> {
+pub fn report(
+    db: &Connection,
+    period: Period,
+    wait: AcceptableWait,
+    pool: Option<&str>,
+) -> Result<Report> {
     let period = period.last(MAX_DAYS);
     let demands = demands(db, period)?;
     let named = |name: &str| demands.iter().find(|it| it.name.eq_ignore_ascii_case(name));
@@ -153,7 +157,7 @@ pub fn report(db: &Connection, period: Period, wait: Wait, pool: Option<&str>) -
 pub(crate) fn pools(
     db: &Connection,
     period: Period,
-    wait: Wait,
+    wait: AcceptableWait,
     count: usize,
 ) -> Result<Vec<Pool>> {
     Ok(demands(db, period)?.iter().take(count).map(|demand| demand.pool(wait)).collect())
@@ -243,12 +247,12 @@ impl PoolDemand {
         Ok(())
     }
 
-    fn pool(&self, wait: Wait) -> Pool {
+    fn pool(&self, wait: AcceptableWait) -> Pool {
         Pool { name: self.name.clone(), load: self.during(self.hours(), wait) }
     }
 
     /// The load during some hours since 1970, which are in order.
-    fn during(&self, hours: impl Iterator<Item = u64> + Clone, wait: Wait) -> Load {
+    fn during(&self, hours: impl Iterator<Item = u64> + Clone, wait: AcceptableWait) -> Load {
         let each = || hours.clone().filter_map(|number| self.load.hours.get(&number));
         let mut queue_ms = Histogram::default();
         each().for_each(|hour| queue_ms.merge(&hour.queue_ms));

@@ -1,7 +1,7 @@
 //! What earlier builds say about a failed test: whether it is flaky, or also fails without the user's change. A
 //! build's pages show these findings beside the failure.
 //!
-//! The baseline is the test's state in CI on the default branch. Each [`Finding`] is a recorded fact: the commit graph is not known, so none says that a change is to blame.
+//! The baseline is the test's state in CI on the default branch. Each [`TestFinding`] is a recorded fact: the commit graph is not known, so none says that a change is to blame.
 
 mod evidence;
 #[cfg(test)]
@@ -13,7 +13,7 @@ use bbb_rows::spelling::DEFAULT_BRANCHES;
 use bbb_rows::{TestRow, Timestamp};
 use rusqlite::{Connection, Result};
 
-pub use self::evidence::{BuildOrigin, FLAKY_DAYS, RecentFlakes, Verdict, passed};
+pub use self::evidence::{BuildOrigin, FLAKY_DAYS, RecentFlakes, TestVerdict, passed};
 use crate::period::DAY_US;
 
 /// A configuration that CI has not used for this long before its latest build is out of use.
@@ -38,8 +38,7 @@ pub struct FailedTest {
 
 /// One fact about a failed test.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: TestFinding
-pub enum Finding {
+pub enum TestFinding {
     /// It passed on the inputs on which it failed, in the build with this id.
     PassedOnSameInputs(String),
     /// It was flaky lately.
@@ -47,25 +46,25 @@ pub enum Finding {
     /// It failed in the latest builds of the default branch.
     Failing {
         /// The latest of them.
-        latest: Verdict,
+        latest: TestVerdict,
         /// Their number, as far as they were read.
         builds: usize,
         /// The first commit that failed after one that passed. Not given for a flaky test.
         since: Option<String>,
     },
     /// On the default branch it failed in this configuration, and passed in another.
-    FailingInSomeConfigs(Verdict),
+    FailingInSomeConfigs(TestVerdict),
     /// It passes on the default branch, but only since a short time.
     Fixed {
         /// The last failure.
-        failed: Verdict,
+        failed: TestVerdict,
         /// The first pass after it.
-        passed: Verdict,
+        passed: TestVerdict,
     },
     /// It passed in the latest build of the default branch.
-    Passed(Verdict),
+    Passed(TestVerdict),
     /// Its latest pass on the branch of the failed build, or without a branch for the same user.
-    PassedHere(Verdict),
+    PassedHere(TestVerdict),
     /// It has failed this many times in a row here. Only given for a flaky test.
     Persistent(usize),
     /// No result of CI on a default branch was found.
@@ -73,13 +72,13 @@ pub enum Finding {
 }
 
 /// The facts about `test`, the most telling first. `rows` are its latest results in all builds.
-pub fn findings(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<Vec<Finding>> {
+pub fn findings(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<Vec<TestFinding>> {
     let verdicts = evidence::earlier_verdicts(db, &test.build, rows)?;
     let (flakes, same_inputs) = evidence::flakes(db, test)?;
     let is_flaky = flakes.times > 0;
-    let flaky = is_flaky.then_some(Finding::Flaky(flakes));
+    let flaky = is_flaky.then_some(TestFinding::Flaky(flakes));
     if let Some(build) = same_inputs {
-        return Ok([Finding::PassedOnSameInputs(build)].into_iter().chain(flaky).collect());
+        return Ok([TestFinding::PassedOnSameInputs(build)].into_iter().chain(flaky).collect());
     }
     // The earlier builds of the same work: of this branch, or of this author on a shared branch.
     let own: Vec<_> = verdicts.iter().filter(|it| continues(&test.build, &it.build)).collect();
@@ -87,13 +86,13 @@ pub fn findings(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<
     let own_pass = own.into_iter().rfind(|verdict| verdict.passed);
     let baseline = baseline(test, &verdicts, own_pass, is_flaky);
     let passed_here = own_pass.filter(|pass| !pass.build.is_default_ci());
-    let passed_here = passed_here.cloned().map(Finding::PassedHere);
+    let passed_here = passed_here.cloned().map(TestFinding::PassedHere);
     let in_a_row = own_failures + test.failed_attempts;
     let findings = match baseline {
         _ if !is_flaky => vec![Some(baseline), passed_here],
-        Finding::Failing { builds, .. } if builds > 1 => vec![Some(baseline), flaky],
+        TestFinding::Failing { builds, .. } if builds > 1 => vec![Some(baseline), flaky],
         _ if in_a_row >= PERSISTENT_FAILURES => {
-            vec![Some(Finding::Persistent(in_a_row)), Some(baseline), flaky]
+            vec![Some(TestFinding::Persistent(in_a_row)), Some(baseline), flaky]
         }
         _ => vec![flaky, Some(baseline)],
     };
@@ -101,11 +100,11 @@ pub fn findings(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<
 }
 
 /// Whether older rows could add to these findings.
-pub fn needs_older_rows(findings: &[Finding]) -> bool {
-    let is_flaky = findings.iter().any(|finding| matches!(finding, Finding::Flaky(_)));
+pub fn needs_older_rows(findings: &[TestFinding]) -> bool {
+    let is_flaky = findings.iter().any(|finding| matches!(finding, TestFinding::Flaky(_)));
     findings.iter().any(|finding| match finding {
-        Finding::NoBaseline => true,
-        Finding::Failing { since, .. } => since.is_none() && !is_flaky,
+        TestFinding::NoBaseline => true,
+        TestFinding::Failing { since, .. } => since.is_none() && !is_flaky,
         _ => false,
     })
 }
@@ -125,28 +124,29 @@ fn continues(build: &BuildOrigin, earlier: &BuildOrigin) -> bool {
 /// The state of the default branch. Only CI counts, because other builds have local changes.
 fn baseline(
     test: &FailedTest,
-    verdicts: &[Verdict],
-    own_pass: Option<&Verdict>,
+    verdicts: &[TestVerdict],
+    own_pass: Option<&TestVerdict>,
     is_flaky: bool,
-) -> Finding {
+) -> TestFinding {
     let mut states = Vec::new();
     for commits in by_config(test, verdicts) {
         states.extend(branch_state(&commits, is_flaky).map(|branch_state| match branch_state {
-            Finding::Fixed { failed, passed }
+            TestFinding::Fixed { failed, passed }
                 if !may_lack_fix(&test.build, own_pass, &failed, &passed) =>
             {
-                Finding::Passed(commits[commits.len() - 1].clone())
+                TestFinding::Passed(commits[commits.len() - 1].clone())
             }
             branch_state => branch_state,
         }));
     }
-    let is_failing = |branch_state: &Finding| matches!(branch_state, Finding::Failing { .. });
+    let is_failing =
+        |branch_state: &TestFinding| matches!(branch_state, TestFinding::Failing { .. });
     let all_fail = states.iter().all(is_failing);
     match states.iter().find(|branch_state| is_failing(branch_state)).or(states.first()) {
-        Some(Finding::Failing { latest, .. }) if !all_fail => {
-            Finding::FailingInSomeConfigs(latest.clone())
+        Some(TestFinding::Failing { latest, .. }) if !all_fail => {
+            TestFinding::FailingInSomeConfigs(latest.clone())
         }
-        branch_state => branch_state.cloned().unwrap_or(Finding::NoBaseline),
+        branch_state => branch_state.cloned().unwrap_or(TestFinding::NoBaseline),
     }
 }
 
@@ -154,9 +154,9 @@ fn baseline(
 /// latest pass among the builds that `build` continues.
 fn may_lack_fix(
     build: &BuildOrigin,
-    own_pass: Option<&Verdict>,
-    failed: &Verdict,
-    fixed: &Verdict,
+    own_pass: Option<&TestVerdict>,
+    failed: &TestVerdict,
+    fixed: &TestVerdict,
 ) -> bool {
     !build.is_default_ci()
         && build.started.0 - fixed.build.started.0 < RECENT_FIX_US
@@ -165,7 +165,7 @@ fn may_lack_fix(
 
 /// The verdicts of the default branch for each configuration in use, the most recently used first.
 /// If that of the failed test is among them, it is the only one.
-fn by_config<'a>(test: &FailedTest, verdicts: &'a [Verdict]) -> Vec<Vec<&'a Verdict>> {
+fn by_config<'a>(test: &FailedTest, verdicts: &'a [TestVerdict]) -> Vec<Vec<&'a TestVerdict>> {
     let of_branch = |name: &str| -> Vec<_> {
         verdicts.iter().filter(|it| it.build.is_ci && it.build.branch == name).collect()
     };
@@ -173,7 +173,7 @@ fn by_config<'a>(test: &FailedTest, verdicts: &'a [Verdict]) -> Vec<Vec<&'a Verd
     let own = Some(&*test.build.branch).filter(|branch| is_default_branch(branch));
     let branches = own.into_iter().chain(DEFAULT_BRANCHES).map(of_branch);
     let verdicts = branches.into_iter().find(|found| !found.is_empty()).unwrap_or_default();
-    let latest = |verdicts: &[&Verdict]| verdicts.last().map_or(0, |last| last.build.started.0);
+    let latest = |verdicts: &[&TestVerdict]| verdicts.last().map_or(0, |last| last.build.started.0);
     let oldest_in_use = latest(&verdicts) - CONFIG_LIFETIME_US;
     let mut configs: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for verdict in verdicts {
@@ -189,7 +189,7 @@ fn by_config<'a>(test: &FailedTest, verdicts: &'a [Verdict]) -> Vec<Vec<&'a Verd
 }
 
 /// Moves each rerun next to the first build of its commit, and the passes of a commit after its failures.
-fn in_commit_order(mut verdicts: Vec<&Verdict>) -> Vec<&Verdict> {
+fn in_commit_order(mut verdicts: Vec<&TestVerdict>) -> Vec<&TestVerdict> {
     let mut first_built: HashMap<&str, Timestamp> = HashMap::new();
     for verdict in verdicts.iter().filter(|verdict| !verdict.build.commit.is_empty()) {
         first_built.entry(&verdict.build.commit).or_insert(verdict.build.started);
@@ -202,7 +202,7 @@ fn in_commit_order(mut verdicts: Vec<&Verdict>) -> Vec<&Verdict> {
 }
 
 /// The latest state of one configuration, from its verdicts in the order of their commits.
-fn branch_state(commits: &[&Verdict], is_flaky: bool) -> Option<Finding> {
+fn branch_state(commits: &[&TestVerdict], is_flaky: bool) -> Option<TestFinding> {
     let latest = *commits.last()?;
     let streak_len = commits.iter().rev().take_while(|it| it.passed == latest.passed).count();
     let (earlier, streak) = commits.split_at(commits.len() - streak_len);
@@ -213,12 +213,12 @@ fn branch_state(commits: &[&Verdict], is_flaky: bool) -> Option<Finding> {
     });
     Some(match changed {
         Some(&failed) if latest.passed => {
-            Finding::Fixed { failed: failed.clone(), passed: first.clone() }
+            TestFinding::Fixed { failed: failed.clone(), passed: first.clone() }
         }
-        None if latest.passed => Finding::Passed(latest.clone()),
+        None if latest.passed => TestFinding::Passed(latest.clone()),
         _ => {
             let since = changed.map(|_| first.build.commit.clone());
-            Finding::Failing { latest: latest.clone(), builds: streak_len, since }
+            TestFinding::Failing { latest: latest.clone(), builds: streak_len, since }
         }
     })
 }

@@ -1,12 +1,12 @@
 //! The report behind `/tests/flaky`: tests that both failed and passed on the same inputs.
 //!
 //! A *flake* is such a failed run. The row index finds flakes, with three kinds of proof that the inputs were equal
-//! ([`Same`]). A flake *broke* its build if no retry followed it and the build did not pass.
+//! ([`SameInputs`]). A flake *broke* its build if no retry followed it and the build did not pass.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use bbb_row_index::rollup::{self, Flake, Merge, Same, Tally, TestRun};
+use bbb_row_index::rollup::{self, Flake, Merge, SameInputs, Tally, TestRun};
 use bbb_rows::BuildStatus;
 use rusqlite::{Connection, OptionalExtension, Result};
 use serde::Serialize;
@@ -46,9 +46,9 @@ pub struct FlakyTest {
     /// The wall time of the broken builds, and the time of the failed runs in other builds.
     pub lost_us: u64,
     /// The latest flake.
-    pub failed: Run,
+    pub failed: LoggedTestRun,
     /// A pass on its inputs.
-    pub passed: Run,
+    pub passed: LoggedTestRun,
 }
 
 /// A flaky test, and where it flaked.
@@ -75,8 +75,7 @@ pub struct FlakyBuild {
 
 /// One run of a test.
 #[derive(Clone, Debug, Default, Serialize)]
-// RENAME: LoggedTestRun
-pub struct Run {
+pub struct LoggedTestRun {
     /// Microseconds since 1970.
     pub ts: i64,
     /// The id of its build.
@@ -214,7 +213,7 @@ impl BuildFlakes {
     fn add(&mut self, flake: Flake) {
         // Actions have no attempts: one that fails and passes in one build was retried.
         let is_retried_action =
-            flake.same == Same::Action && flake.passed.invocation == flake.failed.invocation;
+            flake.same == SameInputs::Action && flake.passed.invocation == flake.failed.invocation;
         self.retries[flake.same as usize] +=
             if is_retried_action { flake.failures.count } else { flake.retries };
         self.failures[flake.same as usize].merge(&flake.failures);
@@ -234,13 +233,16 @@ impl BuildFlakes {
 
     /// Whether some run or shard had no attempt after its flake. Passes of other runs do not make up for it.
     fn ends_in_a_flake(&self) -> bool {
-        let is_left = |same: Same| self.failures[same as usize].count > self.retries[same as usize];
+        let is_left =
+            |same: SameInputs| self.failures[same as usize].count > self.retries[same as usize];
         let retries = self.retries.into_iter().max().unwrap_or(0);
-        is_left(Same::Invocation) || is_left(Same::InputsHash) || self.failures().count > retries
+        is_left(SameInputs::Invocation)
+            || is_left(SameInputs::InputsHash)
+            || self.failures().count > retries
     }
 }
 
-fn with_log(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<Run> {
+fn with_log(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<LoggedTestRun> {
     let name = rollup::log_of(db, target, run, passed)?;
     // The name is `FUNCTION/HASH/SIZE/INSTANCE`, or empty without a log.
     let parts = <[&str; 4]>::try_from(name.splitn(4, '/').collect::<Vec<_>>());
@@ -249,5 +251,5 @@ fn with_log(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Resul
         digest_function: function.to_owned(),
         digest: format!("{hash}/{size}"),
     });
-    Ok(Run { ts: run.ts, invocation: run.invocation.clone(), log })
+    Ok(LoggedTestRun { ts: run.ts, invocation: run.invocation.clone(), log })
 }

@@ -24,7 +24,7 @@ pub mod summary;
 pub mod test_history;
 pub mod times;
 
-pub use builds::{Dimension, Selection, Waits};
+pub use builds::{BuildSelection, Dimension, WallTimeSplit};
 pub use error::InvalidInput;
 pub use period::{Day, Period};
 pub use price::{Prices, Resources};

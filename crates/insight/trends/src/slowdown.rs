@@ -24,7 +24,7 @@ pub use cause::{Cause, CauseKind, Unit};
 pub(crate) use detect::SlowdownDetector;
 pub(crate) use workers::slow_workers;
 
-use crate::builds::Selection;
+use crate::builds::BuildSelection;
 use crate::period::{Day, Period};
 use detect::{ComparedDays, Regression};
 use evidence::ComparedBuilds;
@@ -89,7 +89,7 @@ pub(crate) fn days_to_examine(period: Period) -> Range<i64> {
 /// The slowdowns from `earliest` on: those that last by size, then those that ended, the latest first.
 pub(crate) fn since(
     db: &Connection,
-    selection: &Selection,
+    selection: &BuildSelection,
     detector: &SlowdownDetector,
     earliest: Day,
 ) -> Result<Vec<TimeChange>> {
@@ -123,7 +123,7 @@ pub(crate) fn since(
 /// The step that begins on `day`, or else that day beside the week before it.
 pub(crate) fn on_day(
     db: &Connection,
-    selection: &Selection,
+    selection: &BuildSelection,
     detector: &SlowdownDetector,
     Day(day): Day,
 ) -> Result<TimeChange> {

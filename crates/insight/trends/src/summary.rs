@@ -7,8 +7,8 @@ use bbb_row_index::rollup::TESTS;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, ScanPurpose, Selection};
-use crate::capacity::{self, Pool, Wait};
+use crate::builds::{self, BuildSelection, ScanPurpose};
+use crate::capacity::{self, AcceptableWait, Pool};
 use crate::cost::{ClusterTotals, Spending};
 use crate::flaky::{self, FlakyTest};
 use crate::period::{Day, Period};
@@ -17,7 +17,7 @@ use crate::savings::{self, Saving};
 use crate::slowdown::{self, SlowdownDetector, TimeChange};
 use crate::test_history::Results;
 use crate::times::{TimeSums, Times};
-pub use movement::{Figure, Movement};
+pub use movement::{MetricChange, WeeklyMetric};
 
 /// The length of each list.
 const MAX_ITEMS: usize = 3;
@@ -43,7 +43,7 @@ pub struct Weeks {
     /// The week before.
     pub previous: Week,
     /// The figures that differ clearly between them, the most important first.
-    pub moved: Vec<Movement>,
+    pub moved: Vec<MetricChange>,
     /// The first slowdown of the week: the largest that lasts, or the latest.
     pub change: Option<TimeChange>,
     /// Further slowdowns.
@@ -81,7 +81,7 @@ pub struct Week {
 /// The seven days that end with `to`, and the seven before.
 pub fn weeks(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Weeks> {
     let period = Period::new(to, 7);
-    let all = Selection::default();
+    let all = BuildSelection::default();
     let mut detector = SlowdownDetector::default();
     let mut week = |period: Period| -> Result<Week> {
         let mut sums = TimeSums::default();
@@ -114,7 +114,7 @@ pub fn advice(db: &Connection, to: Day, prices: Option<&Prices>) -> Result<Advic
     Ok(Advice {
         flaky: first(flaky::report(db, period, "")?.tests),
         savings: first(savings::report(db, period, prices)?.savings),
-        pools: capacity::pools(db, period, Wait::default(), MAX_ITEMS)?,
+        pools: capacity::pools(db, period, AcceptableWait::default(), MAX_ITEMS)?,
     })
 }
 

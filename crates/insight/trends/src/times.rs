@@ -5,7 +5,7 @@ use bbb_rows::BuildStatus;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
-use crate::builds::{self, Dimension, ScanPurpose, ScannedBuild, Selection, Waits};
+use crate::builds::{self, BuildSelection, Dimension, ScanPurpose, ScannedBuild, WallTimeSplit};
 use crate::period::{Day, Period};
 use crate::ranking::{BoundedGroups, MAX_ROWS, TopN};
 use crate::slowdown::{self, SlowdownDetector, TimeChange};
@@ -49,7 +49,7 @@ pub struct Times {
     /// The 95th percentile.
     pub p95_us: u64,
     /// The mean wall time, split by what the user waited for.
-    pub mean: Waits,
+    pub mean: WallTimeSplit,
 }
 
 /// The builds of a day or week.
@@ -76,7 +76,7 @@ pub struct GroupTimes {
 pub fn report(
     db: &Connection,
     period: Period,
-    selection: &Selection,
+    selection: &BuildSelection,
     by: Dimension,
     day: Option<Day>,
 ) -> Result<Report> {
@@ -126,7 +126,7 @@ pub fn report(
 pub(crate) struct TimeSums {
     wall_us: Histogram,
     failed: u64,
-    waits: Waits,
+    waits: WallTimeSplit,
 }
 
 impl TimeSums {

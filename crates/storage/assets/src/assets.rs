@@ -1,12 +1,12 @@
 //! The entry point for the Remote Asset gRPC services: looks up, fetches and pushes assets.
 //!
-//! A fetch first looks for a cached [`Record`], which is served only while all its content is in the CAS. On a miss it tries the URIs in order.
+//! A fetch first looks for a cached [`AssetRecord`], which is served only while all its content is in the CAS. On a miss it tries the URIs in order.
 
 use std::{fmt, io, sync::Arc, time::SystemTime};
 
 use bbb_archive::UnpackLimits;
 use bbb_digest::{Digest, InstanceName};
-use bbb_disk::{Disk, Received};
+use bbb_disk::{Disk, ScratchBlob};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Complete, Error, Instances, Namespace, RecordName, Records, TrustCutoff};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -18,14 +18,15 @@ use tokio::{
 use url::Url;
 
 use crate::{
-    AssetKind, AssetUri, Failure, Fetch, FetchError, FetchStatus, Found, Origins, Push, Record,
+    AssetFetch, AssetKind, AssetPush, AssetRecord, AssetUri, FetchError, FetchStatus, FoundAsset,
+    OriginClient, UriFetchError,
     directory::{TreeWriter, subdirectory},
     download::{DownloadRequest, Downloaded, download, verify_checksum},
     failure::UriFailures,
     flight::InFlightFetches,
     git,
     key::key,
-    record::{Origin, Usability, Validators},
+    record::{AssetSource, Usability, Validators},
 };
 
 /// The maximum number of concurrent record reads or writes per request.
@@ -45,12 +46,12 @@ pub struct Assets(Arc<AssetsState>);
 struct AssetsState {
     instances: Arc<Instances>,
     disk: Arc<Disk>,
-    origins: Origins,
+    origins: OriginClient,
     /// The source of the cutoffs for distrusted writers.
     trust: Option<Arc<dyn TrustCutoff>>,
     /// The maximum size of a fetched asset.
     limit_bytes: u64,
-    fetches: InFlightFetches<Result<Found, FetchError>>,
+    fetches: InFlightFetches<Result<FoundAsset, FetchError>>,
     /// Permits for unpacking archives and for git fetches.
     unpacking: Arc<Semaphore>,
     cloning: Semaphore,
@@ -69,7 +70,7 @@ impl Assets {
     pub fn new(
         instances: Arc<Instances>,
         disk: Arc<Disk>,
-        origins: Origins,
+        origins: OriginClient,
         trust: Option<Arc<dyn TrustCutoff>>,
         limit_bytes: u64,
         tasks: &TaskGroup,
@@ -94,7 +95,11 @@ impl Assets {
     ///
     /// # Errors
     /// If the store fails.
-    pub async fn find(&self, fetch: &Fetch, now: SystemTime) -> Result<Option<Found>, FetchError> {
+    pub async fn find(
+        &self,
+        fetch: &AssetFetch,
+        now: SystemTime,
+    ) -> Result<Option<FoundAsset>, FetchError> {
         match self.0.look_up(fetch, now).await? {
             RecordLookup::Found(found) => Ok(Some(found)),
             RecordLookup::Stale(_) => Ok(None),
@@ -105,13 +110,17 @@ impl Assets {
     ///
     /// # Errors
     /// See [`FetchError`].
-    pub async fn fetch(&self, fetch: Fetch, now: SystemTime) -> Result<Found, FetchError> {
+    pub async fn fetch(
+        &self,
+        fetch: AssetFetch,
+        now: SystemTime,
+    ) -> Result<FoundAsset, FetchError> {
         if !fetch.qualifiers.unsupported().is_empty() {
             return Err(FetchError::Unsupported(fetch.qualifiers.unsupported().to_vec()));
         }
         if !fetch.has_origin() {
             let what = "the asset was not pushed and has no http or https URL".to_owned();
-            return Err(FetchError::Upstream { failed: FetchStatus::NotFound, uri: 0, what });
+            return Err(FetchError::Upstream { status: FetchStatus::NotFound, uri_index: 0, what });
         }
         let key = fetch.key();
         let oldest = fetch.oldest;
@@ -134,17 +143,26 @@ impl Assets {
     /// # Errors
     /// [`Error::Incomplete`] if its content or references are missing from the CAS. Otherwise as
     /// [`Records::put`].
-    pub async fn push(&self, push: Push, now: SystemTime) -> Result<(), Error> {
-        let Push { instance, uris, qualifiers, kind, content, blobs, directories, expires, writer } =
-            push;
-        let record = Record {
+    pub async fn push(&self, push: AssetPush, now: SystemTime) -> Result<(), Error> {
+        let AssetPush {
+            instance,
+            uris,
+            qualifiers,
+            kind,
+            content,
+            blobs,
+            directories,
+            expires,
+            writer,
+        } = push;
+        let record = AssetRecord {
             kind,
             content,
             blobs,
             directories,
             since: now,
             expires,
-            origin: Origin::Pushed,
+            origin: AssetSource::Pushed,
             writer,
         };
         let records = &self.0.records(&instance);
@@ -161,9 +179,9 @@ impl Assets {
 
 /// The result of looking up a request's URIs.
 enum RecordLookup {
-    Found(Found),
+    Found(FoundAsset),
     /// The records that can be revalidated, each with its URI's index.
-    Stale(Vec<(usize, Record)>),
+    Stale(Vec<(usize, AssetRecord)>),
 }
 
 impl AssetsState {
@@ -176,15 +194,15 @@ impl AssetsState {
     /// Decodes a stored record. `None` if it is unreadable or distrusted.
     fn decode_if_trusted(
         &self,
-        fetch: &Fetch,
+        fetch: &AssetFetch,
         stored: Option<bbb_store::Record>,
-    ) -> Option<Record> {
-        let record = Record::decode(fetch.kind, &stored?)?;
+    ) -> Option<AssetRecord> {
+        let record = AssetRecord::decode(fetch.kind, &stored?)?;
         let cutoff = self.trust.as_ref().map(|trust| trust.for_writer(&record.writer));
         cutoff.is_none_or(|cutoff| record.since >= cutoff).then_some(record)
     }
 
-    async fn look_up(&self, fetch: &Fetch, now: SystemTime) -> Result<RecordLookup, Error> {
+    async fn look_up(&self, fetch: &AssetFetch, now: SystemTime) -> Result<RecordLookup, Error> {
         let records = &self.records(&fetch.instance);
         let name = |uri| RecordName::from(key(fetch.kind, fetch.function, uri, &fetch.qualifiers));
         let names: Vec<RecordName> = fetch.uris.iter().map(name).collect();
@@ -201,7 +219,8 @@ impl AssetsState {
         for (index, stored) in known.into_iter().enumerate() {
             let Some(record) = self.decode_if_trusted(fetch, stored) else { continue };
             // Client headers without a checksum make a fetch private, so only a pushed record serves it.
-            let may_be_served = record.origin == Origin::Pushed || fetch.qualifiers.may_be_shared();
+            let may_be_served =
+                record.origin == AssetSource::Pushed || fetch.qualifiers.may_be_shared();
             match usability(&record, fetch, now) {
                 _ if !may_be_served => {}
                 Usability::Usable => return Ok(RecordLookup::Found(found(index, &record))),
@@ -214,11 +233,11 @@ impl AssetsState {
 
     async fn fetch_from_origins(
         &self,
-        fetch: Fetch,
-        stale: Vec<(usize, Record)>,
+        fetch: AssetFetch,
+        stale: Vec<(usize, AssetRecord)>,
         deadline: Instant,
         now: SystemTime,
-    ) -> Result<Found, FetchError> {
+    ) -> Result<FoundAsset, FetchError> {
         let mut failures = UriFailures::default();
         // `None` if every URI has failed.
         let tried = async {
@@ -227,13 +246,13 @@ impl AssetsState {
                 let retry_deadline = deadline_for_first(deadline, &fetch.uris[index..]);
                 match self.fetch_one(&fetch, index, known, retry_deadline, now).await {
                     Ok(found) => return Some(Ok(found)),
-                    Err(Failure::Upstream { failed, what }) => {
+                    Err(UriFetchError::Upstream { status, what }) => {
                         tracing::debug!(%uri, what, "Failed to fetch an asset");
-                        failures.add(index, failed, format!("{uri}: {what}"));
+                        failures.add(index, status, format!("{uri}: {what}"));
                     }
-                    Err(Failure::Invalid(invalid)) => return Some(Err(invalid.into())),
-                    Err(Failure::NoGit) => return Some(Err(FetchError::NoGit)),
-                    Err(Failure::Storage(error)) => return Some(Err(error.into())),
+                    Err(UriFetchError::Invalid(invalid)) => return Some(Err(invalid.into())),
+                    Err(UriFetchError::NoGit) => return Some(Err(FetchError::NoGit)),
+                    Err(UriFetchError::Storage(error)) => return Some(Err(error.into())),
                 }
             }
             None
@@ -258,15 +277,15 @@ impl AssetsState {
     /// Fetches the URI at `index` and records the result. `known` is its stale record, if it has one.
     async fn fetch_one(
         &self,
-        fetch: &Fetch,
+        fetch: &AssetFetch,
         index: usize,
-        known: Option<&Record>,
+        known: Option<&AssetRecord>,
         retry_deadline: Instant,
         now: SystemTime,
-    ) -> Result<Found, Failure> {
+    ) -> Result<FoundAsset, UriFetchError> {
         let uri = &fetch.uris[index];
         let Some(url) = uri.url() else {
-            return Err(Failure::new(
+            return Err(UriFetchError::new(
                 FetchStatus::NotFound,
                 "is not an http or https URL, and was not pushed",
             ));
@@ -289,9 +308,9 @@ impl AssetsState {
     /// Stores the record of a fetch, if it may be shared with other clients.
     async fn store_record(
         &self,
-        fetch: &Fetch,
+        fetch: &AssetFetch,
         uri: &AssetUri,
-        record: &Record,
+        record: &AssetRecord,
         now: SystemTime,
     ) -> Result<(), Error> {
         if !fetch.qualifiers.may_be_shared() {
@@ -312,15 +331,15 @@ impl AssetsState {
     /// Downloads one URL, or revalidates `known`. Returns the content's digest and validators.
     async fn download(
         &self,
-        fetch: &Fetch,
+        fetch: &AssetFetch,
         (index, url): (usize, &Url),
-        known: Option<&Record>,
+        known: Option<&AssetRecord>,
         retry_deadline: Instant,
         now: SystemTime,
-    ) -> Result<(Digest, Validators), Failure> {
+    ) -> Result<(Digest, Validators), UriFetchError> {
         let validators = known.and_then(|record| match &record.origin {
-            Origin::Fetched(validators) => Some(validators),
-            Origin::Pushed => None,
+            AssetSource::Fetched(validators) => Some(validators),
+            AssetSource::Pushed => None,
         });
         let request = DownloadRequest {
             url,
@@ -337,7 +356,7 @@ impl AssetsState {
             download(&self.origins, &self.disk, &request, now, &mut Default::default()).await?;
         match (downloaded, known) {
             (Downloaded::Unchanged(validators), Some(record)) => Ok((record.content, validators)),
-            (Downloaded::Unchanged(_), None) => Err(Failure::new(
+            (Downloaded::Unchanged(_), None) => Err(UriFetchError::new(
                 FetchStatus::Aborted,
                 "the server answered 304 to an unconditional request",
             )),
@@ -351,21 +370,25 @@ impl AssetsState {
     /// Fetches a repository.
     async fn clone_tree(
         &self,
-        fetch: &Fetch,
+        fetch: &AssetFetch,
         url: &Url,
         headers: HeaderMap,
         retry_deadline: Instant,
-    ) -> Result<Digest, Failure> {
+    ) -> Result<Digest, UriFetchError> {
         let limits = UnpackLimits::of_bytes(self.limit_bytes);
         let cas = self.instances.get(&fetch.instance).cas;
         let trees = TreeWriter { disk: Arc::clone(&self.disk), cas, function: fetch.function };
         let _permit = self.cloning.acquire().await;
-        let Fetch { qualifiers, .. } = fetch;
+        let AssetFetch { qualifiers, .. } = fetch;
         git::fetch(&self.origins, &trees, url, headers, qualifiers, limits, retry_deadline).await
     }
 
     /// Stores a download as a blob, or unpacks it into a tree.
-    async fn store_download(&self, fetch: &Fetch, received: Received) -> Result<Digest, Failure> {
+    async fn store_download(
+        &self,
+        fetch: &AssetFetch,
+        received: ScratchBlob,
+    ) -> Result<Digest, UriFetchError> {
         let cas = self.instances.get(&fetch.instance).cas;
         match fetch.kind {
             AssetKind::Blob => {
@@ -397,23 +420,32 @@ fn deadline_for_first(deadline: Instant, uris: &[AssetUri]) -> Instant {
 }
 
 /// Classifies `record` by how far it can satisfy `fetch` at `now`.
-fn usability(record: &Record, fetch: &Fetch, now: SystemTime) -> Usability {
+fn usability(record: &AssetRecord, fetch: &AssetFetch, now: SystemTime) -> Usability {
     record.usability(now, fetch.oldest, fetch.qualifiers.integrity().is_some())
 }
 
-fn found(uri: usize, record: &Record) -> Found {
-    Found { uri, content: record.content, expires: record.expires }
+fn found(uri_index: usize, record: &AssetRecord) -> FoundAsset {
+    FoundAsset { uri_index, content: record.content, expires: record.expires }
 }
 
 fn fetched_record(
-    fetch: &Fetch,
+    fetch: &AssetFetch,
     content: Digest,
     validators: Validators,
     since: SystemTime,
-) -> Record {
+) -> AssetRecord {
     let blobs = Vec::new();
     let directories = Vec::new();
-    let origin = Origin::Fetched(validators);
+    let origin = AssetSource::Fetched(validators);
     let writer = fetch.writer.clone();
-    Record { kind: fetch.kind, content, blobs, directories, since, expires: None, origin, writer }
+    AssetRecord {
+        kind: fetch.kind,
+        content,
+        blobs,
+        directories,
+        since,
+        expires: None,
+        origin,
+        writer,
+    }
 }

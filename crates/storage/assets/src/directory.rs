@@ -12,7 +12,7 @@ use std::{
 
 use bbb_archive::{EntryPath, Sink, UnpackError, UnpackLimits, unpack};
 use bbb_digest::{Digest, Function};
-use bbb_disk::{Disk, Intake, Received};
+use bbb_disk::{Disk, ScratchBlob, ScratchWriter};
 use bbb_reapi::{Directory, DirectoryNode, FileName, FileNode, SymlinkNode, ToProto as _};
 use bbb_store::{Cas, Error, Source};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use tokio::{
 
 use crate::{
     Qualifiers,
-    failure::{Failure, FetchStatus},
+    failure::{FetchStatus, UriFetchError},
 };
 
 /// Files up to this size are buffered in memory. Larger ones go to a scratch file.
@@ -54,10 +54,10 @@ pub(crate) struct TreeWriter {
 pub(crate) fn subdirectory(
     qualifiers: &Qualifiers,
     limits: &UnpackLimits,
-) -> Result<EntryPath, Failure> {
+) -> Result<EntryPath, UriFetchError> {
     let path = qualifiers.get("directory").unwrap_or_default();
     EntryPath::parse(path.as_bytes(), limits.path_bytes, limits.depth).map_err(|what| {
-        Failure::new(FetchStatus::NotFound, format!("the directory {path:?} {what}"))
+        UriFetchError::new(FetchStatus::NotFound, format!("the directory {path:?} {what}"))
     })
 }
 
@@ -66,11 +66,11 @@ impl TreeWriter {
     /// future is dropped, the thread stops at its next read.
     pub(crate) async fn store_archive(
         &self,
-        archive: Received,
+        archive: ScratchBlob,
         subdirectory: EntryPath,
         limits: UnpackLimits,
         permit: OwnedSemaphorePermit,
-    ) -> Result<Digest, Failure> {
+    ) -> Result<Digest, UriFetchError> {
         let caller = Arc::new(());
         let caller_alive = Arc::downgrade(&caller);
         let stored = self.store(subdirectory, move |sink| {
@@ -93,7 +93,7 @@ impl TreeWriter {
         &self,
         subdirectory: EntryPath,
         fill: impl FnOnce(&mut dyn Sink) -> Result<(), UnpackError> + Send + 'static,
-    ) -> Result<Digest, Failure> {
+    ) -> Result<Digest, UriFetchError> {
         let (blobs, queue) = mpsc::channel(MAX_QUEUED);
         let mut sink = TreeSink {
             runtime: Handle::current(),
@@ -109,14 +109,14 @@ impl TreeWriter {
         });
         // A failed upload closes the queue, which stops `fill`.
         let (filled, stored) = futures::join!(filled, self.store_all(queue));
-        stored.map_err(Failure::Storage)?;
+        stored.map_err(UriFetchError::Storage)?;
         match filled.map_err(io::Error::other) {
             Ok(Ok(Some(root))) => Ok(root),
             Ok(Ok(None)) => {
-                Err(Failure::new(FetchStatus::NotFound, "the asset has no such directory"))
+                Err(UriFetchError::new(FetchStatus::NotFound, "the asset has no such directory"))
             }
             Ok(Err(error)) => Err(error.into()),
-            Err(error) => Err(Failure::Storage(Error::unavailable("unpacking", error))),
+            Err(error) => Err(UriFetchError::Storage(Error::unavailable("unpacking", error))),
         }
     }
 
@@ -129,7 +129,7 @@ impl TreeWriter {
     }
 }
 
-impl From<UnpackError> for Failure {
+impl From<UnpackError> for UriFetchError {
     fn from(error: UnpackError) -> Self {
         match error {
             UnpackError::Format(_) | UnpackError::Damaged(_) | UnpackError::Entry { .. } => {
@@ -174,7 +174,7 @@ struct QueuedBlob {
     digest: Digest,
     source: Source,
     /// Keeps a large blob's scratch file alive until it is stored.
-    _received: Option<Received>,
+    _received: Option<ScratchBlob>,
 }
 
 /// Builds a tree from unpacked entries. Reports storage errors through the queue.
@@ -278,7 +278,7 @@ impl TreeSink {
     }
 
     fn queue_large(&mut self, start: Vec<u8>, rest: &mut dyn Read) -> io::Result<Digest> {
-        let mut intake = self.wait(Intake::begin(&self.disk, self.function, None))?;
+        let mut intake = self.wait(ScratchWriter::begin(&self.disk, self.function, None))?;
         let mut chunk = start;
         while !chunk.is_empty() {
             if self.blobs.is_closed() {
@@ -348,7 +348,7 @@ mod tests {
     use async_trait::async_trait;
     use bbb_disk::DiskSettings;
     use bbb_lifecycle::TaskGroup;
-    use bbb_store::{Blob, Wanted};
+    use bbb_store::{Blob, ReadOptions};
 
     use super::*;
 
@@ -364,7 +364,7 @@ mod tests {
 
     #[async_trait]
     impl Cas for Failing {
-        async fn get(&self, digest: Digest, _: Wanted) -> Result<Blob, Error> {
+        async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob, Error> {
             Err(Error::Missing(digest))
         }
 
@@ -424,7 +424,7 @@ mod tests {
             let files = many(file_bytes, differ, &is_stopped);
             let failure = trees.store(root(), files).await.unwrap_err();
             assert!(is_stopped.load(Ordering::Relaxed), "the unpacking has not stopped");
-            assert!(matches!(&failure, Failure::Storage(_)), "{failure:?}");
+            assert!(matches!(&failure, UriFetchError::Storage(_)), "{failure:?}");
             assert!(failure.to_string().contains("putting"), "{failure}");
             assert_eq!(std::fs::read_dir(trees.disk.scratch()).unwrap().count(), 0);
         }
@@ -435,14 +435,14 @@ mod tests {
         let (_folder, trees) = trees(32 << 20, Failing(AtomicUsize::new(usize::MAX)));
         let files = many(1 << 40, u64::MAX, &Arc::default());
         let failure = trees.store(root(), files).await.unwrap_err();
-        assert!(matches!(failure, Failure::Storage(Error::Full { .. })), "{failure:?}");
+        assert!(matches!(failure, UriFetchError::Storage(Error::Full { .. })), "{failure:?}");
     }
 
     #[tokio::test]
     async fn cancellation_stops_unpacking_and_releases_the_permit() {
         let (_folder, trees) = trees(1 << 30, Failing(AtomicUsize::new(usize::MAX)));
         // A tar end marker followed by 1 TiB of zeros.
-        let mut intake = Intake::begin(&trees.disk, Function::Sha256, None).await.unwrap();
+        let mut intake = ScratchWriter::begin(&trees.disk, Function::Sha256, None).await.unwrap();
         intake.write(vec![0; 1 << 20].into()).await.unwrap();
         let archive = intake.finish().await.map_err(|error| error.to_string()).unwrap();
         let file = std::fs::read_dir(trees.disk.scratch()).unwrap().next().unwrap().unwrap();

@@ -4,14 +4,14 @@
 use std::{sync::Arc, time::SystemTime};
 
 use bbb_digest::Function;
-use bbb_disk::{Disk, Intake, Received};
+use bbb_disk::{Disk, ScratchBlob, ScratchWriter};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::Instant;
 use url::{Position, Url};
 
 use crate::{
-    Integrity, Origins, Validators,
-    failure::{Failure, FetchStatus},
+    Integrity, OriginClient, Validators,
+    failure::{FetchStatus, UriFetchError},
     freshness::fresh_until,
     origin::OriginResponse,
     redirects::follow,
@@ -43,14 +43,14 @@ pub(crate) struct DownloadRequest<'a> {
 /// The result of a successful download.
 pub(crate) enum Downloaded {
     /// New content.
-    Bytes(Box<Received>, Validators),
+    Bytes(Box<ScratchBlob>, Validators),
     /// The cached copy is still valid.
     Unchanged(Validators),
 }
 
 /// The bytes that a failed download has received, so that a later download of the same content can resume.
 #[derive(Default)]
-pub struct PartialDownload(Option<(Intake, Option<ResumeKey>)>);
+pub struct PartialDownload(Option<(ScratchWriter, Option<ResumeKey>)>);
 
 impl PartialDownload {
     /// How many bytes have been received.
@@ -61,7 +61,7 @@ impl PartialDownload {
 
 /// Downloads a URL, retrying transient failures. The caller checks the content with [`verify_checksum`].
 pub(crate) async fn download(
-    origins: &Origins,
+    origins: &OriginClient,
     disk: &Arc<Disk>,
     request: &DownloadRequest<'_>,
     now: SystemTime,
@@ -70,7 +70,7 @@ pub(crate) async fn download(
     let checksum = request.integrity.map(Integrity::function);
     let (intake, resume) = match partial.0.take() {
         Some(earlier) => earlier,
-        None => (Intake::begin(disk, request.function, checksum).await?, None),
+        None => (ScratchWriter::begin(disk, request.function, checksum).await?, None),
     };
     let mut download = Download { origins, request, intake, resume };
     let mut retries = Retries::new(request.url, origins.timeouts(), request.retry_deadline);
@@ -95,11 +95,11 @@ pub(crate) async fn download(
 
 pub(crate) fn verify_checksum(
     integrity: Option<&Integrity>,
-    received: &Received,
-) -> Result<(), Failure> {
+    received: &ScratchBlob,
+) -> Result<(), UriFetchError> {
     integrity.map_or(Ok(()), |integrity| integrity.check(&received.checksum())).map_err(|actual| {
         let what = format!("the checksum is {actual}, which differs from the requested one");
-        Failure::new(FetchStatus::Aborted, what)
+        UriFetchError::new(FetchStatus::Aborted, what)
     })
 }
 
@@ -109,10 +109,10 @@ enum AttemptOutcome {
 }
 
 struct Download<'a> {
-    origins: &'a Origins,
+    origins: &'a OriginClient,
     request: &'a DownloadRequest<'a>,
     /// The bytes received so far, in a scratch file.
-    intake: Intake,
+    intake: ScratchWriter,
     /// Set if the partial download can be resumed.
     resume: Option<ResumeKey>,
 }

@@ -28,14 +28,12 @@ pub enum FetchStatus {
 
 /// Why fetching one URI failed.
 #[derive(Debug, thiserror::Error)]
-// RENAME: UriFetchError
-pub enum Failure {
+pub enum UriFetchError {
     /// A failure outside this cluster's control.
     #[error("{what}")]
     Upstream {
         /// The status for the client.
-        // RENAME: status
-        failed: FetchStatus,
+        status: FetchStatus,
         /// The cause, without the URI.
         what: String,
     },
@@ -50,17 +48,17 @@ pub enum Failure {
     Storage(#[from] Error),
 }
 
-impl Failure {
-    pub(crate) fn new(failed: FetchStatus, what: impl Into<String>) -> Self {
-        Self::Upstream { failed, what: what.into() }
+impl UriFetchError {
+    pub(crate) fn new(status: FetchStatus, what: impl Into<String>) -> Self {
+        Self::Upstream { status, what: what.into() }
     }
 
     /// Prefixes the message of an `Upstream` failure with context.
     #[must_use]
     pub(crate) fn with_context(self, context: &str) -> Self {
         match self {
-            Self::Upstream { failed, what } => {
-                Self::Upstream { failed, what: format!("{context}: {what}") }
+            Self::Upstream { status, what } => {
+                Self::Upstream { status, what: format!("{context}: {what}") }
             }
             Self::Invalid(_) | Self::NoGit | Self::Storage(_) => self,
         }
@@ -77,11 +75,9 @@ pub enum FetchError {
     #[error("{what}")]
     Upstream {
         /// The status for the client.
-        // RENAME: status
-        failed: FetchStatus,
+        status: FetchStatus,
         /// The index of the URI that caused the status.
-        // RENAME: uri_index
-        uri: usize,
+        uri_index: usize,
         /// The error messages of all URIs tried.
         what: String,
     },
@@ -117,7 +113,11 @@ impl From<JoinError> for FetchError {
             JoinError::Busy => Self::Busy,
             JoinError::TimedOut => {
                 let what = "timed out waiting for another fetch of the same asset";
-                Self::Upstream { failed: FetchStatus::TimedOut, uri: 0, what: what.to_owned() }
+                Self::Upstream {
+                    status: FetchStatus::TimedOut,
+                    uri_index: 0,
+                    what: what.to_owned(),
+                }
             }
             JoinError::Stopping => Self::Stopping,
         }
@@ -134,10 +134,10 @@ pub(crate) struct UriFailures {
 }
 
 impl UriFailures {
-    pub(crate) fn add(&mut self, uri: usize, failed: FetchStatus, error_chain: String) {
+    pub(crate) fn add(&mut self, uri: usize, status: FetchStatus, error_chain: String) {
         self.count += 1;
-        if self.worst.is_none_or(|(worst, _)| failed > worst) {
-            self.worst = Some((failed, uri));
+        if self.worst.is_none_or(|(worst, _)| status > worst) {
+            self.worst = Some((status, uri));
         }
         if !self.text.is_empty() {
             self.text.push_str("; ");
@@ -152,7 +152,7 @@ impl UriFailures {
     }
 
     pub(crate) fn into_error(self) -> FetchError {
-        let (failed, uri) = self.worst.unwrap_or((FetchStatus::NotFound, 0));
-        FetchError::Upstream { failed, uri, what: self.text }
+        let (status, uri_index) = self.worst.unwrap_or((FetchStatus::NotFound, 0));
+        FetchError::Upstream { status, uri_index, what: self.text }
     }
 }

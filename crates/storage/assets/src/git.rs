@@ -27,9 +27,9 @@ use tokio::time::{self, Instant};
 use url::Url;
 
 use crate::{
-    Origins, Qualifiers,
+    OriginClient, Qualifiers,
     directory::{TreeWriter, subdirectory},
-    failure::{Failure, FetchStatus},
+    failure::{FetchStatus, UriFetchError},
 };
 use program::{Git, GitError, bytes_in};
 use remote::Remote;
@@ -49,14 +49,14 @@ pub(crate) fn is_requested(qualifiers: &Qualifiers) -> bool {
 /// Fetches a revision of the repository at `url` and stores it as a tree. `headers` go only to that
 /// origin. `retry_deadline` limits retries and the wait for a silent server.
 pub(crate) async fn fetch(
-    origins: &Origins,
+    origins: &OriginClient,
     trees: &TreeWriter,
     url: &Url,
     headers: HeaderMap,
     qualifiers: &Qualifiers,
     limits: UnpackLimits,
     retry_deadline: Instant,
-) -> Result<Digest, Failure> {
+) -> Result<Digest, UriFetchError> {
     let revision = Revision::of(qualifiers)?;
     let subdirectory = subdirectory(qualifiers, &limits)?;
     let remote = Remote::discover(origins, url, headers, retry_deadline).await?;
@@ -67,7 +67,8 @@ pub(crate) async fn fetch(
     static NUMBER: AtomicU64 = AtomicU64::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
     let folder = trees.disk.scratch().join(format!("git-{number}"));
-    let mut reservation = trees.disk.reserve(RESERVE_STEP_BYTES).await.map_err(Failure::Storage)?;
+    let mut reservation =
+        trees.disk.reserve(RESERVE_STEP_BYTES).await.map_err(UriFetchError::Storage)?;
     let supervisor = Supervisor::default();
     let _cancel = supervisor.cancel_on_drop();
     let fetched = bbb_sync::spawn_blocking({
@@ -170,7 +171,7 @@ async fn store(
     git: Git,
     revision: Revision,
     limits: UnpackLimits,
-) -> Result<Digest, Failure> {
+) -> Result<Digest, UriFetchError> {
     let unpack = move |sink: &mut dyn Sink| {
         let failed = |error: GitError| match error {
             GitError::Io(error) => UnpackError::Unreadable(error),
@@ -197,7 +198,7 @@ async fn watch_disk_usage(
     folder: &Path,
     reservation: &mut Reservation,
     limit_bytes: u64,
-) -> Failure {
+) -> UriFetchError {
     loop {
         time::sleep(MEASURE_INTERVAL).await;
         let folder = folder.to_owned();
@@ -207,7 +208,7 @@ async fn watch_disk_usage(
         }
         while reservation.bytes() < bytes.saturating_add(RESERVE_STEP_BYTES / 2) {
             if let Err(error) = reservation.grow(RESERVE_STEP_BYTES).await {
-                return Failure::Storage(error);
+                return UriFetchError::Storage(error);
             }
         }
     }
@@ -216,7 +217,7 @@ async fn watch_disk_usage(
 /// How git reports ENOSPC and EDQUOT under `LC_ALL=C`. Its exit code does not tell them from other failures.
 const DISK_FULL: [&str; 3] = ["No space left on device", "Out of diskspace", "Disk quota exceeded"];
 
-impl From<GitError> for Failure {
+impl From<GitError> for UriFetchError {
     fn from(error: GitError) -> Self {
         match error {
             GitError::NotInstalled => Self::NoGit,

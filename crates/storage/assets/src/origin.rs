@@ -1,6 +1,6 @@
 //! Sends requests to origins, the servers that asset URLs name. Downloads and git fetches use it.
 //!
-//! For each request, [`Origins`] resolves the name, checks the addresses against the fetch policy, and
+//! For each request, [`OriginClient`] resolves the name, checks the addresses against the fetch policy, and
 //! gives `reqwest` one permitted address at a time. A hop is one such request: `redirects.rs` follows
 //! redirects, so that every hop is checked.
 
@@ -51,8 +51,7 @@ pub(crate) enum Route {
 
 /// The HTTP client for all origins.
 #[derive(Clone)]
-// RENAME: OriginClient
-pub struct Origins {
+pub struct OriginClient {
     policy: Arc<FetchPolicy>,
     resolver: Resolver,
     /// An error if the CA certificates could not be loaded.
@@ -61,13 +60,13 @@ pub struct Origins {
     timeouts: Timeouts,
 }
 
-impl fmt::Debug for Origins {
+impl fmt::Debug for OriginClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Origins").field("policy", &self.policy).finish_non_exhaustive()
     }
 }
 
-impl Origins {
+impl OriginClient {
     /// Creates a client restricted to `policy`. It uses the proxies in `HTTPS_PROXY`, `HTTP_PROXY`,
     /// `ALL_PROXY` and `NO_PROXY` (also lowercase), and the system's CA certificates or those in
     /// `SSL_CERT_FILE` and `SSL_CERT_DIR`.
@@ -165,11 +164,11 @@ impl Origins {
         let endpoint = match proxy {
             None => Endpoint::Origin(address),
             Some(proxy) if url.scheme() == "https" => {
-                let authorization = proxy.login.clone();
+                let authorization = proxy.authorization.clone();
                 Endpoint::Tunnel(tunnel::open(address, authorization, url, &self.timeouts).await?)
             }
             Some(proxy) => {
-                let authorization = proxy.login.clone();
+                let authorization = proxy.authorization.clone();
                 headers.extend(authorization.map(|value| (header::PROXY_AUTHORIZATION, value)));
                 Endpoint::Proxy(address)
             }

@@ -15,8 +15,7 @@ const VERSION: u32 = 1;
 
 /// An asset's content digest and cache metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: AssetRecord
-pub struct Record {
+pub struct AssetRecord {
     /// Blob or directory.
     pub kind: AssetKind,
     /// The blob, or the root of the tree.
@@ -30,15 +29,14 @@ pub struct Record {
     /// When the asset expires.
     pub expires: Option<SystemTime>,
     /// Whether the asset was pushed or fetched.
-    pub origin: Origin,
+    pub origin: AssetSource,
     /// The client that pushed or fetched the asset. Empty in the records of earlier releases.
     pub writer: Provenance,
 }
 
 /// How an asset was obtained.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: AssetSource
-pub enum Origin {
+pub enum AssetSource {
     /// A client pushed it.
     Pushed,
     /// It was fetched.
@@ -77,7 +75,7 @@ struct RecordMetadata {
     writer: Option<Provenance>,
 }
 
-impl Record {
+impl AssetRecord {
     /// Encodes the record for storage.
     pub(crate) fn encode(&self) -> bbb_store::Record {
         let mut metadata = RecordMetadata {
@@ -87,7 +85,7 @@ impl Record {
             writer: Some(self.writer.clone()).filter(|it| *it != Provenance::default()),
             ..RecordMetadata::default()
         };
-        if let Origin::Fetched(validators) = &self.origin {
+        if let AssetSource::Fetched(validators) = &self.origin {
             metadata.is_fetched = true;
             metadata.etag.clone_from(&validators.etag);
             metadata.last_modified.clone_from(&validators.last_modified);
@@ -124,13 +122,13 @@ impl Record {
         }
         let content = first.remove(0);
         let origin = if metadata.is_fetched {
-            Origin::Fetched(Validators {
+            AssetSource::Fetched(Validators {
                 etag: metadata.etag,
                 last_modified: metadata.last_modified,
                 fresh_until: metadata.fresh_until_ms.map(from_ms),
             })
         } else {
-            Origin::Pushed
+            AssetSource::Pushed
         };
         Some(Self {
             kind,
@@ -157,9 +155,9 @@ impl Record {
         }
         let is_too_old = oldest.is_some_and(|oldest| self.since < oldest);
         match &self.origin {
-            Origin::Pushed if is_too_old => Usability::Unusable,
-            Origin::Pushed => Usability::Usable,
-            Origin::Fetched(validators) => {
+            AssetSource::Pushed if is_too_old => Usability::Unusable,
+            AssetSource::Pushed => Usability::Usable,
+            AssetSource::Fetched(validators) => {
                 let is_fresh =
                     has_checksum || validators.fresh_until.is_none_or(|until| now < until);
                 if is_fresh && !is_too_old { Usability::Usable } else { Usability::Stale }
@@ -195,9 +193,9 @@ mod tests {
 
     use super::*;
 
-    fn record(kind: AssetKind, origin: Origin) -> Record {
+    fn record(kind: AssetKind, origin: AssetSource) -> AssetRecord {
         let digest = |text: &str| Digest::of(Function::Blake3, text.as_bytes());
-        Record {
+        AssetRecord {
             kind,
             content: digest("content"),
             blobs: vec![digest("a"), digest("b")],
@@ -213,28 +211,32 @@ mod tests {
         UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    fn validators(fresh_until: Option<u64>) -> Origin {
+    fn validators(fresh_until: Option<u64>) -> AssetSource {
         let etag = Some("\"x\"".to_owned());
-        Origin::Fetched(Validators { etag, last_modified: None, fresh_until: fresh_until.map(at) })
+        AssetSource::Fetched(Validators {
+            etag,
+            last_modified: None,
+            fresh_until: fresh_until.map(at),
+        })
     }
 
     #[test]
     fn record_round_trips() {
         for kind in [AssetKind::Blob, AssetKind::Directory] {
-            for origin in [Origin::Pushed, validators(Some(150)), validators(None)] {
+            for origin in [AssetSource::Pushed, validators(Some(150)), validators(None)] {
                 let record = record(kind, origin);
                 let stored = record.encode();
-                assert_eq!(Record::decode(kind, &stored), Some(record));
+                assert_eq!(AssetRecord::decode(kind, &stored), Some(record));
             }
         }
         let nothing = bbb_store::Record::default();
-        assert_eq!(Record::decode(AssetKind::Blob, &nothing), None);
+        assert_eq!(AssetRecord::decode(AssetKind::Blob, &nothing), None);
     }
 
     #[test]
     fn usability_depends_on_age_expiry_and_freshness() {
         use Usability::{Stale, Unusable, Usable};
-        let pushed = record(AssetKind::Blob, Origin::Pushed);
+        let pushed = record(AssetKind::Blob, AssetSource::Pushed);
         let fetched = record(AssetKind::Blob, validators(Some(150)));
         let unlimited = record(AssetKind::Blob, validators(None));
         // record, now, oldest, checked

@@ -1,4 +1,4 @@
-//! Follows redirects for downloads and git fetches. Each request, or hop, goes through `Origins`,
+//! Follows redirects for downloads and git fetches. Each request, or hop, goes through `OriginClient`,
 //! which checks its address.
 
 use http::{HeaderMap, Method, StatusCode, header};
@@ -6,7 +6,7 @@ use tokio::time::{self, Instant};
 use url::Url;
 
 use crate::{
-    Origins,
+    OriginClient,
     failure::FetchStatus,
     origin::{INVALID_LOCATION, OriginResponse},
     retry::AttemptError,
@@ -22,7 +22,7 @@ const MAX_REDIRECTS: usize = 10;
 /// A redirect from https to http requires `has_checksum` (the content will be verified). Gives up on
 /// a silent origin at `deadline`, to leave time for other URLs.
 pub(crate) async fn follow(
-    origins: &Origins,
+    origins: &OriginClient,
     method: &Method,
     from: &Url,
     has_checksum: bool,
@@ -40,7 +40,7 @@ pub(crate) async fn follow(
 }
 
 async fn follow_redirects(
-    origins: &Origins,
+    origins: &OriginClient,
     method: &Method,
     from: &Url,
     has_checksum: bool,

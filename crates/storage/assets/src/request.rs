@@ -13,8 +13,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A request to fetch an asset.
 #[derive(Clone, Debug)]
-// RENAME: AssetFetch
-pub struct Fetch {
+pub struct AssetFetch {
     /// The REAPI instance whose stores hold the asset.
     pub instance: InstanceName,
     /// Blob or directory.
@@ -35,8 +34,7 @@ pub struct Fetch {
 
 /// A request to associate URIs with content in the CAS.
 #[derive(Clone, Debug)]
-// RENAME: AssetPush
-pub struct Push {
+pub struct AssetPush {
     /// The REAPI instance whose stores hold the asset.
     pub instance: InstanceName,
     /// The asset's URIs; at least one.
@@ -59,18 +57,16 @@ pub struct Push {
 
 /// An asset that is available in the CAS.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: FoundAsset
-pub struct Found {
+pub struct FoundAsset {
     /// The index of the URI that provided the asset.
-    // RENAME: uri_index
-    pub uri: usize,
+    pub uri_index: usize,
     /// The blob, or the root of the tree.
     pub content: Digest,
     /// When the asset expires; `None` if it has no expiry of its own.
     pub expires: Option<SystemTime>,
 }
 
-impl Fetch {
+impl AssetFetch {
     /// Whether the request has an http or https URL and only supported qualifiers.
     pub fn has_origin(&self) -> bool {
         self.qualifiers.unsupported().is_empty() && self.uris.iter().any(|uri| uri.url().is_some())

@@ -14,7 +14,7 @@ use url::Url;
 
 use crate::{
     Timeouts,
-    failure::{Failure, FetchStatus},
+    failure::{FetchStatus, UriFetchError},
     origin::{HopError, OriginResponse},
     uri::redacted,
 };
@@ -41,7 +41,7 @@ impl fmt::Debug for Rejection {
 
 /// A failed attempt, and whether to retry it.
 pub(crate) struct AttemptError {
-    pub(crate) failure: Failure,
+    pub(crate) failure: UriFetchError,
     retry: Retry,
     /// The response, if its status caused the failure.
     pub(crate) rejection: Option<Box<Rejection>>,
@@ -59,12 +59,16 @@ enum Retry {
 impl AttemptError {
     /// A permanent failure, which is not retried.
     pub(crate) fn permanent(failed: FetchStatus, what: impl Into<String>) -> Self {
-        Self { failure: Failure::new(failed, what), retry: Retry::Never, rejection: None }
+        Self { failure: UriFetchError::new(failed, what), retry: Retry::Never, rejection: None }
     }
 
     /// A transient failure, which may be retried.
     pub(crate) fn transient(failed: FetchStatus, what: impl Into<String>) -> Self {
-        Self { failure: Failure::new(failed, what), retry: Retry::AfterBackoff, rejection: None }
+        Self {
+            failure: UriFetchError::new(failed, what),
+            retry: Retry::AfterBackoff,
+            rejection: None,
+        }
     }
 
     /// The delay that the origin has asked for; zero if none.
@@ -81,7 +85,7 @@ impl AttemptError {
     }
 }
 
-impl From<AttemptError> for Failure {
+impl From<AttemptError> for UriFetchError {
     fn from(error: AttemptError) -> Self {
         error.failure
     }
@@ -89,7 +93,7 @@ impl From<AttemptError> for Failure {
 
 impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
-        Self { failure: Failure::Storage(error), retry: Retry::Never, rejection: None }
+        Self { failure: UriFetchError::Storage(error), retry: Retry::Never, rejection: None }
     }
 }
 

@@ -9,14 +9,14 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_disk::{Disk, Received};
+use bbb_disk::{Disk, ScratchBlob};
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{self, Instant};
 use url::Url;
 
 use crate::{
-    Failure, FetchStatus, Integrity, Origins,
+    FetchStatus, Integrity, OriginClient, UriFetchError,
     download::{DownloadRequest, Downloaded, PartialDownload, download},
     redirects::follow,
     retry::{AttemptError, Rejection, Retries, status_error},
@@ -25,7 +25,7 @@ use crate::{
 /// A request for one URL.
 pub struct Transfer<'a> {
     /// The client to use.
-    pub origins: &'a Origins,
+    pub origins: &'a OriginClient,
     /// The URL.
     pub url: &'a Url,
     /// The `Authorization` header. After a redirect it is sent only to the scheme, host and port of `url`.
@@ -105,7 +105,7 @@ impl Transfer<'_> {
         expected: Digest,
         partial: &mut PartialDownload,
         on_progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<Received, TransferError> {
+    ) -> Result<ScratchBlob, TransferError> {
         let request = DownloadRequest {
             url: self.url,
             headers: self.headers_for(self.url),
@@ -171,10 +171,10 @@ impl TransferError {
         let is_transient = error.is_transient();
         let retry_after = error.retry_after();
         match (error.failure, error.rejection) {
-            (Failure::Storage(error), _) => Self::Storage(error),
+            (UriFetchError::Storage(error), _) => Self::Storage(error),
             (failure, _) if is_transient => Self::Unavailable(failure.to_string(), retry_after),
             (_, Some(rejection)) => Self::Rejected(rejection),
-            (Failure::Upstream { failed, what }, None) => match failed {
+            (UriFetchError::Upstream { status, what }, None) => match status {
                 FetchStatus::Denied => Self::Forbidden(what),
                 FetchStatus::TimedOut => {
                     Self::Unavailable("no answer in time".to_owned(), retry_after)

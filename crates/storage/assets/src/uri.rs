@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use bbb_outbound::basic_login;
+use bbb_outbound::basic_auth_header;
 use bbb_reapi::Invalid;
 use http::HeaderValue;
 use url::Url;
@@ -46,7 +46,7 @@ impl AssetUri {
             }
             Err(_) => None,
         };
-        let authorization = url.as_ref().and_then(basic_login);
+        let authorization = url.as_ref().and_then(basic_auth_header);
         if let Some(url) = &mut url {
             // These calls fail only for URLs that cannot have credentials.
             let _ = url.set_password(None);

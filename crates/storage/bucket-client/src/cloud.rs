@@ -10,7 +10,7 @@ use std::{collections::HashMap, env};
 
 use http::Uri;
 
-use crate::{BucketError, BucketSettings, Cloud, Objects};
+use crate::{BucketError, BucketSettings, Cloud, ObjectClients};
 
 /// What an environment variable of a [`Cloud`] holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Cloud {
         environment: &CloudEnvironment,
         bucket: &str,
         settings: &BucketSettings,
-    ) -> Result<Objects, BucketError> {
+    ) -> Result<ObjectClients, BucketError> {
         let endpoint = settings.endpoint.as_deref().map(|flag| {
             server_url(flag).ok_or_else(|| BucketError::Endpoint { endpoint: flag.to_owned() })
         });

@@ -11,7 +11,7 @@ use object_store::{
 };
 
 use super::{
-    BucketError, BucketLocation, BucketSettings, Objects, aws::AwsEnvironment,
+    BucketError, BucketLocation, BucketSettings, ObjectClients, aws::AwsEnvironment,
     cloud::CloudEnvironment, folder::Folder, http_options::with_base_options,
     settings_client::SettingsClient,
 };
@@ -33,14 +33,14 @@ const CLIENT_KEYS: [ClientConfigKey; 12] = [
 ];
 
 /// Builds the clients for a bucket or a folder.
-pub fn connect(settings: &BucketSettings) -> Result<Objects, BucketError> {
+pub fn connect(settings: &BucketSettings) -> Result<ObjectClients, BucketError> {
     match &settings.location {
         BucketLocation::S3 { bucket, .. } => s3(&AwsEnvironment::of_process(), bucket, settings),
         BucketLocation::Cloud { cloud, bucket, .. } => {
             cloud.connect(&CloudEnvironment::of_process(), bucket, settings)
         }
         BucketLocation::Folder(folder) => Folder::open(folder)
-            .map(Objects::folder)
+            .map(ObjectClients::folder)
             .map_err(|source| BucketError::Folder { folder: folder.clone(), source }),
     }
 }
@@ -50,7 +50,7 @@ pub fn s3(
     environment: &AwsEnvironment,
     bucket: &str,
     settings: &BucketSettings,
-) -> Result<Objects, BucketError> {
+) -> Result<ObjectClients, BucketError> {
     let bucket_url = bucket_url(environment, bucket, settings)?;
     let uses_tls = bucket_url.starts_with("https://");
     let connector = environment.connector()?;
@@ -77,7 +77,7 @@ pub fn s3(
     let store = builder.with_disable_bulk_delete(true).build().map_err(failed)?;
     let credentials = Arc::clone(store.credentials());
     let region = settings.region.clone();
-    Ok(Objects::with_parts(Arc::new(store))
+    Ok(ObjectClients::with_parts(Arc::new(store))
         .with_copier(Arc::new(copier))
         .with_bulk_delete(Arc::new(bulk))
         .with_settings_client(SettingsClient { http, credentials, region, bucket_url }))

@@ -149,8 +149,7 @@ pub enum BucketError {
         "--bucket={location}: a test object read back differently than it was written; check the \
          server and any proxy"
     )]
-    // RENAME: ReadBackMismatch
-    Forgetful {
+    ReadBackMismatch {
         /// Which bucket.
         location: String,
     },

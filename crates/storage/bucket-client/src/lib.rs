@@ -41,4 +41,4 @@ pub use location::{BucketLocation, LocationError};
 pub use provider::Cloud;
 pub use settings::BucketSettings;
 pub use stats::BucketStats;
-pub use store::Objects;
+pub use store::ObjectClients;

@@ -47,8 +47,7 @@ pub enum Backend {
 
 /// The object store clients for one bucket.
 #[derive(Clone)]
-// RENAME: ObjectClients
-pub struct Objects {
+pub struct ObjectClients {
     /// The client for all other requests, without retries.
     pub store: Arc<dyn ObjectStore>,
     /// A client that can retry single parts of a multipart upload.
@@ -61,7 +60,7 @@ pub struct Objects {
     pub settings_client: Option<Arc<SettingsClient>>,
 }
 
-impl Objects {
+impl ObjectClients {
     /// Uses a store that can retry single parts of a multipart upload.
     pub fn with_parts<S: ObjectStore + MultipartStore>(store: Arc<S>) -> Self {
         let parts: Arc<dyn MultipartStore> = Arc::clone(&store) as _;
@@ -98,7 +97,7 @@ impl Objects {
     }
 }
 
-impl fmt::Debug for Objects {
+impl fmt::Debug for ObjectClients {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Objects({})", self.store)
     }
@@ -129,7 +128,7 @@ pub struct Fetched {
 /// Sends requests to one bucket, with retries.
 pub struct BucketClient {
     /// The clients.
-    pub objects: Objects,
+    pub objects: ObjectClients,
     /// The counts of requests and their outcomes.
     pub counters: Counters,
     /// How long a request may take with its retries.
@@ -143,7 +142,7 @@ pub struct BucketClient {
 
 impl BucketClient {
     /// Wraps the clients. Sends no request.
-    pub fn new(objects: Objects, deadline: Duration) -> Self {
+    pub fn new(objects: ObjectClients, deadline: Duration) -> Self {
         let permits = Semaphore::new(MAX_REQUESTS);
         Self {
             objects,

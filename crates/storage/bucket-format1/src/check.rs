@@ -9,9 +9,9 @@ use bbb_bucket_layout::{
     format::LEASE,
     keys::{IN_FLIGHT, ObjectKind},
     policy::MAX_DELETE_DELAY,
-    report::{Progress, Report},
+    report::{CheckReport, MaintenanceProgress},
 };
-use bbb_store::{Error, Wanted};
+use bbb_store::{Error, ReadOptions};
 use futures::TryStreamExt as _;
 use object_store::ObjectMeta;
 use tokio::time;
@@ -30,8 +30,8 @@ impl Format1 {
     /// Verifies every object. A damaged blob is quarantined, as by any reader.
     pub async fn check(
         self: &Arc<Self>,
-        report: &mut Report,
-        progress: &(dyn Fn(Progress) + Sync),
+        report: &mut CheckReport,
+        progress: &(dyn Fn(MaintenanceProgress) + Sync),
     ) -> Result<(), Failure> {
         let Self { store, keys, .. } = &**self;
         // Two listings, because the keys of a large bucket do not fit in memory.
@@ -46,9 +46,12 @@ impl Format1 {
             report.objects += 1;
             report.bytes += meta.size;
             if !is_intact {
-                report.note(format!("{} is damaged", meta.location));
+                report.add_problem(format!("{} is damaged", meta.location));
             }
-            progress(Progress::Reading { done_bytes: report.bytes.min(total_bytes), total_bytes });
+            progress(MaintenanceProgress::Reading {
+                done_bytes: report.bytes.min(total_bytes),
+                total_bytes,
+            });
         }
         Ok(())
     }
@@ -72,7 +75,13 @@ impl Format1 {
             id: ObjectId::of(key),
         };
         let read = async {
-            object.read(Wanted::ALL).await?.into_stream().map_ok(drop).try_collect::<()>().await
+            object
+                .read(ReadOptions::ALL)
+                .await?
+                .into_stream()
+                .map_ok(drop)
+                .try_collect::<()>()
+                .await
         };
         match read.await {
             Ok(()) | Err(Error::Missing(_)) => Ok(true),

@@ -62,13 +62,13 @@ impl Existence for HeadExistence {
         digests.iter().copied().filter(|digest| !is_known(*digest)).collect()
     }
 
-    fn note_written(&self, digests: &[Digest]) {
+    fn record_written(&self, digests: &[Digest]) {
         for digest in digests {
             self.bucket.existence.record_seen(ObjectId::of(&self.key(*digest)));
         }
     }
 
-    fn note_missing(&self, digest: Digest) {
+    fn record_missing(&self, digest: Digest) {
         self.bucket.existence.record_missing(ObjectId::of(&self.key(digest)));
     }
 }

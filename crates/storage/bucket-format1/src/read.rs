@@ -21,7 +21,7 @@ use bbb_bucket_layout::{
     keys::ObjectKind,
 };
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{Blob, Content, Encoding, Error, Result, Wanted, blocking, zstd};
+use bbb_store::{Blob, Content, Encoding, Error, ReadOptions, Result, blocking, zstd};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use object_store::{ObjectMeta, path::Path};
@@ -57,14 +57,14 @@ impl BlobObject {
     }
 
     /// Reads the blob or a part of it.
-    pub async fn read(self, wanted: Wanted) -> Result<Blob> {
+    pub async fn read(self, wanted: ReadOptions) -> Result<Blob> {
         match self.digest.size_bytes() {
             0..=SMALL_BYTES => self.read_small(wanted).await,
             _ => self.read_big(wanted).await,
         }
     }
 
-    async fn read_small(&self, wanted: Wanted) -> Result<Blob> {
+    async fn read_small(&self, wanted: ReadOptions) -> Result<Blob> {
         let size_bytes = self.digest.size_bytes();
         let limit_bytes = HEAD_LEN + max_encoded_bytes(size_bytes);
         let _memory = self.bucket.budget.reads.take(limit_bytes + size_bytes).await?;
@@ -102,7 +102,7 @@ impl BlobObject {
         }
     }
 
-    async fn read_big(self, wanted: Wanted) -> Result<Blob> {
+    async fn read_big(self, wanted: ReadOptions) -> Result<Blob> {
         let size_bytes = self.digest.size_bytes();
         let within = wanted.within(size_bytes);
         let (mut index, mut meta) = self.index().await?;

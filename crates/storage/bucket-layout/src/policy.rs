@@ -16,7 +16,7 @@ pub const CLOCK_ERROR: Duration = Duration::from_secs(4);
 
 // A quarter of the lifetime must cover the error of two clocks and the time for which trees reuse an answer.
 const _: () = assert!(
-    bbb_store::SEEN_FOR.as_secs() + 2 * CLOCK_ERROR.as_secs() < MIN_EXPIRE_AFTER.as_secs() / 4,
+    bbb_store::PRESENCE_TTL.as_secs() + 2 * CLOCK_ERROR.as_secs() < MIN_EXPIRE_AFTER.as_secs() / 4,
     "the guaranteed lifetime must cover cached existence answers"
 );
 

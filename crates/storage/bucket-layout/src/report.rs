@@ -5,8 +5,7 @@ const MAX_PROBLEMS: usize = 1000;
 
 /// How far a command has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: MaintenanceProgress
-pub enum Progress {
+pub enum MaintenanceProgress {
     /// A check reads packs, or objects of format 1.
     Reading {
         /// The bytes verified so far.
@@ -25,8 +24,7 @@ pub enum Progress {
 
 /// The outcome of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME: CheckReport
-pub struct Report {
+pub struct CheckReport {
     /// How many packs and objects of format 1 were read.
     pub objects: u64,
     /// Their size.
@@ -41,10 +39,9 @@ pub struct Report {
     pub is_repaired: bool,
 }
 
-impl Report {
+impl CheckReport {
     /// Adds a problem.
-    // RENAME: add_problem
-    pub fn note(&mut self, problem: String) {
+    pub fn add_problem(&mut self, problem: String) {
         self.problem_count += 1;
         if self.problems.len() < MAX_PROBLEMS {
             self.problems.push(problem);

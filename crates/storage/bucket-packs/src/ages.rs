@@ -23,8 +23,7 @@ use super::{
 const LAST_USE_PRECISION: Duration = Duration::from_secs(3600);
 
 /// The longest guaranteed lifetime in a bucket with a size limit. Bazel's `--experimental_remote_cache_ttl` has this default.
-// RENAME: GUARANTEED_LIFETIME_WITH_LIMIT
-pub const PROMISE_WITH_LIMIT: Duration = Duration::from_secs(3 * 3600);
+pub const GUARANTEED_LIFETIME_WITH_LIMIT: Duration = Duration::from_secs(3 * 3600);
 
 /// Eviction groups last-use times into steps of this many seconds.
 pub(super) const USE_STEP_S: u32 = 60;
@@ -135,7 +134,7 @@ impl ExpiryRules {
 
     /// When an eviction takes effect if it is published now.
     pub(super) fn next_eviction(&self) -> u32 {
-        let guaranteed_lifetime = (self.policy.longest() / 2).min(PROMISE_WITH_LIMIT);
+        let guaranteed_lifetime = (self.policy.longest() / 2).min(GUARANTEED_LIFETIME_WITH_LIMIT);
         // One `TTL` to publish the eviction, and one for all nodes to read it.
         self.now + (guaranteed_lifetime + 2 * TTL).as_secs() as u32
     }

@@ -7,8 +7,7 @@ use bytes::Bytes;
 
 /// How far a node has written: the packs of `series` that have a number below `end` are in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: SeriesPosition
-pub struct Position {
+pub struct SeriesPosition {
     /// The random name of the node's current series of packs.
     pub series: u64,
     /// The number of its next pack.
@@ -19,7 +18,7 @@ pub struct Position {
 #[derive(Clone, Debug)]
 pub struct Announcement {
     /// The position after the pack.
-    pub position: Position,
+    pub position: SeriesPosition,
     /// The pack's table and small records; empty if they are too large to send.
     pub head: Bytes,
 }

@@ -5,7 +5,7 @@ use std::{collections::HashSet, sync::Arc};
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::keys::ObjectKind;
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_store::{Blob, Content, Encoding, Error, Result, Wanted};
+use bbb_store::{Blob, Content, Encoding, Error, ReadOptions, Result};
 use bbb_sync::{Reservation, SingleFlight};
 use bytes::Bytes;
 
@@ -146,7 +146,7 @@ impl InstanceBlobs {
         &self,
         digest: Digest,
         entry: Entry,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Result<Blob> {
         let read = self.read_whole(digest, entry).await;
         let DecodedBlob { bytes, frames } = read.map_err(|failure| read_error(failure, digest))?;

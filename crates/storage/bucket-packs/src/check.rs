@@ -9,7 +9,7 @@ use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::{
     damage::{Damage, read_verified},
     policy::ExpiryPolicy,
-    report::{Progress, Report},
+    report::{CheckReport, MaintenanceProgress},
 };
 use futures::{StreamExt as _, stream};
 use tokio::sync::OnceCell;
@@ -38,7 +38,7 @@ const MAX_ATTEMPTS: u32 = 8;
 pub(super) struct Check<'a> {
     index: &'a Arc<Index>,
     context: &'a Arc<Context>,
-    report: &'a mut Report,
+    report: &'a mut CheckReport,
     /// The packs that were read, and the items in them that are damaged.
     packs: HashSet<PackId>,
     damaged: DamagedItems,
@@ -50,8 +50,8 @@ impl<'a> Check<'a> {
     pub(super) async fn run(
         index: &'a Arc<Index>,
         repair: bool,
-        report: &'a mut Report,
-        progress: &(dyn Fn(Progress) + Sync),
+        report: &'a mut CheckReport,
+        progress: &(dyn Fn(MaintenanceProgress) + Sync),
     ) -> Result<(), Failure> {
         let context = &index.context;
         let mut check = Self {
@@ -64,7 +64,7 @@ impl<'a> Check<'a> {
         };
         check.read_packs(progress).await?;
         for problem in check.find_problems().await? {
-            check.report.note(problem);
+            check.report.add_problem(problem);
         }
         if repair { check.repair().await } else { Ok(()) }
     }
@@ -84,7 +84,10 @@ impl<'a> Check<'a> {
         Err(Failure::unknown("other nodes keep replacing the index"))
     }
 
-    async fn read_packs(&mut self, progress: &(dyn Fn(Progress) + Sync)) -> Result<(), Failure> {
+    async fn read_packs(
+        &mut self,
+        progress: &(dyn Fn(MaintenanceProgress) + Sync),
+    ) -> Result<(), Failure> {
         let context = self.context;
         let listed = PackInventory::list(context).await?.packs;
         let packs: Vec<_> = listed.into_iter().map(|(id, pack)| (id, pack.size_bytes)).collect();
@@ -102,7 +105,7 @@ impl<'a> Check<'a> {
                 read => self.add_pack(id, size_bytes, read?),
             }
             done += size_bytes;
-            progress(Progress::Reading { done_bytes: done, total_bytes: total });
+            progress(MaintenanceProgress::Reading { done_bytes: done, total_bytes: total });
         }
         Ok(())
     }
@@ -116,7 +119,9 @@ impl<'a> Check<'a> {
                 let damaged = stored.into_iter().filter(|(_, item)| item.is_none());
                 self.damaged.extend(damaged.filter_map(|(entry, _)| entry.value.location()));
             }
-            Err(damage) => self.report.note(format!("{} {damage}", self.context.names.pack(id))),
+            Err(damage) => {
+                self.report.add_problem(format!("{} {damage}", self.context.names.pack(id)))
+            }
         }
     }
 

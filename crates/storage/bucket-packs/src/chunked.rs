@@ -4,7 +4,7 @@ use std::{collections::VecDeque, ops::Range};
 
 use bbb_bucket_client::retry::Failure;
 use bbb_digest::Digest;
-use bbb_store::{Blob, Content, Encoding, Result, Wanted};
+use bbb_store::{Blob, Content, Encoding, ReadOptions, Result};
 use bbb_sync::Reservation;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -91,7 +91,7 @@ impl InstanceBlobs {
         &self,
         digest: Digest,
         entry: Entry,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
         let groups = self.plan_read(entry, wanted.within(size_bytes)).await;

@@ -90,11 +90,11 @@ use bbb_bucket_layout::{
     keys::ObjectKind,
     policy::ExpiryPolicy,
     registry::ExpiryRegistry,
-    report::{Progress, Report},
+    report::{CheckReport, MaintenanceProgress},
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{ActionResult, Blob, Records, Result, Source, Wanted, checked::Hashing};
+use bbb_store::{ActionResult, Blob, ReadOptions, Records, Result, Source, checked::Hashing};
 use futures::{FutureExt as _, TryStreamExt as _};
 
 use self::{
@@ -111,8 +111,8 @@ use self::{
     uses::UseRecorder,
 };
 pub use self::{
-    ages::PROMISE_WITH_LIMIT,
-    announcement::{Announcement, Announcer, Position},
+    ages::GUARANTEED_LIFETIME_WITH_LIMIT,
+    announcement::{Announcement, Announcer, SeriesPosition},
     findings::BucketFindings,
 };
 
@@ -249,7 +249,7 @@ impl Packs {
         &self,
         instance: &InstanceName,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Result<ReadOutcome<Blob>> {
         let blobs = self.blobs(instance);
         let entry = blobs.locate(digest, Freshness::Complete).await;
@@ -418,7 +418,10 @@ impl Packs {
     }
 
     /// Adds all objects of format 1 to the index, with their ages.
-    pub async fn import(&self, progress: &(dyn Fn(Progress) + Sync)) -> Result<u64, Failure> {
+    pub async fn import(
+        &self,
+        progress: &(dyn Fn(MaintenanceProgress) + Sync),
+    ) -> Result<u64, Failure> {
         let ItemStore { context, index, writer, .. } = &*self.items;
         context.clock.check().await?;
         // Nodes go on renewing objects that are listed already.
@@ -430,7 +433,7 @@ impl Packs {
             writer
                 .append(batch.into_iter().map(|(entry, _)| floor.raise(entry).into()).collect())
                 .await?;
-            progress(Progress::Importing { objects });
+            progress(MaintenanceProgress::Importing { objects });
         }
         match merge::checkpoint(index).await {
             Ok(_) | Err(Failure::Conflict) => Ok(objects),
@@ -442,8 +445,8 @@ impl Packs {
     pub async fn check(
         &self,
         repair: bool,
-        report: &mut Report,
-        progress: &(dyn Fn(Progress) + Sync),
+        report: &mut CheckReport,
+        progress: &(dyn Fn(MaintenanceProgress) + Sync),
     ) -> Result<(), Failure> {
         Check::run(&self.items.index, repair, report, progress).await
     }

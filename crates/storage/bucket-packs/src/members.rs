@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{
-    Announcement, Announcer, Packs, Position, dormant, entry::PackId, items::ItemStore,
+    Announcement, Announcer, Packs, SeriesPosition, dormant, entry::PackId, items::ItemStore,
     pack::PackHead,
 };
 
@@ -16,20 +16,20 @@ impl Packs {
     }
 
     /// The end of this node's written packs. `None` while it has no series.
-    pub fn position(&self) -> Option<Position> {
+    pub fn position(&self) -> Option<SeriesPosition> {
         let local = self.items.index.local();
         let (next, unread) = local.next_pack(local.own?)?;
-        Some(Position { series: next.series, end: next.number + unread })
+        Some(SeriesPosition { series: next.series, end: next.number + unread })
     }
 
     /// Like [`Self::position`], including the packs whose upload has only started.
-    pub fn begun(&self) -> Option<Position> {
+    pub fn begun(&self) -> Option<SeriesPosition> {
         let local = self.items.index.local();
-        Some(Position { series: local.own?, end: local.begun })
+        Some(SeriesPosition { series: local.own?, end: local.begun })
     }
 
     /// Notes that a writer announces its packs to this node until `until`.
-    pub fn follow(&self, Position { series, end }: Position, until: Instant) {
+    pub fn follow(&self, SeriesPosition { series, end }: SeriesPosition, until: Instant) {
         self.items.index.local().record_position(PackId { series, number: end }, Some(until));
     }
 
@@ -58,7 +58,7 @@ impl Packs {
     }
 
     /// Notes how far another node has written.
-    pub fn record_position(&self, Position { series, end }: Position) {
+    pub fn record_position(&self, SeriesPosition { series, end }: SeriesPosition) {
         self.items.index.local().record_position(PackId { series, number: end }, None);
     }
 }

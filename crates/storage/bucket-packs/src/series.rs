@@ -12,7 +12,7 @@ use object_store::PutPayload;
 use tokio::time::{self, Instant};
 
 use super::{
-    announcement::{Announcement, Position},
+    announcement::{Announcement, SeriesPosition},
     context::Context,
     dormant::wake_readers,
     entry::{PackId, SeriesId},
@@ -135,7 +135,7 @@ impl OwnSeries {
             if bytes.len() > MAX_ANNOUNCED_BYTES {
                 bytes = Bytes::new();
             }
-            let position = Position { series, end: number + 1 };
+            let position = SeriesPosition { series, end: number + 1 };
             // A member that missed the announcement may not know this series until its lease ends.
             if !announcer.announce(Announcement { position, head: bytes }).await {
                 time::sleep_until(self.opened + LEASE).await;

@@ -11,7 +11,7 @@ use bbb_bucket_layout::{compression::max_encoded_bytes, keys::ObjectKind};
 use bbb_digest::Digest;
 use bbb_store::{
     Encoding, Error, Result, Source, SourceContent,
-    checked::{Checked, Hashing, check_size, verify},
+    checked::{Hashing, VerifiedBlob, check_size, verify},
     chunking::{MAX_CHUNK_BYTES, cut},
     open_as_source, zstd,
 };
@@ -173,7 +173,7 @@ async fn collect_verified(
         let bytes = collect(pieces).await?;
         match hashing {
             Hashing::Skipped => check_size(digest, bytes.len() as u64)?,
-            Hashing::Needed => drop(Checked::new(digest, bytes.clone()).await?),
+            Hashing::Needed => drop(VerifiedBlob::new(digest, bytes.clone()).await?),
         }
         return Ok(DecodedBlob { bytes, frames: None });
     }

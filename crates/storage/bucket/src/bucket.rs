@@ -11,7 +11,7 @@ use bbb_bucket_client::{
 };
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{format::FormatWatch, keys::ObjectKeys, registry::ExpiryRegistry};
-use bbb_bucket_packs::{PROMISE_WITH_LIMIT, Packs};
+use bbb_bucket_packs::{GUARANTEED_LIFETIME_WITH_LIMIT, Packs};
 use bbb_lifecycle::TaskGroup;
 use object_store::{ObjectStore, path::Path};
 
@@ -72,7 +72,7 @@ impl Bucket {
         let by_age =
             self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime());
         let is_limited = self.settings.limit_bytes.is_some() || self.packs.has_evicted();
-        by_age.into_iter().chain(is_limited.then_some(PROMISE_WITH_LIMIT)).min()
+        by_age.into_iter().chain(is_limited.then_some(GUARANTEED_LIFETIME_WITH_LIMIT)).min()
     }
 
     /// Whether a create-if-absent write fails when the object exists. Some servers ignore the

@@ -10,7 +10,7 @@ use bbb_bucket_layout::keys::ObjectKind;
 use bbb_bucket_packs::ReadOutcome;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, Existence, Result, Source, SourceStream, Wanted,
+    Blob, Cas, Content, Encoding, Error, Existence, ReadOptions, Result, Source, SourceStream,
     checked::Hashing,
 };
 use bytes::Bytes;
@@ -56,7 +56,7 @@ impl BucketCas {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for BucketCas {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         if digest.is_empty() {
             let content = Content::Bytes(Bytes::new());
             return Ok(Blob { size_bytes: 0, encoding: Encoding::Identity, content });
@@ -123,14 +123,14 @@ impl Existence for BucketCas {
         }
     }
 
-    fn note_written(&self, digests: &[Digest]) {
+    fn record_written(&self, digests: &[Digest]) {
         if self.bucket.packs().is_none() {
-            self.objects.note_written(digests);
+            self.objects.record_written(digests);
         }
     }
 
-    fn note_missing(&self, digest: Digest) {
-        self.objects.note_missing(digest);
+    fn record_missing(&self, digest: Digest) {
+        self.objects.record_missing(digest);
     }
 }
 

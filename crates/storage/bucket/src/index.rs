@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::{format::Format, keys::ObjectKind};
-use bbb_bucket_packs::{Announcement, Announcer, BucketFindings, Packs, Position};
+use bbb_bucket_packs::{Announcement, Announcer, BucketFindings, Packs, SeriesPosition};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::Stop;
 use bbb_store::{BucketIndex, Error, Records, Result};
@@ -28,19 +28,17 @@ impl Bucket {
     }
 
     /// Has `announcer` send each pack's announcement before the pack is acknowledged.
-    // RENAME: set_announcer
-    pub fn announce_by(&self, announcer: Arc<dyn Announcer>) {
+    pub fn set_announcer(&self, announcer: Arc<dyn Announcer>) {
         self.packs.set_announcer(announcer);
     }
 
     /// The end of this node's written packs, if it can write packs.
-    pub fn position(&self) -> Option<Position> {
+    pub fn position(&self) -> Option<SeriesPosition> {
         self.packs.position()
     }
 
     /// Like [`Self::position`], including uploads that have only started. The bucket has no later pack of this node's series.
-    // RENAME: started_position
-    pub fn begun(&self) -> Option<Position> {
+    pub fn started_position(&self) -> Option<SeriesPosition> {
         self.packs.begun()
     }
 
@@ -50,7 +48,7 @@ impl Bucket {
     }
 
     /// Notes how far another node has written, and that it announces its packs to this one until `until`.
-    pub fn follow(&self, position: Position, until: Instant) {
+    pub fn follow(&self, position: SeriesPosition, until: Instant) {
         self.packs.follow(position, until);
     }
 
@@ -60,14 +58,12 @@ impl Bucket {
     }
 
     /// Adds a pack that another node has announced to the local index.
-    // RENAME: receive_announcement
-    pub fn receive(&self, announcement: &Announcement) {
+    pub fn receive_announcement(&self, announcement: &Announcement) {
         self.packs.receive(announcement);
     }
 
     /// Notes how far another node has written, so that the next lookup reads the packs that this node lacks.
-    // RENAME: record_position
-    pub fn note_position(&self, position: Position) {
+    pub fn record_position(&self, position: SeriesPosition) {
         self.packs.record_position(position);
     }
 

@@ -32,15 +32,17 @@ mod tests;
 
 pub use bbb_bucket_client::{
     BucketError, BucketLocation, BucketSettings, BucketStats, Cloud, CloudVariable, LocationError,
-    Objects, RecentAttempts, aws_endpoint, aws_region, folder::remove_leftovers,
+    ObjectClients, RecentAttempts, aws_endpoint, aws_region, folder::remove_leftovers,
 };
 pub use bbb_bucket_layout::{
     format::Format,
     policy::MIN_EXPIRE_AFTER,
-    report::{Progress, Report},
+    report::{CheckReport, MaintenanceProgress},
 };
-pub use bbb_bucket_packs::{Announcement, Announcer, BucketFindings, PROMISE_WITH_LIMIT, Position};
+pub use bbb_bucket_packs::{
+    Announcement, Announcer, BucketFindings, GUARANTEED_LIFETIME_WITH_LIMIT, SeriesPosition,
+};
 pub use bucket::Bucket;
 pub use maintenance::{Maintenance, MaintenanceError};
-pub use marks::{Mark, MarkError};
+pub use marks::{MarkError, NodeMark};
 pub use retention_finding::{RetentionFinding, RetentionKind};

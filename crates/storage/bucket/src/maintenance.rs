@@ -8,12 +8,12 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
-    BucketError, BucketSettings, Objects, connect, retry::Failure, store::BucketClient,
+    BucketError, BucketSettings, ObjectClients, connect, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_layout::{
     format::{Format, LEASE, VERSION_NAME, Version},
     keys::ObjectKeys,
-    report::{Progress, Report},
+    report::{CheckReport, MaintenanceProgress},
 };
 use bbb_bucket_packs::Packs;
 use bbb_lifecycle::TaskGroup;
@@ -65,7 +65,7 @@ impl Maintenance {
     }
 
     pub(crate) async fn open_over(
-        objects: Objects,
+        objects: ObjectClients,
         settings: BucketSettings,
     ) -> Result<Self, MaintenanceError> {
         let location = settings.location.to_string();
@@ -106,9 +106,9 @@ impl Maintenance {
     pub async fn check(
         &self,
         repair: bool,
-        progress: &(dyn Fn(Progress) + Sync),
-    ) -> Result<Report, MaintenanceError> {
-        let mut report = Report::default();
+        progress: &(dyn Fn(MaintenanceProgress) + Sync),
+    ) -> Result<CheckReport, MaintenanceError> {
+        let mut report = CheckReport::default();
         self.bucket.format1.check(&mut report, progress).await?;
         if self.format() != Format::One {
             self.bucket.packs.check(repair, &mut report, progress).await?;
@@ -124,7 +124,7 @@ impl Maintenance {
     pub async fn upgrade(
         &self,
         force: bool,
-        progress: &(dyn Fn(Progress) + Sync),
+        progress: &(dyn Fn(MaintenanceProgress) + Sync),
     ) -> Result<u64, MaintenanceError> {
         let Bucket { store, keys, settings, packs, group, .. } = &*self.bucket;
         let version = keys.meta(VERSION_NAME);
@@ -140,7 +140,7 @@ impl Maintenance {
             Packs::create(store, settings).await?;
             store.put_shared(&version, Format::Upgrading.text().into()).await?;
         }
-        progress(Progress::Waiting);
+        progress(MaintenanceProgress::Waiting);
         time::sleep(LEASE + LEASE / 5).await;
         self.bucket.format1.wait_for_deletes().await?;
         packs.start(|| Format::Upgrading);

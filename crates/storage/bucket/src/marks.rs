@@ -55,15 +55,14 @@ const MAX_SWEPT: usize = 1000;
 
 /// The random name of a node's marker object in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-// RENAME: NodeMark
-pub struct Mark(Uuid);
+pub struct NodeMark(Uuid);
 
 /// The text is not a valid mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a bucket's mark has 32 lowercase hexadecimal digits")]
 pub struct MarkError;
 
-impl FromStr for Mark {
+impl FromStr for NodeMark {
     type Err = MarkError;
 
     fn from_str(text: &str) -> Result<Self, MarkError> {
@@ -73,7 +72,7 @@ impl FromStr for Mark {
     }
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for NodeMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.simple().fmt(f)
     }
@@ -85,8 +84,8 @@ impl Bucket {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if it cannot be written. In a full bucket, the task writes it later.
-    pub async fn publish_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<Mark> {
-        let mark = Mark(Uuid::new_v4());
+    pub async fn publish_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<NodeMark> {
+        let mark = NodeMark(Uuid::new_v4());
         let written = unless_full(self.write_mark(mark).await);
         if written.map_err(|failure| unavailable("writing this node's mark", failure))?.is_none() {
             self.mark_wanted.notify_one();
@@ -99,7 +98,7 @@ impl Bucket {
     ///
     /// # Errors
     /// [`Error::Unavailable`] on any fault.
-    pub async fn has_mark(self: &Arc<Self>, mark: Mark) -> Result<bool> {
+    pub async fn has_mark(self: &Arc<Self>, mark: NodeMark) -> Result<bool> {
         if self.packs().is_some() {
             self.mark_wanted.notify_one();
         }
@@ -110,14 +109,14 @@ impl Bucket {
         }
     }
 
-    async fn write_mark(&self, mark: Mark) -> Result<(), Failure> {
+    async fn write_mark(&self, mark: NodeMark) -> Result<(), Failure> {
         self.store
             .put(&self.mark_key(mark), Bytes::from(format!("{mark} reads format 2\n")).into())
             .await
     }
 
     /// Writes the mark again if it is missing when this node meets a new peer. Never returns.
-    async fn restore_mark(&self, mark: Mark) {
+    async fn restore_mark(&self, mark: NodeMark) {
         loop {
             self.mark_wanted.notified().await;
             let restored = match self.store.head(&self.mark_key(mark)).await {
@@ -132,7 +131,7 @@ impl Bucket {
     }
 
     /// Periodically sweeps abandoned marks and rewrites this node's mark. Deletes it on stop.
-    async fn maintain_mark(self: Arc<Self>, mark: Mark, stop: Stop) {
+    async fn maintain_mark(self: Arc<Self>, mark: NodeMark, stop: Stop) {
         let maintain = async {
             loop {
                 if let Err(error) = self.sweep_marks(mark).await {
@@ -153,7 +152,7 @@ impl Bucket {
 
     /// Deletes abandoned marks. This node's mark was just written, so its timestamp serves as the
     /// server's time.
-    async fn sweep_marks(&self, mark: Mark) -> Result<(), Failure> {
+    async fn sweep_marks(&self, mark: NodeMark) -> Result<(), Failure> {
         let now = self.store.head(&self.mark_key(mark)).await?.last_modified;
         let folder = self.keys.meta(FOLDER);
         let listed: Vec<_> = self.store.list(folder).take(MAX_LISTED).try_collect().await?;
@@ -161,7 +160,8 @@ impl Bucket {
             let age = now.signed_duration_since(modified).to_std();
             age.is_ok_and(|age| age > ABANDONED_AFTER)
         };
-        let is_mark = |key: &Path| key.filename().is_some_and(|name| name.parse::<Mark>().is_ok());
+        let is_mark =
+            |key: &Path| key.filename().is_some_and(|name| name.parse::<NodeMark>().is_ok());
         let old = listed.into_iter().filter(|meta| is_abandoned(meta.last_modified));
         let old: Vec<Path> =
             old.map(|meta| meta.location).filter(is_mark).take(MAX_SWEPT).collect();
@@ -172,7 +172,7 @@ impl Bucket {
         self.store.delete_all(&old).await.failure.map_or(Ok(()), Err)
     }
 
-    fn mark_key(&self, mark: Mark) -> Path {
+    fn mark_key(&self, mark: NodeMark) -> Path {
         self.keys.meta(&format!("{FOLDER}/{mark}"))
     }
 }
@@ -198,14 +198,14 @@ fn unavailable(what: &str, failure: Failure) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use bbb_bucket_client::{BucketLocation, BucketSettings, Objects};
+    use bbb_bucket_client::{BucketLocation, BucketSettings, ObjectClients};
     use object_store::memory::InMemory;
 
     use super::*;
 
     fn bucket(store: &Arc<InMemory>, prefix: &str, group: &TaskGroup) -> Arc<Bucket> {
         let location = BucketLocation::S3 { bucket: "b".to_owned(), prefix: Path::from(prefix) };
-        let objects = Objects::with_parts(Arc::clone(store));
+        let objects = ObjectClients::with_parts(Arc::clone(store));
         Bucket::over(
             objects,
             BucketSettings::new(location),
@@ -230,11 +230,11 @@ mod tests {
 
     #[test]
     fn parses_only_canonical_marks() {
-        let mark = Mark(Uuid::new_v4());
+        let mark = NodeMark(Uuid::new_v4());
         assert_eq!(mark.to_string().parse(), Ok(mark));
         let hyphenated = mark.0.hyphenated().to_string();
         for bad in ["", "../lease", "0123456789ABCDEF0123456789ABCDEF", &hyphenated] {
-            assert_eq!(bad.parse::<Mark>(), Err(MarkError), "{bad}");
+            assert_eq!(bad.parse::<NodeMark>(), Err(MarkError), "{bad}");
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use bbb_bucket_client::{
-    BucketError, BucketLocation, BucketSettings, Objects, budget::BufferBudget, connect, folder,
-    retry::Failure, store::BucketClient,
+    BucketError, BucketLocation, BucketSettings, ObjectClients, budget::BufferBudget, connect,
+    folder, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{
@@ -48,7 +48,7 @@ impl Bucket {
     /// # Errors
     /// As [`Bucket::open`].
     pub async fn open_over(
-        objects: Objects,
+        objects: ObjectClients,
         settings: BucketSettings,
         group: &TaskGroup,
     ) -> Result<Arc<Self>, BucketError> {
@@ -73,7 +73,7 @@ impl Bucket {
 
     /// Creates a tier of format 1 from existing clients, without probing the bucket.
     pub fn over(
-        objects: Objects,
+        objects: ObjectClients,
         settings: BucketSettings,
         honours_conditions: bool,
         group: &TaskGroup,
@@ -87,7 +87,11 @@ impl Bucket {
     }
 
     /// Creates a tier from existing clients, for a bucket that [`Self::create_packs`] has set up. Sends no request.
-    pub fn over_packs(objects: Objects, settings: BucketSettings, group: &TaskGroup) -> Arc<Self> {
+    pub fn over_packs(
+        objects: ObjectClients,
+        settings: BucketSettings,
+        group: &TaskGroup,
+    ) -> Arc<Self> {
         let bucket = Self::assemble(
             objects,
             settings,
@@ -100,7 +104,7 @@ impl Bucket {
     }
 
     /// Sets up an empty bucket in format 2. Returns whether that has succeeded.
-    pub async fn create_packs(objects: Objects, settings: &BucketSettings) -> bool {
+    pub async fn create_packs(objects: ObjectClients, settings: &BucketSettings) -> bool {
         let store = BucketClient::new(objects, settings.deadline);
         let version = ObjectKeys::new(&settings.location.prefix())
             .meta(bbb_bucket_layout::format::VERSION_NAME);
@@ -128,7 +132,7 @@ impl Bucket {
 
     /// `probed` is the format that the version object states. Without it, the format is 1 for good.
     pub(super) fn assemble(
-        objects: Objects,
+        objects: ObjectClients,
         settings: BucketSettings,
         honours_conditions: bool,
         probed: Option<Format>,

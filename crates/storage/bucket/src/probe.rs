@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
-    BucketError, BucketLocation, BucketSettings, Objects,
+    BucketError, BucketLocation, BucketSettings, ObjectClients,
     retry::Failure,
     store::{BucketClient, LIST_PAGE, ReadRange},
 };
@@ -32,7 +32,7 @@ pub(super) struct ProbeResult {
 
 /// Checks a bucket, and sets it up if it is new.
 pub(super) async fn probe(
-    objects: &Objects,
+    objects: &ObjectClients,
     settings: &BucketSettings,
 ) -> Result<ProbeResult, BucketError> {
     let probe = Probe {
@@ -68,7 +68,9 @@ impl Probe<'_> {
         // never report a miss.
         match self.store.get(&key, ReadRange::All, MAX_PROBE_BYTES, None).await {
             Err(Failure::Missing) => {}
-            Ok(_) => return Err(BucketError::Forgetful { location: self.location.to_string() }),
+            Ok(_) => {
+                return Err(BucketError::ReadBackMismatch { location: self.location.to_string() });
+            }
             Err(failure) => return Err(self.error("look for an object (s3:ListBucket)", failure)),
         }
         match self.try_writes(&key, &token).await {
@@ -103,7 +105,7 @@ impl Probe<'_> {
                 return Ok(());
             }
         }
-        Err(BucketError::Forgetful { location: self.location.to_string() })
+        Err(BucketError::ReadBackMismatch { location: self.location.to_string() })
     }
 
     async fn write(&self, key: &Path, body: PutPayload) -> Result<(), BucketError> {
@@ -191,7 +193,7 @@ mod tests {
     #[tokio::test]
     async fn probe_leaves_only_the_version_object_and_rejects_other_versions() {
         let memory = Arc::new(InMemory::new());
-        let objects = Objects::with_parts(Arc::clone(&memory));
+        let objects = ObjectClients::with_parts(Arc::clone(&memory));
         for _ in 0..2 {
             assert!(probe(&objects, &settings()).await.unwrap().honours_conditions);
         }
@@ -209,7 +211,7 @@ mod tests {
         for seed in 0..200 {
             let faulty = TestBucket::new(Arc::clone(&memory), seed);
             faulty.set(Faults { wrong_bytes: 0.15, ..Faults::default() });
-            let tried = probe(&Objects::with_parts(faulty), &settings()).await;
+            let tried = probe(&ObjectClients::with_parts(faulty), &settings()).await;
             assert!(!matches!(tried, Err(BucketError::Version { .. })), "seed {seed}: {tried:?}");
         }
     }

@@ -8,7 +8,7 @@ mod rules;
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_bucket_client::{BucketSettings, Cloud, Objects, settings_client::SettingReadError};
+use bbb_bucket_client::{BucketSettings, Cloud, ObjectClients, settings_client::SettingReadError};
 use bbb_bucket_layout::{format::Format, keys::ObjectKeys};
 use bbb_lifecycle::Stop;
 use bbb_sync::lock;
@@ -31,7 +31,7 @@ pub(crate) struct RetentionCheck {
 
 /// Reads and judges the settings, with two requests. Returns `None` for a folder, which has no such settings.
 pub(crate) async fn check(
-    objects: &Objects,
+    objects: &ObjectClients,
     settings: &BucketSettings,
     format: Format,
 ) -> Option<RetentionCheck> {

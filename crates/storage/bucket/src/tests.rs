@@ -17,7 +17,7 @@ use bbb_bucket_layout::{
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{Cas, Error, Result, Source, Wanted, conformance};
+use bbb_store::{Cas, Error, ReadOptions, Result, Source, conformance};
 use bytes::Bytes;
 use object_store::{ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
 
@@ -86,7 +86,7 @@ async fn conforms_in_memory() {
         if format == Format::One {
             begin_format_1(&*memory, &settings()).await;
         }
-        let objects = Objects::with_parts(memory);
+        let objects = ObjectClients::with_parts(memory);
         let settings = BucketSettings { compress, ..settings() };
         conforms(Bucket::open_over(objects, settings, &TaskGroup::new("test")).await.unwrap())
             .await;

@@ -12,9 +12,9 @@ use std::{
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, GrowingBlob, LocalCache, Result, Source, SourceContent,
-    SourceStream, Spool, Wanted,
-    checked::{Checked, Hashing},
+    Blob, Cas, Content, Encoding, Error, GrowingBlob, LocalCache, ReadOptions, Result, Source,
+    SourceContent, SourceStream, Spool,
+    checked::{Hashing, VerifiedBlob},
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -42,7 +42,7 @@ pub(super) struct DiskCas {
 
 #[async_trait]
 impl Cas for DiskCas {
-    async fn get(&self, digest: Digest, range: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, range: ReadOptions) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
         let range = range.within(size_bytes);
         let blob = |content| Blob { size_bytes, encoding: Encoding::Identity, content };
@@ -137,7 +137,7 @@ impl LocalCache for DiskCas {
         }
     }
 
-    async fn put_checked(&self, blob: &Checked) -> Result<()> {
+    async fn put_checked(&self, blob: &VerifiedBlob) -> Result<()> {
         self.instance.disk.refuse_when_closed()?;
         let key = self.instance.key_to_write(FileKind::Blob, blob.digest());
         self.instance.disk.store_bytes(key, vec![blob.bytes().clone()], UploadHash::Skipped).await

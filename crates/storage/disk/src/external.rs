@@ -29,8 +29,7 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     ///
     /// # Errors
     /// [`Error::Full`](bbb_store::Error::Full) if there is no space and all entries are in use.
-    // RENAME: add
-    async fn take(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry>;
+    async fn add(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry>;
 
     /// Reserves space for files that cannot be evicted, until the reservation is dropped. Evicts
     /// entries as needed.
@@ -79,7 +78,7 @@ pub(super) struct DiskExternalEntries {
 
 #[async_trait]
 impl ExternalEntries for DiskExternalEntries {
-    async fn take(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
+    async fn add(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
         let reservation = self.disk.reserve(size_on_disk(bytes)).await?;
         let bytes = reservation.bytes();
         let mut index = self.disk.index();

@@ -33,8 +33,7 @@ const MAX_EVICTIONS: usize = 8;
 /// A stream that is being written to a scratch file. Dropping it deletes the file.
 ///
 /// Methods fail with [`Error::Full`] if there is no space, and with [`Error::Unavailable`] on any fault.
-// RENAME: ScratchWriter
-pub struct Intake {
+pub struct ScratchWriter {
     disk: Arc<Disk>,
     writer: Option<Writer>,
     batch: Vec<Bytes>,
@@ -85,15 +84,14 @@ impl Drop for TempPath {
 }
 
 /// A whole stream on the disk. Dropping it deletes the data, unless a store has taken that over.
-// RENAME: ScratchBlob
-pub struct Received {
+pub struct ScratchBlob {
     file: HashedFile,
     checksum: Digest,
     _path: TempPath,
     _reservation: Reservation,
 }
 
-impl Intake {
+impl ScratchWriter {
     /// Begins a blob whose digest uses `function`. `checksum_function` computes a second hash in the same pass.
     pub async fn begin(
         disk: &Arc<Disk>,
@@ -190,7 +188,7 @@ impl Intake {
     }
 
     /// Flushes the file, and computes its digest.
-    pub async fn finish(mut self) -> Result<Received, Error> {
+    pub async fn finish(mut self) -> Result<ScratchBlob, Error> {
         self.flush().await?;
         let Some(Writer { path, file, hashers }) = self.writer.take() else {
             return Err(earlier_write_failed());
@@ -209,7 +207,7 @@ impl Intake {
             }
             _ => HashedFile::written(digest, &path.0),
         };
-        Ok(Received { file: hashed, checksum, _path: path, _reservation: self.reservation })
+        Ok(ScratchBlob { file: hashed, checksum, _path: path, _reservation: self.reservation })
     }
 
     /// Runs `work` on a blocking thread. Cancelling deletes the file, and later calls fail.
@@ -225,7 +223,7 @@ impl Intake {
     }
 }
 
-impl Received {
+impl ScratchBlob {
     /// The digest of the blob.
     pub fn digest(&self) -> Digest {
         self.file.digest()

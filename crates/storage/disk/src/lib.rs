@@ -88,7 +88,7 @@ pub use evictions::Eviction;
 pub use external::{ExternalEntries, ExternalEntry, ExternalPin};
 pub use health::DiskHealth;
 pub use input::{input_mode, input_mtime};
-pub use intake::{Intake, Received, scratch_error};
+pub use intake::{ScratchBlob, ScratchWriter, scratch_error};
 pub use problems::DiskProblem;
 pub use repair::SetUpFolder;
 pub use space::Reservation;

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{ActionCache, ActionResult, Blob, Cas, Result, Source, SourceStream, Wanted};
+use bbb_store::{ActionCache, ActionResult, Blob, Cas, ReadOptions, Result, Source, SourceStream};
 
 use super::{Disk, instance::DiskInstance, layout::FileKind};
 
@@ -27,7 +27,7 @@ impl<S: ?Sized> Synced<S> {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for Synced<dyn Cas> {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.store.get(digest, wanted).await
     }
 

@@ -14,7 +14,7 @@ mod trees;
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use bbb_digest::Function;
-use bbb_store::{CasExt as _, Content, Wanted, conformance};
+use bbb_store::{CasExt as _, Content, ReadOptions, conformance};
 use bbb_testing::until;
 use bytes::Bytes;
 use tempfile::TempDir;
@@ -201,7 +201,7 @@ async fn an_instance_costs_nothing_before_it_is_written_to() {
         let name = format!("made/up/{number}").parse().unwrap();
         assert_eq!(store.disk.cas(&name).find_missing(&[digest]).await.unwrap(), [digest]);
         assert!(store.disk.action_cache(&name).get(digest).await.unwrap().is_none());
-        assert!(store.disk.cas(&name).get(digest, Wanted::ALL).await.is_err());
+        assert!(store.disk.cas(&name).get(digest, ReadOptions::ALL).await.is_err());
     }
     assert!(store.disk.instance_folders.all().is_empty());
     assert!(!dir.path().join("cas").exists() && !dir.path().join("ac").exists());
@@ -383,7 +383,7 @@ async fn large_blob_is_returned_as_its_stored_file() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     let digest = store.put(2 << 20).await;
-    let range = Wanted::part(5, Some(10));
+    let range = ReadOptions::part(5, Some(10));
     let blob = store.cas().get(digest, range).await.unwrap();
     let Content::File(file) = blob.content else { panic!("{blob:?}") };
     let path = store.path(FileKind::Blob, digest);

@@ -7,12 +7,12 @@ use std::{io, path::Path, sync::Arc, time::SystemTime};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{Channel, LogId, LogResource, LogWriteResource};
 use bbb_store::{
-    Cas, Encoding, Error, HashedFile, Result, Source, SourceContent, Wanted, blocking,
+    Cas, Encoding, Error, HashedFile, ReadOptions, Result, Source, SourceContent, blocking,
 };
 use futures::TryStreamExt as _;
 
 use super::{
-    LocalLogs, LogError, LogPiece, Written,
+    LocalLogs, LogError, LogPiece, LogWriteStatus,
     live_log::LiveLog,
     writer::{ClientLogWriter, LogFile, QuotaShare},
 };
@@ -50,7 +50,7 @@ impl LocalLogs {
         &self,
         log: &LogWriteResource,
         piece: LogPiece,
-    ) -> Result<Written, LogError> {
+    ) -> Result<LogWriteStatus, LogError> {
         let live = match self.find_writable(log) {
             Ok(live) => live,
             Err(error) => {
@@ -73,18 +73,23 @@ impl LocalLogs {
         if is_last {
             self.finish(&log.log, &live).await?;
         }
-        Ok(Written { committed, has_ended: is_last })
+        Ok(LogWriteStatus { committed, has_ended: is_last })
     }
 
-    pub(super) fn client_log_status(&self, log: &LogWriteResource) -> Result<Written, LogError> {
+    pub(super) fn client_log_status(
+        &self,
+        log: &LogWriteResource,
+    ) -> Result<LogWriteStatus, LogError> {
         match self.find_writable(log) {
             Ok(live) => {
                 let state =
                     live.writer.as_ref().map(ClientLogWriter::state).ok_or(LogError::Unknown)?;
-                Ok(Written { committed: state.len, has_ended: state.has_ended })
+                Ok(LogWriteStatus { committed: state.len, has_ended: state.has_ended })
             }
             Err(error) => match self.table().ended.get(&log.log) {
-                Some(digest) => Ok(Written { committed: digest.size_bytes(), has_ended: true }),
+                Some(digest) => {
+                    Ok(LogWriteStatus { committed: digest.size_bytes(), has_ended: true })
+                }
                 None => Err(error),
             },
         }
@@ -117,7 +122,7 @@ impl LocalLogs {
             // The file is gone, and the CAS has no copy either.
             Err(Error::Missing(_)) => {
                 self.interrupt(log, live);
-                Err(LogError::Cut)
+                Err(LogError::Truncated)
             }
             Err(error) => Err(error.into()),
         }
@@ -150,8 +155,7 @@ impl LocalLogs {
         let mut reservations = Vec::new();
         while taken + reservations.len() as u64 * RESERVATION_BYTES < len {
             // Pin the reservation so that it is not evicted while the log is open.
-            let cache_entry =
-                self.external_entries.take(RESERVATION_BYTES, Box::new(|| {})).await?;
+            let cache_entry = self.external_entries.add(RESERVATION_BYTES, Box::new(|| {})).await?;
             let full =
                 || LogError::Full("the cache is full of entries in use (--cache_size)".into());
             reservations.push(cache_entry.pin().ok_or_else(full)?);
@@ -185,7 +189,7 @@ fn is_gone(path: &Path) -> bool {
 
 /// Retries a `put` from the CAS's own copy, after one tier took the file and another tier failed.
 async fn store_again(cas: &dyn Cas, digest: Digest) -> Result<()> {
-    let blob = cas.get(digest, Wanted::ALL).await?;
+    let blob = cas.get(digest, ReadOptions::ALL).await?;
     let content = SourceContent::Stream(Box::pin(blob.into_stream().map_err(io::Error::other)));
     cas.put(digest, Source { encoding: Encoding::Identity, content }).await
 }

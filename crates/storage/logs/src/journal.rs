@@ -15,7 +15,7 @@ mod folder;
 mod read;
 mod write;
 
-use bbb_store::journal::{EntryName, Filter, JournalStore, MAX_ENTRY_BYTES};
+use bbb_store::journal::{EntryName, JournalStore, LogBloomFilter, MAX_ENTRY_BYTES};
 
 pub use folder::JournalFolder;
 pub(super) use write::{Journal, MIN_LOG_AGE};

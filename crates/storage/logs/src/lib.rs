@@ -61,12 +61,10 @@ pub enum LogError {
     Full(String),
     /// The log was interrupted, and the rest of its data is lost.
     #[error("the log is incomplete: its command did not finish, or its node was lost")]
-    // RENAME: Truncated
-    Cut,
+    Truncated,
     /// This node is shutting down. Resume from the same offset through another node.
     #[error("this node is stopping: continue on another node")]
-    // RENAME: ShuttingDown
-    Leaving,
+    ShuttingDown,
     /// The store or the hosting node failed.
     #[error("the log cannot be read or written now")]
     Storage(#[from] Error),
@@ -77,8 +75,7 @@ pub type LogBytes = BoxStream<'static, Result<Bytes, LogError>>;
 
 /// The write status of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: LogWriteStatus
-pub struct Written {
+pub struct LogWriteStatus {
     /// The number of bytes written.
     pub committed: u64,
     /// Whether the log has ended.
@@ -116,14 +113,17 @@ pub trait Logs: Send + Sync + fmt::Debug + 'static {
     /// # Errors
     /// Any [`LogError`]. The chunk was not appended, except that the outcome is unknown after
     /// [`LogError::Storage`].
-    async fn append(&self, log: &LogWriteResource, piece: LogPiece) -> Result<Written, LogError>;
+    async fn append(
+        &self,
+        log: &LogWriteResource,
+        piece: LogPiece,
+    ) -> Result<LogWriteStatus, LogError>;
 
     /// Returns the write status of a log.
     ///
     /// # Errors
     /// [`LogError::Unknown`], or [`LogError::Storage`] on any fault.
-    // RENAME: write_status
-    async fn written(&self, log: &LogWriteResource) -> Result<Written, LogError>;
+    async fn write_status(&self, log: &LogWriteResource) -> Result<LogWriteStatus, LogError>;
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub(super) enum LogStatus {
     /// The log is complete and has this many bytes.
     Ended(u64),
     /// The log stopped after this many bytes and does not become a blob, for example because its action was
-    /// cancelled. Readers get `LogError::Cut` after the last byte.
+    /// cancelled. Readers get `LogError::Truncated` after the last byte.
     Interrupted(u64),
 }
 

@@ -16,12 +16,12 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::{Channel, LogHost, LogId, LogResource, LogWriteResource};
-use bbb_store::{Instances, Wanted, journal::JournalStore};
+use bbb_store::{Instances, ReadOptions, journal::JournalStore};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::{self, Instant};
 
 use super::{
-    LogBytes, LogError, LogPiece, Logs, Written,
+    LogBytes, LogError, LogPiece, LogWriteStatus, Logs,
     journal::{Journal, MIN_LOG_AGE},
     live_log::{LiveLog, LogStatus},
     pages::LogIndex,
@@ -160,7 +160,7 @@ impl LocalLogs {
     }
 
     /// Reads a log from any node that is not live on this one. Serves the finished blob if there is
-    /// one, otherwise the journaled data followed by [`LogError::Cut`].
+    /// one, otherwise the journaled data followed by [`LogError::Truncated`].
     ///
     /// # Errors
     /// As [`Logs::read`].
@@ -176,7 +176,7 @@ impl LocalLogs {
             return Err(LogError::OutOfRange { offset, len });
         }
         let cas = self.instances.get(&log.instance).cas;
-        let blob = cas.get(digest, Wanted::part(offset, None)).await?;
+        let blob = cas.get(digest, ReadOptions::part(offset, None)).await?;
         Ok(blob.into_stream().map_err(LogError::from).boxed())
     }
 
@@ -348,11 +348,15 @@ impl Logs for LocalLogs {
         self.create_client_log(instance).await
     }
 
-    async fn append(&self, log: &LogWriteResource, piece: LogPiece) -> Result<Written, LogError> {
+    async fn append(
+        &self,
+        log: &LogWriteResource,
+        piece: LogPiece,
+    ) -> Result<LogWriteStatus, LogError> {
         self.append_to_client_log(log, piece).await
     }
 
-    async fn written(&self, log: &LogWriteResource) -> Result<Written, LogError> {
+    async fn write_status(&self, log: &LogWriteResource) -> Result<LogWriteStatus, LogError> {
         self.client_log_status(log)
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::ExternalPin;
 use bbb_reapi::LogHost;
-use bbb_store::{Cas, Error, Wanted, blocking};
+use bbb_store::{Cas, Error, ReadOptions, blocking};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -74,7 +74,7 @@ impl RelayedLogs {
         }
         let total_bytes = bytes + self.files.iter().map(|file| file.len).sum::<u64>();
         while (self.reservations.len() as u64) * RESERVATION_BYTES < total_bytes {
-            let entry = self.node.external_entries.take(RESERVATION_BYTES, Box::new(|| {})).await?;
+            let entry = self.node.external_entries.add(RESERVATION_BYTES, Box::new(|| {})).await?;
             let full = || Error::Full { size_bytes: bytes, what: "--cache_size".into() };
             self.reservations.push(entry.pin().ok_or_else(full)?);
         }
@@ -111,8 +111,8 @@ pub(super) fn with_stored_rest(
 ) -> LogBytes {
     stream::try_unfold((tail, offset, live, cas), async |(mut pieces, offset, live, cas)| {
         let piece = match (pieces.try_next().await, live.digest.get()) {
-            (Err(LogError::Cut), Some(digest)) => {
-                let rest = cas.get(*digest, Wanted::part(offset, None)).await?;
+            (Err(LogError::Truncated), Some(digest)) => {
+                let rest = cas.get(*digest, ReadOptions::part(offset, None)).await?;
                 pieces = rest.into_stream().map_err(LogError::from).boxed();
                 pieces.try_next().await?
             }

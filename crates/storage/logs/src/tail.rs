@@ -83,15 +83,15 @@ impl Tail {
                 LogStatus::Ended(len) if self.offset > len => {
                     return Err(LogError::OutOfRange { offset: self.offset, len });
                 }
-                LogStatus::Ended(_) | LogStatus::Interrupted(_) => return Err(LogError::Cut),
+                LogStatus::Ended(_) | LogStatus::Interrupted(_) => return Err(LogError::Truncated),
                 LogStatus::Live if self.stop.as_ref().is_some_and(Stop::is_requested) => {
-                    return Err(LogError::Leaving);
+                    return Err(LogError::ShuttingDown);
                 }
                 LogStatus::Live => {
                     // Actions append without notifying, so poll. A closed channel means that the
                     // log's owner is gone.
                     if let Ok(Err(_)) = time::timeout(POLL_INTERVAL, self.status.changed()).await {
-                        return Err(LogError::Cut);
+                        return Err(LogError::Truncated);
                     }
                 }
             }

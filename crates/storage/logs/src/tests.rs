@@ -15,9 +15,8 @@ use bbb_digest::{Digest, Function};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    Blob, Cas, CasExt as _, Complete, HashedFile, Instances, Result as Stored, Source,
-    SourceContent, Stores, TreeCache, Trees, Wanted, conformance::one_thread,
-    journal::JournalStore,
+    Blob, Cas, CasExt as _, Complete, HashedFile, Instances, ReadOptions, Result as Stored, Source,
+    SourceContent, Stores, TreeCache, Trees, conformance::one_thread, journal::JournalStore,
 };
 use bbb_testing::until;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -150,7 +149,7 @@ async fn an_interrupted_log_cuts_its_readers_and_stays_readable() {
     let mut reader = rig.logs().read(&name, 0).await.unwrap();
     assert_eq!(reader.next().await.unwrap().unwrap(), "so far");
     drop(actions);
-    assert!(matches!(reader.next().await, Some(Err(LogError::Cut))));
+    assert!(matches!(reader.next().await, Some(Err(LogError::Truncated))));
     std::fs::write(&stdout, "the next action's").unwrap();
     let stored = async {
         loop {
@@ -179,16 +178,16 @@ async fn a_client_writes_resumes_and_ends_a_log_that_many_read() {
     rig.logs().append(&name, piece(0, "one ", /* is_last */ false)).await.unwrap();
     let error = rig.logs().append(&name, piece(0, "one ", /* is_last */ false)).await.unwrap_err();
     assert!(matches!(error, LogError::WrongOffset { committed: 4 }));
-    let written = rig.logs().written(&name).await.unwrap();
-    assert_eq!(written, Written { committed: 4, has_ended: false });
+    let written = rig.logs().write_status(&name).await.unwrap();
+    assert_eq!(written, LogWriteStatus { committed: 4, has_ended: false });
     let written = rig.logs().append(&name, piece(4, "two", /* is_last */ true)).await.unwrap();
-    assert_eq!(written, Written { committed: 7, has_ended: true });
+    assert_eq!(written, LogWriteStatus { committed: 7, has_ended: true });
     for reader in futures::future::join_all(readers).await {
         assert_eq!(reader.unwrap(), b"one two");
     }
     let error = rig.logs().append(&name, piece(7, "x", /* is_last */ false)).await.unwrap_err();
     assert!(matches!(error, LogError::Ended));
-    assert_eq!(rig.logs().written(&name).await.unwrap(), written);
+    assert_eq!(rig.logs().write_status(&name).await.unwrap(), written);
     assert_eq!(read_all(rig.logs().read(&name.log, 4).await.unwrap()).await.unwrap(), b"two");
     let digest = Digest::of(Function::Sha256, b"one two");
     let cas = rig.instances.get(&InstanceName::default()).cas;
@@ -241,7 +240,7 @@ impl fmt::Display for FailsAfterPut {
 
 #[async_trait]
 impl Cas for FailsAfterPut {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Stored<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Stored<Blob> {
         self.0.get(digest, wanted).await
     }
 
@@ -277,7 +276,7 @@ async fn log_finishes_after_a_partial_store_failure() {
     }
     until(|| logs.quota.taken() == (0, 0)).await;
     assert_eq!(read_all(logs.read(&log.log, 0).await.unwrap()).await.unwrap(), b"all of it");
-    assert!(logs.written(&log).await.unwrap().has_ended);
+    assert!(logs.write_status(&log).await.unwrap().has_ended);
 }
 
 fn file_count(folder: &std::path::Path) -> usize {
@@ -321,13 +320,13 @@ async fn until_journal_entries(journals: &Arc<dyn JournalStore>, wanted: impl Fn
     tokio::time::timeout(std::time::Duration::from_secs(20), wait).await.unwrap();
 }
 
-/// Collects the bytes that precede `LogError::Cut`.
+/// Collects the bytes that precede `LogError::Truncated`.
 async fn read_until_cut(mut bytes: LogBytes) -> Vec<u8> {
     let mut all = Vec::new();
     loop {
         match bytes.next().await {
             Some(Ok(piece)) => all.extend_from_slice(&piece),
-            Some(Err(LogError::Cut)) => return all,
+            Some(Err(LogError::Truncated)) => return all,
             other => panic!("{other:?} after {} bytes", all.len()),
         }
     }
@@ -415,7 +414,7 @@ async fn client_log_is_interrupted_by_shutdown_and_stays_readable() {
     leaving.append(&name, piece).await.unwrap();
     assert_eq!(reader.next().await.unwrap().unwrap(), "so far");
     group.shut_down(std::time::Duration::from_secs(5)).await;
-    assert!(matches!(reader.next().await, Some(Err(LogError::Leaving))));
+    assert!(matches!(reader.next().await, Some(Err(LogError::ShuttingDown))));
     let read = rig.logs().read(&name.log, 0).await.unwrap();
     assert_eq!(read_until_cut(read).await, b"so far");
     assert!(matches!(

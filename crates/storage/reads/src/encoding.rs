@@ -3,7 +3,7 @@
 //! The byte 1 is followed by all paths, each before its children, and siblings in the order of their names. A path has
 //! its depth in two bytes (little-endian), its marks in one, the length of its last segment in one, and that segment.
 
-use crate::{Marks, PathId, ReadSet};
+use crate::{AccessMarks, PathId, ReadSet};
 
 const VERSION: u8 = 1;
 
@@ -43,8 +43,8 @@ impl ReadSet {
 }
 
 /// Rejects unknown bits, because a later version's mark may stand for a fact that this version cannot check.
-fn marks(bits: u8) -> Option<Marks> {
-    Marks::ALL.has(Marks(bits)).then_some(Marks(bits))
+fn marks(bits: u8) -> Option<AccessMarks> {
+    AccessMarks::ALL.has(AccessMarks(bits)).then_some(AccessMarks(bits))
 }
 
 #[cfg(test)]
@@ -56,9 +56,9 @@ mod tests {
     #[test]
     fn the_stored_form_never_changes() {
         let mut set = ReadSet::default();
-        set.add(["out"], Marks::OUTPUT);
-        set.add(["a", "b"], Marks::UNREAD);
-        set.add(["a"], Marks::LISTED);
+        set.add(["out"], AccessMarks::OUTPUT);
+        set.add(["a", "b"], AccessMarks::UNREAD);
+        set.add(["a"], AccessMarks::LISTED);
         assert_eq!(set.encode(), b"\x01\0\0\0\0\x01\0\x01\x01a\x02\0\x04\x01b\x01\0\x02\x03out");
     }
 
@@ -67,7 +67,7 @@ mod tests {
         fn the_order_of_lookups_leaves_no_trace(paths in vec((vec("[ab√]{1,2}", 0..4), 0..16_u8), 0..20)) {
             let encode = |paths: &mut dyn Iterator<Item = &(Vec<String>, u8)>| {
                 let mut set = ReadSet::default();
-                paths.for_each(|(path, bits)| set.add(path.iter().map(String::as_str), Marks(*bits)));
+                paths.for_each(|(path, bits)| set.add(path.iter().map(String::as_str), AccessMarks(*bits)));
                 set.encode()
             };
             let bytes = encode(&mut paths.iter());

@@ -7,8 +7,7 @@ use bbb_store::Subtree;
 
 /// An entry of a directory.
 #[derive(Clone, Copy, Debug)]
-// RENAME: SubtreeEntry
-pub enum Entry<'a> {
+pub enum SubtreeEntry<'a> {
     /// A regular file.
     File(&'a FileNode),
     /// A symbolic link.
@@ -17,7 +16,7 @@ pub enum Entry<'a> {
     Directory(&'a Arc<Subtree>),
 }
 
-impl<'a> Entry<'a> {
+impl<'a> SubtreeEntry<'a> {
     /// The entries of `tree` with their names, in a fixed order.
     pub fn all_of(tree: &'a Subtree) -> impl Iterator<Item = (&'a str, Self)> {
         (0..).map_while(|index| Self::at(tree, index))
@@ -42,7 +41,7 @@ impl<'a> Entry<'a> {
         if let Some(symlink) = directory.symlinks.get(index) {
             return Some((symlink.name.as_str(), Self::Symlink(symlink)));
         }
-        let (node, subtree) = tree.below_at(index - directory.symlinks.len())?;
+        let (node, subtree) = tree.child_at(index - directory.symlinks.len())?;
         Some((node.name.as_str(), Self::Directory(subtree)))
     }
 }

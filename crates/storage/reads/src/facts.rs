@@ -6,7 +6,7 @@ use bbb_digest::{Digest, Function};
 use bbb_reapi::NodeProperties;
 use bbb_store::Subtree;
 
-use crate::{CommandKey, Entry, Marks, PathId, ReadSet};
+use crate::{AccessMarks, CommandKey, PathId, ReadSet, SubtreeEntry};
 
 /// An observation of a path in an input tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ struct PendingPath<'s, 't> {
     depth: usize,
     name: &'s str,
     path: PathId,
-    entry: Option<Entry<'t>>,
+    entry: Option<SubtreeEntry<'t>>,
 }
 
 impl ReadSet {
@@ -69,13 +69,13 @@ impl ReadSet {
     pub fn has_all_sources(&self, tree: &Subtree) -> bool {
         let mut pending = vec![(PathId::ROOT, tree)];
         while let Some((path, tree)) = pending.pop() {
-            for (name, entry) in Entry::all_of(tree) {
+            for (name, entry) in SubtreeEntry::all_of(tree) {
                 match (entry, self.child(path, name)) {
-                    (Entry::Directory(subtree), _)
+                    (SubtreeEntry::Directory(subtree), _)
                         if name == "external" || subtree.totals().files == 0 => {}
-                    (Entry::Directory(subtree), Some(path)) => pending.push((path, subtree)),
-                    (Entry::Directory(_) | Entry::File(_), None) => return false,
-                    (Entry::File(_) | Entry::Symlink(_), _) => {}
+                    (SubtreeEntry::Directory(subtree), Some(path)) => pending.push((path, subtree)),
+                    (SubtreeEntry::Directory(_) | SubtreeEntry::File(_), None) => return false,
+                    (SubtreeEntry::File(_) | SubtreeEntry::Symlink(_), _) => {}
                 }
             }
         }
@@ -88,21 +88,21 @@ impl ReadSet {
         tree: &'t Arc<Subtree>,
         mut on_fact: impl FnMut(&PendingPath<'_, 't>, Fact<'t>),
     ) {
-        let entry = Some(Entry::Directory(tree));
+        let entry = Some(SubtreeEntry::Directory(tree));
         let mut pending = vec![PendingPath { depth: 0, name: "", path: PathId::ROOT, entry }];
         while let Some(current) = pending.pop() {
             on_fact(&current, Fact::of(current.entry));
-            let Some(Entry::Directory(tree)) = current.entry else { continue };
-            if self.marks(current.path).has(Marks::LISTED) {
+            let Some(SubtreeEntry::Directory(tree)) = current.entry else { continue };
+            if self.marks(current.path).has(AccessMarks::LISTED) {
                 on_fact(&current, Fact::listing(tree));
             }
-            if self.marks(current.path).has(Marks::MODES) {
+            if self.marks(current.path).has(AccessMarks::MODES) {
                 on_fact(&current, Fact::modes(tree));
             }
-            if self.marks(current.path).has(Marks::OUTPUT) {
+            if self.marks(current.path).has(AccessMarks::OUTPUT) {
                 on_fact(&current, Fact::Subtree(tree.digest()));
             }
-            let found: HashMap<_, _> = Entry::all_of(tree)
+            let found: HashMap<_, _> = SubtreeEntry::all_of(tree)
                 .filter(|(name, _)| self.child(current.path, name).is_some())
                 .collect();
             pending.extend(self.children(current.path).rev().map(|(name, path)| PendingPath {
@@ -117,12 +117,16 @@ impl ReadSet {
 
 impl<'a> Fact<'a> {
     /// The fact that a lookup of `entry` observes.
-    fn of(entry: Option<Entry<'a>>) -> Self {
+    fn of(entry: Option<SubtreeEntry<'a>>) -> Self {
         match entry {
             None => Self::Absent,
-            Some(Entry::File(file)) => Self::File(file.digest, file.is_executable, file.properties),
-            Some(Entry::Symlink(symlink)) => Self::Symlink(&symlink.target, symlink.properties),
-            Some(Entry::Directory(tree)) => Self::Directory(tree.directory().properties),
+            Some(SubtreeEntry::File(file)) => {
+                Self::File(file.digest, file.is_executable, file.properties)
+            }
+            Some(SubtreeEntry::Symlink(symlink)) => {
+                Self::Symlink(&symlink.target, symlink.properties)
+            }
+            Some(SubtreeEntry::Directory(tree)) => Self::Directory(tree.directory().properties),
         }
     }
 
@@ -136,11 +140,12 @@ impl<'a> Fact<'a> {
 
     fn listing(tree: &'a Subtree) -> Self {
         let kind = |entry| match entry {
-            Entry::File(_) => EntryKind::File,
-            Entry::Symlink(_) => EntryKind::Symlink,
-            Entry::Directory(_) => EntryKind::Directory,
+            SubtreeEntry::File(_) => EntryKind::File,
+            SubtreeEntry::Symlink(_) => EntryKind::Symlink,
+            SubtreeEntry::Directory(_) => EntryKind::Directory,
         };
-        let mut names: Vec<_> = Entry::all_of(tree).map(|(name, it)| (name, kind(it))).collect();
+        let mut names: Vec<_> =
+            SubtreeEntry::all_of(tree).map(|(name, it)| (name, kind(it))).collect();
         names.sort_unstable();
         Self::Listing(names)
     }

@@ -18,8 +18,7 @@ const MAX_READ_SETS: usize = 8;
 
 /// The executions of one command whose results were cached in one scope.
 #[derive(Clone, Copy, Debug)]
-// RENAME: ReadSetHistory
-pub struct History<'a> {
+pub struct ReadSetHistory<'a> {
     /// The stores of the command's instance.
     pub stores: &'a Stores,
     /// The command.
@@ -50,8 +49,7 @@ pub struct Recording {
 /// A stored execution. The fields are those of [`Recording`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Recording` documents them")]
-// RENAME: RecordedExecution
-pub struct RecordedRun {
+pub struct RecordedExecution {
     /// The action that ran.
     pub action: Digest,
     pub input_root: Digest,
@@ -103,8 +101,8 @@ pub async fn reads_of(
     let function = action.function();
     let command = CommandKey::of(instance, function, &encoded);
     for scope in (!scope.is_empty()).then_some(Some(scope)).into_iter().chain([None]) {
-        let history = History { stores, command, function, scope };
-        let executions = history.runs().await?;
+        let history = ReadSetHistory { stores, command, function, scope };
+        let executions = history.executions().await?;
         if let Some(execution) =
             executions.iter().find(|execution| execution.action == action).or(executions.first())
         {
@@ -114,19 +112,25 @@ pub async fn reads_of(
     Ok(None)
 }
 
-impl History<'_> {
+impl ReadSetHistory<'_> {
     /// The recorded executions, the latest first.
     ///
     /// # Errors
     /// If the store fails.
-    // RENAME: executions
-    pub async fn runs(&self) -> Result<Vec<RecordedRun>> {
+    pub async fn executions(&self) -> Result<Vec<RecordedExecution>> {
         let digest = |stored: Option<_>| bbb_reapi::digest(self.function, &stored?).ok();
         let parse =
             |StoredExecution { action, input_root, reads, tools, fingerprint, saw_all_sources }| {
                 let [action, input_root, reads] =
                     [digest(action)?, digest(input_root)?, digest(reads)?];
-                Some(RecordedRun { action, input_root, reads, tools, fingerprint, saw_all_sources })
+                Some(RecordedExecution {
+                    action,
+                    input_root,
+                    reads,
+                    tools,
+                    fingerprint,
+                    saw_all_sources,
+                })
             };
         Ok(bounded(self.stored_executions().await?).into_iter().filter_map(parse).collect())
     }
@@ -135,7 +139,7 @@ impl History<'_> {
     ///
     /// # Errors
     /// If the store fails.
-    pub async fn reads(&self, execution: &RecordedRun) -> Result<Option<ReadSet>> {
+    pub async fn reads(&self, execution: &RecordedExecution) -> Result<Option<ReadSet>> {
         match self.stores.cas.get_bytes(execution.reads, MAX_ENCODED_BYTES).await {
             Ok(bytes) => {
                 bbb_store::blocking("decode reads", move || Ok(ReadSet::decode(&bytes))).await

@@ -20,7 +20,7 @@ pub struct ReadSet {
 
 #[derive(Clone, Debug, Default)]
 struct ReadPath {
-    marks: Marks,
+    marks: AccessMarks,
     children: BTreeMap<Box<str>, PathId>,
 }
 
@@ -30,13 +30,11 @@ pub struct PathId(usize);
 
 /// Flags for how a path was accessed beyond its lookup. The bits are a stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME: AccessMarks
-pub struct Marks(pub(crate) u8);
+pub struct AccessMarks(pub(crate) u8);
 
 /// How much of an input a worker prefetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: PrefetchSelection
-pub enum Selection {
+pub enum PrefetchSelection {
     /// The input and all its descendants.
     Whole,
     /// The input itself, and the descendants that the read set selects below this path.
@@ -50,7 +48,7 @@ impl PathId {
     pub const ROOT: Self = Self(0);
 }
 
-impl Marks {
+impl AccessMarks {
     /// The path was only looked up.
     pub const NONE: Self = Self(0);
     /// The directory was listed.
@@ -70,7 +68,7 @@ impl Marks {
     }
 }
 
-impl BitOr for Marks {
+impl BitOr for AccessMarks {
     type Output = Self;
 
     fn bitor(self, other: Self) -> Self {
@@ -87,7 +85,7 @@ impl Default for ReadSet {
 impl ReadSet {
     /// Adds `name` below `parent`; `marks` are set only if it is new. `None` if the set has overflowed, or if the name
     /// is too long for any input.
-    pub fn look_up(&mut self, parent: PathId, name: &str, marks: Marks) -> Option<PathId> {
+    pub fn look_up(&mut self, parent: PathId, name: &str, marks: AccessMarks) -> Option<PathId> {
         if let Some(known) = self.child(parent, name) {
             return Some(known);
         }
@@ -105,20 +103,20 @@ impl ReadSet {
     }
 
     /// Adds the path with these segments, and sets `marks` on it.
-    pub fn add<'a>(&mut self, segments: impl IntoIterator<Item = &'a str>, marks: Marks) {
-        let look_up = |parent, name| self.look_up(parent, name, Marks::NONE);
+    pub fn add<'a>(&mut self, segments: impl IntoIterator<Item = &'a str>, marks: AccessMarks) {
+        let look_up = |parent, name| self.look_up(parent, name, AccessMarks::NONE);
         if let Some(path) = segments.into_iter().try_fold(PathId::ROOT, look_up) {
             self.mark(path, marks);
         }
     }
 
     /// Sets `marks` on `path`.
-    pub fn mark(&mut self, path: PathId, marks: Marks) {
+    pub fn mark(&mut self, path: PathId, marks: AccessMarks) {
         self.paths[path.0].marks.0 |= marks.0;
     }
 
     /// Clears `marks` of `path`.
-    pub fn unmark(&mut self, path: PathId, marks: Marks) {
+    pub fn unmark(&mut self, path: PathId, marks: AccessMarks) {
         self.paths[path.0].marks.0 &= !marks.0;
     }
 
@@ -135,36 +133,36 @@ impl ReadSet {
     /// Whether the command could observe that `path` is added or removed.
     pub fn has_seen_name(&self, path: &str) -> bool {
         let parent = self.find(path.rsplit_once('/').map_or("", |(parent, _)| parent));
-        self.has_looked_at(path) || parent.is_some_and(|it| self.marks(it).has(Marks::LISTED))
+        self.has_looked_at(path) || parent.is_some_and(|it| self.marks(it).has(AccessMarks::LISTED))
     }
 
     /// Finds `path`, or the declared output that contains it.
     fn find(&self, path: &str) -> Option<PathId> {
         path.split_terminator('/').try_fold(PathId::ROOT, |at, name| {
-            if self.marks(at).has(Marks::OUTPUT) { Some(at) } else { self.child(at, name) }
+            if self.marks(at).has(AccessMarks::OUTPUT) { Some(at) } else { self.child(at, name) }
         })
     }
 
     /// The prefetch selection for the input root.
-    pub fn select_root(&self) -> Selection {
+    pub fn select_root(&self) -> PrefetchSelection {
         self.selection(PathId::ROOT)
     }
 
     /// The prefetch selection for the input `name` in a directory with the selection `parent`.
-    pub fn select(&self, parent: Selection, name: &str) -> Selection {
-        let Selection::Path(parent) = parent else { return parent };
-        self.child(parent, name).map_or(Selection::Nothing, |path| self.selection(path))
+    pub fn select(&self, parent: PrefetchSelection, name: &str) -> PrefetchSelection {
+        let PrefetchSelection::Path(parent) = parent else { return parent };
+        self.child(parent, name).map_or(PrefetchSelection::Nothing, |path| self.selection(path))
     }
 
-    fn selection(&self, path: PathId) -> Selection {
+    fn selection(&self, path: PathId) -> PrefetchSelection {
         match self.marks(path) {
-            marks if marks.has(Marks::OUTPUT) => Selection::Whole,
-            marks if marks.has(Marks::UNREAD) => Selection::Nothing,
-            _ => Selection::Path(path),
+            marks if marks.has(AccessMarks::OUTPUT) => PrefetchSelection::Whole,
+            marks if marks.has(AccessMarks::UNREAD) => PrefetchSelection::Nothing,
+            _ => PrefetchSelection::Path(path),
         }
     }
 
-    pub(crate) fn marks(&self, path: PathId) -> Marks {
+    pub(crate) fn marks(&self, path: PathId) -> AccessMarks {
         self.paths[path.0].marks
     }
 
@@ -191,7 +189,7 @@ mod tests {
             let mut set = ReadSet::default();
             let mut names = (0..).map(|number| format!("{number:0padding$}"));
             while !set.has_overflowed() {
-                set.add([names.next().unwrap().as_str()], Marks::NONE);
+                set.add([names.next().unwrap().as_str()], AccessMarks::NONE);
             }
             assert!(set.paths.len() <= MAX_PATHS && set.name_bytes <= MAX_NAME_BYTES);
             assert!(set.encode().len() as u64 <= MAX_ENCODED_BYTES);
@@ -201,13 +199,16 @@ mod tests {
     #[test]
     fn selects_what_was_read_and_all_below_outputs() {
         let mut set = ReadSet::default();
-        set.add(["a", "read"], Marks::NONE);
-        set.add(["a", "unread"], Marks::UNREAD);
-        set.add(["out"], Marks::OUTPUT);
+        set.add(["a", "read"], AccessMarks::NONE);
+        set.add(["a", "unread"], AccessMarks::UNREAD);
+        set.add(["out"], AccessMarks::OUTPUT);
         let select =
             |path: &str| path.split('/').fold(set.select_root(), |at, it| set.select(at, it));
-        assert!(matches!(select("a/read"), Selection::Path(_)));
-        assert_eq!([select("a/unread"), select("a/new"), select("b/c")], [Selection::Nothing; 3]);
-        assert_eq!(select("out/any/thing"), Selection::Whole);
+        assert!(matches!(select("a/read"), PrefetchSelection::Path(_)));
+        assert_eq!(
+            [select("a/unread"), select("a/new"), select("b/c")],
+            [PrefetchSelection::Nothing; 3]
+        );
+        assert_eq!(select("out/any/thing"), PrefetchSelection::Whole);
     }
 }

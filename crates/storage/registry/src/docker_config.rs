@@ -13,7 +13,7 @@ use bbb_sync::{lock, with_causes};
 use serde_json::Value;
 
 use crate::{
-    Login,
+    PullCredentials,
     reference::{RegistryHost, is_within},
 };
 
@@ -30,15 +30,14 @@ struct ConfigFile {
 
 struct LastRead {
     /// From the last valid version of the file.
-    auths: Arc<Logins>,
+    auths: Arc<DockerAuths>,
     /// Whether the last read failed, which has been logged.
     is_broken: bool,
 }
 
 /// The content of a `config.json`.
 #[derive(Debug, Default, PartialEq, Eq)]
-// RENAME: DockerAuths
-pub struct Logins {
+pub struct DockerAuths {
     entries: Vec<AuthEntry>,
     warnings: Vec<String>,
 }
@@ -48,7 +47,7 @@ struct AuthEntry {
     registry: RegistryHost,
     /// The repository prefix that the credentials apply to; empty for all.
     prefix: String,
-    credentials: Login,
+    credentials: PullCredentials,
 }
 
 /// Why a `config.json` is unusable. No message quotes a value.
@@ -97,7 +96,7 @@ impl DockerConfig {
     }
 
     /// The file's current credentials, or the previous ones while it is missing or half written.
-    pub(crate) async fn auths(&self) -> Arc<Logins> {
+    pub(crate) async fn auths(&self) -> Arc<DockerAuths> {
         let config = self.clone();
         // If the runtime is stopping, the previous credentials are used.
         let _ = bbb_sync::spawn_blocking(move || config.reload()).await;
@@ -132,7 +131,7 @@ impl fmt::Debug for DockerConfig {
     }
 }
 
-impl Logins {
+impl DockerAuths {
     /// Parses the bytes of a `config.json`, in UTF-8 or UTF-16.
     ///
     /// # Errors
@@ -159,7 +158,11 @@ impl Logins {
     }
 
     /// The most specific credentials for a repository.
-    pub(crate) fn find(&self, registry: &RegistryHost, repository: &str) -> Option<&Login> {
+    pub(crate) fn find(
+        &self,
+        registry: &RegistryHost,
+        repository: &str,
+    ) -> Option<&PullCredentials> {
         let matching = self
             .entries
             .iter()
@@ -186,7 +189,7 @@ impl Logins {
         let credentials = match (text("auth"), text("username"), text("password")) {
             (Some(auth), ..) => decode_auth(auth).ok_or_else(malformed)?,
             (None, Some(username), Some(password)) => {
-                Login { username: username.to_owned(), password: password.to_owned() }
+                PullCredentials { username: username.to_owned(), password: password.to_owned() }
             }
             // `docker login` writes an empty entry when a helper has the secret.
             (None, None, None) => return Ok(()),
@@ -211,21 +214,21 @@ fn parse_key(key: &str) -> Option<(RegistryHost, &str)> {
 }
 
 /// Decodes `USER:PASSWORD`. Tolerates the line breaks that `echo` and `base64` add.
-fn decode_auth(auth: &str) -> Option<Login> {
+fn decode_auth(auth: &str) -> Option<PullCredentials> {
     let auth: String = auth.split_ascii_whitespace().collect();
     let pair = String::from_utf8(STANDARD_NO_PAD.decode(auth.trim_end_matches('=')).ok()?).ok()?;
     let (username, password) = pair.trim_end_matches(['\r', '\n']).split_once(':')?;
-    Some(Login { username: username.to_owned(), password: password.to_owned() })
+    Some(PullCredentials { username: username.to_owned(), password: password.to_owned() })
 }
 
-fn read(path: &Path) -> Result<Logins, DockerConfigError> {
+fn read(path: &Path) -> Result<DockerAuths, DockerConfigError> {
     let mut bytes = Vec::new();
     let read =
         File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     if read.map_err(DockerConfigError::Unreadable)? as u64 > MAX_FILE_BYTES {
         return Err(DockerConfigError::TooLarge);
     }
-    Logins::parse(&bytes)
+    DockerAuths::parse(&bytes)
 }
 
 #[cfg(test)]
@@ -236,7 +239,7 @@ mod tests {
 
     use super::*;
 
-    fn found(auths: &Logins, registry: &str, repository: &str) -> Option<String> {
+    fn found(auths: &DockerAuths, registry: &str, repository: &str) -> Option<String> {
         let credentials = auths.find(&RegistryHost::parse(registry).unwrap(), repository)?;
         Some(format!("{} {}", credentials.username, credentials.password))
     }
@@ -254,7 +257,7 @@ mod tests {
         let text = format!("\u{feff}{json:#}\r\n");
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), &utf16] {
-            let auths = Logins::parse(bytes).unwrap();
+            let auths = DockerAuths::parse(bytes).unwrap();
             assert_eq!(found(&auths, "docker.io", "library/a").unwrap(), "hub a:b");
             assert_eq!(found(&auths, "quay.io", "team/a").unwrap(), "team d");
             assert_eq!(found(&auths, "quay.io", "teams/a").unwrap(), "all c");
@@ -277,7 +280,7 @@ mod tests {
             (r#"{"auths": {"a.io": {"auth": "me:secret"}}}"#, "login for a.io needs"),
             (r#"{"auths": {"a.io": {"password": "secret"}}}"#, "login for a.io needs"),
         ] {
-            let error = Logins::parse(text.as_bytes()).unwrap_err().to_string();
+            let error = DockerAuths::parse(text.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("secret"), "{text}: {error}");
         }
     }
@@ -287,7 +290,7 @@ mod tests {
         fn any_login_survives(username in "[^:]{1,8}", password in "[^\r\n]{1,20}") {
             let auth = STANDARD.encode(format!("{username}:{password}"));
             let text = json!({"auths": {"a.io": {"auth": auth}}}).to_string();
-            let auths = Logins::parse(text.as_bytes()).unwrap();
+            let auths = DockerAuths::parse(text.as_bytes()).unwrap();
             prop_assert_eq!(found(&auths, "a.io", "b"), Some(format!("{username} {password}")));
         }
     }

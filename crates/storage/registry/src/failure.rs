@@ -71,7 +71,7 @@ impl RegistryError {
     /// The error for the caller that asked for `reference`.
     pub(crate) fn to_error(&self, reference: &Reference) -> PullError {
         match self {
-            Self::Storage(error) => PullError::Storage(error.again()),
+            Self::Storage(error) => PullError::Storage(error.duplicate()),
             Self::Unavailable(why, _) => {
                 PullError::Unreachable(format!("cannot pull {reference}: {why}"))
             }

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    Image, Pull, PullError, Pulled, Reference, Settings, failure::RegistryError,
+    Image, ImageRequest, PullError, PullProgress, Reference, Settings, failure::RegistryError,
     reference::RegistryHost, remote::RegistryClient, repository::Repository,
     retry::retry_during_outage,
 };
@@ -44,7 +44,7 @@ pub(crate) struct LayerFetcher {
     received: Mutex<HashMap<DownloadKey, u64>>,
     downloading: Semaphore,
     /// A negative cache: the error of each failed pull and manifest, with its expiry.
-    failures: Mutex<Cache<(Pull, Digest), (PullError, Instant)>>,
+    failures: Mutex<Cache<(ImageRequest, Digest), (PullError, Instant)>>,
     failure_remembered_for: Duration,
     patience: Duration,
     /// The size of all layers that were downloaded.
@@ -58,12 +58,12 @@ struct DownloadKey {
     registry: RegistryHost,
     layer: Digest,
     /// Set for the second attempt of a pull that had joined the failed download of another.
-    only_for: Option<Arc<Pull>>,
+    only_for: Option<Arc<ImageRequest>>,
 }
 
 #[derive(Clone)]
 struct FailedDownload {
-    started_by: Arc<Pull>,
+    started_by: Arc<ImageRequest>,
     failure: Arc<RegistryError>,
 }
 
@@ -83,7 +83,7 @@ impl LayerFetcher {
             downloading: Semaphore::new(MAX_CONCURRENT_DOWNLOADS),
             failures: Mutex::new(Cache::new(MAX_FAILURES)),
             failure_remembered_for: settings.failure_remembered_for,
-            patience: settings.patience,
+            patience: settings.outage_timeout,
             pulled_bytes: AtomicU64::new(0),
         }
     }
@@ -107,10 +107,10 @@ impl LayerFetcher {
     /// Brings the layers of `image` into the CAS. `reference` is that of `pull`.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
         image: &Image,
-        progress: &watch::Sender<Pulled>,
+        progress: &watch::Sender<PullProgress>,
     ) -> Result<(), PullError> {
         let missing = self.missing(&pull.instance, &image.layers).await?;
         let key = (pull.clone(), image.manifest);
@@ -131,11 +131,11 @@ impl LayerFetcher {
 
     async fn fetch_missing(
         self: &Arc<Self>,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
         image: &Image,
         mut missing: HashSet<Digest>,
-        progress: &watch::Sender<Pulled>,
+        progress: &watch::Sender<PullProgress>,
     ) -> Result<(), Arc<RegistryError>> {
         let pull = &Arc::new(pull.clone());
         let key = |layer| DownloadKey {
@@ -161,7 +161,7 @@ impl LayerFetcher {
             // Reported progress never decreases, even if a download restarts.
             bytes = image.layers.iter().map(arrived).sum::<u64>().max(bytes);
             let layers = image.layers.iter().take_while(|layer| !missing.contains(layer)).count();
-            let pulled = Pulled { layers, bytes };
+            let pulled = PullProgress { layers, bytes };
             progress.send_if_modified(|shown| std::mem::replace(shown, pulled) != pulled);
             match time::timeout(PROGRESS_EVERY, fetches.next()).await {
                 Ok(Some(fetched)) => drop(missing.remove(&fetched?)),
@@ -175,7 +175,7 @@ impl LayerFetcher {
     async fn fetch_layer(
         self: &Arc<Self>,
         key: DownloadKey,
-        pull: &Arc<Pull>,
+        pull: &Arc<ImageRequest>,
         reference: &Reference,
     ) -> Result<Digest, Arc<RegistryError>> {
         let layer = key.layer;
@@ -193,7 +193,7 @@ impl LayerFetcher {
     async fn share_download(
         self: &Arc<Self>,
         key: DownloadKey,
-        pull: &Arc<Pull>,
+        pull: &Arc<ImageRequest>,
         reference: &Reference,
     ) -> Result<(), FailedDownload> {
         let this = Arc::clone(self);
@@ -209,7 +209,7 @@ impl LayerFetcher {
     async fn download(
         &self,
         key: DownloadKey,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
     ) -> Result<(), RegistryError> {
         // The semaphore is never closed.
@@ -227,7 +227,7 @@ impl LayerFetcher {
             counter.set(bytes);
         };
         let partial = &tokio::sync::Mutex::default();
-        let servers = self.remote.servers(reference, pull.login.as_ref()).await;
+        let servers = self.remote.servers(reference, pull.credentials.as_ref()).await;
         let download = |repository: Arc<Repository>| async move {
             repository.layer(&self.disk, layer, partial, on_progress).await
         };

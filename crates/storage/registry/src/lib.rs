@@ -28,10 +28,10 @@ mod settings;
 mod source;
 
 pub use challenge::Challenge;
-pub use docker_config::{DockerConfig, DockerConfigError, Logins};
+pub use docker_config::{DockerAuths, DockerConfig, DockerConfigError};
 pub use manifest::{Index, Manifest, ManifestError, parse_entrypoint, parse_environment};
-pub use recent::{RecentImages, Resolved};
+pub use recent::{ImageResolution, RecentImages};
 pub use reference::{Reference, ReferenceError, Version};
 pub use registries::Registries;
 pub use settings::{AllowedImages, Mirror, SettingError, Settings};
-pub use source::{Image, ImageSource, Login, Pull, PullError, Pulled};
+pub use source::{Image, ImageRequest, ImageSource, PullCredentials, PullError, PullProgress};

@@ -11,7 +11,7 @@ use bbb_sync::{SingleFlight, lock};
 use quick_cache::{Weighter, unsync::Cache};
 use tokio::time::Instant;
 
-use crate::{Image, Pull, PullError};
+use crate::{Image, ImageRequest, PullError};
 
 /// The cache's memory limit, and its estimated number of entries.
 const CAPACITY_BYTES: u64 = 8 << 20;
@@ -22,8 +22,7 @@ const ENTRY_BYTES: usize = 1 << 10;
 
 /// The image that a reference resolved to, with the expiry of that resolution.
 #[derive(Clone, Debug)]
-// RENAME: ImageResolution
-pub struct Resolved {
+pub struct ImageResolution {
     /// The image.
     pub image: Arc<Image>,
     /// When to resolve the reference again. A downstream cache must not extend this.
@@ -32,13 +31,13 @@ pub struct Resolved {
 
 /// The recent answers to [`ImageSource::resolve`](crate::ImageSource::resolve), refusals included.
 pub struct RecentImages {
-    cache: Arc<Mutex<Cache<Pull, CachedResolution, ResolutionWeighter>>>,
-    lookups: SingleFlight<Pull, Result<Resolved, PullError>>,
+    cache: Arc<Mutex<Cache<ImageRequest, CachedResolution, ResolutionWeighter>>>,
+    lookups: SingleFlight<ImageRequest, Result<ImageResolution, PullError>>,
     failure_remembered_for: Duration,
 }
 
 struct CachedResolution {
-    outcome: Result<Resolved, PullError>,
+    outcome: Result<ImageResolution, PullError>,
     expires: Instant,
 }
 
@@ -56,11 +55,11 @@ impl RecentImages {
     /// Those of the lookup.
     pub async fn get<F>(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         look_up: impl FnOnce() -> F,
-    ) -> Result<Resolved, PullError>
+    ) -> Result<ImageResolution, PullError>
     where
-        F: Future<Output = Result<Resolved, PullError>> + Send + 'static,
+        F: Future<Output = Result<ImageResolution, PullError>> + Send + 'static,
     {
         if let Some(outcome) = get_unexpired(&self.cache, pull) {
             return outcome;
@@ -96,9 +95,9 @@ impl fmt::Debug for RecentImages {
 }
 
 fn get_unexpired(
-    cache: &Mutex<Cache<Pull, CachedResolution, ResolutionWeighter>>,
-    pull: &Pull,
-) -> Option<Result<Resolved, PullError>> {
+    cache: &Mutex<Cache<ImageRequest, CachedResolution, ResolutionWeighter>>,
+    pull: &ImageRequest,
+) -> Option<Result<ImageResolution, PullError>> {
     let cache = lock(cache);
     let entry = cache.get(pull).filter(|entry| Instant::now() < entry.expires)?;
     Some(entry.outcome.clone())
@@ -107,10 +106,11 @@ fn get_unexpired(
 #[derive(Clone)]
 struct ResolutionWeighter;
 
-impl Weighter<Pull, CachedResolution> for ResolutionWeighter {
-    fn weight(&self, pull: &Pull, entry: &CachedResolution) -> u64 {
-        let credentials = pull.login.as_ref().map_or(0, |it| it.username.len() + it.password.len());
-        let image = entry.outcome.as_ref().map_or(0, |Resolved { image, .. }| {
+impl Weighter<ImageRequest, CachedResolution> for ResolutionWeighter {
+    fn weight(&self, pull: &ImageRequest, entry: &CachedResolution) -> u64 {
+        let credentials =
+            pull.credentials.as_ref().map_or(0, |it| it.username.len() + it.password.len());
+        let image = entry.outcome.as_ref().map_or(0, |ImageResolution { image, .. }| {
             let variable = |(name, value): &(String, String)| {
                 size_of::<(String, String)>() + name.len() + value.len()
             };

@@ -18,7 +18,7 @@ use quick_cache::unsync::Cache;
 use ring::pbkdf2;
 use tokio::sync::Semaphore;
 
-use crate::{Image, Login, Pull, Reference, repository::CredentialsSource};
+use crate::{Image, ImageRequest, PullCredentials, Reference, repository::CredentialsSource};
 
 /// The cost of guessing a password from the name of a record: OWASP's figure for PBKDF2 with SHA-512.
 const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(210_000).unwrap();
@@ -138,7 +138,7 @@ impl CredentialsId {
 
 /// Derives [`CredentialsId`]s, and caches the expensive password hashes.
 pub(crate) struct CredentialsIds {
-    hashed: Mutex<Cache<(String, Login), CredentialsId>>,
+    hashed: Mutex<Cache<(String, PullCredentials), CredentialsId>>,
     hashing: Semaphore,
 }
 
@@ -150,7 +150,7 @@ impl CredentialsIds {
 
     pub(crate) async fn of(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
         credentials: &CredentialsSource,
     ) -> Result<CredentialsId, Error> {
@@ -179,7 +179,7 @@ impl CredentialsIds {
     }
 }
 
-fn hash_credentials(salt: &str, credentials: &Login) -> CredentialsId {
+fn hash_credentials(salt: &str, credentials: &PullCredentials) -> CredentialsId {
     let mut hash = [0; 32];
     let password = credentials.password.as_bytes();
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA512;
@@ -209,15 +209,17 @@ mod tests {
 
     #[tokio::test]
     async fn record_names_are_stable() {
-        let pull = Pull {
+        let pull = ImageRequest {
             instance: "main".parse().unwrap(),
             reference: "docker://debian".to_owned(),
             architecture: "amd64".to_owned(),
-            login: None,
+            credentials: None,
         };
         let reference = pull.reference.parse().unwrap();
-        let credentials =
-            CredentialsSource::Client(Login { username: "me".into(), password: "secret".into() });
+        let credentials = CredentialsSource::Client(PullCredentials {
+            username: "me".into(),
+            password: "secret".into(),
+        });
         let credentials_id =
             CredentialsIds::new().of(&pull, &reference, &credentials).await.unwrap();
         // From Python's `hashlib.pbkdf2_hmac`.

@@ -6,15 +6,16 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_assets::Origins;
+use bbb_assets::OriginClient;
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::Instances;
 use tokio::sync::watch;
 
 use crate::{
-    Image, ImageSource, Pull, PullError, Pulled, RecentImages, Reference, ReferenceError, Resolved,
-    Settings, Version, layers::LayerFetcher, remote::RegistryClient, resolver::Resolver,
+    Image, ImageRequest, ImageResolution, ImageSource, PullError, PullProgress, RecentImages,
+    Reference, ReferenceError, Settings, Version, layers::LayerFetcher, remote::RegistryClient,
+    resolver::Resolver,
 };
 
 /// The limit for a user name and password together. Cloud providers' tokens and keys have a few KiB.
@@ -39,7 +40,7 @@ impl Registries {
     pub fn new(
         instances: Arc<Instances>,
         disk: Arc<Disk>,
-        origins: Origins,
+        origins: OriginClient,
         tasks: &TaskGroup,
         settings: Settings,
     ) -> Self {
@@ -73,16 +74,20 @@ impl Registries {
     ///
     /// # Errors
     /// [`PullError::Invalid`] or [`PullError::Refused`].
-    pub fn admit(&self, pull: &Pull) -> Result<Reference, PullError> {
+    pub fn admit(&self, pull: &ImageRequest) -> Result<Reference, PullError> {
         self.admit_with(pull, self.settings().require_digests)
     }
 
-    fn admit_with(&self, pull: &Pull, require_digests: bool) -> Result<Reference, PullError> {
+    fn admit_with(
+        &self,
+        pull: &ImageRequest,
+        require_digests: bool,
+    ) -> Result<Reference, PullError> {
         let allowed = &self.settings().allowed;
         let invalid = |error: ReferenceError| PullError::Invalid(error.to_string());
         let reference: Reference = pull.reference.parse().map_err(invalid)?;
         let credentials_bytes =
-            pull.login.as_ref().map_or(0, |it| it.username.len() + it.password.len());
+            pull.credentials.as_ref().map_or(0, |it| it.username.len() + it.password.len());
         if credentials_bytes > MAX_LOGIN_BYTES {
             let why = format!("the login for {reference} is longer than {MAX_LOGIN_BYTES} bytes");
             return Err(PullError::Invalid(why));
@@ -124,7 +129,10 @@ impl Registries {
     ///
     /// # Errors
     /// See [`PullError`].
-    pub async fn resolve_with_expiry(&self, pull: &Pull) -> Result<Resolved, PullError> {
+    pub async fn resolve_with_expiry(
+        &self,
+        pull: &ImageRequest,
+    ) -> Result<ImageResolution, PullError> {
         let look_up = || {
             let this = self.clone();
             let pull = pull.clone();
@@ -143,7 +151,7 @@ impl Registries {
     ///
     /// # Errors
     /// See [`PullError`].
-    pub async fn resolve_now(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+    pub async fn resolve_now(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         let reference = self.admit_with(pull, /* require_digests */ false)?;
         let image = self.0.resolver.resolve_now(pull, &reference).await;
         Ok(Arc::new(image.map_err(|failure| failure.to_error(&reference))?))
@@ -153,22 +161,22 @@ impl Registries {
     ///
     /// # Errors
     /// If the store fails.
-    pub async fn has_layers(&self, pull: &Pull, image: &Image) -> Result<bool, PullError> {
+    pub async fn has_layers(&self, pull: &ImageRequest, image: &Image) -> Result<bool, PullError> {
         Ok(self.0.layers.missing(&pull.instance, &image.layers).await?.is_empty())
     }
 }
 
 #[async_trait]
 impl ImageSource for Registries {
-    async fn resolve(&self, pull: &Pull) -> Result<Arc<Image>, PullError> {
+    async fn resolve(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         Ok(self.resolve_with_expiry(pull).await?.image)
     }
 
     async fn fetch_layers(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         image: &Image,
-        progress: &watch::Sender<Pulled>,
+        progress: &watch::Sender<PullProgress>,
     ) -> Result<(), PullError> {
         let reference = self.admit(pull)?;
         self.admit_size(&reference, image)?;

@@ -6,14 +6,14 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::Origins;
+use bbb_assets::OriginClient;
 use bbb_sync::lock;
 use quick_cache::unsync::Cache;
 use tokio::time::Instant;
 use url::Url;
 
 use crate::{
-    DockerConfig, Login, Logins, Mirror, Reference, Settings,
+    DockerAuths, DockerConfig, Mirror, PullCredentials, Reference, Settings,
     failure::RegistryError,
     reference::RegistryHost,
     repository::{CredentialsSource, Repository, RepositoryEndpoint},
@@ -27,7 +27,7 @@ const MIRROR_DEMOTED_FOR: Duration = Duration::from_secs(60);
 
 /// The client for all registries and mirrors.
 pub(crate) struct RegistryClient {
-    origins: Origins,
+    origins: OriginClient,
     config: Option<DockerConfig>,
     mirrors: Vec<Mirror>,
     sessions: Mutex<Cache<RepositoryEndpoint, Arc<Repository>>>,
@@ -49,7 +49,7 @@ impl Servers {
 }
 
 impl RegistryClient {
-    pub(crate) fn new(origins: Origins, settings: &Settings) -> Self {
+    pub(crate) fn new(origins: OriginClient, settings: &Settings) -> Self {
         Self {
             origins: origins.allowing(settings.named_servers()),
             config: settings.config.clone(),
@@ -63,11 +63,11 @@ impl RegistryClient {
     pub(crate) async fn servers(
         &self,
         reference: &Reference,
-        credentials: Option<&Login>,
+        credentials: Option<&PullCredentials>,
     ) -> Servers {
         let auths = match &self.config {
             Some(config) => config.auths().await,
-            None => Arc::new(Logins::default()),
+            None => Arc::new(DockerAuths::default()),
         };
         let operator_credentials = |host: &RegistryHost, name: &str| {
             auths

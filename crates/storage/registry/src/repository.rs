@@ -6,9 +6,9 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use bbb_assets::{Document, Origins, PartialDownload, Rejection, Transfer, TransferError};
+use bbb_assets::{Document, OriginClient, PartialDownload, Rejection, Transfer, TransferError};
 use bbb_digest::Digest;
-use bbb_disk::{Disk, Received};
+use bbb_disk::{Disk, ScratchBlob};
 use bbb_sync::lock;
 use http::{HeaderValue, Method, StatusCode, header};
 use serde_json::Value;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use url::{Position, Url};
 
 use crate::{
-    Challenge, Login, Version,
+    Challenge, PullCredentials, Version,
     failure::RegistryError,
     manifest::{MANIFEST_TYPES, MAX_DOCUMENT_BYTES},
     reference::is_loopback,
@@ -51,13 +51,13 @@ pub(crate) struct RepositoryEndpoint {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum CredentialsSource {
     Anonymous,
-    Operator(Login),
-    Client(Login),
+    Operator(PullCredentials),
+    Client(PullCredentials),
 }
 
 /// A client for one repository, which caches its authorization between requests.
 pub(crate) struct Repository {
-    origins: Origins,
+    origins: OriginClient,
     pub(crate) endpoint: RepositoryEndpoint,
     session: Mutex<Session>,
     /// Held while a token is fetched, so that concurrent requests share it.
@@ -73,7 +73,7 @@ struct Session {
 }
 
 impl Repository {
-    pub(crate) fn new(origins: Origins, endpoint: RepositoryEndpoint) -> Self {
+    pub(crate) fn new(origins: OriginClient, endpoint: RepositoryEndpoint) -> Self {
         Self { origins, endpoint, session: Mutex::default(), auth_lock: Default::default() }
     }
 
@@ -104,7 +104,7 @@ impl Repository {
         digest: Digest,
         partial: &tokio::sync::Mutex<PartialDownload>,
         on_progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<Received, RegistryError> {
+    ) -> Result<ScratchBlob, RegistryError> {
         let name = oci_digest(digest);
         let what = format!("the layer {name} of {} bytes", digest.size_bytes());
         let path = format!("blobs/{name}");

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    Image, Manifest, Pull, Reference, Resolved, Settings, Version,
+    Image, ImageRequest, ImageResolution, Manifest, Reference, Settings, Version,
     failure::RegistryError,
     parse_entrypoint, parse_environment,
     record::{CredentialsId, CredentialsIds, ImageRecord},
@@ -103,12 +103,12 @@ impl Resolver {
     /// Resolves `reference`, which is that of `pull`.
     pub(crate) async fn resolve(
         self: &Arc<Self>,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
-    ) -> Result<Resolved, Arc<RegistryError>> {
+    ) -> Result<ImageResolution, Arc<RegistryError>> {
         let (lookup, known) = self.read_record(pull, reference).await?;
         let Settings { tag_fresh_for, tag_stale_for, .. } = self.settings;
-        let resolved = |record: &ImageRecord, unconfirmed, valid_for| Resolved {
+        let resolved = |record: &ImageRecord, unconfirmed, valid_for| ImageResolution {
             image: Arc::new(record.image(reference, unconfirmed)),
             expires: Instant::now() + valid_for,
         };
@@ -139,7 +139,7 @@ impl Resolver {
     /// Resolves `reference` at its registry, and renews the record.
     pub(crate) async fn resolve_now(
         self: &Arc<Self>,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
     ) -> Result<Image, Arc<RegistryError>> {
         let (lookup, known) = self.read_record(pull, reference).await?;
@@ -149,10 +149,10 @@ impl Resolver {
 
     async fn read_record(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         reference: &Reference,
     ) -> Result<(Lookup, Option<ImageRecord>), RegistryError> {
-        let servers = self.remote.servers(reference, pull.login.as_ref()).await;
+        let servers = self.remote.servers(reference, pull.credentials.as_ref()).await;
         let credentials_id =
             self.credentials_ids.of(pull, reference, servers.credentials()).await?;
         let name = credentials_id.record_name(reference, &pull.architecture);
@@ -290,13 +290,13 @@ impl Resolver {
                 _ => lookup.read_image(&repository, confirmed).await,
             }
         };
-        let Settings { tag_fresh_for, tag_stale_for, patience, .. } = self.settings;
+        let Settings { tag_fresh_for, tag_stale_for, outage_timeout, .. } = self.settings;
         let round = || self.remote.try_servers(&lookup.servers, &query_registry);
         // Do not retry through an outage if actions can use the stale record.
         if known.is_some_and(|known| age(known.confirmed) < tag_fresh_for + tag_stale_for) {
             return round().await;
         }
-        retry_during_outage(patience, /* received */ || 0, round).await
+        retry_during_outage(outage_timeout, /* received */ || 0, round).await
     }
 }
 

@@ -30,8 +30,7 @@ pub struct Settings {
     /// How long a pull waits for the registry to confirm a stale tag, before it uses that tag unconfirmed.
     pub confirm_within: Duration,
     /// How long a pull is retried without progress while its registry is down.
-    // RENAME: outage_timeout
-    pub patience: Duration,
+    pub outage_timeout: Duration,
     /// How long a failed pull is answered from memory.
     pub failure_remembered_for: Duration,
 }
@@ -47,7 +46,7 @@ impl Default for Settings {
             tag_fresh_for: Duration::from_secs(5 * 60),
             tag_stale_for: Duration::from_secs(24 * 60 * 60),
             confirm_within: Duration::from_secs(5),
-            patience: Duration::from_secs(30),
+            outage_timeout: Duration::from_secs(30),
             failure_remembered_for: Duration::from_secs(10),
         }
     }

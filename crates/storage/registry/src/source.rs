@@ -14,7 +14,7 @@ pub trait ImageSource: Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`PullError`].
-    async fn resolve(&self, pull: &Pull) -> Result<Arc<Image>, PullError>;
+    async fn resolve(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError>;
 
     /// Makes sure that the CAS of the instance has all layers of `image`.
     ///
@@ -22,16 +22,15 @@ pub trait ImageSource: Send + Sync + 'static {
     /// See [`PullError`].
     async fn fetch_layers(
         &self,
-        pull: &Pull,
+        pull: &ImageRequest,
         image: &Image,
-        progress: &watch::Sender<Pulled>,
+        progress: &watch::Sender<PullProgress>,
     ) -> Result<(), PullError>;
 }
 
 /// A request for an image.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-// RENAME: ImageRequest
-pub struct Pull {
+pub struct ImageRequest {
     /// The instance whose stores hold the image.
     pub instance: InstanceName,
     /// The reference as the user wrote it, with `docker://`.
@@ -39,21 +38,19 @@ pub struct Pull {
     /// The architecture, in the spelling of OCI: `amd64` or `arm64`.
     pub architecture: String,
     /// The client's credentials. Without them, the operator's apply.
-    // RENAME: credentials
-    pub login: Option<Login>,
+    pub credentials: Option<PullCredentials>,
 }
 
 /// A user name and password for a registry.
 #[derive(Clone, PartialEq, Eq, Hash)]
-// RENAME: PullCredentials
-pub struct Login {
+pub struct PullCredentials {
     /// The user name.
     pub username: String,
     /// The password or access token.
     pub password: String,
 }
 
-impl fmt::Debug for Login {
+impl fmt::Debug for PullCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Login")
     }
@@ -80,7 +77,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// The size of all packed layers, which is the final value of [`Pulled::bytes`].
+    /// The size of all packed layers, which is the final value of [`PullProgress::bytes`].
     pub fn packed_bytes(&self) -> u64 {
         self.layers.iter().map(Digest::size_bytes).fold(0, u64::saturating_add)
     }
@@ -88,8 +85,7 @@ impl Image {
 
 /// The download progress of an image's layers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME: PullProgress
-pub struct Pulled {
+pub struct PullProgress {
     /// This many layers, from the lowest, are in the CAS.
     pub layers: usize,
     /// The bytes of all layers that have arrived.
@@ -119,7 +115,7 @@ impl Clone for PullError {
             Self::Invalid(why) => Self::Invalid(why.clone()),
             Self::Refused(why) => Self::Refused(why.clone()),
             Self::Unreachable(why) => Self::Unreachable(why.clone()),
-            Self::Storage(error) => Self::Storage(error.again()),
+            Self::Storage(error) => Self::Storage(error.duplicate()),
         }
     }
 }

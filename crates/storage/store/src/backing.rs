@@ -77,10 +77,8 @@ pub trait Existence: Send + Sync + fmt::Debug + 'static {
     fn unknown(&self, digests: &[Digest]) -> Vec<Digest>;
 
     /// Records that the store has just acknowledged another node's writes of these blobs.
-    // RENAME: record_written
-    fn note_written(&self, digests: &[Digest]);
+    fn record_written(&self, digests: &[Digest]);
 
     /// Records that another node has just found a blob missing.
-    // RENAME: record_missing
-    fn note_missing(&self, digest: Digest);
+    fn record_missing(&self, digest: Digest);
 }

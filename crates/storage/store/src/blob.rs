@@ -83,8 +83,7 @@ pub trait FileGuard: Send + Sync + fmt::Display {
 
 /// The range and preferred encoding of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: ReadOptions
-pub struct Wanted {
+pub struct ReadOptions {
     /// The start offset in the uncompressed blob.
     pub offset: u64,
     /// The maximum number of uncompressed bytes. `None` reads to the end.
@@ -94,7 +93,7 @@ pub struct Wanted {
     pub prefer: Encoding,
 }
 
-impl Wanted {
+impl ReadOptions {
     /// The whole blob, preferably uncompressed.
     pub const ALL: Self = Self { offset: 0, limit: None, prefer: Encoding::Identity };
     /// The whole blob, preferably as zstd frames.
@@ -140,7 +139,7 @@ mod tests {
 
     #[test]
     fn ranges_stay_within_the_blob() {
-        let range = |offset, limit| Wanted::part(offset, limit).within(10);
+        let range = |offset, limit| ReadOptions::part(offset, limit).within(10);
         assert_eq!(range(0, None), 0..10);
         assert_eq!(range(4, Some(3)), 4..7);
         assert_eq!(range(4, Some(u64::MAX)), 4..10);

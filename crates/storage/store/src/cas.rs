@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_digest::Digest;
 use bytes::Bytes;
 
-use crate::{Blob, Error, Result, Source, SourceStream, Wanted};
+use crate::{Blob, Error, ReadOptions, Result, Source, SourceStream};
 
 /// Content-addressed storage.
 ///
@@ -20,7 +20,7 @@ pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
     ///
     /// # Errors
     /// [`Error::Missing`] if the blob is not stored, [`Error::Unavailable`] on any fault.
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob>;
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob>;
 
     /// Stores a blob. The blob is durable and readable on return.
     ///
@@ -68,7 +68,7 @@ pub trait CasExt: Cas {
             let what = format!("blob {digest} is larger than {limit_bytes} bytes");
             return Err(Error::Full { size_bytes, what });
         }
-        self.get(digest, Wanted::ALL).await?.into_bytes().await
+        self.get(digest, ReadOptions::ALL).await?.into_bytes().await
     }
 }
 

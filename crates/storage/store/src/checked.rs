@@ -6,7 +6,7 @@ use bbb_digest::{Digest, Hasher};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 
-use crate::{Blob, Content, Error, Result, Wanted, blocking::blocking};
+use crate::{Blob, Content, Error, ReadOptions, Result, blocking::blocking};
 
 /// The largest input that is hashed inline, which takes a fraction of a millisecond.
 const MAX_INLINE_HASH_BYTES: usize = 128 << 10;
@@ -22,13 +22,12 @@ pub enum Hashing {
 
 /// A whole blob in memory whose hash was checked.
 #[derive(Clone, Debug)]
-// RENAME: VerifiedBlob
-pub struct Checked {
+pub struct VerifiedBlob {
     digest: Digest,
     bytes: Bytes,
 }
 
-impl Checked {
+impl VerifiedBlob {
     /// Verifies `bytes` against `digest`. Large blobs are hashed on a blocking thread.
     ///
     /// # Errors
@@ -84,12 +83,12 @@ pub fn check_hash(expected: Digest, hasher: Hasher) -> Result<()> {
 ///
 /// # Errors
 /// [`Error::Mismatch`] if a blob in memory does not match.
-pub async fn verify_read(blob: Blob, digest: Digest, wanted: Wanted) -> Result<Blob> {
+pub async fn verify_read(blob: Blob, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
     if wanted.within(digest.size_bytes()) != (0..digest.size_bytes()) {
         return Ok(blob);
     }
     let content = match blob.content {
-        Content::Bytes(bytes) => Content::Bytes(Checked::new(digest, bytes).await?.bytes),
+        Content::Bytes(bytes) => Content::Bytes(VerifiedBlob::new(digest, bytes).await?.bytes),
         content => {
             Content::Stream(verify(digest, Blob { content, ..blob }.into_stream(), identity))
         }

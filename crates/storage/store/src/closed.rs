@@ -9,15 +9,14 @@ use crate::{ActionCache, ActionResult, Error, Records, Result, Section};
 
 /// Results and records that can be neither read nor written.
 #[derive(Debug)]
-// RENAME: DenyAll
-pub struct Closed;
+pub struct DenyAll;
 
 fn denied<T>() -> Result<T> {
     Err(Error::Denied("these stores give access only to blobs".to_owned()))
 }
 
 #[async_trait]
-impl ActionCache for Closed {
+impl ActionCache for DenyAll {
     async fn get(&self, _: Digest) -> Result<Option<Arc<ActionResult>>> {
         denied()
     }
@@ -28,7 +27,7 @@ impl ActionCache for Closed {
 }
 
 #[async_trait]
-impl Records for Closed {
+impl Records for DenyAll {
     async fn get_message(&self, _: Section, _: Digest) -> Result<Option<Arc<ActionResult>>> {
         denied()
     }
@@ -42,7 +41,7 @@ impl Records for Closed {
     }
 }
 
-impl fmt::Display for Closed {
+impl fmt::Display for DenyAll {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("closed")
     }

@@ -87,7 +87,7 @@ impl<T: ?Sized> Complete<T> {
 
     /// Lists the entry's blobs and checks their existence, which counts as a use.
     async fn references(&self, key: Digest, entry: &ActionResult) -> Result<References> {
-        match self.trees.closure(key, entry).await {
+        match self.trees.referenced_blobs(key, entry).await {
             Ok(all) => {
                 let missing = self.touch(&all).await?;
                 Ok(References { all, missing })

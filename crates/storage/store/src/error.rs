@@ -69,8 +69,7 @@ impl Error {
 
     /// Copies the error for another waiter on the same operation.
     #[must_use]
-    // RENAME: duplicate
-    pub fn again(&self) -> Self {
+    pub fn duplicate(&self) -> Self {
         let copy = |source: &io::Error| io::Error::new(source.kind(), source.to_string());
         match self {
             Self::Missing(digest) => Self::Missing(*digest),

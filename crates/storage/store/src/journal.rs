@@ -50,10 +50,9 @@ pub struct EntryName {
     /// The creation time in Unix milliseconds. Unique within one process.
     pub at_ms: u64,
     /// A random ID of the writing process.
-    // RENAME: incarnation
-    pub life: u32,
+    pub incarnation: u32,
     /// The logs that the entry may contain.
-    pub filter: Filter,
+    pub filter: LogBloomFilter,
 }
 
 impl EntryName {
@@ -69,15 +68,15 @@ impl EntryName {
 
     /// The file name within the node's directory.
     pub fn file(&self) -> String {
-        format!("{}-{:08x}-{}", Self::since(self.at_ms), self.life, self.filter)
+        format!("{}-{:08x}-{}", Self::since(self.at_ms), self.incarnation, self.filter)
     }
 
     /// Parses the exact form that [`Self::file`] writes.
     pub fn parse(host: LogHost, file: &str) -> Option<Self> {
         let mut parts = file.splitn(3, '-');
         let at_ms = u64::from_str_radix(parts.next()?, 16).ok()?;
-        let life = u32::from_str_radix(parts.next()?, 16).ok()?;
-        let name = Self { host, at_ms, life, filter: Filter::parse(parts.next()?)? };
+        let incarnation = u32::from_str_radix(parts.next()?, 16).ok()?;
+        let name = Self { host, at_ms, incarnation, filter: LogBloomFilter::parse(parts.next()?)? };
         (name.file() == file).then_some(name)
     }
 }
@@ -91,10 +90,9 @@ impl fmt::Display for EntryName {
 /// A Bloom filter of the logs in an entry, which lets readers skip entries by name. The false
 /// positive rate is 1 in 70 with 16 logs, and 1 in 6 with 64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-// RENAME: LogBloomFilter
-pub struct Filter([u64; 4]);
+pub struct LogBloomFilter([u64; 4]);
 
-impl Filter {
+impl LogBloomFilter {
     /// The positions of a log's two bits, from the random part of its number. The channel is mixed in, because an
     /// action's stdout and stderr share a number.
     fn bits(log: LogId) -> [u8; 2] {
@@ -123,7 +121,7 @@ impl Filter {
     }
 }
 
-impl fmt::Display for Filter {
+impl fmt::Display for LogBloomFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|word| write!(f, "{word:016x}"))
     }

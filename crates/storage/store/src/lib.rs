@@ -40,11 +40,11 @@ pub mod zstd;
 
 pub use action_cache::{ActionCache, ActionResult, ResultRecords};
 pub use backing::{BackingStore, BackingStores, BucketIndex, Existence, SharedStore};
-pub use blob::{Blob, Content, Encoding, FileGuard, PinnedFile, Wanted};
+pub use blob::{Blob, Content, Encoding, FileGuard, PinnedFile, ReadOptions};
 pub use blocking::blocking;
 pub use buffer::READ_CHUNK_BYTES;
 pub use cas::{Cas, CasExt};
-pub use closed::Closed;
+pub use closed::DenyAll;
 pub use complete::Complete;
 pub use error::{Error, Result};
 pub use file_source::open_as_source;
@@ -58,9 +58,9 @@ pub use records::{Namespace, Record, RecordName};
 pub use scoped::Scoped;
 pub use segment::segment;
 pub use source::{HashedFile, Source, SourceContent, SourceStream};
-pub use transfers::Transfers;
+pub use transfers::TransferPlan;
 pub use trees::{
-    CachedPages, Found, MAX_MESSAGE_BYTES, SEEN_FOR, Subtree, Totals, TreeCache, TreeError, Trees,
-    Walk,
+    CachedPages, MAX_MESSAGE_BYTES, PRESENCE_TTL, Subtree, Totals, TreeCache, TreeError,
+    TreePresence, Trees, Walk,
 };
 pub use trusted::{TrustCutoff, Trusted};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     Cas, PinnedFile, Result,
-    checked::{Checked, Hashing},
+    checked::{Hashing, VerifiedBlob},
 };
 
 /// A node's own store, for all instances.
@@ -35,7 +35,7 @@ pub trait LocalCache: Cas {
     fn mark_read(&self, digest: Digest);
 
     /// Stores a small blob without hashing it again.
-    async fn put_checked(&self, blob: &Checked) -> Result<()>;
+    async fn put_checked(&self, blob: &VerifiedBlob) -> Result<()>;
 
     /// Starts to write a large blob, and reserves its full size. With [`Hashing::Skipped`], the caller must verify all
     /// bytes before [`GrowingBlob::finish`].

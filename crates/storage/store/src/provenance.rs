@@ -41,8 +41,7 @@ pub struct Provenance {
     pub had_network: bool,
     /// The id of the tool, if a persistent worker ran the action; otherwise empty.
     #[prost(string, tag = "8")]
-    // RENAME: persistent_tool
-    pub warm_tool: String,
+    pub persistent_tool: String,
     /// The verified identity of the external worker that ran the action; otherwise empty.
     #[prost(string, tag = "9")]
     pub worker_identity: String,
@@ -135,7 +134,7 @@ mod tests {
             ..Provenance::default()
         };
         assert_eq!(Provenance::decode(&stored[..]).unwrap(), expected);
-        assert_eq!(Provenance::decode(&b"\x42\x01t"[..]).unwrap().warm_tool, "t");
+        assert_eq!(Provenance::decode(&b"\x42\x01t"[..]).unwrap().persistent_tool, "t");
         assert_eq!(Provenance::decode(&b"\x4a\x01w"[..]).unwrap().worker_identity, "w");
         let reused =
             Provenance::decode(&b"\x52\x01f\x5a\x0b\x0a\x03\x0a\x01h\x12\x01c\x1a\x01s"[..]);

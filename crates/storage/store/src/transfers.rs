@@ -23,14 +23,13 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A transfer schedule. It names each blob by its position in the caller's list of digests.
 #[derive(Debug, Default, PartialEq, Eq)]
-// RENAME: TransferPlan
-pub struct Transfers {
+pub struct TransferPlan {
     groups: Vec<Vec<usize>>,
     ungrouped: Vec<usize>,
     concurrency: usize,
 }
 
-impl Transfers {
+impl TransferPlan {
     /// Plans downloads, of which `concurrency` large ones run at once.
     pub async fn of_inputs(
         stores: &Stores,
@@ -79,8 +78,7 @@ impl Transfers {
     }
 
     /// Whether there is at most one group and no other blob, so that all transfers start together.
-    // RENAME: is_single_group
-    pub fn is_one_step(&self) -> bool {
+    pub fn is_single_group(&self) -> bool {
         self.groups.len() <= 1 && self.ungrouped.is_empty()
     }
 
@@ -110,13 +108,13 @@ mod tests {
         let sized = |size_bytes| Digest::from_raw(Function::Sha256, &[7; 32], size_bytes).unwrap();
         let mut digests = vec![sized(1); GROUP_BLOBS + 1];
         digests.extend([sized(MAX_SMALL_BYTES + 1), sized(MAX_SMALL_BYTES)]);
-        let transfers = Transfers::grouped(&digests, (0..digests.len()).rev().collect(), 3);
+        let transfers = TransferPlan::grouped(&digests, (0..digests.len()).rev().collect(), 3);
         assert_eq!(transfers.ungrouped, [GROUP_BLOBS + 1]);
         assert_eq!(transfers.groups[0][..2], [GROUP_BLOBS + 2, GROUP_BLOBS]);
         assert_eq!(transfers.groups[1], [1, 0]);
 
         let digests = vec![sized(MAX_SMALL_BYTES); 17];
-        let groups = Transfers::grouped(&digests, (0..17).collect(), 3).groups;
+        let groups = TransferPlan::grouped(&digests, (0..17).collect(), 3).groups;
         assert_eq!(groups.iter().map(Vec::len).collect::<Vec<_>>(), [16, 1]);
     }
 }

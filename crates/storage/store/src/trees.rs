@@ -23,9 +23,9 @@ use quick_cache::{Weighter, sync::Cache};
 use crate::{BucketIndex, Cas, CasExt as _, Error, Result, blocking::blocking};
 use memory::{Reservation, TreeMemory, WaitLock};
 pub use pages::CachedPages;
-pub use presence::Found;
+pub use presence::PRESENCE_TTL;
 use presence::PresenceClock;
-pub use presence::SEEN_FOR;
+pub use presence::TreePresence;
 use reading::MAX_INLINE_PARSE_BYTES;
 use subtree::SubtreeIndex;
 pub use subtree::{Subtree, Totals};
@@ -156,8 +156,7 @@ impl Trees {
     /// # Errors
     /// [`Error::Missing`] if a `Tree` is not stored, or [`TreeError::Invalid`] for an invalid
     /// message.
-    // RENAME: referenced_blobs
-    pub async fn closure(
+    pub async fn referenced_blobs(
         &self,
         action: Digest,
         result: &ActionResult,

@@ -43,8 +43,7 @@ impl ObjectFolder {
     }
 
     /// When an object was written, by the store's clock.
-    // RENAME: last_modified
-    pub async fn written(&self, name: &str) -> Result<SystemTime, Error> {
+    pub async fn last_modified(&self, name: &str) -> Result<SystemTime, Error> {
         Ok(timeout(REQUEST_TIMEOUT, self.0.head(&name.into())).await??.last_modified.into())
     }
 

@@ -36,8 +36,7 @@ pub trait ListRules: Send + Sync {
     }
 
     /// Whether the entry stays in force, and is stored again, if its object is deleted.
-    // RENAME: survives_deletion
-    fn must_stay(_name: &str, _entry: &Self::Entry) -> bool {
+    fn survives_deletion(_name: &str, _entry: &Self::Entry) -> bool {
         true
     }
 
@@ -101,7 +100,7 @@ impl<R: ListRules> SyncedList<R> {
         &self.gone
     }
 
-    /// Lists the store, drops deleted entries unless [`ListRules::must_stay`] holds, and reads the new ones.
+    /// Lists the store, drops deleted entries unless [`ListRules::survives_deletion`] holds, and reads the new ones.
     pub async fn pull(&mut self) -> Result<(), Error> {
         self.gone.clear();
         if let Some(disk) = self.disk.clone().filter(|_| !self.has_read_copies) {
@@ -112,7 +111,7 @@ impl<R: ListRules> SyncedList<R> {
         let mut names = self.store.names().await?;
         self.gone = self.entries.extract_if(.., |name, _| !names.contains(name)).collect();
         self.has_changed |= !self.gone.is_empty();
-        let staying = self.gone.iter().filter(|(name, entry)| R::must_stay(name, entry));
+        let staying = self.gone.iter().filter(|(name, entry)| R::survives_deletion(name, entry));
         self.entries.extend(staying.map(|(name, entry)| (name.clone(), entry.clone())));
         names.retain(|name| self.rules.includes(name) && !self.entries.contains_key(name));
         self.unreadable.retain(|name| names.remove(name));

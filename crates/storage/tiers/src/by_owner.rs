@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
     ActionCache, ActionResult, BackingStore, BackingStores, Blob, Cas, LocalFiles, PinnedBlob,
-    Result, Source, SourceStream, Wanted,
+    ReadOptions, Result, Source, SourceStream,
 };
 
 /// A cluster in which each digest has an owner, so that only one node fetches a blob from the bucket.
@@ -44,7 +44,7 @@ impl<T: ?Sized> ByOwner<T> {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ByOwner<dyn Cas> {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.route(&digest).get(digest, wanted).await
     }
 

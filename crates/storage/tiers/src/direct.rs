@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use bbb_digest::Digest;
-use bbb_store::{Blob, Cas, Content, Encoding, Error, Result, Wanted, checked::verify_read};
+use bbb_store::{Blob, Cas, Content, Encoding, Error, ReadOptions, Result, checked::verify_read};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 /// Reads a blob from the local cache. A failure counts as a miss.
@@ -11,7 +11,7 @@ pub(crate) async fn read_local(
     local: &dyn Cas,
     backing_store: &Arc<dyn Cas>,
     digest: Digest,
-    wanted: Wanted,
+    wanted: ReadOptions,
 ) -> Option<Blob> {
     match local.get(digest, wanted).await {
         Ok(blob) => Some(with_fallback(blob, backing_store, digest)),
@@ -29,7 +29,7 @@ pub(crate) fn with_fallback(mut blob: Blob, backing: &Arc<dyn Cas>, digest: Dige
         let backing = Arc::clone(backing);
         file.fallback = Some(Arc::new(move |range| {
             let backing = Arc::clone(&backing);
-            let part = Wanted::part(range.start, Some(range.end - range.start));
+            let part = ReadOptions::part(range.start, Some(range.end - range.start));
             let blob = stream::once(async move { read_direct(&backing, digest, part).await });
             blob.map_ok(Blob::into_stream).try_flatten().boxed()
         }));
@@ -42,13 +42,13 @@ pub(crate) fn with_fallback(mut blob: Blob, backing: &Arc<dyn Cas>, digest: Dige
 pub(crate) async fn read_direct(
     backing_store: &Arc<dyn Cas>,
     digest: Digest,
-    wanted: Wanted,
+    wanted: ReadOptions,
 ) -> Result<Blob> {
     let damage = {
         let backing_store = Arc::clone(backing_store);
         move |error| mismatch_as_damage(error, &*backing_store)
     };
-    let wanted = Wanted { prefer: Encoding::Identity, ..wanted };
+    let wanted = ReadOptions { prefer: Encoding::Identity, ..wanted };
     let mut blob = backing_store.get(digest, wanted).await.map_err(&damage)?;
     if !backing_store.verifies_reads() {
         blob = verify_read(blob, digest, wanted).await.map_err(&damage)?;

@@ -13,7 +13,7 @@ use std::{
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, LocalCache, Result, Source, SourceStream, Wanted,
+    Blob, Cas, Content, Encoding, Error, LocalCache, ReadOptions, Result, Source, SourceStream,
 };
 use bbb_sync::{SharedCall, SingleFlight};
 use bytes::Bytes;
@@ -92,7 +92,7 @@ impl ReadOnce {
         self.first_reads.fetches.join_or_start(key.clone(), async move {
             let (_, digest) = key;
             let bytes =
-                read_direct(&backing_store, digest, Wanted::ALL).await?.into_bytes().await?;
+                read_direct(&backing_store, digest, ReadOptions::ALL).await?.into_bytes().await?;
             // Copy the bytes, so that they do not retain the connection's buffer.
             let bytes = Bytes::copy_from_slice(&bytes);
             let entry = Arc::new(FirstRead { bytes, is_read_again: AtomicBool::new(false) });
@@ -119,7 +119,7 @@ impl ReadOnce {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadOnce {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
         if size_bytes > MAX_BLOB_BYTES {
             return self.inner.get(digest, wanted).await;
@@ -133,7 +133,7 @@ impl Cas for ReadOnce {
         {
             return Ok(blob);
         } else {
-            self.fetch(&key).await.map_err(|error| error.again())?
+            self.fetch(&key).await.map_err(|error| error.duplicate())?
         };
         let range = wanted.within(size_bytes);
         let bytes = entry.bytes.slice(range.start as usize..range.end as usize);

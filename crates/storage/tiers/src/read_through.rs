@@ -21,7 +21,7 @@ use std::{collections::HashSet, fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{Blob, Cas, Error, LocalCache, Result, Source, SourceStream, Wanted};
+use bbb_store::{Blob, Cas, Error, LocalCache, ReadOptions, Result, Source, SourceStream};
 
 pub(crate) use self::{fetch::Fetches, files::FetchingFiles};
 use self::{
@@ -53,7 +53,7 @@ impl ReadThrough {
     async fn get_uncached(
         &self,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
         completed: Option<u64>,
     ) -> Result<Option<Blob>> {
         let is_small = digest.size_bytes() <= SMALL_BYTES;
@@ -85,7 +85,7 @@ impl ReadThrough {
     fn join_or_begin_fetch(
         &self,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
         completed: Option<u64>,
     ) -> Option<Reader> {
         let request = FetchRequest {
@@ -98,7 +98,7 @@ impl ReadThrough {
     }
 
     /// Joins a running fetch if it has reached, or is close to, the start of the read.
-    fn join_in_reach(&self, digest: Digest, wanted: Wanted) -> Option<Reader> {
+    fn join_in_reach(&self, digest: Digest, wanted: ReadOptions) -> Option<Reader> {
         let subscription = self.fetches.join(&self.instance, digest)?;
         let reached = match &*subscription.progress.borrow() {
             FetchProgress::Growing { readable_bytes, .. } => *readable_bytes,
@@ -118,7 +118,7 @@ impl ReadThrough {
 
 /// Whether this read justifies fetching a large blob whole. Small or late ranges are read directly,
 /// because they would wait for all bytes before them.
-fn is_worth_fetching(digest: Digest, wanted: Wanted) -> bool {
+fn is_worth_fetching(digest: Digest, wanted: ReadOptions) -> bool {
     let size_bytes = digest.size_bytes();
     let range = wanted.within(size_bytes);
     range.start <= WORTH_WAITING_BYTES
@@ -128,7 +128,7 @@ fn is_worth_fetching(digest: Digest, wanted: Wanted) -> bool {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadThrough {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         // Recheck the local cache once if any fetch completed since the first check. After that,
         // accept a possible duplicate fetch.
         for is_last in [false, true] {

@@ -7,8 +7,8 @@ use std::{fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
-    Blob, BucketIndex, Cas, Content, Encoding, LocalCache, Result, Source, SourceStream, Wanted,
-    checked::Checked, chunking::MAX_CHUNK_BYTES,
+    Blob, BucketIndex, Cas, Content, Encoding, LocalCache, ReadOptions, Result, Source,
+    SourceStream, checked::VerifiedBlob, chunking::MAX_CHUNK_BYTES,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -125,8 +125,8 @@ fn offsets(chunks: impl IntoIterator<Item = Digest>) -> Vec<(Digest, u64)> {
 /// Reads and verifies a chunk.
 async fn read_local(local: &dyn Cas, chunk: Digest, origin: Option<Origin>) -> Option<Bytes> {
     let (blob, offset) = origin?;
-    let part = local.get(blob, Wanted::part(offset, Some(chunk.size_bytes()))).await.ok()?;
-    let checked = Checked::new(chunk, part.into_bytes().await.ok()?).await.ok()?;
+    let part = local.get(blob, ReadOptions::part(offset, Some(chunk.size_bytes()))).await.ok()?;
+    let checked = VerifiedBlob::new(chunk, part.into_bytes().await.ok()?).await.ok()?;
     Some(checked.bytes().clone())
 }
 
@@ -147,14 +147,14 @@ impl ChunkSource for ReuseChunks {
     }
 
     async fn read(&self, chunk: Digest, _: Digest, _: u64) -> Result<Bytes> {
-        read_direct(&self.inner, chunk, Wanted::ALL).await?.into_bytes().await
+        read_direct(&self.inner, chunk, ReadOptions::ALL).await?.into_bytes().await
     }
 }
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReuseChunks {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         if wanted.is_all()
             && let Some(content) =
                 self.origins.assemble(digest, Arc::clone(&self.local) as _, self.clone()).await

@@ -38,8 +38,7 @@ pub struct TiersSettings {
     /// How many bytes of results are kept in memory.
     pub results_bytes: u64,
     /// How long a result is served from memory. Another node may replace it in that time.
-    // RENAME: results_ttl
-    pub results_fresh: Duration,
+    pub results_ttl: Duration,
     /// The memory for [`ChunkOrigins`].
     pub chunk_origins_bytes: u64,
 }
@@ -51,7 +50,7 @@ impl Default for TiersSettings {
             peer_buffer_bytes: 64 << 20,
             first_reads_bytes: 8 << 20,
             results_bytes: 16 << 20,
-            results_fresh: Duration::from_secs(2),
+            results_ttl: Duration::from_secs(2),
             chunk_origins_bytes: 8 << 20,
         }
     }
@@ -126,7 +125,7 @@ impl Tiers {
             fetches: Arc::new(Fetches::new(settings.buffer_bytes, group)),
             result_memory: Arc::new(ResultMemory::new(
                 settings.results_bytes,
-                settings.results_fresh,
+                settings.results_ttl,
             )),
             remote_owned,
             queue,
@@ -191,8 +190,7 @@ impl Tiers {
     }
 
     /// Counts of pending write-backs.
-    // RENAME: pending_counts
-    pub fn waiting(&self) -> PendingWriteBacks {
+    pub fn pending_counts(&self) -> PendingWriteBacks {
         self.queue.as_ref().map(|queue| queue.pending_counts()).unwrap_or_default()
     }
 

@@ -30,9 +30,9 @@ use std::{
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    Blob, Cas, Encoding, Error, HashedFile, LocalCache, Result, Source, SourceContent,
-    SourceStream, Wanted,
-    checked::{Checked, verify},
+    Blob, Cas, Encoding, Error, HashedFile, LocalCache, ReadOptions, Result, Source, SourceContent,
+    SourceStream,
+    checked::{VerifiedBlob, verify},
     open_as_source,
 };
 use bytes::Bytes;
@@ -58,7 +58,7 @@ pub(crate) struct WriteThrough {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for WriteThrough {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.inner.get(digest, wanted).await
     }
 
@@ -101,7 +101,7 @@ impl WriteThrough {
 
     async fn write_bytes(&self, digest: Digest, encoding: Encoding, bytes: Bytes) -> Result<()> {
         if encoding == Encoding::Identity {
-            Checked::new(digest, bytes.clone()).await?;
+            VerifiedBlob::new(digest, bytes.clone()).await?;
         }
         let input = || stream::iter([Ok(bytes.clone())]).boxed();
         let local = log_local_failure(digest, put(&*self.local, digest, encoding, input()));
@@ -261,7 +261,7 @@ impl WriteThrough {
 
     /// Streams a cached blob from `offset` on. All of it is read, so that it can be verified.
     async fn read_back(&self, digest: Digest, mut offset: u64) -> SourceStream {
-        let whole = match self.local.get(digest, Wanted::ALL).await {
+        let whole = match self.local.get(digest, ReadOptions::ALL).await {
             Ok(blob) => blob.into_stream(),
             Err(error) => stream::once(async { Err(error) }).boxed(),
         };
@@ -293,7 +293,7 @@ pub(crate) async fn upload_from_local(
     backing_store: &dyn Cas,
     digest: Digest,
 ) -> Result<()> {
-    let local = local.get(digest, Wanted::ALL).await;
+    let local = local.get(digest, ReadOptions::ALL).await;
     let local = local.map_err(|error| match error {
         // The blob was evicted meanwhile. `Missing` is not a valid answer to a write.
         Error::Missing(_) => local_copy_failed(digest, Some(error)),

@@ -20,7 +20,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_process_sandbox::ProcessSandbox;
 use bbb_sandbox_api::Sandbox;
 use bbb_scheduler::{Demand, WorkerOffer};
-use bbb_worker::{Local, Settings, default_prefetch, host_tools, stop_inheritance};
+use bbb_worker::{LocalExecutor, Settings, default_prefetch, host_tools, stop_inheritance};
 use tracing_subscriber::EnvFilter;
 
 pub(crate) use flags::Args;
@@ -95,8 +95,8 @@ async fn serve(
     args: &Args,
 ) -> anyhow::Result<()> {
     let [slots, cleaning] = ["worker", "cleaning"].map(TaskGroup::new);
-    let coordinator = external.holder(&mut settings, Arc::clone(&disk), TREES_BYTES);
-    let mut local = Local::new(settings, coordinator, sandbox, &cleaning)
+    let coordinator = external.coordinator(&mut settings, Arc::clone(&disk), TREES_BYTES);
+    let mut local = LocalExecutor::new(settings, coordinator, sandbox, &cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &cleaning);
     if args.hard_link_tools {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_bucket::{Bucket, BucketLocation, BucketSettings, Objects};
+use bbb_bucket::{Bucket, BucketLocation, BucketSettings, ObjectClients};
 use bbb_lifecycle::TaskGroup;
 use bbb_test_bucket::{Faults, TestBucket};
 use futures::FutureExt as _;
@@ -20,8 +20,9 @@ impl ObjectServer {
     pub(crate) fn new(world: &World) -> Self {
         let objects = TestBucket::simulated(world.wall());
         // Without latency, this finishes at once.
-        let created = Bucket::create_packs(Objects::plain(Arc::clone(&objects) as _), &settings())
-            .now_or_never();
+        let created =
+            Bucket::create_packs(ObjectClients::plain(Arc::clone(&objects) as _), &settings())
+                .now_or_never();
         if created != Some(true) {
             world.report_violation("cannot set up the bucket".to_owned());
         }
@@ -32,7 +33,7 @@ impl ObjectServer {
 
     /// A node's client, for format 2. Objects never expire.
     pub(crate) fn connect(&self, tasks: &TaskGroup) -> Arc<Bucket> {
-        Bucket::over_packs(Objects::plain(Arc::clone(&self.0) as _), settings(), tasks)
+        Bucket::over_packs(ObjectClients::plain(Arc::clone(&self.0) as _), settings(), tasks)
     }
 
     /// Begins a random fault, which lasts until [`Self::heal`].

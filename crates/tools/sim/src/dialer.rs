@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use bbb_membership::MemberId;
-use bbb_node_rpc::{Bounds, Dialer, PeerChannel};
+use bbb_node_rpc::{Dialer, PeerChannel, PeerTimeouts};
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
@@ -23,7 +23,7 @@ pub(crate) struct SimulatedDialer {
 }
 
 impl Dialer for SimulatedDialer {
-    fn dial(&self, to: &MemberId, _: Bounds) -> PeerChannel {
+    fn dial(&self, to: &MemberId, _: PeerTimeouts) -> PeerChannel {
         let cluster = Arc::clone(&self.cluster);
         let from = self.from;
         let to = views::host_of(to);

@@ -13,9 +13,9 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
     ActionResult, Blob, Cas, Content, Encoding, EntryKind, Error, GrowingBlob, LocalCache,
-    LocalStore, OnAdded, QueueEntry, QueueStore, Result, RetainedSpace, Source, SourceContent,
-    Spool, Wanted,
-    checked::{Checked, Hashing},
+    LocalStore, OnAdded, QueueEntry, QueueStore, ReadOptions, Result, RetainedSpace, Source,
+    SourceContent, Spool,
+    checked::{Hashing, VerifiedBlob},
 };
 use bbb_sync::lock;
 use bytes::Bytes;
@@ -134,7 +134,7 @@ impl LocalStore for Disk {
 
 #[async_trait]
 impl Cas for Disk {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.access_as_store().await?;
         let mut content = lock(&self.content);
         let is_pending = content.queue.values().any(|(entry, _)| entry.digest == digest);
@@ -157,7 +157,7 @@ impl Cas for Disk {
             }
             SourceContent::File(_) => return Err(no_files(digest.size_bytes())),
         };
-        self.put_checked(&Checked::new(digest, bytes).await?).await
+        self.put_checked(&VerifiedBlob::new(digest, bytes).await?).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
@@ -177,7 +177,7 @@ impl LocalCache for Disk {
 
     fn mark_read(&self, _: Digest) {}
 
-    async fn put_checked(&self, blob: &Checked) -> Result<()> {
+    async fn put_checked(&self, blob: &VerifiedBlob) -> Result<()> {
         self.access_as_store().await?;
         lock(&self.content).blobs.insert(blob.digest(), blob.bytes().clone());
         Ok(())

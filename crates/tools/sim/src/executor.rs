@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
 use bbb_scheduler::{Outcome, Progress, Staged, Task};
 use bbb_store::{ActionResult, Error};
-use bbb_worker::{Executor, Report};
+use bbb_worker::{Executor, TaskReporter};
 use tokio::time;
 
 use crate::{
@@ -22,7 +22,7 @@ pub(crate) struct SimulatedExecutor {
 }
 
 impl SimulatedExecutor {
-    async fn run(&self, task: &Task, report: &Report) -> Result<Outcome, Error> {
+    async fn run(&self, task: &Task, report: &TaskReporter) -> Result<Outcome, Error> {
         let Cluster { world, judge, machines, executor_faults, .. } = &*self.cluster;
         let stores = &self.storage.stores;
         report.progress(Progress::Fetching);
@@ -74,7 +74,7 @@ impl SimulatedExecutor {
 
 #[async_trait]
 impl Executor for SimulatedExecutor {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         match self.run(&task, &report).await {
             Ok(outcome) => outcome,
             Err(error) => {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bbb_node_rpc::work::StreamEnds;
 use bbb_scheduler::{
-    DispatchError, FromWorker, Holding, HoldingState, Progress, SchedulerEnd, ToWorker, WorkerLink,
-    WorkerOffer,
+    DispatchError, FromWorker, HeldTask, HeldTaskState, Progress, SchedulerEnd, ToWorker,
+    WorkerConnection, WorkerOffer,
 };
 use bbb_worker::Attach;
 use tokio::sync::{mpsc, oneshot};
@@ -29,22 +29,24 @@ impl Attach for LoadBalancer {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        mut holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
+        mut holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
         let Cluster { world, net, machines, .. } = &*self.cluster;
         let to = world.below(machines.len());
         net.travel(self.from, to).await.map_err(|_| DispatchError::Stopped)?;
         let node = machines[to].node().ok_or(DispatchError::Stopped)?;
         // A node takes an outcome only under a lease.
-        for holding in holdings.iter_mut().filter(|it| matches!(it.state, HoldingState::Ended(_))) {
-            holding.state = HoldingState::Held(Progress::Uploading);
+        for holding in holdings.iter_mut().filter(|it| matches!(it.state, HeldTaskState::Ended(_)))
+        {
+            holding.state = HeldTaskState::Held(Progress::Uploading);
         }
-        let (link, SchedulerEnd { orders, reports }) =
-            WorkerLink::pair(offer.max_leases() + holdings.len() as u32);
+        let (link, SchedulerEnd { to_worker, reports }) =
+            WorkerConnection::pair(offer.max_leases() + holdings.len() as u32);
         let (reply, attached) = oneshot::channel();
         let dispatch = Arc::clone(&node.dispatch);
         node.spawn("external worker", async move {
-            let attached = dispatch.attach(offer, holdings).await.map(WorkerLink::into_channels);
+            let attached =
+                dispatch.attach(offer, holdings).await.map(WorkerConnection::into_channels);
             let _gone = reply.send(attached.map(|(to, from)| StreamEnds { to, from }));
         });
         let remote = attached.await.map_err(|_| DispatchError::Stopped)??;
@@ -53,7 +55,7 @@ impl Attach for LoadBalancer {
             tokio::select! {
                 biased;
                 () = forward::<FromWorker>(reports, to) => {}
-                () = forward::<ToWorker>(from, orders) => {}
+                () = forward::<ToWorker>(from, to_worker) => {}
             }
         });
         Ok(link)

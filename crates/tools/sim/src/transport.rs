@@ -7,7 +7,7 @@ use bbb_membership::MemberId;
 use bbb_node_rpc::work::{
     FromScheduler, StreamEnds, ToScheduler, Transport, Work, WorkError, WorkRequest, WorkResponse,
 };
-use bbb_scheduler::{FromWorker, Holding, ToWorker, WorkerOffer};
+use bbb_scheduler::{FromWorker, HeldTask, ToWorker, WorkerOffer};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -78,7 +78,7 @@ impl Work for RemoteWork {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
+        holdings: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let send = |work: Arc<dyn Work>| async move { work.worker(offer, holdings).await };
         let (remote, to) = self.call(send).await?;

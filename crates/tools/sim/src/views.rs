@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use bbb_membership::{ClusterView, Member, MemberId, Properties};
+use bbb_membership::{ClusterView, Member, MemberId, MemberProperties};
 use tokio::time;
 
 use crate::{
@@ -69,7 +69,7 @@ fn member(host: Host, generation: u64) -> Member {
     let at = |port| ([10, 0, 0, host as u8 + 1], port).into();
     let name = format!("node-{host}").into();
     let id = MemberId { name, generation, gossip: at(1), port: at(2) };
-    Member { id, properties: Properties::default() }
+    Member { id, properties: MemberProperties::default() }
 }
 
 impl Views {
@@ -157,7 +157,7 @@ impl Views {
             let view = node.view.borrow();
             let names: Vec<String> =
                 view.members().iter().map(|member| member.id.name.to_string()).collect();
-            let scheduler = view.scheduler().id.name.to_string();
+            let scheduler = view.leader().id.name.to_string();
             note!(cluster.world, "node {host} sees {names:?}, {scheduler} schedules");
         }
     }
@@ -166,7 +166,7 @@ impl Views {
     fn scheduler(&self, cluster: &Cluster) -> Option<(Host, u64)> {
         let mut agreed = None;
         for node in cluster.machines.iter().filter_map(|machine| machine.node()) {
-            let id = node.view.borrow().scheduler().id.clone();
+            let id = node.view.borrow().leader().id.clone();
             let named = Some((host_of(&id)?, id.generation));
             if agreed.is_some() && agreed != named {
                 return None;

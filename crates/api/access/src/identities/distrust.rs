@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::Identities;
 use crate::{
     Error,
-    entries::{Distrusted, WriterKind},
+    entries::{DistrustedWriter, WriterKind},
 };
 
 /// Every cache hit is compared with all distrusted writers.
@@ -41,6 +41,8 @@ impl Identities {
                     .max(current.map_or(0, |it| it.before_ns))
             }
         };
-        self.registry.put_distrusted(Distrusted { kind, name: name.to_owned(), before_ns }).await
+        self.registry
+            .put_distrusted(DistrustedWriter { kind, name: name.to_owned(), before_ns })
+            .await
     }
 }

@@ -8,8 +8,7 @@ use crate::identity::Scope;
 
 impl Identities {
     /// The properties that keep an action of `scope` on the workers that the policy allows for it. `names_pool` says whether the action sets the property `Pool` itself.
-    // RENAME: routing_properties
-    pub fn routing(
+    pub fn routing_properties(
         &self,
         scope: Option<&Scope>,
         instance: &InstanceName,

@@ -12,8 +12,7 @@ const NONCE_BYTES: usize = 24;
 
 /// The kind of a sealed value. It is part of the associated data, so a ticket never decrypts as a task.
 #[derive(Clone, Copy, Debug)]
-// RENAME: SealedKind
-pub enum Sealed {
+pub enum SealedKind {
     /// A [`Ticket`](crate::Ticket).
     Ticket,
     /// A task, as the scheduler has sent it.
@@ -23,7 +22,7 @@ pub enum Sealed {
 impl Identities {
     /// Encrypts `plain` so that only the nodes can read it, and only when `worker` shows it. `None` while the cluster's
     /// secret is missing.
-    pub fn seal(&self, kind: Sealed, worker: &Identity, plain: &[u8]) -> Option<Vec<u8>> {
+    pub fn seal(&self, kind: SealedKind, worker: &Identity, plain: &[u8]) -> Option<Vec<u8>> {
         let cipher =
             XChaCha20Poly1305::new(&self.registry.snapshot().keys.first()?.encryption_key().into());
         let nonce: [u8; NONCE_BYTES] = rand::random();
@@ -33,7 +32,7 @@ impl Identities {
     }
 
     /// Undoes [`Self::seal`]. `None` if the bytes were changed, or sealed for another worker.
-    pub fn unseal(&self, kind: Sealed, worker: &Identity, sealed: &[u8]) -> Option<Vec<u8>> {
+    pub fn unseal(&self, kind: SealedKind, worker: &Identity, sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, msg) = sealed.split_first_chunk::<NONCE_BYTES>()?;
         let aad = &associated_data(kind, worker);
         self.registry.snapshot().keys.iter().find_map(|key| {
@@ -43,6 +42,6 @@ impl Identities {
     }
 }
 
-fn associated_data(kind: Sealed, worker: &Identity) -> Vec<u8> {
+fn associated_data(kind: SealedKind, worker: &Identity) -> Vec<u8> {
     [&[kind as u8], worker.name().as_bytes()].concat()
 }

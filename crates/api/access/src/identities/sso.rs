@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use bbb_oidc::{Attempt, Refusal, Registration};
+use bbb_oidc::{ClientRegistration, OAuthErrorResponse, SignInAttempt};
 use bbb_rows::AuditEvent;
 use http::HeaderMap;
 
@@ -36,7 +36,10 @@ impl Identities {
         let (settings, issuer) = sign_in_settings(&policy)?;
         let secret = random_hex::<32>();
         let registration = registration(settings, issuer, redirect_url);
-        Ok((self.issuer(&issuer.url).sign_in_url(registration, Attempt(&secret)).await?, secret))
+        Ok((
+            self.issuer(&issuer.url).sign_in_url(registration, SignInAttempt(&secret)).await?,
+            secret,
+        ))
     }
 
     /// Returns the value of the session cookie and its lifetime, for a `visitor` who comes back from the issuer and has the `secret` of [`Self::begin_sign_in`]. `parameter` looks up the parameters that the issuer has sent.
@@ -52,14 +55,14 @@ impl Identities {
     ) -> Result<(String, Duration), Error> {
         let policy = self.policy();
         let (settings, issuer) = sign_in_settings(&policy)?;
-        let attempt = Attempt(secret);
+        let attempt = SignInAttempt(secret);
         // Anybody can write a link to this address, so the parameters are not quoted before this check.
         if secret.is_empty() || parameter("state") != Some(&attempt.state()) {
             return Err(Error::invalid("this browser did not begin the sign-in, or took too long"));
         }
         if let Some(error) = parameter("error") {
             let error_description = parameter("error_description").map(str::to_owned);
-            let refusal = Refusal { error: error.to_owned(), error_description };
+            let refusal = OAuthErrorResponse { error: error.to_owned(), error_description };
             let mut what = format!("the issuer answers {refusal}");
             if error == "invalid_scope" {
                 what += &format!(". The scopes of [sign_in] are {:?}", settings.scopes);
@@ -179,8 +182,8 @@ fn registration<'a>(
     settings: &'a SignInSettings,
     issuer: &'a IssuerSettings,
     redirect_url: &'a str,
-) -> Registration<'a> {
-    Registration {
+) -> ClientRegistration<'a> {
+    ClientRegistration {
         client_id: &issuer.audience,
         client_secret: settings.client_secret.as_deref(),
         scopes: &settings.scopes,

@@ -8,7 +8,7 @@ use http::HeaderMap;
 use object_store::{ObjectStoreExt as _, local::LocalFileSystem, memory::InMemory};
 
 use super::*;
-use crate::{AccessRules, Authenticator, Distrusted, Rights, WriterKind};
+use crate::{AccessRules, Authenticator, DistrustedWriter, Rights, WriterKind};
 
 const POLICY: &str = r#"
 [issuer.people]
@@ -192,7 +192,7 @@ async fn a_node_without_a_policy_obeys_a_distrust_that_has_the_bare_name_of_a_to
     let writers = DistrustedWriters::open(store.clone(), None).await.unwrap();
     assert!(store.list_with_delimiter(None).await.unwrap().objects.is_empty());
     let rig = Rig::start(store).await;
-    let bare = Distrusted { kind: WriterKind::Identity, name: "ci".into(), before_ns: 7 };
+    let bare = DistrustedWriter { kind: WriterKind::Identity, name: "ci".into(), before_ns: 7 };
     rig.identities.registry.put_distrusted(bare).await.unwrap();
     let cutoff = async || {
         writers.refresh().await.unwrap();
@@ -211,7 +211,9 @@ async fn reads_the_sample_of_format_1() {
     assert_eq!(rig.name_of("bbb_expired").await, Err(Error::invalid("the token has expired")));
     let (_, person) =
         rig.identities.identify(Some(b"bbb_login"), &Client::default()).await.unwrap();
-    assert!(&**person.name() == "people:1" && person.rights_everywhere().allow(Rights::EXECUTE));
+    assert!(
+        &**person.name() == "people:1" && person.rights_everywhere().allows_any(Rights::EXECUTE)
+    );
     let distrusted = rig.identities.writers().all();
     let distrusted: Vec<_> =
         distrusted.iter().map(|it| (it.kind, &*it.name, it.before_ns)).collect();

@@ -177,7 +177,7 @@ impl Identities {
         let hash = TokenHash::parse(hash)?;
         // The lookup comes first, because it also learns the secret of a node that has just started.
         let (identity, _) = self.identify_token(hash).await.ok()?;
-        let caller = Caller::new(Interface::Pages, Credential::TokenSession(hash));
+        let caller = Caller::new(Interface::WebUi, Credential::TokenSession(hash));
         self.accepts(signed, TokenPurpose::TokenSession(hash), now)
             .then(|| Caller { identity: Some(identity.into()), ..caller })
     }

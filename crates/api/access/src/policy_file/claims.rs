@@ -3,7 +3,7 @@
 //! An issuer can leave out a claim that the person has. A rule that needs such a claim is *undecided*: it grants
 //! nothing, and later rules grant no more than it would, because its author may have put it first to restrict somebody.
 
-use bbb_oidc::{Claims, NoValue, claim};
+use bbb_oidc::{ClaimError, Claims, claim};
 use bbb_rows::InstanceSet;
 
 use super::{PolicyFile, Rule, Selector, Subject, pattern::Pattern};
@@ -23,7 +23,7 @@ pub(super) fn check(wanted: &[(String, Vec<Pattern>)], claims: &Claims) -> Resul
         return Err(match claim(claims, name) {
             Ok(values) if matches(name, patterns, &values) => continue,
             Ok(values) => format!("the claim {name} is {values:?}"),
-            Err(NoValue::Missing) => {
+            Err(ClaimError::Missing) => {
                 format!("the claim {name} is not among {:?}", claims.keys().collect::<Vec<_>>())
             }
             Err(why) => format!("the claim {name} {why}"),
@@ -60,7 +60,7 @@ impl PolicyFile {
                 };
                 let upper_bound =
                     if is_as_confined { Rights::ALL } else { SCOPE_INDEPENDENT_RIGHTS };
-                let rights = grant.rights.within(rule.rights).within(upper_bound);
+                let rights = grant.rights.intersection(rule.rights).intersection(upper_bound);
                 is_limited |= std::mem::replace(&mut grant.rights, rights) != rights;
             }
             let reason = identity.skipped.iter_mut().find(|(line, _)| *line == rule.line);
@@ -79,7 +79,8 @@ impl Rule {
             return false;
         };
         let may_match = |(name, patterns): &(String, Vec<Pattern>)| {
-            claim(claims, name).map_or_else(NoValue::is_unknown, |it| matches(name, patterns, &it))
+            claim(claims, name)
+                .map_or_else(ClaimError::is_unknown, |it| matches(name, patterns, &it))
         };
         name == issuer && check(wanted, claims).is_err() && wanted.iter().all(may_match)
     }

@@ -148,7 +148,8 @@ fn sign_in(
             .ok_or_else(|| error_at(scopes, "scopes must include openid"))?,
         None => DEFAULT_SIGN_IN_SCOPES.to_owned(),
     };
-    if let Some(value) = bbb_oidc::OWN_PARAMETERS.iter().find_map(|it| raw.parameters.get(*it)) {
+    if let Some(value) = bbb_oidc::RESERVED_PARAMETERS.iter().find_map(|it| raw.parameters.get(*it))
+    {
         return Err(error_at(value, "the node sets this parameter itself"));
     }
     Ok(SignInSettings {
@@ -168,7 +169,7 @@ fn rule(
     let raw = table.get_ref();
     let selector = selector(table, issuers)?;
     let rights = rights(&raw.rights)?;
-    if matches!(selector, Selector::Anyone) && rights.allow(Rights::ADMIN) {
+    if matches!(selector, Selector::Anyone) && rights.allows_any(Rights::ADMIN) {
         return Err(error_at(&raw.rights, "a rule for anyone cannot grant admin"));
     }
     let has_preset = matches!(selector, Selector::Issuer { repository: Some(_), .. });
@@ -188,7 +189,7 @@ fn rule(
     });
     let shares = raw.share.as_ref().filter(|share| *share.get_ref());
     let has_scope = scope.is_some() || has_preset;
-    if let Some(share) = shares.filter(|_| !has_scope && !rights.allow(Rights::WORK)) {
+    if let Some(share) = shares.filter(|_| !has_scope && !rights.allows_any(Rights::WORK)) {
         return Err(error_at(share, "share needs a scope; without one, all results are shared"));
     }
     let instances = raw.instances.as_ref().map(instances).transpose()?;
@@ -307,7 +308,7 @@ fn rights(value: &Spanned<Value>) -> Result<Rights, SpannedError> {
         };
         rights = rights.with(named.ok_or_else(unknown)?.1);
     }
-    Ok(if rights.allow(Rights::STORE_BLOBS) { rights.with(Rights::READ) } else { rights })
+    Ok(if rights.allows_any(Rights::STORE_BLOBS) { rights.with(Rights::READ) } else { rights })
 }
 
 fn instances(value: &Spanned<Value>) -> Result<Vec<String>, SpannedError> {

@@ -42,7 +42,7 @@ impl AccessStore {
         }
         // With the earlier of both clocks, one clock that runs ahead deletes nothing early.
         self.write_stamp().await?;
-        let stamped = self.store.written(CHANGE_STAMP).await.map_err(unavailable)?;
+        let stamped = self.store.last_modified(CHANGE_STAMP).await.map_err(unavailable)?;
         let now = now.min(stamped.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
         loop {
             let mut objects = self.objects.lock().await;

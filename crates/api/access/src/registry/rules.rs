@@ -35,7 +35,7 @@ impl ListRules for EntryRules {
     }
 
     /// Distrusted writers and revocations stay in force without their objects, because an unmounted share looks like a deletion.
-    fn must_stay(name: &str, entry: &AccessEntry) -> bool {
+    fn survives_deletion(name: &str, entry: &AccessEntry) -> bool {
         match entry {
             AccessEntry::Token(token) => is_revocation(name) && !token.has_expired(now()),
             _ => is_distrust(name),

@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context as _;
 use bbb_action_diff::Printable;
 use bbb_platform::{
-    Options,
+    ActionOptions,
     names::{IMAGE, IMAGE_SCHEME},
     redacted,
 };
@@ -22,16 +22,15 @@ use crate::{
 };
 
 /// Runs a command in an image, with this process's stdout and stderr. Returns the command's exit code.
-pub type ImageRunner = fn(InImage) -> BoxFuture<'static, anyhow::Result<i32>>;
+pub type ImageRunner = fn(ImageCommand) -> BoxFuture<'static, anyhow::Result<i32>>;
 
 /// A command, and all that it needs on this machine.
 #[derive(Debug)]
-// RENAME: ImageCommand
-pub struct InImage {
+pub struct ImageCommand {
     /// The arguments, environment and working directory.
     pub command: Command,
     /// What the action's platform properties ask for.
-    pub options: Options,
+    pub options: ActionOptions,
     /// The folder with the inputs.
     pub root: PathBuf,
     /// The files with the image's packed layers, the lowest first.
@@ -46,7 +45,7 @@ pub struct InImage {
 pub(super) async fn find(
     cas: &RemoteCas,
     flag: Option<&str>,
-    options: &Options,
+    options: &ActionOptions,
 ) -> anyhow::Result<Option<ResolvedImage>> {
     let named = options.image.as_deref().filter(|image| image.starts_with(IMAGE_SCHEME));
     let Some(image) = flag.or(named).filter(|image| *image != "none") else { return Ok(None) };
@@ -69,8 +68,8 @@ pub(super) async fn download(
     image: ResolvedImage,
     root: &Path,
     mut command: Command,
-    mut options: Options,
-) -> anyhow::Result<InImage> {
+    mut options: ActionOptions,
+) -> anyhow::Result<ImageCommand> {
     options.input_root = options.input_root.or(image.exec_root);
     if options.uses_entrypoint {
         let entrypoint =
@@ -87,7 +86,7 @@ pub(super) async fn download(
         download_blob(cas, digest, &path).await.context("cannot download the image")?;
         layers.push(path);
     }
-    Ok(InImage {
+    Ok(ImageCommand {
         command,
         options,
         root: root.to_owned(),

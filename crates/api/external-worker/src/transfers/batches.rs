@@ -1,6 +1,6 @@
 //! Batches the small blobs of one lease into `BatchReadBlobs` and `BatchUpdateBlobs` calls, to save round trips. Leases share no batch, because a call carries one ticket.
 
-use bbb_batcher::{BatchLimits, LaneKey};
+use bbb_batcher::{BatchKey, BatchLimits};
 use bbb_client::RemoteCas;
 use bbb_digest::{Digest, Function};
 use bbb_store::{Error, Result};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{LeaseKey, STORING, unavailable};
 
 /// With its last blob, a batch stays below the 1 MiB that nginx allows a request by default.
-const LIMITS: BatchLimits = BatchLimits { calls: 8, questions: 256, bytes: 640 << 10 };
+const LIMITS: BatchLimits = BatchLimits { calls: 8, requests: 256, bytes: 640 << 10 };
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct ReadBatchKey(pub(super) LeaseKey, pub(super) Function);
@@ -17,28 +17,28 @@ pub(super) struct ReadBatchKey(pub(super) LeaseKey, pub(super) Function);
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct WriteBatchKey(pub(super) LeaseKey, pub(super) Function);
 
-impl LaneKey for ReadBatchKey {
-    type Question = Digest;
-    type Answer = Result<Bytes>;
+impl BatchKey for ReadBatchKey {
+    type Request = Digest;
+    type Response = Result<Bytes>;
 
     fn limits(&self) -> BatchLimits {
         LIMITS
     }
 
-    fn answer_bytes(digest: &Digest) -> u64 {
+    fn response_bytes(digest: &Digest) -> u64 {
         digest.size_bytes()
     }
 }
 
-impl LaneKey for WriteBatchKey {
-    type Question = (Digest, Bytes);
-    type Answer = Result<()>;
+impl BatchKey for WriteBatchKey {
+    type Request = (Digest, Bytes);
+    type Response = Result<()>;
 
     fn limits(&self) -> BatchLimits {
         LIMITS
     }
 
-    fn answer_bytes((digest, _): &(Digest, Bytes)) -> u64 {
+    fn response_bytes((digest, _): &(Digest, Bytes)) -> u64 {
         digest.size_bytes()
     }
 }

@@ -1,6 +1,6 @@
 //! Validates Remote Asset requests and converts them to `bbb-assets` types.
 
-use bbb_assets::{AssetKind, AssetUri, Fetch, Push, Qualifiers};
+use bbb_assets::{AssetFetch, AssetKind, AssetPush, AssetUri, Qualifiers};
 use bbb_digest::{Digest, Function, InstanceName, InstanceNameError};
 use bbb_reapi::{
     Invalid, duration,
@@ -17,11 +17,11 @@ const MAX_URIS: usize = 256;
 const MAX_REFERENCES: usize = 10_000;
 
 /// Parses a `FetchBlob` or `FetchDirectory` request.
-pub(super) fn fetch(kind: AssetKind, request: &FetchBlobRequest) -> Result<Fetch, Invalid> {
+pub(super) fn fetch(kind: AssetKind, request: &FetchBlobRequest) -> Result<AssetFetch, Invalid> {
     let (uris, qualifiers) = uris_and_qualifiers(kind, &request.uris, &request.qualifiers)?;
     let timeout = request.timeout.as_ref().map(duration).transpose();
     let oldest = request.oldest_content_accepted.as_ref().map(timestamp).transpose();
-    Ok(Fetch {
+    Ok(AssetFetch {
         instance: instance(&request.instance_name)?,
         kind,
         function: requested_function(request.digest_function, None)?,
@@ -34,7 +34,7 @@ pub(super) fn fetch(kind: AssetKind, request: &FetchBlobRequest) -> Result<Fetch
 }
 
 /// Parses a `PushBlob` or `PushDirectory` request.
-pub(super) fn push(kind: AssetKind, request: &PushBlobRequest) -> Result<Push, Invalid> {
+pub(super) fn push(kind: AssetKind, request: &PushBlobRequest) -> Result<AssetPush, Invalid> {
     let (uris, qualifiers) = uris_and_qualifiers(kind, &request.uris, &request.qualifiers)?;
     let content = request.blob_digest.as_ref();
     let function = requested_function(request.digest_function, content)?;
@@ -44,7 +44,7 @@ pub(super) fn push(kind: AssetKind, request: &PushBlobRequest) -> Result<Push, I
         AssetKind::Directory => "root_directory_digest",
     };
     let expires = request.expire_at.as_ref().map(timestamp).transpose();
-    Ok(Push {
+    Ok(AssetPush {
         instance: instance(&request.instance_name)?,
         uris,
         qualifiers,

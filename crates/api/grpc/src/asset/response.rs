@@ -1,6 +1,6 @@
 //! Builds the response to a Remote Asset `Fetch` call.
 
-use bbb_assets::{FetchError, FetchStatus, Found};
+use bbb_assets::{FetchError, FetchStatus, FoundAsset};
 use bbb_digest::Function;
 use bbb_reapi::{ToProto as _, function_code, proto::asset::FetchBlobResponse, to_timestamp};
 use tonic::Status;
@@ -15,18 +15,20 @@ use crate::status::{
 pub(super) fn to_response(
     uris: Vec<String>,
     function: Function,
-    outcome: Result<Found, FetchError>,
+    outcome: Result<FoundAsset, FetchError>,
 ) -> Result<FetchBlobResponse, Status> {
-    let (status, uri, content, expires) = match outcome {
-        Ok(Found { uri, content, expires }) => (ok_message(), uri, Some(content), expires),
-        Err(FetchError::Upstream { failed, uri, what }) => {
-            (to_status(failed, what).into_message(), uri, None, None)
+    let (status, uri_index, content, expires) = match outcome {
+        Ok(FoundAsset { uri_index, content, expires }) => {
+            (ok_message(), uri_index, Some(content), expires)
+        }
+        Err(FetchError::Upstream { status: failed, uri_index, what }) => {
+            (to_status(failed, what).into_message(), uri_index, None, None)
         }
         Err(error) => return Err(error.into_status()),
     };
     Ok(FetchBlobResponse {
         status: Some(status),
-        uri: uris.into_iter().nth(uri).unwrap_or_default(),
+        uri: uris.into_iter().nth(uri_index).unwrap_or_default(),
         qualifiers: Vec::new(),
         expires_at: expires.map(to_timestamp),
         blob_digest: content.map(|digest| digest.to_proto()),

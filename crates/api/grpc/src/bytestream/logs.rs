@@ -104,7 +104,7 @@ pub(super) async fn write_status(
     logs: &dyn Logs,
     log: &LogWriteResource,
 ) -> Result<QueryWriteStatusResponse, Status> {
-    let written = logs.written(log).await.map_err(|error| error.into_status())?;
+    let written = logs.write_status(log).await.map_err(|error| error.into_status())?;
     Ok(QueryWriteStatusResponse {
         committed_size: i64::try_from(written.committed).unwrap_or(i64::MAX),
         complete: written.has_ended,

@@ -3,8 +3,8 @@
 use bbb_access::{Caller, Rights};
 use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
-use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Wanted, zstd};
-use bbb_tracker::{Meter, Transfer};
+use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, ReadOptions, zstd};
+use bbb_tracker::{Transfer, TransferMeter};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use prost::Message as _;
@@ -30,7 +30,7 @@ const ENCODER_BYTES: u64 = 2 << 20;
 pub(super) async fn read(
     context: &ServiceContext,
     caller: &Caller,
-    meter: &Meter<'_>,
+    meter: &TransferMeter<'_>,
     cache: &CompressedBlobs,
     logs: Option<&dyn Logs>,
     message: Bytes,
@@ -83,7 +83,7 @@ fn send(bytes: Bytes, deadline: Option<Instant>) -> Response {
 }
 
 /// Validates the requested range and encoding.
-fn requested_range(request: &ReadRequest, resource: &BlobResource) -> Result<Wanted, Status> {
+fn requested_range(request: &ReadRequest, resource: &BlobResource) -> Result<ReadOptions, Status> {
     let size_bytes = resource.digest.size_bytes();
     let offset = u64::try_from(request.read_offset).ok().filter(|offset| *offset <= size_bytes);
     let offset = offset.ok_or_else(|| {
@@ -100,7 +100,7 @@ fn requested_range(request: &ReadRequest, resource: &BlobResource) -> Result<Wan
         Compressor::Identity => Encoding::Identity,
         Compressor::Zstd => Encoding::Zstd,
     };
-    Ok(Wanted { offset, limit: Some(limit).filter(|limit| *limit != 0), prefer })
+    Ok(ReadOptions { offset, limit: Some(limit).filter(|limit| *limit != 0), prefer })
 }
 
 /// Sends the blob uncompressed; a small one without a stream.

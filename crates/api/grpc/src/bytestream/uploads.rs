@@ -357,7 +357,7 @@ mod tests {
     use async_trait::async_trait;
     use bbb_digest::{Digest, Function};
     use bbb_reapi::Resource;
-    use bbb_store::{Blob, Result, Source, SourceContent, Wanted};
+    use bbb_store::{Blob, ReadOptions, Result, Source, SourceContent};
     use bytes::Bytes;
     use futures::{FutureExt as _, StreamExt as _};
     use tokio::{sync::Semaphore, time::timeout};
@@ -373,7 +373,7 @@ mod tests {
 
     #[async_trait]
     impl Cas for OnePermitStore {
-        async fn get(&self, digest: Digest, _: Wanted) -> Result<Blob> {
+        async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
             Err(bbb_store::Error::Missing(digest))
         }
 

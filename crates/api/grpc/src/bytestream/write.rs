@@ -8,7 +8,7 @@ use bbb_access::{Caller, Rights};
 use bbb_logs::Logs;
 use bbb_reapi::{Compressor, Invalid, UploadResource};
 use bbb_store::{Cas, Encoding, READ_CHUNK_BYTES, Source, SourceContent};
-use bbb_tracker::{Meter, Transfer};
+use bbb_tracker::{Transfer, TransferMeter};
 use bytes::{Buf as _, Bytes};
 use futures::{FutureExt as _, TryStreamExt as _};
 use tokio::{
@@ -45,7 +45,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 pub(super) async fn write(
     context: &ServiceContext,
     caller: &Caller,
-    meter: &Meter<'_>,
+    meter: &TransferMeter<'_>,
     uploads: &Arc<Uploads>,
     logs: Option<&dyn Logs>,
     mut requests: Requests,

@@ -11,7 +11,7 @@ use bbb_reapi::{
     },
     requested_function,
 };
-use bbb_store::{Blob, Cas, Content, Encoding, Error, PinnedFile, Wanted, zstd};
+use bbb_store::{Blob, Cas, Content, Encoding, Error, PinnedFile, ReadOptions, zstd};
 use bbb_tracker::Transfer;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -61,7 +61,7 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
             let total = digests.iter().map(Digest::size_bytes).fold(0, u64::saturating_add);
             check_batch("digests", total)?;
             let zstd = request.acceptable_compressors.contains(&(compressor::Value::Zstd as i32));
-            let wanted = if zstd { Wanted::ALL_ZSTD } else { Wanted::ALL };
+            let wanted = if zstd { ReadOptions::ALL_ZSTD } else { ReadOptions::ALL };
             let stores = context.stores(&caller, &instance(&request.instance_name)?)?;
             // The data is in memory twice: as read, and in the response.
             let overhead_bytes = digests.len() as u64 * ENTRY_BYTES;
@@ -104,7 +104,7 @@ enum BlobData {
     File(PinnedFile),
 }
 
-async fn find(cas: &dyn Cas, digest: Digest, wanted: Wanted) -> BlobLookup {
+async fn find(cas: &dyn Cas, digest: Digest, wanted: ReadOptions) -> BlobLookup {
     let data = match cas.get(digest, wanted).await {
         Ok(blob) => data(blob).await,
         Err(error) => Err(error),

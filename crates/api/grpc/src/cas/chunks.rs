@@ -11,7 +11,7 @@ use bbb_reapi::{
     proto::reapi::{self, chunking_function, digest_function},
     requested_function, required_digest,
 };
-use bbb_store::{Encoding, Error, Source, SourceContent, Stores, Wanted};
+use bbb_store::{Encoding, Error, ReadOptions, Source, SourceContent, Stores};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tonic::Status;
@@ -260,7 +260,7 @@ impl Splice {
         let pieces = stream::iter(self.chunks)
             .map(move |chunk| {
                 let cas = Arc::clone(&chunks);
-                async move { cas.get(chunk, Wanted::ALL).await.map(|blob| blob.into_stream()) }
+                async move { cas.get(chunk, ReadOptions::ALL).await.map(|blob| blob.into_stream()) }
             })
             .buffered(CONCURRENT_CHUNKS)
             .try_flatten()

@@ -10,7 +10,7 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_store::{
-    Cas, Error, Wanted,
+    Cas, Error, ReadOptions,
     chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, cut},
 };
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -93,7 +93,7 @@ impl Splitter {
         let window =
             &Semaphore::new(MAX_CHUNK_BYTES + extra.as_ref().map_or(0, |_| extra_bytes as usize));
 
-        let rest = cas.get(blob, Wanted::part(total_bytes(&progress.chunks), None)).await;
+        let rest = cas.get(blob, ReadOptions::part(total_bytes(&progress.chunks), None)).await;
         let mut stored = cut(rest.map_err(Error::into_status)?.into_stream(), blob.function())
             .and_then(|(digest, data)| async move {
                 let permit = window.acquire_many(data.len() as u32).await;

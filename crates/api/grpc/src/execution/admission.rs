@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bbb_access::{Allowance, Caller, Credential, Gate, Rights};
 use bbb_digest::{Digest, InstanceName};
-use bbb_platform::Options;
+use bbb_platform::ActionOptions;
 use bbb_reapi::{
     Invalid, RequestMetadata,
     proto::{longrunning::Operation, reapi::ExecuteRequest},
@@ -14,7 +14,7 @@ use bbb_reapi::{
 use bbb_scheduler::{ActionKey, Restrictions, Share, Submission};
 use bbb_store::{ActionResult, Error, Provenance, Stores};
 use bbb_telemetry::Client;
-use bbb_tracker::{Admitted, NotReused, PendingExecution, Reusable, Tracker, describe};
+use bbb_tracker::{AdmittedAction, NotReused, PendingExecution, ReusableResult, Tracker, describe};
 use http::HeaderMap;
 use tonic::Status;
 
@@ -93,7 +93,7 @@ impl Admission<'_> {
             share,
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(&tracked, &loaded.action, &loaded.command).into(),
-            registry_login: headers.registry_login(),
+            registry_credentials: headers.registry_login(),
             secrets: headers
                 .secrets
                 .select(&options.secret_names)
@@ -118,7 +118,7 @@ impl Admission<'_> {
         submission.layer_use = layer_use(digest, &reusable);
         let outputs =
             self.recent_outputs.infer_dependencies(&mut submission, &loaded.command, &loaded.tree);
-        let admitted = Admitted {
+        let admitted = AdmittedAction {
             action: &loaded.action,
             command: &loaded.command,
             description: &submission.description,
@@ -144,9 +144,9 @@ impl Admission<'_> {
         caller: &Caller,
         submission: &Submission,
         loaded: &LoadedAction,
-        options: &Options,
+        options: &ActionOptions,
         stores: &Stores,
-    ) -> Result<Reusable, NotReused> {
+    ) -> Result<ReusableResult, NotReused> {
         let reuse = self.reuse.ok_or(NotReused::Unknown)?;
         if !submission.accepts_cached
             || !submission.mergeable
@@ -176,7 +176,11 @@ impl Admission<'_> {
         Ok(headers)
     }
 
-    fn options(&self, loaded: &LoadedAction, headers: &PlatformHeaders) -> Result<Options, Status> {
+    fn options(
+        &self,
+        loaded: &LoadedAction,
+        headers: &PlatformHeaders,
+    ) -> Result<ActionOptions, Status> {
         let action_properties = loaded.action.properties(&loaded.command);
         headers
             .options(action_properties, self.logged_headers)
@@ -188,7 +192,7 @@ impl Admission<'_> {
         &self,
         caller: &Caller,
         instance: &InstanceName,
-        options: &Options,
+        options: &ActionOptions,
     ) -> Result<Restrictions, Status> {
         let needed = if options.network == Some(true) { Rights::NETWORK } else { Rights::NONE };
         let rights = self.gate.authorize(caller, instance, needed).map_err(Error::into_status)?;
@@ -196,9 +200,9 @@ impl Admission<'_> {
         Ok(Restrictions {
             scope: scope.map(|scope| Arc::clone(&scope.name)),
             shares: scope.is_some_and(|scope| scope.shares),
-            no_network: !rights.allow(Rights::NETWORK),
+            no_network: !rights.allows_any(Rights::NETWORK),
             // The worker enforces this, because an action needs no permission on a worker that only declares the property.
-            may_run_containers: options.uses_docker && rights.allow(Rights::CONTAINERS),
+            may_run_containers: options.uses_docker && rights.allows_any(Rights::CONTAINERS),
         })
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bbb_reapi::Command;
-use bbb_scheduler::{Kind, Submission};
+use bbb_scheduler::{ActionKind, Submission};
 use bbb_store::Subtree;
 use bbb_sync::lock;
 use quick_cache::sync::Cache;
@@ -25,7 +25,7 @@ const MAX_PATH_BYTES: usize = 512;
 type RecentActions = Arc<Mutex<VecDeque<FinishedAction>>>;
 
 struct FinishedAction {
-    kind: Kind,
+    kind: ActionKind,
     output_paths: Vec<String>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct RecentOutputs(Cache<Arc<str>, RecentActions>);
 /// The outputs of an action that has not ended yet.
 pub(super) struct ExpectedOutputs {
     recent: RecentActions,
-    kind: Kind,
+    kind: ActionKind,
     paths: Vec<String>,
 }
 
@@ -44,14 +44,14 @@ impl RecentOutputs {
         Self(Cache::new(MAX_BUILDS))
     }
 
-    /// Fills in [`Submission::after`]. Returns the outputs to record when the action finishes.
+    /// Fills in [`Submission::predecessors`]. Returns the outputs to record when the action finishes.
     pub(super) fn infer_dependencies(
         &self,
         submission: &mut Submission,
         command: &Command,
         inputs: &Subtree,
     ) -> Option<ExpectedOutputs> {
-        let kind = Kind::of_action(&submission.key.instance, &submission.description)?;
+        let kind = ActionKind::of_action(&submission.key.instance, &submission.description)?;
         if submission.invocation.is_empty() {
             return None;
         }
@@ -61,7 +61,7 @@ impl RecentOutputs {
         let is_dependency = |action: &&FinishedAction| {
             action.output_paths.iter().any(|path| contains_path(inputs, path))
         };
-        submission.after =
+        submission.predecessors =
             lock(&recent).iter().filter(is_dependency).map(|action| action.kind).collect();
         let paths = command
             .outputs

@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Identities, Scope};
 use bbb_digest::Digest;
-use bbb_platform::{Options, Resources};
+use bbb_platform::{ActionOptions, Resources};
 use bbb_reapi::{Action, Command, Invalid};
 use bbb_rechecks::Rerun;
 use bbb_scheduler::{
     ActionKey, Demand, IMAGE_PART_BYTES, InlineBlobs, Submission, TOOL_PART_BYTES,
 };
-use bbb_store::{CasExt as _, Error, Found, Instances, Stores, Subtree};
+use bbb_store::{CasExt as _, Error, Instances, Stores, Subtree, TreePresence};
 use bytes::Bytes;
 use tonic::Status;
 
@@ -70,7 +70,7 @@ pub(super) fn apply_routing_policy(
 ) {
     let Some(identities) = identities else { return };
     let names_pool = submission.requirement.pools().next().is_some();
-    let routing = identities.routing(scope, &submission.key.instance, names_pool);
+    let routing = identities.routing_properties(scope, &submission.key.instance, names_pool);
     if !routing.is_empty() {
         submission.requirement =
             submission.requirement.with(routing.iter().map(|(name, value)| (*name, &**value)));
@@ -95,7 +95,7 @@ pub(super) struct LoadedAction {
 }
 
 impl LoadedAction {
-    fn options(&self) -> Result<Options, Invalid> {
+    fn options(&self) -> Result<ActionOptions, Invalid> {
         self.action.properties(&self.command).options()
     }
 
@@ -103,7 +103,7 @@ impl LoadedAction {
     pub(super) fn submission(
         &self,
         key: ActionKey,
-        options: &Options,
+        options: &ActionOptions,
         settings: ExecutionSettings,
     ) -> Result<Submission, Invalid> {
         let properties = self.action.properties(&self.command);
@@ -132,7 +132,11 @@ impl LoadedAction {
     }
 
     /// How long the command may run. A timeout of zero counts as none, since nothing could run with it.
-    fn timeout(&self, options: &Options, settings: ExecutionSettings) -> Result<Duration, Invalid> {
+    fn timeout(
+        &self,
+        options: &ActionOptions,
+        settings: ExecutionSettings,
+    ) -> Result<Duration, Invalid> {
         let longest = settings.max_action_timeout;
         match self.action.timeout {
             Some(timeout) if timeout > longest => {
@@ -159,8 +163,8 @@ pub(super) async fn load_action(stores: &Stores, digest: Digest) -> Result<Actio
     let (command, tree) =
         futures::join!(read_message(stores, action.command), stores.trees.find(action.input_root));
     let (tree, mut missing) = match tree.map_err(|error| error.into_status())? {
-        Found::Whole(tree) => (Some(tree), Vec::new()),
-        Found::Missing(missing) => (None, missing),
+        TreePresence::Complete(tree) => (Some(tree), Vec::new()),
+        TreePresence::Missing(missing) => (None, missing),
     };
     let command = match command? {
         Some(bytes) => Some((Command::decode(&bytes).map_err(|error| error.into_status())?, bytes)),

@@ -28,7 +28,7 @@ pub(super) fn largest_parts(instance: &InstanceName, tree: &Arc<Subtree>) -> Arc
         && let Some((bytes, digest)) = undivided.pop()
     {
         let mut rest = bytes;
-        for (_, below) in subtrees[&digest].below() {
+        for (_, below) in subtrees[&digest].children() {
             let bytes = below.totals().bytes;
             let digest = below.digest();
             // Small and repeated subtrees count towards their parent.

@@ -103,11 +103,11 @@ pub(crate) fn with_response(state: &OperationState, response: Bytes) -> Operatio
 
 /// Adds a line for each discarded attempt to the message of an encoded response. `None` if there are none.
 fn with_discarded_attempts(state: &OperationState, response: &[u8]) -> Option<Vec<u8>> {
-    if state.discarded_runs.is_empty() {
+    if state.discarded_executions.is_empty() {
         return None;
     }
     let mut response = ExecuteResponse::decode(response).ok()?;
-    let runs = state.discarded_runs.iter().map(ToString::to_string);
+    let runs = state.discarded_executions.iter().map(ToString::to_string);
     let lines: Vec<_> = response.message.lines().map(str::to_owned).chain(runs).collect();
     response.message = lines.join("\n");
     Some(response.encode_to_vec())
@@ -313,7 +313,7 @@ mod tests {
             priority: 0,
             queued_at: since,
             drains: 0,
-            discarded_runs: Vec::new(),
+            discarded_executions: Vec::new(),
             estimate: None,
             stage: Stage::Executing {
                 worker,

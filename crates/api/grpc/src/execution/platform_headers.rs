@@ -9,12 +9,12 @@ use std::{
 };
 
 use bbb_platform::{
-    Options, Override,
+    ActionOptions, Override,
     names::{REGISTRY_PASSWORD, REGISTRY_USERNAME, SECRET_VALUES, SECRET_VALUES_BASE64},
     overridden,
 };
 use bbb_reapi::{Invalid, Properties};
-use bbb_scheduler::RegistryLogin;
+use bbb_scheduler::RegistryCredentials;
 use bbb_sync::lock;
 use http::HeaderMap;
 
@@ -44,8 +44,9 @@ pub(super) struct LoggedHeaders(Mutex<BTreeSet<&'static str>>);
 ///
 /// # Errors
 /// If a header with a platform property is too long, no text, or malformed.
-// RENAME: registry_credentials
-pub fn registry_login(headers: &HeaderMap) -> Result<Option<Arc<RegistryLogin>>, Invalid> {
+pub fn registry_credentials(
+    headers: &HeaderMap,
+) -> Result<Option<Arc<RegistryCredentials>>, Invalid> {
     Ok(PlatformHeaders::parse(headers)?.registry_login())
 }
 
@@ -76,11 +77,11 @@ impl PlatformHeaders {
         Ok(parsed)
     }
 
-    pub(super) fn registry_login(&self) -> Option<Arc<RegistryLogin>> {
+    pub(super) fn registry_login(&self) -> Option<Arc<RegistryCredentials>> {
         let [username, password] = [REGISTRY_USERNAME, REGISTRY_PASSWORD]
             .map(|name| self.properties.get(name).cloned().unwrap_or_default());
         let is_given = !username.is_empty() || !password.is_empty();
-        is_given.then(|| Arc::new(RegistryLogin { username, password }))
+        is_given.then(|| Arc::new(RegistryCredentials { username, password }))
     }
 
     /// Whether a header's validity depends on the action's own properties, so that the action must be loaded to check it.
@@ -97,7 +98,7 @@ impl PlatformHeaders {
         &self,
         action_properties: &Properties,
         logged: &LoggedHeaders,
-    ) -> Result<Options, Invalid> {
+    ) -> Result<ActionOptions, Invalid> {
         let mut options = action_properties.options()?;
         if self.properties.is_empty() {
             return Ok(options);
@@ -111,7 +112,7 @@ impl PlatformHeaders {
                 Override::Satisfied => {}
                 Override::Obeyed => {
                     properties = overridden(&properties, name, value);
-                    options = Options::parse(&properties)
+                    options = ActionOptions::parse(&properties)
                         .map_err(|error| Invalid::new(header_name(name), error.what))?;
                 }
                 Override::Ignored(property) => {
@@ -149,22 +150,25 @@ mod tests {
 
     #[test]
     fn reads_a_login_from_both_forms() {
-        let login = registry_login(&headers(&[
+        let login = registry_credentials(&headers(&[
             ("x-buildbuddy-platform", "Container-Registry-Password=a=b"),
             ("x-buildbuddy-platform.container-registry-password", "loses"),
             ("x-buildbuddy-platform.container-registry-username", "loses"),
             ("x-buildbuddy-platform.container-registry-username", "me"),
         ]));
-        let expected = RegistryLogin { username: "me".into(), password: "a=b".into() };
+        let expected = RegistryCredentials { username: "me".into(), password: "a=b".into() };
         assert_eq!(login.unwrap(), Some(expected.into()));
-        assert_eq!(registry_login(&headers(&[("x-buildbuddy-platforms", "a")])).unwrap(), None);
+        assert_eq!(
+            registry_credentials(&headers(&[("x-buildbuddy-platforms", "a")])).unwrap(),
+            None
+        );
     }
 
     #[test]
     fn refuses_malformed_headers_without_quoting_them() {
         let long = "hunter".repeat(2000);
         for header in [("x-buildbuddy-platform", "hunter"), ("x-buildbuddy-platform.a", &long)] {
-            let error = registry_login(&headers(&[header])).unwrap_err().to_string();
+            let error = registry_credentials(&headers(&[header])).unwrap_err().to_string();
             assert!(error.contains(header.0) && !error.contains("hunter"), "{error}");
         }
     }

@@ -8,12 +8,12 @@ use bbb_access::Removals;
 use bbb_action_diff::changed_paths;
 use bbb_digest::Digest;
 use bbb_platform::{Routing, routing};
-use bbb_reads::{CommandKey, History, RecordedRun};
+use bbb_reads::{CommandKey, ReadSetHistory, RecordedExecution};
 use bbb_reapi::ToProto as _;
 use bbb_scheduler::{Dispatch, LayerUse, Submission, WorkerOffer};
 use bbb_store::{Instances, Provenance, Result, Reused, Scoped, Stores, WithOffline, blocking};
 use bbb_sync::with_causes;
-use bbb_tracker::{NotReused, Reusable};
+use bbb_tracker::{NotReused, ReusableResult};
 use tokio::{
     sync::{Mutex, Semaphore},
     time::{Instant, timeout},
@@ -49,11 +49,9 @@ pub enum ReuseMode {
 
 /// The shortcut bans of commands for which reuse has given a wrong result.
 #[tonic::async_trait]
-// RENAME: ReuseBans
-pub trait StoppedCommands: Send + Sync + fmt::Debug {
+pub trait ReuseBans: Send + Sync + fmt::Debug {
     /// Whether reuse is banned for the command with this [id](CommandKey::id) in `scope`. An empty `scope` means no scope.
-    // RENAME: is_banned
-    async fn contains(&self, command: &str, scope: &str) -> bool;
+    async fn is_banned(&self, command: &str, scope: &str) -> bool;
 }
 
 /// Finds and caches reusable results for one node.
@@ -62,7 +60,7 @@ pub struct Reuse {
     pub(super) mode: ReuseMode,
     instances: Arc<Instances>,
     dispatch: Arc<dyn Dispatch>,
-    bans: Arc<dyn StoppedCommands>,
+    bans: Arc<dyn ReuseBans>,
     decode_permits: Semaphore,
     offers: Mutex<Option<(Instant, Vec<WorkerOffer>)>>,
 }
@@ -83,25 +81,25 @@ impl Reuse {
         mode: ReuseMode,
         instances: Arc<Instances>,
         dispatch: Arc<dyn Dispatch>,
-        bans: Arc<dyn StoppedCommands>,
+        bans: Arc<dyn ReuseBans>,
     ) -> Self {
         let decode_permits = Semaphore::new(CONCURRENT_READ_SETS);
         Self { mode, instances, dispatch, bans, decode_permits, offers: Mutex::default() }
     }
 
     /// A reusable result for the action, or the reason why there is none.
-    pub(super) async fn find(&self, miss: CacheMiss<'_>) -> SearchOutcome<Reusable> {
+    pub(super) async fn find(&self, miss: CacheMiss<'_>) -> SearchOutcome<ReusableResult> {
         let action = miss.submission.key.action;
         let (input_root, reusable) =
             with_deadline(action, self.search(miss)).await.ok_or(NotReused::Unavailable)??;
         let changes = changed_paths(&*miss.stores.cas, input_root, miss.loaded.action.input_root);
         let changes = timeout(STEP_DEADLINE, changes).await.ok().and_then(|diff| diff.ok());
         let changes = changes.filter(|diff| !diff.is_opaque()).unwrap_or_default().changes;
-        Ok(Reusable { changes, ..reusable })
+        Ok(ReusableResult { changes, ..reusable })
     }
 
     /// Caches the result under the new action's key. The submission's scope and network restriction apply, so that only clients that can see the original see the copy.
-    pub(super) async fn store(&self, submission: &Submission, reusable: &Reusable) {
+    pub(super) async fn store(&self, submission: &Submission, reusable: &ReusableResult) {
         let key = &submission.key;
         let restrictions = &key.restrictions;
         let action =
@@ -112,24 +110,24 @@ impl Reuse {
     }
 
     /// Searches the command's history in the caller's scope, then the shared history. Also returns the input root of the original execution.
-    async fn search(&self, miss: CacheMiss<'_>) -> Result<SearchOutcome<(Digest, Reusable)>> {
+    async fn search(&self, miss: CacheMiss<'_>) -> Result<SearchOutcome<(Digest, ReusableResult)>> {
         let key = &miss.submission.key;
         let function = key.action.function();
         let command = CommandKey::of(&key.instance, function, &miss.loaded.encoded_action);
         let stores = &self.instances.get(&key.instance);
         let own_scope = key.restrictions.scope.as_deref();
-        if self.bans.contains(&command.id(), own_scope.unwrap_or_default()).await {
+        if self.bans.is_banned(&command.id(), own_scope.unwrap_or_default()).await {
             return Ok(Err(NotReused::Stopped));
         }
         let mut history_reason = None;
         let mut candidate_reason = None;
         for scope in own_scope.map(Some).into_iter().chain([None]) {
-            let history = History { stores, command, function, scope };
-            let mut executions = history.runs().await?;
+            let history = ReadSetHistory { stores, command, function, scope };
+            let mut executions = history.executions().await?;
             history_reason = history_reason.or(miss_reason(&executions));
             executions.retain(|execution| !execution.fingerprint.is_empty());
             while let Some(first) = executions.first().cloned() {
-                let has_same_read_set = |execution: &mut RecordedRun| {
+                let has_same_read_set = |execution: &mut RecordedExecution| {
                     execution.reads == first.reads && execution.tools == first.tools
                 };
                 let candidates: Vec<_> = executions.extract_if(.., has_same_read_set).collect();
@@ -154,8 +152,8 @@ impl Reuse {
     /// The fingerprint that the paths of `execution` have in the new tree.
     async fn fingerprint(
         &self,
-        history: History<'_>,
-        execution: &RecordedRun,
+        history: ReadSetHistory<'_>,
+        execution: &RecordedExecution,
         miss: CacheMiss<'_>,
     ) -> Result<Option<Vec<u8>>> {
         let _permit = self.decode_permits.acquire().await;
@@ -169,10 +167,10 @@ impl Reuse {
     /// The cached result of `execution`, whose fingerprint holds in the new tree, if the caller may have it.
     async fn result_of(
         &self,
-        execution: &RecordedRun,
+        execution: &RecordedExecution,
         command: CommandKey,
         CacheMiss { submission, stores, removals, .. }: CacheMiss<'_>,
-    ) -> Result<SearchOutcome<Reusable>> {
+    ) -> Result<SearchOutcome<ReusableResult>> {
         let Some(mut result) = stores.action_cache.get(execution.action).await? else {
             return Ok(Err(NotReused::ResultGone));
         };
@@ -184,16 +182,16 @@ impl Reuse {
         }
         let has_matching_provenance =
             provenance.read_facts == execution.fingerprint && provenance.reused.is_none();
-        if !has_matching_provenance || removals.covers(submission.key.action, &result).await? {
+        if !has_matching_provenance || removals.is_removed(submission.key.action, &result).await? {
             return Ok(Err(NotReused::ResultGone));
         }
         let original = Some(execution.action.to_proto());
         provenance.reused = Some(Reused { original, command, scope: scope.to_owned() });
         provenance.attach(Arc::make_mut(&mut result));
-        Ok(Ok(Reusable { original: execution.action, result, changes: Vec::new() }))
+        Ok(Ok(ReusableResult { original: execution.action, result, changes: Vec::new() }))
     }
 
-    /// Whether a worker with these [tools](RecordedRun::tools) could run `submission` now.
+    /// Whether a worker with these [tools](RecordedExecution::tools) could run `submission` now.
     async fn has_worker(&self, tools: &str, submission: &Submission) -> bool {
         if tools.is_empty() {
             return true;
@@ -213,13 +211,13 @@ impl Reuse {
         offers().any(|offer| {
             offer.tools == tools
                 && required.iter().all(|pair| offer.satisfies(*pair))
-                && offer.platform.objection(&submission.requirement).is_none()
+                && offer.platform.refusal_reason(&submission.requirement).is_none()
         })
     }
 }
 
 /// Whether an action gets the input layer when it is executed after this search.
-pub(super) fn layer_use(action: Digest, search: &SearchOutcome<Reusable>) -> LayerUse {
+pub(super) fn layer_use(action: Digest, search: &SearchOutcome<ReusableResult>) -> LayerUse {
     let is_resampled = action.hash()[0].is_multiple_of(RESAMPLE_EVERY);
     match search {
         // The layer itself may be what makes a reused result wrong.
@@ -230,7 +228,7 @@ pub(super) fn layer_use(action: Digest, search: &SearchOutcome<Reusable>) -> Lay
 }
 
 /// The reason to report if none of `executions` (latest first) matches the new tree. `None` if the list is empty.
-fn miss_reason(executions: &[RecordedRun]) -> Option<NotReused> {
+fn miss_reason(executions: &[RecordedExecution]) -> Option<NotReused> {
     let futile_executions =
         executions.iter().take_while(|execution| execution.saw_all_sources).count();
     Some(match executions.first()? {

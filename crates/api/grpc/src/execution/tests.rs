@@ -28,12 +28,12 @@ use bbb_reapi::{
     to_duration,
 };
 use bbb_scheduler::{
-    Demand, FromWorker, Lease, Outcome, Progress, Scheduler, Task, ToWorker, WorkerLink,
+    Demand, FromWorker, Lease, Outcome, Progress, Scheduler, Task, ToWorker, WorkerConnection,
     WorkerOffer, core::Limits,
 };
 use bbb_store::{
-    ActionCache, Blob, Cas, Content, Encoding, Error, Instances, Source, SourceContent, Stores,
-    TreeCache, Trees, Wanted,
+    ActionCache, Blob, Cas, Content, Encoding, Error, Instances, ReadOptions, Source,
+    SourceContent, Stores, TreeCache, Trees,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -61,7 +61,7 @@ impl fmt::Display for MemoryStore {
 
 #[tonic::async_trait]
 impl Cas for MemoryStore {
-    async fn get(&self, digest: Digest, range: Wanted) -> bbb_store::Result<Blob> {
+    async fn get(&self, digest: Digest, range: ReadOptions) -> bbb_store::Result<Blob> {
         let bytes = self.blobs.lock().unwrap().get(&digest).cloned();
         let bytes = bytes.ok_or(Error::Missing(digest))?;
         let range = range.within(digest.size_bytes());
@@ -152,8 +152,8 @@ async fn rig(enabled: bool) -> Rig {
 }
 
 /// A worker that fakes results: it counts, and stores "out" as stdout.
-async fn work(mut link: WorkerLink, instances: Arc<Instances>, ran: Arc<AtomicUsize>) {
-    while let Some(order) = link.order().await {
+async fn work(mut link: WorkerConnection, instances: Arc<Instances>, ran: Arc<AtomicUsize>) {
+    while let Some(order) = link.recv().await {
         let ToWorker::Run(lease, task) = order else { continue };
         link.report(FromWorker::Progress(lease, Progress::Running));
         ran.fetch_add(1, Ordering::SeqCst);
@@ -168,15 +168,15 @@ async fn work(mut link: WorkerLink, instances: Arc<Instances>, ran: Arc<AtomicUs
 }
 
 /// The task that the scheduler grants next.
-async fn granted(link: &mut WorkerLink) -> (Lease, Task) {
-    match link.order().await {
+async fn granted(link: &mut WorkerConnection) -> (Lease, Task) {
+    match link.recv().await {
         Some(ToWorker::Run(lease, task)) => (lease, *task),
         other => panic!("{other:?}"),
     }
 }
 
 impl Rig {
-    async fn attach(&self) -> WorkerLink {
+    async fn attach(&self) -> WorkerConnection {
         let platform = [("OSFamily".to_owned(), "linux".to_owned())].into_iter().collect();
         let offer = WorkerOffer { platform, ..WorkerOffer::of("the-worker", 2) };
         self.scheduler.attach(offer, Vec::new()).await.unwrap()
@@ -434,7 +434,7 @@ async fn cancelling_and_waiting() {
     let waited = operations.wait_operation(WaitOperationRequest { name: name.clone(), timeout });
     assert!(!waited.await.unwrap().into_inner().done);
     operations.cancel_operation(CancelOperationRequest { name: name.clone() }).await.unwrap();
-    assert_eq!(link.order().await, Some(ToWorker::Revoke(lease)));
+    assert_eq!(link.recv().await, Some(ToWorker::Revoke(lease)));
     let waited = operations.wait_operation(WaitOperationRequest { name, timeout: None }).await;
     let status = response(&waited.unwrap().into_inner()).status.unwrap();
     assert_eq!(status.code, Code::Cancelled as i32);

@@ -16,13 +16,12 @@ pub type Request = http::Request<Body>;
 
 /// Reads gRPC requests within a message size limit and a memory budget.
 #[derive(Clone, Debug)]
-// RENAME: RequestReader
-pub struct Wire {
+pub struct RequestReader {
     budget: Budget,
     max_message_bytes: usize,
 }
 
-impl Wire {
+impl RequestReader {
     /// Accepts messages of up to `max_message_bytes`, and reserves their memory from `budget`.
     pub fn new(budget: Budget, max_message_bytes: usize) -> Self {
         Self { budget, max_message_bytes }

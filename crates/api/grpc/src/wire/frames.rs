@@ -72,8 +72,7 @@ impl Frames {
     ///
     /// # Errors
     /// If the prefix is rejected. All later calls return the same error.
-    // RENAME: next_message_len
-    pub fn awaited(&mut self) -> Result<Option<usize>, FrameError> {
+    pub fn next_message_len(&mut self) -> Result<Option<usize>, FrameError> {
         if self.awaited == Ok(None) && self.rope.len() >= PREFIX_BYTES {
             let flag = self.rope.get_u8();
             // A u32 fits into a usize on every machine that this is built for.
@@ -112,9 +111,9 @@ impl Frames {
     /// The next message, if it is complete.
     ///
     /// # Errors
-    /// As [`Frames::awaited`].
+    /// As [`Frames::next_message_len`].
     pub fn next_message(&mut self) -> Result<Option<Rope>, FrameError> {
-        match self.awaited()? {
+        match self.next_message_len()? {
             Some(len) if self.rope.len() >= len => {
                 self.awaited = Ok(None);
                 Ok(Some(self.rope.split_to(len)))
@@ -127,8 +126,7 @@ impl Frames {
     ///
     /// # Errors
     /// If a message is incomplete or was rejected.
-    // RENAME: check_end
-    pub fn ended(&self) -> Result<(), FrameError> {
+    pub fn check_end(&self) -> Result<(), FrameError> {
         if self.awaited?.is_none() && self.rope.is_empty() {
             Ok(())
         } else {
@@ -152,7 +150,7 @@ mod tests {
                 messages.push(message.into_bytes());
             }
         }
-        frames.ended().map(|()| messages)
+        frames.check_end().map(|()| messages)
     }
 
     #[test]
@@ -177,7 +175,7 @@ mod tests {
             frames.push(Bytes::from_static(piece));
             assert_eq!(frames.next_message().unwrap_err(), FrameError::Flag(7));
         }
-        assert_eq!(frames.ended(), Err(FrameError::Flag(7)));
+        assert_eq!(frames.check_end(), Err(FrameError::Flag(7)));
     }
 
     #[test]

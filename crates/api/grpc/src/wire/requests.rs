@@ -71,12 +71,12 @@ impl Requests {
     pub async fn next_message(&mut self) -> Result<Option<Rope>, Status> {
         self.reserved = None;
         loop {
-            if let Some(rest) = self.frames.awaited().map_err(frame_status)? {
+            if let Some(rest) = self.frames.next_message_len().map_err(frame_status)? {
                 let spooled_bytes = self.spool.as_ref().map_or(0, Spool::len_bytes);
                 return self.receive(spooled_bytes + rest as u64).await;
             }
             if self.ended {
-                return self.frames.ended().map(|()| None).map_err(frame_status);
+                return self.frames.check_end().map(|()| None).map_err(frame_status);
             }
             self.read_frame().await?;
         }

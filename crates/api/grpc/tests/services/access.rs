@@ -9,12 +9,12 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{
     Budgets, Services,
-    asset::Asset,
+    asset::AssetService,
     execution::{Execution, ExecutionSettings},
     operations::Operations,
 };
 use bbb_lifecycle::TaskGroup;
-use bbb_logs::{LogBytes, LogError, LogPiece, Logs, Written};
+use bbb_logs::{LogBytes, LogError, LogPiece, LogWriteStatus, Logs};
 use bbb_reapi::{
     LogResource, LogWriteResource, ToProto as _, function_code,
     proto::{
@@ -70,11 +70,11 @@ impl Logs for NoLogs {
         Err(LogError::Unknown)
     }
 
-    async fn append(&self, _: &LogWriteResource, _: LogPiece) -> Result<Written, LogError> {
+    async fn append(&self, _: &LogWriteResource, _: LogPiece) -> Result<LogWriteStatus, LogError> {
         Err(LogError::Unknown)
     }
 
-    async fn written(&self, _: &LogWriteResource) -> Result<Written, LogError> {
+    async fn write_status(&self, _: &LogWriteResource) -> Result<LogWriteStatus, LogError> {
         Err(LogError::Unknown)
     }
 }
@@ -108,7 +108,7 @@ impl Rig {
         let router = Services::with_logs(settings(), &budgets, gate.clone(), Arc::new(NoLogs))
             .with_service(execution.into_server())
             .with_service(Operations::new(gate.clone(), scheduler).into_server())
-            .with_assets(Asset::new(gate, assets, true))
+            .with_assets(AssetService::new(gate, assets, true))
             .into_router(tasks.stop());
         Self { router, memory_stores, _tasks: tasks, _folder: folder }
     }
@@ -245,7 +245,7 @@ async fn every_rpc_obeys_every_right_in_its_instance() {
             let is_denied = code == Code::PermissionDenied;
             assert_eq!(
                 is_denied,
-                !rights.allow(call.needs),
+                !rights.allows_any(call.needs),
                 "{} in {instance}: {code:?}",
                 call.path
             );

@@ -6,12 +6,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_assets::{AssetKind, Assets, FetchPolicy, Origins, system_lookup};
+use bbb_assets::{AssetKind, Assets, FetchPolicy, OriginClient, system_lookup};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{
     Budgets, Services,
-    asset::{Asset, AssetForwarder},
+    asset::{AssetForwarder, AssetService},
 };
 use bbb_lifecycle::TaskGroup;
 use bbb_port::Port;
@@ -59,7 +59,7 @@ pub(crate) fn assets(instances: Arc<Instances>, disk: Arc<Disk>, tasks: &TaskGro
         .unwrap()
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
-    let origins = Origins::with(policy, system_lookup(), Arc::new(tls));
+    let origins = OriginClient::with(policy, system_lookup(), Arc::new(tls));
     Assets::new(instances, disk, origins, None, 1 << 20, tasks)
 }
 
@@ -91,7 +91,7 @@ impl Rig {
         let stores = instances.get(&InstanceName::default());
         let assets = assets(Arc::clone(&instances), disk, &tasks);
         let gate = open_gate(instances);
-        let mut asset = Asset::new(gate.clone(), assets, accepts_pushes);
+        let mut asset = AssetService::new(gate.clone(), assets, accepts_pushes);
         if let Some(forwarder) = forwarder {
             asset = asset.with_forwarder(forwarder);
         }

@@ -23,8 +23,8 @@ use bbb_lifecycle::TaskGroup;
 use bbb_port::Port;
 use bbb_scheduler::{Scheduler, core::Limits};
 use bbb_store::{
-    ActionCache, ActionResult, Blob, Cas, Complete, Content, Encoding, Error, Instances, Result,
-    Source, SourceContent, Stores, TreeCache, Trees, Wanted, zstd,
+    ActionCache, ActionResult, Blob, Cas, Complete, Content, Encoding, Error, Instances,
+    ReadOptions, Result, Source, SourceContent, Stores, TreeCache, Trees, zstd,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -73,7 +73,7 @@ impl MemoryStore {
 
 #[async_trait]
 impl Cas for MemoryStore {
-    async fn get(&self, digest: Digest, range: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, range: ReadOptions) -> Result<Blob> {
         self.check()?;
         self.read_offsets.lock().unwrap().push(range.offset);
         let found = self.blobs.lock().unwrap().get(&digest).cloned();

@@ -49,7 +49,7 @@ impl Application for Ranges {
             let response = Response::builder().header("content-length", end - start);
             std::future::ready(response.body(Body::from_stream(frames)).unwrap()).boxed()
         };
-        Routes { answer: Arc::new(answer), classify: |_, _| None }
+        Routes { handler: Arc::new(answer), classify: |_, _| None }
     }
 }
 

@@ -28,9 +28,7 @@ pub(super) fn private_key(der: &[u8]) -> String {
 /// Describes a CA's public key if its signatures cannot be verified.
 pub(super) fn ca_key(public_key: &[u8]) -> Option<String> {
     let curve = unsupported_curve(public_key)?;
-    Some(format!(
-        "holds an authority on the curve {curve}, which is not supported; {SUPPORTED_KEYS}"
-    ))
+    Some(format!("holds a CA on the curve {curve}, which is not supported; {SUPPORTED_KEYS}"))
 }
 
 /// Describes a certificate of X.509 version 1, which `openssl x509 -req` makes when it is given no extensions.

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use axum::response::Response;
-use bbb_store::Wanted;
+use bbb_store::ReadOptions;
 use futures::TryStreamExt as _;
 use http::Method;
 
@@ -48,7 +48,7 @@ async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
 }
 
 async fn is_manifest(context: &mut RequestContext<'_>, entry: &Entry) -> Result<bool> {
-    let blob = context.stores.cas.get(entry.digest, Wanted::part(TYPE_OFFSET, Some(1)));
+    let blob = context.stores.cas.get(entry.digest, ReadOptions::part(TYPE_OFFSET, Some(1)));
     let byte = async { blob.await?.into_stream().try_next().await };
     let byte = context.outage.run(Operation::Download, byte).await?;
     Ok(byte.is_some_and(|byte| *byte == [MANIFEST]))

@@ -20,8 +20,8 @@ use axum::{
 use bbb_access::Rights;
 use bbb_digest::{Digest, Function};
 use bbb_tool_wire::{
-    BlobName,
-    files::{Found, Saved, Wanted},
+    WireDigest,
+    files::{RestoreRequest, RestoreResponse, SavedTree},
 };
 use futures::future::try_join_all;
 use http::Method;
@@ -63,7 +63,7 @@ type Paths = BTreeSet<String>;
 #[derive(Deserialize, Serialize)]
 struct SaveMetadata {
     #[serde(flatten)]
-    saved: Saved<Paths>,
+    saved: SavedTree<Paths>,
     /// The paths of the key's other saves, oldest first.
     #[serde(default)]
     earlier_paths: Vec<Paths>,
@@ -71,7 +71,7 @@ struct SaveMetadata {
 
 /// The response to a restore, and the build time of its latest save.
 struct Hit {
-    found: Found<Paths>,
+    found: RestoreResponse<Paths>,
     build_time: Duration,
 }
 
@@ -90,7 +90,7 @@ async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
 
 async fn save(context: &mut RequestContext<'_>) -> Result<Response> {
     context.require(Rights::UPLOAD)?;
-    let saved: Saved<Paths> = context.json().await?;
+    let saved: SavedTree<Paths> = context.json().await?;
     let root = digest(&saved.root)?;
     let attributes = saved.attributes.as_ref().map(digest).transpose()?;
     let name = format!("key/{}", saved.key);
@@ -142,7 +142,7 @@ async fn remaining_paths(
 
 /// Returns `null` for a miss, so that the command can tell one from a node without this route.
 async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
-    let Wanted { key, fallbacks, paths } = context.json().await?;
+    let RestoreRequest { key, fallbacks, paths } = context.json().await?;
     if fallbacks.len() > MAX_PREFIXES || !fallbacks.iter().all(|it| it.ends_with(SEPARATORS)) {
         return Err(Error::Invalid(format!(
             "give at most {MAX_PREFIXES} fallbacks, each of which ends in one of {SEPARATORS:?}"
@@ -179,7 +179,10 @@ async fn find(context: &mut RequestContext<'_>, name: &str, paths: &Paths) -> Re
     let earlier =
         if paths.is_empty() { find_earlier(context, &metadata).await? } else { Vec::new() };
     let earlier: Option<Vec<_>> = earlier.into_iter().collect();
-    Ok(earlier.map(|earlier| Hit { found: Found { latest: metadata.saved, earlier }, build_time }))
+    Ok(earlier.map(|earlier| Hit {
+        found: RestoreResponse { latest: metadata.saved, earlier },
+        build_time,
+    }))
 }
 
 /// The metadata and build time of the save under `name`, unless an administrator has removed it.
@@ -196,7 +199,8 @@ async fn find_one(
     let Some(metadata) = SaveMetadata::of(&entry) else { return Ok(None) };
     let key = record_name(TOOL.name, &format!("key/{}", metadata.saved.key)).key();
     let removals = context.removals()?;
-    let is_removed = context.outage.run(Operation::Lookup, removals.covers(key, &result)).await?;
+    let is_removed =
+        context.outage.run(Operation::Lookup, removals.is_removed(key, &result)).await?;
     Ok((!is_removed).then_some((metadata, entry.build_time)))
 }
 
@@ -204,7 +208,7 @@ async fn find_one(
 async fn find_earlier(
     context: &mut RequestContext<'_>,
     latest: &SaveMetadata,
-) -> Result<Vec<Option<Saved<Paths>>>> {
+) -> Result<Vec<Option<SavedTree<Paths>>>> {
     let name = format!("key/{}", latest.saved.key);
     let paths = latest.earlier_paths.iter().take(MAX_SAVES);
     let lookups: Vec<_> = paths.map(|paths| context.find(&name_for_paths(paths, &name))).collect();
@@ -224,7 +228,7 @@ impl SaveMetadata {
     }
 }
 
-fn digest(name: &BlobName) -> Result<Digest> {
+fn digest(name: &WireDigest) -> Result<Digest> {
     name.digest().map_err(|error| Error::Invalid(error.to_string()))
 }
 

@@ -9,7 +9,7 @@ use axum::{
 };
 use bbb_access::Rights;
 use bbb_tool_wire::{
-    BlobName,
+    WireDigest,
     go::{MAX_BATCH, Output},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -53,7 +53,7 @@ async fn look_up(context: &mut RequestContext<'_>) -> Result<Response> {
         let Entry { digest, metadata, build_time, made_at_ns, .. } = entry?;
         context.counts.read_bytes += digest.size_bytes();
         let made_in_us = build_time.as_micros() as u64;
-        Some(Output { action, blob: BlobName::of(digest), id: metadata, made_in_us, made_at_ns })
+        Some(Output { action, blob: WireDigest::of(digest), id: metadata, made_in_us, made_at_ns })
     };
     Ok(Json(actions.into_iter().zip(entries).map(output).collect::<Vec<_>>()).into_response())
 }

@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use bbb_access::{AccessRules, Authenticator, Policy};
 use bbb_digest::{Digest, Function};
 use bbb_store::{
-    ActionResult, Blob, Cas, Content, Encoding, Error, Instances, Result, Source, TreeCache, Trees,
-    Wanted,
+    ActionResult, Blob, Cas, Content, Encoding, Error, Instances, ReadOptions, Result, Source,
+    TreeCache, Trees,
 };
 
 use super::*;
@@ -21,7 +21,7 @@ struct Constant;
 
 #[async_trait]
 impl Cas for Constant {
-    async fn get(&self, _: Digest, _: Wanted) -> Result<Blob> {
+    async fn get(&self, _: Digest, _: ReadOptions) -> Result<Blob> {
         let content = Content::Bytes(CONTENT.into());
         Ok(Blob { size_bytes: CONTENT.len() as u64, encoding: Encoding::Identity, content })
     }
@@ -107,10 +107,10 @@ fn header_or_session_makes_a_member() {
     let token = gate.authenticator().sign_in("a=b", 100).unwrap();
     let cookie = format!("other=é; bbb_session={token}");
     let reader = |name, value: &str, now| visitor(&gate, &headers(name, value), now).reader();
-    assert_eq!(reader("x-key", "a=b", 0), Reader::Member);
-    assert_eq!(reader("x-key", "a=c", 0), Reader::Guest);
-    assert_eq!(reader("cookie", &cookie, 99), Reader::SignedIn);
-    assert_eq!(reader("cookie", &cookie, 100), Reader::Guest);
+    assert_eq!(reader("x-key", "a=b", 0), AccessLevel::Unrestricted);
+    assert_eq!(reader("x-key", "a=c", 0), AccessLevel::SharedBuildOnly);
+    assert_eq!(reader("cookie", &cookie, 99), AccessLevel::SignedIn);
+    assert_eq!(reader("cookie", &cookie, 100), AccessLevel::SharedBuildOnly);
 }
 
 #[test]
@@ -128,7 +128,7 @@ async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
     let writer = visitor(&gate, &headers("x-key", "a=b"), 0);
     let guest =
         Visitor::from_share_link(&gate, &writer.share("one", 9).unwrap(), "one", 0).unwrap();
-    assert_eq!(guest.reader(), Reader::Guest);
+    assert_eq!(guest.reader(), AccessLevel::SharedBuildOnly);
     for visitor in [writer, guest] {
         let cas = visitor.stores(&instance).unwrap().cas;
         let put = cas.put(Digest::empty(Function::Sha256), Vec::new().into()).await;
@@ -139,7 +139,7 @@ async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
 #[test]
 fn unprotected_loopback_refuses_foreign_names() {
     let public_url = Some("https://builds.example".to_owned());
-    let access = Access { loopback: true, public_url, ..Access::default() };
+    let access = BrowserAccess { loopback: true, public_url, ..BrowserAccess::default() };
     let allows = |host: &str| access.allows_host(&host.parse().unwrap());
     assert!(["localhost:1", "127.0.0.1:1", "[::1]:1", "Builds.Example"].into_iter().all(allows));
     assert!(!["a.example", "localhost.example", "127.0.0.1.example"].into_iter().any(allows));
@@ -148,7 +148,7 @@ fn unprotected_loopback_refuses_foreign_names() {
 #[test]
 fn forms_must_come_from_the_same_origin() {
     let host = Authority::from_static("node:1234");
-    let allows = |origin| Access::default().allows_origin(&headers("origin", origin), &host);
+    let allows = |origin| BrowserAccess::default().allows_origin(&headers("origin", origin), &host);
     assert!(allows("http://node:1234"));
     assert!(!["null", "http://node:80", "http://other:1234"].into_iter().any(allows));
 }

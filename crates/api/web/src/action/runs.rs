@@ -25,7 +25,10 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let viewed = ViewedAction::read(&request).await?;
     let address = &viewed.address;
     let before = request.parsed("before")?.map(Timestamp);
-    let rows = request.index().runs(&digest_text(&address.digest), before, MAX_ACTION_ROWS).await?;
+    let rows = request
+        .index()
+        .action_requests(&digest_text(&address.digest), before, MAX_ACTION_ROWS)
+        .await?;
     let mut runs = RowPage::of_actions(rows, MAX_ACTION_ROWS);
     runs.rows.retain(|row| row.0.instance == address.instance);
     let differing_outputs = match viewed.conflict(&request).await? {

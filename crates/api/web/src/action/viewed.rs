@@ -155,7 +155,7 @@ async fn select_row(
             && build.is_none_or(|build| row.invocation == build)
     };
     let before = at.map(|at| Timestamp(at.saturating_add(1)));
-    let mut rows = index.runs(&digest, before, MAX_ACTION_ROWS).await?;
+    let mut rows = index.action_requests(&digest, before, MAX_ACTION_ROWS).await?;
     // The build's request may be older than the latest `MAX_ACTION_ROWS`.
     if let Some(build) =
         build.filter(|_| rows.len() == MAX_ACTION_ROWS && !rows.iter().any(is_wanted))

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use axum::response::IntoResponse as _;
 use bbb_action_diff::{Explanation, Printable, action_digest};
-use bbb_misses::Wording;
-use bbb_row_index::Index;
+use bbb_misses::ComparedWith;
+use bbb_row_index::RowIndex;
 use bbb_rows::{ActionRow, MissReason, Outcome, Reuse};
 use serde::Serialize;
 
@@ -74,7 +74,7 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     let misses = misses(rows);
     let explainer = &request.site.explainer;
     let analysis = explainer.of_build(&invocation, MAX_ANALYSIS_WAIT).await.unwrap_or_default();
-    let findings = analysis.findings(Wording::Build).into_iter().filter(|_| is_whole_build);
+    let findings = analysis.findings(ComparedWith::Build).into_iter().filter(|_| is_whole_build);
     let mut report = MissReport {
         findings: findings.map(|finding| finding.to_string()).collect(),
         invocation,
@@ -110,7 +110,7 @@ struct MatchedRows {
     is_whole_build: bool,
 }
 
-async fn find(index: &Index, typed: &str) -> Result<MatchedRows> {
+async fn find(index: &RowIndex, typed: &str) -> Result<MatchedRows> {
     let text = match SearchQuery::parse(typed) {
         SearchQuery::Digest(digest, _) => digest.hex().to_string(),
         SearchQuery::Page(url) => match url.path().split('/').collect::<Vec<_>>()[..] {
@@ -129,7 +129,7 @@ async fn find(index: &Index, typed: &str) -> Result<MatchedRows> {
         return Ok(MatchedRows { rows, is_whole_build: true });
     }
     if is_hex(&text) {
-        rows = index.runs(&lower, None, MAX_ROWS).await?;
+        rows = index.action_requests(&lower, None, MAX_ROWS).await?;
     }
     for label in [&full_label(&text), &full_label(&format!("//{text}")), &text] {
         if rows.is_empty() {
@@ -143,7 +143,7 @@ async fn find(index: &Index, typed: &str) -> Result<MatchedRows> {
 }
 
 /// The build whose id begins with `text`, or else the target with that name.
-async fn find_by_partial_name(index: &Index, text: &str) -> Result<MatchedRows> {
+async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<MatchedRows> {
     let mut ids = Vec::new();
     if text.len() >= MIN_PREFIX_BYTES {
         let filter = build_list::filter(&urls::build_list().with("id", text))?;

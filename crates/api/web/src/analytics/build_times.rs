@@ -6,7 +6,7 @@ use bbb_html::format::{count, micros, percent, plural};
 use bbb_html::{Column, Figures, Filters, Nav, Table, Tone, Url, section_with};
 use bbb_trends::slowdown::{ChangeShape, TimeChange};
 use bbb_trends::times::{self, Report, Times};
-use bbb_trends::{Day, Dimension, Selection};
+use bbb_trends::{BuildSelection, Day, Dimension};
 use maud::{Markup, html};
 
 use super::cells::{self, hours};
@@ -45,7 +45,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let wanted = |GroupingChoice { key, by: dimension, .. }| {
         Some((dimension, request.url.get(key)?.to_owned()))
     };
-    let selection = Selection(DIMENSIONS.into_iter().filter_map(wanted).collect());
+    let selection = BuildSelection(DIMENSIONS.into_iter().filter_map(wanted).collect());
     let filtered = !selection.0.is_empty();
     let report = request
         .index()

@@ -1,11 +1,11 @@
 //! `/capacity`: queue times for each worker pool, and how many slots the pool needs to meet a target wait. `bbb_trends::capacity` computes that number by replaying the recorded actions in a simulation.
 
-use bbb_html::chart::{Cell, Chart, Grid, Mark, Shade, Unit};
+use bbb_html::chart::{Cell, Chart, HeatMap, Mark, Shade, Unit};
 use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Column, Filters, Nav, Table, Tone, Url, empty, meter, section_with};
 use bbb_row_index::rollup::HOUR_US;
 use bbb_trends::Period;
-use bbb_trends::capacity::{self, Load, Pool, Report, Wait};
+use bbb_trends::capacity::{self, AcceptableWait, Load, Pool, Report};
 use maud::{Markup, html};
 
 use super::cells::{self, pool_name};
@@ -20,7 +20,7 @@ const BAD_WAIT_FACTOR: u64 = 5;
 
 pub(super) async fn page(request: PageRequest) -> PageResult {
     let period = parameters::period(&request)?;
-    let wait: Wait = request.parsed("wait")?.unwrap_or_default();
+    let wait: AcceptableWait = request.parsed("wait")?.unwrap_or_default();
     let pool = request.url.get("pool").map(str::to_owned);
     let report =
         request.index().read(move |db| capacity::report(db, period, wait, pool.as_deref())).await?;
@@ -57,11 +57,11 @@ fn headlines(report: &Report) -> Vec<Headline> {
 }
 
 /// Whether actions waited too long, or the pool had slots but fewer than the replay needed.
-fn lacks_slots(load: &Load, Wait(wait_us): Wait) -> bool {
+fn lacks_slots(load: &Load, AcceptableWait(wait_us): AcceptableWait) -> bool {
     load.queue_p95_us > wait_us || (1..load.slots_needed).contains(&load.slots)
 }
 
-fn headline(Pool { name, load }: &Pool, wait: Wait) -> Headline {
+fn headline(Pool { name, load }: &Pool, wait: AcceptableWait) -> Headline {
     let pool = if name.is_empty() {
         Sentence::new("The default pool")
     } else {
@@ -112,7 +112,7 @@ fn builds_at(hour_of_day: u64, period: Period) -> Url {
     ))
 }
 
-pub(super) fn pools(pools: &[Pool], wait: Wait, url: &Url) -> Markup {
+pub(super) fn pools(pools: &[Pool], wait: AcceptableWait, url: &Url) -> Markup {
     let mut columns = vec![Column::main("Pool")];
     columns.extend(
         ["Actions", "Median wait", "95th percentile", "Slots in use"]
@@ -167,7 +167,7 @@ fn charts(report: &Report, aside: &str) -> Markup {
 }
 
 fn grid(report: &Report) -> Markup {
-    let Wait(wait_us) = report.wait_us;
+    let AcceptableWait(wait_us) = report.wait_us;
     let limits = [
         (Shade::Faint, wait_us / BAD_WAIT_FACTOR),
         (Shade::Good, wait_us),
@@ -177,7 +177,7 @@ fn grid(report: &Report) -> Markup {
     let mut legend: Vec<_> =
         limits.iter().zip(&names).map(|(&(shade, _), name)| (shade, name.as_str())).collect();
     legend.push((Shade::Bad, "Longer"));
-    let mut grid = Grid::new("Day", hour_labels(), &legend);
+    let mut grid = HeatMap::new("Day", hour_labels(), &legend);
     for day in report.hours.chunk_by(|a, b| a.day == b.day).rev() {
         let mut cells = vec![Cell::from((Shade::Empty, String::new())); 24];
         for capacity::Hour { day, hour, load } in day {
@@ -222,7 +222,7 @@ mod tests {
                 slots_needed: 12,
                 replayed,
             };
-            headline(&Pool { name: "gpu".into(), load }, Wait::default()).text.to_string()
+            headline(&Pool { name: "gpu".into(), load }, AcceptableWait::default()).text.to_string()
         };
         let needs = "The pool gpu needs 12 slots to start 95% of its actions within 10 s";
         assert_eq!(

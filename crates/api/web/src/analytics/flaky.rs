@@ -8,8 +8,8 @@ use bbb_html::{
     Column, Nav, Page, Table, Tone, Url, ansi, empty, meter, section, section_with, status,
 };
 use bbb_rows::Timestamp;
-use bbb_store::Wanted;
-use bbb_trends::flaky::{self, FlakyBuild, FlakyTest, FlakyTestDetail, Report, Run};
+use bbb_store::ReadOptions;
+use bbb_trends::flaky::{self, FlakyBuild, FlakyTest, FlakyTestDetail, LoggedTestRun, Report};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use maud::{Markup, html};
@@ -175,7 +175,7 @@ fn builds_table(builds: &[FlakyBuild]) -> Table {
     table
 }
 
-fn log_section(title: &str, run: &Run, text: Option<&str>) -> Markup {
+fn log_section(title: &str, run: &LoggedTestRun, text: Option<&str>) -> Markup {
     let body = html! {
         ul.meta {
             li { (format::time(run.ts / 1000)) }
@@ -195,14 +195,14 @@ fn log_section(title: &str, run: &Run, text: Option<&str>) -> Markup {
     section(title, body)
 }
 
-fn log_digest(run: &Run) -> Option<(&str, Digest)> {
+fn log_digest(run: &LoggedTestRun) -> Option<(&str, Digest)> {
     let log = run.log.as_ref()?;
     Some((&log.instance, bbb_action_diff::parse_digest(&log.digest_function, &log.digest)?))
 }
 
-async fn read_log_tail(request: &PageRequest, run: &Run) -> Result<Option<String>> {
+async fn read_log_tail(request: &PageRequest, run: &LoggedTestRun) -> Result<Option<String>> {
     let Some((instance, digest)) = log_digest(run) else { return Ok(None) };
-    let end = Wanted::part(digest.size_bytes().saturating_sub(MAX_LOG_BYTES), None);
+    let end = ReadOptions::part(digest.size_bytes().saturating_sub(MAX_LOG_BYTES), None);
     let blob = match request.stores(instance)?.cas.get(digest, end).await {
         Err(bbb_store::Error::Missing(_)) => return Ok(None),
         found => found?,

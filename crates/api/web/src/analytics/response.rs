@@ -25,7 +25,7 @@ pub(super) fn send<R: Serialize>(
     body: impl FnOnce() -> Markup,
 ) -> PageResult {
     request.respond(&ReportView { headlines, report }, |_| {
-        page.findings(headline::draw(request, headlines)).body(body())
+        page.headlines(headline::draw(request, headlines)).body(body())
     })
 }
 

@@ -4,8 +4,8 @@
 use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Figures, Nav, Tone, Url, command, section, section_with};
 use bbb_trends::Day;
-use bbb_trends::capacity::Wait;
-use bbb_trends::summary::{self, Figure, Movement, Report, Week, Weeks};
+use bbb_trends::capacity::AcceptableWait;
+use bbb_trends::summary::{self, MetricChange, Report, Week, WeeklyMetric, Weeks};
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -18,13 +18,13 @@ use crate::headline::{Headline, Sentence};
 use crate::request::{PageRequest, PageResult};
 
 /// The figures in the order of the page, with their names.
-const FIGURES: [(Figure, &str); 6] = [
-    (Figure::Builds, "Builds"),
-    (Figure::Failed, "Failed builds"),
-    (Figure::Median, "Median build"),
-    (Figure::P95, "95th percentile"),
-    (Figure::HitRate, "Cache hit rate"),
-    (Figure::Spending, "Slot time"),
+const FIGURES: [(WeeklyMetric, &str); 6] = [
+    (WeeklyMetric::Builds, "Builds"),
+    (WeeklyMetric::Failed, "Failed builds"),
+    (WeeklyMetric::Median, "Median build"),
+    (WeeklyMetric::P95, "95th percentile"),
+    (WeeklyMetric::HitRate, "Cache hit rate"),
+    (WeeklyMetric::Spending, "Slot time"),
 ];
 /// The most figures that the first headline names.
 const MAX_NAMED: usize = 2;
@@ -76,15 +76,15 @@ fn headlines(report: &Report) -> Vec<Headline> {
     if week.times.builds == 0 {
         return Vec::new();
     }
-    let clause = |&Movement { figure, rose }: &Movement| {
+    let clause = |&MetricChange { figure, rose }: &MetricChange| {
         let subject = match figure {
-            Figure::Failed => "the share of failed builds",
-            Figure::Median => "the median build time",
-            Figure::P95 => "the 95th percentile of build times",
-            Figure::HitRate => "the cache hit rate",
-            Figure::Spending if report.prices.is_some() => "the cost",
-            Figure::Spending => "slot time",
-            Figure::Builds => "the number of builds",
+            WeeklyMetric::Failed => "the share of failed builds",
+            WeeklyMetric::Median => "the median build time",
+            WeeklyMetric::P95 => "the 95th percentile of build times",
+            WeeklyMetric::HitRate => "the cache hit rate",
+            WeeklyMetric::Spending if report.prices.is_some() => "the cost",
+            WeeklyMetric::Spending => "slot time",
+            WeeklyMetric::Builds => "the number of builds",
         };
         let [before, now] = [previous, week].map(|week| value(figure, week, report));
         format!("{subject} {} from {before} to {now}", if rose { "rose" } else { "fell" })
@@ -115,11 +115,11 @@ fn headlines(report: &Report) -> Vec<Headline> {
     std::iter::once(first).chain(slowdowns).collect()
 }
 
-fn tone(Movement { figure, rose }: Movement) -> Tone {
+fn tone(MetricChange { figure, rose }: MetricChange) -> Tone {
     match figure {
-        Figure::Builds | Figure::Spending => Tone::Info,
+        WeeklyMetric::Builds | WeeklyMetric::Spending => Tone::Info,
         // A higher hit rate is good, and so are fewer failures and shorter times.
-        _ if rose == (figure == Figure::HitRate) => Tone::Good,
+        _ if rose == (figure == WeeklyMetric::HitRate) => Tone::Good,
         _ => Tone::Bad,
     }
 }
@@ -130,11 +130,11 @@ fn body(request: &PageRequest, SummaryView { text, report }: &SummaryView) -> Ma
     let mut figures = Figures::new();
     for Comparison { figure, name, now, before, movement } in comparison(report) {
         let url = match figure {
-            Figure::Builds => links::builds_of(period),
-            Figure::Failed => links::builds_of(period).with("status", "failed"),
-            Figure::Median | Figure::P95 => this_week("/trends"),
-            Figure::HitRate => this_week("/cache"),
-            Figure::Spending => this_week("/cost"),
+            WeeklyMetric::Builds => links::builds_of(period),
+            WeeklyMetric::Failed => links::builds_of(period).with("status", "failed"),
+            WeeklyMetric::Median | WeeklyMetric::P95 => this_week("/trends"),
+            WeeklyMetric::HitRate => this_week("/cache"),
+            WeeklyMetric::Spending => this_week("/cost"),
         };
         let note = match movement {
             Some(movement) => html! {
@@ -152,7 +152,7 @@ fn body(request: &PageRequest, SummaryView { text, report }: &SummaryView) -> Ma
         @if !report.advice.savings.is_empty() {
             (section("Largest savings", cost::savings_table(&report.advice.savings, report.prices.as_ref(), &this_week("/"))))
         }
-        @if !report.advice.pools.is_empty() { (capacity::pools(&report.advice.pools, Wait::default(), &this_week("/capacity"))) }
+        @if !report.advice.pools.is_empty() { (capacity::pools(&report.advice.pools, AcceptableWait::default(), &this_week("/capacity"))) }
         (section_with("As a message", html! { a href=(request.url.json()) { "JSON for a bot" } }, command(text)))
     }
 }
@@ -163,18 +163,18 @@ fn is_active(week: &Week) -> bool {
 
 /// One figure in both weeks.
 struct Comparison {
-    figure: Figure,
+    figure: WeeklyMetric,
     name: &'static str,
     now: String,
     /// A remark on the week before; empty if that week has no data.
     before: String,
-    movement: Option<Movement>,
+    movement: Option<MetricChange>,
 }
 
 fn comparison(report: &Report) -> [Comparison; 6] {
     let Weeks { week, previous, moved, .. } = &report.weeks;
     FIGURES.map(|(figure, name)| {
-        let name = if figure == Figure::Spending && report.prices.is_some() {
+        let name = if figure == WeeklyMetric::Spending && report.prices.is_some() {
             "Cost of usage"
         } else {
             name
@@ -194,18 +194,18 @@ fn comparison(report: &Report) -> [Comparison; 6] {
     })
 }
 
-fn value(figure: Figure, week: &Week, report: &Report) -> String {
+fn value(figure: WeeklyMetric, week: &Week, report: &Report) -> String {
     let time = |us| if week.times.builds == 0 { NONE.to_owned() } else { micros(us) };
     match figure {
-        Figure::Builds => count(week.times.builds),
-        Figure::Failed => percent(week.times.failed, week.times.builds),
-        Figure::Median => time(week.times.p50_us),
-        Figure::P95 => time(week.times.p95_us),
-        Figure::HitRate => percent(week.hits, week.hits + week.misses),
-        Figure::Spending if report.prices.is_some() => {
+        WeeklyMetric::Builds => count(week.times.builds),
+        WeeklyMetric::Failed => percent(week.times.failed, week.times.builds),
+        WeeklyMetric::Median => time(week.times.p50_us),
+        WeeklyMetric::P95 => time(week.times.p95_us),
+        WeeklyMetric::HitRate => percent(week.hits, week.hits + week.misses),
+        WeeklyMetric::Spending if report.prices.is_some() => {
             amount(&week.spending, report.prices.as_ref())
         }
-        Figure::Spending => hours(week.spending.used.slot_us),
+        WeeklyMetric::Spending => hours(week.spending.used.slot_us),
     }
 }
 

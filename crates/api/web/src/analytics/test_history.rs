@@ -1,7 +1,7 @@
 //! Four tabs of `/tests`: results by day, the slowest tests, those near their timeout, and those that never failed.
 //! All draw the report of `bbb_trends::test_history`.
 
-use bbb_html::chart::{Cell, Grid, Shade};
+use bbb_html::chart::{Cell, HeatMap, Shade};
 use bbb_html::format::{count, percent, plural};
 use bbb_html::{Column, Figures, Nav, Table, Tone, Url, empty, meter, section_with};
 use bbb_trends::test_history::{self, MIN_RUNS, Report, Results, TestTimes};
@@ -138,7 +138,8 @@ fn grid(report: &Report) -> Markup {
             secondary_number_link(&builds, count(cached)),
             format!("{} of results", percent(cached, (passed + failed + cached).max(1))),
         );
-    let mut grid = Grid::new("Test", report.days.iter().map(|day| day.short()).collect(), &LEGEND);
+    let mut grid =
+        HeatMap::new("Test", report.days.iter().map(|day| day.short()).collect(), &LEGEND);
     for row in &report.grid {
         let urls = report
             .days

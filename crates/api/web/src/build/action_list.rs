@@ -121,7 +121,7 @@ fn show(
         headlines,
     };
     frame::respond(request, build, Tab::Actions, &view, |page| {
-        page.findings(headline::draw(request, &view.headlines))
+        page.headlines(headline::draw(request, &view.headlines))
             .body(html! { @if !all.is_empty() { (filters(request, &all)) } })
             .body(
                 table(request, build, &view.actions.items, Some(order))

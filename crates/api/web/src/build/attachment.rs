@@ -8,7 +8,7 @@ use bbb_build_events::{CaseStatus, File, TestAttempt, TestReport};
 use bbb_digest::Digest;
 use bbb_html::Url;
 use bbb_html::ansi::Screen;
-use bbb_store::Wanted;
+use bbb_store::ReadOptions;
 use bbb_timeline::Action;
 use futures::TryStreamExt;
 
@@ -60,7 +60,7 @@ pub(super) async fn read_end(
         return Ok(text.as_bytes()[text.len().saturating_sub(limit_bytes as usize)..].to_vec());
     }
     let (instance, digest) = file.blob().ok_or(UnreadableFile::OnClient)?;
-    let wanted = Wanted::part(digest.size_bytes().saturating_sub(limit_bytes), None);
+    let wanted = ReadOptions::part(digest.size_bytes().saturating_sub(limit_bytes), None);
     let mut chunks = visitor.stores(&instance)?.cas.get(digest, wanted).await?.into_stream();
     let mut bytes = Vec::with_capacity(digest.size_bytes().min(limit_bytes) as usize);
     while let Some(chunk) = chunks.try_next().await? {

@@ -2,7 +2,7 @@
 //! after the cache lost a file.
 
 use bbb_html::{Tone, Url, banner};
-use bbb_rows::{BuildStatus, RunId};
+use bbb_rows::{BuildStatus, InvocationAttemptId};
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -41,7 +41,8 @@ pub(super) fn draw(attempts: &[InvocationAttempt]) -> Markup {
     };
     let title = format!("Attempt {} of {}", position + 1, attempts.len());
     let is_retried = |attempt: &InvocationAttempt| attempt.status == BuildStatus::Retried;
-    let shares_id = attempts.iter().any(|attempt| RunId::parse(&attempt.id).start_ms.is_some());
+    let shares_id =
+        attempts.iter().any(|attempt| InvocationAttemptId::parse(&attempt.id).start_ms.is_some());
     let detail = html! {
         @if attempts.iter().any(is_retried) { "The cache had lost a file, so Bazel repeated the build. " }
         @if shares_id { "Several runs were given the same invocation id. " }

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bbb_html::{Column, Figures, Table, format, meter, section, section_with};
-use bbb_misses::{Group, Wording};
+use bbb_misses::{ComparedWith, MissGroup};
 use bbb_rows::{ActionRow, MissReason, Outcome, Reuse, TransferRow};
 use bbb_timeline::{Action, ActionSet};
 use maud::{Markup, html};
@@ -30,7 +30,7 @@ struct CacheView<'a> {
     #[serde(rename = "conclusions")]
     headlines: Vec<Headline>,
     /// The cache misses, grouped by root cause.
-    causes: Paged<&'a Group>,
+    causes: Paged<&'a MissGroup>,
     action_cache: HitRate,
     /// The blobs that the client asked about before uploading.
     cas: HitRate,
@@ -111,7 +111,7 @@ fn show(
     let groups =
         analysis.iter().filter(|_| !request.is_restricted()).flat_map(|misses| misses.groups());
     let causes: Vec<_> = groups.filter(|group| !group.causes.is_empty()).collect();
-    let evidence = |group: Option<&Group>| Some(why_ran::actions_url(build, group?));
+    let evidence = |group: Option<&MissGroup>| Some(why_ran::actions_url(build, group?));
     let of_kind = |op: &'static str| transfers.iter().filter(move |row| row.op == op);
     let blobs = |op| of_kind(op).map(|row| row.requests).sum();
     let bytes = |op| of_kind(op).map(|row| row.bytes).sum();
@@ -120,7 +120,12 @@ fn show(
     misses.sort_by_cached_key(|action| action.start_us);
     let totals = &build.summary.actions;
     let view = CacheView {
-        headlines: why_ran::cause_headlines(request, analysis.as_deref(), Wording::Build, evidence),
+        headlines: why_ran::cause_headlines(
+            request,
+            analysis.as_deref(),
+            ComparedWith::Build,
+            evidence,
+        ),
         causes: PageWindow::named(request, "causes", PAGE_ROWS)?.paginate(causes),
         action_cache: HitRate { hits: totals.hits, misses: totals.misses() },
         cas: HitRate { hits: blobs("present"), misses: blobs("missing") },
@@ -137,7 +142,7 @@ fn show(
     };
     frame::respond(request, build, Tab::Cache, &view, |page| {
         page.live(build.live || why_ran::is_pending(&view.headlines))
-            .findings(headline::draw(request, &view.headlines))
+            .headlines(headline::draw(request, &view.headlines))
             .body(draw(request, build, actions, &view))
     })
 }

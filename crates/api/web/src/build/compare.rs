@@ -2,7 +2,7 @@
 //! slowdowns. `differences` computes the lists.
 
 use bbb_html::{Column, Nav, Page, Table, Tone, format, section, section_with};
-use bbb_misses::{Group, Wording};
+use bbb_misses::{ComparedWith, MissGroup};
 use bbb_timeline::Action;
 use maud::{Markup, Render, html};
 use serde::Serialize;
@@ -51,7 +51,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         let actions = differences::actions(&before_actions, &after_actions);
         let results = differences::results(&before, &after);
         // The page that compares a group's first action with its counterpart in the first build.
-        let diff_url = |group: Option<&Group>| {
+        let diff_url = |group: Option<&MissGroup>| {
             let (ts, digest) = &group?.first;
             let earlier = &changes.as_ref()?.get(*ts, digest)?.previous;
             Some(why_ran::first_diff_url(&after, &after_actions, group?)?.with("against", earlier))
@@ -61,7 +61,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         headlines.extend(why_ran::cause_headlines(
             &request,
             changes.as_deref(),
-            Wording::Comparison,
+            ComparedWith::Comparison,
             diff_url,
         ));
         let view = ComparisonView {
@@ -136,7 +136,7 @@ fn draw(request: &PageRequest, view: &ComparisonView<'_>) -> Page {
     Page::new(Nav::Builds, "Compare builds")
         .crumb("Builds", &urls::build_list())
         .action(html! { a.button href=(urls::compare(after.id(), before.id())) { "Swap" } })
-        .findings(headline::draw(request, &view.headlines))
+        .headlines(headline::draw(request, &view.headlines))
         .body(html! { div.columns { (card("Before", before)) (card("After", after)) } })
         .body(html! { div.comparison {
             (figures(before, after))

@@ -1,7 +1,7 @@
 //! Loads one build for its pages, by joining its build events with the rows that the cluster recorded for it. Either
 //! source may be absent.
 //!
-//! Clients choose invocation ids, so several invocation attempts can share one id. [`RunId`] tells them apart by start time. Bazel's own retries also count as attempts.
+//! Clients choose invocation ids, so several invocation attempts can share one id. [`InvocationAttemptId`] tells them apart by start time. Bazel's own retries also count as attempts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use bbb_html::Url;
 use bbb_misses::Misses;
 use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_row_index::Attempts;
-use bbb_rows::{BuildStatus, RunId, Timestamp};
+use bbb_rows::{BuildStatus, InvocationAttemptId, Timestamp};
 use bbb_timeline::{ActionConverter, ActionSet, BuildSummary};
 use serde::Serialize;
 
@@ -121,7 +121,7 @@ impl Invocation {
             }
         };
         // An id that selects one attempt stays as it is, so that links lead to the same attempt.
-        if RunId::parse(id).start_ms.is_some() {
+        if InvocationAttemptId::parse(id).start_ms.is_some() {
             id.trim().clone_into(&mut build.summary.id);
         }
         build.attempts = attempts::list(&attempts.builds, &build.indexed_id, build.summary.status);
@@ -279,11 +279,11 @@ fn find_own_attempt(
     id: &str,
     events: Option<&Build>,
 ) -> Option<bbb_row_index::Build> {
-    let wanted = RunId::parse(id.trim());
+    let wanted = InvocationAttemptId::parse(id.trim());
     let started = events.filter(|events| !events.command.is_empty() && events.start_ms > 0);
     let start_ms = started.map(|events| events.start_ms).or(wanted.start_ms);
     let is_own = |build: &&bbb_row_index::Build| {
-        let run = RunId::parse(&build.row.invocation);
+        let run = InvocationAttemptId::parse(&build.row.invocation);
         let is_same_attempt = match start_ms.filter(|_| !build.row.command.is_empty()) {
             Some(start_ms) => start_ms.try_into() == Ok(build.row.started.0 / 1000),
             None => run.start_ms == wanted.start_ms,

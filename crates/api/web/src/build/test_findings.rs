@@ -7,7 +7,9 @@ use std::time::Duration;
 use bbb_build_events::{Test, TestStatus};
 use bbb_html::{Tone, Url, format};
 use bbb_rows::Timestamp;
-use bbb_trends::failed_test::{self, FLAKY_DAYS, FailedTest, Finding, RecentFlakes, Verdict};
+use bbb_trends::failed_test::{
+    self, FLAKY_DAYS, FailedTest, RecentFlakes, TestFinding, TestVerdict,
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::invocation::Invocation;
@@ -91,7 +93,7 @@ async fn read(
     test: &FailedTest,
     before: Timestamp,
     limit: usize,
-) -> Result<(Vec<Finding>, bool)> {
+) -> Result<(Vec<TestFinding>, bool)> {
     let mut rows = site.index.test_history(&test.label, Some(before), limit).await?;
     let has_older = rows.len() == limit;
     if let Some(cut) = rows.last().filter(|_| has_older).map(|row| row.ts) {
@@ -102,77 +104,86 @@ async fn read(
     Ok((site.index.read(move |db| failed_test::findings(db, &test, &rows)).await?, has_older))
 }
 
-fn headline(finding: &Finding, test: &FailedTest) -> Headline {
+fn headline(finding: &TestFinding, test: &FailedTest) -> Headline {
     let history = urls::target(&test.label);
-    let result = |verdict: &Verdict| urls::test(&verdict.build.id, &test.label, &verdict.config);
+    let result =
+        |verdict: &TestVerdict| urls::test(&verdict.build.id, &test.label, &verdict.config);
     let (kind, tone, url) = match finding {
-        Finding::PassedOnSameInputs(id) => ("passed_on_same_inputs", Tone::Warn, urls::build(id)),
-        Finding::Flaky(_) => ("flaky", Tone::Warn, Url::new("/tests/flaky").with("q", &test.label)),
-        Finding::Persistent(_) => ("fails_repeatedly", Tone::Bad, history),
-        Finding::Failing { latest, .. } => ("fails_on_default_branch", Tone::Warn, result(latest)),
-        Finding::FailingInSomeConfigs(it) => {
+        TestFinding::PassedOnSameInputs(id) => {
+            ("passed_on_same_inputs", Tone::Warn, urls::build(id))
+        }
+        TestFinding::Flaky(_) => {
+            ("flaky", Tone::Warn, Url::new("/tests/flaky").with("q", &test.label))
+        }
+        TestFinding::Persistent(_) => ("fails_repeatedly", Tone::Bad, history),
+        TestFinding::Failing { latest, .. } => {
+            ("fails_on_default_branch", Tone::Warn, result(latest))
+        }
+        TestFinding::FailingInSomeConfigs(it) => {
             ("fails_in_some_configurations", Tone::Warn, result(it))
         }
-        Finding::Fixed { failed, .. } => ("fixed_on_default_branch", Tone::Info, result(failed)),
-        Finding::Passed(pass) => ("passed_on_default_branch", Tone::Info, result(pass)),
-        Finding::PassedHere(pass) => {
+        TestFinding::Fixed { failed, .. } => {
+            ("fixed_on_default_branch", Tone::Info, result(failed))
+        }
+        TestFinding::Passed(pass) => ("passed_on_default_branch", Tone::Info, result(pass)),
+        TestFinding::PassedHere(pass) => {
             ("passed_on_this_branch", Tone::Info, urls::compare(&pass.build.id, &test.build.id))
         }
-        Finding::NoBaseline => ("no_baseline", Tone::Neutral, history),
+        TestFinding::NoBaseline => ("no_baseline", Tone::Neutral, history),
     };
     Headline { kind, tone, text: sentence(finding, test), url: Some(url) }
 }
 
-fn sentence(finding: &Finding, test: &FailedTest) -> Sentence {
-    let on = |words: &str, it: &Verdict| Sentence::new(words).name(&it.build.branch);
-    let end = |start: Sentence, verdict: &Verdict| start.words(circumstances(verdict, test));
+fn sentence(finding: &TestFinding, test: &FailedTest) -> Sentence {
+    let on = |words: &str, it: &TestVerdict| Sentence::new(words).name(&it.build.branch);
+    let end = |start: Sentence, verdict: &TestVerdict| start.words(circumstances(verdict, test));
     match finding {
-        Finding::PassedOnSameInputs(_) => {
+        TestFinding::PassedOnSameInputs(_) => {
             Sentence::new("Flaky: another build passed this test on the same inputs.")
         }
-        Finding::Flaky(RecentFlakes { times, only_on_branch }) => {
+        TestFinding::Flaky(RecentFlakes { times, only_on_branch }) => {
             let times = if *times == 1 { "once".into() } else { format::plural(*times, "time") };
             let scope = if *only_on_branch { ", only on this branch" } else { "" };
             Sentence::new(format!(
                 "Flaky: {times} in the {FLAKY_DAYS} days before this build{scope}."
             ))
         }
-        Finding::Persistent(times) => Sentence::new(format!(
+        TestFinding::Persistent(times) => Sentence::new(format!(
             "Failed {times} times in a row, so this may be more than a flake."
         )),
-        Finding::Failing { latest, builds, since: Some(commit) } => {
+        TestFinding::Failing { latest, builds, since: Some(commit) } => {
             let start = on("Also fails on ", latest).words(" since ").name(format::short(commit));
             let count =
                 if *builds > 1 { format!(" in {builds} builds, last") } else { String::new() };
             end(start.words(format!(". It failed there{count}")), latest)
         }
-        Finding::Failing { latest, builds: 1, .. } => {
+        TestFinding::Failing { latest, builds: 1, .. } => {
             end(on("Also failed in the latest build of ", latest).words(","), latest)
         }
-        Finding::Failing { latest, builds, .. } => {
+        TestFinding::Failing { latest, builds, .. } => {
             let start = on(&format!("Also failed in the latest {builds} builds of "), latest);
             end(start.words(", last"), latest)
         }
-        Finding::FailingInSomeConfigs(failure) => on("On ", failure).words(
+        TestFinding::FailingInSomeConfigs(failure) => on("On ", failure).words(
             " it fails in some configurations and passes in others. This build has yet another.",
         ),
-        Finding::Fixed { passed, .. } => {
+        TestFinding::Fixed { passed, .. } => {
             let start = on("Was broken on ", passed).words(", and passes there since ");
             end(start.name(format::short(&passed.build.commit)).words(","), passed)
                 .words(" Check that you have that commit.")
         }
-        Finding::Passed(pass) => end(at_commit(on("Passed on ", pass), pass), pass),
-        Finding::PassedHere(pass) if pass.build.branch.is_empty() => {
+        TestFinding::Passed(pass) => end(at_commit(on("Passed on ", pass), pass), pass),
+        TestFinding::PassedHere(pass) if pass.build.branch.is_empty() => {
             end(Sentence::new("Passed for ").name(&pass.build.user), pass)
         }
-        Finding::PassedHere(pass) => end(Sentence::new("Passed on this branch"), pass),
-        Finding::NoBaseline => Sentence::new(
+        TestFinding::PassedHere(pass) => end(Sentence::new("Passed on this branch"), pass),
+        TestFinding::NoBaseline => Sentence::new(
             "Whether it also fails without your change is not known: no earlier result of CI on the default branch was found.",
         ),
     }
 }
 
-fn at_commit(start: Sentence, verdict: &Verdict) -> Sentence {
+fn at_commit(start: Sentence, verdict: &TestVerdict) -> Sentence {
     match &*verdict.build.commit {
         "" => start,
         commit => start.words(" at ").name(format::short(commit)).words(","),
@@ -180,7 +191,7 @@ fn at_commit(start: Sentence, verdict: &Verdict) -> Sentence {
 }
 
 /// ` 2 hours before this build (cached).`
-fn circumstances(verdict: &Verdict, test: &FailedTest) -> String {
+fn circumstances(verdict: &TestVerdict, test: &FailedTest) -> String {
     let time = match test.build.started.micros_since(verdict.build.started) / 60_000_000 {
         0 => "less than a minute".to_owned(),
         minutes @ 1..120 => format::plural(minutes, "minute"),
@@ -214,7 +225,7 @@ mod tests {
             failed_attempts: 1,
             build: build(200),
         };
-        let verdict = |minute, config: &str| Verdict {
+        let verdict = |minute, config: &str| TestVerdict {
             build: build(minute),
             config: config.into(),
             passed: true,
@@ -222,11 +233,11 @@ mod tests {
         };
         let text = |finding| sentence(&finding, &test).to_string();
         assert_eq!(
-            text(Finding::Passed(verdict(0, "b"))),
+            text(TestFinding::Passed(verdict(0, "b"))),
             "Passed on main at 01234567, 3 hours before this build (with other build options)."
         );
         assert_eq!(
-            text(Finding::Failing {
+            text(TestFinding::Failing {
                 latest: verdict(199, "a"),
                 builds: 2,
                 since: Some("abc".into())

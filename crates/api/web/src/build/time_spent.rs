@@ -2,7 +2,7 @@
 
 use bbb_html::{Tone, Url, format};
 use bbb_rows::{Outcome, QueueCause};
-use bbb_timeline::{Delay, Step, TimeCause, TimeSpent, Timeline};
+use bbb_timeline::{Delay, TimeCause, TimeSpent, Timeline, TimelineStep};
 use tokio::time::timeout;
 
 use super::invocation::Invocation;
@@ -80,7 +80,7 @@ fn lacks_rows(build: &Invocation, max_rows: u64) -> bool {
 fn evidence_url(request: &PageRequest, build: &Invocation, cause: &TimeCause) -> Url {
     let sorted = |order| build.url("actions").with("sort", order);
     match cause {
-        TimeCause::Step(Step { action: Some(action), .. }, _)
+        TimeCause::Step(TimelineStep { action: Some(action), .. }, _)
             if action.outcome != Outcome::Miss =>
         {
             if request.is_restricted() {
@@ -101,7 +101,7 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
     let share = format::micros_of(spent.part_us, duration_us);
     let went_to = |what: &str| Sentence::new(format!("{share} went to {what}"));
     let during = |what: &str| Sentence::new(format!("For {share}, {what}"));
-    let with_longest = |start: Sentence, step: &Step| {
+    let with_longest = |start: Sentence, step: &TimelineStep| {
         let took = format!(", took {}.", format::micros(step.duration_us));
         name_step(start.words("; the longest, "), step).words(took)
     };
@@ -165,7 +165,7 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
     }
 }
 
-fn explain_step(step: &Step, delay: Option<(Delay, u64)>) -> String {
+fn explain_step(step: &TimelineStep, delay: Option<(Delay, u64)>) -> String {
     let Some((delay, delay_us)) = delay else {
         return match step.action.as_ref().map(|action| action.outcome) {
             Some(Outcome::Uploaded) => ", which ran on the client",
@@ -214,7 +214,7 @@ fn because(cause: QueueCause) -> &'static str {
     }
 }
 
-fn name_step(sentence: Sentence, step: &Step) -> Sentence {
+fn name_step(sentence: Sentence, step: &TimelineStep) -> Sentence {
     match &step.action {
         Some(action) => labels::name_action(sentence, action),
         None => sentence.name(format::clip(&step.name, labels::MAX_NAME_CHARS)),
@@ -230,7 +230,7 @@ mod tests {
 
     const MINUTE_US: u64 = 60_000_000;
 
-    fn step(output: &str, source: &str) -> Step {
+    fn step(output: &str, source: &str) -> TimelineStep {
         let row = ActionRow {
             target: "//app:link".into(),
             output: output.into(),
@@ -240,7 +240,7 @@ mod tests {
             ..ActionRow::default()
         };
         let action = ActionConverter::new(1).convert(row);
-        Step { name: "Linking".into(), start_us: 0, duration_us: MINUTE_US, action }
+        TimelineStep { name: "Linking".into(), start_us: 0, duration_us: MINUTE_US, action }
     }
 
     fn sentence(cause: TimeCause, minutes: u64, has_profile: bool) -> String {

@@ -8,7 +8,7 @@ use bbb_html::{
     Asset, Column, Table, Url, asset, empty, format, linked_stacked_bar, meter, section,
     section_with,
 };
-use bbb_timeline::{RunTotals, Step, Timeline, WorkerTotals};
+use bbb_timeline::{ExecutionTotals, Timeline, TimelineStep, WorkerTotals};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
 use maud::{Markup, html};
 use serde::Serialize;
@@ -31,11 +31,11 @@ const PAGE_ROWS: usize = 15;
 
 #[derive(Serialize)]
 struct TimingView<'a> {
-    critical_path: Paged<&'a Step>,
+    critical_path: Paged<&'a TimelineStep>,
     critical_path_estimated: bool,
-    phases: Paged<&'a Step>,
+    phases: Paged<&'a TimelineStep>,
     workers: Paged<&'a WorkerTotals>,
-    mnemonics: Paged<&'a RunTotals>,
+    mnemonics: Paged<&'a ExecutionTotals>,
     notes: &'a [String],
     #[serde(rename = "conclusions")]
     headlines: Vec<Headline>,
@@ -62,7 +62,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     };
     frame::respond(&request, &build, Tab::Timing, &view, |page| {
         let page = if timeline.bar_count > 0 { page.asset(SCRIPT) } else { page };
-        page.findings(headline::draw(&request, &view.headlines)).body(html! { section {
+        page.headlines(headline::draw(&request, &view.headlines)).body(html! { section {
             @if timeline.bar_count > 0 {
                 (chart(&build, &timeline))
             } @else if build.summary.action_count() > 0 {
@@ -192,7 +192,7 @@ fn share(part_us: u64, whole_us: u64) -> Markup {
 }
 
 /// The number and the run time of the actions at `url`.
-fn totals_cells(build: &Invocation, totals: &RunTotals, url: &Url) -> [Markup; 2] {
+fn totals_cells(build: &Invocation, totals: &ExecutionTotals, url: &Url) -> [Markup; 2] {
     let time = quiet_link(&url.with("sort", "run"), format::micros(totals.exec_us));
     [
         quiet_link(url, format::count(totals.actions)),
@@ -200,7 +200,7 @@ fn totals_cells(build: &Invocation, totals: &RunTotals, url: &Url) -> [Markup; 2
     ]
 }
 
-fn path_table(request: &PageRequest, build: &Invocation, steps: &[&Step]) -> Table {
+fn path_table(request: &PageRequest, build: &Invocation, steps: &[&TimelineStep]) -> Table {
     let [start, queue, run] =
         ["Start", "Queue", "Run"].map(|name| Column::number(name).wide_only());
     let result = Column::text("Result").wide_only();
@@ -225,7 +225,7 @@ fn path_table(request: &PageRequest, build: &Invocation, steps: &[&Step]) -> Tab
     table
 }
 
-fn phase_table(build: &Invocation, phases: &[&Step]) -> Table {
+fn phase_table(build: &Invocation, phases: &[&TimelineStep]) -> Table {
     let mut table = Table::new("Phases", [Column::main("Phase"), Column::number("Duration")]);
     for phase in phases {
         table.row(&[
@@ -236,7 +236,7 @@ fn phase_table(build: &Invocation, phases: &[&Step]) -> Table {
     table
 }
 
-fn mnemonic_table(build: &Invocation, mnemonics: &[&RunTotals]) -> Table {
+fn mnemonic_table(build: &Invocation, mnemonics: &[&ExecutionTotals]) -> Table {
     let columns = [Column::main("Kind"), Column::number("Actions"), Column::number("Run time")];
     let mut table = Table::new("Kinds of action", columns);
     for totals in mnemonics {

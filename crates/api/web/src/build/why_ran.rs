@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bbb_action_diff::parse_digest;
 use bbb_html::{Column, Table, Tone, Url, format};
-use bbb_misses::{Finding, Group, Misses, Piece, Wording};
+use bbb_misses::{ComparedWith, MissGroup, MissSentence, Misses, SentencePiece};
 use bbb_timeline::ActionSet;
 use maud::html;
 
@@ -78,15 +78,15 @@ pub(super) fn is_pending(headlines: &[Headline]) -> bool {
 /// The headlines for the overview.
 pub(super) async fn headlines(request: &PageRequest, build: &Invocation) -> Vec<Headline> {
     let misses = build.misses(&request.site, max_wait(request, build)).await;
-    cause_headlines(request, misses.as_deref(), Wording::Build, |_| Some(build.url("cache")))
+    cause_headlines(request, misses.as_deref(), ComparedWith::Build, |_| Some(build.url("cache")))
 }
 
 /// One sentence for each of the largest groups. Causes reveal other builds, which a restricted visitor must not see.
 pub(super) fn cause_headlines(
     request: &PageRequest,
     misses: Option<&Misses>,
-    wording: Wording,
-    evidence: impl Fn(Option<&Group>) -> Option<Url>,
+    wording: ComparedWith,
+    evidence: impl Fn(Option<&MissGroup>) -> Option<Url>,
 ) -> Vec<Headline> {
     if request.is_restricted() {
         return Vec::new();
@@ -95,7 +95,7 @@ pub(super) fn cause_headlines(
         let text = Sentence::new("Why actions ran is not known yet.");
         return vec![Headline { kind: PENDING, tone: Tone::Waiting, text, url: evidence(None) }];
     };
-    let cause_headlines = |finding: Finding<'_>| Headline {
+    let cause_headlines = |finding: MissSentence<'_>| Headline {
         kind: match finding.group {
             Some(group) if group.causes.is_empty() => "why_reason",
             Some(_) => "why_cause",
@@ -104,15 +104,15 @@ pub(super) fn cause_headlines(
         tone: Tone::Info,
         url: evidence(finding.group),
         text: finding.pieces.into_iter().fold(Sentence::default(), |text, piece| match piece {
-            Piece::Words(words) => text.words(words),
-            Piece::Name(name) => text.name(name),
+            SentencePiece::Words(words) => text.words(words),
+            SentencePiece::Name(name) => text.name(name),
         }),
     };
     misses.findings(wording).into_iter().map(cause_headlines).collect()
 }
 
 /// The list of the actions of a group.
-pub(super) fn actions_url(build: &Invocation, group: &Group) -> Url {
+pub(super) fn actions_url(build: &Invocation, group: &MissGroup) -> Url {
     match group.causes.first() {
         Some(cause) => build.url("actions").with("cause", cause),
         None => build.url("actions").with("reason", reason_key(group.reason)),
@@ -123,7 +123,7 @@ pub(super) fn actions_url(build: &Invocation, group: &Group) -> Url {
 pub(super) fn first_diff_url(
     build: &Invocation,
     actions: &ActionSet,
-    group: &Group,
+    group: &MissGroup,
 ) -> Option<Url> {
     let (ts, digest) = &group.first;
     let action =
@@ -132,7 +132,7 @@ pub(super) fn first_diff_url(
     Some(urls::why(&action.instance, &digest).with("build", build.id()))
 }
 
-pub(super) fn cause_table(build: &Invocation, actions: &ActionSet, groups: &[&Group]) -> Table {
+pub(super) fn cause_table(build: &Invocation, actions: &ActionSet, groups: &[&MissGroup]) -> Table {
     let columns =
         [Column::main("Change"), Column::number("Actions"), Column::number("Run time").wide_only()];
     let mut table = Table::new("Root causes", columns);

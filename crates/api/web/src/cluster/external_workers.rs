@@ -41,13 +41,13 @@ pub(super) struct WorkerView {
 }
 
 impl From<&WorkerState> for ExternalWorker {
-    fn from(WorkerState { offer, busy, draining, trouble, .. }: &WorkerState) -> Self {
+    fn from(WorkerState { offer, busy, draining, quarantine_reason, .. }: &WorkerState) -> Self {
         Self {
             name: offer.name.clone(),
             slots: offer.slots,
             busy_slots: *busy,
             draining: *draining,
-            trouble: trouble.clone(),
+            trouble: quarantine_reason.clone(),
             pools: offer.platform.pools().map(str::to_owned).collect(),
             platform: offer
                 .platform

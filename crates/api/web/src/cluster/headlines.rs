@@ -124,11 +124,15 @@ fn is_or_are(count: u64) -> &'static str {
 mod tests {
     use super::super::state::ActionQueueSummary;
     use super::*;
-    use crate::site::Node;
+    use crate::site::NodeSummary;
 
     fn state() -> ClusterState {
-        let node =
-            |name: &str| Node { name: name.into(), slots: 4, busy_slots: 2, ..Node::default() };
+        let node = |name: &str| NodeSummary {
+            name: name.into(),
+            slots: 4,
+            busy_slots: 2,
+            ..NodeSummary::default()
+        };
         let nodes = ["a", "b", "c"].map(node).into();
         ClusterState { nodes, running: 6, scheduler_answers: true, ..ClusterState::default() }
     }

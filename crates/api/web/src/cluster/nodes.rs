@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::headline::{self, Headline};
 use crate::listings::quiet_link;
 use crate::request::{PageRequest, PageResult};
-use crate::site::{Finding, Node};
+use crate::site::{Finding, NodeSummary};
 use crate::{live, urls};
 
 #[derive(Serialize)]
@@ -30,7 +30,7 @@ struct NodeListView {
 
 #[derive(Serialize)]
 struct NodeView {
-    node: Node,
+    node: NodeSummary,
     #[serde(skip)]
     findings: Vec<Finding>,
     actions: Vec<LiveAction>,
@@ -43,8 +43,8 @@ pub(super) async fn list(request: PageRequest) -> PageResult {
         let notices = notices::of_nodes(&state.nodes, &state.findings);
         state
             .page("/nodes")
-            .findings(headline::draw(&request, headlines))
-            .findings(html! { @for notice in notices { (notice) } })
+            .headlines(headline::draw(&request, headlines))
+            .headlines(html! { @for notice in notices { (notice) } })
             .body(table(&state.nodes, &state.findings))
             .body(html! {
                 @if !state.external_workers.is_empty() {
@@ -75,7 +75,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     request.respond(&NodeView { node, findings, actions: actions.await }, draw)
 }
 
-pub(super) fn table(nodes: &[Node], findings: &[Finding]) -> Table {
+pub(super) fn table(nodes: &[NodeSummary], findings: &[Finding]) -> Table {
     let columns = [
         Column::main("Node"),
         Column::text("Address").wide_only(),
@@ -111,7 +111,7 @@ pub(super) fn table(nodes: &[Node], findings: &[Finding]) -> Table {
 }
 
 /// The size of a node's disk cache, linked to the page that says whether it is enough.
-fn cache_size(node: &Node) -> Markup {
+fn cache_size(node: &NodeSummary) -> Markup {
     quiet_link(&Url::new("/cache/evictions"), format::bytes(node.cache_bytes))
 }
 

@@ -4,7 +4,7 @@ use bbb_html::{Tone, format};
 use bbb_platform::EXTERNAL;
 
 use super::state::{ActionQueueSummary, ClusterState};
-use crate::site::{Finding, Node, Notice};
+use crate::site::{Finding, NodeSummary, Notice};
 
 /// Object stores fail now and then. Fewer faults in a minute are not worth a notice.
 const MIN_BUCKET_FAULTS: u64 = 5;
@@ -40,7 +40,7 @@ impl From<&Finding> for Notice {
 }
 
 /// The `findings`, and the faults of the bucket on `nodes`.
-pub(super) fn of_nodes(nodes: &[Node], findings: &[Finding]) -> Vec<Notice> {
+pub(super) fn of_nodes(nodes: &[NodeSummary], findings: &[Finding]) -> Vec<Notice> {
     let findings = findings.iter().map(Notice::from);
     let faults = format::count(nodes.iter().map(|node| node.bucket_faults).sum());
     let bucket = affected_names(nodes, |node| node.bucket_faults >= MIN_BUCKET_FAULTS).map(|names| Notice {
@@ -110,7 +110,7 @@ fn of_action_queue(queue: &ActionQueueSummary) -> Option<Notice> {
     })
 }
 
-fn affected_names(nodes: &[Node], is_affected: fn(&Node) -> bool) -> Option<String> {
+fn affected_names(nodes: &[NodeSummary], is_affected: fn(&NodeSummary) -> bool) -> Option<String> {
     let mut names = nodes.iter().filter(|node| is_affected(node)).map(|node| node.name.as_str());
     let named = names.by_ref().take(MAX_NAMED).collect::<Vec<_>>().join(", ");
     match names.count() {
@@ -128,13 +128,15 @@ pub(super) fn first_finding(name: &String, findings: &[Finding]) -> Option<(Tone
 }
 
 /// The status of a node in a few words: its first finding, or else whether it is healthy.
-pub(super) fn health(node: &Node, findings: &[Finding]) -> (Tone, String) {
+pub(super) fn health(node: &NodeSummary, findings: &[Finding]) -> (Tone, String) {
     if let Some(finding) = first_finding(&node.name, findings) {
         return finding;
     }
     let (tone, label) = match node {
-        Node { bucket_faults: MIN_BUCKET_FAULTS.., .. } => (Tone::Warn, "Bucket requests fail"),
-        Node { leaving: true, .. } => (Tone::Neutral, "Stopping"),
+        NodeSummary { bucket_faults: MIN_BUCKET_FAULTS.., .. } => {
+            (Tone::Warn, "Bucket requests fail")
+        }
+        NodeSummary { leaving: true, .. } => (Tone::Neutral, "Stopping"),
         _ => (Tone::Good, "Healthy"),
     };
     (tone, label.to_owned())
@@ -155,7 +157,7 @@ mod tests {
             nodes: vec!["n".to_owned()],
         };
         let state = ClusterState {
-            nodes: vec![Node { name: "n".to_owned(), ..Node::default() }],
+            nodes: vec![NodeSummary { name: "n".to_owned(), ..NodeSummary::default() }],
             findings: vec![finding("disk_full"), finding("no_worker")],
             pools: vec![ActionQueueSummary { queued: 1, ..ActionQueueSummary::default() }],
             scheduler_answers: true,
@@ -169,7 +171,11 @@ mod tests {
     fn short_waits_and_single_faults_need_no_attention() {
         let kinds = |bucket_faults, slots, oldest_wait_ms| {
             let state = ClusterState {
-                nodes: vec![Node { name: "n".to_owned(), bucket_faults, ..Node::default() }],
+                nodes: vec![NodeSummary {
+                    name: "n".to_owned(),
+                    bucket_faults,
+                    ..NodeSummary::default()
+                }],
                 pools: vec![ActionQueueSummary {
                     queued: 1,
                     slots,

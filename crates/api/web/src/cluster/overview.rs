@@ -85,7 +85,7 @@ pub(super) async fn page(request: PageRequest, refused_actions: Arc<RefusalMemo>
     };
     request.respond(&overview, |view| {
         draw(view)
-            .findings(headline::draw(&request, &view.headlines))
+            .headlines(headline::draw(&request, &view.headlines))
             .action(tokens::link(&request))
     })
 }
@@ -111,7 +111,7 @@ fn draw(view: &OverviewView) -> Page {
     let is_new = view.history.as_ref().is_some_and(|history| history.latest.is_empty());
     let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)], &state.findings);
     let workers = &state.external_workers[..state.external_workers.len().min(MAX_ROWS)];
-    state.page("/").findings(html! { @for notice in &view.attention { (notice) } }).body(html! {
+    state.page("/").headlines(html! { @for notice in &view.attention { (notice) } }).body(html! {
         @if is_new {
             (section("Run your first build", first_build(view)))
         } @else {

@@ -61,8 +61,8 @@ fn draw(
         .url
         .get("pool")
         .map_or("Actions".into(), |pool| format!("Actions of the pool {pool}"));
-    let page = state.page("/queue").findings(headline::draw(request, headlines));
-    page.findings(html! { @for notice in notices::of_queue(state) { (notice) } }).body(html! {
+    let page = state.page("/queue").headlines(headline::draw(request, headlines));
+    page.headlines(html! { @for notice in notices::of_queue(state) { (notice) } }).body(html! {
         @if state.running + state.queued > 0 {
             (section("Pools", action_queues_table(&state.pools)))
             (section_with(&title, stage_switch(stage), html! {

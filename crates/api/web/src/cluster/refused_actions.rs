@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use bbb_html::{Tone, format};
-use bbb_row_index::{Build, BuildFilter, Index};
+use bbb_row_index::{Build, BuildFilter, RowIndex};
 use bbb_rows::Timestamp;
 use bbb_sync::lock;
 
@@ -33,7 +33,7 @@ struct MemoKey {
 
 impl RefusalMemo {
     /// A notice for the newest build with a refused action.
-    pub(super) async fn notice(&self, index: &Index) -> Option<Notice> {
+    pub(super) async fn notice(&self, index: &RowIndex) -> Option<Notice> {
         let since = Some(Timestamp(Timestamp::now().0 - WINDOW_US));
         let filter = BuildFilter { since, ..BuildFilter::default() };
         let builds = index.builds(&filter, None, MAX_LISTED_BUILDS).await.ok()?.builds;

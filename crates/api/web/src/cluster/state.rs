@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bbb_html::{Nav, Page, Tabs, Url, format};
-use bbb_scheduler::{PoolState, is_external};
+use bbb_scheduler::{QueueState, is_external};
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::external_workers::ExternalWorker;
-use crate::site::{Finding, Node, Site};
+use crate::site::{Finding, NodeSummary, Site};
 
 /// Bounds each read, so that the cluster's pages load while the scheduler or the bucket hangs.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
@@ -21,7 +21,7 @@ const MAX_POOLS: usize = 100;
 /// The nodes and the queue at one moment.
 #[derive(Default, Serialize)]
 pub(super) struct ClusterState {
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Vec<NodeSummary>,
     pub(super) external_workers: Vec<ExternalWorker>,
     /// The front page's JSON lists these under `attention`.
     #[serde(skip)]
@@ -70,8 +70,8 @@ impl ClusterState {
         let workers_out = snapshot
             .workers
             .iter()
-            .filter_map(|it| Some((it.offer.name.clone(), it.trouble.clone()?)));
-        let mut pools: Vec<_> = snapshot.pools.iter().map(ActionQueueSummary::from).collect();
+            .filter_map(|it| Some((it.offer.name.clone(), it.quarantine_reason.clone()?)));
+        let mut pools: Vec<_> = snapshot.queues.iter().map(ActionQueueSummary::from).collect();
         pools.sort_by_key(|pool| (pool.slots > 0, Reverse(pool.queued)));
         pools.truncate(MAX_POOLS);
         let external = snapshot.workers.iter().filter(|worker| is_external(&worker.offer.name));
@@ -118,8 +118,8 @@ impl ActionQueueSummary {
     }
 }
 
-impl From<&PoolState> for ActionQueueSummary {
-    fn from(pool: &PoolState) -> Self {
+impl From<&QueueState> for ActionQueueSummary {
+    fn from(pool: &QueueState) -> Self {
         let properties = pool.requirement.redacted();
         let mut asks_for: Vec<_> =
             properties.map(|(name, value)| format!("{name}={value}")).collect();

@@ -3,7 +3,7 @@
 //! The cluster executes some cached actions again (rechecks). If the outputs differ, the recheck's row may blame the result's writer or a worker. This file turns such rows into banners, with the `distrust` command that withdraws the suspect's results.
 
 use bbb_html::{Tone, format};
-use bbb_row_index::Index;
+use bbb_row_index::RowIndex;
 use bbb_rows::{RecheckRow, Timestamp, Verdict};
 
 use crate::listings::first_non_empty;
@@ -14,7 +14,7 @@ const MAX_ROWS: usize = 1000;
 const MAX_NOTICES: usize = 3;
 
 /// One notice for each suspect of the last day, the latest first.
-pub(super) async fn notices(index: &Index) -> Vec<Notice> {
+pub(super) async fn notices(index: &RowIndex) -> Vec<Notice> {
     let since = Timestamp(Timestamp::now().0 - WINDOW_US);
     let rows = index.rechecks(MAX_ROWS).await.unwrap_or_default();
     let mut notices: Vec<Notice> = Vec::new();

@@ -34,7 +34,7 @@ impl Shade {
     }
 }
 
-/// One cell of a [`Grid`].
+/// One cell of a [`HeatMap`].
 #[derive(Clone, Debug)]
 pub struct Cell {
     /// The colour and shape with which the cell is filled.
@@ -53,15 +53,14 @@ impl From<(Shade, String)> for Cell {
 
 /// Named rows of shaded cells. Each cell has its numbers as a tooltip, which screen readers announce.
 #[derive(Debug)]
-// RENAME: HeatMap
-pub struct Grid<'a> {
+pub struct HeatMap<'a> {
     heading: &'a str,
     labels: Vec<String>,
     legend: &'a [(Shade, &'a str)],
     rows: Vec<Markup>,
 }
 
-impl<'a> Grid<'a> {
+impl<'a> HeatMap<'a> {
     /// A grid with a column for each label. `heading` says what the rows are.
     pub fn new(heading: &'a str, labels: Vec<String>, legend: &'a [(Shade, &'a str)]) -> Self {
         Self { heading, labels, legend, rows: Vec::new() }
@@ -85,7 +84,7 @@ impl<'a> Grid<'a> {
     }
 }
 
-impl Render for Grid<'_> {
+impl Render for HeatMap<'_> {
     fn render(&self) -> Markup {
         let every = self.labels.len().div_ceil(MAX_HEADINGS).max(1);
         html! {
@@ -115,7 +114,7 @@ mod tests {
     fn only_a_cell_with_numbers_is_a_link() {
         let cell =
             |text: &str| Cell { shade: Shade::Good, text: text.into(), url: Some(Url::new("/i")) };
-        let mut grid = Grid::new("Test", vec!["Mon".into(), "Tue".into()], &[]);
+        let mut grid = HeatMap::new("Test", vec!["Mon".into(), "Tue".into()], &[]);
         grid.row("a", [cell("1 passed"), cell("")]);
         let html = grid.render().0;
         assert_eq!(html.matches("<a ").count(), 1);

@@ -53,7 +53,7 @@ pub(super) fn add(scrape: &mut Scrape, node: &NodeState) {
         );
     }
     if let Some(tiers) = &node.tiers {
-        write_back(scrape, tiers.waiting());
+        write_back(scrape, tiers.pending_counts());
     }
 }
 

@@ -5,7 +5,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use bbb_metrics::Scrape;
-use bbb_scheduler::{Platform, PoolState, Snapshot, WorkerOffer};
+use bbb_scheduler::{Platform, QueueState, Snapshot, WorkerOffer};
 use bbb_tracker::pools;
 
 use crate::scheduler_handle::{LocalWork, pool_loads};
@@ -47,7 +47,7 @@ fn scheduler(scrape: &mut Scrape, snapshot: &Snapshot) {
     scrape.counter("buildbuildbuild_granted_total", help, snapshot.granted as f64);
     let help = "Total queue time of the leased tasks. Scheduling node only.";
     scrape.counter("buildbuildbuild_waited_seconds_total", help, snapshot.waited.as_secs_f64());
-    let longest = snapshot.pools.iter().map(|pool| pool.oldest_wait).max().unwrap_or_default();
+    let longest = snapshot.queues.iter().map(|pool| pool.oldest_wait).max().unwrap_or_default();
     let help = "Queue time of the oldest queued operation. Scheduling node only.";
     scrape.gauge("buildbuildbuild_oldest_wait_seconds", help, longest.as_secs_f64());
     scrape.counters(
@@ -69,8 +69,8 @@ fn queues(scrape: &mut Scrape, snapshot: &Snapshot) {
     // Samples with equal labels are summed, so the zero only makes sure that the default pool has a series.
     scrape.gauges("bbb_queue_actions", help, ["pool"], queued.chain([([""], 0.0)]));
 
-    let pools = longest(&snapshot.pools);
-    let mut add = |name, help, value: fn(&PoolState) -> f64| {
+    let pools = longest(&snapshot.queues);
+    let mut add = |name, help, value: fn(&QueueState) -> f64| {
         let samples = pools.iter().map(|(label, pool)| ([label.as_str()], value(pool)));
         scrape.gauges(name, help, ["pool"], samples);
     };
@@ -83,10 +83,10 @@ fn queues(scrape: &mut Scrape, snapshot: &Snapshot) {
 }
 
 /// Merges the queues that have the same requirements, and keeps the longest.
-fn longest(pools: &[PoolState]) -> Vec<(String, PoolState)> {
+fn longest(pools: &[QueueState]) -> Vec<(String, QueueState)> {
     let mut merged = BTreeMap::new();
     for pool in pools {
-        let add = |sum: &mut PoolState| {
+        let add = |sum: &mut QueueState| {
             sum.queued += pool.queued;
             sum.slots += pool.slots;
             sum.oldest_wait = sum.oldest_wait.max(pool.oldest_wait);
@@ -105,7 +105,7 @@ fn pool_name(platform: &Platform) -> &str {
 }
 
 /// A queue's requirements as text, without secrets.
-pub(in crate::operator) fn requirements(pool: &PoolState) -> String {
+pub(in crate::operator) fn requirements(pool: &QueueState) -> String {
     let properties = pool.requirement.redacted().map(|(name, value)| format!("{name}={value}"));
     let mut parts: Vec<_> = properties.collect();
     if pool.demand.millicpus > 0 {
@@ -133,12 +133,12 @@ mod tests {
 
     #[test]
     fn pools_that_differ_in_a_secret_are_one_redacted_series() {
-        let pools = ["hunter1", "hunter2"].map(|token| PoolState {
+        let pools = ["hunter1", "hunter2"].map(|token| QueueState {
             requirement: [("token".to_owned(), token.to_owned())].into_iter().collect(),
             queued: 2,
-            ..PoolState::default()
+            ..QueueState::default()
         });
-        let snapshot = Snapshot { pools: pools.into(), ..Snapshot::default() };
+        let snapshot = Snapshot { queues: pools.into(), ..Snapshot::default() };
         let page = page(1, LocalWork::default(), Some(&snapshot));
         assert!(page.contains("_queued_operations{pool=\"token=<redacted>\"} 4\n"), "{page}");
         assert!(!page.contains("hunter"), "{page}");
@@ -147,13 +147,13 @@ mod tests {
     #[test]
     fn actions_that_wait_at_a_worker_count_as_queued() {
         // Two queues share the only slot.
-        let queue = |without_slot| PoolState {
+        let queue = |without_slot| QueueState {
             executing: 1,
             without_slot,
             slots: 1,
-            ..PoolState::default()
+            ..QueueState::default()
         };
-        let snapshot = Snapshot { pools: vec![queue(0), queue(1)], ..Snapshot::default() };
+        let snapshot = Snapshot { queues: vec![queue(0), queue(1)], ..Snapshot::default() };
         let page = page(1, LocalWork::default(), Some(&snapshot));
         assert!(page.contains("\nbbb_queue_actions{pool=\"\"} 1\n"), "{page}");
     }
@@ -166,19 +166,19 @@ mod tests {
         assert!(elsewhere.contains("\nbuildbuildbuild_busy_slots 2\n"), "{elsewhere}");
         assert!(elsewhere.contains("\nbuildbuildbuild_accepted_operations 3\n"), "{elsewhere}");
         assert!(!elsewhere.contains("queued") && !elsewhere.contains("total"), "{elsewhere}");
-        let pool = PoolState {
+        let pool = QueueState {
             requirement: [("Arch".to_owned(), "a\"b".to_owned())].into_iter().collect(),
             demand: Demand { millicpus: 500, memory_bytes: 0 },
             queued: 7,
             oldest_wait: Duration::from_millis(1500),
             slots: 9,
-            ..PoolState::default()
+            ..QueueState::default()
         };
         let snapshot = Snapshot {
             queued: 7,
             granted: 11,
             waited: Duration::from_millis(2500),
-            pools: vec![PoolState::default(), pool],
+            queues: vec![QueueState::default(), pool],
             ..Snapshot::default()
         };
         let here = page(4, own, Some(&snapshot));

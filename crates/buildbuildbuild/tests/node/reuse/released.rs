@@ -4,7 +4,7 @@
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
-use bbb_reads::{CommandKey, History};
+use bbb_reads::{CommandKey, ReadSetHistory};
 use bbb_reapi::proto::reapi;
 use bbb_store::{CasExt as _, Provenance};
 use prost::Message as _;
@@ -35,8 +35,8 @@ async fn recorded_reads_of_version_1_open_whole() {
 
     let action = stores.cas.get_bytes(reused, 1000).await.unwrap();
     let command = CommandKey::of(&name, FUNCTION, &action);
-    let history = History { stores, command, function: FUNCTION, scope: None };
-    let [run] = history.runs().await.unwrap().try_into().unwrap();
+    let history = ReadSetHistory { stores, command, function: FUNCTION, scope: None };
+    let [run] = history.executions().await.unwrap().try_into().unwrap();
     assert_eq!(run.action, original);
 
     let input_root = parse(reapi::Action::decode(action).unwrap().input_root_digest);

@@ -15,7 +15,7 @@ use std::{
 
 use bbb_sync::Backoff;
 
-use crate::{IntroduceError, Member, MemberId, Properties, SMALL_CLUSTER_PAUSE};
+use crate::{IntroduceError, Member, MemberId, MemberProperties, SMALL_CLUSTER_PAUSE};
 
 /// The shortest pause between two introductions to a member.
 const MIN_PAUSE: Duration = Duration::from_secs(4);
@@ -47,7 +47,7 @@ pub(super) struct Admission {
 #[derive(Debug)]
 struct LiveNode {
     /// The latest properties. `None` unless the node is a member.
-    properties: Option<Properties>,
+    properties: Option<MemberProperties>,
     /// The time of the last successful introduction, or of discovery.
     last_success: Duration,
     /// The time of the next introduction.
@@ -116,7 +116,7 @@ impl Admission {
     pub(super) fn introduced(
         &mut self,
         id: &MemberId,
-        outcome: Result<Properties, IntroduceError>,
+        outcome: Result<MemberProperties, IntroduceError>,
         now: Duration,
         jitter: f64,
     ) {
@@ -143,7 +143,7 @@ impl Admission {
     pub(super) fn update_properties(
         &mut self,
         id: &MemberId,
-        properties: Properties,
+        properties: MemberProperties,
         now: Duration,
     ) {
         let Some(node) = self.nodes.get_mut(id) else { return };
@@ -216,7 +216,7 @@ impl LiveNode {
         self.sent_stale_properties = self.is_in_flight;
     }
 
-    fn admit(&mut self, id: &MemberId, properties: Properties, now: Duration, jitter: f64) {
+    fn admit(&mut self, id: &MemberId, properties: MemberProperties, now: Duration, jitter: f64) {
         if self.properties.is_none() {
             tracing::info!(member = %id, port = %id.port, version = properties.version, "Member joined");
         }

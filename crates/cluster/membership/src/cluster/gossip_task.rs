@@ -1,4 +1,4 @@
-//! The task that runs gossip for a [`Cluster`](super::Cluster). It connects the pure [`Gossip`] core to a socket, a clock and packet encryption, and publishes the live nodes.
+//! The task that runs gossip for a [`MembershipHandle`](super::MembershipHandle). It connects the pure [`Gossip`] core to a socket, a clock and packet encryption, and publishes the live nodes.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{Envelope, LiveNodes, MAX_DATAGRAM_BYTES, name_conflicts::NameConflicts};
+use super::{LiveNodes, MAX_DATAGRAM_BYTES, PacketCipher, name_conflicts::NameConflicts};
 use crate::gossip::Gossip;
 
 /// The most datagrams read before timers are checked. Reading first keeps a busy node from
@@ -36,7 +36,7 @@ pub(super) struct GossipTask<E> {
     pub(super) start: Instant,
 }
 
-impl<E: Envelope> GossipTask<E> {
+impl<E: PacketCipher> GossipTask<E> {
     /// Gossips until the node leaves or is stopped.
     pub(super) async fn run(mut self, stop: Stop) {
         let mut conflicts = NameConflicts::default();

@@ -11,20 +11,22 @@ use tokio::{
 };
 
 use super::{INTRODUCTION_TIMEOUT, LiveNodes, OwnProperties, admission::Admission};
-use crate::{ClusterView, Introduce, IntroduceError, Load, Member, MemberId, Properties};
+use crate::{
+    ClusterView, Introduce, IntroduceError, Member, MemberId, MemberLoad, MemberProperties,
+};
 
 /// The minimum interval between view updates that only change load.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An introduction in flight.
 type Introduction =
-    Pin<Box<dyn Future<Output = (MemberId, Result<Properties, IntroduceError>)> + Send>>;
+    Pin<Box<dyn Future<Output = (MemberId, Result<MemberProperties, IntroduceError>)> + Send>>;
 
 /// A message from the membership handle to the task.
 #[derive(Debug)]
 pub(super) enum IntroductionEvent {
     /// The properties from an incoming introduction.
-    Properties(MemberId, Box<Properties>),
+    Properties(MemberId, Box<MemberProperties>),
     /// An introduction to this node is needed.
     Introduce(MemberId),
     /// The members' loads were read, so stale ones should be refreshed.
@@ -100,7 +102,7 @@ impl IntroductionTask {
     }
 
     fn urgent_state(&self, me: &Member) -> UrgentState {
-        let Load { findings, bucket_faults, policy, .. } = me.properties.load;
+        let MemberLoad { findings, bucket_faults, policy, .. } = me.properties.load;
         UrgentState {
             generation: me.id.generation,
             revision: self.introduce.revision(),
@@ -149,7 +151,7 @@ fn apply(notice: IntroductionEvent, admission: &mut Admission, now: Duration) {
 /// Whether the change must be published immediately.
 fn differs_in_more_than_load(a: &ClusterView, b: &ClusterView) -> bool {
     let without_load = |member: &Member| Member {
-        properties: Properties { load: Load::default(), ..member.properties.clone() },
+        properties: MemberProperties { load: MemberLoad::default(), ..member.properties.clone() },
         ..member.clone()
     };
     a.me() != b.me()

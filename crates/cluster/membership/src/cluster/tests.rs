@@ -1,4 +1,4 @@
-//! Tests of [`Cluster`] with real loopback sockets and clocks. Introductions (the handshake between
+//! Tests of [`ClusterStatusSource`] with real loopback sockets and clocks. Introductions (the handshake between
 //! nodes) are direct calls.
 
 use std::{
@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 
 use super::*;
-use crate::{IntroduceError, KeyRing, Purpose};
+use crate::{IntroduceError, KeyRing, SealPurpose};
 
 /// A timeout that is long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ struct CountingEnvelope {
     counts: Arc<[AtomicU64; 2]>,
 }
 
-impl Envelope for CountingEnvelope {
+impl PacketCipher for CountingEnvelope {
     fn seal(&mut self, packet: &[u8]) -> Vec<u8> {
         let sealed = self.sealer.seal(SystemTime::now(), packet);
         self.counts[0].fetch_add(1, Ordering::Relaxed);
@@ -39,13 +39,13 @@ impl Envelope for CountingEnvelope {
 }
 
 fn sealer(cluster: &str) -> Sealer {
-    Sealer::new(&KeyRing::open(cluster), Purpose::Gossip)
+    Sealer::new(&KeyRing::keyless(cluster), SealPurpose::Gossip)
 }
 
 /// The connections between the nodes of a test.
 #[derive(Default)]
 struct TestNetwork {
-    clusters: Mutex<BTreeMap<Arc<str>, Cluster>>,
+    clusters: Mutex<BTreeMap<Arc<str>, MembershipHandle>>,
     refused: Mutex<BTreeSet<Arc<str>>>,
 }
 
@@ -60,7 +60,7 @@ impl Introduce for TestNetwork {
         me: &Member,
         to: &MemberId,
         _: Duration,
-    ) -> Result<Properties, IntroduceError> {
+    ) -> Result<MemberProperties, IntroduceError> {
         if self.refused.lock().unwrap().contains(&to.name) {
             return Err(IntroduceError::Refused("it has another bucket".to_owned()));
         }
@@ -73,7 +73,7 @@ impl Introduce for TestNetwork {
 }
 
 struct TestNode {
-    cluster: Cluster,
+    cluster: MembershipHandle,
     id: MemberId,
     tasks: TaskGroup,
     counts: Arc<[AtomicU64; 2]>,
@@ -85,12 +85,13 @@ impl TestNetwork {
         let gossip = socket.local_addr().unwrap();
         let id = MemberId { name: name.into(), generation, gossip, port: gossip };
         let tasks = TaskGroup::new("test");
-        let own = || Properties { version: "1".to_owned(), ..Properties::default() };
+        let own = || MemberProperties { version: "1".to_owned(), ..MemberProperties::default() };
         let counts = Arc::<[AtomicU64; 2]>::default();
         let envelope = CountingEnvelope { sealer: sealer("test"), counts: Arc::clone(&counts) };
         let introduce: Arc<dyn Introduce> = Arc::clone(self) as _;
         let cluster =
-            Cluster::start(id.clone(), socket, envelope, introduce, Arc::new(own), &tasks).unwrap();
+            MembershipHandle::start(id.clone(), socket, envelope, introduce, Arc::new(own), &tasks)
+                .unwrap();
         self.clusters.lock().unwrap().insert(Arc::clone(&id.name), cluster.clone());
         TestNode { cluster, id, tasks, counts }
     }
@@ -226,9 +227,9 @@ async fn node_with_an_unspecified_address_cannot_start() {
     let id = MemberId { name: "a".into(), generation: 1, gossip, port: gossip };
     let tasks = TaskGroup::new("test");
     let test_network = Arc::new(TestNetwork::default());
-    let own: OwnProperties = Arc::new(Properties::default);
+    let own: OwnProperties = Arc::new(MemberProperties::default);
     let envelope = CountingEnvelope { sealer: sealer("test"), counts: Arc::default() };
-    assert!(Cluster::start(id, socket, envelope, test_network, own, &tasks).is_err());
+    assert!(MembershipHandle::start(id, socket, envelope, test_network, own, &tasks).is_err());
     assert!(tasks.is_empty());
 }
 

@@ -37,7 +37,7 @@ use super::{
     contact::Contact,
     method::{Discovery, DiscoveryContext},
 };
-use crate::{KeyRing, Purpose, Sealer};
+use crate::{KeyRing, SealPurpose, Sealer};
 
 #[cfg(any(test, feature = "hostile"))]
 pub use entry::check_entry_name;
@@ -66,8 +66,7 @@ pub(crate) const MAX_READ: usize = 8;
 const MAX_REMOVED: usize = 16;
 
 /// Keeps an entry for this node in the bucket, and reads those of others.
-// RENAME: BucketDiscovery
-pub struct BucketList {
+pub struct BucketDiscovery {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     sealer: Sealer,
@@ -91,11 +90,11 @@ struct ListingState {
     refusal_warning: Throttle,
 }
 
-impl BucketList {
+impl BucketDiscovery {
     /// The list of a cluster under `key` in `store`, sealed with the cluster's keys.
     pub fn new(store: Arc<dyn ObjectStore>, key: &str, ring: &KeyRing) -> Self {
         let prefix = Path::from(key).join(ring.tag().to_string());
-        Self { store, prefix, sealer: Sealer::new(ring, Purpose::BucketList) }
+        Self { store, prefix, sealer: Sealer::new(ring, SealPurpose::BucketList) }
     }
 
     /// Rewrites this node's entry until shutdown, notifying `write_attempted` after each attempt.
@@ -244,7 +243,7 @@ impl BucketList {
 }
 
 #[async_trait]
-impl Discovery for BucketList {
+impl Discovery for BucketDiscovery {
     async fn run(&self, context: DiscoveryContext) {
         if context.me().gossip.ip().is_unspecified() {
             tracing::warn!(
@@ -266,13 +265,13 @@ impl Discovery for BucketList {
     }
 }
 
-impl fmt::Display for BucketList {
+impl fmt::Display for BucketDiscovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "list of members in the bucket under {}", self.prefix)
     }
 }
 
-impl fmt::Debug for BucketList {
+impl fmt::Debug for BucketDiscovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BucketList").field("prefix", &self.prefix).finish_non_exhaustive()
     }

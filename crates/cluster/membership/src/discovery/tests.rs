@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{ClusterView, Member, MemberId, Properties};
+use crate::{ClusterView, Member, MemberId, MemberProperties};
 
 /// Deadline for discovering a node.
 const DEADLINE: Duration = Duration::from_secs(200);
@@ -77,7 +77,7 @@ pub(super) fn node(name: &str, gossip: &str) -> MemberId {
 }
 
 fn member(id: MemberId) -> Member {
-    Member { id, properties: Properties::default() }
+    Member { id, properties: MemberProperties::default() }
 }
 
 const SHORT: Duration = Duration::from_secs(2);

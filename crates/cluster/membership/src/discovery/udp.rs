@@ -24,7 +24,7 @@ use super::{
     contact::{Contact, MAX_CONTACT_BYTES},
     method::{Discovery, DiscoveryContext, jitter},
 };
-use crate::{KeyRing, Purpose, RefusalLog, Sealer};
+use crate::{KeyRing, RefusalLog, SealPurpose, Sealer};
 
 use limits::RateLimits;
 use transport::Transport;
@@ -47,17 +47,16 @@ const MAX_PACKET_BYTES: usize = MAX_CONTACT_BYTES + Sealer::OVERHEAD_BYTES;
 /// Announces this node to broadcast addresses and multicast groups, and receives the announcements
 /// of others.
 #[derive(Debug)]
-// RENAME: UdpAnnouncer
-pub struct Udp {
+pub struct UdpAnnouncer {
     targets: Vec<UdpTarget>,
     sealer: Sealer,
     refused: RefusalLog,
 }
 
-impl Udp {
+impl UdpAnnouncer {
     /// Announces to `targets`, sealed with the keys of the cluster.
     pub fn new(targets: Vec<UdpTarget>, ring: &KeyRing) -> Self {
-        let sealer = Sealer::new(ring, Purpose::Udp);
+        let sealer = Sealer::new(ring, SealPurpose::Udp);
         Self { targets, sealer, refused: RefusalLog::new("UDP announcement") }
     }
 
@@ -93,7 +92,7 @@ impl Udp {
 }
 
 #[async_trait]
-impl Discovery for Udp {
+impl Discovery for UdpAnnouncer {
     async fn run(&self, context: DiscoveryContext) {
         let started = Instant::now();
         let mut announce_at = started;
@@ -156,7 +155,7 @@ fn announce_interval(age: Duration) -> Duration {
     if age < STARTUP_PHASE { STARTUP_INTERVAL } else { INTERVAL }
 }
 
-impl fmt::Display for Udp {
+impl fmt::Display for UdpAnnouncer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("UDP ")?;
         for (i, target) in self.targets.iter().enumerate() {

@@ -169,16 +169,16 @@ fn derived_keys_differ_by_name_secret_and_purpose() {
     for ring in [
         KeyRing::new("a", &keys).unwrap(),
         KeyRing::new("b", &keys).unwrap(),
-        KeyRing::open("a"),
-        KeyRing::open("b"),
+        KeyRing::keyless("a"),
+        KeyRing::keyless("b"),
     ] {
         for purpose in [b"one", b"two"] {
             assert!(seen.insert(*ring.roots()[0].derive::<32>(purpose)));
         }
-        assert_eq!(ring.is_open(), ring.roots()[0].id == ring.keyless_key_id());
+        assert_eq!(ring.is_keyless(), ring.roots()[0].id == ring.keyless_key_id());
     }
-    assert_eq!(KeyRing::new("a", &keys).unwrap().tag(), KeyRing::open("a").tag());
-    assert_ne!(KeyRing::open("a").tag(), KeyRing::open("b").tag());
+    assert_eq!(KeyRing::new("a", &keys).unwrap().tag(), KeyRing::keyless("a").tag());
+    assert_ne!(KeyRing::keyless("a").tag(), KeyRing::keyless("b").tag());
 }
 
 proptest! {

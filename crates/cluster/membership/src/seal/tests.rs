@@ -18,7 +18,7 @@ const B: &str = "8c2f0e51b7d94a6638f1c5027be9ad34";
 
 fn ring(name: &str, keys: &[&str]) -> KeyRing {
     if keys.is_empty() {
-        return KeyRing::open(name);
+        return KeyRing::keyless(name);
     }
     let keys: Vec<SecretKey> = keys.iter().map(|key| key.parse().unwrap()).collect();
     KeyRing::new(name, &keys).unwrap()
@@ -29,9 +29,9 @@ fn now() -> SystemTime {
 }
 
 /// Seals a packet with one ring and opens it with another.
-fn seal_and_open(from: &KeyRing, to: &KeyRing) -> Result<Vec<u8>, Refusal> {
-    let packet = Sealer::new(from, Purpose::Gossip).seal(now(), b"hello");
-    Sealer::new(to, Purpose::Gossip).open(now(), &packet).map(|opened| opened.payload)
+fn seal_and_open(from: &KeyRing, to: &KeyRing) -> Result<Vec<u8>, UnsealError> {
+    let packet = Sealer::new(from, SealPurpose::Gossip).seal(now(), b"hello");
+    Sealer::new(to, SealPurpose::Gossip).open(now(), &packet).map(|opened| opened.payload)
 }
 
 #[test]
@@ -40,12 +40,12 @@ fn opens_only_with_the_same_key_and_cluster_name() {
     for (from, to, expected) in [
         (&[][..], &[][..], ok()),
         (&[A], &[A], ok()),
-        (&[A], &[B], Err(Refusal::OtherKey)),
-        (&[], &[A], Err(Refusal::SenderHasNoKey)),
-        (&[A], &[], Err(Refusal::WeHaveNoKey)),
+        (&[A], &[B], Err(UnsealError::OtherKey)),
+        (&[], &[A], Err(UnsealError::SenderHasNoKey)),
+        (&[A], &[], Err(UnsealError::WeHaveNoKey)),
     ] {
         assert_eq!(seal_and_open(&ring("x", from), &ring("x", to)), expected, "{from:?} to {to:?}");
-        assert_eq!(seal_and_open(&ring("x", from), &ring("y", to)), Err(Refusal::OtherCluster));
+        assert_eq!(seal_and_open(&ring("x", from), &ring("y", to)), Err(UnsealError::OtherCluster));
     }
 }
 
@@ -62,15 +62,19 @@ fn key_rotation_keeps_packets_readable() {
             );
         }
     }
-    assert_eq!(seal_and_open(&steps[2], &steps[0]), Err(Refusal::OtherKey), "a step was left out");
+    assert_eq!(
+        seal_and_open(&steps[2], &steps[0]),
+        Err(UnsealError::OtherKey),
+        "a step was left out"
+    );
 }
 
 #[test]
 fn refuses_packets_sealed_for_another_purpose() {
     let ring = ring("x", &[A]);
-    let packet = Sealer::new(&ring, Purpose::Gossip).seal(now(), b"hello");
-    for purpose in [Purpose::Udp, Purpose::BucketList] {
-        assert_eq!(Sealer::new(&ring, purpose).open(now(), &packet), Err(Refusal::Forged));
+    let packet = Sealer::new(&ring, SealPurpose::Gossip).seal(now(), b"hello");
+    for purpose in [SealPurpose::Udp, SealPurpose::BucketList] {
+        assert_eq!(Sealer::new(&ring, purpose).open(now(), &packet), Err(UnsealError::Forged));
     }
 }
 
@@ -82,21 +86,23 @@ fn tolerates_limited_clock_skew() {
         let packet = Sealer::new(&ring, purpose).seal(sealed, b"");
         Sealer::new(&ring, purpose).open(now(), &packet).map(|_| ())
     };
-    for (purpose, max_age) in [(Purpose::Gossip, minutes(2)), (Purpose::BucketList, minutes(10))] {
+    for (purpose, max_age) in
+        [(SealPurpose::Gossip, minutes(2)), (SealPurpose::BucketList, minutes(10))]
+    {
         let late = max_age + Duration::from_secs(1);
         assert_eq!(opened(purpose, now() - max_age), Ok(()));
-        assert_eq!(opened(purpose, now() - late), Err(Refusal::Late { by: late }));
+        assert_eq!(opened(purpose, now() - late), Err(UnsealError::Late { by: late }));
         assert_eq!(opened(purpose, now() + minutes(2)), Ok(()));
         let refusal = opened(purpose, now() + minutes(3)).unwrap_err();
-        assert_eq!(refusal, Refusal::Early { by: minutes(3) });
+        assert_eq!(refusal, UnsealError::Early { by: minutes(3) });
         assert!(refusal.to_string().contains("180 s: set the clocks"), "{refusal}");
     }
-    assert!(matches!(opened(Purpose::Gossip, UNIX_EPOCH), Err(Refusal::Late { .. })));
+    assert!(matches!(opened(SealPurpose::Gossip, UNIX_EPOCH), Err(UnsealError::Late { .. })));
 }
 
 #[test]
 fn member_list_entries_open_repeatedly() {
-    let sealer = Sealer::new(&ring("x", &[A]), Purpose::BucketList);
+    let sealer = Sealer::new(&ring("x", &[A]), SealPurpose::BucketList);
     let entry = sealer.seal(now(), b"hello");
     for _ in 0..3 {
         assert_eq!(sealer.open(now(), &entry).unwrap().payload, b"hello");
@@ -106,16 +112,16 @@ fn member_list_entries_open_repeatedly() {
 
 #[test]
 fn refusals_say_what_to_do() {
-    let mut other = Sealer::new(&ring("x", &[]), Purpose::Udp).seal(now(), b"");
+    let mut other = Sealer::new(&ring("x", &[]), SealPurpose::Udp).seal(now(), b"");
     // The fourth byte is the format version.
     other[3] = 2;
-    let refusal = Sealer::new(&ring("x", &[]), Purpose::Udp).open(now(), &other).unwrap_err();
-    assert_eq!(refusal, Refusal::OtherVersion { version: 2 });
-    assert!(Refusal::OtherKey.to_string().contains("--secret_key"));
-    for noise in [Refusal::OtherCluster, Refusal::NotOurs, Refusal::Replayed] {
+    let refusal = Sealer::new(&ring("x", &[]), SealPurpose::Udp).open(now(), &other).unwrap_err();
+    assert_eq!(refusal, UnsealError::OtherVersion { version: 2 });
+    assert!(UnsealError::OtherKey.to_string().contains("--secret_key"));
+    for noise in [UnsealError::OtherCluster, UnsealError::NotOurs, UnsealError::Replayed] {
         assert!(noise.is_noise());
     }
-    assert!(!Refusal::OtherKey.is_noise() && !Refusal::Forged.is_noise());
+    assert!(!UnsealError::OtherKey.is_noise() && !UnsealError::Forged.is_noise());
 }
 
 #[test]
@@ -185,11 +191,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
     #[test]
     fn packets_may_come_in_any_order(order in Just((0..200_usize).collect::<Vec<_>>()).prop_shuffle()) {
-        let ring = KeyRing::open("x");
-        let from = Sealer::new(&ring, Purpose::Gossip);
-        let to = Sealer::new(&ring, Purpose::Gossip);
+        let ring = KeyRing::keyless("x");
+        let from = Sealer::new(&ring, SealPurpose::Gossip);
+        let to = Sealer::new(&ring, SealPurpose::Gossip);
         let packets: Vec<_> = (0..200).map(|_| from.seal(now(), b"")).collect();
-        for expected in [None, Some(Refusal::Replayed)] {
+        for expected in [None, Some(UnsealError::Replayed)] {
             for &at in &order {
                 prop_assert_eq!(to.open(now(), &packets[at]).err(), expected);
             }
@@ -201,8 +207,8 @@ proptest! {
 #[ignore = "a measurement: prints microseconds"]
 fn measure_sealing() {
     let ring = ring("x", &[A]);
-    let from = Sealer::new(&ring, Purpose::Gossip);
-    let to = Sealer::new(&ring, Purpose::Gossip);
+    let from = Sealer::new(&ring, SealPurpose::Gossip);
+    let to = Sealer::new(&ring, SealPurpose::Gossip);
     let payload = [7; 1_300];
     let begun = std::time::Instant::now();
     let packets: Vec<_> = (0..20_000).map(|_| from.seal(now(), &payload)).collect();

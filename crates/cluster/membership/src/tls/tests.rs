@@ -53,7 +53,7 @@ fn ring(keys: &[&str]) -> KeyRing {
 
 fn named(name: &str, keys: &[&str]) -> KeyRing {
     if keys.is_empty() {
-        return KeyRing::open(name);
+        return KeyRing::keyless(name);
     }
     let keys: Vec<SecretKey> = keys.iter().map(|key| key.parse().unwrap()).collect();
     KeyRing::new(name, &keys).unwrap()

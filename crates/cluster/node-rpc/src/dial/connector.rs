@@ -20,7 +20,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::io::{InspectReader, InspectWriter};
 use tower::Service;
 
-use crate::{Bounds, traffic::Traffic};
+use crate::{PeerTimeouts, traffic::Traffic};
 
 /// After a failed attempt, further attempts fail at once for this long. Otherwise queued calls
 /// would wait out one connect timeout after another.
@@ -36,7 +36,7 @@ pub(crate) struct Connector {
     traffic: Arc<Traffic>,
     tls: Arc<rustls::ClientConfig>,
     server_name: ServerName<'static>,
-    timeouts: Bounds,
+    timeouts: PeerTimeouts,
     failed_at: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -45,7 +45,7 @@ impl Connector {
         to: &MemberId,
         tls: Arc<rustls::ClientConfig>,
         server_name: ServerName<'static>,
-        timeouts: Bounds,
+        timeouts: PeerTimeouts,
         traffic: &Arc<Traffic>,
     ) -> Self {
         let traffic = Arc::clone(traffic);

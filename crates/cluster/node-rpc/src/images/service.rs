@@ -1,6 +1,6 @@
 //! The `bbb.peer.v1.Images` gRPC service: resolves and pulls container images for other nodes. `images.rs` is its client.
 
-use bbb_registry::{ImageSource as _, PullError, Pulled, Registries};
+use bbb_registry::{ImageSource as _, PullError, PullProgress, Registries};
 use futures::{
     StreamExt as _, future,
     stream::{self, BoxStream},
@@ -55,7 +55,7 @@ impl Images for ImagesService {
         let pull = wire::read_pull(pull)?;
         let image = wire::read_image(image)?;
         let local = self.local.clone();
-        let (progress, mut changes) = watch::channel(Pulled::default());
+        let (progress, mut changes) = watch::channel(PullProgress::default());
         changes.mark_changed();
         // The response drives the fetch, so a caller that leaves stops waiting for the downloads.
         let fetch = async move { local.fetch_layers(&pull, &image, &progress).await };
@@ -64,7 +64,7 @@ impl Images for ImagesService {
         // This ends when the fetch drops the sender.
         let reports = stream::unfold(changes, |mut changes| async move {
             changes.changed().await.ok()?;
-            let Pulled { layers, bytes } = *changes.borrow_and_update();
+            let PullProgress { layers, bytes } = *changes.borrow_and_update();
             Some((Ok(FetchLayersResponse { layers: layers as u32, bytes }), changes))
         });
         Ok(Response::new(stream::select(reports, failure).boxed()))

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use bbb_registry::{Image, Login, Pull};
+use bbb_registry::{Image, ImageRequest, PullCredentials};
 use tonic::Status;
 
 use crate::{
@@ -10,18 +10,20 @@ use crate::{
     wire::{digest, read_digest},
 };
 
-pub(super) fn pull(pull: &Pull) -> ImagePull {
-    let Pull { instance, reference, architecture, login } = pull.clone();
-    let login = login.map(|Login { username, password }| RegistryLogin { username, password });
+pub(super) fn pull(pull: &ImageRequest) -> ImagePull {
+    let ImageRequest { instance, reference, architecture, credentials: login } = pull.clone();
+    let login =
+        login.map(|PullCredentials { username, password }| RegistryLogin { username, password });
     ImagePull { instance_name: instance.to_string(), reference, architecture, login }
 }
 
-pub(super) fn read_pull(message: Option<ImagePull>) -> Result<Pull, Status> {
+pub(super) fn read_pull(message: Option<ImagePull>) -> Result<ImageRequest, Status> {
     let ImagePull { instance_name, reference, architecture, login } =
         message.ok_or_else(|| invalid("pull"))?;
     let instance = instance_name.parse().map_err(|_| invalid("instance_name"))?;
-    let login = login.map(|RegistryLogin { username, password }| Login { username, password });
-    Ok(Pull { instance, reference, architecture, login })
+    let login =
+        login.map(|RegistryLogin { username, password }| PullCredentials { username, password });
+    Ok(ImageRequest { instance, reference, architecture, credentials: login })
 }
 
 /// Encodes an image.

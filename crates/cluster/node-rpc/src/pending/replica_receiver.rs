@@ -5,14 +5,14 @@
 use std::{io, time::Duration};
 
 use bbb_store::{ActionResult, EntryKind, Error, SourceStream};
-use bbb_tiers::CopyOrigin;
+use bbb_tiers::ReplicaOrigin;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::{Writers, read_key};
+use super::{WriteBackNodes, read_key};
 use crate::proto::{CopyHeader, HoldCopyRequest};
 
 /// The memory budget for all incoming replicas.
@@ -24,7 +24,7 @@ const MAX_BUFFERED_BLOB_BYTES: u64 = 1 << 20;
 /// The largest result; nodes read no larger one from each other.
 const MAX_RESULT_BYTES: u64 = 16 << 20;
 
-impl Writers {
+impl WriteBackNodes {
     /// Handles `HoldCopy`.
     pub(crate) async fn hold_copy(
         &self,
@@ -43,7 +43,7 @@ impl Writers {
         let key = key.as_ref().and_then(read_key);
         let (instance, kind, digest) =
             key.ok_or_else(|| Status::invalid_argument("key is missing or invalid"))?;
-        let origin = CopyOrigin { name: origin_name.into(), generation: origin_generation };
+        let origin = ReplicaOrigin { name: origin_name.into(), generation: origin_generation };
         let buffer_bytes = match kind {
             EntryKind::Blob => size_bytes.min(MAX_BUFFERED_BLOB_BYTES),
             EntryKind::Result if size_bytes <= MAX_RESULT_BYTES => size_bytes,
@@ -55,16 +55,16 @@ impl Writers {
         let data = all_data(data, messages, idle);
         let held = match kind {
             EntryKind::Blob if size_bytes > buffer_bytes => {
-                own.hold_blob(origin, &instance, digest, data.into()).await
+                own.add_blob_replica(origin, &instance, digest, data.into()).await
             }
             EntryKind::Blob => {
                 let bytes = collect(data, size_bytes).await?;
-                own.hold_blob(origin, &instance, digest, bytes.into()).await
+                own.add_blob_replica(origin, &instance, digest, bytes.into()).await
             }
             EntryKind::Result => {
                 let result = ActionResult::decode(collect(data, size_bytes).await?);
                 let result = result.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                own.hold_result(origin, &instance, digest, &result).await
+                own.add_result_replica(origin, &instance, digest, &result).await
             }
         };
         held.map_err(|error| match error {

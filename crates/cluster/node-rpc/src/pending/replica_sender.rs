@@ -9,7 +9,7 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_membership::MemberId;
-use bbb_store::{Cas, EntryKind, Wanted};
+use bbb_store::{Cas, EntryKind, ReadOptions};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tokio::sync::Semaphore;
@@ -56,7 +56,7 @@ impl ReplicaSender {
     pub(super) fn new(connections: &Connections, id: &MemberId) -> Self {
         Self {
             peer: connections.connect(id),
-            within: connections.timeouts().copy,
+            within: connections.timeouts().replication,
             small: Semaphore::new(MAX_SMALL_COPIES),
             large: Semaphore::new(MAX_LARGE_COPIES),
             is_supported: AtomicBool::new(true),
@@ -84,7 +84,7 @@ impl ReplicaSender {
         let _slot = slots.acquire().await;
         let permits = self.peer.acquire_permits(WaitsFor::Node)?;
         let content = match data {
-            ReplicaData::Blob(local) => match local.get(digest, Wanted::ALL).await {
+            ReplicaData::Blob(local) => match local.get(digest, ReadOptions::ALL).await {
                 Ok(blob) => blob.into_stream(),
                 Err(error) => {
                     return Err(CallError::Refused(Box::new(Status::data_loss(error.to_string()))));

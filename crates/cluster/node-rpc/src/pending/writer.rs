@@ -11,7 +11,7 @@ use std::{
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
 use bbb_sync::Breaker;
-use bbb_tiers::PendingSince;
+use bbb_tiers::PendingAge;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, timeout},
@@ -29,7 +29,7 @@ const MAX_QUEUED_QUERIES: usize = 4096;
 /// The answer to one query.
 pub(super) struct QueryResponse {
     /// The positions of the pending keys in the query, each with how long it has been pending.
-    pub(super) found: Vec<(usize, PendingSince)>,
+    pub(super) found: Vec<(usize, PendingAge)>,
     /// The generation of the node that answered.
     pub(super) generation: u64,
 }
@@ -135,9 +135,9 @@ fn distribute(mut found: Vec<proto::FoundPending>, generation: u64, batch: Vec<P
         let part = std::iter::from_fn(|| found.next_if(|found| (found.index as usize) < end));
         let part = part.map(|proto::FoundPending { index, age_us, copy_age_us }| {
             let since = match (age_us, copy_age_us) {
-                (Some(age_us), _) => PendingSince::Recently(Duration::from_micros(age_us)),
-                (None, Some(age_us)) => PendingSince::Copied(Duration::from_micros(age_us)),
-                (None, None) => PendingSince::Long,
+                (Some(age_us), _) => PendingAge::Recently(Duration::from_micros(age_us)),
+                (None, Some(age_us)) => PendingAge::Copied(Duration::from_micros(age_us)),
+                (None, None) => PendingAge::Long,
             };
             (index as usize - start, since)
         });

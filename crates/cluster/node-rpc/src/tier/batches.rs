@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use bbb_batcher::{BatchLimits, Batcher, LaneKey, SingleCall};
+use bbb_batcher::{BatchKey, BatchLimits, Batcher, SingleCall};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
@@ -12,7 +12,7 @@ use bbb_reapi::{
     ToProto as _, function_code,
     proto::reapi::{BatchReadBlobsRequest, BatchReadBlobsResponse, batch_read_blobs_response},
 };
-use bbb_store::{Blob, Content, Encoding, Wanted};
+use bbb_store::{Blob, Content, Encoding, ReadOptions};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use tonic::Code;
@@ -36,12 +36,12 @@ const BATCH_READ: &str =
 const MAX_BATCHED_BYTES: u64 = 64 << 10;
 
 /// A node reads 64 blobs of a call at once, so a batch waits for the bucket no longer than a single read.
-const DISK_READS: BatchLimits = BatchLimits { calls: 4, questions: 64, bytes: 256 << 10 };
+const DISK_READS: BatchLimits = BatchLimits { calls: 4, requests: 64, bytes: 256 << 10 };
 
 /// More calls, because each may wait for the bucket.
 const OWNER_READS: BatchLimits = BatchLimits { calls: 32, ..DISK_READS };
 
-const LOCATES: BatchLimits = BatchLimits { calls: 2, questions: 512, bytes: u64::MAX };
+const LOCATES: BatchLimits = BatchLimits { calls: 2, requests: 512, bytes: u64::MAX };
 
 /// This node's batchers.
 pub(super) struct Batches {
@@ -84,9 +84,9 @@ pub(super) enum Batched<'a> {
     Single(Option<SingleCall<'a, ReadBatchKey>>),
 }
 
-impl LaneKey for ReadBatchKey {
-    type Question = Digest;
-    type Answer = BatchedRead;
+impl BatchKey for ReadBatchKey {
+    type Request = Digest;
+    type Response = BatchedRead;
 
     fn limits(&self) -> BatchLimits {
         match self.scope {
@@ -95,21 +95,21 @@ impl LaneKey for ReadBatchKey {
         }
     }
 
-    fn answer_bytes(digest: &Digest) -> u64 {
+    fn response_bytes(digest: &Digest) -> u64 {
         digest.size_bytes()
     }
 }
 
-impl LaneKey for LocateBatchKey {
-    type Question = Digest;
+impl BatchKey for LocateBatchKey {
+    type Request = Digest;
     /// The names of the nodes that cache the blob.
-    type Answer = Vec<String>;
+    type Response = Vec<String>;
 
     fn limits(&self) -> BatchLimits {
         LOCATES
     }
 
-    fn answer_bytes(_: &Digest) -> u64 {
+    fn response_bytes(_: &Digest) -> u64 {
         0
     }
 }
@@ -141,7 +141,7 @@ impl InstanceTier {
         peer: &MemberId,
         scope: PeerScope,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Batched<'_> {
         if !wanted.is_all() || digest.size_bytes() > MAX_BATCHED_BYTES {
             return Batched::Single(None);
@@ -156,12 +156,12 @@ impl InstanceTier {
         if let Some(single) = reads.try_single(&batch_key) {
             return Batched::Single(Some(single));
         }
-        let mut answer = reads.ask(&batch_key, digest).await;
+        let mut answer = reads.submit(&batch_key, digest).await;
         if scope == PeerScope::AllTiers
             && matches!(answer, Some(BatchedRead::Missing | BatchedRead::Failed))
         {
             batch_key.scope = scope;
-            answer = reads.ask(&batch_key, digest).await;
+            answer = reads.submit(&batch_key, digest).await;
         }
         let Some(answer) = answer else { return Batched::Single(None) };
         let counters = &self.tier.counters;
@@ -192,7 +192,7 @@ impl InstanceTier {
         let batch_key = LocateBatchKey { owner: owner.clone(), instance: self.instance.clone() };
         let single = tier.batches.locates.try_single(&batch_key);
         if single.is_none()
-            && let Some(holders) = tier.batches.locates.ask(&batch_key, digest).await
+            && let Some(holders) = tier.batches.locates.submit(&batch_key, digest).await
         {
             return holders;
         }
@@ -239,10 +239,10 @@ impl BatchSender {
         match error {
             CallError::Refused(_) | CallError::Skipped => Vec::new(),
             // The owner is waiting for the bucket. Another node would be no faster.
-            CallError::Late(_) if scope == PeerScope::AllTiers => {
+            CallError::TimedOut(_) if scope == PeerScope::AllTiers => {
                 vec![BatchedRead::Failed; digests.len()]
             }
-            CallError::Late(_) | CallError::Lost(_) => {
+            CallError::TimedOut(_) | CallError::ConnectionFailed(_) => {
                 vec![BatchedRead::Unreachable; digests.len()]
             }
         }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_membership::ClusterView;
 use bbb_store::{ActionResult, Cas, QueueEntry, Result};
-use bbb_tiers::{CopyHolders, CopyOrigin, CopyOutlook, Original};
+use bbb_tiers::{OriginState, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
 use prost::Message as _;
 
 use super::PeerTier;
@@ -54,26 +54,31 @@ impl PeerTier {
 }
 
 #[async_trait]
-impl CopyHolders for PeerTier {
-    fn outlook(&self) -> CopyOutlook {
+impl ReplicaPeers for PeerTier {
+    fn availability(&self) -> ReplicaAvailability {
         let view = self.current_view();
         if view.is_alone() {
-            CopyOutlook::Alone
+            ReplicaAvailability::Alone
         } else if self.writers.replica_targets(&view, 1).is_empty() {
             self.log_no_replica();
-            CopyOutlook::Impossible
+            ReplicaAvailability::Impossible
         } else {
-            CopyOutlook::Possible
+            ReplicaAvailability::Possible
         }
     }
 
-    async fn copy_blob(&self, instance: &InstanceName, digest: Digest, local: &dyn Cas) -> bool {
+    async fn replicate_blob(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+        local: &dyn Cas,
+    ) -> bool {
         let is_in_bucket =
             Arc::clone(&self.bucket).existence(instance).unknown(&[digest]).is_empty();
         is_in_bucket || self.replicate(instance, digest, ReplicaData::Blob(local)).await
     }
 
-    async fn copy_result(
+    async fn replicate_result(
         &self,
         instance: &InstanceName,
         action: Digest,
@@ -82,7 +87,7 @@ impl CopyHolders for PeerTier {
         self.replicate(instance, action, ReplicaData::Result(result.encode_to_vec().into())).await
     }
 
-    async fn original(&self, origin: &CopyOrigin, copy: &QueueEntry) -> Original {
+    async fn origin_state(&self, origin: &ReplicaOrigin, copy: &QueueEntry) -> OriginState {
         self.writers.original(&self.current_view(), origin, copy).await
     }
 

@@ -7,7 +7,7 @@ use std::{io, ops::Range, time::Duration};
 use bbb_digest::Digest;
 use bbb_membership::MemberId;
 use bbb_reapi::{BlobResource, Compressor, proto::bytestream::ReadRequest};
-use bbb_store::{Blob, Content, Encoding, Error, Result, Wanted};
+use bbb_store::{Blob, Content, Encoding, Error, ReadOptions, Result};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use prost::Message;
@@ -41,7 +41,7 @@ impl InstanceTier {
         &self,
         owner: &MemberId,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> PeerRead {
         let _single = match self.get_batched(owner, PeerScope::AllTiers, digest, wanted).await {
             Batched::Done(read) => return read,
@@ -74,7 +74,7 @@ impl InstanceTier {
         &self,
         location: &MemberId,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> PeerRead {
         let _single = match self.get_batched(location, PeerScope::DiskOnly, digest, wanted).await {
             Batched::Done(read) => return read,
@@ -89,7 +89,7 @@ impl InstanceTier {
                     PeerScope::DiskOnly,
                     digest,
                     wanted,
-                    self.timeouts().holder_first_byte,
+                    self.timeouts().peer_disk_first_byte,
                 )
                 .await
             }
@@ -106,7 +106,7 @@ impl InstanceTier {
         &self,
         writer: &MemberId,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> PeerRead {
         let _single = match self.get_batched(writer, PeerScope::DiskOnly, digest, wanted).await {
             Batched::Done(read @ (PeerRead::Found(_) | PeerRead::Missing)) => return read,
@@ -125,7 +125,7 @@ impl InstanceTier {
         permits: BreakerPermits,
         scope: PeerScope,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
         within: Duration,
     ) -> PeerRead {
         let counters = &self.tier.counters;
@@ -149,7 +149,7 @@ impl InstanceTier {
             }
             // The connection is alive, so the owner is waiting for the bucket. Another node would
             // be no faster.
-            Err(error @ CallError::Late(_)) if scope == PeerScope::AllTiers => {
+            Err(error @ CallError::TimedOut(_)) if scope == PeerScope::AllTiers => {
                 tracing::debug!(?peer, %digest, %error, "Owner timed out waiting for the bucket");
                 PeerRead::Failed
             }
@@ -160,7 +160,7 @@ impl InstanceTier {
         }
     }
 
-    fn request(&self, digest: Digest, wanted: Wanted) -> ReadRequest {
+    fn request(&self, digest: Digest, wanted: ReadOptions) -> ReadRequest {
         let instance = self.instance.clone();
         let compressor = Compressor::Identity;
         let resource = BlobResource { instance, compressor, digest };
@@ -186,7 +186,7 @@ impl InstanceTier {
         incoming: ResponseStream<ReadChunk>,
         scope: PeerScope,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Blob {
         add(&self.tier.counters.bytes, first.len() as u64);
         let size_bytes = digest.size_bytes();
@@ -252,7 +252,7 @@ impl PeerStream {
         let offset = self.range.start;
         tracing::debug!(%digest, offset, why, "Peer read was interrupted; resuming from the bucket");
         add(&self.shared.tier.counters.resumed, 1);
-        let part = Wanted::part(offset, Some(self.range.end - offset));
+        let part = ReadOptions::part(offset, Some(self.range.end - offset));
         let rest = match self.scope {
             PeerScope::AllTiers => self.shared.get_pending_or_stored(digest, part).await,
             // The peer may be the blob's writer. The client resumes, so that this read cannot loop.

@@ -5,7 +5,7 @@ use std::fmt;
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_membership::MemberId;
-use bbb_store::{Blob, Cas, Result, Source, SourceStream, Wanted};
+use bbb_store::{Blob, Cas, ReadOptions, Result, Source, SourceStream};
 
 use crate::wire;
 
@@ -21,7 +21,7 @@ pub(super) struct OwnedCas {
 
 impl OwnedCas {
     /// Reads a blob from the location in this node's hints, or else from locations that the digest's other owners know.
-    async fn get_from_locations(&self, digest: Digest, wanted: Wanted) -> Option<Blob> {
+    async fn get_from_locations(&self, digest: Digest, wanted: ReadOptions) -> Option<Blob> {
         let InstanceTier { tier, instance, .. } = &self.shared;
         let mut tried: Vec<MemberId> = Vec::new();
         if let Some(location) = tier.hinted_location(instance, digest) {
@@ -50,7 +50,7 @@ impl OwnedCas {
         &self,
         location: &MemberId,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Option<Blob> {
         match self.shared.get_from_peer_disk(location, digest, wanted).await {
             PeerRead::Found(blob) => Some(blob),
@@ -74,7 +74,7 @@ impl OwnedCas {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for OwnedCas {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         if !digest.is_empty()
             && let Some(blob) = self.get_from_locations(digest, wanted).await
         {

@@ -2,7 +2,7 @@
 
 use bbb_digest::Digest;
 use bbb_membership::MemberId;
-use bbb_store::{Blob, Wanted, checked::verify_read};
+use bbb_store::{Blob, ReadOptions, checked::verify_read};
 
 /// The outcome of one read from a peer.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(super) async fn verified(
     peer: &MemberId,
     blob: Blob,
     digest: Digest,
-    wanted: Wanted,
+    wanted: ReadOptions,
 ) -> PeerRead {
     match verify_read(blob, digest, wanted).await {
         Ok(blob) => PeerRead::Found(blob),

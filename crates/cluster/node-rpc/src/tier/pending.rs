@@ -9,7 +9,9 @@ use std::{cmp::Reverse, collections::HashSet, fmt, io, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_membership::MemberId;
-use bbb_store::{ActionCache, ActionResult, Blob, EntryKind, Error, Result, Wanted, write_time};
+use bbb_store::{
+    ActionCache, ActionResult, Blob, EntryKind, Error, ReadOptions, Result, write_time,
+};
 use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
@@ -27,7 +29,7 @@ impl InstanceTier {
     pub(super) async fn get_pending_or_stored(
         &self,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Result<Blob> {
         if digest.is_empty() || !self.tier.writers.has_others() {
             return self.bucket.get(digest, wanted).await;
@@ -67,7 +69,7 @@ impl InstanceTier {
         &self,
         writer: &MemberId,
         digest: Digest,
-        wanted: Wanted,
+        wanted: ReadOptions,
     ) -> Option<Blob> {
         let writers = &self.tier.writers;
         let permit = writers.requested_uploads.enter(Instant::now())?;

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    Blob, Cas, Encoding, Error, Result, Source, SourceStream, Wanted, checked::verify_read,
+    Blob, Cas, Encoding, Error, ReadOptions, Result, Source, SourceStream, checked::verify_read,
 };
 
 use crate::stats::add;
@@ -22,14 +22,16 @@ pub(super) struct RemoteOwnedCas {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for RemoteOwnedCas {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         if digest.is_empty() {
             return self.shared.bucket.get(digest, wanted).await;
         }
         for owner in self.shared.tier.owners(digest) {
             let Owner::Other(owner) = owner else {
-                let blob =
-                    self.own.get(digest, Wanted { prefer: Encoding::Identity, ..wanted }).await?;
+                let blob = self
+                    .own
+                    .get(digest, ReadOptions { prefer: Encoding::Identity, ..wanted })
+                    .await?;
                 // This store guarantees verified reads, and a file from the disk is not verified yet.
                 return verify_read(blob, digest, wanted).await;
             };
@@ -38,7 +40,7 @@ impl Cas for RemoteOwnedCas {
                 PeerRead::Missing => {
                     // Otherwise the existence cache would make this node skip the next upload of
                     // the blob.
-                    self.shared.existence.note_missing(digest);
+                    self.shared.existence.record_missing(digest);
                     return Err(Error::Missing(digest));
                 }
                 // Try the second owner, which received the same hints and never forwards the read

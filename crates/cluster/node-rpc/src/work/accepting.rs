@@ -18,8 +18,8 @@ use std::{
 use bbb_lifecycle::Stop;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_scheduler::{
-    Absence, DispatchError, HEARTBEAT_EVERY, Ids, OperationId, OperationState, Submission, Watch,
-    Watched,
+    Absence, DispatchError, DroppedWatches, HEARTBEAT_EVERY, Ids, OperationId, OperationState,
+    Submission, Watch,
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{
@@ -111,7 +111,7 @@ pub(super) struct AcceptingTask {
     table: OperationTable,
     started: Instant,
     states: HashMap<OperationId, watch::Sender<Arc<OperationState>>>,
-    watched: Arc<Watched>,
+    watched: Arc<DroppedWatches>,
     /// Callers that wait for operations whose state is not known yet.
     waiters: HashMap<OperationId, Vec<Waiter>>,
     queued_lookups: VecDeque<OperationId>,
@@ -152,7 +152,7 @@ impl AcceptingTask {
             lookups: FuturesUnordered::new(),
             connection: Connection::Down { reconnect_at: started },
             last_open_failed: false,
-            scheduler: seen.scheduler().id.clone(),
+            scheduler: seen.leader().id.clone(),
             member_names: member_names(&seen),
             next_heartbeat: started,
             tag: NodeTag::of_node(&seen.me().name),
@@ -217,7 +217,7 @@ impl AcceptingTask {
     fn view_changed(&mut self) {
         let view = Arc::clone(&self.view.borrow_and_update());
         self.member_names = member_names(&view);
-        let scheduler = &view.scheduler().id;
+        let scheduler = &view.leader().id;
         if self.scheduler != *scheduler {
             tracing::debug!(node = %scheduler.name, "Scheduler changed; resubmitting operations");
             self.scheduler = scheduler.clone();

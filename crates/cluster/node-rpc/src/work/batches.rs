@@ -5,7 +5,7 @@
 
 use bbb_lifecycle::Stop;
 use bbb_scheduler::{
-    DiscardedRun, End, Failure, FromWorker, OperationState, Stage, Submission, ToWorker,
+    DiscardedExecution, End, Failure, FromWorker, OperationState, Stage, Submission, ToWorker,
 };
 use bbb_work_wire::{Malformed, Read, Write as _, outcome_bytes, proto, read};
 use bytes::Bytes;
@@ -120,10 +120,10 @@ pub(super) fn state_bytes(state: &OperationState) -> usize {
         + state.invocation.len()
         + state.description.text_bytes()
         + end
-        + discarded_bytes(&state.discarded_runs)
+        + discarded_bytes(&state.discarded_executions)
 }
 
-fn discarded_bytes(runs: &[DiscardedRun]) -> usize {
+fn discarded_bytes(runs: &[DiscardedExecution]) -> usize {
     runs.iter().map(|discarded| ITEM_BYTES + discarded.reason.len()).sum()
 }
 
@@ -137,7 +137,7 @@ pub(super) fn submission_bytes(submission: &Submission) -> usize {
         + submission.invocation.len()
         + submission.description.text_bytes()
         + requirement.sum::<usize>()
-        + submission.known.as_ref().map_or(0, |known| discarded_bytes(&known.discarded_runs))
+        + submission.known.as_ref().map_or(0, |known| discarded_bytes(&known.discarded_executions))
         + submission.blobs.all().iter().map(Bytes::len).sum::<usize>()
 }
 
@@ -226,7 +226,7 @@ mod tests {
     use std::{sync::Arc, time::SystemTime};
 
     use bbb_digest::{Digest, Function};
-    use bbb_scheduler::{ActionKey, Known, OperationId};
+    use bbb_scheduler::{ActionKey, KnownOperation, OperationId};
     use futures::StreamExt as _;
     use prost::Message as _;
 
@@ -254,13 +254,13 @@ mod tests {
         let large = "x".repeat(MAX_BYTES);
         let key = ActionKey::new(Default::default(), Digest::of(Function::Sha256, b"a"));
         let submit = || {
-            let known = Known {
+            let known = KnownOperation {
                 id: OperationId(1),
                 queued_at: SystemTime::UNIX_EPOCH,
-                held_by: None,
+                assigned_worker: None,
                 attempts: Vec::new(),
-                run: None,
-                discarded_runs: Vec::new(),
+                execution: None,
+                discarded_executions: Vec::new(),
             };
             let requirement = [("a".to_owned(), large.clone())].into_iter().collect();
             let known = Some(Box::new(known));
@@ -277,7 +277,7 @@ mod tests {
                 priority: 0,
                 queued_at: SystemTime::UNIX_EPOCH,
                 drains: 0,
-                discarded_runs: Vec::new(),
+                discarded_executions: Vec::new(),
                 estimate: None,
                 stage: Stage::Completed { at: SystemTime::UNIX_EPOCH, end },
             };

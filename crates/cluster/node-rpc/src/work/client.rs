@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
-use bbb_scheduler::{FromWorker, Holding, HoldingState, OperationId, ToWorker, WorkerOffer};
+use bbb_scheduler::{FromWorker, HeldTask, HeldTaskState, OperationId, ToWorker, WorkerOffer};
 use bbb_work_wire::{Malformed, Read, id, outcome_bytes, proto, read};
 use futures::{StreamExt as _, stream};
 use prost::Message;
@@ -103,7 +103,7 @@ impl Work for WorkClient {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
+        holdings: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let (to, reports) = mpsc::channel(STREAM_CAPACITY);
         let first = stream::iter(attach_messages(offer, holdings));
@@ -155,12 +155,12 @@ impl Work for WorkClient {
 }
 
 /// The first messages of a worker's stream, each of bounded size: its slots and platform, and the tasks that it still has from an earlier scheduler.
-fn attach_messages(offer: WorkerOffer, holdings: Vec<Holding>) -> Vec<proto::WorkerSays> {
+fn attach_messages(offer: WorkerOffer, holdings: Vec<HeldTask>) -> Vec<proto::WorkerSays> {
     let mut parts = vec![proto::Attach { offer: Some(offer.into()), ..proto::Attach::default() }];
     let mut bytes = 0;
     for holding in holdings {
         let mut holding_bytes = submission_bytes(&holding.task.submission);
-        if let HoldingState::Ended(outcome) = &holding.state {
+        if let HeldTaskState::Ended(outcome) = &holding.state {
             holding_bytes += outcome_bytes(outcome);
         }
         bytes += holding_bytes;

@@ -16,9 +16,9 @@ use async_trait::async_trait;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_scheduler::{
-    Dispatch, DispatchError, Filter, FromWorker, Holding, Ids, Listing, OperationId, Page,
-    Scheduler, Snapshot, Submission, SystemIds, ToWorker, Watch, WorkerLink, WorkerOffer,
-    core::Limits, is_external,
+    Dispatch, DispatchError, FromWorker, HeldTask, Ids, Listing, OperationFilter, OperationId,
+    Page, Scheduler, Snapshot, Submission, SystemIds, ToWorker, Watch, WorkerConnection,
+    WorkerOffer, core::Limits, is_external,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -125,7 +125,7 @@ impl ClusterDispatch {
     }
 
     fn leader(&self) -> MemberId {
-        self.view.borrow().scheduler().id.clone()
+        self.view.borrow().leader().id.clone()
     }
 
     /// The client for `node`, or `None` if that is this node.
@@ -181,7 +181,7 @@ impl Dispatch for ClusterDispatch {
         self.request(|reply| Request::Find(id, reply)).await?
     }
 
-    async fn list(&self, filter: Filter, page: Page) -> Result<Listing, DispatchError> {
+    async fn list(&self, filter: OperationFilter, page: Page) -> Result<Listing, DispatchError> {
         match self.call_scheduler(WorkRequest::List(filter, page)).await? {
             WorkResponse::Listing(listing) => Ok(listing),
             _ => Err(DispatchError::Stopped),
@@ -208,8 +208,8 @@ impl Dispatch for ClusterDispatch {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
         let scheduler = self.leader();
         let slots = offer.slots;
         // Only this node's own worker counts towards its load.
@@ -237,7 +237,7 @@ impl Dispatch for ClusterDispatch {
                 return Err(DispatchError::Stopped);
             }
         };
-        let (connection, local_end) = WorkerLink::pair(max_leases);
+        let (connection, local_end) = WorkerConnection::pair(max_leases);
         let scheduler_changed = relay::scheduler_changed(self.view.clone(), scheduler);
         let stop = self.tasks.stop();
         let busy = relay::BusySlots::new(slots, busy_slots);
@@ -273,7 +273,7 @@ impl Work for ClusterDispatch {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
+        holdings: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         self.terms.worker(offer, holdings).await
     }

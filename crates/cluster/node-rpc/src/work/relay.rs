@@ -69,7 +69,7 @@ pub(super) async fn forward(
     remote_end: StreamEnds<FromWorker, ToWorker>,
     mut busy: BusySlots,
 ) {
-    let SchedulerEnd { orders, mut reports } = local_end;
+    let SchedulerEnd { to_worker, mut reports } = local_end;
     let StreamEnds { to, mut from } = remote_end;
     loop {
         tokio::select! {
@@ -84,7 +84,7 @@ pub(super) async fn forward(
             order = from.recv() => {
                 let Some(order) = order else { return };
                 busy.record_order(&order);
-                if orders.send(order).await.is_err() {
+                if to_worker.send(order).await.is_err() {
                     return;
                 }
             }
@@ -93,7 +93,7 @@ pub(super) async fn forward(
     drop(to);
     tokio::select! {
         biased;
-        () = orders.closed() => {}
+        () = to_worker.closed() => {}
         () = async { while from.recv().await.is_some() {} } => {}
     }
 }
@@ -119,7 +119,7 @@ pub(super) async fn scheduler_changed(
     scheduler: MemberId,
 ) {
     // A closed view means that this node is shutting down.
-    let _ = view.wait_for(|view| view.scheduler().id != scheduler).await;
+    let _ = view.wait_for(|view| view.leader().id != scheduler).await;
 }
 
 #[cfg(test)]
@@ -127,7 +127,7 @@ mod tests {
     use std::{future, time::Duration};
 
     use bbb_lifecycle::TaskGroup;
-    use bbb_scheduler::WorkerLink;
+    use bbb_scheduler::WorkerConnection;
 
     use super::*;
 
@@ -135,7 +135,7 @@ mod tests {
     async fn final_reports_are_relayed_during_shutdown() {
         let group = TaskGroup::new("test");
         group.shut_down(Duration::ZERO).await;
-        let (link, local_end) = WorkerLink::pair(1);
+        let (link, local_end) = WorkerConnection::pair(1);
         let (remote_end, mut scheduler) = StreamEnds::pair(8, 8);
         for lease in 1..=2 {
             assert!(link.report(FromWorker::Returned(Lease(lease))));

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
-use bbb_scheduler::{Filter, Holding, Listing, MAX_SLOTS, Page, WorkerOffer};
+use bbb_scheduler::{HeldTask, Listing, MAX_SLOTS, OperationFilter, Page, WorkerOffer};
 use bbb_work_wire::{
     Malformed,
     proto::{self, work_server},
@@ -122,7 +122,7 @@ impl work_server::Work for WorkService {
         let instance = request.instance_name.parse();
         let instance = instance.map_err(|_| malformed(Malformed("instance")))?;
         let instance = (!request.all_instances).then_some(instance);
-        let filter = Filter { instance, stage: read(request.stage).map_err(malformed)? };
+        let filter = OperationFilter { instance, stage: read(request.stage).map_err(malformed)? };
         let after = read(request.after).map_err(malformed)?;
         let page = Page { after, size: request.size as usize };
         match self.work.unary(WorkRequest::List(filter, page)).await.map_err(to_status)? {
@@ -150,7 +150,7 @@ impl work_server::Work for WorkService {
 /// Reads the start of a worker's stream: its slots and platform, and the tasks that it still has from an earlier scheduler.
 async fn read_attachment(
     messages: &mut Streaming<proto::WorkerSays>,
-) -> Result<(WorkerOffer, Vec<Holding>), Status> {
+) -> Result<(WorkerOffer, Vec<HeldTask>), Status> {
     let mut offer = None;
     let mut holdings = Vec::new();
     loop {

@@ -129,7 +129,7 @@ impl OperationTable {
             priority: submission.priority,
             queued_at: wall,
             drains: 0,
-            discarded_runs: Vec::new(),
+            discarded_executions: Vec::new(),
             estimate: None,
             stage: Stage::Queued(QueuePosition::default()),
         };

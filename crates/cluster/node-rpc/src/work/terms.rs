@@ -8,7 +8,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_scheduler::{
-    Dispatch as _, DispatchError, FromWorker, Holding, Scheduler, ToWorker, WorkerOffer,
+    Dispatch as _, DispatchError, FromWorker, HeldTask, Scheduler, ToWorker, WorkerOffer,
 };
 use tokio::{sync::watch, time};
 
@@ -118,7 +118,7 @@ impl SchedulerTerms {
     pub(super) async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
+        holdings: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let scheduler = self.term()?.scheduler;
         let link = scheduler.attach(offer, holdings).await.map_err(work_error)?;
@@ -156,7 +156,7 @@ impl SchedulerTerms {
 
 /// Whether the view selects this node as the scheduler.
 fn is_leader(view: &ClusterView) -> bool {
-    view.scheduler().id == *view.me()
+    view.leader().id == *view.me()
 }
 
 /// Resolves when a task of the term fails.

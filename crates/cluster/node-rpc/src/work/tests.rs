@@ -14,12 +14,12 @@ use std::{
 use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::{ClusterView, Member, MemberId, Properties};
+use bbb_membership::{ClusterView, Member, MemberId, MemberProperties};
 use bbb_scheduler::{
-    ActionKey, Dispatch, End, Failure, Filter, FromWorker, Holding, OperationId, Outcome, Page,
-    Progress, Stage, Submission, Task, ToWorker, Watch, WorkerOffer,
+    ActionKey, Dispatch, End, Failure, FromWorker, HeldTask, OperationFilter, OperationId, Outcome,
+    Page, Progress, Stage, Submission, Task, ToWorker, Watch, WorkerOffer,
 };
-use bbb_worker::{Executor, Report, Slots};
+use bbb_worker::{Executor, Slots, TaskReporter};
 use tokio::{sync::watch, time::Instant};
 
 use super::*;
@@ -131,7 +131,7 @@ impl Work for TestClient {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
+        holdings: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let (work, link) = self.connect().await?;
         Ok(self.forward(work.worker(offer, holdings).await?, link))
@@ -164,7 +164,7 @@ impl TestCluster {
             let address = ([127, 0, 0, 1], 1).into();
             let generation = generation as u64;
             let id = MemberId { name: (*name).into(), generation, gossip: address, port: address };
-            let member = Member { id, properties: Properties::default() };
+            let member = Member { id, properties: MemberProperties::default() };
             let tasks = TaskGroup::new("node");
             let (view, seen) = watch::channel(Arc::new(ClusterView::new(member.clone(), [])));
             let transport = Arc::new(TestTransport(Arc::clone(&cluster.net), tasks.clone()));
@@ -240,7 +240,7 @@ impl fmt::Display for CountingExecutor {
 
 #[async_trait]
 impl Executor for CountingExecutor {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         report.wait_for_slot().await;
         report.progress(Progress::Running);
         *self.runs.count.lock().unwrap().entry(task.submission.key.action).or_default() += 1;
@@ -391,7 +391,7 @@ async fn operations_are_cancelled_forgotten_and_listed_through_any_node() {
     let cluster = TestCluster::of(&["a", "b", "c"]).await;
     let mut watch = cluster.dispatch("b").submit(submission("x")).await.unwrap();
     let id = id(&mut watch);
-    let filter = || Filter { instance: Some(InstanceName::default()), stage: None };
+    let filter = || OperationFilter { instance: Some(InstanceName::default()), stage: None };
     let listed = || async {
         let page = Page { after: None, size: 10 };
         cluster.dispatch("c").list(filter(), page).await.unwrap().operations.len()

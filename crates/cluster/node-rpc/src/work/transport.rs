@@ -9,8 +9,8 @@ use std::{error::Error, fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bbb_membership::MemberId;
 use bbb_scheduler::{
-    Filter, FromWorker, HEARTBEAT_EVERY, Holding, Listing, OperationId, Page, Snapshot, ToWorker,
-    WorkerOffer,
+    FromWorker, HEARTBEAT_EVERY, HeldTask, Listing, OperationFilter, OperationId, Page, Snapshot,
+    ToWorker, WorkerOffer,
 };
 use bbb_work_wire::{FoundOperation, FromScheduler, ToScheduler};
 use tokio::sync::mpsc;
@@ -57,7 +57,7 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
+        holdings: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError>;
 
     /// Sends a request that the node answers without contacting another node.
@@ -95,7 +95,7 @@ pub enum WorkRequest {
     /// Forget an operation that the node accepted or schedules, once it has ended.
     Forget(OperationId),
     /// List the operations that the node schedules.
-    List(Filter, Page),
+    List(OperationFilter, Page),
     /// Summarize the state of the node's scheduler; for an autoscaler, with the name of its pool.
     Snapshot(Option<String>),
 }

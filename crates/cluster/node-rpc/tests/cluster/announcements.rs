@@ -50,7 +50,7 @@ async fn a_lost_announcement_asks_for_an_introduction_that_makes_up_for_it() {
     let (writer, reader) = (rig.node("writer"), rig.node("reader"));
     let asked = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&asked);
-    writer.introductions.repeat_by(move |member| sink.lock().unwrap().push(member.clone()));
+    writer.introductions.on_repeat_needed(move |member| sink.lock().unwrap().push(member.clone()));
     let digest = write_unannounced(&rig).await;
     assert_eq!(*asked.lock().unwrap(), std::slice::from_ref(&reader.member.id));
     // A connection that has just failed is not opened again at once.

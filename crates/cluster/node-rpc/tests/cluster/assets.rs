@@ -13,7 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
-use bbb_node_rpc::{Bounds, assets::Asset};
+use bbb_node_rpc::{PeerTimeouts, assets::Asset};
 use bbb_reapi::proto::asset::{
     FetchBlobRequest, FetchBlobResponse, FetchDirectoryRequest, FetchDirectoryResponse,
     fetch_server::Fetch,
@@ -119,7 +119,10 @@ async fn one_node_fetches_for_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_that_was_late_for_another_call_still_fetches() {
-    let bounds = Bounds { hint_batch: Duration::from_millis(50), ..Bounds::default().times(20) };
+    let bounds = PeerTimeouts {
+        hint_batch: Duration::from_millis(50),
+        ..PeerTimeouts::default().scaled_by(20)
+    };
     let rig = Rig::with(&["a", "b"], bounds).await;
     rig.cede_ownership("a", "b");
     assert!(fetch(&rig, "a", LONG).await.is_some(), "the nodes are connected");
@@ -154,12 +157,12 @@ async fn hanging_fetch_times_out_without_opening_the_breaker() {
     assert_eq!(ends(fetch(&rig, "a", timeout)).await, None);
     assert_eq!(node.origin.request_count(), 1);
     // Only the fetch hangs, so the node still gets other requests.
-    let before = rig.node("a").peers.stats().stepped_over;
+    let before = rig.node("a").peers.stats().skipped_by_breaker;
     rig.node("a").read(&rig.stored(&["b"], 5_000).await).await;
     node.origin.behave(Behaviour::Succeeds);
     assert!(fetch(&rig, "a", timeout).await.is_some());
     assert_eq!(
-        (rig.node("a").peers.stats().stepped_over, node.origin.request_count()),
+        (rig.node("a").peers.stats().skipped_by_breaker, node.origin.request_count()),
         (before, 2)
     );
 }

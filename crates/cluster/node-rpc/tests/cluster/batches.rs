@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bbb_digest::Digest;
-use bbb_store::{Error, Wanted};
+use bbb_store::{Error, ReadOptions};
 use bbb_test_bucket::Faults;
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all, stream};
@@ -59,7 +59,7 @@ async fn each_read_of_a_batch_has_its_own_outcome() {
     blobs.push(damaged);
     let b = rig.node("b");
     let cas = b.cas();
-    let absent = (0..10).map(|_| cas.get(rig.blob_of(&["a"], 500).0, Wanted::ALL));
+    let absent = (0..10).map(|_| cas.get(rig.blob_of(&["a"], 500).0, ReadOptions::ALL));
     let ((), absent) = tokio::join!(read_all(b, &blobs), join_all(absent));
     assert!(absent.iter().all(|read| matches!(read, Err(Error::Missing(_)))), "{absent:?}");
     assert!(b.peers.stats().read_batches > 0);

@@ -10,7 +10,7 @@
 //! every view.
 
 use bbb_digest::Digest;
-use bbb_store::{Error, Wanted};
+use bbb_store::{Error, ReadOptions};
 
 use crate::rig::{Rig, blob, instance};
 
@@ -81,7 +81,7 @@ async fn hints_do_not_cross_instances() {
     for name in ["b", "c"] {
         let cas = rig.node(name).tiers.cas(&other);
         assert_eq!(cas.find_missing(&[blob.0]).await.unwrap(), [blob.0]);
-        assert!(cas.get(blob.0, Wanted::ALL).await.is_err());
+        assert!(cas.get(blob.0, ReadOptions::ALL).await.is_err());
     }
 }
 
@@ -93,7 +93,7 @@ async fn blob_that_the_owner_reports_missing_is_uploaded_again() {
     // The blob disappears from the bucket and all disks before its lifetime ends.
     rig.lose_object(blob.0).await;
     rig.nodes.iter().for_each(|node| node.lose_files(2_000_007));
-    let read = rig.node("a").cas().get(blob.0, Wanted::ALL).await;
+    let read = rig.node("a").cas().get(blob.0, ReadOptions::ALL).await;
     assert!(matches!(read, Err(Error::Missing(_))), "{read:?}");
     assert_eq!(rig.node("a").cas().find_missing(&[blob.0]).await.unwrap(), [blob.0]);
     rig.node("a").put(&blob).await;

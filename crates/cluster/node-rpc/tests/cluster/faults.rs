@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use bbb_store::{Error, Wanted, conformance};
+use bbb_store::{Error, ReadOptions, conformance};
 use bbb_test_bucket::Faults;
 use futures::{StreamExt as _, future::join_all};
 
@@ -70,7 +70,7 @@ async fn silent_owner_times_out_once_and_is_then_skipped() {
         let next = rig.stored(&["b"], 5_000).await;
         rig.node("a").read(&next).await;
     }
-    assert!(rig.node("a").peers.stats().stepped_over >= 10);
+    assert!(rig.node("a").peers.stats().skipped_by_breaker >= 10);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,7 +119,7 @@ async fn interrupted_transfer_resumes_from_the_bucket() {
     let (digest, bytes) = rig.blob_of(&["b"], 60 << 20);
     rig.node("b").put(&(digest, bytes.clone())).await;
     // This range does not trigger a fetch of the whole blob, so it streams at the reader's pace.
-    let wanted = Wanted::part(12 << 20, Some(13 << 20));
+    let wanted = ReadOptions::part(12 << 20, Some(13 << 20));
     let read = rig.node("a").cas().get(digest, wanted).await.unwrap();
     let mut stream = read.into_stream();
     let mut received = stream.next().await.unwrap().unwrap().to_vec();
@@ -143,7 +143,7 @@ async fn bucket_outage_serves_cached_blobs_and_reports_no_misses() {
     let cas = rig.node("a").cas();
     let results = rig.node("a").results();
     let (got, missing, result) = tokio::join!(
-        cas.get(in_bucket.0, Wanted::ALL),
+        cas.get(in_bucket.0, ReadOptions::ALL),
         cas.find_missing(std::slice::from_ref(&in_bucket.0)),
         results.get(in_bucket.0)
     );
@@ -214,11 +214,11 @@ async fn read_after_write_succeeds_despite_an_earlier_read_in_flight() {
     // A read waits for the slow bucket while another node writes the blob.
     rig.node("b").faulty.set(Faults { latency: Duration::from_millis(500), ..Faults::default() });
     let cas = rig.node("c").cas();
-    let early = cas.get(blob.0, Wanted::ALL);
+    let early = cas.get(blob.0, ReadOptions::ALL);
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         rig.node("a").put(&blob).await;
-        let read = rig.node("c").cas().get(blob.0, Wanted::ALL).await.unwrap();
+        let read = rig.node("c").cas().get(blob.0, ReadOptions::ALL).await.unwrap();
         assert!(conformance::read_all(read).await.unwrap() == blob.1);
     };
     let (early, ()) = tokio::join!(early, late);

@@ -2,12 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_assets::{FetchPolicy, Origins};
+use bbb_assets::{FetchPolicy, OriginClient};
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
-use bbb_node_rpc::Bounds;
-use bbb_registry::{Image, ImageSource as _, Login, Pull, PullError, Pulled, Registries, Settings};
+use bbb_node_rpc::PeerTimeouts;
+use bbb_registry::{
+    Image, ImageRequest, ImageSource as _, PullCredentials, PullError, PullProgress, Registries,
+    Settings,
+};
 use bbb_store::{BackingStores as _, Instances, Stores, TreeCache, Trees};
 use bbb_test_bucket::Faults;
 use bbb_tiers::Tiers;
@@ -35,9 +38,9 @@ pub(crate) fn registries(
         let trees = Arc::new(trees.with_index(Arc::clone(&bucket).index()));
         Stores { cas, action_cache: tiers.action_cache(name), records: bucket.records(name), trees }
     });
-    let tls = bbb_membership::NodeTls::new(&bbb_membership::KeyRing::open("unused")).unwrap();
+    let tls = bbb_membership::NodeTls::new(&bbb_membership::KeyRing::keyless("unused")).unwrap();
     let policy = FetchPolicy::new(Vec::new(), Vec::new(), Arc::new(|_| true));
-    let origins = Origins::with(policy, bbb_assets::system_lookup(), tls.client());
+    let origins = OriginClient::with(policy, bbb_assets::system_lookup(), tls.client());
     Registries::new(Arc::new(instances), Arc::clone(disk), origins, tasks, settings)
 }
 
@@ -46,7 +49,7 @@ fn settings(server: &Server) -> Settings {
 }
 
 /// Starts the nodes `caller` and `owner`. `caller` believes that `owner` owns everything.
-async fn pair(caller: Settings, owner: Option<Settings>, bounds: Bounds) -> Rig {
+async fn pair(caller: Settings, owner: Option<Settings>, bounds: PeerTimeouts) -> Rig {
     let mut rig = Rig::with(&[], bounds).await;
     rig.images = Some(caller);
     rig.add("caller").await;
@@ -56,22 +59,27 @@ async fn pair(caller: Settings, owner: Option<Settings>, bounds: Bounds) -> Rig 
     rig
 }
 
-fn patient() -> Bounds {
-    Bounds::default().times(20)
+fn patient() -> PeerTimeouts {
+    PeerTimeouts::default().scaled_by(20)
 }
 
-fn pull(server: &Server) -> Pull {
+fn pull(server: &Server) -> ImageRequest {
     let reference = server.reference(":1");
-    Pull { instance: instance(), reference, architecture: "amd64".into(), login: None }
+    ImageRequest {
+        instance: instance(),
+        reference,
+        architecture: "amd64".into(),
+        credentials: None,
+    }
 }
 
-async fn fetch(node: &Node, pull: &Pull) -> Result<Arc<Image>, PullError> {
+async fn fetch(node: &Node, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
     let image = node.images.resolve(pull).await?;
     let progress = watch::Sender::default();
     node.images.fetch_layers(pull, &image, &progress).await?;
     assert_eq!(
         *progress.borrow(),
-        Pulled { layers: image.layers.len(), bytes: image.packed_bytes() }
+        PullProgress { layers: image.layers.len(), bytes: image.packed_bytes() }
     );
     Ok(image)
 }
@@ -128,12 +136,12 @@ async fn the_owner_gets_the_login_and_reports_progress() {
     // The caller's fetch policy keeps it from pulling for itself.
     let rig = pair(Settings::default(), Some(settings(&server)), patient()).await;
     let images = &rig.node("caller").images;
-    let login = Some(Login { username: "me".into(), password: "pw".into() });
-    let pull = Pull { login, ..pull(&server) };
+    let login = Some(PullCredentials { username: "me".into(), password: "pw".into() });
+    let pull = ImageRequest { credentials: login, ..pull(&server) };
     let image = images.resolve(&pull).await.unwrap();
     let progress = watch::Sender::default();
     let observer = async {
-        until(|| *progress.borrow() == Pulled { layers: 1, bytes: 505 }).await;
+        until(|| *progress.borrow() == PullProgress { layers: 1, bytes: 505 }).await;
         open.send_replace(true);
     };
     tokio::join!(images.fetch_layers(&pull, &image, &progress), observer).0.unwrap();
@@ -174,7 +182,7 @@ async fn a_node_pulls_for_itself_if_the_owner_is_old_or_cannot_reach_the_registr
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_pulls_for_itself_if_the_owner_dies_or_stalls() {
     let brief = Duration::from_millis(300);
-    let impatient = Bounds { image_resolved: brief, image_progress: brief, ..patient() };
+    let impatient = PeerTimeouts { image_resolved: brief, image_progress: brief, ..patient() };
     for (bounds, dies) in [(patient(), true), (impatient, false)] {
         let server = Server::start().await;
         let layer = blob(1000);

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use bbb_membership::{Introduce as _, IntroduceError, Properties, SMALL_CLUSTER_PAUSE};
+use bbb_membership::{Introduce as _, IntroduceError, MemberProperties, SMALL_CLUSTER_PAUSE};
 
 use crate::rig::Rig;
 
@@ -17,11 +17,12 @@ async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
         sink.lock().unwrap().push((from.clone(), properties));
     });
     let mut me = a.member.clone();
-    me.properties = Properties { version: "1.2".into(), slots: 3, ..Properties::default() };
+    me.properties =
+        MemberProperties { version: "1.2".into(), slots: 3, ..MemberProperties::default() };
     for _ in 0..5 {
         let properties =
             a.introductions.introduce(&me, &b.member.id, SMALL_CLUSTER_PAUSE).await.unwrap();
-        assert_eq!(properties, Properties::default());
+        assert_eq!(properties, MemberProperties::default());
     }
     // Each node looks for the other's marker object in the bucket once, with a HEAD request.
     assert_eq!(rig.heads(), 2);

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use bbb_node_rpc::Bounds;
-use bbb_store::{Error, Wanted, conformance};
+use bbb_node_rpc::PeerTimeouts;
+use bbb_store::{Error, ReadOptions, conformance};
 use futures::{
     StreamExt as _,
     future::{join_all, try_join_all},
@@ -74,7 +74,7 @@ async fn parts_of_a_blob_come_from_peers_too() {
     let before = rig.gets();
     let size = bytes.len() as u64;
     for (offset, limit) in [(30 << 20, Some(100)), (size - 1, None), (size, None), (7, Some(0))] {
-        let wanted = Wanted::part(offset, limit);
+        let wanted = ReadOptions::part(offset, limit);
         let read = rig.node("c").cas().get(digest, wanted).await.unwrap();
         assert_eq!(read.size_bytes, size);
         let range = wanted.within(size);
@@ -128,7 +128,8 @@ async fn an_owner_that_has_lost_its_disk_finds_what_others_hold() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hints_of_concurrent_writes_are_batched() {
     // Writes do not wait for their hints, and the first call to each owner hangs until all are queued.
-    let bounds = Bounds { hint_wait: Duration::ZERO, ..Bounds::default().times(200) };
+    let bounds =
+        PeerTimeouts { hint_wait: Duration::ZERO, ..PeerTimeouts::default().scaled_by(200) };
     let rig = Rig::with(&["a", "b", "c"], bounds).await;
     let set_links = |state| ["b", "c"].map(|name| rig.node(name).link.set(state));
     let blobs: Vec<_> = (0..1_000).map(|_| rig.blob_of(&["b", "c"], 300)).collect();
@@ -138,9 +139,9 @@ async fn hints_of_concurrent_writes_are_batched() {
     try_join_all(writes).await.unwrap();
     set_links(State::Whole);
     // Each of the 1,000 blobs has two owners to notify.
-    until(|| rig.node("a").peers.stats().hints_told >= 2_000).await;
+    until(|| rig.node("a").peers.stats().hints_sent >= 2_000).await;
     let stats = rig.node("a").peers.stats();
-    assert_eq!((stats.hints_told, stats.hints_dropped), (2_000, 0));
+    assert_eq!((stats.hints_sent, stats.hints_dropped), (2_000, 0));
     assert!(stats.hint_calls <= 4, "{} calls", stats.hint_calls);
     for name in ["b", "c"] {
         assert_eq!(rig.node(name).peers.stats().hints, 1_000);
@@ -171,7 +172,9 @@ async fn wrong_bytes_from_a_peer_are_neither_served_nor_cached() {
         let wrong = stream::iter([Ok(blob(len).1)]).boxed();
         rig.node("b").disk.cas(&instance()).put_verified(digest, wrong).await.unwrap();
         let reader = rig.node("a").cas();
-        match async { conformance::read_all(reader.get(digest, Wanted::ALL).await?).await }.await {
+        match async { conformance::read_all(reader.get(digest, ReadOptions::ALL).await?).await }
+            .await
+        {
             // A blob of one message is checked in time to ask the bucket.
             Ok(read) => assert!(read == bytes, "{len} bytes"),
             Err(error) => {

@@ -9,25 +9,25 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_access::{AccessRules, Gate};
-use bbb_bucket::{Bucket, BucketSettings, Objects};
+use bbb_bucket::{Bucket, BucketSettings, ObjectClients};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{
-    ClusterView, Introduce as _, KeyRing, Member, MemberId, NodeTls, Properties,
+    ClusterView, Introduce as _, KeyRing, Member, MemberId, MemberProperties, NodeTls,
     SMALL_CLUSTER_PAUSE,
 };
 use bbb_node_rpc::{
-    Bounds, Connections, ImagesServer, ImagesService, Introductions, NodeServer, NodeService,
-    PeerTier, PeerTierSettings, SharedImages, Writers,
+    Connections, ImagesServer, ImagesService, Introductions, NodeServer, NodeService, PeerTier,
+    PeerTierSettings, PeerTimeouts, SharedImages, WriteBackNodes,
     assets::SharedAssets,
     work::{ClusterDispatch, PeerTransport, Work, WorkServer, WorkService, WorkSettings},
 };
 use bbb_port::Port;
 use bbb_reapi::proto::asset::fetch_server::FetchServer;
 use bbb_store::{
-    ActionCache, BackingStore, Cas, Instances, Stores, TreeCache, Trees, Wanted, conformance,
+    ActionCache, BackingStore, Cas, Instances, ReadOptions, Stores, TreeCache, Trees, conformance,
 };
 use bbb_test_bucket::TestBucket;
 pub(crate) use bbb_testing::until;
@@ -53,7 +53,7 @@ const MAX_BLOB_BYTES: u64 = 1 << 30;
 pub(crate) struct Rig {
     pub(crate) nodes: Vec<Node>,
     pub(crate) objects: Arc<InMemory>,
-    bounds: Bounds,
+    bounds: PeerTimeouts,
     /// Whether the bucket has format 2.
     has_packs: bool,
     /// For nodes that are added. With `None` they serve no images to peers, like older releases.
@@ -85,17 +85,20 @@ pub(crate) struct Node {
 impl Rig {
     /// Starts a cluster with timeouts long enough for a busy machine.
     pub(crate) async fn of(names: &[&str]) -> Self {
-        Self::with(names, Bounds::default().times(20)).await
+        Self::with(names, PeerTimeouts::default().scaled_by(20)).await
     }
 
     /// Starts a cluster with the production timeouts.
     pub(crate) async fn bounded(names: &[&str]) -> Self {
-        Self::with(names, Bounds::default()).await
+        Self::with(names, PeerTimeouts::default()).await
     }
 
     /// Like `of`, but a forwarded fetch gets almost no time beyond its own timeout.
     pub(crate) async fn punctual(names: &[&str]) -> Self {
-        let bounds = Bounds { fetched: Duration::from_millis(100), ..Bounds::default().times(20) };
+        let bounds = PeerTimeouts {
+            asset_forwarding: Duration::from_millis(100),
+            ..PeerTimeouts::default().scaled_by(20)
+        };
         Self::with(names, bounds).await
     }
 
@@ -103,7 +106,7 @@ impl Rig {
     pub(crate) async fn with_packs(names: &[&str]) -> Self {
         let mut rig = Self::of(&[]).await;
         rig.has_packs = true;
-        let objects = Objects::with_parts(Arc::clone(&rig.objects));
+        let objects = ObjectClients::with_parts(Arc::clone(&rig.objects));
         assert!(Bucket::create_packs(objects, &bucket_settings()).await);
         for name in names {
             rig.add(name).await;
@@ -114,7 +117,7 @@ impl Rig {
     }
 
     /// Starts a cluster with these timeouts.
-    pub(crate) async fn with(names: &[&str], bounds: Bounds) -> Self {
+    pub(crate) async fn with(names: &[&str], bounds: PeerTimeouts) -> Self {
         let mut rig = Self {
             nodes: Vec::new(),
             objects: Arc::new(InMemory::new()),
@@ -138,7 +141,7 @@ impl Rig {
     pub(crate) async fn add_node(&mut self, name: &str, write_back: bool) {
         let brisk = WriteBackSettings {
             flush_every: Duration::from_millis(10),
-            copy_delay: Duration::from_millis(200),
+            replica_poll_interval: Duration::from_millis(200),
             ..WriteBackSettings::default()
         };
         // Without write-back the queue takes no new entries.
@@ -255,14 +258,14 @@ impl Node {
         let link = Link::to(listener.local_addr().unwrap(), &group).await;
         let id =
             MemberId { name: name.into(), generation: 1, gossip: link.address, port: link.address };
-        let member = Member { id, properties: Properties::default() };
+        let member = Member { id, properties: MemberProperties::default() };
         let (view, seen) = watch::channel(Arc::new(ClusterView::new(member.clone(), [])));
 
         let faulty = TestBucket::new(Arc::clone(objects), 7);
         let bucket = bucket(&faulty, rig.has_packs, &group);
         let settings = DiskSettings::new(dir.path().join("disk"), 1 << 30);
         let disk = Disk::open(settings, &group).unwrap();
-        let tls = NodeTls::new(&KeyRing::open("test")).unwrap();
+        let tls = NodeTls::new(&KeyRing::keyless("test")).unwrap();
         let connections =
             Connections::with_bounds(tls.client(), NodeTls::server_name(), bounds, &group);
         connections.follow(seen.clone(), &group);
@@ -272,7 +275,7 @@ impl Node {
         let work_service = WorkService::new(Arc::clone(&dispatch) as Arc<dyn Work>, &work);
         let assets = SharedAssets::new(seen.clone(), Arc::clone(&connections));
         let origin = Arc::new(Origin::default());
-        let writers = Writers::new(Arc::clone(&connections), &group);
+        let writers = WriteBackNodes::new(Arc::clone(&connections), &group);
         let peers = PeerTier::new(
             &PeerTierSettings::default(),
             bucket.clone(),
@@ -287,7 +290,7 @@ impl Node {
         // The mark's task begins with a listing, which must not count as a request of a test.
         until(|| bucket.stats().list > 0).await;
         let heads_at_start = bucket.stats().head;
-        let own_properties = Arc::new(Properties::default);
+        let own_properties = Arc::new(MemberProperties::default);
         let introductions = Introductions::new(
             Arc::clone(&bucket),
             mark,
@@ -342,7 +345,7 @@ impl Node {
     pub(crate) async fn put(&self, blob: &(Digest, Bytes)) {
         let settled = || {
             let stats = self.peers.stats();
-            stats.hints_told + stats.hints_dropped
+            stats.hints_sent + stats.hints_dropped
         };
         let before = settled();
         self.cas().put(blob.0, blob.1.clone().into()).await.unwrap();
@@ -359,7 +362,7 @@ impl Node {
 
     /// Reads a blob and checks its content.
     pub(crate) async fn read(&self, blob: &(Digest, Bytes)) {
-        let read = self.cas().get(blob.0, Wanted::ALL).await.unwrap();
+        let read = self.cas().get(blob.0, ReadOptions::ALL).await.unwrap();
         assert!(conformance::read_all(read).await.unwrap() == blob.1, "other bytes");
     }
 
@@ -482,7 +485,7 @@ fn bucket_settings() -> BucketSettings {
 }
 
 fn bucket(objects: &Arc<TestBucket>, has_packs: bool, group: &TaskGroup) -> Arc<Bucket> {
-    let objects = Objects::with_parts(Arc::clone(objects));
+    let objects = ObjectClients::with_parts(Arc::clone(objects));
     if has_packs {
         return Bucket::over_packs(objects, bucket_settings(), group);
     }

@@ -17,10 +17,10 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{
-    Absence, ActionKey, Dispatch as _, End, Filter, Outcome, Page, Progress, Stage, Submission,
-    Task, Watch, WorkerOffer,
+    Absence, ActionKey, Dispatch as _, End, OperationFilter, Outcome, Page, Progress, Stage,
+    Submission, Task, Watch, WorkerOffer,
 };
-use bbb_worker::{Executor, Report, Slots};
+use bbb_worker::{Executor, Slots, TaskReporter};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -50,7 +50,7 @@ impl fmt::Display for Counting {
 
 #[async_trait]
 impl Executor for Counting {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         report.wait_for_slot().await;
         *self.0.count.lock().unwrap().entry(task.submission.key.action).or_default() += 1;
         report.progress(Progress::Running);
@@ -124,7 +124,7 @@ async fn any_node_accepts_and_equal_work_runs_once() {
     }
     assert_eq!(work.of("x"), 1);
     let page = Page { after: None, size: 10 };
-    let filter = Filter { instance: Some(instance()), stage: None };
+    let filter = OperationFilter { instance: Some(instance()), stage: None };
     let listing = rig.node("b").dispatch.list(filter, page).await.unwrap();
     // Each accepting node has its own id for the shared operation.
     assert_eq!(listing.operations.len(), 3, "one for each name");

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bbb_digest::Digest;
 use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
-use bbb_store::{ActionResult, Error, Wanted};
+use bbb_store::{ActionResult, Error, ReadOptions};
 use bbb_test_bucket::Faults;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -61,7 +61,7 @@ async fn assert_serves(node: &Node, blobs: &[(Digest, Bytes)]) {
     for (digest, _) in blobs {
         files.pin(*digest, false).await.unwrap();
     }
-    assert!(matches!(node.cas().get(absent, Wanted::ALL).await, Err(Error::Missing(_))));
+    assert!(matches!(node.cas().get(absent, ReadOptions::ALL).await, Err(Error::Missing(_))));
 }
 
 async fn exit_code(node: &Node, action: Digest) -> Option<i32> {
@@ -85,7 +85,7 @@ async fn every_node_serves_pending_blobs_whoever_owns_them() {
     for name in ["c", "b", "a"] {
         assert_serves(rig.node(name), &blobs).await;
     }
-    assert_eq!(rig.node("a").tiers.waiting().blobs, blobs.len());
+    assert_eq!(rig.node("a").tiers.pending_counts().blobs, blobs.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +157,7 @@ async fn result_is_kept_if_its_blob_is_pending_on_another_node() {
     let digest = Some(output.0.to_proto());
     let output_files = vec![OutputFile { path: "out".into(), digest, ..OutputFile::default() }];
     b.results().put(action, ActionResult { output_files, ..result(1) }).await.unwrap();
-    until(|| b.tiers.waiting().results == 0).await;
+    until(|| b.tiers.pending_counts().results == 0).await;
     assert_eq!(exit_code(rig.node("c"), action).await, Some(1));
 }
 
@@ -186,13 +186,13 @@ async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
     write(rig.node("a"), &pending).await;
     rig.meet();
     rig.kill("a");
-    let read = b.cas().get(pending.0, Wanted::ALL).await;
+    let read = b.cas().get(pending.0, ReadOptions::ALL).await;
     assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
     assert_eq!(b.cas().find_missing(&[pending.0]).await.unwrap(), [pending.0]);
     assert_eq!(exit_code(b, pending.0).await, None);
     b.read(&rig.stored(&["b"], 100).await).await;
     rig.see("b", &["c"]);
-    assert!(matches!(b.cas().get(pending.0, Wanted::ALL).await, Err(Error::Missing(_))));
+    assert!(matches!(b.cas().get(pending.0, ReadOptions::ALL).await, Err(Error::Missing(_))));
 }
 
 #[tokio::test(flavor = "multi_thread")]

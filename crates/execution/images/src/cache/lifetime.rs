@@ -57,7 +57,7 @@ impl UnpackedImages {
             }
             folder.remove();
         };
-        let space = self.entries.take(tree.bytes, Box::new(on_evict)).await?;
+        let space = self.entries.add(tree.bytes, Box::new(on_evict)).await?;
         let evicted = || io::Error::other("the local cache evicted it at once").into();
         UnpackedImage::new(tree, space).pin().ok_or_else(evicted)
     }

@@ -13,8 +13,8 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_disk::Reservation;
-use bbb_registry::{Image, ImageSource, Pull, Pulled};
-use bbb_store::{Cas, Error as Storage, Wanted};
+use bbb_registry::{Image, ImageRequest, ImageSource, PullProgress};
+use bbb_store::{Cas, Error as Storage, ReadOptions};
 use bytes::{Buf as _, Bytes};
 use futures::{TryStreamExt as _, stream::BoxStream};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
@@ -41,12 +41,12 @@ pub(super) struct Unpacking {
     images: Arc<UnpackedImages>,
     source: Arc<dyn ImageSource>,
     cas: Arc<dyn Cas>,
-    pub(super) pull: Pull,
+    pub(super) pull: ImageRequest,
     pub(super) image: Arc<Image>,
     pub(super) stage: watch::Sender<UnpackingState>,
     /// The size of the packed layers.
     total_bytes: u64,
-    pulled: watch::Sender<Pulled>,
+    pulled: watch::Sender<PullProgress>,
     /// How much of the packed layers the tree has received.
     unpacked_bytes: watch::Sender<u64>,
 }
@@ -61,7 +61,7 @@ impl Unpacking {
     pub(super) fn new(
         images: &Arc<UnpackedImages>,
         source: &Arc<dyn ImageSource>,
-        pull: &Pull,
+        pull: &ImageRequest,
         image: &Arc<Image>,
         cas: &Arc<dyn Cas>,
     ) -> Self {
@@ -149,8 +149,10 @@ impl Unpacking {
 
     async fn fetch(&self) -> Result<(), ImageError> {
         self.source.fetch_layers(&self.pull, &self.image, &self.pulled).await?;
-        self.pulled
-            .send_replace(Pulled { layers: self.image.layers.len(), bytes: self.total_bytes });
+        self.pulled.send_replace(PullProgress {
+            layers: self.image.layers.len(),
+            bytes: self.total_bytes,
+        });
         Ok(())
     }
 
@@ -177,13 +179,13 @@ impl Unpacking {
         &self,
         layer: Digest,
     ) -> Result<BoxStream<'static, Result<Bytes, Storage>>, ImageError> {
-        let blob = match self.cas.get(layer, Wanted::ALL).await {
+        let blob = match self.cas.get(layer, ReadOptions::ALL).await {
             // A store without a bucket may have evicted the layer for the ones before it.
             Err(Storage::Missing(_)) => {
                 self.source
                     .fetch_layers(&self.pull, &self.image, &watch::Sender::default())
                     .await?;
-                self.cas.get(layer, Wanted::ALL).await?
+                self.cas.get(layer, ReadOptions::ALL).await?
             }
             blob => blob?,
         };
@@ -227,7 +229,7 @@ impl Unpacking {
         let percent = |bytes: u64| bytes / total_bytes.div_ceil(100).max(1);
         let mut published = (true, 0);
         loop {
-            let Pulled { layers, bytes } = *pulled.borrow_and_update();
+            let PullProgress { layers, bytes } = *pulled.borrow_and_update();
             let is_pulling = layers < self.image.layers.len();
             let bytes = if is_pulling { bytes } else { *unpacked_bytes.borrow() };
             let step = (is_pulling, percent(bytes));

@@ -15,7 +15,7 @@ use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_images::{ImageError, PinnedImage, UnpackedImages};
 use bbb_lifecycle::TaskGroup;
-use bbb_registry::{Image, ImageSource, Pull, PullError, Pulled};
+use bbb_registry::{Image, ImageRequest, ImageSource, PullError, PullProgress};
 use bbb_store::Cas;
 use bbb_testing::until;
 use tokio::sync::watch;
@@ -40,7 +40,7 @@ struct OneLayer {
 
 #[async_trait]
 impl ImageSource for OneLayer {
-    async fn resolve(&self, _: &Pull) -> Result<Arc<Image>, PullError> {
+    async fn resolve(&self, _: &ImageRequest) -> Result<Arc<Image>, PullError> {
         let digest = Digest::of(Function::Sha256, &self.tar);
         let pinned = format!("docker://test@sha256:{}", digest.hex());
         Ok(Arc::new(Image {
@@ -56,9 +56,9 @@ impl ImageSource for OneLayer {
 
     async fn fetch_layers(
         &self,
-        _: &Pull,
+        _: &ImageRequest,
         image: &Image,
-        _: &watch::Sender<Pulled>,
+        _: &watch::Sender<PullProgress>,
     ) -> Result<(), PullError> {
         self.pulls.fetch_add(1, Ordering::Relaxed);
         Ok(self.cas.put(image.layers[0], self.tar.clone().into()).await?)
@@ -80,11 +80,11 @@ impl Rig {
         let cas: Arc<dyn Cas> = self.disk.cas(&instance);
         let source: Arc<dyn ImageSource> =
             Arc::new(OneLayer { tar, cas: Arc::clone(&cas), pulls: Arc::clone(&self.pulls) });
-        let pull = Pull {
+        let pull = ImageRequest {
             instance,
             reference: "docker://test".into(),
             architecture: "amd64".into(),
-            login: None,
+            credentials: None,
         };
         let image = source.resolve(&pull).await.unwrap();
         self.images.get(&source, &pull, &image, &cas, &|_| {}).await

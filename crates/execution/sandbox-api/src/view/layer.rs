@@ -1,4 +1,4 @@
-//! File operations on one layer of an exec root, for [`super::View`]: stat, open, list, and the detection of overlay whiteouts. Below the layer's root, each takes an open directory and a single name, so no symlink is followed.
+//! File operations on one layer of an exec root, for [`super::ExecRootView`]: stat, open, list, and the detection of overlay whiteouts. Below the layer's root, each takes an open directory and a single name, so no symlink is followed.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};

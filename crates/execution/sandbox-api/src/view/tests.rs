@@ -1,4 +1,4 @@
-//! Tests of `View` on overlay layers that are written by hand, without a mount.
+//! Tests of `ExecRootView` on overlay layers that are written by hand, without a mount.
 
 use std::fs;
 use std::io::Read;
@@ -32,28 +32,28 @@ impl Layers {
         fs::write(path, content).unwrap();
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> ExecRootView {
         let root = ExecRoot::Overlay {
             lowers: vec![self.path("one"), self.path("two")],
             upper: self.path("upper"),
             work: self.path("work"),
         };
-        View::new(&root, Path::new("/build"))
+        ExecRootView::new(&root, Path::new("/build"))
     }
 }
 
-fn read(view: &View, path: &str) -> Option<String> {
+fn read(view: &ExecRootView, path: &str) -> Option<String> {
     let mut text = String::new();
     view.open(Path::new(path)).unwrap()?.read_to_string(&mut text).unwrap();
     Some(text)
 }
 
-fn names(view: &View, path: &str) -> Vec<String> {
+fn names(view: &ExecRootView, path: &str) -> Vec<String> {
     let entries = view.list(Path::new(path)).unwrap().unwrap();
     entries.into_iter().map(|(name, _)| name.into_string().unwrap()).collect()
 }
 
-fn kind(view: &View, path: &str) -> Option<FileKind> {
+fn kind(view: &ExecRootView, path: &str) -> Option<FileKind> {
     view.look_up(Path::new(path)).unwrap().map(|entry| entry.kind)
 }
 
@@ -217,7 +217,7 @@ fn a_plain_root_that_is_gone_or_replaced_has_nothing_in_it() {
     symlink(tree.path("outside"), tree.path("link")).unwrap();
     tree.write("file", "");
     for root in ["gone", "link", "file"] {
-        let view = View::new(&ExecRoot::Plain(tree.path(root)), &tree.path(root));
+        let view = ExecRootView::new(&ExecRoot::Plain(tree.path(root)), &tree.path(root));
         for path in ["", "o", "a/b"] {
             assert_eq!(view.look_up(Path::new(path)).unwrap(), None, "{root} {path}");
             assert_eq!(view.list(Path::new(path)).unwrap(), None, "{root} {path}");

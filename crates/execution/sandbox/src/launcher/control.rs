@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::open_folders;
 use crate::message::ControlCall;
-use crate::{OpenFolders, Sample};
+use crate::{OpenFolders, UsageSample};
 use crate::{sys, wire};
 
 /// The unit of times in `/proc/PID/stat` (`USER_HZ`).
@@ -38,7 +38,7 @@ impl ControlServer {
                 wire::to_frame(&())
             }
             ControlCall::Measure => {
-                wire::to_frame(&Sample { has_lost_process: has_lost_process(), ..measure() })
+                wire::to_frame(&UsageSample { has_lost_process: has_lost_process(), ..measure() })
             }
             ControlCall::IdleContextSwitches => wire::to_frame(&idle_context_switches()),
         };
@@ -53,8 +53,8 @@ impl AsFd for ControlServer {
 }
 
 /// Sums up the processes of this pid namespace, without the init. One that exits meanwhile is left out.
-fn measure() -> Sample {
-    let mut sum = Sample::default();
+fn measure() -> UsageSample {
+    let mut sum = UsageSample::default();
     for (pid, process) in pid_entries(Path::new("/proc")) {
         let [user, system, childrens_user, childrens_system] = cpu_times(&read(&process, "stat"));
         sum.user += childrens_user;

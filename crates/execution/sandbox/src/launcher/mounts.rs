@@ -18,7 +18,7 @@ use super::template::RootTemplate;
 use super::{bridge, containers, devices, image, linked_root, pid_limit, top_layer};
 use crate::message::LaunchRequest;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
-use crate::{ExecRoot, Limits, Network, Uncovered};
+use crate::{ExecRoot, Limits, Network, SkippedMounts};
 
 /// Parts of `/proc` that host uid 0 can write even without capabilities.
 const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
@@ -38,7 +38,7 @@ pub(crate) fn add(
     let has_new_root = is_at_root || launch.image.is_some();
     let root = Path::new(if has_new_root { NEW_ROOT } else { "/" });
     // Names the directories that hold inputs or outputs, and so must not be mounted over.
-    let uncovered = if is_at_root { launch.uncovered } else { Uncovered::default() };
+    let uncovered = if is_at_root { launch.uncovered } else { SkippedMounts::default() };
     let extra_mounts = ExtraMounts::copy(launch, template)?;
     if launch.network == Network::Bridge {
         bridge::mount_resolver_files()?;
@@ -201,7 +201,7 @@ fn mount_overlay(
 
 /// Prepares the image or exec root at `root` to become `/`: creates missing mount points, and mounts `/sys`.
 /// Returns whether it has mounted `/sys`.
-fn prepare_as_root(root: &Path, uncovered: Uncovered) -> Result<bool, SetupError> {
+fn prepare_as_root(root: &Path, uncovered: SkippedMounts) -> Result<bool, SetupError> {
     for name in ["proc", "dev", "tmp"] {
         let folder = root.join(name);
         match fs::symlink_metadata(&folder) {

@@ -49,8 +49,7 @@ impl SharedKillCounter {
 
 /// The `memory.oom.group` file, if any, that makes the kernel kill the node and all its actions together when the container or machine runs out of memory. Kubernetes sets it since 1.28, and systemd for `OOMPolicy=kill`.
 #[must_use]
-// RENAME: oom_group_file
-pub fn killed_together() -> Option<PathBuf> {
+pub fn oom_group_file() -> Option<PathBuf> {
     let cgroup = cgroupfs::v2_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?)?;
     values_in_ancestors(&cgroup, "memory.oom.group")
         .find(|(_, value)| *value == 1)

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::message::{Call, LaunchRequest, Report};
-use crate::{ExecRoot, Limits, Uncovered};
+use crate::{ExecRoot, Limits, SkippedMounts};
 
 fn text() -> impl Strategy<Value = OsString> {
     prop::collection::vec(any::<u8>(), 0..20).prop_map(OsString::from_vec)
@@ -41,7 +41,7 @@ prop_compose! {
             image: network.then(|| crate::ImageRoot { files: paths[1].clone(), upper: paths[2].clone(), work: paths[3].clone() }),
             user: crate::User::DEFAULT,
             devices: paths[4..].to_vec(),
-            uncovered: Uncovered { tmp: network, sys: !network },
+            uncovered: SkippedMounts { tmp: network, sys: !network },
             working_directory: paths[3].clone(),
             temporary: paths[4].clone(),
             stdout: paths[5].clone(),

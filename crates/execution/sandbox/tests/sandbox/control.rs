@@ -21,9 +21,9 @@ async fn a_suspended_command_rests_and_its_open_folders_are_known() {
     let is_open = |inode: &str| open.inodes.contains(&inode.parse().unwrap());
     assert_eq!(inodes.split(' ').map(is_open).collect::<Vec<_>>(), [true, true, false]);
     assert!(!open.has_watches);
-    while server.control.switches_at_rest().await.unwrap().is_none() {}
+    while server.control.idle_context_switches().await.unwrap().is_none() {}
     server.control.resume().await.unwrap();
-    assert_eq!(server.control.switches_at_rest().await.unwrap(), None);
+    assert_eq!(server.control.idle_context_switches().await.unwrap(), None);
 }
 
 #[tokio::test]

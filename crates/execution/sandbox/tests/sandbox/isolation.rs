@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
-use bbb_sandbox::{Actor, Error, Mode, Sandbox, Staging};
+use bbb_sandbox::{Error, HostUser, Mode, Sandbox, Staging};
 
 use crate::rig::Rig;
 
@@ -21,10 +21,10 @@ async fn probe_reports_mode_staging_and_identity() {
     assert_eq!(probe.mode, Mode::Namespaces);
     assert_eq!(probe.overlay_refused.is_some(), probe.staging == Staging::Plain);
     let user = rustix::process::geteuid().as_raw();
-    assert_eq!(probe.actor == Actor::Node(user), user != 0);
+    assert_eq!(probe.actor == HostUser::Node(user), user != 0);
     let rig = Rig::new(Mode::None).await;
     let probe = rig.sandbox.probe();
-    assert_eq!((probe.staging, probe.actor), (Staging::Plain, Actor::Node(user)));
+    assert_eq!((probe.staging, probe.actor), (Staging::Plain, HostUser::Node(user)));
     assert!(probe.overlay_refused.as_ref().unwrap().contains("requires namespaces"), "{probe:?}");
     assert!(probe.input_owner.is_err());
 }
@@ -37,7 +37,7 @@ async fn probes_protected_hard_links_without_overlays() {
     assert_eq!(probe.staging, Staging::Plain);
     assert!(probe.overlay_refused.as_ref().unwrap().contains("disabled"), "{probe:?}");
     // Only root can give a file to somebody else.
-    let is_mapped = matches!(probe.actor, Actor::Unprivileged(_));
+    let is_mapped = matches!(probe.actor, HostUser::Unprivileged(_));
     assert_eq!(probe.input_owner.is_ok(), is_mapped, "{probe:?}");
     assert_eq!(rig.script("echo x >f; chmod 600 f; cat f").await.stdout, "x\n");
     let leftovers: Vec<_> =

@@ -91,7 +91,7 @@ async fn a_memory_hog_is_stopped() {
             let peak = finished.exit.usage.peak_memory_bytes.unwrap();
             assert!((40_000_000..60_000_000).contains(&peak), "{peak}");
         }
-        // The next action in the same control group starts with reset counters.
+        // The next action in the same cgroup starts with reset counters.
         let staged = rig.stage();
         let mut request = staged.script(&rig.sandbox, "echo fine");
         request.limits.memory_bytes = Some(60_000_000);

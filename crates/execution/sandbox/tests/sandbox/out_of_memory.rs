@@ -25,7 +25,7 @@ impl SmallMachine {
         let Some(group) = create_group() else {
             let has_v1 = fs::exists("/sys/fs/cgroup/memory").unwrap();
             bbb_testing::skip(if has_v1 {
-                "cannot create a control group"
+                "cannot create a cgroup"
             } else {
                 bbb_testing::NO_CGROUP_V1
             });

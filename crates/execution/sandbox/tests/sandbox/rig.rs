@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use bbb_sandbox::{Config, Enforced, ExecRoot, Exit, Launched, Mode, Request, Sandbox, Staging};
+use bbb_sandbox::{
+    Config, Enforced, ExecRoot, Exit, LinuxSandbox, Mode, Request, Sandbox, Staging,
+};
 pub(crate) use bbb_testing::until;
 
 /// A command's exit status and output.
@@ -24,7 +26,7 @@ impl Finished {
 
 /// A started sandbox.
 pub(crate) struct Rig {
-    pub(crate) sandbox: Launched,
+    pub(crate) sandbox: LinuxSandbox,
     folder: tempfile::TempDir,
     next: AtomicU32,
 }
@@ -93,7 +95,7 @@ impl Rig {
         config.launcher = Some(launcher());
         change(&mut config);
         let sandbox = bbb_sandbox::start(config).await.unwrap();
-        // Set where control groups are known to work, so that no test of them is skipped.
+        // Set where cgroups are known to work, so that no test of them is skipped.
         if std::env::var_os("BBB_ALL_LIMITS").is_some() {
             let enforced = sandbox.probe().limits;
             assert_eq!(

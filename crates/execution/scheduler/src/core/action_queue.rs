@@ -11,7 +11,7 @@ use std::{
 use bbb_sync::OrBug as _;
 
 use super::{
-    Core, Full, Now, QueueId, WorkerId,
+    Core, LimitReached, Now, QueueId, WorkerId,
     exclusion::EXCLUSION_CHECK_EVERY,
     explain::explain,
     fair_queue::{FairQueue, Flow, OperationSeq},
@@ -171,7 +171,7 @@ impl Core {
     }
 
     /// Finds or creates an action queue.
-    pub(super) fn find_or_create_queue(&mut self, key: QueueKey) -> Result<QueueId, Full> {
+    pub(super) fn find_or_create_queue(&mut self, key: QueueKey) -> Result<QueueId, LimitReached> {
         if let Some(&id) = self.queue_ids.get(&key) {
             return Ok(id);
         }
@@ -182,7 +182,9 @@ impl Core {
             self.drop_queue(oldest);
         }
         if self.queues.len() >= MAX_QUEUES {
-            return Err(Full(format!("the limit is {MAX_QUEUES} distinct platforms in the queue")));
+            return Err(LimitReached(format!(
+                "the limit is {MAX_QUEUES} distinct platforms in the queue"
+            )));
         }
         self.last_queue += 1;
         let id = QueueId(self.last_queue);
@@ -309,7 +311,7 @@ impl Core {
 pub(super) fn can_run(offer: &WorkerOffer, requirement: &Platform, demand: Demand) -> bool {
     requirement.iter().all(|pair| offer.satisfies(pair))
         && offer.capacity.covers(demand)
-        && offer.platform.objection(requirement).is_none()
+        && offer.platform.refusal_reason(requirement).is_none()
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bbb_sync::OrBug as _;
 
 use super::{Core, fair_queue::OperationSeq, out_of_memory::round_down};
-use crate::{Basis, Demand, Estimate, History, Measurement};
+use crate::{Demand, Estimate, EstimateBasis, History, Measurement};
 
 /// Estimates below these minimums reserve nothing, so that most actions share one action queue.
 const MIN_MEMORY_BYTES: u64 = 128 << 20;
@@ -45,7 +45,8 @@ impl Core {
     /// Raises an action's memory estimate if its first attempt ran out of memory in spite of that estimate.
     pub(super) fn record_out_of_memory(&mut self, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
-        let is_own = operation.estimate.is_some_and(|estimate| estimate.basis == Basis::Action);
+        let is_own =
+            operation.estimate.is_some_and(|estimate| estimate.basis == EstimateBasis::Action);
         if is_own && operation.attempts.failures.is_empty() {
             self.history.raise_memory(operation.action());
         }

@@ -11,7 +11,8 @@ use super::{
     operation::{Operation, Phase},
 };
 use crate::{
-    AttemptHistory, DiscardedRun, End, Failure, MAX_DISCARDED_RUNS, Progress, Run, RunState,
+    AttemptHistory, DiscardedExecution, End, Execution, ExecutionState, Failure,
+    MAX_DISCARDED_EXECUTIONS, Progress,
 };
 
 impl Operation {
@@ -19,39 +20,39 @@ impl Operation {
     pub(super) fn discard_execution(&mut self, now: Now, reason: &str) {
         if let Some(run) = self.executions.current.take() {
             let reason = reason[..reason.floor_char_boundary(MAX_REASON_LEN)].to_owned();
-            self.add_discarded(DiscardedRun { run: *run, at: now.wall, reason });
+            self.add_discarded(DiscardedExecution { execution: *run, at: now.wall, reason });
         }
     }
 
     /// Remembers a discarded execution, unless it is known already.
-    pub(super) fn add_discarded(&mut self, discarded: DiscardedRun) {
+    pub(super) fn add_discarded(&mut self, discarded: DiscardedExecution) {
         let mut known = self
             .executions
             .discarded
             .iter()
-            .map(|it| &it.run)
+            .map(|it| &it.execution)
             .chain(self.executions.current.as_deref());
-        if !known.any(|run| run.is_same(&discarded.run))
-            && self.executions.discarded.len() < MAX_DISCARDED_RUNS
+        if !known.any(|run| run.is_same(&discarded.execution))
+            && self.executions.discarded.len() < MAX_DISCARDED_EXECUTIONS
         {
             self.executions.discarded.push(discarded);
         }
     }
 
     /// Makes `run` the current execution. It may be a discarded one whose worker has returned.
-    pub(super) fn set_current_execution(&mut self, now: Now, run: Run) {
+    pub(super) fn set_current_execution(&mut self, now: Now, run: Execution) {
         if self.executions.current.as_ref().is_some_and(|current| current.is_same(&run)) {
             return;
         }
         self.discard_execution(now, "an earlier run came back with its worker");
-        self.executions.discarded.retain(|discarded| !discarded.run.is_same(&run));
+        self.executions.discarded.retain(|discarded| !discarded.execution.is_same(&run));
         self.executions.current = Some(Box::new(run));
     }
 
     /// Updates the current execution. How a command has ended never changes.
-    pub(super) fn set_execution_state(&mut self, state: RunState) {
+    pub(super) fn set_execution_state(&mut self, state: ExecutionState) {
         if let Some(run) = &mut self.executions.current
-            && !matches!(run.state, RunState::Passed | RunState::Failed)
+            && !matches!(run.state, ExecutionState::Passed | ExecutionState::Failed)
         {
             run.state = state;
         }
@@ -70,15 +71,15 @@ impl Core {
         operation.executions.has_default_network =
             worker.offer.gives_network && !operation.spec.key.restrictions.no_network;
         let worker = Arc::clone(&worker.name);
-        let run = Run {
+        let run = Execution {
             worker,
             attempt_id: leased.attempt_id,
             started: now.wall,
-            state: RunState::Running,
+            state: ExecutionState::Running,
         };
         operation.set_current_execution(now, run);
         if leased.progress == Progress::Uploading {
-            operation.set_execution_state(RunState::Ended);
+            operation.set_execution_state(ExecutionState::Ended);
         }
     }
 

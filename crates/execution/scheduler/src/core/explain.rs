@@ -4,7 +4,7 @@
 
 use std::fmt::{self, Write as _};
 
-use bbb_platform::{advice, as_asked, redacted};
+use bbb_platform::{advice, original_property, redacted};
 
 use crate::{Demand, Platform, WorkerOffer};
 
@@ -33,7 +33,7 @@ pub(super) fn explain<'a>(
     let mut text = format!("no worker offers {requested}; the nearest is {}, but", closest.name);
     let intro_len = text.len();
     // Writing to a String cannot fail.
-    for (name, value) in unsatisfied(requirement, closest).map(as_asked).take(MAX_NAMED) {
+    for (name, value) in unsatisfied(requirement, closest).map(original_property).take(MAX_NAMED) {
         let own = closest.platform.redacted().filter(|(other, _)| *other == name);
         let has: Vec<_> = own.map(|(_, has)| truncated(has)).take(MAX_NAMED).collect();
         let (name, value) = (truncated(name), truncated(redacted(name, value)));
@@ -49,10 +49,10 @@ pub(super) fn explain<'a>(
         let _ = write!(text, "{comma} it has {has} where {wanted} is asked for");
     }
     if text.len() == intro_len {
-        let objection = closest.platform.objection(requirement);
+        let objection = closest.platform.refusal_reason(requirement);
         let _ = write!(text, " {}", objection.unwrap_or("it accepts no more tasks"));
     }
-    for (name, value) in unsatisfied(requirement, closest).map(as_asked).take(MAX_NAMED) {
+    for (name, value) in unsatisfied(requirement, closest).map(original_property).take(MAX_NAMED) {
         if let Some(advice) = advice(name, value) {
             let _ = write!(text, "; {name} {advice}");
         }

@@ -18,7 +18,7 @@ use super::{
     health_record::{Health, Quarantine, Trigger},
     operation::{Awaiting, Leased, Phase},
 };
-use crate::{Measurement, Progress, RunState};
+use crate::{ExecutionState, Measurement, Progress};
 
 /// A task is overdue when it has had its slot this much longer than twice the longest of its kind.
 pub(super) const OVERDUE_MARGIN: Duration = Duration::from_secs(2);
@@ -93,7 +93,7 @@ impl Core {
         operation.timer.review_at = Some(now.since_start + delay);
         let has_own_history = operation.estimate.is_some_and(|it| it.is_of_own_target());
         if is_overdue && has_own_history && leased.progress == Progress::Running {
-            operation.set_execution_state(RunState::Overdue);
+            operation.set_execution_state(ExecutionState::Overdue);
         }
         if is_overdue && !worker.health.was_cleared_within(QUIET_FOR, now) {
             self.start_health_check(now, leased.worker, seq);

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::Now;
-use crate::{ActionKey, Description, Kind, Platform};
+use crate::{ActionKey, ActionKind, Description, Platform};
 
 /// How many consecutive failures do not yet make a worker suspect. Each needless pause quadruples that, for [`CLEARED_FOR`].
 const TOLERATED_FAILURES: u32 = 2;
@@ -15,7 +15,7 @@ pub(super) struct Health {
     /// The commands that have failed since the last pass of `mnemonic`.
     pub(super) failures: u32,
     /// The mnemonic of the last failure. A missing tool leaves other mnemonics alone, so their passes mean nothing.
-    pub(super) mnemonic: Option<Kind>,
+    pub(super) mnemonic: Option<ActionKind>,
     pub(super) needless_pauses: u32,
     pub(super) cleared_at: Option<Duration>,
     pub(super) is_paused: bool,
@@ -60,7 +60,7 @@ impl Health {
     }
 
     /// Counts a failure, and returns whether the worker is now suspect.
-    pub(super) fn failed(&mut self, now: Now, mnemonic: Kind) -> bool {
+    pub(super) fn failed(&mut self, now: Now, mnemonic: ActionKind) -> bool {
         if !self.was_cleared_within(CLEARED_FOR, now) {
             self.needless_pauses = 0;
         }

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use bbb_sync::OrBug as _;
 
 use super::{
-    Core, Full, Now, QueueId,
+    Core, LimitReached, Now, QueueId,
     action_queue::QueueKey,
     estimates::estimated_demand,
     fair_queue::{Flow, OperationSeq},
@@ -21,8 +21,8 @@ use super::{
     operation_ids::OperationIds,
 };
 use crate::{
-    Absence, ActionKey, End, Estimate, Failure, Known, MAX_INPUT_PARTS, OperationId, PRIORITIES,
-    Progress, Submission, is_external,
+    Absence, ActionKey, End, Estimate, Failure, KnownOperation, MAX_INPUT_PARTS, OperationId,
+    PRIORITIES, Progress, Submission, is_external,
 };
 
 impl Core {
@@ -36,17 +36,17 @@ impl Core {
     /// keeps its age and attempts, and waits briefly for the worker that last had it.
     ///
     /// # Errors
-    /// [`Full`] if there are too many unfinished operations or queues.
+    /// [`LimitReached`] if there are too many unfinished operations or queues.
     pub fn submit(
         &mut self,
         now: Now,
         fresh_id: OperationId,
         mut submission: Submission,
-    ) -> Result<OperationId, Full> {
+    ) -> Result<OperationId, LimitReached> {
         self.begin_event(now);
         let known = submission.known.as_mut();
         let id = known.as_ref().map_or(fresh_id, |known| known.id);
-        let held_by = known.and_then(|known| known.held_by.take());
+        let held_by = known.and_then(|known| known.assigned_worker.take());
         submission.is_retry |= held_by.is_some();
         // A submitter watches the id that it gets back.
         let is_watched = true;
@@ -139,10 +139,10 @@ impl Core {
         id: OperationId,
         submission: Submission,
         watched: bool,
-    ) -> Result<OperationSeq, Full> {
+    ) -> Result<OperationSeq, LimitReached> {
         let unfinished = self.operations.len() - self.finished.len();
         if unfinished >= self.limits.unfinished {
-            return Err(Full(format!(
+            return Err(LimitReached(format!(
                 "the limit is {} queued and running actions",
                 self.limits.unfinished
             )));
@@ -182,7 +182,7 @@ impl Core {
         &mut self,
         submission: &Submission,
         estimate: Option<Estimate>,
-    ) -> Result<QueueId, Full> {
+    ) -> Result<QueueId, LimitReached> {
         let mut key = QueueKey {
             requirement: self.requirement(submission.requirement.clone(), submission.demand),
             demand: submission.demand,
@@ -225,7 +225,7 @@ impl Core {
         let priority = clamped_priority(submission.priority);
         operation.spec.accepts_cached &= submission.accepts_cached;
         operation.ids.set_forget(id, false);
-        for discarded in submission.known.iter().flat_map(|known| &known.discarded_runs) {
+        for discarded in submission.known.iter().flat_map(|known| &known.discarded_executions) {
             operation.add_discarded(discarded.clone());
         }
         let before = operation.sort_key(seq);
@@ -262,7 +262,7 @@ fn new_operation(
     flow: Arc<Flow>,
     estimate: Option<Estimate>,
 ) -> Operation {
-    let known = submission.known.map_or_else(|| Known::new(id, now.wall), |known| *known);
+    let known = submission.known.map_or_else(|| KnownOperation::new(id, now.wall), |known| *known);
     let waited_before = now.wall.duration_since(known.queued_at).unwrap_or_default();
     Operation {
         ids: OperationIds::new(id, watched),
@@ -279,11 +279,11 @@ fn new_operation(
             description: submission.description,
             inputs: bounded_inputs(submission.inputs),
             blobs: submission.blobs,
-            registry_credentials: submission.registry_login,
+            registry_credentials: submission.registry_credentials,
             secrets: submission.secrets,
             accepts_cached: submission.accepts_cached,
-            avoided_workers: submission.avoids.into(),
-            predecessors: submission.after.into_iter().take(MAX_PREDECESSORS).collect(),
+            avoided_workers: submission.avoided_workers.into(),
+            predecessors: submission.predecessors.into_iter().take(MAX_PREDECESSORS).collect(),
             may_repeat: submission.may_repeat,
             runs_once: submission.runs_once,
             layer_use: submission.layer_use,
@@ -300,9 +300,9 @@ fn new_operation(
             ..Attempts::default()
         },
         executions: Executions {
-            current: known.run.map(Box::new),
+            current: known.execution.map(Box::new),
             has_default_network: false,
-            discarded: known.discarded_runs,
+            discarded: known.discarded_executions,
         },
         timer: OperationTimer {
             unwatched_since: (!watched).then_some(now.since_start),

@@ -9,7 +9,9 @@ use std::{
 use bbb_digest::Digest;
 
 use super::{Now, action_queue::ActionQueue, health_record::Trigger, operation::Operation};
-use crate::{ActionKey, AttemptId, Kind, Lease, Measurement, Restrictions, TOOL_PART_BYTES, Task};
+use crate::{
+    ActionKey, ActionKind, AttemptId, Lease, Measurement, Restrictions, TOOL_PART_BYTES, Task,
+};
 
 /// A probe runs beside a worker's slots, so it must be small.
 const MAX_RUN_TIME: Duration = Duration::from_secs(5);
@@ -30,15 +32,15 @@ impl Trigger {
         }
     }
 
-    pub(super) fn mnemonic(&self) -> Kind {
-        Kind::of_mnemonic(&self.key.instance, &self.description)
+    pub(super) fn mnemonic(&self) -> ActionKind {
+        ActionKind::of_mnemonic(&self.key.instance, &self.description)
     }
 }
 
 /// The latest suitable tasks of each mnemonic, oldest first, with their run times.
 #[derive(Debug, Default)]
 pub(super) struct KnownGood {
-    by_mnemonic: BTreeMap<Kind, VecDeque<(Duration, Task)>>,
+    by_mnemonic: BTreeMap<ActionKind, VecDeque<(Duration, Task)>>,
 }
 
 impl KnownGood {
@@ -55,7 +57,7 @@ impl KnownGood {
             && operation.spec.inputs.iter().all(|part| part.bytes != TOOL_PART_BYTES);
         if !is_repeatable
             || operation.attempts.is_retry
-            || measured.run > MAX_RUN_TIME
+            || measured.run_time > MAX_RUN_TIME
             || measured.memory_bytes > MAX_MEMORY_BYTES
         {
             return;
@@ -68,7 +70,7 @@ impl KnownGood {
         if tasks.len() >= MAX_PER_MNEMONIC {
             tasks.pop_front();
         }
-        tasks.push_back((measured.run, operation.task(queue, AttemptId(0))));
+        tasks.push_back((measured.run_time, operation.task(queue, AttemptId(0))));
     }
 
     /// Forgets an action that has failed.

@@ -49,7 +49,7 @@ pub(crate) const MAX_REASON_LEN: usize = 1024;
 /// Identical submissions share one operation, each under its own id. Beyond this many, they get an existing id.
 pub(crate) const MAX_IDS: usize = 32;
 
-/// Maximum number of predecessors recorded for an action; see [`Submission::after`](crate::Submission::after).
+/// Maximum number of predecessors recorded for an action; see [`Submission::after`](crate::Submission::predecessors).
 pub(crate) const MAX_PREDECESSORS: usize = 32;
 
 /// Maximum number of queues. Every free slot causes a scan of all queues of its worker.

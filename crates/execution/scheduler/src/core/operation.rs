@@ -19,9 +19,9 @@ use super::{
     timers::Deadline,
 };
 use crate::{
-    ActionKey, AttemptId, Description, DiscardedRun, Estimate, InlineBlobs, InputPart, Kind, Lease,
-    OperationId, OperationState, Progress, QueuePosition, RegistryLogin, Run, Secrets, Stage,
-    Submission, Task, history::Action,
+    ActionKey, ActionKind, AttemptId, Description, DiscardedExecution, Estimate, Execution,
+    InlineBlobs, InputPart, Lease, OperationId, OperationState, Progress, QueuePosition,
+    RegistryCredentials, Secrets, Stage, Submission, Task, history::Action,
 };
 
 /// A shorter critical path has the lowest rank. Above it each doubling has two ranks, so that similar actions keep their order.
@@ -55,14 +55,14 @@ pub(super) struct ActionSpec {
     pub(super) description: Arc<Description>,
     pub(super) inputs: Arc<[InputPart]>,
     pub(super) blobs: InlineBlobs,
-    pub(super) registry_credentials: Option<Arc<RegistryLogin>>,
+    pub(super) registry_credentials: Option<Arc<RegistryCredentials>>,
     pub(super) secrets: Secrets,
     /// Whether any result in the action cache will do for all its clients.
     pub(super) accepts_cached: bool,
-    /// See [`Submission::avoids`].
+    /// See [`Submission::avoided_workers`].
     pub(super) avoided_workers: Box<[String]>,
-    /// See [`Submission::after`].
-    pub(super) predecessors: Box<[Kind]>,
+    /// See [`Submission::predecessors`].
+    pub(super) predecessors: Box<[ActionKind]>,
     /// See [`Submission::may_repeat`].
     pub(super) may_repeat: bool,
     /// See [`Submission::runs_once`].
@@ -108,11 +108,11 @@ pub(super) struct Attempts {
 #[derive(Debug)]
 pub(super) struct Executions {
     /// The execution whose outcome counts, once a command has started.
-    pub(super) current: Option<Box<Run>>,
+    pub(super) current: Option<Box<Execution>>,
     /// Whether the worker of that execution gives the network to all actions.
     pub(super) has_default_network: bool,
-    /// See [`OperationState::discarded_runs`].
-    pub(super) discarded: Vec<DiscardedRun>,
+    /// See [`OperationState::discarded_executions`].
+    pub(super) discarded: Vec<DiscardedExecution>,
 }
 
 /// The times that set an operation's timer, besides the deadline of its phase.
@@ -174,8 +174,8 @@ impl Operation {
         (&self.spec.key.instance, &self.spec.description)
     }
 
-    pub(super) fn mnemonic(&self) -> Kind {
-        Kind::of_mnemonic(&self.spec.key.instance, &self.spec.description)
+    pub(super) fn mnemonic(&self) -> ActionKind {
+        ActionKind::of_mnemonic(&self.spec.key.instance, &self.spec.description)
     }
 
     /// The operation's sort key among those of its build.
@@ -236,16 +236,16 @@ impl Operation {
                 demand: queue.key.demand,
                 inputs: Arc::clone(&self.spec.inputs),
                 blobs: self.spec.blobs.clone(),
-                registry_login: self.spec.registry_credentials.clone(),
+                registry_credentials: self.spec.registry_credentials.clone(),
                 secrets: self.spec.secrets.clone(),
                 accepts_cached: self.spec.accepts_cached,
                 is_retry: self.attempts.is_retry,
-                avoids: self.spec.avoided_workers.to_vec(),
+                avoided_workers: self.spec.avoided_workers.to_vec(),
                 may_repeat: self.spec.may_repeat,
                 runs_once: self.spec.runs_once,
                 layer_use: self.spec.layer_use,
                 trust_epoch: self.spec.trust_epoch,
-                after: self.spec.predecessors.to_vec(),
+                predecessors: self.spec.predecessors.to_vec(),
                 share: self.flow.share.clone(),
                 retry_memory_bytes: queue.key.retry_memory_bytes,
                 known: None,
@@ -266,7 +266,7 @@ impl Operation {
             priority: self.priority,
             queued_at: self.arrival.first_queued_at,
             drains: self.attempts.drains,
-            discarded_runs: self.executions.discarded.clone(),
+            discarded_executions: self.executions.discarded.clone(),
             estimate: self.estimate,
             stage,
         }

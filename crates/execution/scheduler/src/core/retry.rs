@@ -17,7 +17,7 @@ use super::{
     out_of_memory::peak_bytes_in,
     worker::Load,
 };
-use crate::{AttemptHistory, End, Failure, Outcome, Progress, RunState};
+use crate::{AttemptHistory, End, ExecutionState, Failure, Outcome, Progress};
 
 /// The reason of [`Outcome::terminated`]. It is part of the protocol between nodes.
 const TERMINATED: &str = "the action got SIGTERM while its node was stopping";
@@ -57,7 +57,7 @@ impl Core {
             && let Some(run) =
                 self.operations.get_mut(&seq).and_then(|it| it.executions.current.as_mut())
         {
-            run.state = RunState::Running;
+            run.state = ExecutionState::Running;
         }
         match outcome {
             Outcome::Decided(result) => self.deliver(now, seq, result, worker),

@@ -32,8 +32,7 @@ fn suits((platform, capacity): &WorkerShape, queue: &ActionQueue) -> bool {
 
 impl Core {
     /// Records that an autoscaler has polled this worker pool.
-    // RENAME: record_autoscaler_poll
-    pub fn note_autoscaler(&mut self, now: Now, pool: &str) {
+    pub fn record_autoscaler_poll(&mut self, now: Now, pool: &str) {
         if pool.len() <= MAX_NAME_BYTES {
             self.history.record_autoscaler_poll(pool, now.wall);
         }
@@ -67,14 +66,14 @@ impl Core {
         let requirement = &queue.key.requirement;
         let is_of_pool = |(platform, _): &&WorkerShape| {
             platform.served_pools().any(|it| it == name)
-                && platform.objection(requirement).is_none()
+                && platform.refusal_reason(requirement).is_none()
                 && (platform.contains(EXTERNAL) || !requirement.contains(EXTERNAL))
         };
         (since_poll < AUTOSCALER_PRESENT)
             .then(|| self.history.worker_shapes.iter().filter(is_of_pool).collect())
     }
 
-    /// See [`PoolState::wanted_slots`](crate::PoolState::wanted_slots).
+    /// See [`QueueState::wanted_slots`](crate::QueueState::wanted_slots).
     pub(super) fn wanted_slots(&self, now: Now, id: QueueId, queue: &ActionQueue) -> u64 {
         let waiting = queue.ready.len() + queue.prefetched.len();
         let running = self.slots_in_use(id, queue, waiting);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::{Core, Now, action_queue::QueueKey};
-use crate::{PoolState, Snapshot, WorkerState};
+use crate::{QueueState, Snapshot, WorkerState};
 
 impl Core {
     /// The numbers of queued, executing and finished operations. Executing includes those that
@@ -23,7 +23,7 @@ impl Core {
                 offer: worker.offer.clone(),
                 busy: worker.busy().min(worker.offer.slots),
                 draining: worker.draining,
-                trouble: worker.health.trouble().map(str::to_owned),
+                quarantine_reason: worker.health.trouble().map(str::to_owned),
                 findings: worker.findings(now),
             })
             .collect();
@@ -33,7 +33,7 @@ impl Core {
             executing,
             completed,
             workers,
-            pools: self.queue_states(now),
+            queues: self.queue_states(now),
             granted: self.granted,
             retries: self.retries,
             waited: self.waited,
@@ -41,7 +41,7 @@ impl Core {
     }
 
     /// One summary for each requirement and demand. Queues that differ only in the scheduler's own preferences are merged.
-    fn queue_states(&self, now: Now) -> Vec<PoolState> {
+    fn queue_states(&self, now: Now) -> Vec<QueueState> {
         let mut states = Vec::new();
         let mut indexes = HashMap::new();
         let mut awaiting_image = HashMap::<_, usize>::new();
@@ -54,10 +54,10 @@ impl Core {
         for (id, queue) in self.queues.iter().filter(|(_, queue)| queue.operations > queue.parked) {
             let QueueKey { requirement, demand, .. } = &queue.key;
             let index = *indexes.entry((requirement, demand)).or_insert_with(|| {
-                states.push(PoolState {
+                states.push(QueueState {
                     requirement: requirement.clone(),
                     demand: *demand,
-                    ..PoolState::default()
+                    ..QueueState::default()
                 });
                 states.len() - 1
             });

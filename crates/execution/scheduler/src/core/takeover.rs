@@ -1,6 +1,6 @@
 //! Adopts running tasks after a reconnect or a scheduler failover, so that they do not run twice.
 //!
-//! When a worker attaches, `worker_events.rs` passes on the tasks that it still has from an earlier connection ([`Holding`]). Adopting such a task gives it a new lease. Until then its operation briefly awaits the worker instead of being queued.
+//! When a worker attaches, `worker_events.rs` passes on the tasks that it still has from an earlier connection ([`HeldTask`]). Adopting such a task gives it a new lease. Until then its operation briefly awaits the worker instead of being queued.
 //!
 //! A `WorkerId` identifies one connection, so an awaited worker is recognised by its name.
 
@@ -16,28 +16,28 @@ use super::{
     worker::Worker,
 };
 use crate::{
-    AttemptId, End, Holding, HoldingState, Known, OperationId, Outcome, Progress, Run, RunState,
-    Task, ToWorker,
+    AttemptId, End, Execution, ExecutionState, HeldTask, HeldTaskState, KnownOperation,
+    OperationId, Outcome, Progress, Task, ToWorker,
 };
 
 impl Core {
     /// Adopts or completes the holdings of an attaching worker and answers each with `Keep` or
     /// `Abandon`. Requeues operations that awaited the worker but are not among its holdings.
-    pub(super) fn take_over(&mut self, now: Now, worker_id: WorkerId, holdings: Vec<Holding>) {
+    pub(super) fn take_over(&mut self, now: Now, worker_id: WorkerId, holdings: Vec<HeldTask>) {
         let worker_name = self.worker_name(worker_id);
         let mut holdings = holdings;
         // Started tasks get the slots first. The stable sort otherwise preserves the worker's
         // order.
         holdings.sort_by_key(|holding| std::cmp::Reverse(progress_of(&holding.state)));
-        for Holding { task, state } in holdings {
+        for HeldTask { task, state } in holdings {
             let operation_id = task.operation;
             let attempt_id = task.attempt_id;
             let is_adopted = match (self.operation_of_holding(now, &worker_name, task), state) {
                 (None, _) => false,
-                (Some(seq), HoldingState::Held(progress)) => {
+                (Some(seq), HeldTaskState::Held(progress)) => {
                     self.adopt(now, worker_id, seq, (operation_id, attempt_id), progress)
                 }
-                (Some(seq), HoldingState::Ended(outcome)) => {
+                (Some(seq), HeldTaskState::Ended(outcome)) => {
                     self.apply_holding_outcome(now, seq, outcome, &worker_name, attempt_id);
                     false
                 }
@@ -133,9 +133,9 @@ impl Core {
         }
         // The task carries the number of earlier attempts, but not why they failed.
         let earlier = 1..task.attempt.min(super::limits::MAX_ATTEMPTS as u32);
-        submission.known = Some(Box::new(Known {
+        submission.known = Some(Box::new(KnownOperation {
             attempts: earlier.map(|_| "on an earlier scheduler".to_owned()).collect(),
-            ..Known::new(id, task.queued_at)
+            ..KnownOperation::new(id, task.queued_at)
         }));
         let seq = self.admit(now, id, submission, is_watched).ok()?;
         let awaiting = Awaiting {
@@ -221,7 +221,12 @@ impl Core {
                 let worker = Arc::clone(worker);
                 operation.set_current_execution(
                     now,
-                    Run { worker, attempt_id, started: now.wall, state: RunState::Ended },
+                    Execution {
+                        worker,
+                        attempt_id,
+                        started: now.wall,
+                        state: ExecutionState::Ended,
+                    },
                 );
                 self.end(now, seq, End::Decided(result));
             }
@@ -236,9 +241,9 @@ impl Core {
 }
 
 /// `None` for an ended task, which needs no slot.
-fn progress_of(state: &HoldingState) -> Option<Progress> {
+fn progress_of(state: &HeldTaskState) -> Option<Progress> {
     match state {
-        HoldingState::Held(progress) => Some(*progress),
-        HoldingState::Ended(_) => None,
+        HeldTaskState::Held(progress) => Some(*progress),
+        HeldTaskState::Ended(_) => None,
     }
 }

@@ -301,7 +301,7 @@ fn run_command(world: &mut World, which: u8, has_passed: bool, seconds: u8) {
     if world.has_slot(worker, lease) {
         let run = Duration::from_secs(seconds.into());
         let cpu = run * u32::from(seconds % 3);
-        let measured = Measurement { has_passed, run, cpu, memory_bytes: 0 };
+        let measured = Measurement { has_passed, run_time: run, cpu, memory_bytes: 0 };
         world.on_report(worker, FromWorker::Ran(lease, measured));
         world.done(worker, lease, decided());
     }

@@ -44,7 +44,7 @@ impl HotParts {
             if part.uses > 1 && part.uses.is_power_of_two() {
                 let mut task = task();
                 // A client's registry credentials and secrets last only as long as its operation.
-                task.submission.registry_login = None;
+                task.submission.registry_credentials = None;
                 task.submission.secrets = Secrets::default();
                 part.task = Some(Box::new(task));
             }

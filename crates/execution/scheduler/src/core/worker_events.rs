@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bbb_sync::OrBug as _;
 
 use super::{
-    Core, Effect, Full, Now, WorkerId,
+    Core, Effect, LimitReached, Now, WorkerId,
     fair_queue::OperationSeq,
     limits::{
         BACKOFF, EXTERNAL_RECONNECT_GRACE, LAST_WORKER_GRACE, LOST_AFTER, MAX_PREFETCH,
@@ -18,8 +18,8 @@ use super::{
     worker::{Grant, GrantState, Worker},
 };
 use crate::{
-    FromWorker, Holding, Lease, MAX_SLOTS, Measurement, Outcome, Progress, RunState, WorkerOffer,
-    is_external,
+    ExecutionState, FromWorker, HeldTask, Lease, MAX_SLOTS, Measurement, Outcome, Progress,
+    WorkerOffer, is_external,
 };
 
 /// How a worker was lost.
@@ -36,25 +36,25 @@ impl Core {
     /// worker of the same name is treated as a stale connection and replaced, unless it is another process.
     ///
     /// # Errors
-    /// [`Full`] if there are too many workers, or the name is in use.
+    /// [`LimitReached`] if there are too many workers, or the name is in use.
     pub fn join_worker(
         &mut self,
         now: Now,
         id: WorkerId,
         mut offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<(), Full> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<(), LimitReached> {
         self.begin_event(now);
         let name: Arc<str> = offer.name.as_str().into();
         let before = self.worker_names.get(&name).copied();
         if before.is_none() && self.workers.len() >= self.limits.workers {
-            return Err(Full(format!("the limit is {} workers", self.limits.workers)));
+            return Err(LimitReached(format!("the limit is {} workers", self.limits.workers)));
         }
         if let Some(other) = before.and_then(|before| self.workers.get_mut(&before))
             && other.offer.process_id.zip(offer.process_id).is_some_and(|(old, new)| old != new)
         {
             other.observations.record_duplicate(now);
-            return Err(Full(format!(
+            return Err(LimitReached(format!(
                 "another worker is attached as {name}; give each its own --node_name"
             )));
         }
@@ -146,9 +146,9 @@ impl Core {
         grant.measured = Some(measured);
         if let Some(operation) = grant.operation().and_then(|seq| self.operations.get_mut(&seq)) {
             operation.set_execution_state(if measured.has_passed {
-                RunState::Passed
+                ExecutionState::Passed
             } else {
-                RunState::Failed
+                ExecutionState::Failed
             });
         }
     }

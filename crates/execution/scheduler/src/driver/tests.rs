@@ -4,7 +4,7 @@ use bbb_digest::{Digest, Function, InstanceName};
 use bytes::Bytes;
 
 use super::*;
-use crate::{ActionKey, End, Failure, Known, Lease, Outcome, Progress, Task};
+use crate::{ActionKey, End, Failure, KnownOperation, Lease, Outcome, Progress, Task};
 
 fn submission(name: &str) -> Submission {
     Submission::of(ActionKey::new(
@@ -34,16 +34,16 @@ async fn end(watch: &mut Watch) -> End {
 }
 
 /// The task that the scheduler grants next.
-async fn granted(link: &mut WorkerLink) -> (Lease, Task) {
-    match link.order().await {
+async fn granted(link: &mut WorkerConnection) -> (Lease, Task) {
+    match link.recv().await {
         Some(ToWorker::Run(lease, task)) => (lease, *task),
         other => panic!("{other:?}"),
     }
 }
 
 /// A worker that completes every task immediately.
-async fn work(mut link: WorkerLink) {
-    while let Some(order) = link.order().await {
+async fn work(mut link: WorkerConnection) {
+    while let Some(order) = link.recv().await {
         if let ToWorker::Run(lease, task) = order {
             let outcome = Outcome::Decided(Bytes::from(task.submission.key.action.to_string()));
             link.report(FromWorker::Progress(lease, Progress::Running));
@@ -63,11 +63,13 @@ async fn completed_operation_can_be_found_listed_and_forgotten() {
     let id = watch.current().id;
     let mut again = scheduler.find(id).await.unwrap().unwrap();
     assert!(again.current().stage.is_completed());
-    let filter =
-        Filter { instance: Some(InstanceName::default()), stage: Some(StageKind::Completed) };
+    let filter = OperationFilter {
+        instance: Some(InstanceName::default()),
+        stage: Some(StageKind::Completed),
+    };
     let listing = scheduler.list(filter, Page { after: None, size: 10 }).await.unwrap();
     assert_eq!(listing.operations.len(), 1);
-    let other = Filter { instance: Some("other".parse().unwrap()), stage: None };
+    let other = OperationFilter { instance: Some("other".parse().unwrap()), stage: None };
     let listing = scheduler.list(other, Page { after: None, size: 10 }).await.unwrap();
     assert!(listing.operations.is_empty() && listing.next.is_none());
     scheduler.forget(id).await.unwrap();
@@ -86,7 +88,7 @@ async fn pages_cover_the_list() {
     let mut after = None;
     let mut seen = Vec::new();
     loop {
-        let filter = Filter { instance: Some(InstanceName::default()), stage: None };
+        let filter = OperationFilter { instance: Some(InstanceName::default()), stage: None };
         let listing = scheduler.list(filter, Page { after, size: 10 }).await.unwrap();
         seen.extend(listing.operations.iter().map(|state| state.id));
         after = listing.next;
@@ -138,7 +140,7 @@ async fn a_worker_that_is_not_polled_is_lost() {
     unpolled.report(FromWorker::Done(lease, done(b"late")));
     other.report(FromWorker::Done(later_lease, done(b"good")));
     assert_eq!(end(&mut watch).await, End::Decided(Bytes::from_static(b"good")));
-    assert!(unpolled.order().await.is_none());
+    assert!(unpolled.recv().await.is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -148,7 +150,7 @@ async fn cancelling_stops_the_task() {
     let mut link = scheduler.attach(offer(1), Vec::new()).await.unwrap();
     let (lease, _) = granted(&mut link).await;
     group.spawn("worker", async move {
-        assert_eq!(link.order().await, Some(ToWorker::Revoke(lease)));
+        assert_eq!(link.recv().await, Some(ToWorker::Revoke(lease)));
         link.report(FromWorker::Done(lease, Outcome::Failed("stopped".into())));
         work(link).await;
     });
@@ -168,7 +170,7 @@ async fn unwatched_operation_is_cancelled_after_a_minute() {
     let (lease, _) = granted(&mut link).await;
     drop(watch);
     let began = Instant::now();
-    assert_eq!(link.order().await, Some(ToWorker::Revoke(lease)));
+    assert_eq!(link.recv().await, Some(ToWorker::Revoke(lease)));
     let after = began.elapsed();
     assert!(after >= Duration::from_secs(60) && after < Duration::from_secs(63), "{after:?}");
     let mut found = scheduler.find(id).await.unwrap().unwrap();
@@ -198,7 +200,7 @@ async fn a_scheduler_that_stops_ends_links_and_watches() {
     let mut link = scheduler.attach(offer(1), Vec::new()).await.unwrap();
     assert_eq!(granted(&mut link).await.1.operation, watch.current().id);
     assert_eq!(group.shut_down(Duration::from_secs(5)).await, 0);
-    assert!(link.order().await.is_none());
+    assert!(link.recv().await.is_none());
     while let Some(state) = watch.changed().await {
         assert!(!state.stage.is_completed(), "that is not an end");
     }
@@ -209,13 +211,13 @@ async fn merged_operation_is_published_under_each_id() {
     let (group, scheduler) = start();
     let named = |id| {
         let queued_at = std::time::SystemTime::now();
-        let known = Known {
+        let known = KnownOperation {
             id: OperationId(id),
             queued_at,
-            held_by: None,
+            assigned_worker: None,
             attempts: Vec::new(),
-            run: None,
-            discarded_runs: Vec::new(),
+            execution: None,
+            discarded_executions: Vec::new(),
         };
         Submission { known: Some(Box::new(known)), ..submission("a") }
     };

@@ -12,8 +12,10 @@ fn described(mnemonic: &str, target: &str, output: &str) -> Description {
 fn learn(history: &mut History, description: &Description, seconds: u64, after: &[&Description]) {
     let instance = InstanceName::default();
     let run = Duration::from_secs(seconds);
-    let measured = Measurement { has_passed: true, run, cpu: 2 * run, memory_bytes: seconds << 20 };
-    let after: Vec<_> = after.iter().filter_map(|it| Kind::of_action(&instance, it)).collect();
+    let measured =
+        Measurement { has_passed: true, run_time: run, cpu: 2 * run, memory_bytes: seconds << 20 };
+    let after: Vec<_> =
+        after.iter().filter_map(|it| ActionKind::of_action(&instance, it)).collect();
     history.learn((&instance, description), measured, run, &after);
 }
 
@@ -28,9 +30,9 @@ fn falls_back_from_the_action_to_its_target_and_its_mnemonic() {
     learn(&mut history, &described("Cc", "//a", "2.o"), 20, &[]);
     learn(&mut history, &described("Cc", "//b", "3.o"), 60, &[]);
     for (target, output, expected) in [
-        ("//a", "1.o", (Basis::Action, 10_000, 10)),
-        ("//a", "new.o", (Basis::Target, 15_000, 20)),
-        ("//new", "1.o", (Basis::Mnemonic, 30_000, 30)),
+        ("//a", "1.o", (EstimateBasis::Action, 10_000, 10)),
+        ("//a", "new.o", (EstimateBasis::Target, 15_000, 20)),
+        ("//new", "1.o", (EstimateBasis::Mnemonic, 30_000, 30)),
     ] {
         let found = estimate(&history, &described("Cc", target, output)).unwrap();
         assert_eq!((found.basis, found.run_ms, found.memory_mib), expected);
@@ -62,7 +64,7 @@ fn keeps_what_runs_again_and_no_more_than_two_generations() {
             history.put(record(1));
         }
     }
-    assert!(history.get(Kind(1)).is_some() && history.get(Kind(2)).is_none());
+    assert!(history.get(ActionKind(1)).is_some() && history.get(ActionKind(2)).is_none());
     assert!(history.newer.len() + history.older.len() <= 2 * GENERATION);
 }
 
@@ -72,7 +74,7 @@ fn reads_the_sample_of_format_1_and_what_it_writes() {
         History::decode(include_bytes!("../../../../../tests/released/estimates-1.pb")).unwrap();
     for history in [History::decode(&sample.encode()).unwrap(), sample] {
         let expected = Estimate {
-            basis: Basis::Mnemonic,
+            basis: EstimateBasis::Mnemonic,
             run_ms: 900,
             path_ms: 900,
             millicpus: 1500,
@@ -91,7 +93,7 @@ proptest! {
         History::decode(&bytes);
         let [runs, run_ms, longest_ms, millicpus, memory_mib] = numbers;
         let description = described("", "a", "");
-        let kind = Kind::of_action(&InstanceName::default(), &description).unwrap().0;
+        let kind = ActionKind::of_action(&InstanceName::default(), &description).unwrap().0;
         let mut history = History::default();
         history.put(KindStats { kind, executions: runs, run_ms, longest_ms, millicpus, memory_mib, next });
         learn(&mut history, &description, next >> 24, &[]);

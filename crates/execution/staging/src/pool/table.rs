@@ -7,7 +7,7 @@ use std::{
 
 use bbb_digest::InstanceName;
 use bbb_disk::{ExternalEntry, ExternalPin};
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_store::Subtree;
 
 use super::spares::{MIN_MOVABLE_WEIGHT, SpareEntries};
@@ -60,7 +60,7 @@ pub(super) struct LayerRecord {
 pub(super) struct LayerTable {
     /// The least recently used first.
     pub(super) records: Vec<LayerRecord>,
-    /// See [`Budget`](crate::Budget).
+    /// See [`LayerBudget`](crate::LayerBudget).
     pub(super) disk_bytes: u64,
     pub(super) memory_bytes: u64,
 }
@@ -132,7 +132,7 @@ impl LayerTable {
     ) -> (Plan, Vec<usize>) {
         let mut donors = Vec::new();
         let mut created = size;
-        let mut take_spare = |entry: Entry<'_>| {
+        let mut take_spare = |entry: SubtreeEntry<'_>| {
             let is_heavy = StagingCost::of_entry(entry).weight >= MIN_MOVABLE_WEIGHT;
             let key = ContentKey::of_entry(entry).filter(|_| is_heavy)?;
             let records = self.records.iter_mut().enumerate().rev();

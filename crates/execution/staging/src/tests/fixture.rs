@@ -4,21 +4,20 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings, input_mtime};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::NodeProperties;
-use bbb_sandbox_api::{ExecRoot, FileKind, View};
+use bbb_sandbox_api::{ExecRoot, ExecRootView, FileKind};
 use bbb_store::{Stores, TreeCache, Trees};
 pub(super) use bbb_testing::until;
 use tempfile::TempDir;
 
 use crate::{
-    ActionSpace, Budget, InputTree, Inputs, OverlayFolders, Request, Sources, Staging,
-    StagingChoice, test_trees::NodeSpec,
+    ActionSpace, BlobSources, InputTree, LayerBudget, OverlayFolders, StagedInputs, Staging,
+    StagingChoice, StagingRequest, test_trees::NodeSpec,
 };
 
 pub(super) struct Fixture {
@@ -42,13 +41,13 @@ impl Fixture {
         let layers = disk.scratch().join("trees");
         fs::create_dir_all(layers.join("1/tree")).unwrap();
         let mut staging = Staging::new(StagingChoice::OVERLAYS);
-        let budget = Budget { disk_bytes: limit_bytes / 100 * 45, memory_bytes };
+        let budget = LayerBudget { disk_bytes: limit_bytes / 100 * 45, memory_bytes };
         staging.share_layers(layers, disk.external_entries(), budget, &tasks).unwrap();
         Self { staging, disk, _tasks: tasks, _folder: folder }
     }
 
     /// Stores the files of `tree`.
-    pub(super) async fn request(&self, tree: &NodeSpec) -> Request {
+    pub(super) async fn request(&self, tree: &NodeSpec) -> StagingRequest {
         let instance = InstanceName::default();
         let cas = self.disk.cas(&instance);
         let mut pending = vec![tree];
@@ -71,19 +70,19 @@ impl Fixture {
             trees: Arc::new(trees),
         };
         let files = Some(self.disk.local_files(&instance));
-        Request {
+        StagingRequest {
             tree: InputTree::new(tree.build().await).unwrap(),
             directories: Vec::new(),
             outputs: Vec::new(),
             may_share: true,
-            ahead: None,
-            sources: Sources { instance, stores, files, concurrency: 4 },
+            prefetch: None,
+            sources: BlobSources { instance, stores, files, concurrency: 4 },
             space: Arc::new(tempfile::tempdir().unwrap()),
         }
     }
 
     /// Stages `tree`, and checks the result.
-    pub(super) async fn stage(&self, tree: &NodeSpec) -> Arc<Inputs> {
+    pub(super) async fn stage(&self, tree: &NodeSpec) -> Arc<StagedInputs> {
         let (inputs, _) = self.staging.stage(self.request(tree).await).await.unwrap();
         assert_eq!(shown(&inputs), *tree);
         inputs
@@ -110,22 +109,22 @@ impl ActionSpace for TempDir {
     }
 }
 
-pub(super) fn layers(inputs: &Inputs) -> Vec<PathBuf> {
+pub(super) fn layers(inputs: &StagedInputs) -> Vec<PathBuf> {
     let ExecRoot::Overlay { lowers, .. } = inputs.exec_root() else { panic!("{inputs:?}") };
     lowers.clone()
 }
 
-pub(super) fn host_path(inputs: &Inputs, path: &str) -> PathBuf {
-    let view = View::new(inputs.exec_root(), "/".as_ref());
+pub(super) fn host_path(inputs: &StagedInputs, path: &str) -> PathBuf {
+    let view = ExecRootView::new(inputs.exec_root(), "/".as_ref());
     view.look_up(path.as_ref()).unwrap().unwrap().origin.path().to_owned()
 }
 
 /// The tree that a command would see.
-pub(super) fn shown(inputs: &Inputs) -> NodeSpec {
-    read(&View::new(inputs.exec_root(), "/".as_ref()), "".as_ref())
+pub(super) fn shown(inputs: &StagedInputs) -> NodeSpec {
+    read(&ExecRootView::new(inputs.exec_root(), "/".as_ref()), "".as_ref())
 }
 
-fn read(view: &View, path: &Path) -> NodeSpec {
+fn read(view: &ExecRootView, path: &Path) -> NodeSpec {
     let entry = view.look_up(path).unwrap().unwrap();
     let mtime = Some(entry.modified).filter(|time| *time != input_mtime());
     let properties = NodeProperties { mtime, unix_mode: None };

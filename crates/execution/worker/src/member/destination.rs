@@ -3,7 +3,7 @@
 use bbb_digest::Digest;
 use bbb_store::{ActionResult, Provenance, Scoped, WithOffline};
 
-use crate::coordinator::FinishedRun;
+use crate::coordinator::FinishedExecution;
 
 /// The worker that produced a result, as its coordinator knows it.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +20,7 @@ impl ResultWriter<'_> {
     /// The scope in which the result is cached; `None` if it is for everybody.
     pub(super) fn scope<'a>(
         self,
-        FinishedRun { task, facts, .. }: FinishedRun<'a>,
+        FinishedExecution { task, facts, .. }: FinishedExecution<'a>,
     ) -> Option<&'a str> {
         let restrictions = &task.submission.key.restrictions;
         let is_shared = restrictions.shares && facts.is_hermetic && self.may_share;
@@ -28,7 +28,7 @@ impl ResultWriter<'_> {
     }
 
     /// The key of the result in the action cache.
-    pub(super) fn key(self, execution: FinishedRun<'_>) -> Digest {
+    pub(super) fn key(self, execution: FinishedExecution<'_>) -> Digest {
         let action = execution.task.submission.key.action;
         let action =
             if execution.facts.was_denied_network { WithOffline::key(action) } else { action };
@@ -38,7 +38,7 @@ impl ResultWriter<'_> {
     /// The result as it is stored.
     pub(super) fn stored(
         self,
-        FinishedRun { task, facts, result }: FinishedRun<'_>,
+        FinishedExecution { task, facts, result }: FinishedExecution<'_>,
     ) -> ActionResult {
         let submission = &task.submission;
         let provenance = Provenance {
@@ -47,7 +47,7 @@ impl ResultWriter<'_> {
             node: self.name.to_owned(),
             invocation: submission.invocation.to_string(),
             had_network: facts.had_network,
-            warm_tool: facts.warm.as_ref().map(|warm| warm.tool.clone()).unwrap_or_default(),
+            persistent_tool: facts.warm.as_ref().map(|warm| warm.tool.clone()).unwrap_or_default(),
             worker_identity: self.identity.to_owned(),
             read_facts: facts.reuse_fingerprint().to_vec(),
             has_unique_exec_root: submission.requirement.contains(bbb_platform::UNIQUE_EXEC_ROOT),

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bbb_lifecycle::TaskGroup;
-use bbb_reads::{History, Recording};
+use bbb_reads::{ReadSetHistory, Recording};
 use bbb_sync::with_causes;
 use tokio::sync::Semaphore;
 
-use super::{Member, ResultWriter};
-use crate::coordinator::FinishedRun;
+use super::{NodeCoordinator, ResultWriter};
+use crate::coordinator::FinishedExecution;
 
 /// The most read sets that are being written in the background. Further ones are left out.
 const MAX_BACKGROUND_WRITES: usize = 256;
@@ -27,12 +27,12 @@ impl BackgroundHistory {
     }
 }
 
-impl Member {
+impl NodeCoordinator {
     /// Does nothing for an execution without a recording. A failure only makes a later action run, or fetch more.
     pub(super) async fn add_to_history(
         &self,
         writer: ResultWriter<'_>,
-        execution: FinishedRun<'_>,
+        execution: FinishedExecution<'_>,
     ) {
         let Some(recording) = &execution.facts.recording else { return };
         let fingerprint = execution.facts.reuse_fingerprint().to_vec();
@@ -41,7 +41,7 @@ impl Member {
         let stores = self.instances.get(&execution.task.submission.key.instance);
         let scope = writer.scope(execution).map(str::to_owned);
         let write = async move {
-            let history = History {
+            let history = ReadSetHistory {
                 stores: &stores,
                 command: recording.command,
                 function: action.function(),

@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::input_mode;
 use bbb_platform::names::{PERSISTENT_WORKER_KEY, PERSISTENT_WORKER_PROTOCOL};
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::OutputPath;
 use bbb_sandbox_api::{Capabilities, Network, User};
 use bbb_staging::InputTree;
@@ -16,7 +16,7 @@ use super::{
     protocol::{Input, Protocol, WorkRequest},
 };
 use crate::{
-    error::blocking, load::LoadedAction, prepared::Prepared, sandbox_config::SandboxConfig,
+    error::blocking, load::LoadedAction, prepared::PreparedAction, sandbox_config::SandboxConfig,
 };
 
 /// The most bytes of paths and hashes in a request, which lists every input.
@@ -26,7 +26,7 @@ const TOOL_ID_DIGITS: usize = 32;
 
 /// An action for a persistent worker.
 pub(super) struct PersistentAction<'a> {
-    pub(super) prepared: &'a Prepared,
+    pub(super) prepared: &'a PreparedAction,
     pub(super) key: Arc<WorkerKey>,
     pub(super) request: WorkRequest,
     /// The protocol that the client names.
@@ -52,7 +52,7 @@ pub(super) struct WorkerKey {
 }
 
 impl WorkerKey {
-    /// See [`crate::WarmRun::tool`]. Stored with results and with shortcut bans, so the hashed bytes must not change.
+    /// See [`crate::PersistentExecution::tool`]. Stored with results and with shortcut bans, so the hashed bytes must not change.
     pub(super) fn tool(&self) -> String {
         let image = self.image.map(|image| image.hex().as_str().to_owned()).unwrap_or_default();
         let files = self.tools.hex();
@@ -65,7 +65,7 @@ impl WorkerKey {
 impl<'a> PersistentAction<'a> {
     /// Checks an action that has marked tools, and builds its request and key.
     pub(super) async fn of(
-        prepared: &'a Prepared,
+        prepared: &'a PreparedAction,
         sandbox_config: SandboxConfig,
         sandbox: Capabilities,
     ) -> Result<Self, Declined> {
@@ -111,7 +111,7 @@ impl<'a> PersistentAction<'a> {
 }
 
 fn check_sandbox(
-    prepared: &Prepared,
+    prepared: &PreparedAction,
     sandbox_config: &SandboxConfig,
     sandbox: Capabilities,
 ) -> Result<(), Declined> {
@@ -124,7 +124,7 @@ fn check_sandbox(
         decline("it has the network")
     } else if sandbox_config.mount_point == Path::new("/") {
         decline("its inputs are the root file system")
-    } else if prepared.loaded.options.uses_equipment() {
+    } else if prepared.loaded.options.uses_devices_or_resources() {
         decline("it asks for a device or a counted resource")
     } else if prepared.loaded.options.uses_docker_or_secrets() {
         decline("it asks for Docker or a secret")
@@ -140,7 +140,7 @@ fn check_sandbox(
 /// The paths of outputs are cleared before a request. Bazel sends an output folder as an empty input.
 fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
     let has_input = |path| match loaded.inputs.at(path) {
-        Some(Entry::Directory(tree)) => tree.directory().names().next().is_some(),
+        Some(SubtreeEntry::Directory(tree)) => tree.directory().names().next().is_some(),
         node => node.is_some(),
     };
     if loaded.command.outputs.iter().any(|output| has_input(&output.path)) {
@@ -177,7 +177,7 @@ fn list_inputs(tree: &InputTree, working_directory: &OutputPath) -> Option<(Vec<
         if bytes > MAX_INPUT_LIST_BYTES {
             return None;
         }
-        let below = tree.below().filter(|(_, below)| below.totals().files > 0);
+        let below = tree.children().filter(|(_, below)| below.totals().files > 0);
         pending.extend(
             below.map(|(node, below)| (format!("{folder}{}/", node.name.as_str()), &**below)),
         );

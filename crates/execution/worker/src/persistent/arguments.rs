@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use bbb_reads::Entry;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::{Invalid, OutputPath};
 use bbb_store::CasExt as _;
 
@@ -89,7 +89,7 @@ async fn read(
 ) -> Result<(OutputPath, String), Declined> {
     let path = OutputPath::resolve(&loaded.command.working_directory, name).ok();
     let found = path.and_then(|path| match loaded.inputs.at(&path) {
-        Some(Entry::File(file)) => Some((path, file.digest)),
+        Some(SubtreeEntry::File(file)) => Some((path, file.digest)),
         _ => None,
     });
     let Some((path, digest)) = found else {

@@ -15,8 +15,8 @@ use tokio::{
 };
 
 use super::{
-    Declined, PersistentStats, WarmRun, action::WorkerKey, decline, process::WorkerProcess,
-    protocol::Protocol,
+    Declined, PersistentExecution, PersistentStats, action::WorkerKey, decline,
+    process::WorkerProcess, protocol::Protocol,
 };
 
 /// A process ends after this long without a request. A tool that does not work is tried again after the same time.
@@ -159,7 +159,7 @@ impl ProcessPool {
     }
 
     /// Counts an action that a process has answered, or with `None` one that runs as a plain command.
-    pub(super) fn count_action(&self, warm: Option<&WarmRun>) {
+    pub(super) fn count_action(&self, warm: Option<&PersistentExecution>) {
         let counts = &mut lock(&self.state).counts;
         match warm {
             Some(warm) if warm.is_reused => counts.later_requests += 1,

@@ -7,7 +7,9 @@ use std::{
     time::Duration,
 };
 
-use bbb_sandbox_api::{ExecRoot, OpenFolders, Request, Sample, Spawned, Status, Usage, View};
+use bbb_sandbox_api::{
+    ExecRoot, ExecRootView, OpenFolders, Request, Spawned, Status, Usage, UsageSample,
+};
 use bbb_sync::{lock, with_causes};
 use futures::FutureExt as _;
 use tokio::{
@@ -27,7 +29,7 @@ use crate::{
     cleanup::{Cleaner, SharedFolder},
     damage_check::DiskDamageCheck,
     error::{Error, blocking},
-    executor::Report,
+    executor::TaskReporter,
     folder_parts::FolderPart,
     run::{SANDBOX_GRACE, SandboxRunner},
     scratch::MonitoredAction,
@@ -70,7 +72,7 @@ pub(super) struct WorkerProcess {
     /// How many requests it has answered.
     pub(super) answered: u32,
     /// Its usage at the end of the last request.
-    pub(super) sample: Sample,
+    pub(super) sample: UsageSample,
 }
 
 /// A response with the resource usage of its request.
@@ -143,7 +145,7 @@ impl WorkerProcess {
             monitored,
             all_exited,
             answered: 0,
-            sample: Sample::default(),
+            sample: UsageSample::default(),
         })
     }
 
@@ -176,7 +178,7 @@ impl WorkerProcess {
                 return decline("the tool stays busy without a request");
             }
             time::sleep(POLL_INTERVAL).await;
-            let switches = self.spawned.control.switches_at_rest().await?;
+            let switches = self.spawned.control.idle_context_switches().await?;
             idle_polls = if switches.is_some() && switches == before { idle_polls + 1 } else { 0 };
             before = switches;
         }
@@ -306,7 +308,7 @@ async fn update(
     open: Arc<OpenFolders>,
 ) -> Result<Changes, Declined> {
     let loaded = Arc::clone(&prepared.loaded);
-    let staged = View::new(&prepared.root, &key.sandbox_config.mount_point);
+    let staged = ExecRootView::new(&prepared.root, &key.sandbox_config.mount_point);
     let folder = Arc::clone(&prepared.folder);
     with_root(root, "give the tool its inputs", move |root| {
         let _guard = folder;
@@ -330,7 +332,7 @@ async fn with_root<T: Send + 'static>(
 async fn make_folder(cleaner: &Cleaner, has_image: bool) -> Result<SharedFolder, Error> {
     const WHAT: &str = "create the folder of a persistent worker";
     // The folder belongs to no task, and so holds no slot.
-    let folder = Arc::new(cleaner.folder("persistent", &Report::to(|_| {})).await?);
+    let folder = Arc::new(cleaner.folder("persistent", &TaskReporter::to(|_| {})).await?);
     folder.set_reusable(false);
     blocking(WHAT, move || {
         let made = folder.make(&[FolderPart::Root, FolderPart::Temporary, FolderPart::Stderr]);

@@ -58,8 +58,7 @@ pub struct WorkResponse {
 
 /// Bytes that are not exactly one response, whatever follows them.
 #[derive(Debug, PartialEq, Eq)]
-// RENAME: MalformedResponse
-pub struct NoResponse;
+pub struct MalformedResponse;
 
 impl Protocol {
     /// The protocol for a value of `persistentWorkerProtocol`.
@@ -88,33 +87,33 @@ impl Protocol {
     ///
     /// # Errors
     /// If the bytes cannot become a response. This is detected early, so that the caller does not wait for the rest of text that only looks like a length.
-    pub fn decode(self, received: &[u8]) -> Result<Option<WorkResponse>, NoResponse> {
+    pub fn decode(self, received: &[u8]) -> Result<Option<WorkResponse>, MalformedResponse> {
         let response = match self {
-            _ if received.len() > MAX_RESPONSE_BYTES => return Err(NoResponse),
+            _ if received.len() > MAX_RESPONSE_BYTES => return Err(MalformedResponse),
             Self::Protobuf => decode_protobuf(received)?,
             Self::Json => decode_json(received)?,
         };
         match response {
-            Some(response) if response.was_cancelled => Err(NoResponse),
+            Some(response) if response.was_cancelled => Err(MalformedResponse),
             response => Ok(response),
         }
     }
 }
 
-fn decode_protobuf(mut received: &[u8]) -> Result<Option<WorkResponse>, NoResponse> {
+fn decode_protobuf(mut received: &[u8]) -> Result<Option<WorkResponse>, MalformedResponse> {
     // Four bytes hold every length that is allowed. In all but the last, the highest bit is set.
     if received.len() < 4 && received.iter().all(|byte| byte & 0x80 != 0) {
         return Ok(None);
     }
-    let len = prost::decode_length_delimiter(&mut received).map_err(|_| NoResponse)?;
+    let len = prost::decode_length_delimiter(&mut received).map_err(|_| MalformedResponse)?;
     let is_plausible = received.first().is_none_or(|tag| can_begin_field(*tag));
     if !is_plausible || len > MAX_RESPONSE_BYTES || received.len() > len {
-        return Err(NoResponse);
+        return Err(MalformedResponse);
     }
     (received.len() == len)
         .then(|| WorkResponse::decode(received))
         .transpose()
-        .map_err(|_| NoResponse)
+        .map_err(|_| MalformedResponse)
 }
 
 /// Whether a tag can begin with this byte. Its lowest three bits are the wire type.
@@ -127,7 +126,7 @@ fn can_begin_field(byte: u8) -> bool {
     }
 }
 
-fn decode_json(received: &[u8]) -> Result<Option<WorkResponse>, NoResponse> {
+fn decode_json(received: &[u8]) -> Result<Option<WorkResponse>, MalformedResponse> {
     if received.len() > EAGER_JSON_BYTES && !received.trim_ascii_end().ends_with(b"}") {
         return Ok(None);
     }
@@ -162,7 +161,7 @@ mod tests {
     #[test]
     fn other_output_is_recognised_at_once() {
         for text in ["{\"", "{\n", "Starting", "\n\0", "\0\0", "\x02\x20\x01"] {
-            assert_eq!(Protobuf.decode(text.as_bytes()), Err(NoResponse), "{text:?}");
+            assert_eq!(Protobuf.decode(text.as_bytes()), Err(MalformedResponse), "{text:?}");
         }
         for text in [
             "\0",
@@ -174,7 +173,7 @@ mod tests {
             "{output:[",
             "{wasCancelled:true}",
         ] {
-            assert_eq!(Json.decode(text.as_bytes()), Err(NoResponse), "{text:?}");
+            assert_eq!(Json.decode(text.as_bytes()), Err(MalformedResponse), "{text:?}");
         }
     }
 
@@ -210,7 +209,7 @@ mod tests {
     #[test]
     fn nesting_is_bounded() {
         let deep = format!("{{a:{}}}", "[".repeat(1 << 20));
-        assert_eq!(Json.decode(deep.as_bytes()), Err(NoResponse));
+        assert_eq!(Json.decode(deep.as_bytes()), Err(MalformedResponse));
     }
 
     proptest! {
@@ -229,7 +228,7 @@ mod tests {
                     prop_assert_eq!(protocol.decode(&bytes[..len]), Ok(None));
                 }
                 prop_assert_eq!(protocol.decode(&bytes), Ok(Some(response.clone())));
-                prop_assert_eq!(protocol.decode(&[&bytes[..], b"x"].concat()), Err(NoResponse));
+                prop_assert_eq!(protocol.decode(&[&bytes[..], b"x"].concat()), Err(MalformedResponse));
             }
         }
     }

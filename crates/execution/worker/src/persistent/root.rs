@@ -19,7 +19,7 @@ use std::{
 };
 
 use bbb_reapi::OutputPath;
-use bbb_sandbox_api::{OpenFolders, View};
+use bbb_sandbox_api::{ExecRootView, OpenFolders};
 use rustix::{
     fs::{AtFlags, Dir, OFlags},
     io::Errno,
@@ -54,7 +54,7 @@ impl PersistentRoot {
     pub(super) fn update(
         &mut self,
         loaded: &LoadedAction,
-        staged: &View,
+        staged: &ExecRootView,
         open: &OpenFolders,
     ) -> io::Result<Changes> {
         // A new process sees the times of a plain execution.

@@ -4,7 +4,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_scheduler::{
-    Dispatch, DispatchError, FromWorker, Holding, ToWorker, WorkerLink, WorkerOffer,
+    Dispatch, DispatchError, FromWorker, HeldTask, ToWorker, WorkerConnection, WorkerOffer,
 };
 use bbb_sync::Backoff;
 use futures::future::BoxFuture;
@@ -29,8 +29,8 @@ pub trait Attach: Send + Sync + 'static {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError>;
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError>;
 }
 
 #[async_trait]
@@ -38,8 +38,8 @@ impl Attach for Arc<dyn Dispatch> {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
         Dispatch::attach(&**self, offer, holdings).await
     }
 }
@@ -57,8 +57,8 @@ pub(super) struct Connection {
 enum ConnectionState {
     /// Waiting before the next attempt.
     BackingOff(Pin<Box<Sleep>>),
-    Attaching(BoxFuture<'static, Option<WorkerLink>>),
-    Attached(WorkerLink, Instant),
+    Attaching(BoxFuture<'static, Option<WorkerConnection>>),
+    Attached(WorkerConnection, Instant),
 }
 
 /// A message or state change of the connection.
@@ -97,7 +97,7 @@ impl Connection {
                     }
                     None => self.backoff(),
                 },
-                ConnectionState::Attached(connection, since) => match connection.order().await {
+                ConnectionState::Attached(connection, since) => match connection.recv().await {
                     Some(message) => return ConnectionEvent::Message(message),
                     None => {
                         let was_stable = since.elapsed() >= STABLE_AFTER;
@@ -110,7 +110,7 @@ impl Connection {
     }
 
     /// Starts attaching to the scheduler with the worker's current tasks and outcomes.
-    pub(super) fn attach(&mut self, holdings: Vec<Holding>, is_draining: bool) {
+    pub(super) fn attach(&mut self, holdings: Vec<HeldTask>, is_draining: bool) {
         let dispatch = Arc::clone(&self.dispatch);
         let uptime = Some(self.started.elapsed());
         let offer = WorkerOffer { uptime, is_draining, ..self.offer.clone() };

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{Executor, Report, executor::TaskUpdate};
+use crate::{Executor, TaskReporter, executor::TaskUpdate};
 
 /// The most probes at once. A further one is not run.
 const MAX_PROBES: usize = 4;
@@ -75,7 +75,8 @@ async fn run(executor: &dyn Executor, task: Task) -> ProbeResult {
         });
     };
     let (_slot, has_slot) = watch::channel(true);
-    let mut execution = pin!(executor.execute(task, Report::with_slot_signal(notify, has_slot)));
+    let mut execution =
+        pin!(executor.execute(task, TaskReporter::with_slot_signal(notify, has_slot)));
     tokio::select! {
         biased;
         _ = &mut execution => return ProbeResult::NotRun,

@@ -5,7 +5,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use bbb_scheduler::{Holding, HoldingState, InlineBlobs, OperationId, Outcome, Task};
+use bbb_scheduler::{HeldTask, HeldTaskState, InlineBlobs, OperationId, Outcome, Task};
 use tokio::time::Instant;
 
 /// Retention of sent outcomes: over twice the time needed to detect a silent scheduler.
@@ -94,10 +94,10 @@ impl RetainedOutcomes {
     }
 
     /// All outcomes, to report to the next scheduler.
-    pub(super) fn holdings(&self) -> impl Iterator<Item = Holding> {
-        self.unsent.iter().chain(&self.sent).map(|entry| Holding {
+    pub(super) fn holdings(&self) -> impl Iterator<Item = HeldTask> {
+        self.unsent.iter().chain(&self.sent).map(|entry| HeldTask {
             task: entry.task.clone(),
-            state: HoldingState::Ended(entry.outcome.clone()),
+            state: HeldTaskState::Ended(entry.outcome.clone()),
         })
     }
 

@@ -15,7 +15,7 @@ use bbb_reapi::{
 };
 use bbb_sandbox::Mode;
 use bbb_scheduler::{Outcome, Progress};
-use bbb_worker::{Executor as _, Report};
+use bbb_worker::{Executor as _, TaskReporter};
 use prost::Message as _;
 
 use crate::rig::{Done, Rig, Tree, at, command, until};
@@ -40,7 +40,7 @@ async fn run_counted(rig: &Rig, tree: &Tree, script: &str) -> (Done, usize) {
     let before: Vec<_> = layers().collect();
     let entries = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&entries);
-    let report = Report::to(move |progress| {
+    let report = TaskReporter::to(move |progress| {
         if progress == Progress::Running {
             let new = layers().filter(|layer| !before.contains(layer));
             counted.store(new.map(|layer| count(&layer)).sum(), Ordering::Relaxed);

@@ -12,7 +12,7 @@ use std::{
 use bbb_reapi::{proto::reapi, to_system_time};
 use bbb_sandbox::Mode;
 use bbb_scheduler::{Outcome, Progress};
-use bbb_worker::{Executor as _, Keep, Report, Settings};
+use bbb_worker::{Executor as _, KeepExecRoots, Settings, TaskReporter};
 use prost::Message as _;
 
 use crate::rig::{Rig, Tier, Tree, command, platform, until};
@@ -89,7 +89,7 @@ async fn a_missing_xcode_is_a_fault_of_the_worker_and_is_not_cached() {
         value: "15.4".into(),
     });
     let action = rig.action(Tree::default(), &command, |_| {}).await;
-    let outcome = rig.local.execute(rig.task(action), Report::to(drop)).await;
+    let outcome = rig.local.execute(rig.task(action), TaskReporter::to(drop)).await;
     let Outcome::Failed(reason) = outcome else { panic!("{outcome:?}") };
     assert!(
         reason.contains("cannot find Xcode 15.4 (XCODE_VERSION_OVERRIDE): this worker has none")
@@ -134,7 +134,7 @@ async fn a_dropped_task_leaves_nothing() {
         let running = Arc::new(Mutex::new(false));
         let seen = Arc::clone(&running);
         let report =
-            Report::to(move |progress| *seen.lock().unwrap() = progress == Progress::Running);
+            TaskReporter::to(move |progress| *seen.lock().unwrap() = progress == Progress::Running);
         let mut execution = Box::pin(rig.local.execute(rig.task(action), report));
         tokio::select! {
             outcome = &mut execution => panic!("{outcome:?}"),
@@ -149,7 +149,7 @@ async fn a_dropped_task_leaves_nothing() {
 #[tokio::test]
 async fn exec_roots_are_kept_on_request() {
     bbb_testing::needs!(Sandbox);
-    let rig = Rig::with(Mode::Namespaces, |settings| settings.keep = Keep::Failed).await;
+    let rig = Rig::with(Mode::Namespaces, |settings| settings.keep = KeepExecRoots::Failed).await;
     let good = rig.run(Tree::default(), &command("true", &[])).await;
     assert_eq!(good.response.message, "");
     let below = Tree::default().file("input", b"i").file("removed", b"r").symlink("l", "input");
@@ -173,7 +173,7 @@ async fn exec_roots_are_kept_on_request() {
 async fn small_trees_are_copied_and_changed_through_no_action() {
     bbb_testing::needs!(Sandbox);
     let rig = Rig::with(Mode::Namespaces, |settings| {
-        settings.keep = Keep::All;
+        settings.keep = KeepExecRoots::All;
         settings.copied_files = 1;
     })
     .await;
@@ -205,7 +205,7 @@ async fn platform_properties_steer_the_sandbox() {
     // Without namespaces the worker cannot honour the property. It fails the attempt, so another worker can try.
     let rig = Rig::new(Mode::None).await;
     let action = rig.action(Tree::default(), &script, root).await;
-    let outcome = rig.local.execute(rig.task(action), Report::to(|_| {})).await;
+    let outcome = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await;
     assert!(matches!(outcome, Outcome::Failed(reason) if reason.contains("InputRoot")));
 }
 
@@ -244,7 +244,7 @@ async fn progress_is_reported_in_order() {
     let action = rig.action(Tree::default(), &command("true", &[]), |_| {}).await;
     let reported = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&reported);
-    let report = Report::to(move |progress| seen.lock().unwrap().push(progress));
+    let report = TaskReporter::to(move |progress| seen.lock().unwrap().push(progress));
     rig.local.execute(rig.task(action), report).await;
     let expected = [Progress::Fetching, Progress::Running, Progress::Uploading];
     assert_eq!(*reported.lock().unwrap(), expected);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bbb_sandbox::Mode;
 use bbb_scheduler::Outcome;
-use bbb_worker::{Executor as _, Report};
+use bbb_worker::{Executor as _, TaskReporter};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::rig::{Rig, Tree, command, until};
@@ -71,7 +71,7 @@ async fn folder_is_not_reused_after_the_launcher_died() {
         let launcher = rig.sandbox().launcher_process().await.try_into().unwrap();
         kill_process(Pid::from_raw(launcher).unwrap(), Signal::KILL).unwrap();
     };
-    let (outcome, ()) = tokio::join!(rig.local.execute(task, Report::to(|_| {})), kill);
+    let (outcome, ()) = tokio::join!(rig.local.execute(task, TaskReporter::to(|_| {})), kill);
     assert!(matches!(outcome, Outcome::Failed(_)), "{outcome:?}");
     rig.wait_until_clean().await;
 }

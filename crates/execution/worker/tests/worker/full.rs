@@ -8,7 +8,7 @@ use std::{fs, io, path::Path, process::Command};
 use bbb_reapi::proto::reapi;
 use bbb_sandbox::Mode;
 use bbb_scheduler::{Outcome, Task};
-use bbb_worker::{Executor as _, Report};
+use bbb_worker::{Executor as _, TaskReporter};
 use prost::Message as _;
 
 use crate::rig::{Done, Rig, Tree, command, until};
@@ -25,14 +25,14 @@ pub(crate) fn fill(path: &Path) {
 }
 
 async fn outcome(rig: &Rig, action: bbb_digest::Digest) -> Outcome {
-    rig.local.execute(rig.task(action), Report::to(|_| {})).await
+    rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await
 }
 
 /// Runs an action again when it is given back, as the scheduler does.
 async fn with_retries(rig: &Rig, action: bbb_digest::Digest) -> Done {
     for attempt in 1..4 {
         let task = Task { attempt, ..rig.task(action) };
-        if let Outcome::Decided(bytes) = rig.local.execute(task, Report::to(|_| {})).await {
+        if let Outcome::Decided(bytes) = rig.local.execute(task, TaskReporter::to(|_| {})).await {
             return Done { response: reapi::ExecuteResponse::decode(bytes).unwrap(), action };
         }
         rig.wait_until_clean().await;

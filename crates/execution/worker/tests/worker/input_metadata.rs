@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use bbb_digest::Digest;
 use bbb_sandbox::Mode;
 use bbb_scheduler::Outcome;
-use bbb_worker::{Executor as _, Report};
+use bbb_worker::{Executor as _, TaskReporter};
 use rustix::fs::XattrFlags;
 
 use crate::rig::{FUNCTION, Rig, Tier, Tree, command};
@@ -88,7 +88,7 @@ async fn duplicates_that_exceed_the_cache_are_refused() {
     let rig = Rig::within(4 << 20, Mode::Namespaces, |_| {}).await;
     let tree = (0..30).fold(Tree::default(), |tree, name| tree.file(&name.to_string(), LARGE));
     let action = rig.action(tree, &command("true", &[]), |_| {}).await;
-    let outcome = rig.local.execute(rig.task(action), Report::to(|_| {})).await;
+    let outcome = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await;
     assert!(
         matches!(&outcome, Outcome::Failed(why) if why.contains("--cache_size")),
         "{outcome:?}"

@@ -9,7 +9,7 @@ use bbb_reapi::{
 };
 use bbb_sandbox::Mode;
 use bbb_scheduler::{InlineBlobs, Staged};
-use bbb_worker::{Executor as _, Report, TaskUpdate};
+use bbb_worker::{Executor as _, TaskReporter, TaskUpdate};
 use prost::Message as _;
 use tokio::sync::watch;
 
@@ -220,8 +220,10 @@ async fn reports_needed_and_fetched_bytes() {
         let updates = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&updates);
         let (_slot_grant, has_slot) = watch::channel(true);
-        let report =
-            Report::with_slot_signal(move |update| seen.lock().unwrap().push(update), has_slot);
+        let report = TaskReporter::with_slot_signal(
+            move |update| seen.lock().unwrap().push(update),
+            has_slot,
+        );
         rig.local.execute(rig.task(action), report).await;
         // A blob counts at each of its paths.
         let expected = Staged { needed_bytes: 2500, fetched_bytes: share * 2500 };

@@ -17,25 +17,25 @@ use bbb_reapi::{
     ToProto as _,
     proto::{protobuf, reapi},
 };
-use bbb_sandbox::{Config, Launched, Mode, Sandbox};
+use bbb_sandbox::{Config, LinuxSandbox, Mode, Sandbox};
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Submission, Task};
 use bbb_store::{
     Blob, Cas, CasExt as _, Complete, Content, Encoding, Error, Instances, LocalFiles, PinnedBlob,
-    Result, Source, Stores, TreeCache, Trees, Wanted,
+    ReadOptions, Result, Source, Stores, TreeCache, Trees,
 };
 pub(crate) use bbb_testing::until;
-use bbb_worker::{Executor as _, Local, Member, Report, Settings};
+use bbb_worker::{Executor as _, LocalExecutor, NodeCoordinator, Settings, TaskReporter};
 use prost::Message as _;
 
 pub(crate) const FUNCTION: Function = Function::Sha256;
 
 /// A running worker.
 pub(crate) struct Rig {
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalExecutor>,
     pub(crate) stores: Stores,
     pub(crate) disk: Arc<Disk>,
     /// `None` for plain processes.
-    pub(crate) launched: Option<Arc<Launched>>,
+    pub(crate) launched: Option<Arc<LinuxSandbox>>,
     pub(crate) tasks: TaskGroup,
     folder: tempfile::TempDir,
 }
@@ -55,7 +55,7 @@ struct Remote(Arc<dyn Cas>);
 
 #[async_trait]
 impl Cas for Remote {
-    async fn get(&self, digest: Digest, range: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, range: ReadOptions) -> Result<Blob> {
         let blob = self.0.get(digest, range).await?;
         if !range.is_all() {
             return Ok(blob);
@@ -308,14 +308,14 @@ impl Rig {
         settings.spare_folders = 0;
         change(&mut settings);
         let links = Arc::clone(&disk);
-        let member = Member {
+        let member = NodeCoordinator {
             files: Some(Box::new(move |instance| match tier {
                 Tier::Disk => links.local_files(instance),
                 Tier::Remote => Arc::new(Unlinkable(links.local_files(instance))),
             })),
-            ..Member::new(&settings.worker, instances)
+            ..NodeCoordinator::new(&settings.worker, instances)
         };
-        let local = Local::new(settings, Arc::new(member), sandbox, &tasks)?;
+        let local = LocalExecutor::new(settings, Arc::new(member), sandbox, &tasks)?;
         let local = local.with_disk_accounting(disk.external_entries(), &tasks);
         let local = Arc::new(local.with_tree_cache(disk.external_entries(), &tasks)?);
         Ok(Rig { local, stores, disk, launched, tasks, folder })
@@ -333,7 +333,7 @@ impl Rig {
     }
 
     /// The sandbox of a rig that has a launcher.
-    pub(crate) fn sandbox(&self) -> &Launched {
+    pub(crate) fn sandbox(&self) -> &LinuxSandbox {
         self.launched.as_ref().unwrap()
     }
 
@@ -426,7 +426,7 @@ impl Rig {
 
     pub(crate) async fn execute(&self, task: Task) -> Done {
         let action = task.submission.key.action;
-        match self.local.execute(task, Report::to(|_| {})).await {
+        match self.local.execute(task, TaskReporter::to(|_| {})).await {
             Outcome::Decided(bytes) => {
                 Done { response: reapi::ExecuteResponse::decode(bytes).unwrap(), action }
             }

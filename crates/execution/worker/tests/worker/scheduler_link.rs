@@ -9,11 +9,11 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{
-    ActionKey, AttemptId, Dispatch, DispatchError, Filter, FromWorker, Holding, HoldingState,
-    Lease, Listing, OperationId, Outcome, Page, Progress, SchedulerEnd, Snapshot, Submission, Task,
-    ToWorker, Watch, WorkerLink, WorkerOffer,
+    ActionKey, AttemptId, Dispatch, DispatchError, FromWorker, HeldTask, HeldTaskState, Lease,
+    Listing, OperationFilter, OperationId, Outcome, Page, Progress, SchedulerEnd, Snapshot,
+    Submission, Task, ToWorker, Watch, WorkerConnection, WorkerOffer,
 };
-use bbb_worker::{Executor, Report, Slots};
+use bbb_worker::{Executor, Slots, TaskReporter};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
@@ -23,7 +23,7 @@ struct FakeDispatch(mpsc::Sender<Attachment>);
 
 /// The worker's holdings and the scheduler's end of the link.
 struct Attachment {
-    holdings: Vec<Holding>,
+    holdings: Vec<HeldTask>,
     end: SchedulerEnd,
 }
 
@@ -32,9 +32,10 @@ impl Dispatch for FakeDispatch {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
-        let (link, end) = WorkerLink::pair(offer.slots + offer.prefetch + holdings.len() as u32);
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
+        let (link, end) =
+            WorkerConnection::pair(offer.slots + offer.prefetch + holdings.len() as u32);
         let attachment = Attachment { holdings, end };
         self.0.send(attachment).await.map_err(|_| DispatchError::Stopped)?;
         Ok(link)
@@ -48,7 +49,7 @@ impl Dispatch for FakeDispatch {
         Err(DispatchError::Stopped)
     }
 
-    async fn list(&self, _: Filter, _: Page) -> Result<Listing, DispatchError> {
+    async fn list(&self, _: OperationFilter, _: Page) -> Result<Listing, DispatchError> {
         Err(DispatchError::Stopped)
     }
 
@@ -77,7 +78,7 @@ struct Running {
 
 #[async_trait]
 impl Executor for FakeExecutor {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         report.wait_for_slot().await;
         report.progress(Progress::Running);
         let (outcome, decided) = oneshot::channel();
@@ -124,12 +125,12 @@ impl Fixture {
 impl Attachment {
     async fn grant(&self, lease: u64, operation: u128) {
         let task = Box::new(task(operation));
-        self.end.orders.send(ToWorker::Run(Lease(lease), task)).await.unwrap();
+        self.end.to_worker.send(ToWorker::Run(Lease(lease), task)).await.unwrap();
     }
 
     /// Sends heartbeats in the background.
     fn send_heartbeats(&self, tasks: &TaskGroup) {
-        let orders = self.end.orders.clone();
+        let orders = self.end.to_worker.clone();
         tasks.spawn("alive", async move {
             while orders.send(ToWorker::Alive).await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -175,9 +176,9 @@ async fn running_task_finishes_under_next_scheduler() {
     assert_eq!(first.report().await, FromWorker::Progress(Lease(1), Progress::Running));
     drop(first);
     let mut second = fixture.attachment().await;
-    let holding = Holding { task: task(7), state: HoldingState::Held(Progress::Running) };
+    let holding = HeldTask { task: task(7), state: HeldTaskState::Held(Progress::Running) };
     assert_eq!(second.holdings, [holding]);
-    second.end.orders.send(ToWorker::Keep(Lease(5), OperationId(7))).await.unwrap();
+    second.end.to_worker.send(ToWorker::Keep(Lease(5), OperationId(7))).await.unwrap();
     assert_eq!(second.report().await, FromWorker::Progress(Lease(5), Progress::Running));
     assert!(!running.outcome.is_closed(), "it was stopped");
     running.outcome.send(decided("good")).unwrap();
@@ -188,7 +189,7 @@ async fn running_task_finishes_under_next_scheduler() {
 async fn reattaches_with_holdings_after_scheduler_goes_silent() {
     let mut fixture = Fixture::new(2, 0);
     let first = fixture.attachment().await;
-    first.end.orders.send(ToWorker::Alive).await.unwrap();
+    first.end.to_worker.send(ToWorker::Alive).await.unwrap();
     first.grant(1, 7).await;
     first.grant(2, 8).await;
     let one = fixture.running().await;
@@ -200,10 +201,10 @@ async fn reattaches_with_holdings_after_scheduler_goes_silent() {
     let mut holdings = std::mem::take(&mut second.holdings);
     holdings.sort_by_key(|holding| holding.task.operation);
     let states: Vec<_> = holdings.into_iter().map(|holding| holding.state).collect();
-    let ended = HoldingState::Ended(decided("unheard"));
-    assert_eq!(states, [ended, HoldingState::Held(Progress::Running)]);
+    let ended = HeldTaskState::Ended(decided("unheard"));
+    assert_eq!(states, [ended, HeldTaskState::Held(Progress::Running)]);
     for operation in [7, 8] {
-        second.end.orders.send(ToWorker::Abandon(OperationId(operation))).await.unwrap();
+        second.end.to_worker.send(ToWorker::Abandon(OperationId(operation))).await.unwrap();
     }
     let mut stopped = two.outcome;
     stopped.closed().await;
@@ -262,7 +263,7 @@ async fn prefetched_task_can_be_recalled_until_it_gets_a_slot() {
     let running = fixture.running().await;
     assert_eq!(running.operation, OperationId(7));
     for lease in [1, 2] {
-        scheduler.end.orders.send(ToWorker::Recall(Lease(lease))).await.unwrap();
+        scheduler.end.to_worker.send(ToWorker::Recall(Lease(lease))).await.unwrap();
     }
     assert_eq!(scheduler.report().await, FromWorker::Progress(Lease(1), Progress::Running));
     assert_eq!(scheduler.report().await, FromWorker::Returned(Lease(2)));

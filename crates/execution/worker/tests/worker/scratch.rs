@@ -3,7 +3,7 @@
 use bbb_digest::Digest;
 use bbb_reapi::ToProto as _;
 use bbb_sandbox::Mode;
-use bbb_worker::{Keep, Settings};
+use bbb_worker::{KeepExecRoots, Settings};
 
 use crate::rig::{Done, FUNCTION, Rig, Tier, Tree, command, until};
 
@@ -21,7 +21,7 @@ const FILLERS: &[(&str, &str)] = &[
 
 /// One rig for each sandbox.
 async fn rigs() -> [Rig; 3] {
-    let keep = |settings: &mut Settings| settings.keep = Keep::Failed;
+    let keep = |settings: &mut Settings| settings.keep = KeepExecRoots::Failed;
     [
         Rig::within(LIMIT_BYTES, Mode::Namespaces, keep).await,
         Rig::within(LIMIT_BYTES, Mode::None, keep).await,

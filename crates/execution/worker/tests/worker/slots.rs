@@ -17,10 +17,11 @@ use bbb_lifecycle::TaskGroup;
 use bbb_reapi::proto::reapi;
 use bbb_sandbox::Mode;
 use bbb_scheduler::{
-    ActionKey, Dispatch, DispatchError, End, Filter, Holding, Known, Listing, OperationId, Outcome,
-    Page, Progress, Scheduler, Snapshot, Stage, Submission, Task, Watch, WorkerLink, WorkerOffer,
+    ActionKey, Dispatch, DispatchError, End, HeldTask, KnownOperation, Listing, OperationFilter,
+    OperationId, Outcome, Page, Progress, Scheduler, Snapshot, Stage, Submission, Task, Watch,
+    WorkerConnection, WorkerOffer,
 };
-use bbb_worker::{Executor, Report, Slots};
+use bbb_worker::{Executor, Slots, TaskReporter};
 use prost::Message as _;
 use tokio::sync::mpsc;
 
@@ -52,13 +53,13 @@ fn submission(action: Digest) -> Submission {
     Submission::of(ActionKey::new(Default::default(), action))
 }
 
-/// An executor that never finishes and passes each task's `Report` to the test.
+/// An executor that never finishes and passes each task's `TaskReporter` to the test.
 #[derive(Debug)]
-struct NeverFinishing(mpsc::UnboundedSender<Report>);
+struct NeverFinishing(mpsc::UnboundedSender<TaskReporter>);
 
 #[async_trait]
 impl Executor for NeverFinishing {
-    async fn execute(&self, _task: Task, report: Report) -> Outcome {
+    async fn execute(&self, _task: Task, report: TaskReporter) -> Outcome {
         report.progress(Progress::Running);
         self.0.send(report).unwrap();
         std::future::pending().await
@@ -77,7 +78,7 @@ struct Counted(Arc<dyn Executor>, AtomicUsize);
 
 #[async_trait]
 impl Executor for Counted {
-    async fn execute(&self, task: Task, report: Report) -> Outcome {
+    async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         self.1.fetch_add(1, Ordering::SeqCst);
         self.0.execute(task, report).await
     }
@@ -109,7 +110,7 @@ impl Dispatch for ReplaceableScheduler {
         self.get().find(id).await
     }
 
-    async fn list(&self, filter: Filter, page: Page) -> Result<Listing, DispatchError> {
+    async fn list(&self, filter: OperationFilter, page: Page) -> Result<Listing, DispatchError> {
         self.get().list(filter, page).await
     }
 
@@ -124,8 +125,8 @@ impl Dispatch for ReplaceableScheduler {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<Holding>,
-    ) -> Result<WorkerLink, DispatchError> {
+        holdings: Vec<HeldTask>,
+    ) -> Result<WorkerConnection, DispatchError> {
         self.get().attach(offer, holdings).await
     }
 
@@ -146,13 +147,13 @@ async fn until_running(watch: &mut Watch) {
 
 /// A submission of operation 7. In a resubmission, `held_by` names the worker that already runs it.
 fn known(action: Digest, held_by: Option<&str>) -> Submission {
-    let known = Known {
+    let known = KnownOperation {
         id: OperationId(7),
         queued_at: SystemTime::now(),
-        held_by: held_by.map(Into::into),
+        assigned_worker: held_by.map(Into::into),
         attempts: Vec::new(),
-        run: None,
-        discarded_runs: Vec::new(),
+        execution: None,
+        discarded_executions: Vec::new(),
     };
     Submission { known: Some(Box::new(known)), ..submission(action) }
 }
@@ -218,7 +219,7 @@ async fn a_slot_is_free_only_when_nothing_of_its_task_is_left() {
     let mut second = submit(b"second").await.unwrap();
     let id = first.current().id;
     scheduler.cancel(id).await.unwrap();
-    // The client sees the cancellation at once, but the remaining `Report` holds the slot.
+    // The client sees the cancellation at once, but the remaining `TaskReporter` holds the slot.
     assert!(matches!(end(&mut first).await, End::Failed(_)));
     let early = tokio::time::timeout(Duration::from_millis(200), running.recv()).await;
     assert!(early.is_err(), "the slot was given away");
@@ -321,7 +322,7 @@ struct Stuck(Mutex<std::sync::mpsc::Receiver<()>>);
 
 #[async_trait]
 impl Executor for Stuck {
-    async fn execute(&self, _task: Task, report: Report) -> Outcome {
+    async fn execute(&self, _task: Task, report: TaskReporter) -> Outcome {
         report.progress(Progress::Running);
         let _ = self.0.lock().unwrap().recv();
         Outcome::Failed("stuck".into())

@@ -7,7 +7,10 @@ use bbb_digest::Digest;
 use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, ExecRoot, Exit, Mode, Status, Usage};
 use bbb_scheduler::Outcome;
-use bbb_worker::{Error, Executor as _, LoadedAction, Prepared, Ran, Report, Runner, Stager};
+use bbb_worker::{
+    Error, Executor as _, FinishedCommand, LoadedAction, PreparedAction, Runner, Stager,
+    TaskReporter,
+};
 use prost::Message as _;
 
 use crate::rig::{FUNCTION, Rig, Tree, command};
@@ -20,7 +23,11 @@ struct WithTools<S> {
 
 #[async_trait]
 impl<S: Stager> Stager for WithTools<S> {
-    async fn stage(&self, loaded: LoadedAction, report: &Report) -> Result<Prepared, Error> {
+    async fn stage(
+        &self,
+        loaded: LoadedAction,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
         let mut prepared = self.stager.stage(loaded, report).await?;
         let ExecRoot::Overlay { lowers, .. } = &mut prepared.root else {
             return Err(Error::Unable("tools need an overlay".into()));
@@ -35,7 +42,7 @@ struct Greeting<R>(R);
 
 #[async_trait]
 impl<R: Runner> Runner for Greeting<R> {
-    async fn run(&self, prepared: Prepared) -> Result<Ran, Error> {
+    async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         if prepared.loaded.command.arguments.last().is_none_or(|script| script != "greet") {
             return self.0.run(prepared).await;
         }
@@ -47,7 +54,7 @@ impl<R: Runner> Runner for Greeting<R> {
             started: SystemTime::now(),
             usage: Usage::default(),
         };
-        Ok(Ran::new(prepared, DEFAULT_MOUNT_POINT.into(), exit))
+        Ok(FinishedCommand::new(prepared, DEFAULT_MOUNT_POINT.into(), exit))
     }
 }
 
@@ -67,7 +74,7 @@ async fn wrappers_add_files_to_the_exec_root_and_answer_commands() {
     let local = local.wrap(|stager| WithTools { stager, tools }, Greeting);
     for (task, stdout) in cases {
         let action = task.submission.key.action;
-        let outcome = local.execute(task, Report::to(|_| {})).await;
+        let outcome = local.execute(task, TaskReporter::to(|_| {})).await;
         let Outcome::Decided(bytes) = outcome else { panic!("{outcome:?}") };
         let result = reapi::ExecuteResponse::decode(bytes).unwrap().result.unwrap();
         let expected = Digest::of(FUNCTION, stdout.as_bytes()).to_proto();

@@ -1,6 +1,6 @@
 //! Decides which stored event stream a connection or a page refers to. Bazel may resume a stream on another node, or start again with the same `--invocation_id`: the first continues a stream, the second gets a new one. Also keeps one identity from adding to another's build.
 
-use bbb_rows::{MAX_RUNS, RunId};
+use bbb_rows::{InvocationAttemptId, MAX_INVOCATION_ATTEMPTS};
 
 use super::Builds;
 use crate::{
@@ -55,14 +55,14 @@ impl Builds {
         self.store.unless_slow(check).await.unwrap_or(false)
     }
 
-    /// The key of the attempt with this [`RunId`]. `None` if no stored attempt has its start time.
+    /// The key of the attempt with this [`InvocationAttemptId`]. `None` if no stored attempt has its start time.
     pub(super) async fn find_attempt(&self, id: &str) -> Result<Option<AttemptKey>, Error> {
-        let RunId { invocation, start_ms } = RunId::parse(id.trim());
+        let InvocationAttemptId { invocation, start_ms } = InvocationAttemptId::parse(id.trim());
         let build = BuildKey::new(invocation);
         if start_ms.is_none() {
             return Ok(Some(AttemptKey::latest(build)));
         }
-        for listing in self.list(&build).await?.into_iter().rev().take(MAX_RUNS) {
+        for listing in self.list(&build).await?.into_iter().rev().take(MAX_INVOCATION_ATTEMPTS) {
             if self.start_of(&listing).await? == start_ms {
                 return Ok(Some(AttemptKey { build, stream: Some(listing.stream) }));
             }

@@ -26,8 +26,7 @@ const EVENT_BYTES: usize = 64;
 
 /// A part of an encoded `PublishBuildToolEventStreamRequest`.
 #[derive(Clone, Debug)]
-// RENAME: MessagePiece
-pub struct Piece {
+pub struct MessagePiece {
     /// The next bytes of the message.
     pub bytes: Bytes,
     /// Whether they are its last.
@@ -84,7 +83,7 @@ impl ReceivedEvent {
 }
 
 pub(super) struct EventReader {
-    pieces: BoxStream<'static, Result<Piece, StreamError>>,
+    pieces: BoxStream<'static, Result<MessagePiece, StreamError>>,
     filter: Filter<'static>,
     memory: Budget,
     /// The size of the events returned since the last release.
@@ -97,7 +96,7 @@ pub(super) struct EventReader {
 
 impl EventReader {
     pub(super) fn new(
-        pieces: BoxStream<'static, Result<Piece, StreamError>>,
+        pieces: BoxStream<'static, Result<MessagePiece, StreamError>>,
         memory: Budget,
     ) -> Self {
         let filter = Filter::new(&REQUEST);

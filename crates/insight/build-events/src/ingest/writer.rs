@@ -23,7 +23,7 @@ use crate::{
     error::Error,
     filter::Filtered,
     keys::{BuildKey, OPEN_MARKERS, StreamTag},
-    maintenance::Upkeep,
+    maintenance::BuildMaintenance,
     proto::{Chunk, Response, StreamId},
     redact::{Redaction, Redactor},
     sender::Sender,
@@ -61,14 +61,14 @@ impl Acks {
 
 /// What the writers of a node share.
 pub(super) struct WriterContext {
-    maintenance: Upkeep,
+    maintenance: BuildMaintenance,
     redaction: Arc<Redaction>,
     warnings: Throttle,
     pub stats: Mutex<IngestStats>,
 }
 
 impl WriterContext {
-    pub(super) fn new(maintenance: Upkeep, redaction: Arc<Redaction>) -> Self {
+    pub(super) fn new(maintenance: BuildMaintenance, redaction: Arc<Redaction>) -> Self {
         Self { maintenance, redaction, warnings: Throttle::default(), stats: Mutex::default() }
     }
 }

@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use bbb_rows::MAX_RUNS;
+use bbb_rows::MAX_INVOCATION_ATTEMPTS;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Mutex;
 
 use super::{
-    host::UpkeepHost,
+    host::MaintenanceHost,
     rows,
     summary::{RecordedAttempt, RecordingState},
 };
@@ -38,14 +38,14 @@ const ROW_BATCH: usize = 2000;
 
 pub(super) struct Finalizer {
     pub builds: Builds,
-    pub host: Arc<dyn UpkeepHost>,
+    pub host: Arc<dyn MaintenanceHost>,
     /// Keeps two tasks from finalizing one build. The key's hash picks the lock.
     locks: [Mutex<()>; 32],
     hasher: RandomState,
 }
 
 impl Finalizer {
-    pub(super) fn new(builds: Builds, host: Arc<dyn UpkeepHost>) -> Self {
+    pub(super) fn new(builds: Builds, host: Arc<dyn MaintenanceHost>) -> Self {
         Self { builds, host, locks: Default::default(), hasher: RandomState::new() }
     }
 
@@ -113,7 +113,7 @@ impl Finalizer {
             self.host.record(vec![row.into()]).await;
         }
         summary.set(after, attempts);
-        if attempts.len() == MAX_RUNS {
+        if attempts.len() == MAX_INVOCATION_ATTEMPTS {
             // The list would grow for as long as the id is in use.
             summary.files.clear();
         }
@@ -152,7 +152,8 @@ fn has_ended(snapshot: &BuildSnapshot) -> bool {
 /// The attempts that may lack rows, the latest last. An earlier release numbers no attempt, and remembers only its last.
 fn tracked_attempts(listings: Vec<StreamListing>) -> Vec<StreamTag> {
     let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_attempts == 0).count();
-    let skipped = unnumbered.saturating_sub(1).max(listings.len().saturating_sub(MAX_RUNS));
+    let skipped =
+        unnumbered.saturating_sub(1).max(listings.len().saturating_sub(MAX_INVOCATION_ATTEMPTS));
     listings.into_iter().skip(skipped).map(|listing| listing.stream).collect()
 }
 

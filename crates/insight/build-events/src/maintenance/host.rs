@@ -8,8 +8,7 @@ use bbb_rows::AnyRow;
 
 /// The node that maintenance runs on.
 #[async_trait]
-// RENAME: MaintenanceHost
-pub trait UpkeepHost: Send + Sync {
+pub trait MaintenanceHost: Send + Sync {
     /// Whether this node sweeps for the cluster. It does no harm if two do for a while.
     fn sweeps(&self) -> bool;
 

@@ -17,7 +17,8 @@ use object_store::ObjectStore;
 use prost::Message as _;
 
 use crate::{
-    Acks, Build, Builds, Ingest, Piece, Retention, Spool, StreamError, Upkeep, UpkeepHost,
+    Acks, Build, BuildMaintenance, Builds, Ingest, MaintenanceHost, MessagePiece, Retention, Spool,
+    StreamError,
     proto::{Event, Response},
     script,
 };
@@ -39,7 +40,7 @@ pub(super) struct RecordingHost {
 }
 
 #[async_trait::async_trait]
-impl UpkeepHost for RecordingHost {
+impl MaintenanceHost for RecordingHost {
     fn sweeps(&self) -> bool {
         true
     }
@@ -60,7 +61,7 @@ impl Node {
         let builds = Builds::with_spool(Arc::clone(store) as _, spool, 0);
         let host = Arc::<RecordingHost>::default();
         let retention = Retention { keep: 24 * HOUR, renew_every: Some(HOUR) };
-        let maintenance = Upkeep::start(builds.clone(), host.clone(), retention, &tasks);
+        let maintenance = BuildMaintenance::start(builds.clone(), host.clone(), retention, &tasks);
         let ingest = Ingest::new(maintenance, Arc::default(), 0, &tasks);
         Self { builds, ingest, host, tasks }
     }
@@ -103,7 +104,7 @@ pub(super) async fn keys(store: &impl ObjectStore) -> Vec<String> {
     keys
 }
 
-fn pieces(requests: &[Vec<u8>]) -> BoxStream<'static, Result<Piece, StreamError>> {
-    let piece = |bytes: Vec<u8>| Ok(Piece { bytes: bytes.into(), ends_message: true });
+fn pieces(requests: &[Vec<u8>]) -> BoxStream<'static, Result<MessagePiece, StreamError>> {
+    let piece = |bytes: Vec<u8>| Ok(MessagePiece { bytes: bytes.into(), ends_message: true });
     stream::iter(requests.to_vec()).map(piece).boxed()
 }

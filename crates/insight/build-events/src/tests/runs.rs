@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bbb_rows::{AnyRow, BuildStatus, RunId};
+use bbb_rows::{AnyRow, BuildStatus, InvocationAttemptId};
 use futures::TryStreamExt as _;
 use object_store::memory::InMemory;
 use prost::Message as _;
@@ -31,7 +31,7 @@ fn run(start_ms: u64, build_id: &str, tests: usize) -> Vec<Vec<u8>> {
 
 /// The log of a run, from its model and from the store.
 async fn log(node: &Node, start_ms: Option<u64>) -> String {
-    let id = RunId { invocation: ID, start_ms }.to_string();
+    let id = InvocationAttemptId { invocation: ID, start_ms }.to_string();
     let stored: Vec<_> = node.builds.full_log(&id).await.unwrap().try_collect().await.unwrap();
     let build = node.builds.get(&id).await.unwrap().unwrap();
     assert_eq!(build.log.head.as_bytes(), stored.concat());
@@ -54,7 +54,7 @@ async fn each_run_keeps_its_events_when_it_is_resumed_or_sent_again() {
         assert_eq!(log(&nodes[1], None).await, "0\n1\n");
         assert_eq!(log(&nodes[1], Some(1)).await, "0\n1\n2\n");
         assert_eq!(log(&nodes[1], Some(2)).await, "0\n");
-        let unknown = RunId { invocation: ID, start_ms: Some(4) }.to_string();
+        let unknown = InvocationAttemptId { invocation: ID, start_ms: Some(4) }.to_string();
         assert_eq!(nodes[1].builds.get(&unknown).await.unwrap(), None);
     }
 }

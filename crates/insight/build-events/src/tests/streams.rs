@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 
 use super::rig::{HOUR, ID, Node, encoded, keys, numbers};
 use crate::{
-    Backlog, Outcome, Piece, Spool, StreamError, TargetStatus, TestStatus, proto::event::Payload,
-    script,
+    Backlog, MessagePiece, Outcome, Spool, StreamError, TargetStatus, TestStatus,
+    proto::event::Payload, script,
 };
 
 fn memory() -> Arc<InMemory> {
@@ -168,7 +168,8 @@ async fn stalled_clients_do_not_hold_up_busy_streams() {
     let node = Node::start(&memory(), None);
     let requests = encoded(vec![script::progress(&"a".repeat(200_000)); 2]);
     let stalled = [(); 2].map(|()| {
-        let piece = Piece { bytes: requests[0][..190_000].to_vec().into(), ends_message: false };
+        let piece =
+            MessagePiece { bytes: requests[0][..190_000].to_vec().into(), ends_message: false };
         node.ingest.receive(None, stream::iter([Ok(piece)]).chain(stream::pending()).boxed())
     });
     let started = Instant::now();

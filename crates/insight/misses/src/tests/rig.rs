@@ -10,7 +10,7 @@ use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_row_archive::{RowArchive, RowWriter};
-use bbb_row_index::{Index, IndexSettings};
+use bbb_row_index::{IndexSettings, RowIndex};
 use bbb_rows::{
     ActionRow, AnyRow, BuildStatus, InvocationRow, MissReason, Outcome, Recorder, Timestamp,
 };
@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use super::project::{Checkout, Spawn, Step, steps};
 use crate::request::hash;
-use crate::{Explainer, Sources, Wording};
+use crate::{ComparedWith, Explainer, Sources};
 
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(120);
 
@@ -72,8 +72,11 @@ impl Cluster {
     pub(super) async fn node(&self) -> Explainer {
         let folder = tempfile::tempdir_in(self.folder.path()).unwrap().keep();
         let settings = IndexSettings { folder, max_bytes: u64::MAX };
-        let index =
-            Index::start(RowArchive::new(Arc::clone(&self.objects) as _), &settings, &self.tasks);
+        let index = RowIndex::start(
+            RowArchive::new(Arc::clone(&self.objects) as _),
+            &settings,
+            &self.tasks,
+        );
         index.sync().await.unwrap();
         let sources = Sources {
             index,
@@ -86,7 +89,7 @@ impl Cluster {
 
     pub(super) async fn sentences(&self, id: &str) -> Vec<String> {
         let misses = self.node().await.of_build(id, MAX_WAIT).await.unwrap();
-        misses.findings(Wording::Build).iter().map(ToString::to_string).collect()
+        misses.findings(ComparedWith::Build).iter().map(ToString::to_string).collect()
     }
 
     pub(super) async fn first_run(&self, id: &str) -> ActionRow {

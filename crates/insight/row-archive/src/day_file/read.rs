@@ -1,4 +1,4 @@
-//! Lists the archive's Parquet files, and reads their footers and index [`Block`]s with range requests, for the compactor and `bbb-row-index`.
+//! Lists the archive's Parquet files, and reads their footers and index [`IndexBlock`]s with range requests, for the compactor and `bbb-row-index`.
 
 use std::ops::Range;
 
@@ -14,7 +14,7 @@ use crate::{
     compression::decompress,
     day::Day,
     error::{Error, Result, blocking},
-    keys::PartKeys,
+    keys::BatchKeys,
     segment_set::SegmentSet,
     tombstone::Tombstones,
 };
@@ -74,10 +74,9 @@ pub struct Footer {
 
 /// The lookup keys and totals of consecutive row groups, which spare an index from reading the rows. Stored with postcard and zstd.
 #[derive(Debug, Serialize, Deserialize)]
-// RENAME: IndexBlock
-pub struct Block {
+pub struct IndexBlock {
     /// The keys of each group.
-    pub groups: Vec<PartKeys>,
+    pub groups: Vec<BatchKeys>,
     /// The encoded [`RowSummary`](crate::RowSummary) of their rows.
     pub summary: Vec<u8>,
 }
@@ -173,7 +172,7 @@ impl Footer {
     }
 }
 
-impl Block {
+impl IndexBlock {
     /// Decodes the bytes of one of [`Footer::blocks`].
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         postcard::from_bytes(&decompress(bytes)?).map_err(Error::damaged)

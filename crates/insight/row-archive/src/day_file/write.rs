@@ -1,4 +1,4 @@
-//! Writes the next version of a [`DayFile`] for the compactor: the old version's row groups, copied without decoding if possible, then the new rows. It holds only one row group, one [`Block`] and one upload part in memory.
+//! Writes the next version of a [`DayFile`] for the compactor: the old version's row groups, copied without decoding if possible, then the new rows. It holds only one row group, one [`IndexBlock`] and one upload part in memory.
 
 use std::{
     mem::take,
@@ -14,14 +14,14 @@ use parquet::{
 
 use super::{
     columns::{GROUP_ROWS, GroupLayout, ParquetWriter, parquet_writer, write_group},
-    read::{Block, DayFile, Footer, MANIFEST_KEY, Manifest},
+    read::{DayFile, Footer, IndexBlock, MANIFEST_KEY, Manifest},
 };
 use crate::{
     archive::{Replacement, RowArchive},
     compression::compress,
     day::Day,
     error::{Error, Result, blocking},
-    keys::PartKeys,
+    keys::BatchKeys,
     segment::schema_version,
     segment_set::SegmentSet,
     tombstone::Tombstones,
@@ -158,7 +158,7 @@ struct Encoder<S> {
     segments: Vec<Arc<str>>,
     row_bytes: usize,
     // The open block.
-    groups: Vec<PartKeys>,
+    groups: Vec<BatchKeys>,
     summary: S,
 }
 
@@ -218,11 +218,11 @@ impl<S: RowSummary> Encoder<S> {
         write_group(&mut self.parquet, self.table, &self.rows, &self.segments)?;
         let checksum = crc32fast::hash(&self.output()?[start..]);
         self.manifest.checksums.push(checksum);
-        self.groups.push(PartKeys::of(self.table, &self.rows)?);
+        self.groups.push(BatchKeys::of(self.table, &self.rows)?);
         self.rows.clear();
         self.segments.clear();
         self.row_bytes = 0;
-        let key_bytes: usize = self.groups.iter().map(PartKeys::heap_bytes).sum();
+        let key_bytes: usize = self.groups.iter().map(BatchKeys::heap_bytes).sum();
         if key_bytes + self.summary.heap_bytes() >= BLOCK_BYTES {
             self.close_block()?;
         }
@@ -232,7 +232,7 @@ impl<S: RowSummary> Encoder<S> {
     /// Continues a block of the old version, so that a day's totals are not stored once for each hour.
     fn reopen_block(&mut self, bytes: &[u8]) -> Result<()> {
         self.close_block()?;
-        let block = Block::decode(bytes)?;
+        let block = IndexBlock::decode(bytes)?;
         self.summary = S::decode(&block.summary)?;
         self.groups = block.groups;
         Ok(())
@@ -242,8 +242,10 @@ impl<S: RowSummary> Encoder<S> {
         if self.groups.is_empty() {
             return Ok(());
         }
-        let block =
-            Block { groups: take(&mut self.groups), summary: take(&mut self.summary).encode()? };
+        let block = IndexBlock {
+            groups: take(&mut self.groups),
+            summary: take(&mut self.summary).encode()?,
+        };
         let encoded = postcard::to_stdvec(&block).map_err(Error::damaged)?;
         let start = self.parquet.bytes_written() as u64;
         compress(&encoded)

@@ -4,7 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use bbb_rows::{ActionRow, BuildStatus, InvocationRow, MAX_RUNS, RunId, Timestamp, spelling};
+use bbb_rows::{
+    ActionRow, BuildStatus, InvocationAttemptId, InvocationRow, MAX_INVOCATION_ATTEMPTS, Timestamp,
+    spelling,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{ActionTotals, Build};
@@ -100,17 +103,18 @@ impl InvocationSummary {
 
     /// Whether rows of earlier days can add no attempt.
     pub(super) fn is_full(&self) -> bool {
-        self.earlier.len() + 1 >= MAX_RUNS
+        self.earlier.len() + 1 >= MAX_INVOCATION_ATTEMPTS
     }
 
-    /// A build for each attempt, the earliest first, each under its [`RunId`].
+    /// A build for each attempt, the earliest first, each under its [`InvocationAttemptId`].
     pub(crate) fn into_builds(self) -> Vec<Build> {
         let Self { row, synthesised, totals, earlier, .. } = self;
         if earlier.is_empty() {
             return vec![Build { row: normalized(row), synthesised, totals }.completed()];
         }
         let renamed = earlier.into_iter().map(|row| {
-            let attempt = RunId { invocation: &row.invocation, start_ms: Some(start_ms(&row)) };
+            let attempt =
+                InvocationAttemptId { invocation: &row.invocation, start_ms: Some(start_ms(&row)) };
             InvocationRow { invocation: attempt.to_string(), ..row }
         });
         let build =
@@ -136,13 +140,13 @@ impl InvocationSummary {
             None => attempts.push(new),
         }
         attempts.sort_by_key(|attempt| (latest_possible_start(attempt), attempt.started));
-        attempts.drain(..attempts.len().saturating_sub(MAX_RUNS));
+        attempts.drain(..attempts.len().saturating_sub(MAX_INVOCATION_ATTEMPTS));
         self.row = attempts.pop().unwrap_or_default();
         self.earlier = attempts;
     }
 }
 
-/// The start of an attempt in the form of a [`RunId`].
+/// The start of an attempt in the form of a [`InvocationAttemptId`].
 pub(super) fn start_ms(row: &InvocationRow) -> u64 {
     (row.started.0 / 1000).try_into().unwrap_or(0)
 }

@@ -1,11 +1,13 @@
 //! Assigns rows to invocation attempts when a client has used one invocation id several times, as a retried CI job may.
 //!
-//! Each row that the index returns names its attempt by a [`RunId`], so no reader has to know that ids can repeat.
+//! Each row that the index returns names its attempt by a [`InvocationAttemptId`], so no reader has to know that ids can repeat.
 
 use std::collections::HashMap;
 
 use bbb_row_archive::{LookupKey, invocation_of};
-use bbb_rows::{AnyRow, InvocationRow, MAX_RUNS, RunId, Timestamp, Value, spelling};
+use bbb_rows::{
+    AnyRow, InvocationAttemptId, InvocationRow, MAX_INVOCATION_ATTEMPTS, Timestamp, Value, spelling,
+};
 use rusqlite::Connection;
 
 use super::{
@@ -24,7 +26,7 @@ pub(super) const SCHEMA: &str = "
 pub(crate) struct InvocationAttempts(HashMap<String, Vec<InvocationAttempt>>);
 
 struct InvocationAttempt {
-    /// Its [`RunId`].
+    /// Its [`InvocationAttemptId`].
     id: String,
     build_id: String,
     /// Requests that began from then on are not those of the attempt before.
@@ -74,7 +76,9 @@ impl InvocationAttempts {
 /// The key under which the rows that `key` selects are stored.
 pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
     match key {
-        LookupKey::Invocation(id) => LookupKey::Invocation(RunId::parse(id).invocation.to_owned()),
+        LookupKey::Invocation(id) => {
+            LookupKey::Invocation(InvocationAttemptId::parse(id).invocation.to_owned())
+        }
         other => other.clone(),
     }
 }
@@ -103,7 +107,7 @@ pub(super) fn replace(
         let since = match position.checked_sub(1) {
             Some(before) => boundary(&builds[before].row, row),
             // The first attempt takes all earlier rows, unless still earlier attempts may have been left out.
-            None if builds.len() < MAX_RUNS => Timestamp(i64::MIN),
+            None if builds.len() < MAX_INVOCATION_ATTEMPTS => Timestamp(i64::MIN),
             None => row.started.min(latest_possible_start(row)),
         };
         let position = position as i64;
@@ -146,5 +150,6 @@ fn attempt_of<'a>(
 
 /// The id for a row from before the attempts that are told apart. No page has this id.
 fn untracked_attempt_id(row: &AnyRow) -> String {
-    RunId { invocation: invocation_of(row).unwrap_or_default(), start_ms: Some(0) }.to_string()
+    InvocationAttemptId { invocation: invocation_of(row).unwrap_or_default(), start_ms: Some(0) }
+        .to_string()
 }

@@ -77,13 +77,12 @@ pub struct Flake {
     /// A run that passed on the same inputs.
     pub passed: TestRun,
     /// Why the inputs are known to be equal.
-    pub same: Same,
+    pub same: SameInputs,
 }
 
 /// What two runs on equal inputs have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: SameInputs
-pub enum Same {
+pub enum SameInputs {
     /// The digest of the action.
     Action,
     /// The invocation id, configuration and shard.
@@ -130,13 +129,13 @@ pub fn flakes_of(
                 let target: String = row.get(6)?;
                 let failed = run_of(row)?;
                 let same = match key {
-                    InputsKey { variant: NO_VARIANT, .. } => Same::Action,
+                    InputsKey { variant: NO_VARIANT, .. } => SameInputs::Action,
                     InputsKey { inputs, .. }
                         if inputs == fingerprint(&target, &failed.invocation) =>
                     {
-                        Same::Invocation
+                        SameInputs::Invocation
                     }
-                    _ => Same::InputsHash,
+                    _ => SameInputs::InputsHash,
                 };
                 visit(Flake { target, failures, retries: number(9)?, failed, passed, same });
                 break;

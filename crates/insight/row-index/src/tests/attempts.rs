@@ -1,9 +1,10 @@
 //! Tests of runs that share an invocation id, of builds that Bazel repeats, and of the spellings of users, branches
 //! and labels.
 
-use bbb_row_archive::Subject;
+use bbb_row_archive::ForgetSubject;
 use bbb_rows::{
-    ActionRow, AnyRow, BuildStatus, InvocationRow, MAX_RUNS, RunId, TestRow, TestStatus, Timestamp,
+    ActionRow, AnyRow, BuildStatus, InvocationAttemptId, InvocationRow, MAX_INVOCATION_ATTEMPTS,
+    TestRow, TestStatus, Timestamp,
 };
 
 use super::rig::*;
@@ -157,7 +158,7 @@ fn rerun(number: i64, status: TestStatus) -> [AnyRow; 3] {
 
 fn run_id(number: i64) -> String {
     let start_ms = (START_US / 1000 + number * 60_000).try_into().ok();
-    RunId { invocation: "a", start_ms }.to_string()
+    InvocationAttemptId { invocation: "a", start_ms }.to_string()
 }
 
 #[tokio::test(start_paused = true)]
@@ -172,7 +173,7 @@ async fn lists_each_run_and_does_not_call_a_fixed_test_flaky() {
     let history = rig.index.test_history("//:test", None, 9).await.unwrap();
     assert_eq!([&*history[0].invocation, &history[1].invocation], ["a", &run_id(0)]);
     assert_eq!(rig.index.action_totals("a").await.unwrap().executed, 1);
-    assert_eq!(rig.index.builds_of(Subject::user("dev0")).await.unwrap(), ["a"]);
+    assert_eq!(rig.index.builds_of(ForgetSubject::user("dev0")).await.unwrap(), ["a"]);
     let flakes = |db: &_| rollup::flakes(db, 0..30_000, |flake| panic!("{flake:?}"));
     rig.index.read(flakes).await.unwrap();
 }
@@ -180,9 +181,10 @@ async fn lists_each_run_and_does_not_call_a_fixed_test_flaky() {
 #[tokio::test(start_paused = true)]
 async fn the_rows_of_runs_beyond_the_limit_join_no_other_run() {
     let rig = Rig::new();
-    rig.write((0..MAX_RUNS as i64 + 2).flat_map(|n| rerun(n, TestStatus::Passed))).await;
+    rig.write((0..MAX_INVOCATION_ATTEMPTS as i64 + 2).flat_map(|n| rerun(n, TestStatus::Passed)))
+        .await;
     let index = rig.synced().await;
-    assert_eq!(index.attempts("a").await.unwrap().builds.len(), MAX_RUNS);
+    assert_eq!(index.attempts("a").await.unwrap().builds.len(), MAX_INVOCATION_ATTEMPTS);
     assert_eq!(index.build(&run_id(1)).await.unwrap(), None);
     assert_eq!(index.actions_of(&run_id(2)).await.unwrap().len(), 1);
 }
@@ -205,7 +207,7 @@ async fn finds_and_forgets_the_rows_of_earlier_releases_by_what_was_typed() {
     };
     assert_eq!(rig.ids(filter).await, "a");
     assert_eq!(rig.index.filter_values().await.unwrap().of("branch"), ["main"]);
-    let user = Subject::user("Jörg");
+    let user = ForgetSubject::user("Jörg");
     assert!(rig.index.forget(user, rig.index.builds_of(user).await.unwrap()).await.unwrap());
     assert_eq!(rig.synced().await.build("a").await.unwrap().unwrap().row.user_name, "<forgotten>");
 }

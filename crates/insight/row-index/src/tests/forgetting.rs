@@ -1,12 +1,12 @@
 //! Tests that a forgotten build or user name is gone from the row archive and from every index.
 
-use bbb_row_archive::{Block, DayFile, RowSummary as _, Subject, Tombstones};
+use bbb_row_archive::{DayFile, ForgetSubject, IndexBlock, RowSummary as _, Tombstones};
 use bbb_rows::{InvocationRow, RowTable, TestRow, Timestamp};
 
 use super::rig::*;
 use crate::{BuildFilter, IndexSummary};
 
-async fn forget(rig: &Rig, subject: Subject) -> bool {
+async fn forget(rig: &Rig, subject: ForgetSubject) -> bool {
     let builds = rig.index.builds_of(subject).await.unwrap();
     rig.index.forget(subject, builds).await.unwrap()
 }
@@ -27,7 +27,7 @@ async fn locations_of(rig: &Rig, text: &str) -> Vec<&'static str> {
             contents.push(("rows", serde_json::to_vec(&rows.unwrap()).unwrap()));
         }
         for range in footer.blocks(IndexSummary::VERSION, &Tombstones::default()).unwrap() {
-            let block = Block::decode(&file.fetch(&rig.archive, range.clone()).await.unwrap());
+            let block = IndexBlock::decode(&file.fetch(&rig.archive, range.clone()).await.unwrap());
             contents.push(("blocks", postcard::to_stdvec(&block.unwrap()).unwrap()));
         }
     }
@@ -53,10 +53,10 @@ async fn forgets_a_build_and_its_late_rows() {
     rig.write([actions("a", 3..6), actions("unwanted", 3..6)].concat()).await;
     assert_eq!(locations_of(&peer, "unwanted").await, EVERYWHERE);
 
-    assert!(!forget(&rig, Subject::build("misspelt")).await);
-    assert!(forget(&rig, Subject::build(" Unwanted")).await);
+    assert!(!forget(&rig, ForgetSubject::build("misspelt")).await);
+    assert!(forget(&rig, ForgetSubject::build(" Unwanted")).await);
     assert_eq!(locations_of(&peer, "unwanted").await, [""; 0]);
-    assert!(forget(&rig, Subject::build("unwanted")).await, "a request can be repeated");
+    assert!(forget(&rig, ForgetSubject::build("unwanted")).await, "a request can be repeated");
 
     rig.write(actions("unwanted", 6..9)).await;
     assert_eq!(locations_of(&rig, "unwanted").await, ["segments"]);
@@ -78,7 +78,7 @@ async fn forgets_a_name_and_keeps_the_builds() {
     rig.write([InvocationRow { started: fast_clock, ..invocation("c", "dev1", 2) }]).await;
     assert_eq!(locations_of(&peer, "dev1").await, EVERYWHERE);
 
-    assert!(forget(&rig, Subject::user("DEV1")).await);
+    assert!(forget(&rig, ForgetSubject::user("DEV1")).await);
     assert_eq!(locations_of(&peer, "dev1").await, [""; 0]);
     assert_eq!(peer.count(RowTable::Tests).await, 1);
 
@@ -99,7 +99,7 @@ async fn scrubs_a_file_that_a_slow_compactor_brings_back() {
     rig.compact().await;
     let key = "tables/actions/dt=2024-10-04/day.parquet";
     let old = rig.get(key).await;
-    assert!(forget(&rig, Subject::build("unwanted")).await);
+    assert!(forget(&rig, ForgetSubject::build("unwanted")).await);
     rig.put(key, old.into()).await;
     assert_eq!(locations_of(&rig, "unwanted").await, ["blocks", "rows"]);
     rig.pass(Timestamp::now()).await;

@@ -4,7 +4,8 @@
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use bbb_row_archive::{
-    Day, Error, Segment, SegmentSet, Subject, Tombstone, decode_rows, encode_rows, schema_version,
+    Day, Error, ForgetSubject, Segment, SegmentSet, Tombstone, decode_rows, encode_rows,
+    schema_version,
 };
 use bbb_rows::{ActionRow, RowTable, Timestamp};
 use proptest::prelude::*;
@@ -27,7 +28,7 @@ proptest! {
         let day = Day::of(written);
         let segment = Segment { written, day, ..segment(writer, number) };
         prop_assert_eq!(Segment::parse(&segment.to_string()), Some(segment));
-        let tombstone = Tombstone { subject: Subject::user(&name), written, days: day..=day };
+        let tombstone = Tombstone { subject: ForgetSubject::user(&name), written, days: day..=day };
         prop_assert_eq!(Tombstone::parse(&tombstone.to_string()), Some(tombstone));
         prop_assert!(Segment::parse(&name).is_none() && Tombstone::parse(&name).is_none());
     }

@@ -3,12 +3,12 @@
 use std::{fs, sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::{Day, Subject};
+use bbb_row_archive::{Day, ForgetSubject};
 use bbb_rows::{BuildStatus, EvictionRow, InvocationRow, TargetRow, Timestamp};
 use bbb_test_bucket::Op;
 
 use super::{faults::connect, rig::*};
-use crate::{BuildFilter, Compactor, Error, Index, IndexSettings};
+use crate::{BuildFilter, Compactor, Error, IndexSettings, RowIndex};
 
 #[tokio::test(start_paused = true)]
 async fn finds_rows_across_row_groups_and_segments() {
@@ -33,11 +33,11 @@ async fn finds_rows_across_row_groups_and_segments() {
         // A row group holds 8192 rows.
         for at in [0, 8191, 8192, 8599] {
             assert_eq!(
-                index.runs(&rows[at].action.to_uppercase(), None, 9).await.unwrap(),
+                index.action_requests(&rows[at].action.to_uppercase(), None, 9).await.unwrap(),
                 rows[at..=at]
             );
         }
-        assert_eq!(index.runs(&rows[0].action[..20], None, 9).await.unwrap(), []);
+        assert_eq!(index.action_requests(&rows[0].action[..20], None, 9).await.unwrap(), []);
         // `action` gives the shape 6 to the numbers that end in 05.
         let earlier = [8405, 8305, 8205, 8105].map(|at| rows[at].clone());
         assert_eq!(index.of_shape(6, Some(rows[8505].ts), 4).await.unwrap(), earlier);
@@ -157,7 +157,7 @@ async fn reuses_its_file_after_a_restart_unless_it_is_damaged() {
         }
         let tasks = TaskGroup::new("run");
         let (client, archive) = connect(&rig.objects);
-        let index = Index::start(archive, &settings, &tasks);
+        let index = RowIndex::start(archive, &settings, &tasks);
         index.sync().await.unwrap();
         assert_eq!(index.actions_of("a").await.unwrap(), actions("a", 0..3));
         assert_eq!(client.received(Op::Get), reads);
@@ -173,7 +173,7 @@ async fn leaves_out_old_days_that_do_not_fit_and_says_so() {
         .await;
     assert_eq!(rig.ids(BuildFilter::default()).await, "c");
     assert!(rig.index.status().error.unwrap().contains("before 2024-10-06"));
-    assert_eq!(rig.index.builds_of(Subject::build("c")).await.unwrap(), ["c"]);
-    assert!(rig.index.builds_of(Subject::build("a")).await.is_err());
-    assert!(rig.index.builds_of(Subject::user("ci")).await.is_err());
+    assert_eq!(rig.index.builds_of(ForgetSubject::build("c")).await.unwrap(), ["c"]);
+    assert!(rig.index.builds_of(ForgetSubject::build("a")).await.is_err());
+    assert!(rig.index.builds_of(ForgetSubject::user("ci")).await.is_err());
 }

@@ -9,7 +9,7 @@ use bbb_rows::{
 use serde_json::json;
 
 use super::rig::*;
-use crate::{BuildFilter, Error, Index, rollup};
+use crate::{BuildFilter, Error, RowIndex, rollup};
 
 const DAYS: std::ops::Range<i64> = 20_000..20_001;
 
@@ -57,12 +57,12 @@ fn rows_of_cluster() -> Vec<AnyRow> {
     rows
 }
 
-async fn sql(index: &Index, text: &str) -> Result<Vec<Vec<serde_json::Value>>, Error> {
+async fn sql(index: &RowIndex, text: &str) -> Result<Vec<Vec<serde_json::Value>>, Error> {
     Ok(index.sql_within(text, Duration::from_secs(600)).await?.rows)
 }
 
 /// The answer to each kind of query.
-async fn answers(index: &Index) -> Vec<String> {
+async fn answers(index: &RowIndex) -> Vec<String> {
     let label = action("", 1).target;
     let of_target = BuildFilter { target: Some(label.clone()), ..BuildFilter::default() };
     let mut answers = vec![
@@ -74,7 +74,7 @@ async fn answers(index: &Index) -> Vec<String> {
         format!("{:?}", index.labels_matching("own").await.unwrap()),
         format!("{:?}", index.target_actions(&label, None, 9).await.unwrap()),
         format!("{:?}", index.test_history("//:test", None, 9).await.unwrap()),
-        format!("{:?}", index.runs(&action("", 1).action, None, 9).await.unwrap()),
+        format!("{:?}", index.action_requests(&action("", 1).action, None, 9).await.unwrap()),
     ];
     for table in RowTable::ALL.iter().map(|table| table.name()).chain(["builds"]) {
         let rows = sql(index, &format!("SELECT * FROM {table} ORDER BY instance, ts")).await;

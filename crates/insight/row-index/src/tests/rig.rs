@@ -11,7 +11,7 @@ use bytes::Bytes;
 use object_store::{ObjectStoreExt as _, memory::InMemory};
 use tempfile::TempDir;
 
-use crate::{BuildFilter, Compactor, Index, IndexSettings};
+use crate::{BuildFilter, Compactor, IndexSettings, RowIndex};
 
 pub(super) const DAY_US: i64 = 86_400_000_000;
 
@@ -26,7 +26,7 @@ pub(super) const HOURLY: CompactionSchedule = CompactionSchedule::hourly(Duratio
 pub(super) struct Rig {
     pub(super) objects: Arc<InMemory>,
     pub(super) archive: RowArchive,
-    pub(super) index: Index,
+    pub(super) index: RowIndex,
     pub(super) folder: TempDir,
     pub(super) tasks: TaskGroup,
     row_writer: RowWriter,
@@ -47,7 +47,7 @@ impl Rig {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");
         let settings = IndexSettings { folder: folder.path().into(), max_bytes };
-        let index = Index::start(archive.clone(), &settings, &tasks);
+        let index = RowIndex::start(archive.clone(), &settings, &tasks);
         let row_writer = RowWriter::new(archive.clone(), Recorder::off(), usize::MAX);
         Self { objects, archive, index, folder, tasks, row_writer }
     }
@@ -81,7 +81,7 @@ impl Rig {
         self.objects.put(&key.into(), bytes.into()).await.unwrap();
     }
 
-    pub(super) async fn synced(&self) -> &Index {
+    pub(super) async fn synced(&self) -> &RowIndex {
         self.index.sync().await.unwrap();
         &self.index
     }

@@ -9,7 +9,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::simulation::{Job, SimulatedBuild};
 use super::{Delay, TimeCause, TimeSpent};
-use crate::Step;
+use crate::TimelineStep;
 use crate::fixtures::SECOND;
 
 /// What is added to an ordinary build to make it slow.
@@ -128,7 +128,7 @@ fn plant(plan: &mut SimulatedBuild, planted: PlantedCause, random: &mut StdRng) 
     chosen
 }
 
-fn job_of(step: &Step) -> usize {
+fn job_of(step: &TimelineStep) -> usize {
     let digits = step.name.split("//:j").nth(1).unwrap().split(' ').next().unwrap();
     digits.parse().unwrap()
 }

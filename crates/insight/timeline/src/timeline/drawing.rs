@@ -12,8 +12,8 @@ use super::chart::{Bar, Chart, GroupRole};
 use super::palette::{self, LegendEntry, Palette};
 use crate::action_set::{Action, ActionSet, Progress};
 use crate::clocks::Clocks;
-use crate::step::Step;
-use crate::totals::{RunTotals, WorkerTotals};
+use crate::step::TimelineStep;
+use crate::totals::{ExecutionTotals, WorkerTotals};
 
 /// A chart under construction, and the sources of its bars.
 pub(super) struct ChartBuilder<'a> {
@@ -34,12 +34,12 @@ impl<'a> ChartBuilder<'a> {
         Self { actions, profile, clocks, palette, chart: Chart::default() }
     }
 
-    pub(super) fn add_phases(&mut self, phases: &[Step]) {
+    pub(super) fn add_phases(&mut self, phases: &[TimelineStep]) {
         let bars = phases.iter().map(|phase| step_bar(phase, palette::BAZEL));
         self.chart.add_group("Phases", GroupRole::Phases, bars.collect());
     }
 
-    pub(super) fn add_critical_path(&mut self, steps: &[Step]) {
+    pub(super) fn add_critical_path(&mut self, steps: &[TimelineStep]) {
         let bars = steps.iter().map(|step| step_bar(step, palette::CRITICAL_PATH));
         self.chart.add_group("Critical path", GroupRole::Path, bars.collect());
     }
@@ -51,7 +51,7 @@ impl<'a> ChartBuilder<'a> {
                 Progress::Running => self.palette.colour(&action.mnemonic),
                 Progress::Queued | Progress::Preparing => palette::NOT_STARTED,
             };
-            Some(step_bar(&Step::of_request(action, self.clocks), colour))
+            Some(step_bar(&TimelineStep::of_request(action, self.clocks), colour))
         });
         self.chart.add_group("In progress", GroupRole::Worker, bars.collect());
     }
@@ -59,7 +59,7 @@ impl<'a> ChartBuilder<'a> {
     /// Adds a group for the actions that the client ran itself, and then one for each worker.
     ///
     /// Returns the totals of the workers, because the lanes that a worker needs are the slots that it used.
-    pub(super) fn add_workers(&mut self, critical_path: &[Step]) -> Vec<WorkerTotals> {
+    pub(super) fn add_workers(&mut self, critical_path: &[TimelineStep]) -> Vec<WorkerTotals> {
         let on_path = critical_path.iter().filter_map(|step| step.action.as_ref());
         let on_path: HashSet<_> = on_path.map(|action| (action.digest, action.start_us)).collect();
         // `None` stands for the client.
@@ -74,8 +74,10 @@ impl<'a> ChartBuilder<'a> {
             let bars = executions.iter().map(bar).collect();
             let lanes = self.chart.add_group(worker.unwrap_or("Client"), GroupRole::Worker, bars);
             if let Some(name) = worker {
-                workers
-                    .push(WorkerTotals { totals: RunTotals::new(name, &executions), slots: lanes });
+                workers.push(WorkerTotals {
+                    totals: ExecutionTotals::new(name, &executions),
+                    slots: lanes,
+                });
             }
         }
         workers
@@ -122,11 +124,11 @@ impl<'a> ChartBuilder<'a> {
         } else {
             self.palette.colour(&span.mnemonic)
         };
-        step_bar(&Step::of_span(span, self.clocks), colour)
+        step_bar(&TimelineStep::of_span(span, self.clocks), colour)
     }
 }
 
-fn step_bar(step: &Step, colour: u8) -> Bar {
+fn step_bar(step: &TimelineStep, colour: u8) -> Bar {
     Bar {
         start_us: step.start_us,
         duration_us: step.duration_us,

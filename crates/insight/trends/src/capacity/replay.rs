@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 
 use bbb_row_index::rollup::{Arrivals, HOUR_US};
 
-use super::Wait;
+use super::AcceptableWait;
 
 const HOUR_MS: u64 = HOUR_US / 1000;
 /// One action in so many may wait too long.
@@ -39,7 +39,7 @@ impl Replay {
     }
 
     /// The fewest slots with which 95% of the actions start within `wait`. The search begins at `guess`.
-    pub(super) fn slots_needed(&self, wait: Wait, guess: u64) -> u64 {
+    pub(super) fn slots_needed(&self, wait: AcceptableWait, guess: u64) -> u64 {
         if self.actions.is_empty() {
             return 0;
         }
@@ -61,7 +61,7 @@ impl Replay {
     }
 
     /// An action holds one slot from its start to its end, however many others are free.
-    fn is_enough(&self, slots: u64, Wait(wait_us): Wait) -> bool {
+    fn is_enough(&self, slots: u64, AcceptableWait(wait_us): AcceptableWait) -> bool {
         let mut free_at = BinaryHeap::from(vec![Reverse(0); slots as usize]);
         let mut late = 0;
         for &(arrival, run_ms) in &self.actions {

@@ -33,8 +33,7 @@ pub struct BuildOrigin {
 
 /// The result of a test in one build, over all its runs, shards and attempts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: TestVerdict
-pub struct Verdict {
+pub struct TestVerdict {
     /// The build that ran the test, or took its result from a cache.
     pub build: BuildOrigin,
     /// The id of the configuration.
@@ -85,7 +84,7 @@ pub(super) fn earlier_verdicts(
     db: &Connection,
     failed_build: &BuildOrigin,
     rows: &[TestRow],
-) -> Result<Vec<Verdict>> {
+) -> Result<Vec<TestVerdict>> {
     let mut by_build: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for row in rows.iter().filter(|row| row.invocation != failed_build.id) {
         by_build.entry((&row.invocation, &row.config)).or_default().push(row);
@@ -100,7 +99,7 @@ pub(super) fn earlier_verdicts(
             && build.started < failed_build.started
         {
             let cached = rows.iter().all(|row| row.cached);
-            verdicts.push(Verdict { build, config: config.clone(), passed, cached });
+            verdicts.push(TestVerdict { build, config: config.clone(), passed, cached });
         }
     }
     verdicts.sort_by_key(|verdict| verdict.build.started);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_index::Index;
+use bbb_row_index::RowIndex;
 use bbb_rows::{AnyRow, BuildStatus, InvocationRow, TestRow, TestStatus, Timestamp};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
@@ -205,32 +205,32 @@ impl SimulatedTeam {
     }
 
     /// Whether a finding says something that is not so.
-    fn refutes(&self, finding: &Finding, test: usize, cause: Cause) -> bool {
-        let is_baseline = |it: &Verdict| it.build.is_default_ci() && it.build.repo == REPO;
-        let is_broken = |it: &Verdict| self.is_broken(&it.build.commit, test);
+    fn refutes(&self, finding: &TestFinding, test: usize, cause: Cause) -> bool {
+        let is_baseline = |it: &TestVerdict| it.build.is_default_ci() && it.build.repo == REPO;
+        let is_broken = |it: &TestVerdict| self.is_broken(&it.build.commit, test);
         match finding {
-            Finding::PassedOnSameInputs(_) => cause != Cause::Flake,
-            Finding::Flaky(_) => self.flakiness[test] == 0.0,
-            Finding::Failing { latest, since: Some(since), .. } => {
+            TestFinding::PassedOnSameInputs(_) => cause != Cause::Flake,
+            TestFinding::Flaky(_) => self.flakiness[test] == 0.0,
+            TestFinding::Failing { latest, since: Some(since), .. } => {
                 !is_baseline(latest) || !is_broken(latest) || !self.is_broken(since, test)
             }
             // Without a commit the page only counts the failed builds.
-            Finding::Failing { latest, .. } => !is_baseline(latest) || latest.passed,
-            Finding::FailingInSomeConfigs(_) => true,
-            Finding::Fixed { failed, passed } => !is_broken(failed) || is_broken(passed),
-            Finding::Passed(pass) => !is_baseline(pass) || is_broken(pass),
-            Finding::PassedHere(pass) => !pass.passed || pass.build.repo != REPO,
-            Finding::Persistent(_) | Finding::NoBaseline => false,
+            TestFinding::Failing { latest, .. } => !is_baseline(latest) || latest.passed,
+            TestFinding::FailingInSomeConfigs(_) => true,
+            TestFinding::Fixed { failed, passed } => !is_broken(failed) || is_broken(passed),
+            TestFinding::Passed(pass) => !is_baseline(pass) || is_broken(pass),
+            TestFinding::PassedHere(pass) => !pass.passed || pass.build.repo != REPO,
+            TestFinding::Persistent(_) | TestFinding::NoBaseline => false,
         }
     }
 
     /// The findings for each failure, from the results that were recorded when its build ended.
-    async fn findings(&self) -> Vec<Vec<Finding>> {
+    async fn findings(&self) -> Vec<Vec<TestFinding>> {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");
         let rows = self.rows.iter().cloned().chain(self.results.iter().cloned().map(AnyRow::from));
         let index =
-            Index::with_rows(folder.path(), rows.collect::<Vec<_>>(), &tasks).await.unwrap();
+            RowIndex::with_rows(folder.path(), rows.collect::<Vec<_>>(), &tasks).await.unwrap();
         let (failures, results) = (self.failures.clone(), self.results.clone());
         let all = index.read(move |db| {
             let of_failure = |(test, .., ended): &(FailedTest, usize, Cause, Timestamp)| {
@@ -245,16 +245,16 @@ impl SimulatedTeam {
 }
 
 /// The causes that a reader suspects after the first finding.
-fn suggested(findings: &[Finding], test: &FailedTest) -> &'static [Cause] {
+fn suggested(findings: &[TestFinding], test: &FailedTest) -> &'static [Cause] {
     // For CI on `main`, the change under test is the base.
     let change: &[_] =
         if test.build.is_default_ci() { &[Cause::Base] } else { &[Cause::OwnChange] };
     match findings[0] {
-        Finding::PassedOnSameInputs(_) | Finding::Flaky(_) => &[Cause::Flake],
-        Finding::Failing { .. } | Finding::FailingInSomeConfigs(_) => &[Cause::Base],
-        Finding::Fixed { .. } | Finding::Persistent(_) => &[Cause::Base, Cause::OwnChange],
-        Finding::Passed(_) | Finding::PassedHere(_) => change,
-        Finding::NoBaseline => &[],
+        TestFinding::PassedOnSameInputs(_) | TestFinding::Flaky(_) => &[Cause::Flake],
+        TestFinding::Failing { .. } | TestFinding::FailingInSomeConfigs(_) => &[Cause::Base],
+        TestFinding::Fixed { .. } | TestFinding::Persistent(_) => &[Cause::Base, Cause::OwnChange],
+        TestFinding::Passed(_) | TestFinding::PassedHere(_) => change,
+        TestFinding::NoBaseline => &[],
     }
 }
 
@@ -287,7 +287,7 @@ async fn search_for_false_findings() {
 }
 
 /// The findings for a failure of test 1 on a branch, after `prepare` has run other builds.
-async fn findings_after(prepare: impl FnOnce(&mut SimulatedTeam)) -> Vec<Finding> {
+async fn findings_after(prepare: impl FnOnce(&mut SimulatedTeam)) -> Vec<TestFinding> {
     let mut team = SimulatedTeam { attempts: 1, flakiness: [0.0; TESTS], ..SimulatedTeam::new(0) };
     // Commit 0 breaks no test, commits 1 and 2 break test 1, and commit 3 breaks only test 2.
     team.main.extend([1, 1, 2].map(|broken| std::array::from_fn(|test| test == broken)));
@@ -305,32 +305,34 @@ fn build_main(team: &mut SimulatedTeam, commits: &[usize]) {
 async fn names_the_first_failing_commit_despite_a_rerun_of_an_older_one() {
     let findings = findings_after(|team| build_main(team, &[0, 1, 2, 0])).await;
     assert!(
-        matches!(&findings[..], [Finding::Failing { since: Some(since), .. }] if since == "c1")
+        matches!(&findings[..], [TestFinding::Failing { since: Some(since), .. }] if since == "c1")
     );
 }
 
 #[tokio::test]
 async fn names_no_commit_without_an_earlier_pass() {
     let findings = findings_after(|team| build_main(team, &[1, 2])).await;
-    assert!(matches!(findings[..], [Finding::Failing { since: None, .. }]));
+    assert!(matches!(findings[..], [TestFinding::Failing { since: None, .. }]));
     assert!(needs_older_rows(&findings));
 }
 
 #[tokio::test]
 async fn local_changes_on_main_are_no_baseline() {
     let findings = findings_after(|team| team.build(team.checkout("main", "other", 1))).await;
-    assert_eq!(findings, [Finding::NoBaseline]);
+    assert_eq!(findings, [TestFinding::NoBaseline]);
 }
 
 #[tokio::test]
 async fn mentions_a_fix_only_while_it_is_recent() {
     let recent = findings_after(|team| build_main(team, &[2, 3])).await;
-    assert!(matches!(&recent[..], [Finding::Fixed { passed, .. }] if passed.build.commit == "c3"));
+    assert!(
+        matches!(&recent[..], [TestFinding::Fixed { passed, .. }] if passed.build.commit == "c3")
+    );
     let old = findings_after(|team| {
         build_main(team, &[2, 3]);
         team.now_us += RECENT_FIX_US;
     });
-    assert!(matches!(old.await[..], [Finding::Passed(_)]));
+    assert!(matches!(old.await[..], [TestFinding::Passed(_)]));
 }
 
 #[tokio::test]
@@ -341,8 +343,8 @@ async fn prefers_the_same_configuration_and_says_when_others_disagree() {
             team.build(Checkout { breaks: Some(1), ..team.checkout("main", "ci", 0) });
         });
         match &findings.await[..] {
-            [Finding::Passed(_)] => assert!(is_same),
-            [Finding::FailingInSomeConfigs(_)] => assert!(!is_same),
+            [TestFinding::Passed(_)] => assert!(is_same),
+            [TestFinding::FailingInSomeConfigs(_)] => assert!(!is_same),
             other => panic!("{other:?}"),
         }
     }

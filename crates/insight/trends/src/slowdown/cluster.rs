@@ -35,7 +35,7 @@ pub(super) fn causes(
 ) -> Result<Vec<Cause>> {
     let mut causes = Vec::new();
     let wall_us = evidence.per_build(evidence.wall_us.each_ref().map(Histogram::sum));
-    // In the order of `Waits::parts`.
+    // In the order of `WallTimeSplit::parts`.
     let phases = {
         use CauseKind::{Analysis, Client, Fetching, Queue, Running, Uploading};
         [Queue, Fetching, Running, Uploading, Analysis, Client]

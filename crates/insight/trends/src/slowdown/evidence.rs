@@ -11,7 +11,7 @@ use rusqlite::{Connection, Result};
 use super::detect::ComparedDays;
 use super::statistics::{KindOffsets, Moments, log_time};
 use super::{AFTER, BEFORE};
-use crate::builds::{self, ScanPurpose, ScannedBuild, Selection, Waits};
+use crate::builds::{self, BuildSelection, ScanPurpose, ScannedBuild, WallTimeSplit};
 use crate::ranking::BoundedGroups;
 
 /// Bounds the memory for the builds that have each flag: 4 bytes for each of these.
@@ -37,7 +37,7 @@ pub(super) struct ComparedBuilds {
     /// Times adjusted for the kind of build.
     pub(super) adjusted: [Moments; 2],
     pub(super) wall_us: [Histogram; 2],
-    pub(super) waits: [Waits; 2],
+    pub(super) waits: [WallTimeSplit; 2],
     pub(super) usage: [Usage; 2],
     /// The logarithm of each build's miss rate.
     pub(super) miss_rates: [Moments; 2],
@@ -56,7 +56,7 @@ pub(super) struct ComparedBuilds {
 impl ComparedBuilds {
     pub(super) fn gather(
         db: &Connection,
-        selection: &Selection,
+        selection: &BuildSelection,
         window: &ComparedDays,
     ) -> Result<Self> {
         let mut evidence = Self::default();

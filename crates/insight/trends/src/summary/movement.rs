@@ -28,8 +28,7 @@ const COUNT_STD_DEV: f64 = 1.0;
 /// A figure of a week, from the most important to the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-// RENAME: WeeklyMetric
-pub enum Figure {
+pub enum WeeklyMetric {
     /// The share of builds that failed.
     Failed,
     /// The median time of a build.
@@ -46,17 +45,16 @@ pub enum Figure {
 
 /// A figure that changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-// RENAME: MetricChange
-pub struct Movement {
+pub struct MetricChange {
     /// The figure that differs between the two weeks.
-    pub figure: Figure,
+    pub figure: WeeklyMetric,
     /// True if it is higher than in the week before, false if lower.
     pub rose: bool,
 }
 
 /// The inputs of the z-test for one figure.
 struct ChangeTest {
-    figure: Figure,
+    figure: WeeklyMetric,
     change: f64,
     /// The least change that matters.
     min_change: f64,
@@ -65,7 +63,7 @@ struct ChangeTest {
 }
 
 /// The figures that changed significantly, the most important first.
-pub(super) fn between(before: &Week, after: &Week) -> Vec<Movement> {
+pub(super) fn between(before: &Week, after: &Week) -> Vec<MetricChange> {
     let weeks = [before, after];
     if weeks.iter().any(|week| week.times.builds < MIN_BUILDS) {
         return Vec::new();
@@ -85,37 +83,37 @@ pub(super) fn between(before: &Week, after: &Week) -> Vec<Movement> {
     let spent = both(|week| week.spending.cost.unwrap_or(week.spending.used.slot_us as f64));
     let figures = [
         ChangeTest {
-            figure: Figure::Failed,
+            figure: WeeklyMetric::Failed,
             change: difference(failed),
             min_change: MIN_RATE_DIFFERENCE,
             std_dev: failed_std_dev,
         },
         ChangeTest {
-            figure: Figure::Median,
+            figure: WeeklyMetric::Median,
             change: log_ratio(both(|week| week.times.p50_us as f64)),
             min_change: MIN_MEDIAN_LOG_RATIO,
             std_dev: MEDIAN_ERROR_FACTOR * std_dev,
         },
         ChangeTest {
-            figure: Figure::P95,
+            figure: WeeklyMetric::P95,
             change: log_ratio(both(|week| week.times.p95_us as f64)),
             min_change: MIN_LOG_RATIO,
             std_dev: P95_ERROR_FACTOR * std_dev,
         },
         ChangeTest {
-            figure: Figure::HitRate,
+            figure: WeeklyMetric::HitRate,
             change: difference(hit_rates),
             min_change: MIN_RATE_DIFFERENCE,
             std_dev: HIT_RATE_STD_DEV,
         },
         ChangeTest {
-            figure: Figure::Spending,
+            figure: WeeklyMetric::Spending,
             change: log_ratio(spent),
             min_change: MIN_LOG_RATIO,
             std_dev: COUNT_STD_DEV + std_dev / 2.0,
         },
         ChangeTest {
-            figure: Figure::Builds,
+            figure: WeeklyMetric::Builds,
             change: log_ratio(builds),
             min_change: MIN_LOG_RATIO,
             std_dev: COUNT_STD_DEV,
@@ -124,7 +122,7 @@ pub(super) fn between(before: &Week, after: &Week) -> Vec<Movement> {
     let moved = |ChangeTest { figure, change, min_change, std_dev }| {
         let is_significant = change.is_finite()
             && change.abs() >= min_change.max(MIN_Z_SCORE * std_dev * unit_error);
-        is_significant.then_some(Movement { figure, rose: change > 0.0 })
+        is_significant.then_some(MetricChange { figure, rose: change > 0.0 })
     };
     figures.into_iter().filter_map(moved).collect()
 }

@@ -14,13 +14,15 @@ use rusqlite::Connection;
 use super::ground_truth::GroundTruth;
 use super::history::record;
 use super::simulation::{Simulation, commit_at};
-use crate::capacity::Wait;
+use crate::capacity::AcceptableWait;
 use crate::cost::Grouping;
 use crate::period::DAY_US;
 use crate::savings::SavingSubject;
 use crate::slowdown::{Cause, CauseKind, ChangeShape, TimeChange, slow_workers};
-use crate::summary::Figure;
-use crate::{Dimension, Selection, capacity, cost, flaky, savings, summary, test_history, times};
+use crate::summary::WeeklyMetric;
+use crate::{
+    BuildSelection, Dimension, capacity, cost, flaky, savings, summary, test_history, times,
+};
 use scenario::{Episode, Scenario};
 
 /// The missed truths or false statements that a few histories can have by chance.
@@ -103,7 +105,7 @@ impl Score {
 
 fn score_trends(db: &Connection, scenario: &Scenario, score: &mut Score) {
     let report =
-        times::report(db, scenario.period, &Selection::default(), Dimension::Command, None)
+        times::report(db, scenario.period, &BuildSelection::default(), Dimension::Command, None)
             .unwrap();
     let changes: Vec<_> = report.change.iter().chain(&report.other_changes).collect();
     for episode in &scenario.episodes {
@@ -218,14 +220,14 @@ fn score_summary(
                 .all(|day| *day <= weeks.previous.period.from.0 || *day > scenario.period.to.0)
     });
     for movement in &weeks.moved {
-        let is_true =
-            !is_steady && (movement.figure != Figure::Median || movement.rose == (after > before));
+        let is_true = !is_steady
+            && (movement.figure != WeeklyMetric::Median || movement.rose == (after > before));
         score.statement("/summary", is_true, movement);
     }
     if after * 2 > before * 3 {
         score.truth(
             "/summary",
-            weeks.moved.iter().any(|it| it.figure == Figure::Median),
+            weeks.moved.iter().any(|it| it.figure == WeeklyMetric::Median),
             (before, after),
         );
     }
@@ -295,8 +297,9 @@ fn score_capacity(
     score: &mut Score,
 ) {
     let wait_ms = [0, 2000, 10_000][score.seed as usize % 3];
-    let slots =
-        capacity::pools(db, scenario.period, Wait(wait_ms * 1000), 1).unwrap()[0].load.slots_needed;
+    let slots = capacity::pools(db, scenario.period, AcceptableWait(wait_ms * 1000), 1).unwrap()[0]
+        .load
+        .slots_needed;
     score.equal(
         "/capacity",
         [slots - 1, slots].map(|slots| ground_truth.is_enough(slots, wait_ms)),

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use crate::capacity::Wait;
+use crate::capacity::AcceptableWait;
 use crate::{Day, Period, Prices};
 
 #[test]
@@ -24,9 +24,9 @@ fn prices_are_read_as_people_type_them() {
 #[test]
 fn waits_are_read_as_people_type_them() {
     for text in ["90", " 90 S", "1.5min", "90000ms"] {
-        assert_eq!(text.parse(), Ok(Wait(90_000_000)));
+        assert_eq!(text.parse(), Ok(AcceptableWait(90_000_000)));
     }
-    assert!(["-1", "25h", "inf", ""].iter().all(|text| text.parse::<Wait>().is_err()));
+    assert!(["-1", "25h", "inf", ""].iter().all(|text| text.parse::<AcceptableWait>().is_err()));
 }
 
 proptest! {

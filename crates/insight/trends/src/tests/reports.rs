@@ -1,18 +1,18 @@
 //! Tests each report on a few rows in a real row index, against results that are worked out in the test.
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_index::Index;
+use bbb_row_index::RowIndex;
 use bbb_rows::{
     ActionRow, AnyRow, BuildStatus, ConflictRow, EntryKind, EvictionRow, InvocationRow, MissReason,
     Outcome, Peer, PoolRow, TestRow, TestStatus, Timestamp, TransferRow,
 };
 use rusqlite::{Connection, Result};
 
-use crate::capacity::Wait;
+use crate::capacity::AcceptableWait;
 use crate::cost::Grouping;
 use crate::period::DAY_US;
 use crate::{
-    Day, Dimension, Period, Prices, Selection, cache, capacity, cost, flaky, savings, summary,
+    BuildSelection, Day, Dimension, Period, Prices, cache, capacity, cost, flaky, savings, summary,
     test_history, times,
 };
 
@@ -25,7 +25,7 @@ async fn query_index<T: Send + 'static>(
 ) -> T {
     let folder = tempfile::tempdir().unwrap();
     let tasks = TaskGroup::new("test");
-    let index = Index::with_rows(folder.path(), rows, &tasks).await.unwrap();
+    let index = RowIndex::with_rows(folder.path(), rows, &tasks).await.unwrap();
     index.read(move |db| report(db, Period::new(TODAY, 2))).await.unwrap()
 }
 
@@ -80,7 +80,7 @@ async fn splits_the_wall_time_of_parallel_actions_across_midnight() {
         build("c", "ci", 1).into(),
     ];
     let report = query_index(rows, |db, period| {
-        let selection = Selection(vec![(Dimension::User, "DEV1".into())]);
+        let selection = BuildSelection(vec![(Dimension::User, "DEV1".into())]);
         times::report(db, period.last(1), &selection, Dimension::User, None)
     })
     .await;
@@ -311,7 +311,8 @@ async fn an_action_holds_its_slot_until_it_ends() {
         vec![AnyRow::from(ActionRow { ts: at(number * 1800), ..ran("", "", 30) }); 12]
     };
     let needed = query_index((0..20).flat_map(burst).collect(), |db, period| {
-        let needed = |wait| capacity::report(db, period, Wait(wait * SECOND), None).unwrap();
+        let needed =
+            |wait| capacity::report(db, period, AcceptableWait(wait * SECOND), None).unwrap();
         Ok([10, 30, 60].map(|wait| needed(wait).pools[0].load.slots_needed))
     })
     .await;
@@ -355,7 +356,7 @@ async fn selects_and_groups_by_role_and_pattern() {
         row("d", "", "//a"),
     ];
     let report = query_index(rows, |db, period| {
-        let selection = Selection(vec![(Dimension::Pattern, "//a".into())]);
+        let selection = BuildSelection(vec![(Dimension::Pattern, "//a".into())]);
         times::report(db, period, &selection, Dimension::Role, None)
     })
     .await;

@@ -6,7 +6,7 @@ use bbb_rows::MissReason;
 use super::history::record;
 use super::simulation::{Conditions, Simulation, commit_at};
 use crate::slowdown::{CauseKind, TimeChange};
-use crate::{Day, Dimension, Period, Selection, times};
+use crate::{BuildSelection, Day, Dimension, Period, times};
 
 /// A Wednesday.
 const CHANGED: i64 = 20_005;
@@ -78,5 +78,5 @@ fn found(seed: u64, change: fn(&mut Conditions)) -> Option<TimeChange> {
         }
     };
     let db = record(Simulation::new(seed, 30, 30), period, conditions, |_| ());
-    times::report(&db, period, &Selection::default(), Dimension::Command, None).unwrap().change
+    times::report(&db, period, &BuildSelection::default(), Dimension::Command, None).unwrap().change
 }

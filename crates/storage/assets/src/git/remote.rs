@@ -9,8 +9,8 @@ use url::{Host, Url};
 
 use super::revision::Revision;
 use crate::{
-    Origins,
-    failure::{Failure, FetchStatus},
+    OriginClient,
+    failure::{FetchStatus, UriFetchError},
     origin::{OriginResponse, Route},
     redirects::follow,
     retry::{AttemptError, Retries, status_error},
@@ -33,13 +33,13 @@ impl Remote {
     /// Requests the ref advertisement (gitprotocol-http, "Discovering References"), with the usual
     /// retries until `retry_deadline`.
     pub(super) async fn discover(
-        origins: &Origins,
+        origins: &OriginClient,
         url: &Url,
         headers: HeaderMap,
         retry_deadline: Instant,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, UriFetchError> {
         if url.query().is_some() {
-            return Err(Failure::new(
+            return Err(UriFetchError::new(
                 FetchStatus::Aborted,
                 "a repository URL must not have a query",
             ));
@@ -54,7 +54,7 @@ impl Remote {
     }
 
     async fn request_refs(
-        origins: &Origins,
+        origins: &OriginClient,
         url: &Url,
         headers: &HeaderMap,
         retry_deadline: Instant,
@@ -112,12 +112,12 @@ impl Remote {
 
     /// The object format for the local repository. Fails if `revision` cannot exist in the server's
     /// format.
-    pub(super) fn object_format(&self, revision: &Revision) -> Result<&'static str, Failure> {
+    pub(super) fn object_format(&self, revision: &Revision) -> Result<&'static str, UriFetchError> {
         match revision.object_format() {
             // The server's format is known only with protocol version 2.
             Some(format) if self.is_v2 && format != self.object_format => {
                 let what = format!("the repository has no {format} commits");
-                Err(Failure::new(FetchStatus::NotFound, what))
+                Err(UriFetchError::new(FetchStatus::NotFound, what))
             }
             format => Ok(format.unwrap_or(self.object_format)),
         }
@@ -126,14 +126,14 @@ impl Remote {
     /// git settings that restrict it to the permitted protocol and addresses, or to the proxy.
     pub(super) async fn settings(
         &self,
-        origins: &Origins,
-    ) -> Result<Vec<(String, String)>, Failure> {
+        origins: &OriginClient,
+    ) -> Result<Vec<(String, String)>, UriFetchError> {
         let route =
             origins.route(&self.url).await.map_err(|error| AttemptError::from(error).failure)?;
         let scheme = self.url.scheme();
         if scheme != "https" && !origins.is_listed(&self.url, &route) {
             let what = "git requires https, except for hosts that --fetch_allow lists";
-            return Err(Failure::new(FetchStatus::Denied, what));
+            return Err(UriFetchError::new(FetchStatus::Denied, what));
         }
         let mut settings = vec![(format!("protocol.{scheme}.allow"), "always".to_owned())];
         let proxy = match &route {
@@ -144,7 +144,8 @@ impl Remote {
                 String::new()
             }
             Route::Proxy(proxy) => {
-                let userinfo = proxy.login.as_ref().and_then(userinfo_of).unwrap_or_default();
+                let userinfo =
+                    proxy.authorization.as_ref().and_then(userinfo_of).unwrap_or_default();
                 format!("http://{userinfo}{}:{}", proxy.host(), proxy.port())
             }
         };
@@ -160,10 +161,10 @@ impl Remote {
 
     /// The checked addresses in `CURLOPT_RESOLVE` syntax. The wildcard host prevents a second DNS
     /// lookup however the name is spelled. `None` if the URL has an IP address.
-    fn pinned(&self, addresses: &[SocketAddr]) -> Result<Option<String>, Failure> {
+    fn pinned(&self, addresses: &[SocketAddr]) -> Result<Option<String>, UriFetchError> {
         let Some(Host::Domain(host)) = self.url.host() else { return Ok(None) };
         if addresses.is_empty() {
-            return Err(Failure::new(FetchStatus::Aborted, format!("{host} has no address")));
+            return Err(UriFetchError::new(FetchStatus::Aborted, format!("{host} has no address")));
         }
         let addresses = addresses.iter().map(|address| match address.ip() {
             IpAddr::V4(v4) => v4.to_string(),

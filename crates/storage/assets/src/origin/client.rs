@@ -1,4 +1,4 @@
-//! Sends one request for `Origins` with a `reqwest` client that can reach a single endpoint.
+//! Sends one request for `OriginClient` with a `reqwest` client that can reach a single endpoint.
 //!
 //! The client serves only that request. It looks up no name, reads no proxy variable, follows no
 //! redirect, does not retry and keeps no connection.

@@ -1,4 +1,4 @@
-//! The timeouts and retry delays that `Origins` applies, and the minimum rate of a response body.
+//! The timeouts and retry delays that `OriginClient` applies, and the minimum rate of a response body.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Opens a CONNECT tunnel (RFC 9110, section 9.3.6) for `Origins`, and passes it to `reqwest`.
+//! Opens a CONNECT tunnel (RFC 9110, section 9.3.6) for `OriginClient`, and passes it to `reqwest`.
 //!
 //! `reqwest` can open tunnels, but discards the status with which a proxy refuses one. That status
 //! decides whether the fetch is retried and what the client sees. `reqwest` also accepts no

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use bbb_assets::{AssetKind, FetchError, FetchStatus, Found};
+use bbb_assets::{AssetKind, FetchError, FetchStatus, FoundAsset};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::Directory;
 use bbb_store::CasExt as _;
@@ -22,7 +22,7 @@ use crate::{
 };
 use repository::{Repository, dumb_server, serve_git, smart_server};
 
-async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<Found, FetchError> {
+async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<FoundAsset, FetchError> {
     rig.assets
         .fetch(rig::fetch_request_of(AssetKind::Directory, &[url], pairs), SystemTime::now())
         .await
@@ -30,7 +30,7 @@ async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<Found, Fe
 
 async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (FetchStatus, String) {
     match fetch(rig, url, pairs).await {
-        Err(FetchError::Upstream { failed, what, .. }) => (failed, what),
+        Err(FetchError::Upstream { status: failed, what, .. }) => (failed, what),
         other => panic!("fetched {url}: {other:?}"),
     }
 }
@@ -282,7 +282,10 @@ async fn git_fetch_retries_and_leaves_time_for_other_urls() {
     let mut request = rig::fetch_request_of(AssetKind::Directory, &urls, &[("vcs.branch", "main")]);
     request.timeout = Some(Duration::from_secs(4));
     let found = rig.find_or_fetch(request).await.unwrap();
-    assert_eq!((found.uri, tree(&rig, found.content).await), (1, SECOND.map(str::to_owned).into()));
+    assert_eq!(
+        (found.uri_index, tree(&rig, found.content).await),
+        (1, SECOND.map(str::to_owned).into())
+    );
 }
 
 /// Whether any process has `text` in its environment.
@@ -328,7 +331,7 @@ async fn git_is_killed_on_timeout() {
     let (ended, ()) = tokio::join!(rig.assets.fetch(fetch, SystemTime::now()), started);
     let error = ended.unwrap_err();
     assert!(
-        matches!(error, FetchError::Upstream { failed: FetchStatus::TimedOut, .. }),
+        matches!(error, FetchError::Upstream { status: FetchStatus::TimedOut, .. }),
         "{error:?}"
     );
     wait_for_cleanup(&rig).await;

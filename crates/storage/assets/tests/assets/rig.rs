@@ -13,8 +13,8 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bbb_assets::{
-    AssetKind, AssetUri, Assets, Fetch, FetchError, FetchPolicy, FetchStatus, Found, Origins,
-    Qualifiers, Resolver, Timeouts,
+    AssetFetch, AssetKind, AssetUri, Assets, FetchError, FetchPolicy, FetchStatus, FoundAsset,
+    OriginClient, Qualifiers, Resolver, Timeouts,
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
@@ -180,7 +180,7 @@ impl Rig {
         allow: &[&str],
         resolver: Resolver,
         roots: rustls::RootCertStore,
-        configure: impl FnOnce(Origins) -> Origins,
+        configure: impl FnOnce(OriginClient) -> OriginClient,
     ) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
@@ -188,7 +188,7 @@ impl Rig {
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
-        let origins = Origins::with(policy(allow), resolver, Arc::new(tls));
+        let origins = OriginClient::with(policy(allow), resolver, Arc::new(tls));
         Self::with_origins(configure(origins.with_timeouts(short_backoff())))
     }
 
@@ -203,11 +203,12 @@ impl Rig {
         };
         let resolver = bbb_assets::system_lookup();
         let roots = rustls::RootCertStore::empty();
-        let shorten = |origins: Origins| origins.with_timeouts(Timeouts { dns: short, ..timeouts });
+        let shorten =
+            |origins: OriginClient| origins.with_timeouts(Timeouts { dns: short, ..timeouts });
         Self::trusting(&["127.0.0.1"], resolver, roots, shorten)
     }
 
-    pub(crate) fn with_origins(origins: Origins) -> Self {
+    pub(crate) fn with_origins(origins: OriginClient) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("assets");
         let disk =
@@ -240,11 +241,14 @@ impl Rig {
         &self,
         uris: &[&str],
         pairs: &[(&str, &str)],
-    ) -> Result<Found, FetchError> {
+    ) -> Result<FoundAsset, FetchError> {
         self.find_or_fetch(fetch_request(uris, pairs)).await
     }
 
-    pub(crate) async fn find_or_fetch(&self, request: Fetch) -> Result<Found, FetchError> {
+    pub(crate) async fn find_or_fetch(
+        &self,
+        request: AssetFetch,
+    ) -> Result<FoundAsset, FetchError> {
         let now = SystemTime::now();
         match self.assets.find(&request, now).await? {
             Some(found) => Ok(found),
@@ -259,13 +263,13 @@ impl Rig {
         pairs: &[(&str, &str)],
     ) -> (FetchStatus, String) {
         match self.fetch(uris, pairs).await {
-            Err(FetchError::Upstream { failed, what, .. }) => (failed, what),
+            Err(FetchError::Upstream { status: failed, what, .. }) => (failed, what),
             other => panic!("fetched {uris:?}: {other:?}"),
         }
     }
 
     /// Reads an asset's content from the CAS.
-    pub(crate) async fn bytes(&self, found: &Found) -> Bytes {
+    pub(crate) async fn bytes(&self, found: &FoundAsset) -> Bytes {
         self.stores.cas.get_bytes(found.content, LIMIT_BYTES).await.unwrap()
     }
 
@@ -306,15 +310,19 @@ fn short_backoff() -> Timeouts {
     Timeouts { first_backoff: Duration::from_millis(5), ..Timeouts::default() }
 }
 
-pub(crate) fn fetch_request(uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
+pub(crate) fn fetch_request(uris: &[&str], pairs: &[(&str, &str)]) -> AssetFetch {
     fetch_request_of(AssetKind::Blob, uris, pairs)
 }
 
-pub(crate) fn fetch_request_of(kind: AssetKind, uris: &[&str], pairs: &[(&str, &str)]) -> Fetch {
+pub(crate) fn fetch_request_of(
+    kind: AssetKind,
+    uris: &[&str],
+    pairs: &[(&str, &str)],
+) -> AssetFetch {
     let uris: Vec<AssetUri> =
         uris.iter().map(|uri| AssetUri::parse("uris", uri).unwrap()).collect();
     let qualifiers = Qualifiers::parse(kind, &uris, pairs.iter().copied()).unwrap();
-    Fetch {
+    AssetFetch {
         instance: InstanceName::default(),
         kind,
         function: Function::Sha256,

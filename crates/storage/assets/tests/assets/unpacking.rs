@@ -4,7 +4,7 @@
 
 use std::{fmt::Write as _, time::SystemTime};
 
-use bbb_assets::{AssetKind, FetchError, FetchStatus, Found};
+use bbb_assets::{AssetKind, FetchError, FetchStatus, FoundAsset};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::Directory;
 use bbb_store::CasExt as _;
@@ -60,13 +60,13 @@ fn big() -> Vec<u8> {
     (0..1_500_000_u32).map(|number| (number.wrapping_mul(7919) >> 8) as u8).collect()
 }
 
-async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<Found, FetchError> {
+async fn fetch(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> Result<FoundAsset, FetchError> {
     rig.assets.fetch(fetch_request_of(AssetKind::Directory, &[url], pairs), SystemTime::now()).await
 }
 
 async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (FetchStatus, String) {
     match fetch(rig, url, pairs).await {
-        Err(FetchError::Upstream { failed, what, .. }) => (failed, what),
+        Err(FetchError::Upstream { status: failed, what, .. }) => (failed, what),
         other => panic!("fetched {url}: {other:?}"),
     }
 }

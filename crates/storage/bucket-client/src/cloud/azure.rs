@@ -13,7 +13,7 @@ use object_store::{
 
 use super::{CloudEnvironment, CloudVariable, server_url};
 use crate::{
-    Objects,
+    ObjectClients,
     credentials::library::{ExpiryObserver, renewing_blocking},
     http_options::{base_options, no_retries},
     wire::BucketConnector,
@@ -97,7 +97,7 @@ pub(super) fn connect(
     environment: &CloudEnvironment,
     container: &str,
     endpoint: Option<Uri>,
-) -> Result<Objects, String> {
+) -> Result<ObjectClients, String> {
     let (account, account_url) = account(environment, endpoint)?;
     let options = base_options().with_allow_http(account_url.starts_with("http://"));
     let connector = BucketConnector::default();
@@ -147,7 +147,7 @@ pub(super) fn connect(
     let http = connector.connect(&options).map_err(|error| with_causes(&error))?;
     let url = format!("{account_url}/{container}").parse();
     let url = url.map_err(|error| format!("the endpoint is not a URL: {error}"))?;
-    Ok(Objects::plain(Arc::new(Container { store, http, account, url })))
+    Ok(ObjectClients::plain(Arc::new(Container { store, http, account, url })))
 }
 
 /// The name of the storage account, and its URL without a slash at the end.

@@ -8,7 +8,7 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 
 use super::{CloudEnvironment, CloudVariable};
 use crate::{
-    Objects,
+    ObjectClients,
     credentials::library::ExpiryObserver,
     http_options::{base_options, no_retries},
     wire::BucketConnector,
@@ -74,7 +74,7 @@ pub(super) fn connect(
     environment: &CloudEnvironment,
     bucket: &str,
     endpoint: Option<Uri>,
-) -> Result<Objects, String> {
+) -> Result<ObjectClients, String> {
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(bucket)
         .with_retry(no_retries())
@@ -120,5 +120,5 @@ pub(super) fn connect(
         let keys = observer.renewing("Google credentials", client.map_err(unusable)?.credentials());
         builder = builder.with_credentials(keys);
     }
-    Ok(Objects::with_parts(Arc::new(builder.build().map_err(unusable)?)))
+    Ok(ObjectClients::with_parts(Arc::new(builder.build().map_err(unusable)?)))
 }

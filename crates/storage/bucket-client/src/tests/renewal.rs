@@ -57,7 +57,7 @@ fn issues_once(request: &Parts) -> Option<Answer> {
 }
 
 /// Lets a renewal become due, and writes an object.
-async fn write_later(objects: &Objects) -> object_store::Result<()> {
+async fn write_later(objects: &ObjectClients) -> object_store::Result<()> {
     time::pause();
     time::advance(MIN_RENEWAL_INTERVAL).await;
     time::resume();
@@ -65,7 +65,7 @@ async fn write_later(objects: &Objects) -> object_store::Result<()> {
 }
 
 /// Writes until two renewals have failed, so that one write comes after a failure.
-async fn writes_while_renewals_fail(source: &str, objects: &Objects) {
+async fn writes_while_renewals_fail(source: &str, objects: &ObjectClients) {
     for _ in 0..300 {
         write_later(objects).await.unwrap_or_else(|error| panic!("{source}: {error}"));
         if FETCHES.lock().unwrap()[source] >= 3 {
@@ -77,7 +77,7 @@ async fn writes_while_renewals_fail(source: &str, objects: &Objects) {
     panic!("{source}: the keys are not renewed");
 }
 
-fn s3(server: &str, variables: &[(&str, &str)]) -> Objects {
+fn s3(server: &str, variables: &[(&str, &str)]) -> ObjectClients {
     let settings = BucketSettings { endpoint: Some(server.to_owned()), ..settings() };
     // A fallback to the machine's role would end at the test's server too.
     let metadata = format!("{server}/keys/metadata");

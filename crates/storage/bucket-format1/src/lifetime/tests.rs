@@ -17,7 +17,7 @@ use bbb_bucket_client::{
     folder::Folder,
     retry::Failure,
     stats::BucketStats,
-    store::{BucketClient, Objects},
+    store::{BucketClient, ObjectClients},
 };
 use bbb_bucket_layout::{
     format::{Format, FormatWatch},
@@ -58,11 +58,11 @@ fn simulated(quirks: Quirks) -> Arc<TestBucket> {
     server
 }
 
-fn objects(server: &Arc<TestBucket>) -> Objects {
-    Objects::plain(Arc::clone(server) as Arc<dyn ObjectStore>)
+fn objects(server: &Arc<TestBucket>) -> ObjectClients {
+    ObjectClients::plain(Arc::clone(server) as Arc<dyn ObjectStore>)
 }
 
-fn bucket(objects: Objects) -> Arc<BucketClient> {
+fn bucket(objects: ObjectClients) -> Arc<BucketClient> {
     Arc::new(BucketClient::new(objects, Duration::from_secs(50)))
 }
 
@@ -70,7 +70,7 @@ fn budget() -> Arc<BufferBudget> {
     Arc::new(BufferBudget::new(64 << 20, Duration::from_secs(50)))
 }
 
-fn renewer(objects: Objects, group: &TaskGroup) -> Arc<Renewer> {
+fn renewer(objects: ObjectClients, group: &TaskGroup) -> Arc<Renewer> {
     Arc::new(Renewer::new(bucket(objects), &keys(), budget(), group))
 }
 
@@ -209,7 +209,7 @@ async fn files_are_renewed_in_place() {
     let folder = tempfile::tempdir().unwrap();
     let store = Folder::open(folder.path()).unwrap();
     let tasks = TaskGroup::new("test");
-    let renewer = renewer(Objects::folder(store.clone()), &tasks);
+    let renewer = renewer(ObjectClients::folder(store.clone()), &tasks);
     let key = key(ObjectKind::Blob, 1);
     store.put(&key, "hello".into()).await.unwrap();
     let path = folder.path().join(key.as_ref());

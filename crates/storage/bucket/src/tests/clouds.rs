@@ -22,7 +22,7 @@ fn connect(
     location: &str,
     endpoint: &str,
     keys: &[(&str, &str)],
-) -> Result<(Objects, BucketSettings), BucketError> {
+) -> Result<(ObjectClients, BucketSettings), BucketError> {
     let mut settings = BucketSettings::new(location.parse().unwrap());
     settings.endpoint = Some(endpoint.to_owned());
     let BucketLocation::Cloud { cloud, bucket, .. } = &settings.location else {
@@ -93,7 +93,7 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
     let cas = bucket.cas(&instance("one"));
     for (digest, bytes) in [text(100_000), text(5 << 20)] {
         put(&cas, digest, &bytes).await;
-        let read = conformance::read_all(cas.get(digest, Wanted::ALL).await.unwrap()).await;
+        let read = conformance::read_all(cas.get(digest, ReadOptions::ALL).await.unwrap()).await;
         assert!(read.unwrap() == bytes);
     }
     conformance::action_cache(bucket.action_cache(&instance("one"))).await;

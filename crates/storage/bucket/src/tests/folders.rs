@@ -17,7 +17,7 @@ async fn assert_unavailable(bucket: &Arc<Bucket>) {
     let (digest, bytes) = blob(100);
     for error in [
         cas.put(digest, bytes.into()).await.unwrap_err(),
-        cas.get(digest, Wanted::ALL).await.unwrap_err(),
+        cas.get(digest, ReadOptions::ALL).await.unwrap_err(),
         cas.find_missing(&[digest]).await.unwrap_err(),
         results.put(digest, ActionResult::default()).await.unwrap_err(),
         results.get(digest).await.unwrap_err(),
@@ -93,7 +93,7 @@ async fn an_emptied_folder_is_a_new_cache() {
     for folder in ["v1", "v2"] {
         fs::remove_dir_all(dir.path().join(folder)).unwrap();
     }
-    let read = cas.get(digest, Wanted::ALL).await;
+    let read = cas.get(digest, ReadOptions::ALL).await;
     if fs::metadata(dir.path()).unwrap().created().is_err() {
         return assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
     }
@@ -123,7 +123,7 @@ async fn an_unsorted_listing_of_several_pages_is_whole() {
     // A folder that passes for a server.
     let files = object_store::local::LocalFileSystem::new_with_prefix(dir.path()).unwrap();
     let store =
-        Arc::new(BucketClient::new(Objects::plain(Arc::new(files)), Duration::from_secs(60)));
+        Arc::new(BucketClient::new(ObjectClients::plain(Arc::new(files)), Duration::from_secs(60)));
     let listed: Vec<_> =
         futures::TryStreamExt::try_collect(store.list(Path::default())).await.unwrap();
     assert_eq!(listed.len(), 2500);

@@ -22,8 +22,8 @@ fn simulated() -> Arc<TestBucket> {
     TestBucket::simulated(SystemTime::UNIX_EPOCH + Duration::from_secs(2_000_000_200))
 }
 
-fn objects(server: &Arc<TestBucket>) -> Objects {
-    Objects::plain(Arc::clone(server) as _)
+fn objects(server: &Arc<TestBucket>) -> ObjectClients {
+    ObjectClients::plain(Arc::clone(server) as _)
 }
 
 /// A tier, the faulty store below it, and the memory below that.
@@ -43,7 +43,7 @@ fn tier(settings: BucketSettings) -> Tier {
 /// A tier over an in-memory bucket that other tiers may share.
 fn tier_over(memory: Arc<InMemory>, settings: BucketSettings) -> Tier {
     let faulty = TestBucket::new(Arc::clone(&memory), /* seed */ 7);
-    let objects = Objects::with_parts(Arc::clone(&faulty));
+    let objects = ObjectClients::with_parts(Arc::clone(&faulty));
     let bucket = Bucket::over(
         objects,
         settings,
@@ -79,7 +79,7 @@ async fn cached_existence_saves_requests() {
 async fn replaced_bucket_returns_unavailable_instead_of_misses() {
     let memory = Arc::new(InMemory::new());
     begin_format_1(&*memory, &settings()).await;
-    let objects = Objects::with_parts(Arc::clone(&memory));
+    let objects = ObjectClients::with_parts(Arc::clone(&memory));
     let group = TaskGroup::new("test");
     let bucket = Bucket::open_over(objects, settings(), &group).await.unwrap();
     let cas = bucket.cas(&instance(""));
@@ -89,7 +89,7 @@ async fn replaced_bucket_returns_unavailable_instead_of_misses() {
     // Simulates an unmounted folder or a recreated bucket.
     memory.delete(&bucket.keys.meta("version")).await.unwrap();
     for digest in [small, big] {
-        let got = cas.get(digest, Wanted::ALL).await;
+        let got = cas.get(digest, ReadOptions::ALL).await;
         assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
     }
     let missing = cas.find_missing(&[small]).await;
@@ -127,7 +127,7 @@ async fn request_counts_match_the_docs() {
     put(&tier.cas, small, &bytes).await;
     assert_eq!(count(before), [0, 0, 1, 0], "writing 4 MiB");
     let before = tier.bucket.stats();
-    read(small, Wanted::ALL).await;
+    read(small, ReadOptions::ALL).await;
     assert_eq!(count(before), [0, 1, 0, 0], "reading 4 MiB");
     let (big, bytes) = blob(30 << 20);
     let before = tier.bucket.stats();
@@ -136,10 +136,10 @@ async fn request_counts_match_the_docs() {
     // One request begins the multipart upload and one completes it.
     assert_eq!(tier.bucket.stats().multipart - before.multipart, 2);
     let before = tier.bucket.stats();
-    read(big, Wanted::ALL).await;
+    read(big, ReadOptions::ALL).await;
     assert_eq!(count(before), [0, 5, 0, 0], "reading 30 MiB");
     let before = tier.bucket.stats();
-    read(big, Wanted::part(20 << 20, Some(100))).await;
+    read(big, ReadOptions::part(20 << 20, Some(100))).await;
     assert_eq!(count(before), [0, 2, 0, 0], "reading a part");
     let (compressible, bytes) = text(12 << 20);
     let before = tier.bucket.stats();

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_store::{ActionResult, Encoding, Wanted, conformance::read_all};
+use bbb_store::{ActionResult, Encoding, ReadOptions, conformance::read_all};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use tempfile::TempDir;
 use tokio::time;
@@ -131,7 +131,7 @@ async fn serves(server: Server) {
     assert!(cas.find_missing(&[digest]).await.unwrap().is_empty());
     // The index is loaded now. Its size depends on how the writes above fell into packs.
     let loaded_bytes = later.stats().bytes_in;
-    let part = cas.get(digest, Wanted::part(10 << 20, Some(1000))).await.unwrap();
+    let part = cas.get(digest, ReadOptions::part(10 << 20, Some(1000))).await.unwrap();
     assert!(read_all(part).await.unwrap() == bytes[10 << 20..][..1000]);
     assert!(later.stats().bytes_in - loaded_bytes < 5 << 20, "{:?}", later.stats());
     assert_eq!(later.stats().faults, 0, "{:?}", later.stats());
@@ -146,7 +146,9 @@ async fn big_blobs_of_all_forms(bucket: &Arc<Bucket>) {
     let cas = bucket.cas(&instance("big"));
     for (digest, bytes) in [blob(33 << 20), text(33 << 20)] {
         put(&cas, digest, &bytes).await;
-        for wanted in [Wanted::ALL, Wanted::ALL_ZSTD, Wanted::part(5 << 20, Some(9 << 20))] {
+        for wanted in
+            [ReadOptions::ALL, ReadOptions::ALL_ZSTD, ReadOptions::part(5 << 20, Some(9 << 20))]
+        {
             let read = read_all(cas.get(digest, wanted).await.unwrap()).await.unwrap();
             let within = wanted.within(bytes.len() as u64);
             assert!(read == bytes[within.start as usize..within.end as usize], "{wanted:?}");
@@ -161,9 +163,9 @@ async fn damage_is_quarantined(bucket: &Arc<Bucket>) {
     put(&cas, digest, &bytes).await;
     let key = |digest| bucket.keys.entry(keys::ObjectKind::Blob, &instance("damage"), digest);
     bucket.store.copy(&key(digest), &key(other)).await.unwrap();
-    let first = cas.get(other, Wanted::ALL).await;
+    let first = cas.get(other, ReadOptions::ALL).await;
     assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
-    let second = cas.get(other, Wanted::ALL).await;
+    let second = cas.get(other, ReadOptions::ALL).await;
     assert!(matches!(second, Err(Error::Missing(_))), "{second:?}");
     bucket.store.head(&bucket.keys.quarantine_key(&key(other))).await.unwrap();
     let shard = bucket.keys.shard(digest.hash()[0], keys::ObjectKind::Blob);
@@ -237,7 +239,7 @@ async fn renews(server: Server) {
     assert_eq!(bucket.stats().copy - copies, 3, "one for the small blob, two for the large");
     assert_eq!(bucket.stats().renewed, 2);
     for (digest, bytes) in &blobs {
-        let blob = cas.get(*digest, Wanted::ALL).await.unwrap();
+        let blob = cas.get(*digest, ReadOptions::ALL).await.unwrap();
         assert!(read_all(blob).await.unwrap() == bytes[..], "{digest}");
     }
     // Wait until the collector has taken the lease, swept a group and stored its progress.
@@ -372,7 +374,7 @@ async fn survives_the_wire(server: Server) {
         let digests: Vec<_> = blobs.iter().map(|(digest, _)| *digest).collect();
         assert!(cas.find_missing(&digests).await.unwrap().is_empty());
         for (digest, bytes) in &blobs {
-            let read = read_all(cas.get(*digest, Wanted::ALL).await.unwrap()).await.unwrap();
+            let read = read_all(cas.get(*digest, ReadOptions::ALL).await.unwrap()).await.unwrap();
             assert!(read == *bytes);
             assert_eq!(results.get(*digest).await.unwrap().unwrap().stdout_raw, bytes[..1]);
         }
@@ -422,7 +424,7 @@ async fn a_server_that_is_killed_and_comes_back_has_what_was_acknowledged() {
         server.child = spawn("garage", server.folder.path(), server.address.port());
     };
     // The read retries until the server is back.
-    let (read, ()) = future::join(cas.get(digest, Wanted::ALL), restart).await;
+    let (read, ()) = future::join(cas.get(digest, ReadOptions::ALL), restart).await;
     let read = read.unwrap();
     assert_eq!(read.encoding, Encoding::Identity);
     assert!(read_all(read).await.unwrap() == bytes);

@@ -71,7 +71,7 @@ async fn returns_full_rather_than_evicting_pinned_blobs() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1000 * KIB);
     let in_use = store.put(300 * KIB as usize).await;
-    let blob = store.cas().get(in_use, Wanted::ALL).await.unwrap();
+    let blob = store.cas().get(in_use, ReadOptions::ALL).await.unwrap();
     let reservation = store.disk.reserve(300 * KIB).await.unwrap();
     for _ in 0..10 {
         store.put(300 * KIB as usize).await;

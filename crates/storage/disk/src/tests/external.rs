@@ -20,7 +20,7 @@ impl Store {
                 evicted.fetch_add(1, Ordering::Relaxed);
             }
         };
-        (self.disk.external_entries().take(bytes, Box::new(on_evict)).await.unwrap(), evicted)
+        (self.disk.external_entries().add(bytes, Box::new(on_evict)).await.unwrap(), evicted)
     }
 }
 
@@ -83,13 +83,13 @@ async fn returns_full_rather_than_evicting_a_pinned_external_entry() {
     for _ in 0..10 {
         store.put(300 * KIB as usize).await;
     }
-    let full = store.disk.external_entries().take(500 * KIB, Box::new(|| {})).await;
+    let full = store.disk.external_entries().add(500 * KIB, Box::new(|| {})).await;
     assert!(matches!(full, Err(Error::Full { .. })), "{full:?}");
-    let too_large = store.disk.external_entries().take(1001 * KIB, Box::new(|| {})).await;
+    let too_large = store.disk.external_entries().add(1001 * KIB, Box::new(|| {})).await;
     assert!(matches!(too_large, Err(Error::Full { .. })), "{too_large:?}");
     let [first, last] = entry_pin;
     drop(first);
-    let full = store.disk.external_entries().take(500 * KIB, Box::new(|| {})).await;
+    let full = store.disk.external_entries().add(500 * KIB, Box::new(|| {})).await;
     assert!(matches!(full, Err(Error::Full { .. })) && count(&evicted) == 0, "{full:?}");
     drop(last);
     let (_other, _) = store.add_external(500 * KIB).await;
@@ -115,7 +115,7 @@ async fn blobs_pinned_by_an_external_entry_keep_their_lru_position() {
     let on_evict = Arc::clone(&gone);
     let external_entries = store.disk.external_entries();
     let on_evict = Box::new(move || drop(on_evict.lock().unwrap().take()));
-    let external_entry = external_entries.take(4 * KIB, on_evict).await.unwrap();
+    let external_entry = external_entries.add(4 * KIB, on_evict).await.unwrap();
     let newer = store.put(100 * KIB as usize).await;
     let entry_pin = external_entry.pin().unwrap();
     let reserved = store.disk.reserve(500 * KIB).await.unwrap();
@@ -142,12 +142,12 @@ async fn removal_callback_may_panic_or_use_the_store() {
     let store = Store::open_to_be_filled(dir.path(), 1000 * KIB);
     let external_entries = store.disk.external_entries();
     let panics = Box::new(|| panic!("the eviction callback panics"));
-    let _panics = external_entries.take(400 * KIB, panics).await.unwrap();
+    let _panics = external_entries.add(400 * KIB, panics).await.unwrap();
     let (other, evicted) = store.add_external(100 * KIB).await;
     // This callback locks the index, both directly and by dropping an `ExternalEntry`.
     let disk = Arc::clone(&store.disk);
     let _uses = external_entries
-        .take(400 * KIB, Box::new(move || drop((disk.stats(), other))))
+        .add(400 * KIB, Box::new(move || drop((disk.stats(), other))))
         .await
         .unwrap();
     let reserved = store.disk.reserve(1000 * KIB).await.unwrap();
@@ -169,7 +169,7 @@ async fn dropping_an_external_entry_releases_its_pins() {
         .await
         .unwrap();
     let external_entry =
-        store.disk.external_entries().take(1, Box::new(move || drop(pin))).await.unwrap();
+        store.disk.external_entries().add(1, Box::new(move || drop(pin))).await.unwrap();
     let entry_pin = external_entry.pin().unwrap();
     drop(external_entry);
     drop(entry_pin);
@@ -194,7 +194,7 @@ async fn accounting_is_exact_with_concurrent_external_entries_and_writers() {
                 let on_evict = move || {
                     gone.fetch_add(1, Ordering::Relaxed);
                 };
-                let taken = store.disk.external_entries().take(64 * KIB, Box::new(on_evict)).await;
+                let taken = store.disk.external_entries().add(64 * KIB, Box::new(on_evict)).await;
                 let external_entry = taken.unwrap();
                 there.fetch_add(1, Ordering::Relaxed);
                 let entry_pin = external_entry.pin();
@@ -267,7 +267,7 @@ async fn reservation_waits_for_the_eviction_of_a_cancelled_caller() {
         released.recv().unwrap();
     };
     let _external_entry =
-        store.disk.external_entries().take(800 * KIB, Box::new(on_evict)).await.unwrap();
+        store.disk.external_entries().add(800 * KIB, Box::new(on_evict)).await.unwrap();
     tokio::select! {
         outcome = store.disk.reserve(500 * KIB) => panic!("{outcome:?}"),
         evicted = eviction_starts.recv() => evicted.unwrap(),

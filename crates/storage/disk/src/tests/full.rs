@@ -42,7 +42,7 @@ async fn child_on_a_small_file_system() {
     futures::future::join_all(writers).await;
     // A foreign file fills the file system while a stored blob is in use.
     let last = store.put(2 << 20).await;
-    let in_use = store.cas().get(last, Wanted::ALL).await.unwrap();
+    let in_use = store.cas().get(last, ReadOptions::ALL).await.unwrap();
     let foreign = dir.join("foreign");
     let fill = || {
         let mut file = fs::File::options().create(true).append(true).open(&foreign).unwrap();
@@ -89,7 +89,7 @@ async fn works_and_opens_without_inodes(dir: &Path) {
         store.put(100).await;
     }
     use_up();
-    drop(Intake::begin(&store.disk, Function::Sha256, None).await.unwrap());
+    drop(ScratchWriter::begin(&store.disk, Function::Sha256, None).await.unwrap());
     store.kill().await;
     use_up();
     let store = Store::open(&root, 1 << 30);

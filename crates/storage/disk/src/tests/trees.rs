@@ -118,7 +118,7 @@ async fn rich_result(fixture: &Fixture) -> (ActionResult, Vec<Digest>) {
 async fn the_closure_is_all_that_a_result_needs() {
     let fixture = Fixture::new(1 << 30);
     let (result, blobs) = rich_result(&fixture).await;
-    let closure = fixture.trees.closure(action(), &result).await.unwrap();
+    let closure = fixture.trees.referenced_blobs(action(), &result).await.unwrap();
     assert_eq!(sorted(closure), sorted(blobs));
 }
 

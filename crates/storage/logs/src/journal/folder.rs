@@ -75,7 +75,7 @@ impl JournalFolder {
         let on_evict = Box::new(move || {
             let _ = fs::remove_file(path);
         });
-        let cache_entry = self.external_entries.take(bytes, on_evict).await?;
+        let cache_entry = self.external_entries.add(bytes, on_evict).await?;
         self.cache_entries().insert(*entry, cache_entry);
         Ok(())
     }

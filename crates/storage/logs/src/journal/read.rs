@@ -33,7 +33,7 @@ impl JournalReader {
         Self { store, permits: Semaphore::new(MAX_CONCURRENT_READS) }
     }
 
-    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Cut`].
+    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Truncated`].
     ///
     /// # Errors
     /// [`LogError::Unknown`] if no entry contains the log, [`LogError::Storage`] on any fault.
@@ -71,7 +71,7 @@ impl JournalReader {
                     return Ok(Some((bytes.split_off(before_offset), (found, end))));
                 }
             }
-            Err(LogError::Cut)
+            Err(LogError::Truncated)
         });
         Ok(bytes.boxed())
     }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_bucket::{Bucket, BucketSettings, Objects};
+use bbb_bucket::{Bucket, BucketSettings, ObjectClients};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{Channel, LogHost, LogId};
@@ -18,9 +18,9 @@ fn log(number: u128) -> LogId {
 
 /// The name of an entry that node `host` wrote at `at_ms`, with data of the log `number`.
 fn entry(host: u64, at_ms: u64, number: u128) -> EntryName {
-    let mut filter = Filter::default();
+    let mut filter = LogBloomFilter::default();
     filter.add(log(number));
-    EntryName { host: LogHost(host), at_ms, life: 0xabcd, filter }
+    EntryName { host: LogHost(host), at_ms, incarnation: 0xabcd, filter }
 }
 
 /// Checks the `JournalStore` contract.
@@ -49,7 +49,7 @@ async fn conforms(store: Arc<dyn JournalStore>) {
 
 #[tokio::test]
 async fn a_bucket_conforms() {
-    let objects = Objects::with_parts(Arc::new(InMemory::new()));
+    let objects = ObjectClients::with_parts(Arc::new(InMemory::new()));
     let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
     let bucket = Bucket::over(
         objects,
@@ -140,7 +140,7 @@ fn entry_names_parse_only_in_canonical_form() {
 fn filter_has_no_false_negatives_and_few_false_positives() {
     // Spreads consecutive numbers over 96 bits, like the random part of real log numbers.
     let number = |n: u128| n.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) >> 32;
-    let mut filter = Filter::default();
+    let mut filter = LogBloomFilter::default();
     (0..16).for_each(|n| filter.add(log(number(n))));
     assert!((0..16).all(|n| filter.may_have(log(number(n)))));
     let wrong = (16..10_016).filter(|n| filter.may_have(log(number(*n)))).count();

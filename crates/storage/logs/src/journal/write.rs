@@ -17,7 +17,7 @@ use bbb_store::{Result, blocking};
 use bytes::Bytes;
 
 use super::{
-    EntryName, Filter, JournalStore,
+    EntryName, JournalStore, LogBloomFilter,
     entry::{self, LogSegment},
     read::JournalReader,
 };
@@ -113,7 +113,7 @@ impl Journal {
         Self { host, incarnation, store, reader, state: Mutex::default() }
     }
 
-    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Cut`]. Used when
+    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Truncated`]. Used when
     /// no node hosts the log any more.
     ///
     /// # Errors
@@ -236,13 +236,18 @@ impl Journal {
     }
 
     fn name(&self, segments: &[LogSegment]) -> EntryName {
-        let mut filter = Filter::default();
+        let mut filter = LogBloomFilter::default();
         segments.iter().for_each(|segment| filter.add(segment.log.id));
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let mut state = self.state();
         // Keep entry names increasing even if the clock goes backwards.
         state.last_at_ms = u64::try_from(now).unwrap_or(0).max(state.last_at_ms + 1);
-        EntryName { host: self.host, at_ms: state.last_at_ms, life: self.incarnation, filter }
+        EntryName {
+            host: self.host,
+            at_ms: state.last_at_ms,
+            incarnation: self.incarnation,
+            filter,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, JournalState> {

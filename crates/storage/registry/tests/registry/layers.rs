@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bbb_registry::{ImageSource as _, Pulled, Settings};
+use bbb_registry::{ImageSource as _, PullProgress, Settings};
 use tokio::sync::watch;
 
 use crate::{
@@ -28,12 +28,12 @@ async fn layers_arrive_concurrently_and_progress_counts_from_the_lowest() {
     let image = source.resolve(&pull).await.unwrap();
     let progress = watch::Sender::default();
     let observer = async {
-        until(|| *progress.borrow() == Pulled { layers: 1, bytes: 7 + 500 + 30 }).await;
+        until(|| *progress.borrow() == PullProgress { layers: 1, bytes: 7 + 500 + 30 }).await;
         open.send_replace(true);
     };
     let (fetched, ()) = tokio::join!(source.fetch_layers(&pull, &image, &progress), observer);
     fetched.unwrap();
-    assert_eq!(*progress.borrow(), Pulled { layers: 3, bytes: 1037 });
+    assert_eq!(*progress.borrow(), PullProgress { layers: 3, bytes: 1037 });
     assert_eq!(server.count(&name(digest(b"present"))), 1);
 }
 
@@ -48,7 +48,7 @@ async fn only_the_lowest_layers_start_and_cancelling_leaves_nothing() {
     let image = source.resolve(&pull).await.unwrap();
     let (_closed, gate) = watch::channel(false);
     server.script(move |_, usual| gated(usual, &gate));
-    let progress = watch::Sender::<Pulled>::default();
+    let progress = watch::Sender::<PullProgress>::default();
     tokio::select! {
         fetched = source.fetch_layers(&pull, &image, &progress) => panic!("{fetched:?}"),
         () = until(|| progress.borrow().bytes >= 4) => {}
@@ -165,7 +165,7 @@ async fn a_pull_keeps_its_bytes_through_breaks_outages_and_tokens_that_expire() 
         usual
     });
     let patience = std::time::Duration::from_secs(6);
-    let source = rig.start(Settings { patience, ..Settings::default() });
+    let source = rig.start(Settings { outage_timeout: patience, ..Settings::default() });
     fetch(&source, &pull(server.reference(":1"))).await.unwrap();
     rig.assert_has(&layer).await;
     assert_eq!(source.pulled_bytes(), layer.len() as u64);

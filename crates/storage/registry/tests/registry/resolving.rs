@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bbb_registry::{Image, ImageSource as _, Pull, PullError, Settings};
+use bbb_registry::{Image, ImageRequest, ImageSource as _, PullError, Settings};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
@@ -56,7 +56,7 @@ async fn an_index_gives_each_architecture_its_image() {
     let inner = index(&server, &[(Some("arm64"), &arm64), (Some("amd64"), &amd64)]);
     let outer = server.tag("latest", &index(&server, &[(None, &inner)]));
     let source = rig.start(Settings::default());
-    let on = |architecture: &str| Pull {
+    let on = |architecture: &str| ImageRequest {
         architecture: architecture.into(),
         ..pull(server.reference(""))
     };
@@ -152,7 +152,7 @@ async fn instances_share_nothing() {
     let source = rig.start(Settings::default());
     server.push("1", &[b"a"]);
     let pull = pull(server.reference(":1"));
-    let other = Pull { instance: "other".parse().unwrap(), ..pull.clone() };
+    let other = ImageRequest { instance: "other".parse().unwrap(), ..pull.clone() };
     tokio::try_join!(fetch(&source, &pull), fetch(&source, &other)).unwrap();
     assert_eq!((server.count("/manifests/"), server.count(&name(digest(b"a")))), (2, 2));
 }

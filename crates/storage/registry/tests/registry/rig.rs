@@ -7,11 +7,14 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{FetchPolicy, Origins, Timeouts};
+use bbb_assets::{FetchPolicy, OriginClient, Timeouts};
 use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings};
 use bbb_lifecycle::TaskGroup;
-use bbb_registry::{Image, ImageSource as _, Login, Pull, PullError, Pulled, Registries, Settings};
+use bbb_registry::{
+    Image, ImageRequest, ImageSource as _, PullCredentials, PullError, PullProgress, Registries,
+    Settings,
+};
 use bbb_store::{CasExt as _, Instances, Stores, TreeCache, Trees};
 pub(crate) use bbb_testing::{eventually, until};
 use tokio::sync::watch;
@@ -73,7 +76,7 @@ impl Rig {
         let resolver: bbb_assets::Resolver =
             Arc::new(|_, _| Box::pin(async { Err(io::Error::other("no names in tests")) }));
         let timeouts = Timeouts { first_backoff: Duration::from_millis(1), ..Timeouts::default() };
-        let origins = Origins::with(policy, resolver, Arc::new(tls)).with_timeouts(timeouts);
+        let origins = OriginClient::with(policy, resolver, Arc::new(tls)).with_timeouts(timeouts);
         let instances = Arc::clone(&self.instances);
         Registries::new(instances, Arc::clone(&self.disk), origins, &self.tasks, settings)
     }
@@ -102,28 +105,39 @@ pub(crate) fn forgetful() -> Settings {
     Settings {
         tag_fresh_for: Duration::ZERO,
         failure_remembered_for: Duration::ZERO,
-        patience: Duration::ZERO,
+        outage_timeout: Duration::ZERO,
         confirm_within: Duration::from_secs(60),
         ..Settings::default()
     }
 }
 
-pub(crate) fn pull(reference: String) -> Pull {
-    Pull { instance: InstanceName::default(), reference, architecture: "amd64".into(), login: None }
+pub(crate) fn pull(reference: String) -> ImageRequest {
+    ImageRequest {
+        instance: InstanceName::default(),
+        reference,
+        architecture: "amd64".into(),
+        credentials: None,
+    }
 }
 
-pub(crate) fn with_password(pull: &Pull, password: &str) -> Pull {
-    Pull { login: Some(Login { username: "me".into(), password: password.into() }), ..pull.clone() }
+pub(crate) fn with_password(pull: &ImageRequest, password: &str) -> ImageRequest {
+    ImageRequest {
+        credentials: Some(PullCredentials { username: "me".into(), password: password.into() }),
+        ..pull.clone()
+    }
 }
 
 /// Resolves an image and fetches its layers.
-pub(crate) async fn fetch(source: &Registries, pull: &Pull) -> Result<Arc<Image>, PullError> {
+pub(crate) async fn fetch(
+    source: &Registries,
+    pull: &ImageRequest,
+) -> Result<Arc<Image>, PullError> {
     let image = source.resolve(pull).await?;
     let progress = watch::Sender::default();
     source.fetch_layers(pull, &image, &progress).await?;
     assert_eq!(
         *progress.borrow(),
-        Pulled { layers: image.layers.len(), bytes: image.packed_bytes() }
+        PullProgress { layers: image.layers.len(), bytes: image.packed_bytes() }
     );
     Ok(image)
 }

@@ -25,8 +25,7 @@ use crate::{Error, Result};
 
 /// How long a positive existence check is reused. Long enough that widely shared subtrees are
 /// rarely rechecked, and short enough that blobs in use barely age in the disk's LRU order.
-// RENAME: PRESENCE_TTL
-pub const SEEN_FOR: Duration = Duration::from_secs(5);
+pub const PRESENCE_TTL: Duration = Duration::from_secs(5);
 
 /// The number of digests per `find_missing` call.
 const FIND_MISSING_BATCH: usize = 8192;
@@ -36,11 +35,9 @@ const MAX_ATTEMPTS: usize = 3;
 
 /// The result of checking a tree's completeness.
 #[derive(Debug)]
-// RENAME: TreePresence
-pub enum Found {
+pub enum TreePresence {
     /// All blobs are stored, and remain for the store's guaranteed lifetime.
-    // RENAME: Complete
-    Whole(Arc<Subtree>),
+    Complete(Arc<Subtree>),
     /// The missing directories and files, without duplicates. Never empty.
     Missing(Vec<Digest>),
 }
@@ -73,21 +70,21 @@ impl PresenceClock {
     fn is_confirmed(&self, subtree: &Subtree, now: u64) -> bool {
         let confirmed_at = subtree.confirmed_at();
         confirmed_at > self.invalidated_at.load(Ordering::Relaxed)
-            && now.saturating_sub(confirmed_at) < SEEN_FOR.as_nanos() as u64
+            && now.saturating_sub(confirmed_at) < PRESENCE_TTL.as_nanos() as u64
     }
 }
 
 impl Trees {
     /// Returns the tree at `root` if all its directories and files are stored. Subtrees confirmed
-    /// within [`SEEN_FOR`] are skipped, so every blob has been marked as used within that period.
+    /// within [`PRESENCE_TTL`] are skipped, so every blob has been marked as used within that period.
     ///
     /// # Errors
-    /// As [`Self::subtree`], except that missing blobs yield [`Found::Missing`].
-    pub async fn find(&self, root: Digest) -> Result<Found, TreeError> {
+    /// As [`Self::subtree`], except that missing blobs yield [`TreePresence::Missing`].
+    pub async fn find(&self, root: Digest) -> Result<TreePresence, TreeError> {
         for _ in 0..MAX_ATTEMPTS {
             match self.subtree(root).await {
                 Ok(subtree) if self.is_complete(&subtree).await? => {
-                    return Ok(Found::Whole(subtree));
+                    return Ok(TreePresence::Complete(subtree));
                 }
                 Ok(_) | Err(TreeError::Storage(Error::Missing(_))) => {}
                 Err(error) => return Err(error),
@@ -97,7 +94,7 @@ impl Trees {
             }
             let missing = self.missing(root).await?;
             if !missing.is_empty() {
-                return Ok(Found::Missing(missing));
+                return Ok(TreePresence::Missing(missing));
             }
             // The missing blobs were uploaded in the meantime. Try again.
         }
@@ -116,7 +113,7 @@ impl Trees {
         let to_check = post_order(
             subtree,
             |subtree| subtree.digest(),
-            |subtree| subtree.below().map(|(_, below)| below).filter(is_unconfirmed),
+            |subtree| subtree.children().map(|(_, below)| below).filter(is_unconfirmed),
         );
         let blobs = to_check.iter().flat_map(|subtree| {
             let files = subtree.directory().files.iter().map(|file| file.digest);
@@ -127,7 +124,7 @@ impl Trees {
         }
         for subtree in to_check {
             // A subtree's confirmation is only as recent as its oldest descendant's.
-            let below = subtree.below().map(|(_, below)| below.confirmed_at());
+            let below = subtree.children().map(|(_, below)| below.confirmed_at());
             subtree.set_confirmed_at(below.fold(now, u64::min));
         }
         Ok(true)

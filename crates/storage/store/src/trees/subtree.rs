@@ -95,20 +95,18 @@ impl Subtree {
     }
 
     /// The subdirectories, in message order.
-    // RENAME: children
-    pub fn below(&self) -> impl Iterator<Item = (&DirectoryNode, &Arc<Self>)> {
+    pub fn children(&self) -> impl Iterator<Item = (&DirectoryNode, &Arc<Self>)> {
         self.directory.directories.iter().zip(&self.below)
     }
 
-    /// The subdirectory at `index` of [`Self::below`].
-    // RENAME: child_at
-    pub fn below_at(&self, index: usize) -> Option<(&DirectoryNode, &Arc<Self>)> {
+    /// The subdirectory at `index` of [`Self::children`].
+    pub fn child_at(&self, index: usize) -> Option<(&DirectoryNode, &Arc<Self>)> {
         self.directory.directories.get(index).zip(self.below.get(index))
     }
 
     /// The subdirectory called `name`.
     pub fn child(&self, name: &str) -> Option<&Arc<Self>> {
-        self.below().find_map(|(node, below)| (node.name.as_str() == name).then_some(below))
+        self.children().find_map(|(node, below)| (node.name.as_str() == name).then_some(below))
     }
 
     /// The statistics of the whole subtree.

@@ -13,7 +13,7 @@ use bbb_reapi::{ToProto as _, proto::reapi};
 use prost::Message as _;
 
 use super::*;
-use crate::{Blob, Content, Encoding, Source, Wanted};
+use crate::{Blob, Content, Encoding, ReadOptions, Source};
 
 const F: Function = Function::Sha256;
 
@@ -80,7 +80,7 @@ impl fmt::Display for Store {
 
 #[async_trait]
 impl Cas for Store {
-    async fn get(&self, digest: Digest, _: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         let bytes =
             self.blobs.lock().unwrap().get(&digest).cloned().ok_or(Error::Missing(digest))?;
@@ -250,7 +250,9 @@ async fn exponential_tree_costs_only_its_distinct_directories() {
     let (store, trees) = setup(1 << 20);
     let bottom = store.directory(&["file"], &[]);
     let root = (0..100).fold(bottom, |below, _| store.directory(&[], &[below, below]));
-    let Found::Whole(tree) = trees.find(root).await.unwrap() else { panic!("it is whole") };
+    let TreePresence::Complete(tree) = trees.find(root).await.unwrap() else {
+        panic!("it is whole")
+    };
     // 101 distinct directories are read; the existence check also covers the one file.
     assert_eq!((store.take_read_count(), store.take_queried().len()), (101, 102));
     // 2^100 files: the count saturates.
@@ -294,8 +296,8 @@ async fn recently_confirmed_subtrees_are_not_rechecked() {
     let other = store.directory(&["1"], &[shared, changed("b")]);
     let file = |name: &'static str| Digest::of(F, name.as_bytes());
     let find = async |root| match trees.find(root).await.unwrap() {
-        Found::Whole(tree) => drop(tree),
-        Found::Missing(missing) => panic!("{missing:?}"),
+        TreePresence::Complete(tree) => drop(tree),
+        TreePresence::Missing(missing) => panic!("{missing:?}"),
     };
     // A confirmation lasts 5 seconds.
     let all = sorted(vec![one, shared, changed("a"), file("1"), file("s"), file("a")]);
@@ -322,24 +324,30 @@ async fn one_missing_blob_triggers_a_full_recheck() {
     let one = store.directory(&["1"], &[shared]);
     let other = store.directory(&["2"], &[shared, store.directory(&["x"], &[])]);
     let [seen_file, unseen_file] = ["s", "x"].map(|name| Digest::of(F, name.as_bytes()));
-    assert!(matches!(trees.find(one).await.unwrap(), Found::Whole(_)));
+    assert!(matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_)));
     // The loss of a recently confirmed blob goes unnoticed for a few seconds.
     let bytes = store.remove_blob(seen_file);
-    assert!(matches!(trees.find(one).await.unwrap(), Found::Whole(_)));
+    assert!(matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_)));
     // Another missing blob triggers a full check, which reports both.
     store.remove_blob(unseen_file);
-    let Found::Missing(missing) = trees.find(other).await.unwrap() else { panic!("not whole") };
+    let TreePresence::Missing(missing) = trees.find(other).await.unwrap() else {
+        panic!("not whole")
+    };
     assert_eq!(sorted(missing), sorted(vec![seen_file, unseen_file]));
     // That also invalidates the cached checks of other trees.
-    let Found::Missing(missing) = trees.find(one).await.unwrap() else { panic!("not whole") };
+    let TreePresence::Missing(missing) = trees.find(one).await.unwrap() else {
+        panic!("not whole")
+    };
     assert_eq!(missing, [seen_file]);
     store.add(bytes);
-    assert!(matches!(trees.find(one).await.unwrap(), Found::Whole(_)));
+    assert!(matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_)));
     // A directory can be missing from the store while it is still in memory.
     let in_use = trees.subtree(one).await.unwrap();
     store.remove_blob(shared);
     assert_eq!(trees.missing(one).await.unwrap(), [shared]);
-    let Found::Missing(missing) = trees.find(one).await.unwrap() else { panic!("not whole") };
+    let TreePresence::Missing(missing) = trees.find(one).await.unwrap() else {
+        panic!("not whole")
+    };
     assert_eq!(missing, [shared]);
     drop(in_use);
     assert_no_leak(&trees);

@@ -87,7 +87,7 @@ impl PartialTree {
         while let Some(next) = queue.pop_front() {
             match next {
                 QueuedDirectory::Known(subtree) => {
-                    let below = subtree.below().map(|(_, below)| below);
+                    let below = subtree.children().map(|(_, below)| below);
                     let below = below.filter(|below| seen.insert(below.digest()));
                     queue.extend(below.map(QueuedDirectory::Known));
                     directories.push((subtree.digest(), Arc::clone(subtree.directory())));

@@ -18,8 +18,8 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, LocalCache, PinnedFile, Result, Spool, Wanted,
-    checked::{Checked, Hashing},
+    Blob, Cas, Content, Encoding, Error, LocalCache, PinnedFile, ReadOptions, Result, Spool,
+    checked::{Hashing, VerifiedBlob},
     zstd,
 };
 use bbb_sync::{Budget, Reservation};
@@ -167,7 +167,7 @@ struct Fetch {
 /// The outcome of a download.
 enum Downloaded {
     /// The verified blob, not yet cached; its zstd frames, if any; and its memory reservation.
-    Memory(Checked, Option<Bytes>, Reservation),
+    Memory(VerifiedBlob, Option<Bytes>, Reservation),
     /// The blob's file in the local cache, and the file of its zstd frames, if any.
     File(PinnedFile, Option<PinnedFile>),
     /// The local cache is full, or has failed.
@@ -240,7 +240,7 @@ impl Fetch {
         let (_, digest) = self.id;
         let size_bytes = digest.size_bytes();
         let buffer = self.fetches.buffers.reserve(size_bytes).await;
-        let wanted = Wanted { prefer: request.prefer, ..Wanted::ALL };
+        let wanted = ReadOptions { prefer: request.prefer, ..ReadOptions::ALL };
         let blob = request.backing_store.get(digest, wanted).await?;
         let (bytes, frames) = match (blob.encoding, blob.content) {
             (Encoding::Identity, Content::Bytes(bytes)) => (bytes, None),
@@ -252,9 +252,9 @@ impl Fetch {
         let is_verified =
             request.backing_store.verifies_reads() && bytes.len() as u64 == size_bytes;
         let checked = if is_verified {
-            Checked::verified(digest, bytes)
+            VerifiedBlob::verified(digest, bytes)
         } else {
-            Checked::new(digest, bytes).await?
+            VerifiedBlob::new(digest, bytes).await?
         };
         Ok(Downloaded::Memory(checked, frames, buffer))
     }
@@ -268,7 +268,7 @@ impl Fetch {
         }
         let _buffer = self.fetches.buffers.reserve(LARGE_IN_MEMORY_BYTES).await;
         // Ask the backing store before reserving space, so that a missing blob evicts nothing.
-        let wanted = Wanted { prefer: request.prefer, ..Wanted::ALL };
+        let wanted = ReadOptions { prefer: request.prefer, ..ReadOptions::ALL };
         let blob = request.backing_store.get(digest, wanted).await?;
         let is_verified = request.backing_store.verifies_reads();
         let hashing = if is_verified { Hashing::Skipped } else { Hashing::Needed };
@@ -318,7 +318,7 @@ impl Fetch {
     }
 
     /// Stores a fetched blob in the local cache. Returns `false` if that fails.
-    async fn store(&self, local: &dyn LocalCache, checked: &Checked) -> bool {
+    async fn store(&self, local: &dyn LocalCache, checked: &VerifiedBlob) -> bool {
         match local.put_checked(checked).await {
             Ok(()) => {
                 local.mark_read(checked.digest());

@@ -5,7 +5,7 @@ use std::{fmt, path::Path, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_digest::Digest;
-use bbb_store::{Error, LocalFiles, PinnedBlob, Result, Wanted};
+use bbb_store::{Error, LocalFiles, PinnedBlob, ReadOptions, Result};
 
 use super::ReadThrough;
 
@@ -34,7 +34,7 @@ impl LocalFiles for FetchingFiles {
                 pinned => return pinned,
             }
             let Some(reader) =
-                self.read_through.join_or_begin_fetch(digest, Wanted::ALL, completed)
+                self.read_through.join_or_begin_fetch(digest, ReadOptions::ALL, completed)
             else {
                 continue;
             };

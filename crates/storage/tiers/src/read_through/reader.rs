@@ -5,7 +5,7 @@ use std::{io, ops::Range, sync::Arc};
 
 use bbb_digest::Digest;
 use bbb_store::{
-    Blob, Cas, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, Result, Wanted,
+    Blob, Cas, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, ReadOptions, Result,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
@@ -26,7 +26,7 @@ pub(super) struct Reader {
 
 impl Reader {
     /// Returns the requested range as soon as the fetch starts to deliver.
-    pub(super) async fn blob(mut self, wanted: Wanted) -> Result<Blob> {
+    pub(super) async fn blob(mut self, wanted: ReadOptions) -> Result<Blob> {
         let size_bytes = self.digest.size_bytes();
         let range = wanted.within(size_bytes);
         let first = self.wait_for(|progress| !matches!(progress, FetchProgress::Requested)).await?;
@@ -52,7 +52,7 @@ impl Reader {
                 FetchProgress::NoSpace => {
                     return read_direct(&self.backing_store, self.digest, wanted).await;
                 }
-                FetchProgress::Failed(error) => return Err(error.again()),
+                FetchProgress::Failed(error) => return Err(error.duplicate()),
                 FetchProgress::Requested | FetchProgress::Growing { .. } => {
                     (Encoding::Identity, Content::Stream(self.follow(ReadFormat::Decoded(range))))
                 }
@@ -69,7 +69,7 @@ impl Reader {
             FetchProgress::Complete(CompletedFetch::Memory { is_cached, .. }) => Ok(is_cached),
             FetchProgress::Complete(CompletedFetch::File { .. }) => Ok(true),
             FetchProgress::NoSpace => Ok(false),
-            FetchProgress::Failed(error) => Err(error.again()),
+            FetchProgress::Failed(error) => Err(error.duplicate()),
             FetchProgress::Requested | FetchProgress::Growing { .. } => Err(self.interrupted()),
         }
     }
@@ -163,10 +163,10 @@ impl FetchStream {
             }
             // No local file can supply the next bytes.
             match (progress, format) {
-                (FetchProgress::Failed(error), _) => return Err(error.again()),
+                (FetchProgress::Failed(error), _) => return Err(error.duplicate()),
                 (_, ReadFormat::Decoded(range)) => {
                     let Reader { backing_store, digest, .. } = &self.reader;
-                    let part = Wanted::part(offset, Some(range.end - offset));
+                    let part = ReadOptions::part(offset, Some(range.end - offset));
                     self.rest =
                         Some(read_direct(backing_store, *digest, part).await?.into_stream());
                 }

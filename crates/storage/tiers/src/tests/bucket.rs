@@ -1,8 +1,8 @@
 //! Nodes that share a bucket as their backing store.
 
-use bbb_bucket::{Bucket, BucketSettings, Objects};
+use bbb_bucket::{Bucket, BucketSettings, ObjectClients};
 use bbb_digest::{Digest, Function};
-use bbb_store::{ActionResult, CasExt as _, Encoding, Error, Wanted, conformance};
+use bbb_store::{ActionResult, CasExt as _, Encoding, Error, ReadOptions, conformance};
 use bbb_test_bucket::{Faults, TestBucket};
 use bytes::Bytes;
 use futures::future;
@@ -37,7 +37,7 @@ impl Node {
         let faulty = TestBucket::new(Arc::clone(shared), /* seed */ 7);
         let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
         let settings = BucketSettings { deadline, ..settings };
-        let objects = Objects::with_parts(Arc::clone(&faulty));
+        let objects = ObjectClients::with_parts(Arc::clone(&faulty));
         let bucket = Bucket::over(objects, settings, /* honours_conditions */ true, &group);
         let upstream = Upstream::Bucket(bucket.clone());
         let tiers = Tiers::start(&TiersSettings::default(), local.clone(), upstream, None, &group);
@@ -74,7 +74,7 @@ async fn conforms_over_a_bucket() {
             .await;
     node.conforms().await;
     until_written(&node.tiers).await;
-    assert_eq!(node.tiers.waiting().dropped, 0);
+    assert_eq!(node.tiers.pending_counts().dropped, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +104,7 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
         for (digest, bytes) in &blobs {
             let readers = if limit_bytes > bytes.len() as u64 { 20 } else { 2 };
             let reads = (0..readers).map(|_| async {
-                let blob = reader.cas().get(*digest, Wanted::ALL).await.unwrap();
+                let blob = reader.cas().get(*digest, ReadOptions::ALL).await.unwrap();
                 assert!(conformance::read_all(blob).await.unwrap() == bytes);
             });
             let before = reader.bucket.stats();
@@ -113,14 +113,14 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
             // The end of a large object is read twice, because it holds the index.
             let whole = bytes.len() as u64 + (128 << 10);
             assert!(limit_bytes < whole || arrived <= whole, "{arrived} of {digest}");
-            let zstd = reader.cas().get(*digest, Wanted::ALL_ZSTD).await.unwrap();
+            let zstd = reader.cas().get(*digest, ReadOptions::ALL_ZSTD).await.unwrap();
             assert!(conformance::read_all(zstd).await.unwrap() == bytes);
         }
         assert!(reader.local.stats().taken_bytes <= limit_bytes);
     }
     let reader = Node::new(&shared, 1 << 30);
     let (digest, bytes) = blobs.last().unwrap();
-    let blob = reader.cas().get(*digest, Wanted::ALL_ZSTD).await.unwrap();
+    let blob = reader.cas().get(*digest, ReadOptions::ALL_ZSTD).await.unwrap();
     assert_eq!(blob.encoding, Encoding::Zstd);
     assert!(conformance::read_all(blob).await.unwrap() == bytes);
     assert_eq!(reader.local.stats().blobs, 1);
@@ -140,7 +140,7 @@ async fn outage_fails_only_calls_that_need_the_bucket() {
     // Not the blob of the write, which a read may find in the local cache.
     let unknown = Digest::of(Function::Sha256, b"unknown");
     let (got, put) = future::join(
-        node.cas().get(unknown, Wanted::ALL),
+        node.cas().get(unknown, ReadOptions::ALL),
         node.cas().put(absent, b"absent".to_vec().into()),
     )
     .await;

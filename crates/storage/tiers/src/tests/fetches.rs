@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use bbb_store::{Content, Encoding, Error, Wanted, conformance};
+use bbb_store::{Content, Encoding, Error, ReadOptions, conformance};
 use futures::{TryStreamExt as _, future};
 
 use super::{
@@ -29,9 +29,9 @@ async fn concurrent_readers_share_one_fetch() {
             let cas = Arc::clone(&rig.cas);
             let bytes = bytes.clone();
             let wanted = match at % 3 {
-                0 => Wanted::ALL_ZSTD,
-                1 => Wanted::ALL,
-                _ => Wanted::part(len as u64 / 7, None),
+                0 => ReadOptions::ALL_ZSTD,
+                1 => ReadOptions::ALL,
+                _ => ReadOptions::part(len as u64 / 7, None),
             };
             async move {
                 let blob = cas.get(digest, wanted).await.unwrap();
@@ -53,7 +53,7 @@ async fn readers_receive_bytes_while_the_fetch_runs() {
     let rig = Rig::new(1 << 30);
     rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.add_blob(LEN);
-    let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     let mut stream = blob.into_stream();
     let mut arrived = Vec::new();
     // All pieces but the last, in three steps.
@@ -65,7 +65,7 @@ async fn readers_receive_bytes_while_the_fetch_runs() {
         }
     }
     // A range that has arrived is served before the blob is complete.
-    let part = Wanted::part(LEN as u64 / 3, Some(1000));
+    let part = ReadOptions::part(LEN as u64 / 3, Some(1000));
     let blob = rig.cas.get(digest, part).await.unwrap();
     let start = LEN / 3;
     assert!(conformance::read_all(blob).await.unwrap() == bytes.slice(start..start + 1000));
@@ -83,7 +83,7 @@ async fn end_of_a_blob_is_withheld_until_its_hash_is_verified() {
     rig.remote.corrupts_reads.store(true, Ordering::SeqCst);
     let (digest, _) = rig.remote.add_blob(LEN);
     let readers = (0..20).map(|_| async {
-        let mut stream = rig.cas.get(digest, Wanted::ALL).await?.into_stream();
+        let mut stream = rig.cas.get(digest, ReadOptions::ALL).await?.into_stream();
         let mut arrived = 0;
         loop {
             match stream.try_next().await {
@@ -101,7 +101,7 @@ async fn end_of_a_blob_is_withheld_until_its_hash_is_verified() {
     }
     // The failure is not cached.
     rig.remote.corrupts_reads.store(false, Ordering::SeqCst);
-    let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     assert_eq!(conformance::read_all(blob).await.unwrap().len(), LEN);
 }
 
@@ -111,8 +111,8 @@ async fn fetch_without_readers_is_cancelled() {
     rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.add_blob(LEN);
     let before = rig.local.stats().taken_bytes;
-    let first = rig.cas.get(digest, Wanted::ALL).await.unwrap();
-    let second = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let first = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
+    let second = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     assert!(rig.local.stats().taken_bytes >= before + LEN as u64, "its room is taken");
     // One leaves, the other reads on.
     drop(first);
@@ -128,7 +128,7 @@ async fn fetch_without_readers_is_cancelled() {
     assert!(!rig.is_local(digest).await);
     // The next reader starts a new fetch.
     rig.remote.allow_pieces(PIECES);
-    let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     assert!(conformance::read_all(blob).await.unwrap() == bytes);
     assert_eq!(rig.remote.gets(), 2);
 }
@@ -140,7 +140,7 @@ async fn pin_keeps_a_fetch_running() {
     rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.add_blob(LEN);
     let files = rig.files();
-    let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     let pin = files.pin(digest, /* executable */ false);
     tokio::pin!(pin);
     assert!(futures::poll!(&mut pin).is_pending());
@@ -162,9 +162,9 @@ async fn fetch_survives_cancellation_of_its_first_reader() {
     rig.remote.pause_calls();
     let (digest, bytes) = rig.remote.add_blob(100);
     // The reader that started the fetch leaves before the backing store answers.
-    let mut first = Box::pin(rig.cas.get(digest, Wanted::ALL));
+    let mut first = Box::pin(rig.cas.get(digest, ReadOptions::ALL));
     assert!(futures::poll!(&mut first).is_pending());
-    let mut second = Box::pin(rig.cas.get(digest, Wanted::ALL));
+    let mut second = Box::pin(rig.cas.get(digest, ReadOptions::ALL));
     assert!(futures::poll!(&mut second).is_pending());
     drop(first);
     rig.remote.resume_calls();
@@ -179,9 +179,9 @@ async fn a_part_deep_in_a_large_blob_does_not_wait_for_its_beginning() {
     let len = 16 << 20;
     let (digest, bytes) = rig.remote.add_blob(len);
     rig.remote.pause_pieces();
-    let whole = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let whole = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     // A range near the end is read directly from the backing store.
-    let part = Wanted::part(15 << 20, Some(1000));
+    let part = ReadOptions::part(15 << 20, Some(1000));
     let blob = rig.cas.get(digest, part).await.unwrap();
     assert_eq!(rig.remote.gets(), 2);
     // One piece for the range, and 64 pieces of 256 KiB for the whole 16 MiB.
@@ -195,7 +195,9 @@ async fn a_part_deep_in_a_large_blob_does_not_wait_for_its_beginning() {
 async fn blob_that_does_not_fit_the_cache_is_read_directly() {
     let rig = Rig::new(1 << 20);
     let (digest, bytes) = rig.remote.add_blob(LEN);
-    for wanted in [Wanted::ALL, Wanted::part(5, None), Wanted::part(LEN as u64 / 2, Some(77))] {
+    for wanted in
+        [ReadOptions::ALL, ReadOptions::part(5, None), ReadOptions::part(LEN as u64 / 2, Some(77))]
+    {
         let blob = rig.cas.get(digest, wanted).await.unwrap();
         let range = wanted.within(LEN as u64);
         let expected = bytes.slice(range.start as usize..range.end as usize);
@@ -204,9 +206,9 @@ async fn blob_that_does_not_fit_the_cache_is_read_directly() {
     // The cache is large enough, but its space is in use.
     let rig = Rig::new(12 << 20);
     let (held, _) = rig.remote.add_blob(LEN);
-    let _blob = rig.cas.get(held, Wanted::ALL).await.unwrap();
+    let _blob = rig.cas.get(held, ReadOptions::ALL).await.unwrap();
     let (digest, bytes) = rig.remote.add_blob(LEN);
-    let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     assert!(conformance::read_all(blob).await.unwrap() == bytes);
 }
 
@@ -215,7 +217,7 @@ async fn stopping_ends_fetches_and_their_readers() {
     let rig = Rig::new(1 << 30);
     rig.remote.pause_pieces();
     let (digest, _) = rig.remote.add_blob(LEN);
-    let blob = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     assert_eq!(rig.group.shut_down(Duration::from_secs(60)).await, 0);
     let read = conformance::read_all(blob).await;
     assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
@@ -227,10 +229,10 @@ async fn readers_share_the_zstd_frames_of_a_large_blob() {
     rig.remote.serves_zstd.store(true, Ordering::SeqCst);
     let (digest, bytes) = rig.remote.add_blob(LEN);
     rig.remote.pause_pieces();
-    let get = || rig.cas.get(digest, Wanted::ALL_ZSTD);
+    let get = || rig.cas.get(digest, ReadOptions::ALL_ZSTD);
     let slow = get().await.unwrap();
     let others: Vec<_> = future::join_all((0..5).map(|_| get())).await;
-    let plain = rig.cas.get(digest, Wanted::ALL).await.unwrap();
+    let plain = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     // More pieces than the blob has.
     rig.remote.allow_pieces(1 << 10);
     for other in others {
@@ -261,7 +263,7 @@ async fn frames_without_readers_are_discarded() {
     rig.remote.serves_zstd.store(true, Ordering::SeqCst);
     rig.remote.pause_pieces();
     let (digest, bytes) = rig.remote.add_blob(LEN);
-    let blob = rig.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL_ZSTD).await.unwrap();
     let Content::Stream(mut stream) = blob.content else { panic!("{blob:?}") };
     rig.remote.allow_pieces(3);
     assert!(stream.try_next().await.unwrap().is_some());
@@ -272,7 +274,7 @@ async fn frames_without_readers_are_discarded() {
     let rig = Rig::new(1 << 20);
     rig.remote.serves_zstd.store(true, Ordering::SeqCst);
     let (digest, _) = rig.remote.add_blob(LEN);
-    let blob = rig.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL_ZSTD).await.unwrap();
     assert_eq!(conformance::read_all(blob).await.unwrap().len(), bytes.len());
 }
 
@@ -282,7 +284,7 @@ async fn read_of_corrupt_frames_fails_before_the_end() {
     rig.remote.serves_zstd.store(true, Ordering::SeqCst);
     rig.remote.corrupts_reads.store(true, Ordering::SeqCst);
     let (digest, _) = rig.remote.add_blob(LEN);
-    let blob = rig.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL_ZSTD).await.unwrap();
     assert_eq!(blob.encoding, Encoding::Zstd);
     let read = conformance::read_all(blob).await;
     assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");

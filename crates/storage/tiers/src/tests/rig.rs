@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use bbb_digest::Function;
 use bbb_disk::DiskSettings;
 use bbb_store::{
-    ActionResult, Blob, Content, Encoding, Error, LocalFiles, Source, SourceContent, Wanted,
+    ActionResult, Blob, Content, Encoding, Error, LocalFiles, ReadOptions, Source, SourceContent,
     conformance, zstd,
 };
 pub(super) use bbb_testing::until;
@@ -169,7 +169,7 @@ impl Drop for CountGuard {
 
 #[async_trait]
 impl Cas for Remote {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.gets.fetch_add(1, Ordering::SeqCst);
         self.begin_call().await?;
         let found = self.blobs.lock().unwrap().get(&digest).cloned();

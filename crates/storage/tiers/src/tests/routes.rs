@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::DiskSettings;
-use bbb_store::{ActionResult, Error, Wanted, conformance};
+use bbb_store::{ActionResult, Error, ReadOptions, conformance};
 use bytes::Bytes;
 use futures::future::join_all;
 use tempfile::TempDir;
@@ -79,7 +79,7 @@ impl Node {
         blobs.find(|(digest, _)| !is_own(digest)).unwrap()
     }
 
-    async fn read(&self, digest: Digest, wanted: Wanted) -> Result<Bytes> {
+    async fn read(&self, digest: Digest, wanted: ReadOptions) -> Result<Bytes> {
         self.cas().get(digest, wanted).await?.into_bytes().await
     }
 
@@ -105,7 +105,7 @@ async fn routes_each_digest_by_its_owner() {
     assert!(node.others.has(other) && !node.own.has(other));
     // The routes share the local cache, so both reads are hits.
     for digest in [own, other] {
-        node.cas().get(digest, Wanted::ALL).await.unwrap();
+        node.cas().get(digest, ReadOptions::ALL).await.unwrap();
     }
     assert_eq!(node.own.gets() + node.others.gets(), 0);
     let absent: Vec<Digest> =
@@ -164,13 +164,13 @@ async fn a_small_blob_of_another_owner_reaches_the_disk_at_its_second_read() {
     let (digest, bytes) = node.add_remote_owned_blob(1000);
     // The number of blobs on disk after each of three reads.
     for on_disk in [0, 1, 1] {
-        let part = node.read(digest, Wanted::part(10, Some(20))).await.unwrap();
+        let part = node.read(digest, ReadOptions::part(10, Some(20))).await.unwrap();
         assert_eq!((part, node.local.stats().blobs), (bytes.slice(10..30), on_disk));
     }
     assert_eq!(node.others.gets(), 1);
     // A blob above 16 KiB reaches the disk at its first read.
     let (large, _) = node.add_remote_owned_blob(20_000);
-    node.read(large, Wanted::ALL).await.unwrap();
+    node.read(large, ReadOptions::ALL).await.unwrap();
     until(|| node.local.stats().blobs == 2).await;
 }
 
@@ -183,7 +183,7 @@ async fn first_reads_share_a_fetch_and_keep_no_failure() {
         node.others.corrupts_reads.store(corrupts_reads, Ordering::SeqCst);
         node.others.pause_calls();
         let before = node.others.gets();
-        let mut reads = Box::pin(join_all((0..8).map(|_| node.read(digest, Wanted::ALL))));
+        let mut reads = Box::pin(join_all((0..8).map(|_| node.read(digest, ReadOptions::ALL))));
         assert!(futures::poll!(&mut reads).is_pending());
         node.others.resume_calls();
         for read in reads.await {
@@ -203,7 +203,7 @@ async fn a_first_read_does_not_trust_the_miss_of_an_older_fetch() {
     let (digest, _) = node.add_remote_owned_blob(1000);
     node.others.remove_blob(digest);
     node.others.pause_calls();
-    let mut reads = Box::pin(join_all([0, 1].map(|_| node.read(digest, Wanted::ALL))));
+    let mut reads = Box::pin(join_all([0, 1].map(|_| node.read(digest, ReadOptions::ALL))));
     assert!(futures::poll!(&mut reads).is_pending());
     node.others.resume_calls();
     assert!(reads.await.iter().all(|read| matches!(read, Err(Error::Missing(_)))));

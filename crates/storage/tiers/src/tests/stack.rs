@@ -4,8 +4,8 @@ use std::{io, sync::atomic::Ordering, task::Poll};
 
 use bbb_digest::{Digest, Function};
 use bbb_store::{
-    ActionResult, CasExt as _, Content, Encoding, Error, HashedFile, Source, SourceContent, Wanted,
-    conformance, zstd,
+    ActionResult, CasExt as _, Content, Encoding, Error, HashedFile, ReadOptions, Source,
+    SourceContent, conformance, zstd,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -48,7 +48,9 @@ async fn conforms_with_an_empty_local_cache() {
     rig.remote.serves_zstd.store(true, Ordering::SeqCst);
     conformance::cas(Arc::clone(&rig.cas)).await;
     for len in [1, 100_000, 4 << 20, 5 << 20] {
-        for wanted in [Wanted::ALL, Wanted::ALL_ZSTD, Wanted::part(len as u64 / 2, Some(1000))] {
+        for wanted in
+            [ReadOptions::ALL, ReadOptions::ALL_ZSTD, ReadOptions::part(len as u64 / 2, Some(1000))]
+        {
             let (digest, bytes) = rig.remote.add_blob(len);
             let blob = rig.cas.get(digest, wanted).await.unwrap();
             let range = wanted.within(len as u64);
@@ -95,7 +97,7 @@ async fn backing_store_fault_is_not_a_miss() {
     rig.remote.is_down.store(true, Ordering::SeqCst);
     for len in [100, 5 << 20] {
         let (digest, bytes) = rig.remote.add_blob(len);
-        for wanted in [Wanted::ALL, Wanted::part(1, Some(5))] {
+        for wanted in [ReadOptions::ALL, ReadOptions::part(1, Some(5))] {
             let got = rig.cas.get(digest, wanted).await;
             assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
         }
@@ -125,7 +127,7 @@ async fn hanging_backing_store_does_not_delay_cache_hits() {
         .map(|_| {
             let cas = Arc::clone(&rig.cas);
             let (absent, _) = rig.remote.add_blob(10);
-            let get = async move { cas.get(absent, Wanted::ALL).await.map(drop) };
+            let get = async move { cas.get(absent, ReadOptions::ALL).await.map(drop) };
             Box::pin(get)
         })
         .collect();
@@ -150,7 +152,7 @@ async fn corrupt_blob_is_neither_served_nor_cached() {
         rig.remote.corrupts_reads.store(true, Ordering::SeqCst);
         for len in [100, 1 << 20, 5 << 20] {
             let (digest, _) = rig.remote.add_blob(len);
-            let got = match rig.cas.get(digest, Wanted::ALL).await {
+            let got = match rig.cas.get(digest, ReadOptions::ALL).await {
                 Ok(blob) => conformance::read_all(blob).await,
                 Err(error) => Err(error),
             };
@@ -285,7 +287,7 @@ async fn zstd_frames_of_the_backing_store_are_served_and_the_blob_is_cached() {
     let rig = Rig::new(1 << 30);
     rig.remote.serves_zstd.store(true, Ordering::SeqCst);
     let (digest, bytes) = rig.remote.add_blob(1 << 20);
-    let blob = rig.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
+    let blob = rig.cas.get(digest, ReadOptions::ALL_ZSTD).await.unwrap();
     let (Encoding::Zstd, Content::Bytes(frames)) = (blob.encoding, blob.content) else {
         panic!("other than the frames were given")
     };
@@ -308,7 +310,7 @@ async fn results_are_cached_only_briefly() {
     rig.remote.set_result(action, result(2));
     assert_eq!(exit_code().await, Some(1));
     tokio::time::pause();
-    tokio::time::advance(TiersSettings::default().results_fresh).await;
+    tokio::time::advance(TiersSettings::default().results_ttl).await;
     assert_eq!(exit_code().await, Some(2));
     // This node's own write is visible at once.
     rig.results.put(action, result(3)).await.unwrap();

@@ -4,7 +4,7 @@
 use std::{path::Path, sync::atomic::Ordering};
 
 use bbb_digest::Digest;
-use bbb_store::{Error, Result, Wanted, conformance};
+use bbb_store::{Error, ReadOptions, Result, conformance};
 use bytes::Bytes;
 use futures::{TryStreamExt as _, future};
 
@@ -37,10 +37,10 @@ async fn random_operation(
 ) -> Result<()> {
     let len = bytes.len();
     let wanted = match rng.below(5) {
-        0 => Wanted::ALL_ZSTD,
-        1 => Wanted::part(rng.below(len) as u64, None),
-        2 => Wanted::part(rng.below(len) as u64, Some(rng.below(len) as u64)),
-        _ => Wanted::ALL,
+        0 => ReadOptions::ALL_ZSTD,
+        1 => ReadOptions::part(rng.below(len) as u64, None),
+        2 => ReadOptions::part(rng.below(len) as u64, Some(rng.below(len) as u64)),
+        _ => ReadOptions::ALL,
     };
     match rng.below(8) {
         0 => rig.cas.put(*digest, bytes.clone().into()).await,
@@ -135,7 +135,7 @@ async fn run_with_random_faults(seed: u64) {
     let cas = rig.dir.path().join("local/cas");
     until(|| rig.local.stats().taken_bytes == disk_usage(&cas)).await;
     for (digest, bytes) in &blobs {
-        let blob = rig.cas.get(*digest, Wanted::ALL).await.unwrap();
+        let blob = rig.cas.get(*digest, ReadOptions::ALL).await.unwrap();
         assert!(conformance::read_all(blob).await.unwrap() == bytes);
     }
 }

@@ -51,7 +51,7 @@ fn action(name: &str) -> Digest {
 
 pub(super) async fn until_written(tiers: &Tiers) {
     until(|| {
-        let waiting = tiers.waiting();
+        let waiting = tiers.pending_counts();
         (waiting.blobs, waiting.results) == (0, 0)
     })
     .await;
@@ -80,7 +80,7 @@ async fn conforms() {
     conformance::action_cache(Arc::clone(&one.1)).await;
     conformance::isolation(one, other).await;
     until_written(&tiers).await;
-    assert_eq!(tiers.waiting().dropped, 0);
+    assert_eq!(tiers.pending_counts().dropped, 0);
     assert_eq!(backing_disk.stats().blobs, local.stats().blobs);
     assert_eq!(local.stats().results, 0);
 }
@@ -107,14 +107,14 @@ async fn writes_succeed_during_an_outage_and_are_uploaded_afterwards() {
     // For a blob that is not pending, the answer is unavailable, not missing.
     let missing = rig.cas.find_missing(&[action("absent")]).await;
     assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
-    let waiting = rig.tiers.waiting();
+    let waiting = rig.tiers.pending_counts();
     assert_eq!((waiting.blobs, waiting.set_aside, waiting.written), (3, 0, 0));
 
     rig.remote.is_down.store(false, Ordering::SeqCst);
     until_written(&rig.tiers).await;
     assert!(digests.iter().all(|digest| rig.remote.has(*digest)));
     assert_eq!(rig.remote.result(action("one")).unwrap().exit_code, 2);
-    assert_eq!(rig.tiers.waiting().dropped, 0);
+    assert_eq!(rig.tiers.pending_counts().dropped, 0);
     let left: Vec<_> = std::fs::read_dir(rig.dir.path().join("local/queue")).unwrap().collect();
     assert_eq!(left.len(), 1, "the name of the instance alone");
 }
@@ -126,7 +126,7 @@ async fn pending_blob_is_retried_after_a_read_error() {
     let digest = rig.put(5 << 20).await;
     until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
-    assert_eq!(rig.tiers.waiting().dropped, 0);
+    assert_eq!(rig.tiers.pending_counts().dropped, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,7 +143,7 @@ async fn pending_writes_resume_after_a_restart() {
     std::fs::remove_file(dir.path().join(path)).unwrap();
 
     let rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
-    let waiting = rig.tiers.waiting();
+    let waiting = rig.tiers.pending_counts();
     assert_eq!((waiting.blobs, waiting.results), (2, 1));
     assert_eq!(waiting.bytes, 100 + (5 << 20));
     assert!(rig.cas.find_missing(&digests).await.unwrap().is_empty());
@@ -189,7 +189,7 @@ async fn writes_through_when_the_queue_is_full() {
     rig.remote.is_down.store(false, Ordering::SeqCst);
     rig.cas.put(digest, bytes.into()).await.unwrap();
     until_written(&rig.tiers).await;
-    assert_eq!(rig.tiers.waiting().bytes, 0);
+    assert_eq!(rig.tiers.pending_counts().bytes, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -198,7 +198,7 @@ async fn pending_blobs_are_never_evicted() {
     let rig = Rig::write_back(dir(), Remote::new(), limit_bytes, settings()).await;
     rig.remote.is_down.store(true, Ordering::SeqCst);
     let mut waiting = Vec::new();
-    while rig.tiers.waiting().bytes + 300_000 <= limit_bytes / 2 {
+    while rig.tiers.pending_counts().bytes + 300_000 <= limit_bytes / 2 {
         waiting.push(rig.put(300_000).await);
     }
     // Other blobs cycle through the remaining space.
@@ -233,7 +233,7 @@ async fn result_is_uploaded_after_its_blobs() {
     assert!(rig.remote.has(digest));
     assert!(rig.remote.result(action("good")).is_some());
     assert!(rig.remote.result(action("bad")).is_none());
-    assert_eq!(rig.tiers.waiting().dropped, 1);
+    assert_eq!(rig.tiers.pending_counts().dropped, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,7 +261,7 @@ async fn damaged_pending_blob_is_dropped_with_its_results() {
     assert!(rig.remote.result(action("bad")).is_none());
     assert!(rig.remote.result(action("good")).is_some());
     // The damaged blob and the result that needs it.
-    assert_eq!(rig.tiers.waiting().dropped, 2);
+    assert_eq!(rig.tiers.pending_counts().dropped, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -309,7 +309,7 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
         written: 3,
         dropped: 0,
     };
-    until(|| rig.tiers.waiting() == stalled).await;
+    until(|| rig.tiers.pending_counts() == stalled).await;
     for name in ["replaced", "later"] {
         assert_eq!(*rig.remote.result(action(name)).unwrap(), result_of(small, 0));
     }
@@ -326,7 +326,7 @@ async fn refused_blob_delays_only_the_results_that_need_it() {
     rig.remote.max_blob_bytes.store(usize::MAX, Ordering::SeqCst);
     until_written(&rig.tiers).await;
     assert_eq!(
-        rig.tiers.waiting(),
+        rig.tiers.pending_counts(),
         // The refused blob and the two results that need it.
         PendingWriteBacks { written: 3, ..PendingWriteBacks::default() }
     );
@@ -380,7 +380,7 @@ async fn result_from_before_a_restart_does_not_replace_a_usable_one() {
         rig.results.put(action(name), result_of(blob, 1)).await.unwrap();
         rig.results.put(action(name), result_of(blob, 2)).await.unwrap();
     }
-    until(|| rig.tiers.waiting().results == expected.len()).await;
+    until(|| rig.tiers.pending_counts().results == expected.len()).await;
     let (dir, remote) = rig.end().await;
     remote.set_result(action("replaced"), result_of(remote.add_blob(10).0, 3));
     remote.set_result(action("incomplete"), result_of(action("absent"), 3));
@@ -412,9 +412,10 @@ async fn entry_with_a_lasting_media_error_is_set_aside_and_then_dropped() {
     let link = rig.dir.path().join("link");
     std::os::unix::fs::symlink("/proc/self/mem", &link).unwrap();
     std::fs::rename(link, file).unwrap();
-    until(|| rig.tiers.waiting().set_aside == 1).await;
+    until(|| rig.tiers.pending_counts().set_aside == 1).await;
     until(|| {
-        rig.tiers.waiting() == PendingWriteBacks { dropped: 1, ..PendingWriteBacks::default() }
+        rig.tiers.pending_counts()
+            == PendingWriteBacks { dropped: 1, ..PendingWriteBacks::default() }
     })
     .await;
 }
@@ -488,7 +489,7 @@ async fn acknowledged_writes_survive_kill_9() {
             dir.path(),
         ));
         let node = node(dir.path()).await;
-        let waiting = node.tiers.waiting();
+        let waiting = node.tiers.pending_counts();
         pending_at_kills += waiting.blobs + waiting.results;
         let instance = InstanceName::default();
         let cas = node.tiers.cas(&instance);
@@ -498,7 +499,7 @@ async fn acknowledged_writes_survive_kill_9() {
             assert!(results.get(*digest).await.unwrap().is_some());
         }
         until_written(&node.tiers).await;
-        assert_eq!(node.tiers.waiting().dropped, 0);
+        assert_eq!(node.tiers.pending_counts().dropped, 0);
         let cas = node.backing_store.cas(&instance);
         let results = node.backing_store.action_cache(&instance);
         assert!(cas.find_missing(&acknowledged).await.unwrap().is_empty());

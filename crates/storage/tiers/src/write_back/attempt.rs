@@ -11,7 +11,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use super::{
     backlog::{SET_ASIDE_AFTER, SizeClass},
     queue::{UploadTarget, WriteBackQueue},
-    replication::Original,
+    replication::OriginState,
 };
 
 /// The memory for the small entries that are being uploaded.
@@ -100,7 +100,9 @@ impl WriteBackQueue {
             UploadOutcome::Superseded => self.remove(&entry, &limits).await,
             UploadOutcome::Blocked(blob) => self.state().backlog.block(&entry, blob),
             UploadOutcome::LeftToOrigin => {
-                self.state().backlog.postpone(&entry, Instant::now() + self.settings.copy_delay);
+                self.state()
+                    .backlog
+                    .postpone(&entry, Instant::now() + self.settings.replica_poll_interval);
             }
             UploadOutcome::Dropped(error) => {
                 let QueueEntry { kind, digest, .. } = entry;
@@ -141,13 +143,16 @@ impl WriteBackQueue {
         let origin = self.state().backlog.origin(entry);
         let Some((origin, peers)) = origin.zip(self.peers()) else { return Ok(None) };
         let is_stopping = self.state().backlog.is_stopping();
-        let original =
-            if is_stopping { Original::Unknown } else { peers.original(&origin, entry).await };
+        let original = if is_stopping {
+            OriginState::Unknown
+        } else {
+            peers.origin_state(&origin, entry).await
+        };
         let is_done = match (original, entry.kind) {
-            (Original::Pending, _) => return Ok(Some(UploadOutcome::LeftToOrigin)),
+            (OriginState::Pending, _) => return Ok(Some(UploadOutcome::LeftToOrigin)),
             // The origin may have dropped the blob as damaged.
             (_, EntryKind::Blob) => peers.is_uploaded(&entry.instance, entry.digest).await?,
-            (original, EntryKind::Result) => original == Original::Finished,
+            (original, EntryKind::Result) => original == OriginState::Finished,
         };
         Ok(is_done.then_some(UploadOutcome::Superseded))
     }

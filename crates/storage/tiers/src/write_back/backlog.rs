@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use bbb_store::{EntryKind, QueueEntry, RetainedSpace};
 
-use super::{pending_since::PendingSince, replication::CopyOrigin};
+use super::{pending_since::PendingAge, replication::ReplicaOrigin};
 
 /// Larger blobs gain nothing from sharing an object, so they are not gathered.
 const MAX_SMALL_BYTES: u64 = 1 << 20;
@@ -52,7 +52,7 @@ pub(super) enum Arrival {
     /// Written through this node at this time.
     Written(SystemTime),
     /// Replicated from another node at the time `at`. The origin has until `due` for the upload.
-    Copied { at: SystemTime, origin: CopyOrigin, due: Instant },
+    Copied { at: SystemTime, origin: ReplicaOrigin, due: Instant },
 }
 
 /// The two classes of uploads, each with its own concurrency.
@@ -102,7 +102,7 @@ struct BacklogEntry {
     /// `None` for an entry from a previous process.
     added: Option<SystemTime>,
     /// For a replica, its origin and the time before which it is not attempted.
-    replica: Option<(CopyOrigin, Instant)>,
+    replica: Option<(ReplicaOrigin, Instant)>,
     parked: Option<Parked>,
     failures: u32,
     /// The value of `Backlog::written` when this entry last failed.
@@ -167,17 +167,17 @@ impl Backlog {
     }
 
     /// How long an entry has waited; `None` if it has left the backlog.
-    pub(super) fn since(&self, entry: &QueueEntry, now: SystemTime) -> Option<PendingSince> {
+    pub(super) fn since(&self, entry: &QueueEntry, now: SystemTime) -> Option<PendingAge> {
         let item = self.items.get(&entry.number)?;
         Some(match item.added.map(|added| now.duration_since(added).unwrap_or_default()) {
-            Some(age) if item.replica.is_some() => PendingSince::Copied(age),
-            Some(age) if age <= STALE_AFTER => PendingSince::Recently(age),
-            _ => PendingSince::Long,
+            Some(age) if item.replica.is_some() => PendingAge::Copied(age),
+            Some(age) if age <= STALE_AFTER => PendingAge::Recently(age),
+            _ => PendingAge::Long,
         })
     }
 
     /// The node that sent the entry, if it is a replica.
-    pub(super) fn origin(&self, entry: &QueueEntry) -> Option<CopyOrigin> {
+    pub(super) fn origin(&self, entry: &QueueEntry) -> Option<ReplicaOrigin> {
         self.items.get(&entry.number)?.replica.as_ref().map(|(origin, _)| origin.clone())
     }
 

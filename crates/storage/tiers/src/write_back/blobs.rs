@@ -6,12 +6,12 @@ use std::{fmt, sync::Arc};
 use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{
-    Blob, Cas, Error, LocalCache, Result, Source, SourceContent, SourceStream, Wanted,
+    Blob, Cas, Error, LocalCache, ReadOptions, Result, Source, SourceContent, SourceStream,
 };
 
 use super::{
     queue::{Admission, UploadTarget, WriteBackQueue},
-    replication::CopyOutlook,
+    replication::ReplicaAvailability,
 };
 use crate::write_through::upload_from_local;
 
@@ -27,7 +27,7 @@ pub(crate) struct QueuedBlobs {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for QueuedBlobs {
-    async fn get(&self, digest: Digest, wanted: Wanted) -> Result<Blob> {
+    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.inner.get(digest, wanted).await
     }
 
@@ -42,7 +42,7 @@ impl Cas for QueuedBlobs {
             Admission::AlreadyPending => return Ok(()),
             Admission::Full => return self.inner.put(digest, source).await,
         };
-        if queue.replica_availability() == CopyOutlook::Impossible {
+        if queue.replica_availability() == ReplicaAvailability::Impossible {
             drop(slot);
             return self.inner.put(digest, source).await;
         }

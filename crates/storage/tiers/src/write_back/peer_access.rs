@@ -12,9 +12,9 @@ use prost::Message as _;
 
 use super::{
     backlog::PendingWriteBacks,
-    pending_since::PendingSince,
+    pending_since::PendingAge,
     queue::{Admission, WriteBackQueue},
-    replication::{CopyHolders, CopyOrigin},
+    replication::{ReplicaOrigin, ReplicaPeers},
 };
 
 /// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from before its
@@ -33,7 +33,7 @@ impl PendingEntries {
     }
 
     /// Whether a blob is pending. It is in the local cache then.
-    pub fn blob(&self, instance: &InstanceName, digest: Digest) -> Option<PendingSince> {
+    pub fn blob(&self, instance: &InstanceName, digest: Digest) -> Option<PendingAge> {
         self.since(instance, EntryKind::Blob, digest)
     }
 
@@ -43,7 +43,7 @@ impl PendingEntries {
     }
 
     /// Whether a result of an action is pending.
-    pub fn result(&self, instance: &InstanceName, action: Digest) -> Option<PendingSince> {
+    pub fn result(&self, instance: &InstanceName, action: Digest) -> Option<PendingAge> {
         self.since(instance, EntryKind::Result, action)
     }
 
@@ -80,8 +80,7 @@ impl PendingEntries {
     }
 
     /// Makes the queue replicate new entries to `peers`. Only the first call has an effect.
-    // RENAME: replicate_to
-    pub fn copy_to(&self, peers: Weak<dyn CopyHolders>) {
+    pub fn replicate_to(&self, peers: Weak<dyn ReplicaPeers>) {
         let _already_set = self.queue.peers.set(peers);
     }
 
@@ -89,10 +88,9 @@ impl PendingEntries {
     ///
     /// # Errors
     /// [`Error::Full`] if the queue takes no more, or as for [`Cas::put`](bbb_store::Cas::put).
-    // RENAME: add_blob_replica
-    pub async fn hold_blob(
+    pub async fn add_blob_replica(
         &self,
-        origin: CopyOrigin,
+        origin: ReplicaOrigin,
         instance: &InstanceName,
         digest: Digest,
         source: Source,
@@ -114,10 +112,9 @@ impl PendingEntries {
     ///
     /// # Errors
     /// [`Error::Full`] if the queue takes no more, [`Error::Unavailable`] if its store fails.
-    // RENAME: add_result_replica
-    pub async fn hold_result(
+    pub async fn add_result_replica(
         &self,
-        origin: CopyOrigin,
+        origin: ReplicaOrigin,
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
@@ -139,7 +136,7 @@ impl PendingEntries {
 
     /// Runs the write of a replica, and syncs it if the settings require that.
     async fn write_replica(&self, write: impl Future<Output = Result<()>> + Send) -> Result<()> {
-        if self.queue.settings.syncs_copies {
+        if self.queue.settings.syncs_replicas {
             self.queue.store.durably(Box::pin(write)).await
         } else {
             write.await
@@ -164,7 +161,7 @@ impl PendingEntries {
         instance: &InstanceName,
         kind: EntryKind,
         digest: Digest,
-    ) -> Option<PendingSince> {
+    ) -> Option<PendingAge> {
         let state = self.queue.state();
         let entry = state.backlog.find(instance, kind, digest)?;
         state.backlog.since(entry, wall_clock())

@@ -10,8 +10,7 @@ const COMPARE_WITHIN: Duration = Duration::from_secs(1);
 
 /// How long an entry has been pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME: PendingAge
-pub enum PendingSince {
+pub enum PendingAge {
     /// The entry was added this long ago.
     Recently(Duration),
     /// The entry is a replica that arrived this long ago.
@@ -20,7 +19,7 @@ pub enum PendingSince {
     Long,
 }
 
-impl PendingSince {
+impl PendingAge {
     /// Returns `pending`, or the backing store's result if that is newer. If that store fails or is slow, returns `pending`.
     pub async fn newest(
         self,

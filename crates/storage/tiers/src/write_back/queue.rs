@@ -20,8 +20,8 @@ use tokio::{
 
 use super::{
     backlog::{Arrival, Backlog, PendingWriteBacks},
-    pending_since::PendingSince,
-    replication::{CopyHolders, CopyOrigin, CopyOutlook},
+    pending_since::PendingAge,
+    replication::{ReplicaAvailability, ReplicaOrigin, ReplicaPeers},
 };
 
 /// The limit on pending entries. Each takes a few hundred bytes of memory.
@@ -43,11 +43,9 @@ pub struct WriteBackSettings {
     /// The interval at which the gathered small entries are uploaded. With zero, none are gathered.
     pub flush_every: Duration,
     /// The interval at which a node polls the origin of a replica. It must be the same on all nodes, and should allow for two flushes: one for a result's blobs and one for the result.
-    // RENAME: replica_poll_interval
-    pub copy_delay: Duration,
+    pub replica_poll_interval: Duration,
     /// Whether a replica is acknowledged only when it would survive a power loss.
-    // RENAME: syncs_replicas
-    pub syncs_copies: bool,
+    pub syncs_replicas: bool,
     /// How long uploads continue after a stop request. The rest resumes at the next start.
     pub drain: Duration,
 }
@@ -58,8 +56,8 @@ impl Default for WriteBackSettings {
             limit_bytes: 4 << 30,
             concurrency: 16,
             flush_every: Duration::from_secs(2),
-            copy_delay: Duration::from_secs(5),
-            syncs_copies: false,
+            replica_poll_interval: Duration::from_secs(5),
+            syncs_replicas: false,
             drain: Duration::from_secs(8),
         }
     }
@@ -93,7 +91,7 @@ pub struct WriteBackQueue {
     /// Wakes the calls that wait for an upload.
     pub(super) removed: Notify,
     /// Weak, because the implementation refers back to this queue.
-    pub(super) peers: OnceLock<Weak<dyn CopyHolders>>,
+    pub(super) peers: OnceLock<Weak<dyn ReplicaPeers>>,
 }
 
 #[derive(Default)]
@@ -225,7 +223,7 @@ impl WriteBackQueue {
         self: &Arc<Self>,
         instance: &InstanceName,
         digest: Digest,
-        origin: Option<CopyOrigin>,
+        origin: Option<ReplicaOrigin>,
         slot: QueueSlot,
     ) -> Result<()> {
         let queue = Arc::clone(self);
@@ -250,7 +248,7 @@ impl WriteBackQueue {
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
-        origin: Option<CopyOrigin>,
+        origin: Option<ReplicaOrigin>,
     ) -> Result<()> {
         if self.state().is_full() {
             let what = format!("{MAX_WAITING} write-backs are pending");
@@ -265,9 +263,9 @@ impl WriteBackQueue {
         self.store.add_result(instance, action, result, Box::new(added)).await
     }
 
-    fn arrival(&self, origin: Option<CopyOrigin>) -> Arrival {
+    fn arrival(&self, origin: Option<ReplicaOrigin>) -> Arrival {
         let at = wall_clock();
-        let due = Instant::now() + self.settings.copy_delay;
+        let due = Instant::now() + self.settings.replica_poll_interval;
         origin.map_or(Arrival::Written(at), |origin| Arrival::Copied { at, origin, due })
     }
 
@@ -307,7 +305,7 @@ impl WriteBackQueue {
     }
 
     /// How long an entry has waited; `None` if it has left the queue.
-    pub(super) fn since(&self, entry: &QueueEntry) -> Option<PendingSince> {
+    pub(super) fn since(&self, entry: &QueueEntry) -> Option<PendingAge> {
         self.state().backlog.since(entry, wall_clock())
     }
 
@@ -321,7 +319,7 @@ impl WriteBackQueue {
         if self.pending_counts().blobs == 0 {
             return Ok(None);
         }
-        let needed = match target.trees.closure(action, result).await {
+        let needed = match target.trees.referenced_blobs(action, result).await {
             Ok(needed) => needed,
             Err(TreeError::Storage(Error::Missing(digest))) => vec![digest],
             Err(TreeError::Storage(error)) => return Err(error),
@@ -336,12 +334,12 @@ impl WriteBackQueue {
     }
 
     /// The other nodes; `None` outside a cluster.
-    pub(super) fn peers(&self) -> Option<Arc<dyn CopyHolders>> {
+    pub(super) fn peers(&self) -> Option<Arc<dyn ReplicaPeers>> {
         self.peers.get().and_then(Weak::upgrade)
     }
 
-    pub(super) fn replica_availability(&self) -> CopyOutlook {
-        self.peers().map_or(CopyOutlook::Alone, |peers| peers.outlook())
+    pub(super) fn replica_availability(&self) -> ReplicaAvailability {
+        self.peers().map_or(ReplicaAvailability::Alone, |peers| peers.availability())
     }
 
     /// Replicates a blob, unless this node is alone. Returns `false` if the blob must be written through.
@@ -352,7 +350,8 @@ impl WriteBackQueue {
         local: &dyn Cas,
     ) -> bool {
         let Some(peers) = self.peers() else { return true };
-        peers.outlook() == CopyOutlook::Alone || peers.copy_blob(instance, digest, local).await
+        peers.availability() == ReplicaAvailability::Alone
+            || peers.replicate_blob(instance, digest, local).await
     }
 
     /// Replicates a result, unless this node is alone. Returns `false` if the result must be written through.
@@ -363,12 +362,13 @@ impl WriteBackQueue {
         result: &ActionResult,
     ) -> bool {
         let Some(peers) = self.peers() else { return true };
-        peers.outlook() == CopyOutlook::Alone || peers.copy_result(instance, action, result).await
+        peers.availability() == ReplicaAvailability::Alone
+            || peers.replicate_result(instance, action, result).await
     }
 
     /// Whether the peer that was sent a replica `elapsed` ago may have polled this node already. If the entry was not queued here at that moment, the peer has discarded its replica.
     pub(super) fn may_have_been_polled(&self, elapsed: Duration) -> bool {
-        elapsed >= self.settings.copy_delay / 2
+        elapsed >= self.settings.replica_poll_interval / 2
     }
 
     /// Begins the drain: new writes go through, and every deferred entry gets another attempt.

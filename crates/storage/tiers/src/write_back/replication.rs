@@ -18,19 +18,20 @@ use bbb_store::{ActionResult, Cas, QueueEntry, Result};
 
 /// The peers that store this node's replicas, and whose replicas this node stores.
 #[async_trait]
-// RENAME: ReplicaPeers
-pub trait CopyHolders: Send + Sync + 'static {
+pub trait ReplicaPeers: Send + Sync + 'static {
     /// Whether a new entry needs a replica, and whether one can be made. Calls no other node.
-    // RENAME: availability
-    fn outlook(&self) -> CopyOutlook;
+    fn availability(&self) -> ReplicaAvailability;
 
     /// Replicates a blob from `local`. Returns whether another node or the bucket has the blob now.
-    // RENAME: replicate_blob
-    async fn copy_blob(&self, instance: &InstanceName, digest: Digest, local: &dyn Cas) -> bool;
+    async fn replicate_blob(
+        &self,
+        instance: &InstanceName,
+        digest: Digest,
+        local: &dyn Cas,
+    ) -> bool;
 
     /// Replicates a result. Returns whether another node has it now.
-    // RENAME: replicate_result
-    async fn copy_result(
+    async fn replicate_result(
         &self,
         instance: &InstanceName,
         action: Digest,
@@ -38,8 +39,7 @@ pub trait CopyHolders: Send + Sync + 'static {
     ) -> bool;
 
     /// Queries the state of a replica's original on its origin.
-    // RENAME: origin_state
-    async fn original(&self, origin: &CopyOrigin, copy: &QueueEntry) -> Original;
+    async fn origin_state(&self, origin: &ReplicaOrigin, copy: &QueueEntry) -> OriginState;
 
     /// Whether the bucket has a blob. Pending entries do not count.
     ///
@@ -50,8 +50,7 @@ pub trait CopyHolders: Send + Sync + 'static {
 
 /// Whether a new entry can be replicated, given the cluster's current members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: ReplicaAvailability
-pub enum CopyOutlook {
+pub enum ReplicaAvailability {
     /// There is no other member. The local disk acknowledges the entry.
     Alone,
     /// Some member may accept a replica.
@@ -62,8 +61,7 @@ pub enum CopyOutlook {
 
 /// The process that sent a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME: ReplicaOrigin
-pub struct CopyOrigin {
+pub struct ReplicaOrigin {
     /// The node's name.
     pub name: Arc<str>,
     /// The node's generation. A later one may have started with an empty disk.
@@ -72,8 +70,7 @@ pub struct CopyOrigin {
 
 /// The state of an entry on its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME: OriginState
-pub enum Original {
+pub enum OriginState {
     /// The origin will upload the entry, or a newer result of the action.
     Pending,
     /// The origin has uploaded or dropped the entry.

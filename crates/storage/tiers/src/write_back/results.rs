@@ -8,7 +8,7 @@ use bbb_store::{ActionCache, ActionResult, EntryKind, Error, Result};
 use tokio::time::Instant;
 
 use super::{
-    pending_since::PendingSince,
+    pending_since::PendingAge,
     queue::{UploadTarget, WriteBackQueue},
 };
 
@@ -37,7 +37,7 @@ impl ActionCache for QueuedResults {
         while let Some(entry) = self.queue.pending_result(&self.target.instance, action)
             && vanished != Some(entry.number)
         {
-            let since = self.queue.since(&entry).unwrap_or(PendingSince::Long);
+            let since = self.queue.since(&entry).unwrap_or(PendingAge::Long);
             match self.queue.store.read_result(&entry).await {
                 Ok(Some(result)) => {
                     return Ok(Some(

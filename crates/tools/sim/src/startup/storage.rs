@@ -10,9 +10,12 @@ use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
 use bbb_grpc::{Budgets, Services};
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::{ClusterView, Introduce as _, MemberId, Properties, SMALL_CLUSTER_PAUSE};
+use bbb_membership::{
+    ClusterView, Introduce as _, MemberId, MemberProperties, SMALL_CLUSTER_PAUSE,
+};
 use bbb_node_rpc::{
-    Bounds, Connections, Introductions, NodeService, PeerTier, PeerTierSettings, Writers,
+    Connections, Introductions, NodeService, PeerTier, PeerTierSettings, PeerTimeouts,
+    WriteBackNodes,
 };
 use bbb_store::{BackingStore, Complete, Instances, Stores, TreeCache, Trees};
 use bbb_sync::lock;
@@ -38,7 +41,7 @@ struct CacheParts {
     disk: Arc<Disk>,
     bucket: Arc<Bucket>,
     connections: Arc<Connections>,
-    writers: Arc<Writers>,
+    writers: Arc<WriteBackNodes>,
     peers: Arc<PeerTier>,
     tiers: Tiers,
 }
@@ -53,9 +56,9 @@ impl NodeStorage {
         let disk = Arc::clone(&machine.disk);
         let bucket = cluster.object_server.connect(tasks);
         let dialer = SimulatedDialer { cluster: Arc::clone(cluster), from: machine.host };
-        let connections = Connections::over(Box::new(dialer), Bounds::default());
+        let connections = Connections::over(Box::new(dialer), PeerTimeouts::default());
         connections.follow(view.clone(), tasks);
-        let writers = Writers::new(Arc::clone(&connections), tasks);
+        let writers = WriteBackNodes::new(Arc::clone(&connections), tasks);
         let peers = PeerTier::new(
             &PeerTierSettings { hints_bytes: MEMORY_BYTES },
             Arc::clone(&bucket) as _,
@@ -106,7 +109,7 @@ impl NodeStorage {
         let introductions = Introductions::new(
             Arc::clone(&parts.bucket),
             mark,
-            Arc::new(Properties::default),
+            Arc::new(MemberProperties::default),
             Arc::clone(&parts.connections),
             Arc::clone(&parts.writers),
         );

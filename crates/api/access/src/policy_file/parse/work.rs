@@ -18,7 +18,7 @@ pub(super) fn rule(
     rights: Rights,
     instances: &Arc<[String]>,
 ) -> Result<Option<WorkRule>, SpannedError> {
-    if !rights.allow(Rights::WORK) {
+    if !rights.allows_any(Rights::WORK) {
         if let Some(key) = &raw.secrets {
             return Err(error_at(
                 key,
@@ -77,7 +77,7 @@ pub(super) fn assigned_pool(
     is_external_only: bool,
 ) -> Result<Option<Arc<str>>, SpannedError> {
     let Some(key) = &raw.pool else { return Ok(None) };
-    if rights.allow(Rights::WORK) {
+    if rights.allows_any(Rights::WORK) {
         return Err(error_at(key, "this key is for clients; that for workers is pools"));
     }
     // The pool is not in the action's digest, so its results need a scope. It also needs external workers, because a recheck may repeat a member's action on any other member.

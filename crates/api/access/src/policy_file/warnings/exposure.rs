@@ -55,14 +55,14 @@ const JOB_CLAIMS: [&str; 8] = [
 
 /// The worst way in which `rule` is too wide.
 pub(super) fn of(file: &PolicyFile, rule: &Rule) -> Option<Mistake> {
-    let writes_for_all = rule.rights.allow(Rights::UPLOAD) && rule.scope.is_none();
-    let is_admin = rule.rights.allow(Rights::ADMIN);
+    let writes_for_all = rule.rights.allows_any(Rights::UPLOAD) && rule.scope.is_none();
+    let is_admin = rule.rights.allows_any(Rights::ADMIN);
     let (what, fix) = match &rule.selector {
         Selector::Anyone if writes_for_all => (
             "a client without any credential can upload results that everybody uses",
             "Grant only read, or give the rule a scope.",
         ),
-        Selector::Anyone if rule.rights.allow(Rights::EXECUTE) => (
+        Selector::Anyone if rule.rights.allows_any(Rights::EXECUTE) => (
             "a client without any credential can run commands on the workers",
             "Grant only read, or give such clients a token.",
         ),

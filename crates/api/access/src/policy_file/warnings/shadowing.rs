@@ -70,7 +70,7 @@ impl Rule {
         };
         let trusts_more = |own: &Pattern| !other.trusted_branches().iter().any(|it| it.covers(own));
         let workers = self.work.as_ref().zip(other.work.as_ref());
-        self.rights.within(other.rights) != self.rights
+        self.rights.intersection(other.rights) != self.rights
             || other.has_scope() && (!self.has_scope() || self.shares && !other.shares)
             || self.trusted_branches().iter().any(trusts_more)
             || other.is_external_only && !self.is_external_only

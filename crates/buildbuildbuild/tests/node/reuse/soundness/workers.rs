@@ -13,14 +13,14 @@ use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
 use bbb_input_layer::{LayerCounts, LayerSettings, LayerStager};
 use bbb_lifecycle::TaskGroup;
-use bbb_reads::{CommandKey, History, ReadSet, RecordedRun};
+use bbb_reads::{CommandKey, ReadSet, ReadSetHistory, RecordedExecution};
 use bbb_reapi::{
     ToProto as _,
     proto::{protobuf::Timestamp, reapi},
 };
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Submission, Task};
 use bbb_store::{Instances, Stores, Subtree};
-use bbb_worker::{Executor, Local, Member, Report, Settings};
+use bbb_worker::{Executor, LocalExecutor, NodeCoordinator, Settings, TaskReporter};
 use prost::Message as _;
 use tempfile::TempDir;
 
@@ -51,7 +51,7 @@ pub(super) struct Recorded {
     pub(super) tree: Arc<Subtree>,
     pub(super) reads: ReadSet,
     command: CommandKey,
-    run: RecordedRun,
+    run: RecordedExecution,
 }
 
 impl Recorded {
@@ -114,8 +114,9 @@ impl Workers {
         if is_lazy {
             assert_eq!(self.run(executor, action).await, result, "{case:#?}");
         }
-        let history = History { stores: &self.stores, command, function: FUNCTION, scope: None };
-        let run = history.runs().await.unwrap().remove(0);
+        let history =
+            ReadSetHistory { stores: &self.stores, command, function: FUNCTION, scope: None };
+        let run = history.executions().await.unwrap().remove(0);
         let reads = history.reads(&run).await.unwrap().unwrap();
         Some(Recorded { result, tree: self.tree(case).await, reads, command, run })
     }
@@ -181,7 +182,7 @@ impl Workers {
             attempt: 1,
             attempt_id: AttemptId(id),
         };
-        let response = match executor.execute(task, Report::to(drop)).await {
+        let response = match executor.execute(task, TaskReporter::to(drop)).await {
             Outcome::Decided(bytes) => reapi::ExecuteResponse::decode(bytes).unwrap(),
             Outcome::Failed(reason) => panic!("{reason}"),
         };
@@ -204,13 +205,14 @@ async fn executor(
         ..bbb_sandbox::Config::new(disk.scratch())
     });
     let files = Arc::clone(disk);
-    let member = Member {
+    let member = NodeCoordinator {
         files: Some(Box::new(move |instance| files.local_files(instance))),
-        ..Member::new("worker", Arc::new(Instances::new(move |_| stores.clone())))
+        ..NodeCoordinator::new("worker", Arc::new(Instances::new(move |_| stores.clone())))
     };
     let settings = Settings { host_tools: Some("tools".into()), ..Settings::new("worker", folder) };
     let local =
-        Local::new(settings, Arc::new(member), Arc::new(sandbox.await.unwrap()), tasks).unwrap();
+        LocalExecutor::new(settings, Arc::new(member), Arc::new(sandbox.await.unwrap()), tasks)
+            .unwrap();
     let local = local.with_tree_cache(disk.external_entries(), tasks).unwrap();
     Box::new(local.wrap(|stager| LayerStager::new(stager, layers), |runner| runner))
 }

@@ -17,11 +17,11 @@ fn id(name: &str, generation: u64) -> MemberId {
     MemberId { name: name.into(), generation, gossip: address, port: address }
 }
 
-fn unreachable() -> Result<Properties, IntroduceError> {
+fn unreachable() -> Result<MemberProperties, IntroduceError> {
     Err(IntroduceError::Unreachable("no answer".into()))
 }
 
-fn refused() -> Result<Properties, IntroduceError> {
+fn refused() -> Result<MemberProperties, IntroduceError> {
     Err(IntroduceError::Refused("another bucket".to_owned()))
 }
 
@@ -30,7 +30,7 @@ fn names(admission: &Admission) -> Vec<String> {
 }
 
 /// One live node whose first introduction ended with `outcome`.
-fn after_introduction(outcome: Result<Properties, IntroduceError>) -> Admission {
+fn after_introduction(outcome: Result<MemberProperties, IntroduceError>) -> Admission {
     let mut admission = Admission::default();
     admission.set_live(&[id("a", 1)], SECOND);
     assert_eq!(admission.take_due(SECOND), [id("a", 1)]);
@@ -41,14 +41,14 @@ fn after_introduction(outcome: Result<Properties, IntroduceError>) -> Admission 
 
 #[test]
 fn introduced_node_is_a_member_while_it_is_live() {
-    let mut admission = after_introduction(Ok(Properties::default()));
+    let mut admission = after_introduction(Ok(MemberProperties::default()));
     assert_eq!(names(&admission), ["a"]);
     assert_eq!(admission.next_due(), Some(6 * SECOND));
     // Another generation is another node.
     admission.set_live(&[id("a", 2)], 2 * SECOND);
     assert!(names(&admission).is_empty());
     assert_eq!(admission.take_due(2 * SECOND), [id("a", 2)]);
-    admission.introduced(&id("a", 1), Ok(Properties::default()), 2 * SECOND, 0.5);
+    admission.introduced(&id("a", 1), Ok(MemberProperties::default()), 2 * SECOND, 0.5);
     assert!(names(&admission).is_empty(), "the answer of the old one came too late");
 }
 
@@ -70,7 +70,7 @@ fn unreachable_node_is_retried_with_backoff() {
 
 #[test]
 fn unreachable_member_is_dropped_after_a_grace_period() {
-    let mut admission = after_introduction(Ok(Properties::default()));
+    let mut admission = after_introduction(Ok(MemberProperties::default()));
     let mut dropped = None;
     for tenth in 10..610 {
         let now = SECOND * tenth / 10;
@@ -78,7 +78,7 @@ fn unreachable_member_is_dropped_after_a_grace_period() {
             admission.introduced(&id, unreachable(), now, 0.5);
         }
         // Incoming introductions do not keep a node in the view.
-        admission.update_properties(&id("a", 1), Properties::default(), now);
+        admission.update_properties(&id("a", 1), MemberProperties::default(), now);
         if names(&admission).is_empty() {
             dropped.get_or_insert(now);
         }
@@ -88,13 +88,13 @@ fn unreachable_member_is_dropped_after_a_grace_period() {
     assert!(dropped >= 31 * SECOND && dropped <= 37 * SECOND, "{dropped:?}");
     admission.make_all_due(70 * SECOND);
     let due = admission.take_due(70 * SECOND);
-    admission.introduced(&due[0], Ok(Properties::default()), 70 * SECOND, 0.5);
+    admission.introduced(&due[0], Ok(MemberProperties::default()), 70 * SECOND, 0.5);
     assert_eq!(names(&admission), ["a"], "and taken back");
 }
 
 #[test]
 fn refused_node_is_dropped_at_once_and_retried_later() {
-    let mut admission = after_introduction(Ok(Properties::default()));
+    let mut admission = after_introduction(Ok(MemberProperties::default()));
     admission.make_all_due(2 * SECOND);
     assert_eq!(admission.take_due(2 * SECOND).len(), 1);
     admission.introduced(&id("a", 1), refused(), 2 * SECOND, 0.5);
@@ -105,8 +105,8 @@ fn refused_node_is_dropped_at_once_and_retried_later() {
 
 #[test]
 fn incoming_properties_update_a_member_and_make_a_non_member_due() {
-    let leaving = Properties { is_leaving: true, ..Properties::default() };
-    let mut admission = after_introduction(Ok(Properties::default()));
+    let leaving = MemberProperties { is_leaving: true, ..MemberProperties::default() };
+    let mut admission = after_introduction(Ok(MemberProperties::default()));
     admission.update_properties(&id("a", 1), leaving.clone(), 2 * SECOND);
     assert!(admission.members().next().unwrap().properties.is_leaving);
 
@@ -120,7 +120,7 @@ fn incoming_properties_update_a_member_and_make_a_non_member_due() {
 
 #[test]
 fn change_during_an_introduction_is_sent_right_after_it() {
-    let mut admission = after_introduction(Ok(Properties::default()));
+    let mut admission = after_introduction(Ok(MemberProperties::default()));
     admission.make_all_due(2 * SECOND);
     assert_eq!(admission.take_due(2 * SECOND), [id("a", 1)]);
     // The running introduction predates this change.
@@ -128,7 +128,7 @@ fn change_during_an_introduction_is_sent_right_after_it() {
     assert!(admission.take_due(3 * SECOND).is_empty());
     // After the outdated introduction the next is due at once; after that one, in 5 s.
     for (now, due) in [(3 * SECOND, 3 * SECOND), (4 * SECOND, 9 * SECOND)] {
-        admission.introduced(&id("a", 1), Ok(Properties::default()), now, 0.5);
+        admission.introduced(&id("a", 1), Ok(MemberProperties::default()), now, 0.5);
         assert_eq!(admission.next_due(), Some(due));
         admission.take_due(due);
     }
@@ -143,7 +143,7 @@ fn introductions_are_bounded() {
     assert_eq!(first.len(), MAX_INTRODUCTIONS);
     assert_eq!(admission.next_due(), None);
     for id in &first[..10] {
-        admission.introduced(id, Ok(Properties::default()), SECOND, 0.0);
+        admission.introduced(id, Ok(MemberProperties::default()), SECOND, 0.0);
     }
     assert_eq!(admission.take_due(SECOND).len(), 10);
 }
@@ -153,7 +153,7 @@ fn answer_all(admission: &mut Admission, end: Duration, rng: &mut StdRng) -> usi
     let mut count = 0;
     while let Some(now) = admission.next_due().filter(|due| *due < end) {
         for id in admission.take_due(now) {
-            admission.introduced(&id, Ok(Properties::default()), now, rng.random());
+            admission.introduced(&id, Ok(MemberProperties::default()), now, rng.random());
             count += 1;
         }
     }

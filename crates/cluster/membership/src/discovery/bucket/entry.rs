@@ -1,5 +1,5 @@
 //! The object names in the bucket's member list, where each node has one entry, and the choice of
-//! which listed entries [`BucketList`](super::BucketList) reads or deletes.
+//! which listed entries [`BucketDiscovery`](super::BucketDiscovery) reads or deletes.
 
 use std::{
     collections::HashMap,
@@ -162,7 +162,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Member, Properties};
+    use crate::{Member, MemberProperties};
 
     fn prefix() -> Path {
         Path::from("members/0badcafe")
@@ -176,7 +176,7 @@ mod tests {
                 gossip: "127.0.0.1:1".parse().unwrap(),
                 port: "127.0.0.1:2".parse().unwrap(),
             },
-            properties: Properties::default(),
+            properties: MemberProperties::default(),
         };
         ClusterView::new(member(&members[0]), members[1..].iter().map(member))
     }

@@ -28,12 +28,12 @@ fn counts(bucket: &TestBucket) -> [u64; 3] {
     [Op::Put, Op::Get, Op::List].map(|op| bucket.received(op))
 }
 
-fn list(bucket: &Arc<TestBucket>, ring: &KeyRing) -> BucketList {
-    BucketList::new(Arc::clone(bucket) as Arc<dyn ObjectStore>, "some/members", ring)
+fn list(bucket: &Arc<TestBucket>, ring: &KeyRing) -> BucketDiscovery {
+    BucketDiscovery::new(Arc::clone(bucket) as Arc<dyn ObjectStore>, "some/members", ring)
 }
 
 fn ring() -> KeyRing {
-    KeyRing::open("meet")
+    KeyRing::keyless("meet")
 }
 
 fn fixture(name: &str, gossip: &str, bucket: &Arc<TestBucket>) -> Fixture {
@@ -125,7 +125,7 @@ async fn ignores_entries_with_another_cluster_name_or_key() {
     let bucket = bucket();
     let keys =
         crate::SecretKey::parse_list("Rg0Nn1cWl7VbWkBPp0XKLnXkW0VJcWmT1R8vG2pXqZE=").unwrap();
-    let rings = [KeyRing::open("other"), KeyRing::new("meet", &keys).unwrap()];
+    let rings = [KeyRing::keyless("other"), KeyRing::new("meet", &keys).unwrap()];
     let outsiders: Vec<Fixture> = rings
         .iter()
         .map(|ring| Fixture::new(node("s", "10.0.0.9:1"), list(&bucket, ring)))
@@ -225,7 +225,10 @@ async fn works_on_a_shared_directory() {
     let store = LocalFileSystem::new_with_prefix(folder.path()).unwrap();
     let store: Arc<dyn ObjectStore> = Arc::new(store);
     let fixture = |name: &str, gossip: &str| {
-        Fixture::new(node(name, gossip), BucketList::new(Arc::clone(&store), "members", &ring()))
+        Fixture::new(
+            node(name, gossip),
+            BucketDiscovery::new(Arc::clone(&store), "members", &ring()),
+        )
     };
     let mut a = fixture("a", "10.0.0.1:1");
     let mut b = fixture("b", "10.0.0.2:1");

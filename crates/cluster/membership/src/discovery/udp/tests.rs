@@ -13,7 +13,7 @@ use crate::MemberId;
 
 /// A node that announces itself to `target`.
 fn fixture(me: MemberId, target: &str, ring: &KeyRing) -> Fixture {
-    Fixture::new(me, Udp::new(UdpTarget::parse_list(target).unwrap(), ring))
+    Fixture::new(me, UdpAnnouncer::new(UdpTarget::parse_list(target).unwrap(), ring))
 }
 
 /// A cluster name unique to this test, because concurrent tests may pick the same port.
@@ -22,7 +22,7 @@ fn cluster() -> String {
 }
 
 fn ring() -> KeyRing {
-    KeyRing::open(&cluster())
+    KeyRing::keyless(&cluster())
 }
 
 async fn free_port() -> u16 {
@@ -77,7 +77,7 @@ async fn clusters_of_other_names_or_keys_stay_apart() {
     let target = loopback().await;
     let keys =
         crate::SecretKey::parse_list("Rg0Nn1cWl7VbWkBPp0XKLnXkW0VJcWmT1R8vG2pXqZE=").unwrap();
-    let rings = [KeyRing::open("other"), KeyRing::new(&cluster(), &keys).unwrap()];
+    let rings = [KeyRing::keyless("other"), KeyRing::new(&cluster(), &keys).unwrap()];
     let outsiders: Vec<Fixture> =
         rings.iter().map(|ring| fixture(node("s", "127.0.0.1:9"), &target, ring)).collect();
     let mut a = fixture(node("a", "127.0.0.1:1"), &target, &ring());
@@ -96,7 +96,7 @@ async fn replies_only_to_announcements_of_unknown_nodes() {
     let target = loopback().await;
     let a = fixture(node("a", "127.0.0.1:1"), &target, &ring());
     let caller = outsider().await;
-    let sealer = Sealer::new(&ring(), Purpose::Udp);
+    let sealer = Sealer::new(&ring(), SealPurpose::Udp);
     let caller_id = node("caller", "127.0.0.1:5");
     let call = |wants_reply| {
         sealer.seal(SystemTime::now(), &Contact::of(&caller_id, wants_reply).encode().unwrap())
@@ -135,8 +135,8 @@ async fn hostile_packets_change_nothing() {
     let target = loopback().await;
     let mut a = fixture(node("a", "127.0.0.1:1"), &target, &ring());
     let attacker = outsider().await;
-    let sealer = Sealer::new(&ring(), Purpose::Udp);
-    let other_purpose = Sealer::new(&ring(), Purpose::Gossip);
+    let sealer = Sealer::new(&ring(), SealPurpose::Udp);
+    let other_purpose = Sealer::new(&ring(), SealPurpose::Gossip);
     let contact = Contact::of(&node("ghost", "127.0.0.1:66"), true).encode().unwrap();
     let old = SystemTime::now() - Duration::from_secs(1_000);
     let good = sealer.seal(SystemTime::now(), &contact);
@@ -167,10 +167,10 @@ async fn hostile_packets_change_nothing() {
 #[tokio::test]
 async fn a_replayed_announcement_changes_nothing() {
     let target = loopback().await;
-    let udp = Udp::new(UdpTarget::parse_list(&target).unwrap(), &ring());
+    let udp = UdpAnnouncer::new(UdpTarget::parse_list(&target).unwrap(), &ring());
     let from: SocketAddr = "127.0.0.1:5".parse().unwrap();
     let contact = Contact::of(&node("b", "127.0.0.1:2"), true).encode().unwrap();
-    let packet = Sealer::new(&ring(), Purpose::Udp).seal(SystemTime::now(), &contact);
+    let packet = Sealer::new(&ring(), SealPurpose::Udp).seal(SystemTime::now(), &contact);
     assert!(udp.open(&packet, from).is_some());
     assert!(udp.open(&packet, from).is_none());
 }

@@ -6,8 +6,8 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_scheduler::{
-    Absence, ActionKey, End, Known, OperationId, OperationState, Progress, Run, RunState, Stage,
-    Submission, is_external,
+    Absence, ActionKey, End, Execution, ExecutionState, KnownOperation, OperationId,
+    OperationState, Progress, Stage, Submission, is_external,
 };
 
 use crate::work::ToScheduler;
@@ -236,30 +236,39 @@ impl TableEntry {
 
     /// What a new scheduler needs to continue the operation. A member that has left the cluster is
     /// not named, so that the scheduler does not wait for it.
-    fn resume_state(&self, state: &OperationState, is_member: impl Fn(&str) -> bool) -> Known {
-        let held_by = match &state.stage {
+    fn resume_state(
+        &self,
+        state: &OperationState,
+        is_member: impl Fn(&str) -> bool,
+    ) -> KnownOperation {
+        let assigned_worker = match &state.stage {
             Stage::Executing { worker, .. } if is_member(worker) || is_external(worker) => {
                 Some(Arc::clone(worker))
             }
             _ => None,
         };
-        Known {
+        KnownOperation {
             id: self.id,
             queued_at: state.queued_at,
-            held_by,
+            assigned_worker,
             attempts: self.failed_attempts.clone(),
-            run: current_execution(&state.stage),
-            discarded_runs: state.discarded_runs.clone(),
+            execution: current_execution(&state.stage),
+            discarded_executions: state.discarded_executions.clone(),
         }
     }
 }
 
-fn current_execution(stage: &Stage) -> Option<Run> {
+fn current_execution(stage: &Stage) -> Option<Execution> {
     let Stage::Executing { worker, progress, since, attempt_id, .. } = stage else { return None };
     let state = match progress {
         Progress::Fetching => return None,
-        Progress::Running => RunState::Running,
-        Progress::Uploading => RunState::Ended,
+        Progress::Running => ExecutionState::Running,
+        Progress::Uploading => ExecutionState::Ended,
     };
-    Some(Run { worker: Arc::clone(worker), attempt_id: (*attempt_id)?, started: *since, state })
+    Some(Execution {
+        worker: Arc::clone(worker),
+        attempt_id: (*attempt_id)?,
+        started: *since,
+        state,
+    })
 }

@@ -52,7 +52,7 @@ fn describe(message: &ToScheduler) -> String {
         ToScheduler::Alive => "alive".into(),
         ToScheduler::Submit(submission) => {
             let known = submission.known.as_ref().unwrap();
-            let held = known.held_by.as_ref().map(|worker| format!(" held by {worker}"));
+            let held = known.assigned_worker.as_ref().map(|worker| format!(" held by {worker}"));
             let history = known.attempts.iter().map(|attempt| format!(", {attempt}"));
             let id = known.id.0;
             format!("submit {id:x}{}{}", held.unwrap_or_default(), history.collect::<String>())
@@ -76,7 +76,7 @@ fn state(id: OperationId, stage: Stage) -> Arc<OperationState> {
         priority: 0,
         queued_at,
         drains: 0,
-        discarded_runs: Vec::new(),
+        discarded_executions: Vec::new(),
         estimate: None,
         stage,
     })

@@ -39,14 +39,14 @@ fn flushing_every(flush_every: Duration) -> WriteBackSettings {
     let copy_delay = Duration::from_millis(200);
     WriteBackSettings {
         flush_every,
-        copy_delay,
-        syncs_copies: true,
+        replica_poll_interval: copy_delay,
+        syncs_replicas: true,
         ..WriteBackSettings::default()
     }
 }
 
 fn brisk() -> WriteBackSettings {
-    WriteBackSettings { syncs_copies: false, ..flushing_every(Duration::from_millis(10)) }
+    WriteBackSettings { syncs_replicas: false, ..flushing_every(Duration::from_millis(10)) }
 }
 
 /// The nodes "a", "b" and "c" with these settings.
@@ -63,7 +63,7 @@ async fn cluster(settings: [WriteBackSettings; 3]) -> Rig {
 }
 
 fn pending(node: &Node) -> (usize, usize) {
-    let waiting = node.tiers.waiting();
+    let waiting = node.tiers.pending_counts();
     (waiting.blobs, waiting.results)
 }
 
@@ -99,14 +99,14 @@ async fn writer_that_vanishes_with_its_disk_loses_nothing() {
     write_result(a, blobs[0].0, large).await;
     until(|| pending(b) == (4, 4)).await;
     assert_eq!(pending(c), (0, 0), "a copy was copied again");
-    assert_eq!(b.tiers.waiting().written, 0);
+    assert_eq!(b.tiers.pending_counts().written, 0);
 
     lose_a(&rig);
     assert_serves(c, &blobs).await;
     assert_eq!(exit_code(c, blobs[0].0).await, Some(2));
     until(|| pending(b) == (0, 0)).await;
     for ((digest, bytes), exit_code) in blobs.iter().zip([2, 1, 1, 1]) {
-        let stored = c.bucket.cas(&instance()).get(*digest, Wanted::ALL).await.unwrap();
+        let stored = c.bucket.cas(&instance()).get(*digest, ReadOptions::ALL).await.unwrap();
         assert!(conformance::read_all(stored).await.unwrap() == *bytes);
         assert_eq!(stored_exit_code(&rig, *digest).await, Some(exit_code));
     }
@@ -121,7 +121,7 @@ async fn holder_discards_its_copies_once_the_writer_has_uploaded() {
     write_result(a, output.0, result_of(output.0, 1)).await;
     assert!(a.peers.stats().copies >= 2);
     until(|| pending(a) == (0, 0) && pending(b) == (0, 0)).await;
-    assert_eq!(b.tiers.waiting().written, 0);
+    assert_eq!(b.tiers.pending_counts().written, 0);
     assert_eq!(stored_exit_code(&rig, output.0).await, Some(1));
 }
 

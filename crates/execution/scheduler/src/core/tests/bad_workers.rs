@@ -7,9 +7,10 @@ use super::farm::{Farm, Job, Report, Symptom};
 use crate::{Demand, Measurement};
 
 const SICK: WorkerId = WorkerId(3);
-const FAILS: Symptom = |run| Measurement { has_passed: false, run: run.run / 100, ..run };
-const CRAWLS: Symptom = |run| Measurement { run: run.run * 20, ..run };
-const TIMES_OUT: Symptom = |run| Measurement { has_passed: false, run: run.run * 30, ..run };
+const FAILS: Symptom = |run| Measurement { has_passed: false, run_time: run.run_time / 100, ..run };
+const CRAWLS: Symptom = |run| Measurement { run_time: run.run_time * 20, ..run };
+const TIMES_OUT: Symptom =
+    |run| Measurement { has_passed: false, run_time: run.run_time * 30, ..run };
 
 fn three_workers() -> Farm {
     Farm::new(3, 4, Demand::default())

@@ -233,13 +233,13 @@ fn snapshot_reports_backlog_and_wait_times() {
     }
     world.wait(Duration::from_secs(2));
     let snapshot = world.core.snapshot(world.now());
-    let pools: Vec<_> = (snapshot.pools.iter())
+    let pools: Vec<_> = (snapshot.queues.iter())
         .map(|pool| (pool.demand.millicpus, pool.queued, pool.executing, pool.slots))
         .collect();
     // One pool per demand. The first task has the only slot, and no worker is large enough for
     // 8000.
     assert_eq!(pools, [(1000, 1, 1, 1), (0, 1, 0, 1), (8000, 1, 0, 0)]);
-    assert!(snapshot.pools.iter().all(|pool| pool.oldest_wait == Duration::from_secs(2)));
+    assert!(snapshot.queues.iter().all(|pool| pool.oldest_wait == Duration::from_secs(2)));
     assert_eq!((snapshot.granted, snapshot.waited), (1, Duration::ZERO));
     let lease = first_lease(&world, one);
     world.done(one, lease, decided());

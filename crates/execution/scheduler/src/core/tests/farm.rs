@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::super::*;
 use super::world::World;
 use crate::{
-    Demand, Description, End, FromWorker, Kind, Measurement, Outcome, ProbeResult, Progress,
+    ActionKind, Demand, Description, End, FromWorker, Measurement, Outcome, ProbeResult, Progress,
     Submission, WorkerOffer,
 };
 
@@ -36,7 +36,7 @@ impl Job {
     pub(super) fn of(millis: u64) -> Self {
         let run = Duration::from_millis(millis);
         Self {
-            run: Measurement { has_passed: true, run, cpu: run, memory_bytes: 0 },
+            run: Measurement { has_passed: true, run_time: run, cpu: run, memory_bytes: 0 },
             description: None,
             first_run: None,
             needs: Vec::new(),
@@ -124,10 +124,11 @@ impl Farm {
             open.retain(|id, index| {
                 let Some(end) = self.world.end(*id) else { return true };
                 report.failed.extend((*end != End::Decided(PASSED)).then_some(*index));
-                let discarded = &self.world.accepted[id].state.as_ref().unwrap().discarded_runs;
+                let discarded =
+                    &self.world.accepted[id].state.as_ref().unwrap().discarded_executions;
                 report
                     .discarded
-                    .extend(discarded.iter().map(|it| (*index, it.run.worker.to_string())));
+                    .extend(discarded.iter().map(|it| (*index, it.execution.worker.to_string())));
                 !ended.insert(*index)
             });
             report.took = self.world.at - began;
@@ -141,7 +142,7 @@ impl Farm {
     /// Why the scheduler holds each worker back that it does.
     pub(super) fn troubles(&self) -> Vec<(String, String)> {
         let workers = self.world.core.snapshot(self.world.now()).workers;
-        workers.into_iter().filter_map(|it| Some((it.offer.name, it.trouble?))).collect()
+        workers.into_iter().filter_map(|it| Some((it.offer.name, it.quarantine_reason?))).collect()
     }
 
     fn submission(&self, index: usize, jobs: &[Job]) -> Submission {
@@ -154,7 +155,7 @@ impl Farm {
                 ..Description::default()
             })
         };
-        let kind = |index: &usize| Kind::of_action(&instance, &description(*index));
+        let kind = |index: &usize| ActionKind::of_action(&instance, &description(*index));
         let digest = Digest::of(Function::Sha256, format!("{} {index}", self.builds).as_bytes());
         Submission {
             invocation: self.builds.to_string().into(),
@@ -162,7 +163,7 @@ impl Farm {
             demand: job.demand,
             may_repeat: job.may_repeat,
             runs_once: !job.may_repeat,
-            after: job.needs.iter().filter_map(kind).collect(),
+            predecessors: job.needs.iter().filter_map(kind).collect(),
             ..Submission::of(ActionKey::new(instance.clone(), digest))
         }
     }
@@ -187,7 +188,7 @@ impl Farm {
                 let run =
                     job.first_run.filter(is_first).map_or(job.run, |symptom| symptom(job.run));
                 let run = self.symptoms.get(&worker).map_or(run, |symptom| symptom(run));
-                self.running.insert((worker, lease), (self.world.at + run.run, run));
+                self.running.insert((worker, lease), (self.world.at + run.run_time, run));
                 let at_once = self.running.keys().filter(|(other, _)| *other == worker).count();
                 report.most_at_once = report.most_at_once.max(at_once);
                 report.starts.push((index, worker));
@@ -204,11 +205,12 @@ impl Farm {
             let run = self.actions[&key.action];
             let run = self.symptoms.get(&worker).map_or(run, |symptom| symptom(run));
             let result = match run {
-                Measurement { run, .. } if run > timeout => ProbeResult::Late,
-                Measurement { has_passed: true, run, .. } => ProbeResult::Passed(run),
+                Measurement { run_time: run, .. } if run > timeout => ProbeResult::Late,
+                Measurement { has_passed: true, run_time: run, .. } => ProbeResult::Passed(run),
                 Measurement { .. } => ProbeResult::Failed,
             };
-            self.answers.insert((self.world.at + run.run.min(timeout), lease), (worker, result));
+            self.answers
+                .insert((self.world.at + run.run_time.min(timeout), lease), (worker, result));
             report.probes += 1;
         }
     }
@@ -258,8 +260,8 @@ fn lower_bound(jobs: &[Job], slots: u32) -> Duration {
     let mut ends: Vec<Duration> = Vec::new();
     for job in jobs {
         let start = job.needs.iter().map(|index| ends[*index]).max().unwrap_or_default();
-        ends.push(start + job.run.run);
+        ends.push(start + job.run.run_time);
     }
-    let work: Duration = jobs.iter().map(|job| job.run.run).sum();
+    let work: Duration = jobs.iter().map(|job| job.run.run_time).sum();
     ends.into_iter().fold(work / slots, Duration::max)
 }

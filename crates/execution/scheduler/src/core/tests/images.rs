@@ -22,7 +22,7 @@ fn pulling() -> (World, WorkerId, Lease) {
 fn other_actions_get_all_slots_during_a_pull() {
     let (mut world, worker, _) = pulling();
     let snapshot = world.core.snapshot(world.now());
-    let pool = &snapshot.pools[0];
+    let pool = &snapshot.queues[0];
     assert_eq!((pool.queued, pool.executing, pool.without_slot), (9, 1, 1));
     assert_eq!(snapshot.workers[0].busy, 0);
     world.granted.clear();

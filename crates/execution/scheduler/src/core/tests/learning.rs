@@ -71,7 +71,7 @@ fn a_new_scheduler_goes_on_from_the_stored_history() {
 
 fn needing(memory_bytes: u64, cpus: u32) -> Job {
     let job = Job::of(3000);
-    Job { run: Measurement { memory_bytes, cpu: job.run.run * cpus, ..job.run }, ..job }
+    Job { run: Measurement { memory_bytes, cpu: job.run.run_time * cpus, ..job.run }, ..job }
 }
 
 /// How many of 16 such jobs run at once in the second build, on 8 slots, 8 processors and 10 GiB.

@@ -22,10 +22,10 @@ fn recorded(name: &str) -> Vec<Job> {
 /// The same build, in which the longest action has the time of the shortest, and so on.
 fn inverted(jobs: &[Job]) -> Vec<Job> {
     let mut runs: Vec<_> = jobs.iter().map(|job| job.run).collect();
-    runs.sort_by_key(|it| Reverse(it.run));
+    runs.sort_by_key(|it| Reverse(it.run_time));
     let mut inverted = jobs.to_vec();
     let mut shortest_first: Vec<_> = inverted.iter_mut().collect();
-    shortest_first.sort_by_key(|job| job.run.run);
+    shortest_first.sort_by_key(|job| job.run.run_time);
     shortest_first.into_iter().zip(runs).for_each(|(job, run)| job.run = run);
     inverted
 }

@@ -3,8 +3,8 @@
 use super::super::*;
 use super::world::{World, decided, submission};
 use crate::{
-    AttemptId, End, Failure, FromWorker, Known, Measurement, Outcome, Run, RunState, Submission,
-    WorkerOffer,
+    AttemptId, End, Execution, ExecutionState, Failure, FromWorker, KnownOperation, Measurement,
+    Outcome, Submission, WorkerOffer,
 };
 
 type Loss = fn(&mut World, WorkerId, Lease);
@@ -25,7 +25,7 @@ fn lose(
     has_failed: bool,
     may_repeat: bool,
     gives_network: bool,
-) -> (End, Vec<RunState>) {
+) -> (End, Vec<ExecutionState>) {
     let mut world = World::new(Limits::default());
     for _ in 0..2 {
         world.join_as(WorkerOffer { gives_network, ..world.worker(1) });
@@ -43,19 +43,19 @@ fn lose(
     (world.end(id).unwrap().clone(), discarded(&world, id))
 }
 
-fn discarded(world: &World, id: OperationId) -> Vec<RunState> {
-    world.known[&id].discarded_runs.iter().map(|it| it.run.state).collect()
+fn discarded(world: &World, id: OperationId) -> Vec<ExecutionState> {
+    world.known[&id].discarded_executions.iter().map(|it| it.execution.state).collect()
 }
 
 #[test]
 fn a_lost_run_is_published_and_repeated() {
     let done = End::Decided("done".into());
     for loss in LOSSES {
-        assert_eq!(lose(loss, true, true, false), (done.clone(), vec![RunState::Failed]));
-        assert_eq!(lose(loss, false, false, true), (done.clone(), vec![RunState::Running]));
+        assert_eq!(lose(loss, true, true, false), (done.clone(), vec![ExecutionState::Failed]));
+        assert_eq!(lose(loss, false, false, true), (done.clone(), vec![ExecutionState::Running]));
     }
     let stop: Loss = |world, worker, lease| world.done(worker, lease, Outcome::terminated());
-    assert_eq!(lose(stop, true, false, true), (done, vec![RunState::Running]));
+    assert_eq!(lose(stop, true, false, true), (done, vec![ExecutionState::Running]));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_command_with_the_network_that_has_ended_is_not_repeated() {
     for loss in LOSSES {
         let (asked, runs) = lose(loss, true, false, false);
         assert!(matches!(asked, End::Failed(Failure::Unsatisfiable(_))), "{asked:?}");
-        assert_eq!(runs, [RunState::Failed]);
+        assert_eq!(runs, [ExecutionState::Failed]);
         let (by_default, _) = lose(loss, true, true, true);
         assert!(matches!(by_default, End::Failed(Failure::Attempts(_))), "{by_default:?}");
     }
@@ -97,7 +97,7 @@ fn a_run_that_survives_a_lost_connection_is_not_discarded() {
         world.begin(worker, lease);
         world.leave(worker);
         world.wait(2 * limits::RECONNECT_GRACE);
-        assert_eq!(discarded(&world, id), [RunState::Running]);
+        assert_eq!(discarded(&world, id), [ExecutionState::Running]);
         world.disconnected[0].tasks[0].ended = has_ended.then(decided);
         world.finish();
         assert_eq!(discarded(&world, id), []);
@@ -106,12 +106,16 @@ fn a_run_that_survives_a_lost_connection_is_not_discarded() {
 
 #[test]
 fn a_new_scheduler_learns_of_a_run_that_was_lost_with_the_old_one() {
-    for (state, grants) in [(RunState::Running, 1), (RunState::Ended, 0)] {
+    for (state, grants) in [(ExecutionState::Running, 1), (ExecutionState::Ended, 0)] {
         let mut world = World::new(Limits::default());
         world.join(1, 0);
         let started = world.now().wall;
-        let run = Some(Run { worker: "gone".into(), attempt_id: AttemptId(1), started, state });
-        let known = Some(Box::new(Known { run, ..Known::new(OperationId(1), started) }));
+        let run =
+            Some(Execution { worker: "gone".into(), attempt_id: AttemptId(1), started, state });
+        let known = Some(Box::new(KnownOperation {
+            execution: run,
+            ..KnownOperation::new(OperationId(1), started)
+        }));
         let id = world.submit(Submission {
             known,
             may_repeat: false,

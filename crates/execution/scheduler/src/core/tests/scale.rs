@@ -20,13 +20,13 @@ fn pass(world: &mut World, submission: Submission, seconds: f64) {
     world.submit(submission);
     let (worker, lease) = world.nth_held(0).unwrap();
     let run = Duration::from_secs_f64(seconds);
-    let run = Measurement { has_passed: true, run, ..Measurement::default() };
+    let run = Measurement { has_passed: true, run_time: run, ..Measurement::default() };
     world.on_report(worker, FromWorker::Ran(lease, run));
     world.done(worker, lease, decided());
 }
 
 fn wanted_slots(world: &World) -> u64 {
-    world.core.snapshot(world.now()).pools.iter().map(|pool| pool.wanted_slots).sum()
+    world.core.snapshot(world.now()).queues.iter().map(|pool| pool.wanted_slots).sum()
 }
 
 /// Two slots, and 40 actions of the mnemonic.
@@ -106,7 +106,7 @@ fn scaled_to_zero() -> World {
     let worker = world.join_as(WorkerOffer { platform: gpu_pool("amd"), ..world.worker(1) });
     world.kill(worker);
     world.wait_alive(2 * LAST_WORKER_GRACE);
-    world.core.note_autoscaler(world.now(), "gpu");
+    world.core.record_autoscaler_poll(world.now(), "gpu");
     world
 }
 
@@ -123,7 +123,7 @@ fn actions_wait_for_a_sleeping_pool_and_wake_it() {
     let mut world = scaled_to_zero();
     let id = submit_for(&mut world, gpu_pool("amd")).unwrap();
     world.wait_alive(Duration::from_mins(4));
-    let pools = world.core.snapshot(world.now()).pools;
+    let pools = world.core.snapshot(world.now()).queues;
     assert!(pools.iter().any(|pool| pool.is_asleep && pool.wanted_slots == 1), "{pools:?}");
     let worker = world.join_as(WorkerOffer { platform: gpu_pool("amd"), ..world.worker(1) });
     assert_eq!(world.granted, [(worker, id)]);

@@ -55,7 +55,7 @@ fn a_limit_holds_on_an_idle_cluster_and_asks_for_no_workers() {
     world.join(8, 0);
     let limited = Share { max_slots: 3, ..share("bot") };
     let ids = flood(&mut world, &limited, 0..20);
-    assert_eq!(world.core.snapshot(world.now()).pools[0].wanted_slots, 3);
+    assert_eq!(world.core.snapshot(world.now()).queues[0].wanted_slots, 3);
     world.core.cancel(world.now(), ids[3], "test");
     for _ in 0..17 {
         assert_eq!(running(&world, &limited), 3);

@@ -22,7 +22,7 @@ use super::super::{
     *,
 };
 use super::world::{World, decided, submission};
-use crate::{FromWorker, Known, Outcome, Progress, Stage, Submission, WorkerOffer};
+use crate::{FromWorker, KnownOperation, Outcome, Progress, Stage, Submission, WorkerOffer};
 
 proptest! {
     /// After a failover, workers and clients reconnect in any order within the grace period.
@@ -81,13 +81,13 @@ proptest! {
 
 /// A submission under a chosen id. `held_by` names the worker that last had the task.
 fn resubmission(id: u128, held_by: Option<&str>, submission: Submission) -> Submission {
-    let known = Known {
+    let known = KnownOperation {
         id: OperationId(id),
         queued_at: SystemTime::UNIX_EPOCH,
-        held_by: held_by.map(Arc::from),
+        assigned_worker: held_by.map(Arc::from),
         attempts: Vec::new(),
-        run: None,
-        discarded_runs: Vec::new(),
+        execution: None,
+        discarded_executions: Vec::new(),
     };
     Submission { known: Some(Box::new(known)), ..submission }
 }
@@ -255,14 +255,14 @@ fn lost_worker_keeps_its_task_if_it_is_still_queued() {
 fn age_and_attempts_survive_resubmission() {
     let mut world = World::new(Limits::default());
     world.at = Duration::from_secs(100);
-    let tried = Known {
+    let tried = KnownOperation {
         id: OperationId(77),
         queued_at: SystemTime::UNIX_EPOCH,
-        held_by: Some("gone".into()),
+        assigned_worker: Some("gone".into()),
         // More than `MAX_ATTEMPTS`, which is 4. The history is cut so that one attempt is left.
         attempts: vec!["lost".into(); 9],
-        run: None,
-        discarded_runs: Vec::new(),
+        execution: None,
+        discarded_executions: Vec::new(),
     };
     let submission = Submission { known: Some(Box::new(tried)), ..submission(1, 0, 0) };
     world.core.submit(world.now(), OperationId(77), submission).unwrap();

@@ -1,18 +1,18 @@
 //! Which tasks a new worker is told to fetch ahead.
 
 use super::*;
-use crate::{MAX_WARM_TASKS, RegistryLogin};
+use crate::{MAX_WARM_TASKS, RegistryCredentials};
 
 const MIB: u64 = 1 << 20;
 
 /// Runs an action with these input parts, as keys and sizes, and these platform properties.
 fn run(world: &mut World, parts: &[(u64, u64)], properties: u8) {
     let inputs = parts.iter().map(|&(key, bytes)| InputPart { key, bytes }).collect();
-    let login = RegistryLogin { username: "user".into(), password: "secret".into() };
+    let login = RegistryCredentials { username: "user".into(), password: "secret".into() };
     world.submit(Submission {
         inputs,
         requirement: platform(properties),
-        registry_login: Some(login.into()),
+        registry_credentials: Some(login.into()),
         mergeable: false,
         ..submission(0, 0, 0)
     });
@@ -29,7 +29,10 @@ fn new_offer(world: &World) -> WorkerOffer {
 fn warmed(world: &mut World, offer: WorkerOffer) -> Vec<u64> {
     world.join_as(offer);
     let tasks = std::mem::take(&mut world.warmed).into_iter().map(|(_, task)| task.submission);
-    tasks.inspect(|it| assert_eq!(it.registry_login, None)).map(|it| it.inputs[0].key).collect()
+    tasks
+        .inspect(|it| assert_eq!(it.registry_credentials, None))
+        .map(|it| it.inputs[0].key)
+        .collect()
 }
 
 fn world() -> World {

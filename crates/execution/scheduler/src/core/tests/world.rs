@@ -18,8 +18,8 @@ use super::super::{
     *,
 };
 use crate::{
-    Demand, End, FromWorker, Holding, HoldingState, Known, Outcome, Platform, Progress, Stage,
-    Submission, Task, WorkerOffer,
+    Demand, End, FromWorker, HeldTask, HeldTaskState, KnownOperation, Outcome, Platform, Progress,
+    Stage, Submission, Task, WorkerOffer,
 };
 
 /// A platform with property `a` if bit 0 is set, and `b` if bit 1 is set.
@@ -154,7 +154,7 @@ impl World {
     pub(super) fn submit_known(&mut self, submission: Submission) -> Option<OperationId> {
         self.last_operation_id += 1;
         let id = OperationId(self.last_operation_id);
-        let known = Known::new(id, self.now().wall);
+        let known = KnownOperation::new(id, self.now().wall);
         self.submit_as(id, Submission { known: Some(Box::new(known)), ..submission })
     }
 
@@ -193,7 +193,10 @@ impl World {
             Stage::Executing { worker, .. } => Some(Arc::clone(worker)),
             _ => None,
         });
-        let known = Known { held_by, ..Known::new(id, accepted.queued_at) };
+        let known = KnownOperation {
+            assigned_worker: held_by,
+            ..KnownOperation::new(id, accepted.queued_at)
+        };
         let submission = Submission { known: Some(Box::new(known)), ..accepted.submission.clone() };
         if let Ok(published_as) = self.core.submit(now, id, submission) {
             accepted.published_as = published_as;
@@ -254,11 +257,11 @@ impl World {
         fake.last_report_at = self.at;
         self.last_worker_id += 1;
         let id = WorkerId(self.last_worker_id);
-        let holdings = fake.tasks.iter().map(|held_task| Holding {
+        let holdings = fake.tasks.iter().map(|held_task| HeldTask {
             task: held_task.task.clone(),
             state: match &held_task.ended {
-                Some(outcome) => HoldingState::Ended(outcome.clone()),
-                None => HoldingState::Held(held_task.progress),
+                Some(outcome) => HeldTaskState::Ended(outcome.clone()),
+                None => HeldTaskState::Held(held_task.progress),
             },
         });
         let offer = fake.offer.clone();

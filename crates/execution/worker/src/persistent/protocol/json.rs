@@ -3,7 +3,7 @@
 //! Unknown fields are skipped, and numbers and strings stand for each other. Strings may have single quotes or none,
 //! and may contain any bytes. There may be comments, `=` or `=>` for `:`, and `;` for `,`.
 
-use super::{NoResponse, WorkResponse};
+use super::{MalformedResponse, WorkResponse};
 
 /// How deep the value of an unknown field may be nested.
 const MAX_DEPTH: usize = 255;
@@ -14,7 +14,7 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const DELIMITERS: &[u8] = b"{}[]:,;=#/\\ \t\r\n\x0c";
 
 /// Decodes exactly one response. `None` if more bytes may complete it.
-pub(super) fn decode(received: &[u8]) -> Result<Option<WorkResponse>, NoResponse> {
+pub(super) fn decode(received: &[u8]) -> Result<Option<WorkResponse>, MalformedResponse> {
     if BYTE_ORDER_MARK.starts_with(received) {
         return Ok(None);
     }
@@ -22,7 +22,7 @@ pub(super) fn decode(received: &[u8]) -> Result<Option<WorkResponse>, NoResponse
     match reader.response() {
         Ok(response) if reader.peek() == Err(ParseError::Incomplete) => Ok(Some(response)),
         Err(ParseError::Incomplete) => Ok(None),
-        _ => Err(NoResponse),
+        _ => Err(MalformedResponse),
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 use bbb_digest::Digest;
 use bbb_disk::input_mode;
 use bbb_reapi::{FileNode, NodeProperties, SymlinkNode};
-use bbb_sandbox_api::{OpenFolders, View};
+use bbb_sandbox_api::{ExecRootView, OpenFolders};
 use bbb_staging::DIRECTORY_MODE;
 use bbb_store::Subtree;
 use rustix::fs::{AtFlags, FileType, OFlags, RawMode, Stat};
@@ -64,7 +64,7 @@ pub(super) struct InputSync<'a> {
     inputs: &'a Subtree,
     /// The names of the folders that the command needs, by their parent.
     needed: HashMap<&'a Path, Vec<&'a str>>,
-    staged: &'a View,
+    staged: &'a ExecRootView,
     open: &'a OpenFolders,
     /// The time of the files that are written.
     modified: SystemTime,
@@ -74,7 +74,7 @@ pub(super) struct InputSync<'a> {
 impl<'a> InputSync<'a> {
     pub(super) fn new(
         loaded: &'a LoadedAction,
-        staged: &'a View,
+        staged: &'a ExecRootView,
         open: &'a OpenFolders,
         modified: SystemTime,
     ) -> Self {
@@ -104,7 +104,7 @@ impl<'a> InputSync<'a> {
         self.files(at, path, inputs, placed)?;
         let needed = self.needed.remove(path).unwrap_or_default();
         let mut wanted: BTreeMap<_, _> = needed.into_iter().map(|name| (name, None)).collect();
-        let below = inputs.into_iter().flat_map(Subtree::below);
+        let below = inputs.into_iter().flat_map(Subtree::children);
         wanted.extend(below.map(|(node, tree)| (node.name.as_str(), Some(&**tree))));
         let mut earlier = std::mem::take(&mut placed.folders);
         for (name, inputs) in wanted {

@@ -1,7 +1,7 @@
 //! Applies the scheduler's messages (run, keep, abandon, recall, revoke) to the task table, and keeps the tasks across a reconnect or a failover.
 
 use bbb_scheduler::{
-    FromWorker, Holding, HoldingState, Lease, MAX_AWAITING_IMAGE, OperationId, Progress, Task,
+    FromWorker, HeldTask, HeldTaskState, Lease, MAX_AWAITING_IMAGE, OperationId, Progress, Task,
     ToWorker,
 };
 use bbb_sync::OrBug as _;
@@ -59,12 +59,12 @@ impl TaskTable {
     }
 
     /// The unclaimed tasks in arrival order, then the retained outcomes. Sent when attaching.
-    pub(in crate::slots) fn holdings(&self) -> Vec<Holding> {
+    pub(in crate::slots) fn holdings(&self) -> Vec<HeldTask> {
         let unclaimed_tasks = (self.entries.iter())
             .filter(|(id, entry)| self.unclaimed.get(&entry.task.operation) == Some(*id))
-            .map(|(_, entry)| Holding {
+            .map(|(_, entry)| HeldTask {
                 task: entry.task.clone(),
-                state: HoldingState::Held(entry.progress),
+                state: HeldTaskState::Held(entry.progress),
             });
         unclaimed_tasks.chain(self.retained.holdings()).collect()
     }

@@ -9,7 +9,7 @@
 use std::time::SystemTime;
 
 use bbb_digest::{Digest, Function};
-use bbb_scheduler::{ActionKey, AttemptId, HoldingState, Submission, ToWorker};
+use bbb_scheduler::{ActionKey, AttemptId, HeldTaskState, Submission, ToWorker};
 use bytes::Bytes;
 
 use super::*;
@@ -94,7 +94,7 @@ impl Script {
     }
 
     /// The operations and states to report to the next scheduler.
-    fn holdings_by_operation(&self) -> Vec<(u128, HoldingState)> {
+    fn holdings_by_operation(&self) -> Vec<(u128, HeldTaskState)> {
         let holdings = self.table.holdings();
         holdings.into_iter().map(|holding| (holding.task.operation.0, holding.state)).collect()
     }
@@ -174,7 +174,7 @@ fn running_tasks_continue_under_next_scheduler() {
     script.progress(one, Progress::Running);
     let mut holdings_by_operation = script.holdings_by_operation();
     holdings_by_operation.sort_by_key(|(operation, _)| *operation);
-    let held = |progress| HoldingState::Held(progress);
+    let held = |progress| HeldTaskState::Held(progress);
     assert_eq!(
         holdings_by_operation,
         [(1, held(Progress::Running)), (2, held(Progress::Fetching))]
@@ -200,13 +200,13 @@ fn retains_outcomes_until_a_scheduler_receives_them() {
     assert_eq!(script.end(two, decided()), []);
     assert_eq!(script.end(three, failed()), []);
     assert_eq!(script.holdings_by_operation().len(), 3);
-    assert!(script.holdings_by_operation().contains(&(3, HoldingState::Ended(failed()))));
+    assert!(script.holdings_by_operation().contains(&(3, HeldTaskState::Ended(failed()))));
     script.table.attached();
     script.order(ToWorker::Abandon(OperationId(1)));
     script.order(ToWorker::Abandon(OperationId(3)));
     let effects = script.order(ToWorker::Keep(Lease(10), OperationId(2)));
     assert_eq!(effects, done(10, decided()));
-    assert_eq!(script.holdings_by_operation(), [(2, HoldingState::Ended(decided()))]);
+    assert_eq!(script.holdings_by_operation(), [(2, HeldTaskState::Ended(decided()))]);
     // A sent outcome is retained for 10 s.
     script.after(Duration::from_secs(11));
     assert_eq!(script.holdings_by_operation(), []);
@@ -221,7 +221,7 @@ fn unclaimed_tasks_and_outcomes_expire() {
     script.end(one, decided());
     assert_eq!(script.after(ORPHANED_AFTER - Duration::from_secs(1)), []);
     assert_eq!(script.after(Duration::from_secs(1)), [Effect::Stop(two)]);
-    assert_eq!(script.holdings_by_operation(), [(1, HoldingState::Ended(decided()))]);
+    assert_eq!(script.holdings_by_operation(), [(1, HeldTaskState::Ended(decided()))]);
     script.table.attached();
     // A stopping task can no longer be claimed.
     assert_eq!(script.order(ToWorker::Keep(Lease(9), OperationId(2))), returned(9));

@@ -14,7 +14,7 @@ use bbb_digest::Digest;
 use bbb_reapi::{proto::reapi, status::Code};
 use bbb_sandbox::Mode;
 use bbb_scheduler::{Outcome, Task, core::MAX_ATTEMPTS};
-use bbb_worker::{Executor as _, Report};
+use bbb_worker::{Executor as _, TaskReporter};
 use prost::Message as _;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use rustix::process::{Pid, Signal};
@@ -65,7 +65,7 @@ async fn faults_never_change_a_result() {
         .unwrap();
     match cgroup {
         Some(cgroup) => until(|| remove_cgroup(&cgroup)).await,
-        None => bbb_testing::skip("cannot create a memory control group"),
+        None => bbb_testing::skip("cannot create a memory cgroup"),
     }
     let [out, err] = [&child.stdout, &child.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(child.status.success() && out.contains("1 passed"), "{out}\n{err}");
@@ -115,11 +115,11 @@ async fn last_attempt_without_memory_fails_with_its_output(rig: &Rig, cgroup: &P
     let action = upload(rig, &case).await;
     let task = Task { attempt: MAX_ATTEMPTS as u32, ..rig.task(action) };
     limit_memory(cgroup, LEFT_MEMORY_BYTES);
-    let first = rig.local.execute(rig.task(action), Report::to(|_| {})).await;
+    let first = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await;
     let names_peak =
         |reason: &str| reason.contains("memory had reached") && !reason.ends_with(" 0 MiB");
     assert!(matches!(&first, Outcome::Failed(reason) if names_peak(reason)), "{first:?}");
-    let outcome = rig.local.execute(task, Report::to(|_| {})).await;
+    let outcome = rig.local.execute(task, TaskReporter::to(|_| {})).await;
     let Outcome::Decided(bytes) = outcome else { panic!("{outcome:?}") };
     let response = reapi::ExecuteResponse::decode(bytes).unwrap();
     assert_eq!(response.status.unwrap().code, Code::ResourceExhausted as i32);
@@ -162,7 +162,7 @@ async fn attempt(
         std::future::pending().await
     };
     let outcome = tokio::select! {
-        outcome = rig.local.execute(rig.task(action), Report::to(|_| {})) => outcome,
+        outcome = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})) => outcome,
         never = inject => never,
     };
     fault.inspect(|fault| fault.end(rig));

@@ -18,7 +18,7 @@ use bbb_digest::Digest;
 use bbb_reapi::proto::reapi;
 use bbb_sandbox::Mode;
 use bbb_scheduler::Outcome;
-use bbb_worker::{Executor as _, Report};
+use bbb_worker::{Executor as _, TaskReporter};
 use prost::Message as _;
 
 use super::{
@@ -131,7 +131,7 @@ impl Trial {
         if expected_end == Expected::TimesOut {
             task.submission.timeout = Duration::from_millis(700);
         }
-        let response = match self.rig.local.execute(task, Report::to(|_| {})).await {
+        let response = match self.rig.local.execute(task, TaskReporter::to(|_| {})).await {
             Outcome::Decided(bytes) => reapi::ExecuteResponse::decode(bytes).unwrap(),
             Outcome::Failed(_) if expected_end == Expected::Lost => return None,
             Outcome::Failed(reason) => {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use bbb_assets::{FetchPolicy, Origins};
+use bbb_assets::{FetchPolicy, OriginClient};
 use bbb_lifecycle::TaskGroup;
 use tokio::{
     io::copy_bidirectional,
@@ -34,7 +34,8 @@ async fn fetch_in_child_process() {
     let allow = vec![get(ALLOW).parse().unwrap()];
     let policy = FetchPolicy::new(allow, Vec::new(), Arc::new(|_| false));
     let roots = rustls::RootCertStore::empty();
-    let rig = Rig::trusting(&[], bbb_assets::system_lookup(), roots, |_| Origins::from_env(policy));
+    let rig =
+        Rig::trusting(&[], bbb_assets::system_lookup(), roots, |_| OriginClient::from_env(policy));
     match fetch(&rig, &get(URL), &[("vcs.commit", &get(COMMIT))]).await {
         Ok(found) => println!("outcome: {:?}", tree(&rig, found.content).await),
         Err(error) => println!("outcome: {error:?}"),

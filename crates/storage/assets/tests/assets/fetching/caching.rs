@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_assets::{Fetch, FetchError, FetchStatus, Push};
+use bbb_assets::{AssetFetch, AssetPush, FetchError, FetchStatus};
 use bbb_digest::{Digest, Function};
 use futures::future::join_all;
 use tokio::sync::Semaphore;
@@ -28,7 +28,7 @@ async fn file_is_fetched_once_and_cached() {
     let url = server.url("/a?b=c");
     for _ in 0..2 {
         let found = rig.fetch(&[&url], &[]).await.unwrap();
-        assert_eq!((found.uri, rig.bytes(&found).await), (0, "hello".into()));
+        assert_eq!((found.uri_index, rig.bytes(&found).await), (0, "hello".into()));
     }
     let requests = server.requests();
     assert_eq!(requests.len(), 1);
@@ -188,7 +188,7 @@ async fn joined_request_keeps_its_own_timeout() {
         fetch(20_000).await
     };
     let (short, long) = tokio::join!(fetch(600), long);
-    let Err(FetchError::Upstream { failed: FetchStatus::TimedOut, .. }) = short else {
+    let Err(FetchError::Upstream { status: FetchStatus::TimedOut, .. }) = short else {
         panic!("{short:?}")
     };
     assert!(long.is_ok(), "{long:?}");
@@ -215,11 +215,12 @@ async fn fetch_does_not_overwrite_a_concurrent_push() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         rig.stores.cas.put(pushed, b"pushed".to_vec().into()).await.unwrap();
-        let Fetch { instance, uris, qualifiers, kind, writer, .. } = fetch_request(&[&url], &[]);
+        let AssetFetch { instance, uris, qualifiers, kind, writer, .. } =
+            fetch_request(&[&url], &[]);
         let blobs = Vec::new();
         let directories = Vec::new();
         let content = pushed;
-        let push = Push {
+        let push = AssetPush {
             instance,
             uris,
             qualifiers,

@@ -3,7 +3,7 @@
 
 use std::process::{Command, Stdio};
 
-use bbb_assets::{FetchError, Origins};
+use bbb_assets::{FetchError, OriginClient};
 use tokio::{net::TcpStream, task};
 
 use crate::rig::{Rig, Server, ok, policy, send, tls::Authority};
@@ -20,7 +20,7 @@ const FAILED: &str = "failed: ";
 #[ignore = "run by the other tests, each in its own environment"]
 async fn fetch_in_child_process() {
     let urls = std::env::var(URLS).unwrap();
-    let rig = Rig::with_origins(Origins::from_env(policy(&["127.0.0.1", "good.example"])));
+    let rig = Rig::with_origins(OriginClient::from_env(policy(&["127.0.0.1", "good.example"])));
     for url in urls.split(' ') {
         match rig.fetch(&[url], &[]).await {
             Ok(found) => println!("{FETCHED}{}", found.content.hex()),

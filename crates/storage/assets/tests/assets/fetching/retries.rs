@@ -22,9 +22,11 @@ async fn tries_urls_in_order_and_reports_every_failure() {
     let other = "http://127.0.0.3/x?token=secret";
     let pairs = &[("checksum.sri", &*sri(b"hello"))];
     let found = rig.fetch(&[&none, other, "urn:x:y", &good.url("/good")], pairs).await.unwrap();
-    assert_eq!((found.uri, rig.bytes(&found).await), (3, "hello".into()));
+    assert_eq!((found.uri_index, rig.bytes(&found).await), (3, "hello".into()));
     let failed = rig.fetch(&[&none, other, "urn:x:y"], pairs).await.unwrap_err();
-    let FetchError::Upstream { failed, uri, what } = failed else { panic!("{failed}") };
+    let FetchError::Upstream { status: failed, uri_index: uri, what } = failed else {
+        panic!("{failed}")
+    };
     assert_eq!((failed, uri), (FetchStatus::Denied, 1));
     assert!(
         what.contains("404") && what.contains("not public") && what.contains("urn:x:y"),
@@ -43,7 +45,7 @@ async fn falls_back_to_the_next_url() {
     let urls = urls.each_ref().map(String::as_str);
     let pairs = &[("checksum.sri", &*sri(b"hello"))];
     let found = rig.fetch(&urls, pairs).await.unwrap();
-    assert_eq!((found.uri, rig.bytes(&found).await), (2, "hello".into()));
+    assert_eq!((found.uri_index, rig.bytes(&found).await), (2, "hello".into()));
     assert_eq!([&bad, &page, &good].map(|server| server.requests().len()), [1, 4, 1]);
     assert_eq!(rig.counts(), (1, 1, 0));
     // The successful URL's record is found even though that URL is not first.
@@ -111,7 +113,7 @@ async fn does_not_retry_if_retry_after_is_too_long() {
         let mut request = fetch_request(&[&server.url("/")], &[]);
         request.timeout = Some(Duration::from_secs(timeout_secs));
         let failed = rig.find_or_fetch(request).await.unwrap_err();
-        let FetchError::Upstream { failed, what, .. } = failed else { panic!("{failed}") };
+        let FetchError::Upstream { status: failed, what, .. } = failed else { panic!("{failed}") };
         assert_eq!((failed, server.requests().len()), (FetchStatus::Aborted, 1), "{what}");
         assert!(what.contains("503"), "{what}");
     }
@@ -130,5 +132,5 @@ async fn silent_url_leaves_time_for_the_next() {
     let mut request = fetch_request(&[&silent.url("/"), "urn:x", &good.url("/x")], &[]);
     request.timeout = Some(Duration::from_secs(2));
     let found = rig.find_or_fetch(request).await.unwrap();
-    assert_eq!((found.uri, rig.bytes(&found).await), (2, "hello".into()));
+    assert_eq!((found.uri_index, rig.bytes(&found).await), (2, "hello".into()));
 }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_assets::{FetchError, FetchStatus, Origins, Timeouts};
+use bbb_assets::{FetchError, FetchStatus, OriginClient, Timeouts};
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt as _;
 
@@ -103,7 +103,7 @@ async fn stalled_dns_lookup_times_out() {
         LOOPBACK,
         Arc::new(|_, _| Box::pin(std::future::pending())),
         rustls::RootCertStore::empty(),
-        |origins: Origins| {
+        |origins: OriginClient| {
             let short = Duration::from_millis(50);
             origins.with_timeouts(Timeouts {
                 dns: short,
@@ -124,7 +124,9 @@ async fn fetch_ends_at_its_timeout() {
     let mut request = fetch_request(&[&server.url("/"), "http://127.0.0.1:1/"], &[]);
     request.timeout = Some(Duration::from_millis(200));
     let failed = rig.find_or_fetch(request).await.unwrap_err();
-    let FetchError::Upstream { failed, uri, what } = failed else { panic!("{failed}") };
+    let FetchError::Upstream { status: failed, uri_index: uri, what } = failed else {
+        panic!("{failed}")
+    };
     assert_eq!((failed, uri), (FetchStatus::TimedOut, 0), "{what}");
     rig.assert_store_empties().await;
 }
@@ -142,7 +144,7 @@ async fn slow_url_leaves_time_for_the_next() {
             let mut request = fetch_request(&urls.each_ref().map(String::as_str), &[]);
             request.timeout = Some(Duration::from_millis(2500));
             let found = rig.find_or_fetch(request).await.unwrap();
-            assert_eq!((found.uri, rig.bytes(&found).await), (1, "hello".into()));
+            assert_eq!((found.uri_index, rig.bytes(&found).await), (1, "hello".into()));
         }
     });
     join_all(fetches).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bbb_bucket_client::budget::BufferBudget;
-use bbb_store::{Content, Encoding, SourceContent, Wanted, conformance::read_all, zstd};
+use bbb_store::{Content, Encoding, ReadOptions, SourceContent, conformance::read_all, zstd};
 use bbb_test_bucket::Faults;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
 use object_store::ObjectStoreExt as _;
@@ -75,7 +75,7 @@ async fn range_reads_are_correct_and_fetch_only_a_part() {
             (20 * MIB, MIB),
         ] {
             let before = tier.bucket.stats().bytes_in;
-            let wanted = Wanted::part(offset as u64, Some(limit as u64));
+            let wanted = ReadOptions::part(offset as u64, Some(limit as u64));
             let blob = tier.cas.get(digest, wanted).await.unwrap();
             assert_eq!((blob.encoding, blob.size_bytes), (Encoding::Identity, len as u64));
             let end = (offset + limit).min(len);
@@ -97,7 +97,7 @@ async fn client_frames_are_returned_unchanged() {
     for form in [Form::Frame, Form::Frames] {
         for len in [1, 1000, 3 * MIB, 4 * MIB + 1, 9 * MIB] {
             let (tier, digest, bytes, encoded) = stored(form, len).await;
-            let blob = tier.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
+            let blob = tier.cas.get(digest, ReadOptions::ALL_ZSTD).await.unwrap();
             // Holds even for a tiny blob, whose frame is longer than its content.
             assert_eq!(blob.encoding, Encoding::Zstd, "{form:?} {len}");
             let pieces: Vec<Bytes> = match blob.content {
@@ -113,7 +113,8 @@ async fn client_frames_are_returned_unchanged() {
                 encoded.len()
             );
             assert!(zstd::decode_bytes(&passed, len).unwrap() == bytes);
-            let read = read_all(tier.cas.get(digest, Wanted::ALL).await.unwrap()).await.unwrap();
+            let read =
+                read_all(tier.cas.get(digest, ReadOptions::ALL).await.unwrap()).await.unwrap();
             assert!(read == bytes, "{form:?} {len}");
         }
     }
@@ -124,7 +125,7 @@ async fn incompressible_blob_is_stored_uncompressed() {
     let tier = tier(settings());
     let (digest, bytes) = blob(9 * MIB);
     put(&tier.cas, digest, &bytes).await;
-    let got = tier.cas.get(digest, Wanted::ALL_ZSTD).await.unwrap();
+    let got = tier.cas.get(digest, ReadOptions::ALL_ZSTD).await.unwrap();
     assert_eq!(got.encoding, Encoding::Identity);
     assert!(read_all(got).await.unwrap() == bytes);
     let stats = tier.bucket.stats();
@@ -141,7 +142,9 @@ async fn blob_padded_with_empty_frames_is_reencoded() {
     frames.insert(50, zstd::encode_bytes(&bytes).unwrap());
     let content = SourceContent::Bytes(frames.concat().into());
     tier.cas.put(digest, Source { encoding: Encoding::Zstd, content }).await.unwrap();
-    assert!(read_all(tier.cas.get(digest, Wanted::ALL).await.unwrap()).await.unwrap() == bytes);
+    assert!(
+        read_all(tier.cas.get(digest, ReadOptions::ALL).await.unwrap()).await.unwrap() == bytes
+    );
     assert!(tier.bucket.stats().bytes_out < 100);
 }
 
@@ -162,7 +165,9 @@ async fn upload_starts_before_the_source_ends() {
     let pieces = stream::iter([Ok(first)]).chain(rest).boxed();
     let source = Source { encoding: Encoding::Identity, content: SourceContent::Stream(pieces) };
     tier.cas.put(digest, source).await.unwrap();
-    assert!(read_all(tier.cas.get(digest, Wanted::ALL).await.unwrap()).await.unwrap() == bytes);
+    assert!(
+        read_all(tier.cas.get(digest, ReadOptions::ALL).await.unwrap()).await.unwrap() == bytes
+    );
 }
 
 #[tokio::test]
@@ -197,7 +202,7 @@ async fn replace_object(tier: &Tier, digest: Digest, other: &Tier) {
 #[tokio::test]
 async fn read_continues_when_the_object_is_reencoded() {
     let (tier, digest, bytes, _) = stored(Form::Identity, 40 * MIB).await;
-    let mut stream = tier.cas.get(digest, Wanted::ALL).await.unwrap().into_stream();
+    let mut stream = tier.cas.get(digest, ReadOptions::ALL).await.unwrap().into_stream();
     let mut read = stream.next().await.unwrap().unwrap().to_vec();
     // Another node has written it meanwhile, compressed.
     let other = super::tier(settings());
@@ -213,7 +218,7 @@ async fn read_continues_when_the_object_is_reencoded() {
 #[tokio::test]
 async fn a_read_that_resumes_still_checks_the_digest() {
     let (tier, digest, bytes, _) = stored(Form::Identity, 40 * MIB).await;
-    let mut stream = tier.cas.get(digest, Wanted::ALL).await.unwrap().into_stream();
+    let mut stream = tier.cas.get(digest, ReadOptions::ALL).await.unwrap().into_stream();
     let mut read_len = stream.next().await.unwrap().unwrap().len();
     // An object whose chunks match its index, but not the digest.
     let other = super::tier(settings());
@@ -239,7 +244,7 @@ async fn concurrent_transfers_finish_with_the_minimum_budget() {
     let reads = blobs.iter().map(|(digest, bytes)| {
         let cas = Arc::clone(&tier.cas);
         async move {
-            let blob = cas.get(*digest, Wanted::ALL).await.unwrap();
+            let blob = cas.get(*digest, ReadOptions::ALL).await.unwrap();
             assert!(read_all(blob).await.unwrap() == *bytes);
         }
     });

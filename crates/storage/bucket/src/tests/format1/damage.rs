@@ -1,7 +1,7 @@
 //! Damaged objects are never served. The first read detects the damage, and later reads report a
 //! miss.
 
-use bbb_store::{ActionResult, Wanted, conformance::read_all};
+use bbb_store::{ActionResult, ReadOptions, conformance::read_all};
 use futures::TryStreamExt as _;
 use object_store::{ObjectStore as _, ObjectStoreExt as _, path::Path};
 
@@ -15,7 +15,7 @@ async fn flip_bit(tier: &Tier, key: &Path, at: i64) {
     tier.memory.put(key, bytes.into()).await.unwrap();
 }
 
-async fn read(tier: &Tier, digest: Digest, wanted: Wanted) -> Result<Bytes> {
+async fn read(tier: &Tier, digest: Digest, wanted: ReadOptions) -> Result<Bytes> {
     read_all(tier.cas.get(digest, wanted).await?).await
 }
 
@@ -44,7 +44,7 @@ async fn damaged_blobs_are_quarantined_and_can_be_uploaded_again() {
         (9 << 20, -300),
     ] {
         for compress in [true, false] {
-            for wanted in [Wanted::ALL, Wanted::ALL_ZSTD] {
+            for wanted in [ReadOptions::ALL, ReadOptions::ALL_ZSTD] {
                 let tier = tier(BucketSettings { compress, ..settings() });
                 let (digest, bytes) = if compress { text(len) } else { blob(len) };
                 put(&tier.cas, digest, &bytes).await;
@@ -73,9 +73,9 @@ async fn damage_in_one_chunk_does_not_harm_the_others() {
     let (digest, bytes) = blob(20 << 20);
     put(&tier.cas, digest, &bytes).await;
     flip_bit(&tier, &key(&tier, keys::ObjectKind::Blob, digest), 10 << 20).await;
-    let good = read(&tier, digest, Wanted::part(0, Some(8 << 20))).await.unwrap();
+    let good = read(&tier, digest, ReadOptions::part(0, Some(8 << 20))).await.unwrap();
     assert!(good == bytes[..8 << 20]);
-    let bad = read(&tier, digest, Wanted::part(9 << 20, Some(2 << 20))).await;
+    let bad = read(&tier, digest, ReadOptions::part(9 << 20, Some(2 << 20))).await;
     assert!(matches!(bad, Err(Error::Unavailable { .. })), "{bad:?}");
 }
 
@@ -103,12 +103,12 @@ async fn truncated_or_swapped_objects_count_as_damaged() {
         let key = key(&tier, keys::ObjectKind::Blob, digest);
         let object = tier.memory.get(&key).await.unwrap().bytes().await.unwrap();
         tier.memory.put(&key, object.slice(..cut_len).into()).await.unwrap();
-        let first = read(&tier, digest, Wanted::ALL).await;
+        let first = read(&tier, digest, ReadOptions::ALL).await;
         assert!(
             matches!(first, Err(Error::Unavailable { .. })),
             "{len} cut to {cut_len}: {first:?}"
         );
-        let second = read(&tier, digest, Wanted::ALL).await;
+        let second = read(&tier, digest, ReadOptions::ALL).await;
         assert!(matches!(second, Err(Error::Missing(_))), "{len} cut to {cut_len}: {second:?}");
     }
     for len in [1000, 20 << 20] {
@@ -119,7 +119,7 @@ async fn truncated_or_swapped_objects_count_as_damaged() {
         let from = key(&tier, keys::ObjectKind::Blob, one);
         let to = key(&tier, keys::ObjectKind::Blob, other);
         tier.memory.copy(&from, &to).await.unwrap();
-        let first = read(&tier, other, Wanted::ALL).await;
+        let first = read(&tier, other, ReadOptions::ALL).await;
         assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
     }
 }
@@ -138,13 +138,13 @@ async fn with_lost_bytes(len: usize, lost: std::ops::Range<u64>) -> (Tier, Diges
 async fn object_that_has_lost_its_body_counts_as_missing_after_a_read() {
     for (len, lost) in [(1000, 0..1), (5 << 20, 4 << 20..u64::MAX), (5 << 20, 100..101)] {
         let (tier, digest, bytes) = with_lost_bytes(len, lost).await;
-        let first = read(&tier, digest, Wanted::ALL).await;
+        let first = read(&tier, digest, ReadOptions::ALL).await;
         assert!(matches!(first, Err(Error::Missing(_))), "{len}: {first:?}");
         assert_eq!(tier.bucket.stats().damaged, 1);
         let other = tier_over(Arc::clone(&tier.memory), settings());
         assert_eq!(other.cas.find_missing(&[digest]).await.unwrap(), [digest]);
         put(&tier.cas, digest, &bytes).await;
-        assert!(read(&tier, digest, Wanted::ALL).await.unwrap() == bytes);
+        assert!(read(&tier, digest, ReadOptions::ALL).await.unwrap() == bytes);
     }
 }
 
@@ -152,5 +152,5 @@ async fn object_that_has_lost_its_body_counts_as_missing_after_a_read() {
 async fn upload_repairs_a_lost_end_that_no_read_has_found() {
     let (tier, digest, bytes) = with_lost_bytes(5 << 20, 4 << 20..u64::MAX).await;
     put(&tier.cas, digest, &bytes).await;
-    assert!(read(&tier, digest, Wanted::ALL).await.unwrap() == bytes);
+    assert!(read(&tier, digest, ReadOptions::ALL).await.unwrap() == bytes);
 }

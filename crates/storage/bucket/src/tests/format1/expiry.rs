@@ -10,7 +10,7 @@ use bbb_bucket_client::{BucketError, BucketSettings};
 use bbb_bucket_layout::keys::ObjectKind;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{ActionResult, Encoding, Error, Source, SourceContent, Wanted, conformance};
+use bbb_store::{ActionResult, Encoding, Error, ReadOptions, Source, SourceContent, conformance};
 use object_store::path::Path;
 use tokio::time;
 
@@ -66,14 +66,14 @@ async fn used_objects_are_renewed_and_expired_ones_are_missing() {
     assert_eq!(two.stats().renewed, 1);
     // Reading an aging blob renews it in the background.
     set_age_hours(ObjectKind::Blob, 9);
-    one.cas(&instance).get(digest, Wanted::ALL).await.unwrap();
+    one.cas(&instance).get(digest, ReadOptions::ALL).await.unwrap();
     time::sleep(Duration::from_secs(1)).await;
     assert_eq!(one.stats().renewed, 1);
     // Expired, but not yet deleted.
     set_age_hours(ObjectKind::Blob, 12);
     assert!(!has(&two).await);
     set_age_hours(ObjectKind::Blob, 12);
-    let dead = one.cas(&instance).get(digest, Wanted::ALL).await;
+    let dead = one.cas(&instance).get(digest, ReadOptions::ALL).await;
     assert!(matches!(dead, Err(Error::Missing(_))), "{dead:?}");
     two.cas(&instance).put(digest, blob().1).await.unwrap();
     assert!(has(&one).await);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bbb_bucket_client::parts::Upload;
-use bbb_store::{ActionResult, Wanted, conformance::read_all};
+use bbb_store::{ActionResult, ReadOptions, conformance::read_all};
 use bbb_test_bucket::Faults;
 use futures::{StreamExt as _, future, stream};
 use tokio::time::Instant;
@@ -63,7 +63,7 @@ async fn nothing_acknowledged_is_lost_and_no_fault_is_a_miss() {
             Err(Error::Unavailable { .. }) => failed += 1,
             Err(error) => panic!("{error}"),
         }
-        let read = match other.cas.get(*digest, Wanted::ALL).await {
+        let read = match other.cas.get(*digest, ReadOptions::ALL).await {
             Ok(blob) => read_all(blob).await,
             Err(error) => Err(error),
         };
@@ -83,7 +83,7 @@ async fn nothing_acknowledged_is_lost_and_no_fault_is_a_miss() {
     assert!(stats.retries > 20 && stats.damaged == 0, "{stats:?}");
     other.faulty.set(Faults::default());
     for (digest, bytes) in &acknowledged {
-        let blob = other.cas.get(*digest, Wanted::ALL).await.unwrap();
+        let blob = other.cas.get(*digest, ReadOptions::ALL).await.unwrap();
         assert!(read_all(blob).await.unwrap() == bytes);
     }
 }
@@ -101,8 +101,8 @@ async fn calls_are_unavailable_during_an_outage_and_then_recover() {
     let new = blob(5 << 20);
     let queried = [digest, new.0];
     let all = future::join5(
-        tier.cas.get(digest, Wanted::ALL),
-        tier.cas.get(big, Wanted::ALL),
+        tier.cas.get(digest, ReadOptions::ALL),
+        tier.cas.get(big, ReadOptions::ALL),
         tier.cas.put(new.0, Source::from(new.1.clone())),
         tier.cas.find_missing(&queried),
         tier.results.get(digest),
@@ -116,7 +116,7 @@ async fn calls_are_unavailable_during_an_outage_and_then_recover() {
     // The calls give up at the default deadline of 50 seconds.
     assert!(began.elapsed() <= Duration::from_secs(51), "{:?}", began.elapsed());
     // Retries hide an outage that ends before the deadline.
-    let read = tier.cas.get(digest, Wanted::ALL);
+    let read = tier.cas.get(digest, ReadOptions::ALL);
     let end = async {
         tokio::time::sleep(Duration::from_secs(40)).await;
         tier.faulty.set(Faults::default());
@@ -139,7 +139,9 @@ async fn full_bucket_rejects_writes_and_serves_reads() {
     }
     let refused = tier.results.put(digest, ActionResult::default()).await;
     assert!(matches!(refused, Err(Error::Full { .. })), "{refused:?}");
-    assert!(read_all(tier.cas.get(digest, Wanted::ALL).await.unwrap()).await.unwrap() == bytes);
+    assert!(
+        read_all(tier.cas.get(digest, ReadOptions::ALL).await.unwrap()).await.unwrap() == bytes
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,7 +154,7 @@ async fn corruption_in_transit_quarantines_nothing() {
     // Every answer is wrong, each in another way.
     tier.faulty.set(Faults { wrong_bytes: 1.0, ..Faults::default() });
     for (digest, _) in &blobs {
-        for wanted in [Wanted::ALL, Wanted::ALL_ZSTD] {
+        for wanted in [ReadOptions::ALL, ReadOptions::ALL_ZSTD] {
             let read = match tier.cas.get(*digest, wanted).await {
                 Ok(blob) => read_all(blob).await,
                 Err(error) => Err(error),
@@ -163,7 +165,7 @@ async fn corruption_in_transit_quarantines_nothing() {
     assert_eq!(tier.bucket.stats().damaged, 0);
     tier.faulty.set(Faults::default());
     for (digest, bytes) in &blobs {
-        let blob = tier.cas.get(*digest, Wanted::ALL).await.unwrap();
+        let blob = tier.cas.get(*digest, ReadOptions::ALL).await.unwrap();
         assert!(read_all(blob).await.unwrap() == bytes);
     }
 }

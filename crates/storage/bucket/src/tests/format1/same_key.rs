@@ -73,7 +73,7 @@ async fn many_nodes_start_together_and_upload_the_same_blob() {
     let expire_after = Some(Duration::from_secs(24 * 3600));
     let group = TaskGroup::new("test");
     let nodes = join_all((0..CLIENTS).map(|_| {
-        let objects = Objects::with_parts(Arc::clone(&faulty));
+        let objects = ObjectClients::with_parts(Arc::clone(&faulty));
         Bucket::open_over(objects, BucketSettings { expire_after, ..settings() }, &group)
     }));
     let nodes: Vec<_> =

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::BucketSettings;
 use bbb_digest::{Function, InstanceName};
-use bbb_store::{BucketIndex as _, Wanted};
+use bbb_store::{BucketIndex as _, ReadOptions};
 use futures::{StreamExt as _, stream};
 use tokio::time::sleep;
 
@@ -104,7 +104,8 @@ async fn a_changed_large_blob_adds_only_its_new_chunks() {
     let other = world.start(settings()).await;
     let (requests, _) = other.cost(other.read(&second)).await;
     assert!(requests.get <= 8 && requests.bytes_in < 13 << 20, "{requests:?}");
-    let part = other.cas.get(second.digest, Wanted::part((5 << 20) - 2, Some(12))).await.unwrap();
+    let part =
+        other.cas.get(second.digest, ReadOptions::part((5 << 20) - 2, Some(12))).await.unwrap();
     assert_eq!(part.into_bytes().await.unwrap()[2..10], *b"inserted");
     let chunks =
         other.bucket.chunks(&InstanceName::default(), second.digest).await.unwrap().unwrap();

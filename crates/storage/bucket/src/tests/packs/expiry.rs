@@ -1,7 +1,7 @@
 //! Expiry by age and by size, and the space that compaction frees.
 
 use bbb_bucket_client::BucketSettings;
-use bbb_store::{Error, Wanted};
+use bbb_store::{Error, ReadOptions};
 use futures::TryStreamExt as _;
 use tokio::time::sleep;
 
@@ -83,7 +83,7 @@ async fn a_slow_reader_follows_chunks_that_compaction_moves() {
         .await;
     node.put_all(&[vec![kept.clone()], blobs(8, 200_000)].concat()).await;
     let packs_before = world.list("v2/packs").await;
-    let mut pieces = node.cas.get(kept.digest, Wanted::ALL).await.unwrap().into_stream();
+    let mut pieces = node.cas.get(kept.digest, ReadOptions::ALL).await.unwrap().into_stream();
     let mut bytes = pieces.try_next().await.unwrap().unwrap().to_vec();
     for _ in 0..5 {
         sleep(25 * MINUTE).await;

@@ -9,12 +9,12 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bbb_bucket_client::{BucketError, BucketSettings, BucketStats, Objects};
-use bbb_bucket_layout::report::Report;
+use bbb_bucket_client::{BucketError, BucketSettings, BucketStats, ObjectClients};
+use bbb_bucket_layout::report::CheckReport;
 use bbb_bucket_packs::{Announcement, Announcer};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{ActionCache, ActionResult, Cas, Result, Wanted};
+use bbb_store::{ActionCache, ActionResult, Cas, ReadOptions, Result};
 use bbb_sync::{SimulatedMachine, lock, random, replace_machine};
 use bbb_test_bucket::{Conditions, TestBucket};
 use bytes::Bytes;
@@ -80,7 +80,7 @@ impl World {
         let link = self.link();
         let group = TaskGroup::new("node");
         let opened =
-            Bucket::open_over(Objects::plain(Arc::clone(&link) as _), settings, &group).await;
+            Bucket::open_over(ObjectClients::plain(Arc::clone(&link) as _), settings, &group).await;
         if opened.is_err() {
             group.shut_down(Duration::ZERO).await;
         }
@@ -100,14 +100,14 @@ impl World {
     }
 
     pub(super) async fn try_maintenance(&self) -> Result<Maintenance, MaintenanceError> {
-        Maintenance::open_over(Objects::plain(self.link()), settings()).await
+        Maintenance::open_over(ObjectClients::plain(self.link()), settings()).await
     }
 
     pub(super) async fn maintenance(&self) -> Maintenance {
         self.try_maintenance().await.unwrap()
     }
 
-    pub(super) async fn check(&self, repair: bool) -> Report {
+    pub(super) async fn check(&self, repair: bool) -> CheckReport {
         self.maintenance().await.check(repair, &drop).await.unwrap()
     }
 
@@ -183,7 +183,7 @@ impl Node {
 
     /// Reads a blob, and checks its bytes.
     pub(super) async fn read(&self, blob: &Blob) -> Result<()> {
-        let bytes = self.cas.get(blob.digest, Wanted::ALL).await?.into_bytes().await?;
+        let bytes = self.cas.get(blob.digest, ReadOptions::ALL).await?.into_bytes().await?;
         assert!(bytes == blob.bytes, "wrong bytes for {}", blob.digest);
         Ok(())
     }
@@ -256,7 +256,7 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Introduces a node to all members, for good.
     pub(super) fn join(self: &Arc<Self>, node: &Node) {
-        node.bucket.announce_by(Arc::clone(self) as _);
+        node.bucket.set_announcer(Arc::clone(self) as _);
         let mut members = lock(&self.members);
         for member in members.iter().filter_map(Weak::upgrade) {
             for (one, other) in [(&member, &node.bucket), (&node.bucket, &member)] {
@@ -274,7 +274,7 @@ impl Announcer for Cluster {
         let lose_one_in = self.lose_one_in.load(Relaxed);
         for member in lock(&self.members).iter().filter_map(Weak::upgrade) {
             if lose_one_in == 0 || !random().is_multiple_of(lose_one_in) {
-                member.receive(&announcement);
+                member.receive_announcement(&announcement);
             } else {
                 is_delivered = false;
             }
@@ -284,7 +284,8 @@ impl Announcer for Cluster {
 
     async fn begun(&self, series: u64) -> Option<u32> {
         let members = lock(&self.members);
-        let mut positions = members.iter().filter_map(|member| member.upgrade()?.begun());
+        let mut positions =
+            members.iter().filter_map(|member| member.upgrade()?.started_position());
         let is_lost = random().is_multiple_of(self.lose_one_in.load(Relaxed));
         positions.find(|position| position.series == series && !is_lost).map(|it| it.end)
     }

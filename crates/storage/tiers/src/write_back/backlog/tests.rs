@@ -16,7 +16,7 @@ fn add_result(backlog: &mut Backlog, number: u64) -> QueueEntry {
 }
 
 fn add_copy(backlog: &mut Backlog, number: u64, due: Instant) -> QueueEntry {
-    let origin = CopyOrigin { name: "other".into(), generation: 1 };
+    let origin = ReplicaOrigin { name: "other".into(), generation: 1 };
     add(backlog, number, EntryKind::Result, Arrival::Copied { at: START, origin, due })
 }
 
@@ -62,8 +62,8 @@ fn result_becomes_stale_without_a_restart() {
     let mut backlog = Backlog::default();
     let entry = add_result(&mut backlog, 0);
     let since = |age| backlog.since(&entry, START + age).unwrap();
-    assert_eq!(since(STALE_AFTER / 2), PendingSince::Recently(STALE_AFTER / 2));
-    assert_eq!(since(STALE_AFTER * 2), PendingSince::Long);
+    assert_eq!(since(STALE_AFTER / 2), PendingAge::Recently(STALE_AFTER / 2));
+    assert_eq!(since(STALE_AFTER * 2), PendingAge::Long);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use bbb_process_sandbox::{ProcessSandbox, Xcodes};
 use bbb_reapi::{ToProto as _, proto::reapi, status::Code};
 use bbb_scheduler::{ActionKey, AttemptId, OperationId, Outcome, Submission, Task};
 use bbb_store::{CasExt as _, Instances, Stores, TreeCache, Trees};
-use bbb_worker::{Executor as _, Local, Member, Report, StagingMethod};
+use bbb_worker::{Executor as _, LocalExecutor, NodeCoordinator, StagingMethod, TaskReporter};
 use prost::Message as _;
 use tempfile::TempDir;
 
@@ -26,7 +26,7 @@ const TREE_CACHE_BYTES: u64 = 1 << 20;
 const MAX_TEXT_BYTES: u64 = 16 << 20;
 
 pub(super) struct TestWorker {
-    local: Local,
+    local: LocalExecutor,
     stores: Stores,
     disk: Arc<Disk>,
     tasks: TaskGroup,
@@ -92,9 +92,9 @@ impl TestWorker {
         }));
         let stores = instances.get(&InstanceName::default());
         let sandbox = Arc::new(ProcessSandbox::new(xcodes));
-        let local = Local::new(
+        let local = LocalExecutor::new(
             settings("self-test", &disk)?,
-            Arc::new(Member::new("self-test", instances)),
+            Arc::new(NodeCoordinator::new("self-test", instances)),
             sandbox,
             &tasks,
         )?
@@ -132,7 +132,7 @@ impl TestWorker {
             attempt: 1,
             attempt_id: AttemptId(id),
         };
-        let response = match self.local.execute(task, Report::to(drop)).await {
+        let response = match self.local.execute(task, TaskReporter::to(drop)).await {
             Outcome::Decided(bytes) => reapi::ExecuteResponse::decode(bytes)?,
             Outcome::Failed(reason) => bail!(reason),
         };
