@@ -1,6 +1,7 @@
 //! Any requests of the Build Event Service fold to one model, however their bytes arrive.
 //!
-//! The byte 0xFF separates requests. The input also serves as console output, as an id, as a remote and as a file's URI.
+//! The byte 0xFF separates requests. The input also serves as console output, as an id, as a remote
+//! and as a file's URI.
 #![no_main]
 
 use bbb_build_events::{CommitLink, File, script};

@@ -1,4 +1,5 @@
-//! Any bytes can be read as a Bazel profile, as a `test.xml`, as an execution log and as the output of a failed command.
+//! Any bytes can be read as a Bazel profile, as a `test.xml`, as an execution log and as the output
+//! of a failed command.
 #![no_main]
 
 use bbb_action_diff::ExecutionLog;

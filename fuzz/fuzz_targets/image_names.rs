@@ -1,4 +1,5 @@
-//! References to images, the values of `--registry_mirror` and `--allowed_images`, and a registry's challenge.
+//! References to images, the values of `--registry_mirror` and `--allowed_images`, and a registry's
+//! challenge.
 
 #![no_main]
 

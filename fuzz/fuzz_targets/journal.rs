@@ -1,4 +1,5 @@
-//! Parses arbitrary names of segments and tombstones. The contents of objects are left to zstd, JSON and Parquet.
+//! Parses arbitrary names of segments and tombstones. The contents of objects are left to zstd,
+//! JSON and Parquet.
 #![no_main]
 
 use bbb_row_archive::{Segment, Tombstone};

@@ -1,4 +1,5 @@
-//! Any bytes are refused as a read set, or give one whose stored form is stable. Any bytes have a command key.
+//! Any bytes are refused as a read set, or give one whose stored form is stable. Any bytes have a
+//! command key.
 #![no_main]
 
 use bbb_digest::{Function, InstanceName};

@@ -1,4 +1,5 @@
-//! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables and the header `traceparent`.
+//! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables and the header
+//! `traceparent`.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Finds the commit for `VERSION`. Each commit recompiles this crate, so only the binaries may depend on it.
+//! Finds the commit for `VERSION`. Each commit recompiles this crate, so only the binaries may
+//! depend on it.
 
 use std::{path::Path, process::Command};
 
@@ -21,7 +22,8 @@ fn checked_out_commit() -> Option<String> {
     let reftable = path("reftable").filter(|it| Path::new(it).exists());
     let branch = || path(&git(&["symbolic-ref", "HEAD"])?);
     for file in [path("HEAD"), reftable.or_else(branch)].into_iter().flatten() {
-        // A packed branch has no file until its next commit, and a missing path would rebuild every time.
+        // A packed branch has no file until its next commit, and a missing path would rebuild every
+        // time.
         let watched = Path::new(&file).ancestors().find(|it| it.exists())?;
         println!("cargo::rerun-if-changed={}", watched.display());
     }

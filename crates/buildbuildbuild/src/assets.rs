@@ -1,4 +1,6 @@
-//! Connects the Remote Asset API to the cluster: tells the downloader which addresses are the cluster's own, so that clients cannot fetch from them, and forwards each fetch to the node that owns the asset.
+//! Connects the Remote Asset API to the cluster: tells the downloader which addresses are the
+//! cluster's own, so that clients cannot fetch from them, and forwards each fetch to the node that
+//! owns the asset.
 
 use std::{
     io,

@@ -1,4 +1,5 @@
-//! The subcommand `bench`: the load generator of `bbb-bench`, with the TLS flags of the other subcommands.
+//! The subcommand `bench`: the load generator of `bbb-bench`, with the TLS flags of the other
+//! subcommands.
 
 use bbb_client::TlsArgs;
 

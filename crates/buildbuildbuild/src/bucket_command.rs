@@ -1,4 +1,5 @@
-//! The subcommands `bucket check` and `bucket upgrade`. They work on the bucket directly, with the flags of a node.
+//! The subcommands `bucket check` and `bucket upgrade`. They work on the bucket directly, with the
+//! flags of a node.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},

@@ -1,4 +1,5 @@
-//! Starts the Build Event Service of a node: connects `bbb-build-events` to the node's stores, row archive and cluster. See `docs/concepts/history.md`.
+//! Starts the Build Event Service of a node: connects `bbb-build-events` to the node's stores, row
+//! archive and cluster. See `docs/concepts/history.md`.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,7 +18,8 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::{flags::Settings, insight::Insight, task_groups::TaskGroups};
 
-/// The folder in `--cache_dir` in which events wait while the bucket is slow or down. It counts against `--cache_size` with the rest of `insight`.
+/// The folder in `--cache_dir` in which events wait while the bucket is slow or down. It counts
+/// against `--cache_size` with the rest of `insight`.
 const SPOOL_FOLDER: &str = "insight/spool";
 /// The spool may take 1/N of `--cache_size`, up to [`MAX_SPOOL_BYTES`].
 const SPOOL_SHARE: u64 = 20;
@@ -87,7 +89,8 @@ fn spool(settings: &Settings) -> anyhow::Result<Spool> {
 fn retention(settings: &Settings) -> Retention {
     let keep = settings.events.keep;
     let renew_every = match &settings.bucket {
-        // A blob stays for half of `--expire_after` from its last use. Under a size limit it competes with all others.
+        // A blob stays for half of `--expire_after` from its last use. Under a size limit it
+        // competes with all others.
         Some(bucket) => {
             let by_age =
                 bucket.expire_after.filter(|after| *after / 2 < keep).map(|after| after / 4);
@@ -98,7 +101,8 @@ fn retention(settings: &Settings) -> Retention {
     Retention { keep, renew_every }
 }
 
-/// Gives the background maintenance of stored build events access to this node's row archive and CAS.
+/// Gives the background maintenance of stored build events access to this node's row archive and
+/// CAS.
 struct NodeHost {
     name: String,
     /// `None` with `--insight_keep=0`.

@@ -1,4 +1,5 @@
-//! With `--sandbox_containers`, actions that need a Docker daemon run in a second, less restrictive sandbox. This module starts it, for the worker and for `doctor`.
+//! With `--sandbox_containers`, actions that need a Docker daemon run in a second, less restrictive
+//! sandbox. This module starts it, for the worker and for `doctor`.
 
 use bbb_sandbox::{Config, LinuxSandbox, Sandbox as _};
 use bbb_sync::with_causes;

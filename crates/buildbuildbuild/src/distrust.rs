@@ -1,4 +1,5 @@
-//! The HTTP routes with which the subcommand `distrust` turns bad action results into cache misses (`docs/how-to/remove-bad-results.md`). `bbb-distrust` applies the cutoffs that they set.
+//! The HTTP routes with which the subcommand `distrust` turns bad action results into cache misses
+//! (`docs/how-to/remove-bad-results.md`). `bbb-distrust` applies the cutoffs that they set.
 
 mod cutoff;
 mod writer;

@@ -1,6 +1,8 @@
-//! The subcommand `doctor`: checks a machine and a node's settings, before the node starts or while it runs.
+//! The subcommand `doctor`: checks a machine and a node's settings, before the node starts or while
+//! it runs.
 //!
-//! It changes nothing that lasts, apart from creating a folder bucket, and does not join the cluster.
+//! It changes nothing that lasts, apart from creating a folder bucket, and does not join the
+//! cluster.
 
 mod bazelrc;
 mod bucket;

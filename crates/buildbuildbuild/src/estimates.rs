@@ -1,4 +1,6 @@
-//! Saves the scheduler's estimates of what each action takes, so that they survive a restart or a leader failover. They are one object in the bucket or in `--cache_dir`, which each new scheduler loads.
+//! Saves the scheduler's estimates of what each action takes, so that they survive a restart or a
+//! leader failover. They are one object in the bucket or in `--cache_dir`, which each new scheduler
+//! loads.
 //!
 //! The object is a cache. Without it, the first builds run in the order of their submission.
 
@@ -15,11 +17,13 @@ pub(crate) const FOLDER: &str = "scheduler/v1";
 const OBJECT: &str = "estimates.pb";
 /// A crash loses what was learned in this time.
 const SAVE_EVERY: Duration = Duration::from_mins(1);
-/// During a failover the old leader writes the object while the new one starts, so the new leader reads it again after this time.
+/// During a failover the old leader writes the object while the new one starts, so the new leader
+/// reads it again after this time.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const LAST_SAVE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Returns a function that starts a scheduler, and a task that loads and saves its estimates in `store`.
+/// Returns a function that starts a scheduler, and a task that loads and saves its estimates in
+/// `store`.
 pub(crate) fn scheduler_factory(limits: Limits, store: Arc<dyn ObjectStore>) -> MakeScheduler {
     Arc::new(move |tasks: &TaskGroup| {
         let scheduler = Scheduler::start(tasks, limits);
@@ -36,7 +40,8 @@ pub(crate) fn scheduler_factory(limits: Limits, store: Arc<dyn ObjectStore>) -> 
 struct EstimatesSaver {
     scheduler: Arc<Scheduler>,
     store: Arc<dyn ObjectStore>,
-    /// The version of the history that is stored. `None` until the object was read, which a write would otherwise replace.
+    /// The version of the history that is stored. `None` until the object was read, which a write
+    /// would otherwise replace.
     saved_version: Option<u64>,
 }
 

@@ -1,7 +1,8 @@
-//! Parses the command line, `BBB_` variables and `--config` into raw [`Flags`] and validated [`Settings`].
+//! Parses the command line, `BBB_` variables and `--config` into raw [`Flags`] and validated
+//! [`Settings`].
 //!
-//! Errors are found before anything is bound or written. Each is a one-line [`FlagError`] that names
-//! the flag, its value and the fix.
+//! Errors are found before anything is bound or written. Each is a one-line [`FlagError`] that
+//! names the flag, its value and the fix.
 
 mod access;
 mod actions;

@@ -1,5 +1,5 @@
-//! The route `PUT /forget`, which removes a build or a user's name from the recorded rows and build events. The
-//! subcommand `forget` calls it.
+//! The route `PUT /forget`, which removes a build or a user's name from the recorded rows and build
+//! events. The subcommand `forget` calls it.
 
 use axum::{
     Router,
@@ -45,7 +45,8 @@ async fn handle(
         _ => return (StatusCode::BAD_REQUEST, "give one of build=ID and user=NAME\n".into()),
     };
     let (kind, name) = query[0];
-    // A failed request may have removed a part. The name of a user must not outlive the request in the audit table.
+    // A failed request may have removed a part. The name of a user must not outlive the request in
+    // the audit table.
     if !matches!(outcome, Ok(false)) {
         let detail =
             if kind == "build" { format!("the build {name}") } else { "a user".to_owned() };
@@ -77,7 +78,8 @@ struct RecordedData {
 }
 
 impl RecordedData {
-    /// A build has events and no rows if its node records none. All builds with this invocation id are deleted.
+    /// A build has events and no rows if its node records none. All builds with this invocation id
+    /// are deleted.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
         let id = bbb_rows::InvocationAttemptId::parse(id).invocation;
         let had_events = self.events.get(id).await?.is_some();
@@ -85,7 +87,8 @@ impl RecordedData {
         Ok(self.forget(ForgetSubject::build(id)).await? || had_events)
     }
 
-    /// The events go first: once the name is gone from the rows, a repeated request could not find them.
+    /// The events go first: once the name is gone from the rows, a repeated request could not find
+    /// them.
     async fn forget(&self, subject: ForgetSubject) -> anyhow::Result<bool> {
         let ids = self.index.builds_of(subject).await?;
         let deletes =

@@ -1,6 +1,8 @@
-//! Monitors the node's health. It keeps one list of current problems ([`Finding`]), which the log, `status`, `/healthz`, the web UI, the metrics and `doctor` show.
+//! Monitors the node's health. It keeps one list of current problems ([`Finding`]), which the log,
+//! `status`, `/healthz`, the web UI, the metrics and `doctor` show.
 //!
-//! Each submodule watches one component and calls [`NodeHealth::report`]. [`kinds`] lists all possible findings.
+//! Each submodule watches one component and calls [`NodeHealth::report`]. [`kinds`] lists all
+//! possible findings.
 
 mod bucket;
 mod disk;
@@ -123,12 +125,14 @@ impl NodeHealth {
         this
     }
 
-    /// Sets the finding of this kind, with what was observed, or clears it. A cause is lowercase and has no full stop.
+    /// Sets the finding of this kind, with what was observed, or clears it. A cause is lowercase
+    /// and has no full stop.
     pub(crate) fn report(&self, kind: &'static FindingKind, cause: Option<String>) {
         self.set(kind, cause.map(|cause| Diagnosis { cause, remedy: kind.remedy.to_owned() }));
     }
 
-    /// Reports what the sandbox of this node's worker lacks: namespaces, or a bridge network that an action has asked for.
+    /// Reports what the sandbox of this node's worker lacks: namespaces, or a bridge network that
+    /// an action has asked for.
     pub(crate) fn watch_sandbox(&self, worker: &WorkerCapabilities, tasks: &TaskGroup) {
         if let Some(NamespaceRefusal { cause, remedy }) = worker.namespace_refusal.clone() {
             self.set(&kinds::NO_SANDBOX, Some(Diagnosis { cause, remedy }));
@@ -153,7 +157,8 @@ impl NodeHealth {
         let FindingKind { id: finding, remedy, .. } = *kind;
         match diagnosis.map(|diagnosis| diagnosis.cause) {
             None => tracing::info!(finding, "Health finding cleared"),
-            // Any client can cause this finding by misspelling a platform property, so it is no warning.
+            // Any client can cause this finding by misspelling a platform property, so it is no
+            // warning.
             Some(cause) if *kind == kinds::REFUSED_ACTIONS => {
                 tracing::info!(finding, cause, remedy, "New health finding");
             }
@@ -166,7 +171,8 @@ impl NodeHealth {
         (self.healthz.query(), kinds::ALL.iter().find_map(|kind| self.cause(kind)))
     }
 
-    /// Waits until the findings cover the bucket, which an idle node does not check until its health is requested.
+    /// Waits until the findings cover the bucket, which an idle node does not check until its
+    /// health is requested.
     pub(crate) async fn refresh(&self) {
         self.healthz.query();
         let requested_at = Instant::now();
@@ -244,7 +250,8 @@ impl NodeHealth {
     }
 }
 
-/// Calls `report` with the findings that a member's sandbox and an external worker's have in common.
+/// Calls `report` with the findings that a member's sandbox and an external worker's have in
+/// common.
 pub(crate) fn watch_sandbox(
     worker: &WorkerCapabilities,
     tasks: &TaskGroup,

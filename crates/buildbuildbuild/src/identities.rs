@@ -1,4 +1,5 @@
-//! Loads `--policy` and the stored tokens at startup, and serves the routes below `/access`, which the subcommands `token`, `whoami`, `login` and `logout` call.
+//! Loads `--policy` and the stored tokens at startup, and serves the routes below `/access`, which
+//! the subcommands `token`, `whoami`, `login` and `logout` call.
 
 use std::sync::Arc;
 
@@ -22,12 +23,14 @@ use crate::{
     route_rules::caller,
 };
 
-/// The folder for tokens and distrusted writers, in the bucket or in `--cache_dir`. Garbage collection and eviction skip it.
+/// The folder for tokens and distrusted writers, in the bucket or in `--cache_dir`. Garbage
+/// collection and eviction skip it.
 pub(crate) const FOLDER: &str = "access/v1";
 
 pub(crate) type HttpError = (StatusCode, String);
 
-/// The identities, which are `None` without `--policy`, and the distrusted writers, which every node obeys.
+/// The identities, which are `None` without `--policy`, and the distrusted writers, which every
+/// node obeys.
 pub(crate) async fn start(
     settings: &Settings,
     bucket: Option<&Arc<Bucket>>,

@@ -1,4 +1,6 @@
-//! Sets up the node's access to container registries, and serves `PUT /images/pin` (resolve a tag to a digest) and `PUT /images/pull` (copy the layers into the CAS). The subcommands `image pin` and `replay` call them.
+//! Sets up the node's access to container registries, and serves `PUT /images/pin` (resolve a tag
+//! to a digest) and `PUT /images/pull` (copy the layers into the CAS). The subcommands `image pin`
+//! and `replay` call them.
 
 use std::sync::Arc;
 
@@ -27,7 +29,8 @@ type HttpError = (StatusCode, String);
 pub(crate) struct NodeImages {
     /// Pulls from registries directly.
     pub(crate) local: Registries,
-    /// In a cluster, forwards each pull to the node that owns the image. Otherwise the same as `local`.
+    /// In a cluster, forwards each pull to the node that owns the image. Otherwise the same as
+    /// `local`.
     pub(crate) shared: Arc<dyn ImageSource>,
     /// Counts pulled bytes. The worker adds its own metrics when it starts.
     pub(crate) metrics: WorkerMetrics,

@@ -90,14 +90,16 @@ pub fn run(
     Ok(instructions(dir, &settings, &service, &inherited))
 }
 
-/// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a service starts in `/`.
+/// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a
+/// service starts in `/`.
 fn with_init_defaults(sources: &Sources, policy: Option<&Path>) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
     let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
     let additions = [
         (!has(&["worker_slots"]), "worker_slots", "auto".to_owned()),
-        // As in the package's file, which this one replaces. Actions without a sandbox could read these secrets.
+        // As in the package's file, which this one replaces. Actions without a sandbox could read
+        // these secrets.
         (!has(&["sandbox"]), "sandbox", "namespaces".to_owned()),
         (
             !has(&["required_header", "tls_client_ca"]),

@@ -1,4 +1,5 @@
-//! Opens the storage of the build history: the row archive, the folder of build events, and the SQLite row index. `docs/reference/tables.md` describes the data.
+//! Opens the storage of the build history: the row archive, the folder of build events, and the
+//! SQLite row index. `docs/reference/tables.md` describes the data.
 
 mod disk_usage;
 
@@ -19,11 +20,13 @@ use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
 use crate::flags::Settings;
 use disk_usage::DiskUsage;
 
-/// The folder in the bucket and in `--cache_dir`. The cache's garbage collection and eviction skip it.
+/// The folder in the bucket and in `--cache_dir`. The cache's garbage collection and eviction skip
+/// it.
 const FOLDER: &str = "insight";
 const VERSION: &str = "v1";
 
-/// The index may take 1/N of `--cache_size`, and so may the rows and events of a node without a bucket.
+/// The index may take 1/N of `--cache_size`, and so may the rows and events of a node without a
+/// bucket.
 const DISK_SHARE: u64 = 10;
 
 /// The least memory for rows on their way to the store.

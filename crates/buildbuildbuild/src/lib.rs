@@ -1,5 +1,6 @@
-//! The implementation of the `buildbuildbuild` binary. [`flags`] parses the command line and [`node`] assembles a node
-//! from the other crates. [`init`], [`doctor`] and [`mod@bench`] are subcommands; `bbb-client` has the others.
+//! The implementation of the `buildbuildbuild` binary. [`flags`] parses the command line and
+//! [`node`] assembles a node from the other crates. [`init`], [`doctor`] and [`mod@bench`] are
+//! subcommands; `bbb-client` has the others.
 
 mod assets;
 pub mod bench;

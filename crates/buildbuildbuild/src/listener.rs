@@ -1,4 +1,5 @@
-//! The node's TCP port: bound first, so that a port in use fails the start at once, and opened only when the node is ready.
+//! The node's TCP port: bound first, so that a port in use fails the start at once, and opened only
+//! when the node is ready.
 
 use std::{
     io,
@@ -27,8 +28,9 @@ impl BoundPort {
         bind().map_err(|error| failure(address, error))
     }
 
-    /// Opens the port. Keep the returned descriptor until the node exits: clients that reconnect during the last steps of
-    /// the shutdown then wait in the backlog, instead of using up their retries on refused connections.
+    /// Opens the port. Keep the returned descriptor until the node exits: clients that reconnect
+    /// during the last steps of the shutdown then wait in the backlog, instead of using up their
+    /// retries on refused connections.
     pub(crate) fn listen(self) -> anyhow::Result<(TcpListener, OwnedFd)> {
         let failed = |error| failure(self.address, error);
         let listener = self.socket.listen(BACKLOG).map_err(failed)?;

@@ -1,4 +1,5 @@
-//! Samples this node's load, disk usage and health every second. Gossip sends the latest sample to the other nodes, and the web UI shows it.
+//! Samples this node's load, disk usage and health every second. Gossip sends the latest sample to
+//! the other nodes, and the web UI shows it.
 
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 

@@ -1,8 +1,9 @@
 //! Builds the filter of the node's log from the directives of `--loglevel`.
 //!
-//! A directive is `LEVEL` or `TARGET=LEVEL`. It selects the lines whose module path starts with the target. The longest
-//! matching target decides, and of equal targets the last. Crate names are therefore part of the command line, and
-//! the names of released versions must keep selecting their lines.
+//! A directive is `LEVEL` or `TARGET=LEVEL`. It selects the lines whose module path starts with the
+//! target. The longest matching target decides, and of equal targets the last. Crate names are
+//! therefore part of the command line, and the names of released versions must keep selecting their
+//! lines.
 
 use tracing_subscriber::{EnvFilter, filter::ParseError};
 
@@ -10,7 +11,8 @@ use tracing_subscriber::{EnvFilter, filter::ParseError};
 const NOISY_LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
-/// `fuser` warns of every kind of request that is refused on purpose, and of each reply to a killed action.
+/// `fuser` warns of every kind of request that is refused on purpose, and of each reply to a killed
+/// action.
 const WITHOUT_FUSER: &str = "fuser=off";
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
@@ -55,7 +57,8 @@ const RELEASED_PATHS: [(&str, &str); 38] = [
     ("buildbuildbuild::distrust::cutoff", "bbb_distrust::distrust"),
 ];
 
-/// The filter for `directives`, which are separated by commas as in [`Settings::log_filter`](crate::flags::Settings::log_filter).
+/// The filter for `directives`, which are separated by commas as in
+/// [`Settings::log_filter`](crate::flags::Settings::log_filter).
 ///
 /// # Errors
 /// If a directive is malformed.
@@ -70,13 +73,15 @@ pub fn build(directives: &str) -> Result<EnvFilter, ParseError> {
     EnvFilter::try_new(all.concat().join(","))
 }
 
-/// Directives that keep the level debug to the node's own lines. `debug,h2=debug` still shows frames.
+/// Directives that keep the level debug to the node's own lines. `debug,h2=debug` still shows
+/// frames.
 fn quiet_libraries(directives: &str) -> Vec<String> {
     let is_debug = directives.split(',').any(|directive| directive == "debug");
     NOISY_LIBRARIES.iter().filter(|_| is_debug).map(|name| format!("{name}=info")).collect()
 }
 
-/// Directives with today's paths, for those of `directives` that have a released path as their target.
+/// Directives with today's paths, for those of `directives` that have a released path as their
+/// target.
 fn translate_released(directives: &str) -> Vec<String> {
     let mut levels: Vec<_> =
         directives.split(',').filter_map(|directive| directive.split_once('=')).collect();
@@ -91,7 +96,8 @@ fn translate_released(directives: &str) -> Vec<String> {
     translated.collect()
 }
 
-/// The paths that have the lines which `target` selected in a released version, unless `target` still selects them.
+/// The paths that have the lines which `target` selected in a released version, unless `target`
+/// still selects them.
 fn current_paths(target: &str) -> impl Iterator<Item = String> {
     RELEASED_PATHS.into_iter().filter_map(move |(released, current)| {
         if released.starts_with(target) {

@@ -1,4 +1,5 @@
-//! Writes the node's log. When the log cannot be written, lines are lost and nothing else is affected.
+//! Writes the node's log. When the log cannot be written, lines are lost and nothing else is
+//! affected.
 
 use std::{io, os::fd::AsFd};
 
@@ -8,7 +9,8 @@ use rustix::{
     pipe::PIPE_BUF,
 };
 
-/// How long a line waits for a slow reader. After that, lines are dropped without waiting until the reader continues.
+/// How long a line waits for a slow reader. After that, lines are dropped without waiting until the
+/// reader continues.
 const MAX_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// A writer that never fails and does not block on a stalled pipe or socket.

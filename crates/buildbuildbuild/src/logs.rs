@@ -1,4 +1,5 @@
-//! Starts the service that streams the stdout and stderr of running actions (`bbb-logs`). The node's own log is in `log_filter.rs` and `log_writer.rs`.
+//! Starts the service that streams the stdout and stderr of running actions (`bbb-logs`). The
+//! node's own log is in `log_filter.rs` and `log_writer.rs`.
 
 use std::{io, sync::Arc};
 

@@ -24,8 +24,8 @@ use tokio::runtime;
 /// The command line is wrong; nothing was started.
 const USAGE_EXIT_CODE: u8 = 2;
 
-/// How long an idle thread for blocking work stays. Tokio wakes them in turn, so with its default of 10 s a light
-/// load keeps all the threads of an earlier burst.
+/// How long an idle thread for blocking work stays. Tokio wakes them in turn, so with its default
+/// of 10 s a light load keeps all the threads of an earlier burst.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(500);
 
 /// The largest message that most clients send.
@@ -49,8 +49,8 @@ fn main() -> ExitCode {
 /// Sets up glibc's allocator, before the first thread starts.
 fn tune_allocator() {
     bbb_sandbox::limit_malloc_arenas();
-    // Lets the arenas keep blocks of this size. Otherwise every large call returns its buffers to the kernel, and the next
-    // one takes a fault for each page.
+    // Lets the arenas keep blocks of this size. Otherwise every large call returns its buffers to
+    // the kernel, and the next one takes a fault for each page.
     drop(std::hint::black_box(Vec::<u8>::with_capacity(REUSED_BLOCK_BYTES)));
 }
 
@@ -131,8 +131,8 @@ fn machine() -> Result<Machine, FlagError> {
     Machine::of_host().map_err(|error| FlagError::Other(error.to_string()))
 }
 
-/// Replaces this process by itself with more variables. Libraries read them from the environment, which safe Rust
-/// cannot change. Returns only on failure.
+/// Replaces this process by itself with more variables. Libraries read them from the environment,
+/// which safe Rust cannot change. Returns only on failure.
 fn restart_with(variables: &Environment) -> anyhow::Error {
     let error = match std::env::current_exe() {
         Ok(program) => {
@@ -159,7 +159,8 @@ fn start_log(settings: &Settings) -> anyhow::Result<()> {
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(Mutex::new(LossyWriter::new(io::stderr())))
-        // Internal errors are reported with `eprintln!`, which panics when the log cannot be written.
+        // Internal errors are reported with `eprintln!`, which panics when the log cannot be
+        // written.
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal());
     match settings.log_format {

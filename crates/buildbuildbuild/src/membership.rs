@@ -1,4 +1,5 @@
-//! Makes a node a cluster member: starts gossip, discovery, the mTLS connections to peers and the peer cache tier, and builds the cluster-wide dispatch, logs, assets and images on them.
+//! Makes a node a cluster member: starts gossip, discovery, the mTLS connections to peers and the
+//! peer cache tier, and builds the cluster-wide dispatch, logs, assets and images on them.
 //!
 //! `node.rs` uses it on nodes that have a bucket and an address to advertise.
 
@@ -81,9 +82,11 @@ impl AdvertisedProperties {
 }
 
 impl Membership {
-    /// Starts gossip in `gossip` and peer connections in `peers`. `listening` is the node's TCP address. Discovery starts later, in [`Self::start_discovery`].
+    /// Starts gossip in `gossip` and peer connections in `peers`. `listening` is the node's TCP
+    /// address. Discovery starts later, in [`Self::start_discovery`].
     ///
-    /// The node writes a mark object to the bucket, and names it when it introduces itself to a peer. The peer thereby checks that both use the same bucket.
+    /// The node writes a mark object to the bucket, and names it when it introduces itself to a
+    /// peer. The peer thereby checks that both use the same bucket.
     ///
     /// # Errors
     /// If the gossip socket cannot be bound, or the node's mark cannot be written to the bucket.

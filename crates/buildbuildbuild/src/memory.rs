@@ -113,7 +113,8 @@ impl MemorySplit {
         self.peers_bytes - self.first_reads_bytes()
     }
 
-    /// The part of `results_bytes` that a bucket of format 2 leaves for the positions of chunks in cached blobs.
+    /// The part of `results_bytes` that a bucket of format 2 leaves for the positions of chunks in
+    /// cached blobs.
     pub(crate) const fn chunk_origins_bytes(self) -> u64 {
         self.results_bytes / 4
     }
@@ -177,7 +178,8 @@ mod tests {
 
     use super::*;
 
-    /// A twentieth of 500,000 files in 70,000 folders at 2 GiB, the default of a machine with 16 GiB.
+    /// A twentieth of 500,000 files in 70,000 folders at 2 GiB, the default of a machine with 16
+    /// GiB.
     #[tokio::test]
     async fn an_input_root_like_node_modules_fits_with_and_without_a_bucket() {
         const MEMORY_BYTES: u64 = (2 << 30) / 20;

@@ -1,7 +1,8 @@
 //! Explains why this machine refuses the sandbox's namespaces, and how to allow them.
 //!
 //! The kernel answers most refusals with the same error number, so the cause is read from the
-//! settings in `/proc`. A container usually has several obstacles, and the remedy names all of them.
+//! settings in `/proc`. A container usually has several obstacles, and the remedy names all of
+//! them.
 
 mod apparmor;
 

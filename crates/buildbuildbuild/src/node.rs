@@ -1,6 +1,7 @@
 //! The one place where a node is put together.
 //!
-//! Components know each other only by their traits. This module picks the implementations and the owner of each task, in the order `data`, `components`, `worker`, port; `shutdown.rs` stops them.
+//! Components know each other only by their traits. This module picks the implementations and the
+//! owner of each task, in the order `data`, `components`, `worker`, port; `shutdown.rs` stops them.
 
 mod components;
 mod coordinator;

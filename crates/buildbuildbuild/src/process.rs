@@ -1,4 +1,5 @@
-//! Housekeeping for the node's own process: hides secrets from `/proc`, reads CPU and memory usage for metrics, and returns freed memory to the kernel.
+//! Housekeeping for the node's own process: hides secrets from `/proc`, reads CPU and memory usage
+//! for metrics, and returns freed memory to the kernel.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::flags::{Flags, Origin, RawSetting, without_secret};
 
 const RELEASE_MEMORY_EVERY: Duration = Duration::from_secs(30);
 
-/// Removes secrets from the environment and the command line that `/proc` shows. Call it after the flags are parsed and
-/// before the first thread starts.
+/// Removes secrets from the environment and the command line that `/proc` shows. Call it after the
+/// flags are parsed and before the first thread starts.
 pub fn conceal_secrets(flags: &Flags) {
     let is_secret =
         |setting: &&RawSetting| without_secret(&setting.name, &setting.value) != setting.value;

@@ -1,4 +1,6 @@
-//! The Linux half of the subcommand `replay`, which repeats a remote action on this machine. It runs the action's command in its container image, with the sandbox that workers use. `bbb-client` has the rest.
+//! The Linux half of the subcommand `replay`, which repeats a remote action on this machine. It
+//! runs the action's command in its container image, with the sandbox that workers use.
+//! `bbb-client` has the rest.
 
 use std::{fs, io, path::Path, pin::pin, time::Duration};
 

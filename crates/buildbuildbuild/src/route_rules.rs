@@ -1,4 +1,5 @@
-//! The permissions that each HTTP route for operators needs. `docs/reference/policy.md` lists them for operators.
+//! The permissions that each HTTP route for operators needs. `docs/reference/policy.md` lists them
+//! for operators.
 
 use axum::http::{Extensions, HeaderMap, Method};
 use bbb_access::{Caller, Rights};
@@ -32,7 +33,8 @@ pub(crate) static RULES: &[RouteRule] = &[
     (Method::DELETE, "/access/tokens", Everywhere(Rights::ADMIN)),
 ];
 
-/// The caller that the router has attached to a request, with its address also on a node that is open to all.
+/// The caller that the router has attached to a request, with its address also on a node that is
+/// open to all.
 pub(crate) fn caller(headers: &HeaderMap, extensions: &Extensions) -> Caller {
     let caller = extensions.get().cloned().unwrap_or(Caller::ANONYMOUS);
     caller.with_address(bbb_port::client::of(headers, extensions).address)

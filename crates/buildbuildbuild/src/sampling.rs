@@ -1,4 +1,5 @@
-//! Records this node's load, traffic and evictions as rows of the build history: each minute while the node is in use, each hour while it is idle, and when it stops after use.
+//! Records this node's load, traffic and evictions as rows of the build history: each minute while
+//! the node is in use, each hour while it is idle, and when it stops after use.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -76,7 +77,8 @@ impl Sampler {
             let is_active = earlier_use != disk_activity
                 || own.busy_slots > 0
                 || own.accepted + snapshot.queued + snapshot.executing > 0;
-            // An idle period ends before the first active sample, whose peaks would otherwise stand for an hour.
+            // An idle period ends before the first active sample, whose peaks would otherwise stand
+            // for an hour.
             let length = if period.is_active || is_active { ACTIVE_PERIOD } else { IDLE_PERIOD };
             if period.start.at.elapsed() >= length {
                 period = self.record(period);

@@ -80,7 +80,8 @@ impl SchedulerHandle {
     }
 }
 
-/// The workers, slots, running and queued actions of each worker pool, by its name, which is empty for the default pool. Draining workers do not count.
+/// The workers, slots, running and queued actions of each worker pool, by its name, which is empty
+/// for the default pool. Draining workers do not count.
 pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
     let mut loads = BTreeMap::<&str, PoolRow>::new();
     for worker in snapshot.workers.iter().filter(|worker| !worker.draining) {
@@ -95,7 +96,8 @@ pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
     for queue in &snapshot.queues {
         let load =
             loads.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
-        // Workers take more actions than they have slots. A leader of an earlier release does not report which of them wait.
+        // Workers take more actions than they have slots. A leader of an earlier release does not
+        // report which of them wait.
         let running = (queue.executing.saturating_sub(queue.without_slot) as u64).min(queue.slots);
         load.running += running;
         load.queued += (queue.queued + queue.executing) as u64 - running;

@@ -1,4 +1,5 @@
-//! Notifies systemd when the node is ready and when it stops, and feeds its watchdog (`sd_notify(3)`).
+//! Notifies systemd when the node is ready and when it stops, and feeds its watchdog
+//! (`sd_notify(3)`).
 //!
 //! Without `NOTIFY_SOCKET` all of this does nothing.
 
@@ -10,7 +11,8 @@ use tokio::time::sleep;
 
 use crate::scheduler_handle::SchedulerHandle;
 
-/// Reports that the start is over, and feeds the watchdog until `tasks` stops. An external worker has no `scheduler`.
+/// Reports that the start is over, and feeds the watchdog until `tasks` stops. An external worker
+/// has no `scheduler`.
 pub(crate) fn notify_ready(scheduler: Option<SchedulerHandle>, tasks: &TaskGroup) {
     notify(NotifyState::Ready);
     let mut timeout_us = 0;
@@ -21,7 +23,8 @@ pub(crate) fn notify_ready(scheduler: Option<SchedulerHandle>, tasks: &TaskGroup
     tasks.spawn("watchdog", async move {
         let feeding = async {
             loop {
-                // This answers only if the runtime and the task that holds the node's operations are alive.
+                // This answers only if the runtime and the task that holds the node's operations
+                // are alive.
                 if let Some(scheduler) = &scheduler {
                     scheduler.local_work().await;
                 }

@@ -1,4 +1,5 @@
-//! Builds the routers of the node's port: gRPC services and HTTP routes for clients, and gRPC services for peers.
+//! Builds the routers of the node's port: gRPC services and HTTP routes for clients, and gRPC
+//! services for peers.
 
 mod tool_caches;
 
@@ -81,7 +82,8 @@ pub(crate) struct ServiceDependencies<'a> {
 }
 
 impl ServiceDependencies<'_> {
-    /// Builds the [`Gate`], which checks the permissions of clients and of the web UI before they get a store.
+    /// Builds the [`Gate`], which checks the permissions of clients and of the web UI before they
+    /// get a store.
     ///
     /// # Errors
     /// If `--required_header` is invalid.
@@ -188,8 +190,8 @@ impl ServiceDependencies<'_> {
         }
     }
 
-    /// All services for peers, including the check that they share the bucket and, under `/near`, reads from the local
-    /// cache only.
+    /// All services for peers, including the check that they share the bucket and, under `/near`,
+    /// reads from the local cache only.
     fn peer_services(
         &self,
         budgets: &Budgets,
@@ -217,7 +219,10 @@ impl ServiceDependencies<'_> {
         }));
         let shared = Gate::for_nodes(Arc::new(shared));
         let local_cache = Gate::for_nodes(Arc::new(local_cache));
-        // A batch that a peer asks of this owner holds reply memory while it waits for the disk of a blob's location. With one budget for both, two nodes could wait for each other. Only this budget's share for replies is used, and that is as large as the share of `budgets` for gzip, which nodes do not send.
+        // A batch that a peer asks of this owner holds reply memory while it waits for the disk of
+        // a blob's location. With one budget for both, two nodes could wait for each other. Only
+        // this budget's share for replies is used, and that is as large as the share of `budgets`
+        // for gzip, which nodes do not send.
         let local_budgets = Budgets::new(self.memory.node_requests_bytes / 2, 0);
         let accepts_pushes = false;
         Services::for_nodes(
@@ -290,7 +295,8 @@ pub(crate) fn execution_settings(
     ExecutionSettings {
         action_timeout: settings.action_timeout,
         max_action_timeout: settings.max_action_timeout,
-        // A node without slots still accepts actions if other members or external workers can run them.
+        // A node without slots still accepts actions if other members or external workers can run
+        // them.
         enabled: settings.worker_slots > 0
             || matches!(scheduler, SchedulerHandle::Cluster(_))
             || identities.is_some_and(|it| it.admits_workers()),

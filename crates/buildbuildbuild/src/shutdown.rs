@@ -1,7 +1,8 @@
 //! The graceful shutdown of a node.
 //!
-//! Clients retry a refused connection for only a few seconds. So everything that can take long happens first, while the
-//! port still serves every call (the drain), and the port closes moments before the process exits.
+//! Clients retry a refused connection for only a few seconds. So everything that can take long
+//! happens first, while the port still serves every call (the drain), and the port closes moments
+//! before the process exits.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -25,8 +26,8 @@ pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
 /// The time that a group gets to stop when the drain has used up `--drain_timeout`.
 const MIN_GRACE: Duration = Duration::from_secs(1);
 
-/// How long open calls may delay the exit while actions are queued that no worker is left to run. The scheduler fails such
-/// actions after 30 s.
+/// How long open calls may delay the exit while actions are queued that no worker is left to run.
+/// The scheduler fails such actions after 30 s.
 const MAX_STALL: Duration = Duration::from_secs(20);
 
 /// How often conditions without a notification are checked.
@@ -44,7 +45,8 @@ pub(crate) struct Shutdown<'a> {
     pub(crate) health: Health,
     pub(crate) port: Drain,
     pub(crate) drain_timeout: Duration,
-    /// Whether the cluster had external workers when the drain began. They can reconnect to any other node.
+    /// Whether the cluster had external workers when the drain began. They can reconnect to any
+    /// other node.
     pub(crate) has_external_workers: OnceLock<bool>,
 }
 
@@ -71,7 +73,8 @@ impl Shutdown<'_> {
         outcome
     }
 
-    /// Announces the stop and finishes the work in progress. New actions go to other nodes or stay queued.
+    /// Announces the stop and finishes the work in progress. New actions go to other nodes or stay
+    /// queued.
     async fn drain(&self, deadline: Instant) {
         self.health.set(HealthState::Stopping);
         service_manager::notify_stopping();
@@ -96,7 +99,8 @@ impl Shutdown<'_> {
         }
     }
 
-    /// Waits for the operations that clients are watching here, as long as another node can run them.
+    /// Waits for the operations that clients are watching here, as long as another node can run
+    /// them.
     async fn finish_operations(&self, deadline: Instant, worker_stopped: impl Future) {
         if !self.has_other_workers() {
             return;
@@ -125,12 +129,13 @@ impl Shutdown<'_> {
         if let Some(pending) = tiers.pending_entries() {
             pending.prepare_stop();
         }
-        // Clients may keep adding entries, so half of the time is left for after the port has closed.
+        // Clients may keep adding entries, so half of the time is left for after the port has
+        // closed.
         let _ = timeout(time_left(deadline) / 2, poll_until(|| !tiers.is_writing_back())).await;
     }
 
-    /// Resolves when queued actions should no longer wait for this node to restart.
-    /// That is after `MAX_STALL`, while this node has unfinished operations and no other node has a worker.
+    /// Resolves when queued actions should no longer wait for this node to restart. That is after
+    /// `MAX_STALL`, while this node has unfinished operations and no other node has a worker.
     async fn queue_stalled(&self) {
         sleep(MAX_STALL).await;
         while self.has_other_workers() || self.scheduler.local_work().await.accepted == 0 {

@@ -1,4 +1,5 @@
-//! Environment variables that shorten the node's long waits, so that end-to-end tests need not sit through them.
+//! Environment variables that shorten the node's long waits, so that end-to-end tests need not sit
+//! through them.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ pub(crate) struct Speedup(&'static str);
 
 /// Divides the waits of compaction, and with them its margin of safety.
 pub(crate) const COMPACTION: Speedup = Speedup("BBB_TEST_COMPACTION_SPEEDUP");
-/// Divides the deadline of a bucket operation, and the interval at which certificates are read again.
+/// Divides the deadline of a bucket operation, and the interval at which certificates are read
+/// again.
 pub(crate) const TIMEOUTS: Speedup = Speedup("BBB_TEST_TIMEOUT_SPEEDUP");
 /// Divides the time for which the tag of an image is not looked up again.
 pub(crate) const TAGS: Speedup = Speedup("BBB_TEST_TAG_SPEEDUP");

@@ -1,4 +1,5 @@
-//! The task groups of a node. `node.rs` gives each background task to one, and `shutdown.rs` stops them in order.
+//! The task groups of a node. `node.rs` gives each background task to one, and `shutdown.rs` stops
+//! them in order.
 
 use bbb_lifecycle::TaskGroup;
 
@@ -55,8 +56,9 @@ impl TaskGroups {
         futures::future::select_all(self.essential().map(|group| Box::pin(group.failed()))).await.0
     }
 
-    /// The groups that builds depend on. A panic in another one is logged and stops only that group: all nodes read
-    /// the same recorded data, so one bad row could otherwise stop the whole cluster.
+    /// The groups that builds depend on. A panic in another one is logged and stops only that
+    /// group: all nodes read the same recorded data, so one bad row could otherwise stop the whole
+    /// cluster.
     const fn essential(&self) -> [&TaskGroup; 12] {
         [
             &self.discovery,

@@ -1,7 +1,7 @@
 //! Retries actions that were killed by the signal that stops the node.
 //!
-//! By default systemd sends SIGTERM to every process of a service, including running actions. Their exit code says nothing
-//! about the action, and would fail the build.
+//! By default systemd sends SIGTERM to every process of a service, including running actions. Their
+//! exit code says nothing about the action, and would fail the build.
 
 use std::{fmt, time::Duration};
 
@@ -18,7 +18,8 @@ const TERMINATED: i32 = 128 + 15;
 /// How much later than an action the node may handle the same signal.
 const SIGNAL_SKEW: Duration = Duration::from_millis(250);
 
-/// An executor that reports a failed attempt, instead of a result, for actions that end by SIGTERM while the worker stops.
+/// An executor that reports a failed attempt, instead of a result, for actions that end by SIGTERM
+/// while the worker stops.
 #[derive(Debug)]
 pub(crate) struct RetryTerminated<E> {
     pub(crate) executor: E,

@@ -1,4 +1,5 @@
-//! Starts the web UI (`bbb-web`), on the node's port or on `--pages_listen`, and supplies it with the node's stores, members and health findings.
+//! Starts the web UI (`bbb-web`), on the node's port or on `--pages_listen`, and supplies it with
+//! the node's stores, members and health findings.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -134,7 +135,8 @@ impl ClusterStatusSource for ClusterState {
                 let view = cluster.view_for_loads();
                 let scheduler = &view.leader().id;
                 let nodes = view.members().iter().map(|member| NodeSummary {
-                    // The generation is the time at which the member started or rejoined, in Unix milliseconds.
+                    // The generation is the time at which the member started or rejoined, in Unix
+                    // milliseconds.
                     started_ms: member.id.generation.cast_signed(),
                     schedules: member.id == *scheduler,
                     ..node(&member.id.name, member.id.port, &member.properties)

@@ -1,5 +1,5 @@
-//! Checks the structure that `ARCHITECTURE.md` describes: a crate may only depend on earlier groups, and on crates in
-//! lower layers. Add each new crate to `LAYERS`.
+//! Checks the structure that `ARCHITECTURE.md` describes: a crate may only depend on earlier
+//! groups, and on crates in lower layers. Add each new crate to `LAYERS`.
 
 #![expect(clippy::expect_used, reason = "a test")]
 

@@ -1,4 +1,5 @@
-//! The audit log: records administrative changes, sign-ins and denied requests as rows of the table `audit`.
+//! The audit log: records administrative changes, sign-ins and denied requests as rows of the table
+//! `audit`.
 
 use std::{convert::Infallible, fmt, net::IpAddr, sync::Arc, time::Duration};
 
@@ -44,7 +45,8 @@ impl Audit {
         let _stays_queued = timeout(MAX_WAIT, state.writer.flush()).await;
     }
 
-    /// Records that `caller` was refused for lack of `needed`, at most once a minute for the same client and right.
+    /// Records that `caller` was refused for lack of `needed`, at most once a minute for the same
+    /// client and right.
     pub fn record_refusal(&self, caller: &Caller, needed: Rights, instance: &str, reason: &str) {
         let Some(state) = &self.0 else { return };
         let key = (caller.name().to_owned(), caller.address, needed);

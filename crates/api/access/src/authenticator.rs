@@ -1,9 +1,12 @@
-//! Turns the credentials of a request into a `Caller`, and issues the tokens of sessions and share links.
+//! Turns the credentials of a request into a `Caller`, and issues the tokens of sessions and share
+//! links.
 //!
-//! A request is first compared with the headers that flags such as `--required_header` configure. With a policy file,
-//! `apply_policy` then checks its tokens and its certificate, and gives the caller an identity.
+//! A request is first compared with the headers that flags such as `--required_header` configure.
+//! With a policy file, `apply_policy` then checks its tokens and its certificate, and gives the
+//! caller an identity.
 //!
-//! Client certificates are verified earlier, in the port's TLS handshake. Times are in Unix seconds.
+//! Client certificates are verified earlier, in the port's TLS handshake. Times are in Unix
+//! seconds.
 
 mod choice;
 
@@ -79,10 +82,13 @@ impl Authenticator {
         self.identities.as_ref()
     }
 
-    /// Authenticates a request to the API. Cookies do not count there. For clients that know only a token, the value of a configured header also counts as a bearer token or as the password of basic authentication.
+    /// Authenticates a request to the API. Cookies do not count there. For clients that know only a
+    /// token, the value of a configured header also counts as a bearer token or as the password of
+    /// basic authentication.
     ///
     /// # Errors
-    /// Only with a policy file: if a token or the certificate is not valid, or that cannot be found out.
+    /// Only with a policy file: if a token or the certificate is not valid, or that cannot be found
+    /// out.
     pub async fn authenticate(
         &self,
         headers: &HeaderMap,
@@ -137,7 +143,8 @@ impl Authenticator {
         self.apply_policy(caller, headers, client).await
     }
 
-    /// Gives `caller` its identity, if there is a policy file. A token takes precedence over a configured header.
+    /// Gives `caller` its identity, if there is a policy file. A token takes precedence over a
+    /// configured header.
     async fn apply_policy(
         &self,
         caller: Caller,
@@ -161,12 +168,14 @@ impl Authenticator {
         Ok(Caller { credential, identity: Some(identity), ..caller })
     }
 
-    /// The name of the header that setup instructions and errors mention, if any header is configured.
+    /// The name of the header that setup instructions and errors mention, if any header is
+    /// configured.
     pub fn header_name(&self) -> Option<&str> {
         self.secrets.first().map(|secret| secret.header.name())
     }
 
-    /// The name of the header whose value the sign-in form asks for. `None` if the web UI needs no sign-in.
+    /// The name of the header whose value the sign-in form asks for. `None` if the web UI needs no
+    /// sign-in.
     pub fn sign_in_header_name(&self) -> Option<&str> {
         self.web_ui_secrets().first().map(|secret| secret.header.name())
     }
@@ -206,7 +215,8 @@ impl Authenticator {
         is_valid.then(|| web_ui_caller_with(Credential::ShareLink))
     }
 
-    /// The token of a new session, if a person has typed a valid value: alone, as `name=value` or as `name: value`.
+    /// The token of a new session, if a person has typed a valid value: alone, as `name=value` or
+    /// as `name: value`.
     pub fn sign_in(&self, typed: &str, expires: u64) -> Option<String> {
         // A value may itself contain `=` or `:`, so the whole text is tried too.
         let after_name = typed.split_once(['=', ':']).map_or(typed, |(_, value)| value);
@@ -216,8 +226,8 @@ impl Authenticator {
         Some(secret.key.issue(TokenPurpose::Session, expires))
     }
 
-    /// The token of a share link for `build`, signed with the header value that `caller` knows, or else with the
-    /// cluster's secret. `None` if the caller needed no credential.
+    /// The token of a share link for `build`, signed with the header value that `caller` knows, or
+    /// else with the cluster's secret. `None` if the caller needed no credential.
     pub fn share_link_token(&self, caller: &Caller, build: &str, expires: u64) -> Option<String> {
         let id = match caller.credential {
             Credential::Header(id) | Credential::Session(id) => id,

@@ -10,7 +10,8 @@ use crate::{
     ticket::Ticket,
 };
 
-/// The sender of a request. Only the [`Authenticator`](crate::Authenticator) makes a client with a credential.
+/// The sender of a request. Only the [`Authenticator`](crate::Authenticator) makes a client with a
+/// credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub(crate) interface: Interface,
@@ -42,11 +43,13 @@ pub enum Credential {
     Session(KnownHeader),
     /// A token of the cluster or of an issuer. Needs a policy file, as do the next two.
     Token,
-    /// The cookie of a browser whose user signed in with this token, or got this session from an issuer.
+    /// The cookie of a browser whose user signed in with this token, or got this session from an
+    /// issuer.
     TokenSession(TokenHash),
     /// A client certificate alone.
     Certificate,
-    /// The token of a share link, which opens one build. The web UI shows nothing but that build's data for it.
+    /// The token of a share link, which opens one build. The web UI shows nothing but that build's
+    /// data for it.
     ShareLink,
     /// The certificate of another node of the cluster.
     Node,
@@ -65,7 +68,8 @@ impl Caller {
     /// A client of the API that has proved nothing.
     pub const ANONYMOUS: Self = Self::new(Interface::Api, Credential::None);
 
-    /// Another node. Only for requests of a connection that has passed the cluster's mTLS handshake.
+    /// Another node. Only for requests of a connection that has passed the cluster's mTLS
+    /// handshake.
     pub const NODE: Self = Self::new(Interface::Api, Credential::Node);
 
     pub(crate) const fn new(interface: Interface, credential: Credential) -> Self {

@@ -1,4 +1,6 @@
-//! The stored format of tokens, revocations, signing keys and distrusted writers. Each is an immutable JSON object below `access/v1/` in the bucket, or in `--cache_dir` without one. `registry.rs` reads and writes them.
+//! The stored format of tokens, revocations, signing keys and distrusted writers. Each is an
+//! immutable JSON object below `access/v1/` in the bucket, or in `--cache_dir` without one.
+//! `registry.rs` reads and writes them.
 //!
 //! | name | content |
 //! |---|---|
@@ -120,7 +122,8 @@ pub(crate) struct StoredToken {
     pub(crate) created: u64,
     pub(crate) created_by: String,
     pub(crate) expires: Option<u64>,
-    /// For the kinds other than `Named`. The rules are applied to it at each use, so a changed policy applies at once.
+    /// For the kinds other than `Named`. The rules are applied to it at each use, so a changed
+    /// policy applies at once.
     pub(crate) person: Option<Person>,
 }
 

@@ -1,4 +1,5 @@
-//! [`Gate`] enforces authorization. The gRPC services and the web UI get an instance's stores only from it, wrapped in the layers that the caller's permissions require.
+//! [`Gate`] enforces authorization. The gRPC services and the web UI get an instance's stores only
+//! from it, wrapped in the layers that the caller's permissions require.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +22,8 @@ use crate::{
     rules::AccessRules,
 };
 
-/// Holds the stores of all instances, and gives each caller what the [`Policy`] allows. Clones share their state.
+/// Holds the stores of all instances, and gives each caller what the [`Policy`] allows. Clones
+/// share their state.
 ///
 /// Every refusal is [`Error::Denied`].
 #[derive(Clone, Debug)]
@@ -32,10 +34,12 @@ struct GateState {
     authenticator: Authenticator,
     policy: Box<dyn Policy>,
     audit: Audit,
-    /// The name that uploaded results get in their provenance. With `None` they are stored as they come.
+    /// The name that uploaded results get in their provenance. With `None` they are stored as they
+    /// come.
     node: Option<String>,
     writable: Arc<Instances>,
-    /// The same stores behind the read-only layer, which is built once for an instance and not for each call.
+    /// The same stores behind the read-only layer, which is built once for an instance and not for
+    /// each call.
     read_only: Instances,
     leased_inputs: Arc<InputsCache>,
 }
@@ -46,8 +50,9 @@ impl Gate {
         Self::with_policy(Authenticator::new(&rules), rules, instances)
     }
 
-    /// Guards `instances` for the clients of the node `node`: by the policy file of `identities` if there is one,
-    /// beside which the headers of `rules` keep their rights, and otherwise by `rules` alone.
+    /// Guards `instances` for the clients of the node `node`: by the policy file of `identities` if
+    /// there is one, beside which the headers of `rules` keep their rights, and otherwise by
+    /// `rules` alone.
     pub fn for_clients(
         node: &str,
         rules: AccessRules,
@@ -94,8 +99,9 @@ impl Gate {
         &self.0.audit
     }
 
-    /// The stores of `instance`. They refuse the writes for which `caller` has no right, and keep its results in its scope.
-    /// An external worker gets the blobs of the lease whose ticket it shows.
+    /// The stores of `instance`. They refuse the writes for which `caller` has no right, and keep
+    /// its results in its scope. An external worker gets the blobs of the lease whose ticket it
+    /// shows.
     ///
     /// # Errors
     /// If `caller` may not read the instance.
@@ -139,7 +145,8 @@ impl Gate {
         Ok(stores)
     }
 
-    /// The removals of single results in `instance`. They are read-only unless `caller` is an administrator there.
+    /// The removals of single results in `instance`. They are read-only unless `caller` is an
+    /// administrator there.
     ///
     /// # Errors
     /// If `caller` may neither read nor administer the instance.
@@ -163,7 +170,8 @@ impl Gate {
         stores
     }
 
-    /// The action cache as the clients of `scope` see it, read-only, for the web UI. An empty `scope` stands for none.
+    /// The action cache as the clients of `scope` see it, read-only, for the web UI. An empty
+    /// `scope` stands for none.
     ///
     /// # Errors
     /// If `caller` may not see the pages of the instance.
@@ -183,7 +191,8 @@ impl Gate {
         Ok(Arc::new(WithOffline(results)))
     }
 
-    /// Records in `result` that `caller` uploads it for `invocation`, whatever the client has claimed there.
+    /// Records in `result` that `caller` uploads it for `invocation`, whatever the client has
+    /// claimed there.
     pub fn attach_provenance(
         &self,
         caller: &Caller,
@@ -208,8 +217,9 @@ impl Gate {
         }
     }
 
-    /// The blobs of `instance`, writable also for a reader. Only for storing the chunks that the server cuts from a
-    /// stored blob: the reader chooses none of their bytes, and cannot download the blob by chunks without them.
+    /// The blobs of `instance`, writable also for a reader. Only for storing the chunks that the
+    /// server cuts from a stored blob: the reader chooses none of their bytes, and cannot download
+    /// the blob by chunks without them.
     ///
     /// # Errors
     /// If `caller` may not read the instance.
@@ -222,8 +232,8 @@ impl Gate {
         Ok(self.0.writable.get(instance).cas)
     }
 
-    /// Returns the rights of `caller` in `instance`. A service calls this before it hands a request to a component
-    /// that has stores of its own: the scheduler, the assets or the logs.
+    /// Returns the rights of `caller` in `instance`. A service calls this before it hands a request
+    /// to a component that has stores of its own: the scheduler, the assets or the logs.
     ///
     /// # Errors
     /// If it has none of `needed`. The message says which right is missing.

@@ -1,7 +1,9 @@
-//! [`Identities`]: verifies credentials on a node with `--policy`, and keeps the policy file, the stored tokens and the
-//! issuers' keys current.
+//! [`Identities`]: verifies credentials on a node with `--policy`, and keeps the policy file, the
+//! stored tokens and the issuers' keys current.
 //!
-//! A credential is verified once and then cached, so a request costs only lookups in a hash table. It is checked when a request begins: one that expires or is revoked during a call does not end the call. Times are in Unix seconds.
+//! A credential is verified once and then cached, so a request costs only lookups in a hash table.
+//! It is checked when a request begins: one that expires or is revoked during a call does not end
+//! the call. Times are in Unix seconds.
 
 mod distrust;
 mod expiry;
@@ -47,7 +49,8 @@ use crate::{
     writers::DistrustedWriters,
 };
 
-/// How often the policy file is read. A change applies once two reads agree, so a half-written file never does.
+/// How often the policy file is read. A change applies once two reads agree, so a half-written file
+/// never does.
 const POLICY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the node checks whether an OIDC issuer's keys need a refresh.
 const KEYS_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,7 +58,8 @@ const KEYS_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_QUOTED_URL_BYTES: usize = 200;
 
 const MAX_CACHED_IDENTITIES: usize = 4096;
-/// After this time an issuer's token is verified again, because the issuer may have withdrawn its key.
+/// After this time an issuer's token is verified again, because the issuer may have withdrawn its
+/// key.
 const REVERIFY_AFTER_SECONDS: u64 = 60;
 
 /// The identities of a cluster, as this node knows them.
@@ -70,7 +74,8 @@ pub struct Identities {
     issuers: Mutex<HashMap<String, Arc<Issuer>>>,
     /// Verified tokens, by header value.
     by_header: Cache<Box<[u8]>, CachedIdentity>,
-    /// The identities of clients without a token, by certificate name. `None` is the anonymous client.
+    /// The identities of clients without a token, by certificate name. `None` is the anonymous
+    /// client.
     by_certificate: Cache<Option<Arc<str>>, CachedIdentity>,
     audit: Audit,
 }
@@ -83,8 +88,8 @@ struct CachedIdentity {
 }
 
 impl Identities {
-    /// Reads the policy file at `path` and the entries in `store`, and follows both in `tasks`. If `store` is a
-    /// bucket, `disk` keeps copies of the entries whose loss matters.
+    /// Reads the policy file at `path` and the entries in `store`, and follows both in `tasks`. If
+    /// `store` is a bucket, `disk` keeps copies of the entries whose loss matters.
     ///
     /// # Errors
     /// If the file is wrong or either cannot be read.
@@ -143,7 +148,8 @@ impl Identities {
         self.policy_version.load(Ordering::Acquire)
     }
 
-    /// Describes a restrictive rule that has no effect, because an earlier rule matches first and allows more.
+    /// Describes a restrictive rule that has no effect, because an earlier rule matches first and
+    /// allows more.
     pub fn shadowed_restriction(&self) -> Option<String> {
         self.policy().shadowed_restriction()
     }
@@ -153,7 +159,8 @@ impl Identities {
         lock(&self.refusal).clone()
     }
 
-    /// Whether the value of a header claims to be a token of the cluster or of one of its issuers. It may be invalid.
+    /// Whether the value of a header claims to be a token of the cluster or of one of its issuers.
+    /// It may be invalid.
     pub(crate) fn recognises(&self, header: &[u8]) -> bool {
         if self.by_header.get(header).is_some_and(|it| it.version == self.version()) {
             return true;
@@ -169,8 +176,8 @@ impl Identities {
         self.registry.version() + self.policy_version.load(Ordering::Acquire)
     }
 
-    /// Who sends a request with the token `header`, or else with the client's certificate, or else with neither.
-    /// A token that is wrong is refused, and does not count as none.
+    /// Who sends a request with the token `header`, or else with the client's certificate, or else
+    /// with neither. A token that is wrong is refused, and does not count as none.
     pub(crate) async fn identify(
         &self,
         header: Option<&[u8]>,
@@ -252,7 +259,8 @@ impl Identities {
         Arc::clone(&lock(&self.policy))
     }
 
-    /// `url` must come from the policy file, never from a token, because the node sends requests to it.
+    /// `url` must come from the policy file, never from a token, because the node sends requests to
+    /// it.
     fn issuer(&self, url: &str) -> Arc<Issuer> {
         Arc::clone(
             lock(&self.issuers).entry(url.to_owned()).or_insert_with(|| Arc::new(Issuer::new(url))),

@@ -1,4 +1,5 @@
-//! [`Identity`]: a caller's verified name, with the permissions, scope and scheduling quota that the policy file grants it in each instance. `whoami` prints it.
+//! [`Identity`]: a caller's verified name, with the permissions, scope and scheduling quota that
+//! the policy file grants it in each instance. `whoami` prints it.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -11,7 +12,8 @@ pub(crate) const ANONYMOUS: &str = "anonymous";
 /// The kinds of identities that are no issuers.
 pub(crate) const BUILT_IN_KINDS: [&str; 3] = ["token", "certificate", "header"];
 
-/// Prefixes `token:` to a name without a kind. A pattern such as `git*` may be the start of a kind, and stays unchanged.
+/// Prefixes `token:` to a name without a kind. A pattern such as `git*` may be the start of a kind,
+/// and stays unchanged.
 pub(crate) fn qualified_name(name: &str) -> String {
     let may_begin_a_kind = name.strip_suffix('*').is_some_and(|start| !start.contains('/'));
     if name.contains(':') || name == ANONYMOUS || may_begin_a_kind {
@@ -24,9 +26,11 @@ pub(crate) fn qualified_name(name: &str) -> String {
 /// Who a caller is, and what it may do. It is computed once for a credential, not for each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// `KIND:NAME`, where the kind is `token`, `certificate`, `header` or an issuer; or `anonymous`.
+    /// `KIND:NAME`, where the kind is `token`, `certificate`, `header` or an issuer; or
+    /// `anonymous`.
     pub(crate) name: Arc<str>,
-    /// A grant for each rule that matches the credential. The first grant that covers an instance decides there.
+    /// A grant for each rule that matches the credential. The first grant that covers an instance
+    /// decides there.
     pub(crate) grants: Vec<Grant>,
     /// The lines of the other rules for the credential's issuer, each with why it does not match.
     pub(crate) skipped: Vec<(usize, String)>,
@@ -69,7 +73,8 @@ impl Allowance {
 pub struct Scope {
     /// Not empty.
     pub name: Arc<str>,
-    /// Whether results that the client could influence only through the action's digest are stored for all clients.
+    /// Whether results that the client could influence only through the action's digest are stored
+    /// for all clients.
     pub shares: bool,
     /// Whether its actions run only on external workers.
     pub is_external_only: bool,
@@ -82,7 +87,8 @@ pub struct Scope {
 }
 
 impl Identity {
-    /// The identity of `--required_header` or `--read_only_header`, which has the same rights in all instances.
+    /// The identity of `--required_header` or `--read_only_header`, which has the same rights in
+    /// all instances.
     pub(crate) fn of_header(name: &str, rights: Rights) -> Self {
         let instances = ["*".to_owned()].into();
         let grant = Grant {

@@ -1,4 +1,6 @@
-//! Restricts an external worker to the blobs of its leased action. With the lease's [`Ticket`], the `Gate` gives it a CAS in which it can upload outputs but read only that action's inputs, and no action cache.
+//! Restricts an external worker to the blobs of its leased action. With the lease's [`Ticket`], the
+//! `Gate` gives it a CAS in which it can upload outputs but read only that action's inputs, and no
+//! action cache.
 
 use std::{fmt, sync::Arc};
 
@@ -39,7 +41,8 @@ impl InputsCache {
         Arc::new(Self(Cache::with_weighter(32, CACHE_BYTES, InputsWeight)))
     }
 
-    /// `stores` as the worker with `ticket` sees them. The trees need no layer, because no call for workers reads them.
+    /// `stores` as the worker with `ticket` sees them. The trees need no layer, because no call for
+    /// workers reads them.
     pub(crate) fn leased(self: &Arc<Self>, stores: Stores, ticket: Arc<Ticket>) -> Stores {
         Stores {
             action_cache: Arc::new(DenyAll),
@@ -92,7 +95,8 @@ impl LeasedCas {
         let mut keys: Vec<_> = digests.map(BlobKey::from).collect();
         keys.sort_unstable();
         let inputs = InputKeys::from(keys);
-        // An incomplete tree is not cached, because the client may upload the missing directories again.
+        // An incomplete tree is not cached, because the client may upload the missing directories
+        // again.
         if walk.missing.is_empty() {
             let _ = placeholder.insert(Arc::clone(&inputs));
         }

@@ -1,13 +1,16 @@
-//! Authentication and authorization. The gRPC services and the web UI get stores only from this crate.
+//! Authentication and authorization. The gRPC services and the web UI get stores only from this
+//! crate.
 //!
-//! There are two steps. The [`Authenticator`] turns a request's credentials into a [`Caller`], without knowing an
-//! instance. Once the request has named one, the [`Gate`] asks the [`Policy`] for the caller's [`Rights`] in that
-//! instance, and returns its stores, the same stores behind layers that restrict them, or a refusal.
+//! There are two steps. The [`Authenticator`] turns a request's credentials into a [`Caller`],
+//! without knowing an instance. Once the request has named one, the [`Gate`] asks the [`Policy`]
+//! for the caller's [`Rights`] in that instance, and returns its stores, the same stores behind
+//! layers that restrict them, or a refusal.
 //!
-//! Without `--policy` the [`AccessRules`] of the flags decide. With it, [`Identities`] gives each caller an
-//! [`Identity`] by the rules of the [`PolicyFile`].
+//! Without `--policy` the [`AccessRules`] of the flags decide. With it, [`Identities`] gives each
+//! caller an [`Identity`] by the rules of the [`PolicyFile`].
 //!
-//! The crate knows no protocol beyond HTTP headers. Error messages that name a client's flags are left to its users.
+//! The crate knows no protocol beyond HTTP headers. Error messages that name a client's flags are
+//! left to its users.
 
 mod audit;
 mod authenticator;

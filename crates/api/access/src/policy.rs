@@ -1,4 +1,5 @@
-//! The trait [`Policy`], which maps a caller to permissions for the `Gate`, and its implementations for peers and for `--policy`. `rules.rs` implements it for the access flags.
+//! The trait [`Policy`], which maps a caller to permissions for the `Gate`, and its implementations
+//! for peers and for `--policy`. `rules.rs` implements it for the access flags.
 
 use std::fmt;
 
@@ -15,11 +16,12 @@ pub trait Policy: Send + Sync + fmt::Debug + 'static {
     /// The rights of `caller` in `instance`.
     fn rights(&self, caller: &Caller, instance: &InstanceName) -> Rights;
 
-    /// An upper bound of [`Policy::rights`] over all instances. It lets a server refuse a request before it reads the
-    /// body that names the instance.
+    /// An upper bound of [`Policy::rights`] over all instances. It lets a server refuse a request
+    /// before it reads the body that names the instance.
     fn rights_anywhere(&self, caller: &Caller) -> Rights;
 
-    /// The rights that `caller` has in every instance. They decide requests about the whole cluster.
+    /// The rights that `caller` has in every instance. They decide requests about the whole
+    /// cluster.
     fn rights_everywhere(&self, caller: &Caller) -> Rights;
 
     /// Whether every client of the API may do everything, so that authenticating one is needless.

@@ -137,7 +137,8 @@ impl PolicyFile {
             };
             match self.scope_of(rule, subject, &identity.name) {
                 Ok(scope) => grant.scope = scope,
-                // The rule still decides its instances: neither a missing scope nor a later rule may take its place.
+                // The rule still decides its instances: neither a missing scope nor a later rule
+                // may take its place.
                 Err(why) => {
                     grant.rights = Rights::NONE;
                     identity.skipped.push((rule.line, why));
@@ -158,8 +159,9 @@ impl PolicyFile {
         self.rules.iter().filter_map(|rule| rule.work.as_deref())
     }
 
-    /// Whether a token with these unverified claims is meant for this cluster. One that the issuer of `[sign_in]` has made
-    /// for another audience is not: a proxy in front of the nodes signs in the same people, and passes its token on.
+    /// Whether a token with these unverified claims is meant for this cluster. One that the issuer
+    /// of `[sign_in]` has made for another audience is not: a proxy in front of the nodes signs in
+    /// the same people, and passes its token on.
     pub(crate) fn is_for_cluster(&self, claims: &Claims) -> bool {
         let has_audience = |wanted: &str| match claims.get("aud") {
             Some(serde_json::Value::Array(values)) => values.iter().any(|it| it == wanted),

@@ -1,4 +1,5 @@
-//! The layer through which the `Gate` gives readers their stores: it passes reads on and refuses writes.
+//! The layer through which the `Gate` gives readers their stores: it passes reads on and refuses
+//! writes.
 
 use std::{fmt, sync::Arc};
 

@@ -1,8 +1,12 @@
-//! Keeps this node's copy of the cluster's tokens, signing keys and distrusted writers ([entries](crate::entries)) in step with the bucket, as a [`SyncedList`].
+//! Keeps this node's copy of the cluster's tokens, signing keys and distrusted writers
+//! ([entries](crate::entries)) in step with the bucket, as a [`SyncedList`].
 //!
-//! A node that changes an entry also rewrites one small object, the change stamp. Every node polls the stamp, and lists the entries when it has changed, because a bucket bills a listing like twelve reads. While the store does not answer, the last copy stays in force.
+//! A node that changes an entry also rewrites one small object, the change stamp. Every node polls
+//! the stamp, and lists the entries when it has changed, because a bucket bills a listing like
+//! twelve reads. While the store does not answer, the last copy stays in force.
 //!
-//! Entries that another program deletes are reported to the operator. A distrusted writer and a revocation are stored again. A token is not, because deleting its object is a way to revoke it.
+//! Entries that another program deletes are reported to the operator. A distrusted writer and a
+//! revocation are stored again. A token is not, because deleting its object is a way to revoke it.
 
 mod expiry;
 mod revocations;
@@ -52,7 +56,8 @@ const MAX_LOSSES: usize = 1024;
 pub(crate) struct AccessSnapshot {
     pub(crate) tokens: HashMap<TokenHash, StoredToken>,
     pub(crate) revoked: HashMap<TokenHash, StoredToken>,
-    /// The signing keys. Nodes that start at the same time each create one; the first signs, and all are accepted.
+    /// The signing keys. Nodes that start at the same time each create one; the first signs, and
+    /// all are accepted.
     pub(crate) keys: Vec<SigningKey>,
     pub(crate) distrusted: Vec<DistrustedWriter>,
 }
@@ -64,7 +69,8 @@ pub(crate) struct AccessStore {
     has_tokens: bool,
     /// The time of the last listing, and the stamp that was read before it.
     last_listing: Mutex<Option<(Instant, Option<Vec<u8>>)>>,
-    /// Locked from a request to the publication of its outcome, so that a slow listing cannot undo a newer change.
+    /// Locked from a request to the publication of its outcome, so that a slow listing cannot undo
+    /// a newer change.
     objects: tokio::sync::Mutex<EntryList>,
     snapshot: Mutex<Arc<AccessSnapshot>>,
     /// Grows after each change of `snapshot`.

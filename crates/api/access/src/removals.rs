@@ -1,8 +1,9 @@
 //! Lets an administrator remove one action cache entry, for all clients and in all scopes.
 //!
-//! No store can list the scopes that have a result. So a removal stores two results: a *tombstone* replaces the shared
-//! result, and a *marker* under a derived key has the time of the removal. A scope's own result is a miss unless it is
-//! newer than that marker. Neither names a writer, so distrusting an administrator or a node brings nothing back.
+//! No store can list the scopes that have a result. So a removal stores two results: a *tombstone*
+//! replaces the shared result, and a *marker* under a derived key has the time of the removal. A
+//! scope's own result is a miss unless it is newer than that marker. Neither names a writer, so
+//! distrusting an administrator or a node brings nothing back.
 
 use std::{fmt, sync::Arc};
 
@@ -10,7 +11,8 @@ use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{ActionCache, ActionResult, Provenance, Result, Scoped};
 
-/// The scope of tombstones and markers. It is stored. No policy can give it to a client, because of the control character.
+/// The scope of tombstones and markers. It is stored. No policy can give it to a client, because of
+/// the control character.
 const REMOVED: &str = "\tremoved";
 
 /// The removals of one instance.
@@ -29,12 +31,14 @@ pub(crate) struct WithoutRemoved {
 }
 
 impl Removals {
-    /// Whether a result of this writer stands for a removal. The node's action cache must report it as a miss.
+    /// Whether a result of this writer stands for a removal. The node's action cache must report it
+    /// as a miss.
     pub fn is_tombstone(writer: &Provenance) -> bool {
         writer.scope == REMOVED
     }
 
-    /// Removes all present results of `key`, and returns whether there was a shared one. Later results count again.
+    /// Removes all present results of `key`, and returns whether there was a shared one. Later
+    /// results count again.
     ///
     /// # Errors
     /// If the store fails or is read-only. The removal may then be partial, and can be repeated.
@@ -43,7 +47,8 @@ impl Removals {
         let mut marker = ActionResult::default();
         Provenance::default().attach(&mut marker);
         self.shared.put(Scoped::key(REMOVED, key), marker).await?;
-        // Earlier releases serve a tombstone, and Bazel runs an action again whose cached result is a failure.
+        // Earlier releases serve a tombstone, and Bazel runs an action again whose cached result is
+        // a failure.
         let mut tombstone = ActionResult { exit_code: 1, ..ActionResult::default() };
         Provenance { scope: REMOVED.to_owned(), ..Provenance::default() }.attach(&mut tombstone);
         self.shared.put(key, tombstone).await?;

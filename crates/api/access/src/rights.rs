@@ -1,4 +1,5 @@
-//! [`Rights`]: a caller's permissions, as a bit set. `docs/reference/policy.md` describes each for operators.
+//! [`Rights`]: a caller's permissions, as a bit set. `docs/reference/policy.md` describes each for
+//! operators.
 
 use std::fmt;
 
@@ -32,9 +33,11 @@ impl Rights {
     /// Attach as an external worker. Only a rule of the policy file grants it.
     pub const WORK: Self = Self(1 << 9);
 
-    /// The requirement of a request that stores blobs. A blob cannot be wrong, because its digest names it.
+    /// The requirement of a request that stores blobs. A blob cannot be wrong, because its digest
+    /// names it.
     pub const STORE_BLOBS: Self = Self::EXECUTE.with(Self::UPLOAD);
-    /// Whatever cannot change what another client gets from the cache: the rights of `--read_only_header`.
+    /// Whatever cannot change what another client gets from the cache: the rights of
+    /// `--read_only_header`.
     pub const READER: Self = Self::READ.with(Self::EVENTS).with(Self::PAGES).with(Self::METRICS);
 
     /// Each right with its name in the policy file.

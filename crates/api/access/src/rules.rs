@@ -1,4 +1,5 @@
-//! The `Policy` of a node without `--policy`: flags such as `--required_header` and `--tls_writer` divide clients into readers and writers. `docs/how-to/secure.md` describes it for operators.
+//! The `Policy` of a node without `--policy`: flags such as `--required_header` and `--tls_writer`
+//! divide clients into readers and writers. `docs/how-to/secure.md` describes it for operators.
 
 use bbb_digest::InstanceName;
 
@@ -9,9 +10,11 @@ use crate::{
     rights::Rights,
 };
 
-/// Who may read and who may write. The default lets everybody do everything. The rules are the same in all instances.
+/// Who may read and who may write. The default lets everybody do everything. The rules are the same
+/// in all instances.
 ///
-/// With rules for both headers and certificates, a client gets the lesser of its two sets of rights.
+/// With rules for both headers and certificates, a client gets the lesser of its two sets of
+/// rights.
 #[derive(Clone, Debug, Default)]
 pub struct AccessRules {
     /// A client with one of these headers may write. If there is none, headers do not matter.
@@ -20,7 +23,8 @@ pub struct AccessRules {
     pub readers: Vec<RequiredHeader>,
     /// Whether a client without a valid header may read.
     pub anonymous_reads: bool,
-    /// The common names of the certificates that may write; a name may end in `*`. If there is none, all may.
+    /// The common names of the certificates that may write; a name may end in `*`. If there is
+    /// none, all may.
     pub certificate_writers: Vec<String>,
     /// Whether the web UI needs no header (`--pages=open`). `anonymous_reads` does not open it.
     pub open_pages: bool,

@@ -1,11 +1,13 @@
 //! The signed tokens in session cookies and share links, for the `Authenticator`.
 //!
-//! Browsers cannot send `--required_header`, so they exchange its value for a token. A token is signed with a key
-//! derived from that value: every node accepts it, none stores it, and it ends when the value is withdrawn.
+//! Browsers cannot send `--required_header`, so they exchange its value for a token. A token is
+//! signed with a key derived from that value: every node accepts it, none stores it, and it ends
+//! when the value is withdrawn.
 
 use crate::entries::TokenHash;
 
-/// The signing key of one header value, or of the cluster's secret. Comparing two takes constant time.
+/// The signing key of one header value, or of the cluster's secret. Comparing two takes constant
+/// time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SigningKey(blake3::Hash);
 

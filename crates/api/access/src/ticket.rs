@@ -1,4 +1,6 @@
-//! [`Ticket`]: an external worker's proof of a lease. A load balancer sends each call to any node, so the proof travels with the call. The worker's coordinator renews it until the lease ends. `ticket_header.rs` encodes it.
+//! [`Ticket`]: an external worker's proof of a lease. A load balancer sends each call to any node,
+//! so the proof travels with the call. The worker's coordinator renews it until the lease ends.
+//! `ticket_header.rs` encodes it.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! Encodes a [`Ticket`] as the header value that an external worker sends, and verifies such values. The value is an encrypted protobuf message in base64, so the worker can neither read nor forge it.
+//! Encodes a [`Ticket`] as the header value that an external worker sends, and verifies such
+//! values. The value is an encrypted protobuf message in base64, so the worker can neither read nor
+//! forge it.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -49,7 +51,8 @@ impl EncodedTicket {
 }
 
 impl Ticket {
-    /// The value of [`bbb_reapi::TICKET_HEADER`] for `worker`. `None` while the cluster's secret is missing.
+    /// The value of [`bbb_reapi::TICKET_HEADER`] for `worker`. `None` while the cluster's secret is
+    /// missing.
     pub fn issue(&self, identities: &Identities, worker: &Identity) -> Option<String> {
         let encoded = EncodedTicket {
             operation: self.operation.to_be_bytes().into(),

@@ -10,7 +10,8 @@ pub const TOKEN_HEADER: &str = "x-build-key";
 
 static TOKEN_HEADER_NAME: HeaderName = HeaderName::from_static(TOKEN_HEADER);
 
-/// The headers that can carry a token, `Authorization` first. Workspaces that were set up for BuildBuddy send the last.
+/// The headers that can carry a token, `Authorization` first. Workspaces that were set up for
+/// BuildBuddy send the last.
 static TOKEN_HEADERS: [HeaderName; 3] = [
     AUTHORIZATION,
     HeaderName::from_static(TOKEN_HEADER),
@@ -34,7 +35,8 @@ impl TokenHeader<'_> {
     }
 }
 
-/// All values of the token headers, `Authorization` first. A proxy may have joined the values of one header with commas.
+/// All values of the token headers, `Authorization` first. A proxy may have joined the values of
+/// one header with commas.
 pub(crate) fn all(headers: &HeaderMap) -> impl Iterator<Item = TokenHeader<'_>> {
     TOKEN_HEADERS.iter().flat_map(move |header| {
         let lines = headers.get_all(header).into_iter();
@@ -54,7 +56,8 @@ pub(crate) fn header(headers: &HeaderMap) -> Option<&[u8]> {
     Some(value.as_bytes())
 }
 
-/// The token in a header value: alone, after `Bearer`, or as the password of basic authentication, or else its user name.
+/// The token in a header value: alone, after `Bearer`, or as the password of basic authentication,
+/// or else its user name.
 pub(crate) fn token(value: &[u8]) -> Option<String> {
     let value = str::from_utf8(value).ok().filter(|it| it.len() <= MAX_HEADER_BYTES)?.trim();
     match value.split_once(' ') {

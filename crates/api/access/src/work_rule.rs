@@ -10,7 +10,8 @@ const DEFAULT_POOL: &str = "default";
 /// The part of a rule with the right `work` that is about workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkRule {
-    /// Depends only on whom the rule is for, so that queued actions outlast other edits of the file.
+    /// Depends only on whom the rule is for, so that queued actions outlast other edits of the
+    /// file.
     pub(crate) id: String,
     /// Patterns of [`InstanceSet`].
     pub(crate) instances: Arc<[String]>,
@@ -18,7 +19,8 @@ pub struct WorkRule {
     pub(crate) scopes: Vec<String>,
     /// The worker pools that its workers may join. `None` lets a worker choose.
     pub(crate) pools: Option<Vec<String>>,
-    /// Whether a worker is trusted when it reports a hermetic execution, so that the result may be shared beyond its scope.
+    /// Whether a worker is trusted when it reports a hermetic execution, so that the result may be
+    /// shared beyond its scope.
     pub shares: bool,
     /// Whether its workers get actions with secrets.
     pub gets_secrets: bool,
@@ -45,7 +47,8 @@ impl WorkRule {
         (!is_open).then_some(&self.id)
     }
 
-    /// The named pools that a worker joins: the `requested` ones, or all of the rule's if it requests none.
+    /// The named pools that a worker joins: the `requested` ones, or all of the rule's if it
+    /// requests none.
     ///
     /// # Errors
     /// A pool that the rule does not name.

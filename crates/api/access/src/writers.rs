@@ -1,4 +1,5 @@
-//! [`DistrustedWriters`]: the identities, scopes and nodes whose earlier results and assets are cache misses.
+//! [`DistrustedWriters`]: the identities, scopes and nodes whose earlier results and assets are
+//! cache misses.
 //!
 //! Every node of a bucket obeys them, also one without a policy file.
 
@@ -15,7 +16,8 @@ use tokio::time::sleep;
 
 use crate::{Error, entries::DistrustedWriter, registry::AccessStore};
 
-/// The store does not repeat failed requests, and a single fault must not keep a node from starting.
+/// The store does not repeat failed requests, and a single fault must not keep a node from
+/// starting.
 const START_RETRIES: u32 = 8;
 const START_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 
@@ -27,8 +29,8 @@ pub struct DistrustedWriters {
 }
 
 impl DistrustedWriters {
-    /// Reads the list in `store`, for a node without a policy file. [`Self::refresh`] keeps it current.
-    /// If `store` is a bucket, `disk` keeps a copy.
+    /// Reads the list in `store`, for a node without a policy file. [`Self::refresh`] keeps it
+    /// current. If `store` is a bucket, `disk` keeps a copy.
     ///
     /// # Errors
     /// If the store keeps failing.
@@ -72,7 +74,8 @@ impl DistrustedWriters {
         self.registry.snapshot().distrusted.clone()
     }
 
-    /// A lowercase message for each stored entry, including tokens, that was found deleted since the last call.
+    /// A lowercase message for each stored entry, including tokens, that was found deleted since
+    /// the last call.
     pub fn take_losses(&self) -> Vec<String> {
         self.registry.take_losses()
     }

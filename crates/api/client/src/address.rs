@@ -1,4 +1,6 @@
-//! Parses a server's address from a web UI link or from a Bazel flag such as `--remote_cache`. Client commands infer their server from these, and compare addresses before they send credentials.
+//! Parses a server's address from a web UI link or from a Bazel flag such as `--remote_cache`.
+//! Client commands infer their server from these, and compare addresses before they send
+//! credentials.
 
 use std::fmt;
 
@@ -27,8 +29,9 @@ impl Address {
         Ok(address)
     }
 
-    /// The value of a flag such as `--remote_cache`, by Bazel's rules: TLS unless the scheme says otherwise, and the
-    /// ports of HTTP. `None` for a Unix socket, and for an HTTP cache below a path, such as a bucket.
+    /// The value of a flag such as `--remote_cache`, by Bazel's rules: TLS unless the scheme says
+    /// otherwise, and the ports of HTTP. `None` for a Unix socket, and for an HTTP cache below a
+    /// path, such as a bucket.
     pub(crate) fn of_bazel_flag(value: &str) -> Option<Self> {
         let scheme = if value.contains("://") { "" } else { "grpcs://" };
         let url: Url = format!("{scheme}{value}").parse().ok()?;

@@ -1,4 +1,5 @@
-//! Reads a `.bazelrc` with its imports, and computes the options that Bazel would use. Client commands infer their server and headers from these options, and the node's `doctor` checks them.
+//! Reads a `.bazelrc` with its imports, and computes the options that Bazel would use. Client
+//! commands infer their server and headers from these options, and the node's `doctor` checks them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,8 @@ pub fn read_bazelrc(path: &Path) -> Result<Vec<BazelrcLine>, String> {
     Ok(lines.into_iter().map(|(_, line)| line).collect())
 }
 
-/// Like [`read_bazelrc`], for a file in any place. Each line comes with whether its file is in `workspace`.
+/// Like [`read_bazelrc`], for a file in any place. Each line comes with whether its file is in
+/// `workspace`.
 pub(crate) fn read_with_imports(
     path: &Path,
     workspace: &Path,
@@ -82,7 +84,8 @@ pub struct BazelOptions {
 }
 
 impl BazelOptions {
-    /// The options without `--config` if they name a server, or else those of the first config that does.
+    /// The options without `--config` if they name a server, or else those of the first config that
+    /// does.
     pub fn of(lines: &[BazelrcLine]) -> Self {
         let has_server = |options: &Self| {
             options.last("remote_executor").or(options.last("remote_cache")).is_some()

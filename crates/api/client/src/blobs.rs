@@ -1,4 +1,6 @@
-//! [`CacheClient`] transfers many blobs between local files and a node's CAS: small ones in batches, large ones as streams. It also calls the HTTP routes that map keys to blobs. The subcommands `cache` and `gocacheprog` use it.
+//! [`CacheClient`] transfers many blobs between local files and a node's CAS: small ones in
+//! batches, large ones as streams. It also calls the HTTP routes that map keys to blobs. The
+//! subcommands `cache` and `gocacheprog` use it.
 
 use std::{collections::HashMap, io::Write as _};
 
@@ -128,7 +130,8 @@ impl CacheClient {
         }
     }
 
-    /// The instance name as one segment of a path. The first byte is always percent-encoded, so that the segment cannot be mistaken for a tool's name.
+    /// The instance name as one segment of a path. The first byte is always percent-encoded, so
+    /// that the segment cannot be mistaken for a tool's name.
     pub(crate) fn instance_segment(&self) -> String {
         let mut name = self.instance.as_str().bytes();
         let first = name.next().map(|byte| format!("%{byte:02X}")).unwrap_or_default();

@@ -1,6 +1,8 @@
 //! The subcommands `cache save`, `cache restore` and `cache import`.
 //!
-//! Like GitHub's `actions/cache`, save and restore keep a CI job's folders under a key. The folders are stored as a REAPI directory tree instead of an archive, so only changed files are transferred.
+//! Like GitHub's `actions/cache`, save and restore keep a CI job's folders under a key. The folders
+//! are stored as a REAPI directory tree instead of an archive, so only changed files are
+//! transferred.
 
 mod attributes;
 mod contents;
@@ -56,14 +58,16 @@ enum CacheCommand {
         #[command(flatten)]
         options: FolderArgs,
     },
-    /// Bring them back with their times; downloads only what differs, and prints hit, fallback or miss first
+    /// Bring them back with their times; downloads only what differs, and prints hit, fallback or
+    /// miss first
     Restore {
         /// The name of the entry
         key: String,
         /// The paths of one save [default: all that were saved under the key]
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
-        /// Without that entry, take the latest whose key begins with this, which ends in - / or :; repeatable
+        /// Without that entry, take the latest whose key begins with this, which ends in - / or :;
+        /// repeatable
         #[arg(long, value_name = "PREFIX")]
         fallback: Vec<String>,
         #[command(flatten)]
@@ -71,7 +75,8 @@ enum CacheCommand {
     },
     /// Copy the cache of bazel-remote into the cluster
     Import {
-        /// Its --dir, or its bucket as s3://BUCKET/PREFIX, with keys and endpoint in the AWS_ variables
+        /// Its --dir, or its bucket as s3://BUCKET/PREFIX, with keys and endpoint in the AWS_
+        /// variables
         source: String,
         #[command(flatten)]
         cluster: ClusterArgs,
@@ -83,7 +88,8 @@ struct FolderArgs {
     /// The folder that the paths are relative to
     #[arg(long, value_name = "DIR", default_value = ".")]
     directory: PathBuf,
-    /// Warn instead of failing, wait at most 6 s for the cluster, and save without absent paths and changing files
+    /// Warn instead of failing, wait at most 6 s for the cluster, and save without absent paths and
+    /// changing files
     #[arg(long = "best_effort")]
     best_effort: bool,
     #[command(flatten)]
@@ -101,15 +107,17 @@ struct ClusterArgs {
 
 type Saved = bbb_tool_wire::files::SavedTree<SavedPaths>;
 
-/// Why an entry cannot be restored here without harm. It is found before anything is written, and makes a miss.
+/// Why an entry cannot be restored here without harm. It is found before anything is written, and
+/// makes a miss.
 #[derive(Debug)]
 struct RestoreConflict(String);
 
 /// Returns a line that says what was done.
 ///
 /// # Errors
-/// If the node or a file cannot be used. A miss is no error, nor is a save without the right to upload. With
-/// `--best_effort`, only if a path is not allowed, or a restore has failed after it began to replace files.
+/// If the node or a file cannot be used. A miss is no error, nor is a save without the right to
+/// upload. With `--best_effort`, only if a path is not allowed, or a restore has failed after it
+/// began to replace files.
 pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
     match action {
         CacheCommand::Save { key, paths, options } => {
@@ -261,7 +269,8 @@ async fn restore(
     let progress = Progress::new("Restoring");
     let contents = contents::read(&blobs, &saves, &local, &progress).await?;
     let written = restore::write(&blobs, &contents, &locations, &local, &progress).await?;
-    // A save that lacks some of the named paths is only a fallback: those paths may have been absent, or never part of the save.
+    // A save that lacks some of the named paths is only a fallback: those paths may have been
+    // absent, or never part of the save.
     let is_whole = named.iter().all(|path| all.cover(path));
     let outcome = if found_key == key && is_whole { "hit" } else { "fallback" };
     let content_bytes = contents.values().map(contents::SavedItem::size_bytes).sum();

@@ -1,4 +1,5 @@
-//! The subcommand `completions` of `bbb` and `buildbuildbuild`, which prints a shell completion script.
+//! The subcommand `completions` of `bbb` and `buildbuildbuild`, which prints a shell completion
+//! script.
 
 use clap_complete::Shell;
 

@@ -1,4 +1,5 @@
-//! The HTTP/2 connection to a node. Every client command uses it, for gRPC calls and for the node's HTTP routes alike.
+//! The HTTP/2 connection to a node. Every client command uses it, for gRPC calls and for the node's
+//! HTTP routes alike.
 
 use std::{fmt, sync::Arc};
 
@@ -82,7 +83,8 @@ impl ServerArgs {
             timeout: CONNECT_TIMEOUT.min(policy.max_wait),
             traffic: traffic.clone(),
         };
-        // The endpoint's scheme is `http` also with TLS, because the dialer does the handshake instead of tonic.
+        // The endpoint's scheme is `http` also with TLS, because the dialer does the handshake
+        // instead of tonic.
         let endpoint = tune(Endpoint::from(dialer.uri.clone()).origin(origin));
         let connector = tower::service_fn(move |_| dialer.clone().dial());
         let channel = endpoint.connect_with_connector_lazy(connector);
@@ -135,7 +137,9 @@ impl Connection {
         self.retrying(|| hedged(&self.traffic, &attempt)).await
     }
 
-    /// Classifies a gRPC status. An external worker retries more codes: its expired ticket gets renewed, and its server is known to be a node, so HTTP 400 and 404 (`Internal`, `Unimplemented`) come from a proxy.
+    /// Classifies a gRPC status. An external worker retries more codes: its expired ticket gets
+    /// renewed, and its server is known to be a node, so HTTP 400 and 404 (`Internal`,
+    /// `Unimplemented`) come from a proxy.
     pub(crate) fn error(&self, status: Status) -> anyhow::Error {
         match status.code() {
             Code::Unauthenticated | Code::Internal | Code::Unimplemented
@@ -181,8 +185,9 @@ impl Connection {
 
     /// Sends a request, and leaves the status of the last attempt to the caller.
     ///
-    /// A PUT or DELETE may have been carried out although its response is lost. So it is repeated only if it was not
-    /// sent, or if the response is 429 or 503. The POSTs of the client commands can be repeated without harm.
+    /// A PUT or DELETE may have been carried out although its response is lost. So it is repeated
+    /// only if it was not sent, or if the response is 429 or 503. The POSTs of the client commands
+    /// can be repeated without harm.
     pub(crate) async fn exchange(
         &self,
         method: Method,
@@ -200,7 +205,8 @@ impl Connection {
         }
     }
 
-    /// Sends any body once, within [`Connection::retrying`]. A response that asks for a retry is an error.
+    /// Sends any body once, within [`Connection::retrying`]. A response that asks for a retry is an
+    /// error.
     pub(crate) async fn attempt(
         &self,
         method: Method,

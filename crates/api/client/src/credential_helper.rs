@@ -1,5 +1,5 @@
-//! The subcommand `get`: the credential helper protocol, by which Bazel asks for the headers of a server
-//! (<https://github.com/EngFlow/credential-helper-spec>).
+//! The subcommand `get`: the credential helper protocol, by which Bazel asks for the headers of a
+//! server (<https://github.com/EngFlow/credential-helper-spec>).
 
 use std::{
     io::{self, Read as _},
@@ -22,9 +22,11 @@ use crate::{
 const BUILD_EVENTS: &str = "/google.devtools.build.v1.PublishBuildEvent";
 const MAX_REQUEST_BYTES: u64 = 1 << 20;
 
-/// Reads the request from stdin and returns the response. A host without stored credentials gets no header.
+/// Reads the request from stdin and returns the response. A host without stored credentials gets no
+/// header.
 ///
-/// `BBB_TOKEN` is never returned, because it names no host and Bazel also asks for the hosts of its downloads.
+/// `BBB_TOKEN` is never returned, because it names no host and Bazel also asks for the hosts of its
+/// downloads.
 ///
 /// # Errors
 /// If the request is malformed, or the token cannot be read.
@@ -47,8 +49,8 @@ pub(crate) async fn run() -> anyhow::Result<String> {
 
 fn credentials_for(uri: &Uri) -> anyhow::Result<Option<StoredCredentials>> {
     let Some(host) = uri.host() else { return Ok(None) };
-    // For build events, Bazel's server passes the variables of the first job that it has served. But the current folder
-    // is the workspace, in which one job runs at a time.
+    // For build events, Bazel's server passes the variables of the first job that it has served.
+    // But the current folder is the workspace, in which one job runs at a time.
     let credentials = match uri.path() {
         BUILD_EVENTS => StoredCredentials::read_for_current_checkout(host)?,
         _ => StoredCredentials::read(host)?,
@@ -57,7 +59,8 @@ fn credentials_for(uri: &Uri) -> anyhow::Result<Option<StoredCredentials>> {
     if !credentials.needs_tls {
         return Ok(Some(credentials));
     }
-    // Bazel writes `https` for every gRPC server, also for one without TLS. So only the port and `.bazelrc` tell.
+    // Bazel writes `https` for every gRPC server, also for one without TLS. So only the port and
+    // `.bazelrc` tell.
     let port = uri.port_u16().unwrap_or(443);
     if matches!(uri.scheme_str(), Some("http" | "grpc")) || !credentials.allows_port(port) {
         warn(&format!("the login for {host} needs TLS, on a port to which you have logged in"));

@@ -1,4 +1,5 @@
-//! Replaces a downloaded file atomically, by renaming a temporary file, so that the file is never seen half written or with a wrong mtime. `cache restore` and `gocacheprog` use it.
+//! Replaces a downloaded file atomically, by renaming a temporary file, so that the file is never
+//! seen half written or with a wrong mtime. `cache restore` and `gocacheprog` use it.
 
 use std::{
     fs::{File, Permissions},
@@ -11,7 +12,8 @@ use std::{
 use anyhow::Context as _;
 use tempfile::NamedTempFile;
 
-/// A file to replace. A symbolic link at its path is replaced and not followed; a folder there is an error.
+/// A file to replace. A symbolic link at its path is replaced and not followed; a folder there is
+/// an error.
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(crate) path: PathBuf,

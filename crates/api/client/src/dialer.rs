@@ -1,4 +1,6 @@
-//! Opens the TCP socket of a client's connection: directly or through a proxy's `CONNECT` tunnel, with or without TLS. The socket counts its bytes, so that `retry` can tell a slow call from a stalled one.
+//! Opens the TCP socket of a client's connection: directly or through a proxy's `CONNECT` tunnel,
+//! with or without TLS. The socket counts its bytes, so that `retry` can tell a slow call from a
+//! stalled one.
 
 use std::{
     io,
@@ -25,7 +27,8 @@ use crate::retry::{ByteCounter, CannotConnect, root_cause};
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// `TCP_NOTSENT_LOWAT`. Written bytes count as progress. By default the kernel buffers megabytes, and on a slow network a call would time out while they drain.
+/// `TCP_NOTSENT_LOWAT`. Written bytes count as progress. By default the kernel buffers megabytes,
+/// and on a slow network a call would time out while they drain.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 

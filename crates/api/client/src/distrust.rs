@@ -1,5 +1,5 @@
-//! The subcommand `distrust`, a client of the route `/distrust`. It shows, sets or withdraws the cutoff: the time
-//! before which action results count as cache misses.
+//! The subcommand `distrust`, a client of the route `/distrust`. It shows, sets or withdraws the
+//! cutoff: the time before which action results count as cache misses.
 
 use http::Method;
 
@@ -8,13 +8,14 @@ use crate::server::ServerArgs;
 /// The command line of `distrust`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// now, a time like 2026-03-01T14:30:00Z, or none to withdraw the cutoff. The node's URL may stand before it
-    /// instead of --server [default: print the cutoff]
+    /// now, a time like 2026-03-01T14:30:00Z, or none to withdraw the cutoff. The node's URL may
+    /// stand before it instead of --server [default: print the cutoff]
     #[arg(value_name = "BEFORE")]
     first: Option<String>,
     #[arg(hide = true)]
     second: Option<String>,
-    /// Only the results that this identity, or the token with this name or id, uploaded or had executed; a final * matches the rest of a name
+    /// Only the results that this identity, or the token with this name or id, uploaded or had
+    /// executed; a final * matches the rest of a name
     #[arg(long, value_name = "NAME", conflicts_with_all = ["scope", "node"])]
     identity: Option<String>,
     /// Only those of this scope, also the ones that it has shared
@@ -42,7 +43,8 @@ pub(crate) async fn run(
     let connection = server.or_positional(url)?.connect().await?;
     let writer =
         serde_urlencoded::to_string([("identity", identity), ("scope", scope), ("node", node)])?;
-    // A path of its own, because a node of an earlier release would ignore the query and distrust everything.
+    // A path of its own, because a node of an earlier release would ignore the query and distrust
+    // everything.
     let path = if writer.is_empty() {
         "/distrust".to_owned()
     } else {

@@ -10,7 +10,8 @@ pub struct Args {
     /// Delete the rows and events of the invocation with this id
     #[arg(long, value_name = "ID", required_unless_present = "user", conflicts_with = "user")]
     build: Option<String>,
-    /// Remove this name, as Bazel reports it, from the rows, and delete the events of the user's builds. Verified identities stay
+    /// Remove this name, as Bazel reports it, from the rows, and delete the events of the user's
+    /// builds. Verified identities stay
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     #[command(flatten)]

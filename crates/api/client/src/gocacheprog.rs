@@ -1,7 +1,9 @@
-//! The subcommand `gocacheprog`, which Go starts as its build cache (`go doc cmd/go/internal/cacheprog`).
+//! The subcommand `gocacheprog`, which Go starts as its build cache
+//! (`go doc cmd/go/internal/cacheprog`).
 //!
-//! Go reads outputs from files, so each has a local copy. Requests that arrive while others are under way share a
-//! call. Uploads run in the background, and end before Go exits. If the cluster fails, the build goes on without it.
+//! Go reads outputs from files, so each has a local copy. Requests that arrive while others are
+//! under way share a call. Uploads run in the background, and end before Go exits. If the cluster
+//! fails, the build goes on without it.
 
 mod local;
 mod protocol;
@@ -67,7 +69,8 @@ struct Session {
     local: LocalCache,
     /// The client, and when it was created.
     connection: tokio::sync::Mutex<Option<(Instant, CacheClient)>>,
-    /// The file that tells later commands of an outage. A job runs Go many times, and only the first should wait.
+    /// The file that tells later commands of an outage. A job runs Go many times, and only the
+    /// first should wait.
     outage: OutageMark,
     reads: FailureLatch,
     writes: FailureLatch,
@@ -215,7 +218,8 @@ impl Session {
             }
             blobs.upload(&files, &Progress::default()).await?;
             blobs.post(TOOL, "store", &batch).await?;
-            // Lookups may work while the bucket is down, so only a write shows that an outage is over.
+            // Lookups may work while the bucket is down, so only a write shows that an outage is
+            // over.
             self.outage.clear();
             Ok(())
         };
@@ -278,7 +282,8 @@ impl FailureLatch {
     }
 }
 
-/// Drops a time in the future. It is from a clock that is ahead, and would outlast `go clean -testcache`.
+/// Drops a time in the future. It is from a clock that is ahead, and would outlast
+/// `go clean -testcache`.
 fn without_future_time(output: Output) -> Output {
     if output.made_at_ns > now_ns() { Output { made_at_ns: 0, ..output } } else { output }
 }

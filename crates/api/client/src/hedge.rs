@@ -15,7 +15,8 @@ use crate::retry::{ByteCounter, CallError};
 /// How long a call stalls before its second attempt, and before each further one.
 const HEDGE_AFTER: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(40));
 const MAX_ATTEMPTS: u32 = 4;
-/// A call waits this many times as long while other calls make progress, because they may fill a slow network.
+/// A call waits this many times as long while other calls make progress, because they may fill a
+/// slow network.
 const BUSY_FACTOR: u32 = 8;
 const TICK: Duration = Duration::from_secs(1);
 

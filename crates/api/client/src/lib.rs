@@ -1,6 +1,8 @@
 //! The client commands: subcommands that call a running node and need nothing else of it.
 //!
-//! The binaries `bbb` and `buildbuildbuild` both offer [`ClientCommand`]. The crate compiles for macOS too, so it must not depend on the node, the sandbox, the disk store, the web UI or a system call that only Linux has.
+//! The binaries `bbb` and `buildbuildbuild` both offer [`ClientCommand`]. The crate compiles for
+//! macOS too, so it must not depend on the node, the sandbox, the disk store, the web UI or a
+//! system call that only Linux has.
 
 mod address;
 mod bazelrc;
@@ -77,7 +79,8 @@ pub enum ClientCommand {
     /// Pin the tag of a container image to its digest, or warm an image on all workers
     #[command(display_order = 240)]
     Image(image::Args),
-    /// Print the lines that connect a build tool to a cluster's cache, or set up a Bazel workspace for an image
+    /// Print the lines that connect a build tool to a cluster's cache, or set up a Bazel workspace
+    /// for an image
     #[command(display_order = 260)]
     Setup(Box<setup::Args>),
     /// Save or restore the folders of a CI job, or import the cache of bazel-remote
@@ -86,7 +89,8 @@ pub enum ClientCommand {
     /// Answer Go, which runs this when GOCACHEPROG names it
     #[command(display_order = 280)]
     Gocacheprog(gocacheprog::Args),
-    /// Make a running cluster treat action results written before a time, or those of one writer, as cache misses
+    /// Make a running cluster treat action results written before a time, or those of one writer,
+    /// as cache misses
     #[command(display_order = 300)]
     Distrust(distrust::Args),
     /// Remove a build or a user's name from all recorded data
@@ -110,7 +114,8 @@ pub enum ClientCommand {
 }
 
 impl ClientCommand {
-    /// Runs the command and prints its output. `replay` may replace this process with the action's command.
+    /// Runs the command and prints its output. `replay` may replace this process with the action's
+    /// command.
     ///
     /// # Errors
     /// If the node cannot be reached or refuses, or `status --check` finds a problem.

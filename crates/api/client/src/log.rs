@@ -1,4 +1,5 @@
-//! The subcommand `log`, which follows a growing log, such as a running action's stdout, like `tail -f`.
+//! The subcommand `log`, which follows a growing log, such as a running action's stdout, like
+//! `tail -f`.
 //!
 //! It prints only the log's bytes. If the node fails, it resumes at the current offset.
 
@@ -11,7 +12,8 @@ use crate::{retry::RetryPolicy, server::ServerArgs, stream_reader::StreamReader}
 /// The command line of `log`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// The log's name, as in an operation's metadata. The node's URL may stand before it instead of --server
+    /// The log's name, as in an operation's metadata. The node's URL may stand before it instead of
+    /// --server
     #[arg(value_name = "NAME")]
     first: String,
     #[arg(hide = true)]

@@ -1,6 +1,8 @@
-//! The subcommands `login` and `logout`, which store and remove the credentials that client commands and Bazel's credential helper send to a host.
+//! The subcommands `login` and `logout`, which store and remove the credentials that client
+//! commands and Bazel's credential helper send to a host.
 //!
-//! For a person, `login` generates a token and shows a link with its hash. The person signs in there, on any machine, and confirms. The token itself never passes through a browser.
+//! For a person, `login` generates a token and shows a link with its hash. The person signs in
+//! there, on any machine, and confirms. The token itself never passes through a browser.
 
 use std::{
     env,
@@ -32,7 +34,8 @@ const CODE_DIGITS: usize = 12;
 /// The command line of `login`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// Use the token in this file, which is read at each use; - reads it once from stdin [default: sign in with a browser]
+    /// Use the token in this file, which is read at each use; - reads it once from stdin [default:
+    /// sign in with a browser]
     #[arg(long = "token_file", value_name = "FILE", conflicts_with = "header")]
     token_file: Option<PathBuf>,
     /// In GitHub Actions: use the job's own tokens for this audience
@@ -49,7 +52,8 @@ pub struct LogoutArgs {
     server: ServerArgs,
 }
 
-/// Stores the credentials once the node has accepted them. Returns their permissions and the flag for Bazel.
+/// Stores the credentials once the node has accepted them. Returns their permissions and the flag
+/// for Bazel.
 ///
 /// # Errors
 /// If the node cannot be reached or refuses the token.
@@ -100,7 +104,8 @@ pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result
     Ok(format!("Signed out of {host}.\n"))
 }
 
-/// In a job, waits until Bazel's server no longer uses what the credential helper has answered before `time`.
+/// In a job, waits until Bazel's server no longer uses what the credential helper has answered
+/// before `time`.
 async fn wait_for_helper_cache_expiry(time: Instant) {
     if ci_job::id().is_some() {
         tokio::time::sleep_until((time + ci_job::HELPER_RESPONSE_TTL).into()).await;

@@ -1,4 +1,5 @@
-//! The progress bar of the `cache` subcommands' transfers. It is drawn on stderr, if that is a terminal.
+//! The progress bar of the `cache` subcommands' transfers. It is drawn on stderr, if that is a
+//! terminal.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},

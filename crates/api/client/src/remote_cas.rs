@@ -1,4 +1,5 @@
-//! [`RemoteCas`]: a gRPC client for a node's CAS, with timeouts and retries. The client commands and external workers share it.
+//! [`RemoteCas`]: a gRPC client for a node's CAS, with timeouts and retries. The client commands
+//! and external workers share it.
 
 mod batches;
 mod upload;

@@ -1,4 +1,6 @@
-//! A minimal REAPI client that executes a command without input files, at a high priority and without caching. `image warm` and `setup bazel --image` use it to run a command in a container image.
+//! A minimal REAPI client that executes a command without input files, at a high priority and
+//! without caching. `image warm` and `setup bazel --image` use it to run a command in a container
+//! image.
 
 use std::{
     collections::BTreeMap,

@@ -1,7 +1,8 @@
 //! The subcommand `replay`: downloads the inputs of an action and runs its command on this machine.
 //!
-//! The download writes only below its folder: names are single path segments, nothing is overwritten, and symbolic
-//! links are made last. The command itself runs without a sandbox, unless it needs an image.
+//! The download writes only below its folder: names are single path segments, nothing is
+//! overwritten, and symbolic links are made last. The command itself runs without a sandbox, unless
+//! it needs an image.
 
 mod in_image;
 
@@ -43,7 +44,8 @@ pub struct Args {
     /// A new or empty folder for the inputs and outputs [default: a new folder replay-HASH here]
     #[arg(long, value_name = "FOLDER")]
     dir: Option<PathBuf>,
-    /// The image to run it in, or none for this machine's tools [default: the action's container-image]
+    /// The image to run it in, or none for this machine's tools [default: the action's
+    /// container-image]
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// Download the inputs and print the command, but do not run it
@@ -53,7 +55,8 @@ pub struct Args {
     server: ServerArgs,
 }
 
-/// Downloads the inputs, then replaces this process with the command, or exits with its code if it needs an image.
+/// Downloads the inputs, then replaces this process with the command, or exits with its code if it
+/// needs an image.
 ///
 /// # Errors
 /// If the action cannot be downloaded or its program cannot be started.

@@ -1,4 +1,5 @@
-//! The subcommand `report`, which prints a build's summary as Markdown. It polls the route `/i/ID.md`.
+//! The subcommand `report`, which prints a build's summary as Markdown. It polls the route
+//! `/i/ID.md`.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Args {
     /// The invocation id of the build, or its URL in the web UI
     build: String,
-    /// How long to wait for the build's last events and records. After that, what has arrived is printed
+    /// How long to wait for the build's last events and records. After that, what has arrived is
+    /// printed
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_wait)]
     wait: Duration,
     #[command(flatten)]

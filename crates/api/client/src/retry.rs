@@ -1,6 +1,8 @@
-//! Timeouts, retries and error classification for calls to a node. Every call of a client command, and every transfer of an external worker, runs in [`RetryPolicy::retrying`].
+//! Timeouts, retries and error classification for calls to a node. Every call of a client command,
+//! and every transfer of an external worker, runs in [`RetryPolicy::retrying`].
 //!
-//! The timeout applies to time without progress and not to the whole call, so a large transfer over a slow network completes.
+//! The timeout applies to time without progress and not to the whole call, so a large transfer over
+//! a slow network completes.
 
 use std::{
     fmt,
@@ -22,13 +24,15 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from
 const MIN_ATTEMPT: Duration = Duration::from_millis(750);
 /// Less than this is no progress, so that the pings of HTTP/2 do not keep a call waiting.
 const PROGRESS_BYTES: u64 = 4096;
-/// Waiting is counted in ticks, so the time during which this process does not run is not held against the server.
+/// Waiting is counted in ticks, so the time during which this process does not run is not held
+/// against the server.
 const TICK: Duration = Duration::from_millis(250);
 
 /// The stall timeout and the retry limits of one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RetryPolicy {
-    /// How long the call may wait without progress. Failed attempts and the pauses after them count against it.
+    /// How long the call may wait without progress. Failed attempts and the pauses after them count
+    /// against it.
     pub(crate) max_wait: Duration,
     max_retries: u32,
     /// No retry begins after a call has waited this long.
@@ -37,7 +41,8 @@ pub(crate) struct RetryPolicy {
     pub(crate) hedges: bool,
 }
 
-/// Counts the bytes that a connection moves. Its calls share the count, because they share the bandwidth.
+/// Counts the bytes that a connection moves. Its calls share the count, because they share the
+/// bandwidth.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ByteCounter(Arc<AtomicU64>);
 
@@ -70,8 +75,8 @@ impl RetryPolicy {
         retry_for: Duration::from_secs(60),
         ..Self::LOG_FOLLOWING
     };
-    /// For a job that can do without the cache: a restore and a save together lose less than 15 s. It is also below the
-    /// 10 s that Bazel gives a credential helper.
+    /// For a job that can do without the cache: a restore and a save together lose less than 15 s.
+    /// It is also below the 10 s that Bazel gives a credential helper.
     pub(crate) const BEST_EFFORT: Self =
         Self { max_wait: Duration::from_secs(6), hedges: false, ..Self::DEFAULT };
     /// For finding out whether a known outage is over.
@@ -81,7 +86,8 @@ impl RetryPolicy {
     /// Runs `attempt` until it succeeds, fails for good, or has used up the limits.
     ///
     /// # Errors
-    /// The last attempt's error, or [`CallError::Unavailable`] if `traffic` stood still for too long.
+    /// The last attempt's error, or [`CallError::Unavailable`] if `traffic` stood still for too
+    /// long.
     pub(crate) async fn retrying<T, F: Future<Output = anyhow::Result<T>>>(
         self,
         traffic: &ByteCounter,

@@ -1,6 +1,9 @@
-//! Which server a command calls, and which credential it sends there (docs/adr/0097-a-found-server-gets-no-secret.md).
+//! Which server a command calls, and which credential it sends there
+//! (docs/adr/0097-a-found-server-gets-no-secret.md).
 //!
-//! The user names a server explicitly by `--server` or `BBB_SERVER`. A command that looks at builds may also infer one from a link or from `.bazelrc`. Other people write links and rc files, so an inferred server gets only credentials that are known to be meant for that server.
+//! The user names a server explicitly by `--server` or `BBB_SERVER`. A command that looks at builds
+//! may also infer one from a link or from `.bazelrc`. Other people write links and rc files, so an
+//! inferred server gets only credentials that are known to be meant for that server.
 
 use std::{env, net::TcpStream, sync::Once, time::Duration};
 
@@ -24,11 +27,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How to reach a node. Every subcommand that is a client has these flags.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct ServerArgs {
-    /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS [default: BBB_SERVER, or else grpc://127.0.0.1:1234;
-    /// commands that look at builds also read their link and .bazelrc]
+    /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS [default: BBB_SERVER, or else
+    /// grpc://127.0.0.1:1234; commands that look at builds also read their link and .bazelrc]
     #[arg(long, value_name = "URL")]
     server: Option<String>,
-    /// The node's --required_header, or x-build-key=TOKEN [default: the token of login, or else BBB_TOKEN]
+    /// The node's --required_header, or x-build-key=TOKEN [default: the token of login, or else
+    /// BBB_TOKEN]
     #[arg(long, value_name = "NAME=VALUE")]
     header: Vec<String>,
     #[command(flatten)]
@@ -62,7 +66,8 @@ impl ServerArgs {
         Ok(Self { server: Some(server), source: ServerSource::Argument, ..self })
     }
 
-    /// Without `--server`, takes the server of `link` if that is one. Without `BBB_SERVER` either, takes Bazel's.
+    /// Without `--server`, takes the server of `link` if that is one. Without `BBB_SERVER` either,
+    /// takes Bazel's.
     pub(crate) fn or_inferred(mut self, link: Option<&str>) -> anyhow::Result<Self> {
         if self.is_given() {
             return Ok(self);
@@ -87,7 +92,8 @@ impl ServerArgs {
             self.server = Some(found.to_string());
             self.source = source;
         }
-        // A repository that chooses the CA can impersonate the host, so its `--tls_certificate` is not used with the user's own credentials.
+        // A repository that chooses the CA can impersonate the host, so its `--tls_certificate` is
+        // not used with the user's own credentials.
         if !has_secret && self.stored_credentials()?.is_none() && self.variable_token().is_none() {
             let first = workspace.headers_for_inferred(&found).into_iter().next();
             *self.bazel_headers = first.map(|it| it.headers).unwrap_or_default();
@@ -141,14 +147,16 @@ impl ServerArgs {
         Ok(Address { host: uri.host().with_context(usage)?.to_owned(), port, is_tls })
     }
 
-    /// The stored credentials that may be sent to the server. Credentials stored for TLS are never sent without TLS.
+    /// The stored credentials that may be sent to the server. Credentials stored for TLS are never
+    /// sent without TLS.
     pub(crate) fn stored_credentials(&self) -> anyhow::Result<Option<StoredCredentials>> {
         let Address { host, port, is_tls } = self.address()?;
         let login = StoredCredentials::read(&host)?.filter(|login| is_tls || !login.needs_tls);
         Ok(login.filter(|login| !self.is_inferred() || login.allows_port(port)))
     }
 
-    /// The user's credential. Stored credentials take precedence over `BBB_TOKEN`, so that a pull request keeps its scope beside a shared secret.
+    /// The user's credential. Stored credentials take precedence over `BBB_TOKEN`, so that a pull
+    /// request keeps its scope beside a shared secret.
     pub(crate) async fn headers(&self) -> anyhow::Result<HeaderMap> {
         if !self.header.is_empty() {
             let parse = |header: &String| {
@@ -191,7 +199,8 @@ impl ServerArgs {
 
 /// The server of the workspace's builds, or `None` for the default.
 ///
-/// A node on this machine is preferred to a server that the user may not mean: one that needs a `--config`, one outside of a workspace, and any for a command with a credential among its flags.
+/// A node on this machine is preferred to a server that the user may not mean: one that needs a
+/// `--config`, one outside of a workspace, and any for a command with a credential among its flags.
 fn server_from_bazelrc(
     workspace: &Workspace,
     has_secret: bool,

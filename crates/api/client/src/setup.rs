@@ -1,4 +1,6 @@
-//! The subcommand `setup`, which prints the configuration that connects a build tool to the cluster, from the route `/setup/TOOL`. With `--image`, it configures a Bazel workspace for remote execution instead.
+//! The subcommand `setup`, which prints the configuration that connects a build tool to the
+//! cluster, from the route `/setup/TOOL`. With `--image`, it configures a Bazel workspace for
+//! remote execution instead.
 
 mod bazel;
 mod files;

@@ -1,4 +1,5 @@
-//! The subcommand `status`, which prints a cluster's health and load from a node's route `/status` or `/status.json`.
+//! The subcommand `status`, which prints a cluster's health and load from a node's route `/status`
+//! or `/status.json`.
 
 use anyhow::Context as _;
 use http::Method;

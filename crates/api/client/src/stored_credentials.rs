@@ -1,8 +1,10 @@
-//! The credentials that `login` stores for a host: a token, or where to get the current one. The other client commands and the credential helper read them, and give the token to that host only.
+//! The credentials that `login` stores for a host: a token, or where to get the current one. The
+//! other client commands and the credential helper read them, and give the token to that host only.
 //!
-//! The files are in `buildbuildbuild/logins` of the user's folder for settings: `HOST.json` for the user, and
-//! `HOST.jobs/ID.json` for each CI job. Beside those, `ID.token` is the job's latest token from GitHub, and
-//! `HASH.latest` has the id of the last job that has logged in for a checkout folder, or nothing for the user.
+//! The files are in `buildbuildbuild/logins` of the user's folder for settings: `HOST.json` for the
+//! user, and `HOST.jobs/ID.json` for each CI job. Beside those, `ID.token` is the job's latest
+//! token from GitHub, and `HASH.latest` has the id of the last job that has logged in for a
+//! checkout folder, or nothing for the user.
 
 use std::{
     collections::BTreeSet,
@@ -25,7 +27,8 @@ use crate::{
 
 /// How long a token is reused. It is well within the five minutes of GitHub's tokens.
 pub(crate) const TOKEN_CACHE_TTL: Duration = Duration::from_mins(1);
-/// The files of a job that has not logged out are removed after this time. GitHub ends a job after five days.
+/// The files of a job that has not logged out are removed after this time. GitHub ends a job after
+/// five days.
 const MAX_JOB_AGE: Duration = Duration::from_hours(7 * 24);
 
 /// The content of a login's file.
@@ -47,7 +50,9 @@ pub(crate) enum TokenSource {
     Token(String),
     /// A token file. It is read at each use, because Kubernetes replaces it.
     File(PathBuf),
-    /// GitHub Actions' OIDC endpoint. Tokens are requested on demand, because they last five minutes. The job's variables are stored, because a Bazel server that outlives a job runs the helper for build events with those of an earlier one.
+    /// GitHub Actions' OIDC endpoint. Tokens are requested on demand, because they last five
+    /// minutes. The job's variables are stored, because a Bazel server that outlives a job runs the
+    /// helper for build events with those of an earlier one.
     Github {
         url: String,
         request_token: String,
@@ -74,8 +79,8 @@ impl StoredCredentials {
         path(host, ci_job::id()).map_or(Ok(None), Self::at)
     }
 
-    /// Like [`StoredCredentials::read`], for a process whose variables may be those of an earlier job: takes the job that has
-    /// last logged in for the current folder.
+    /// Like [`StoredCredentials::read`], for a process whose variables may be those of an earlier
+    /// job: takes the job that has last logged in for the current folder.
     pub(crate) fn read_for_current_checkout(host: &str) -> anyhow::Result<Option<Self>> {
         let latest = || {
             let own = path(host, Some(ci_job::id()?)).ok()?;
@@ -88,7 +93,8 @@ impl StoredCredentials {
         latest().map_or_else(|| Self::read(host), |job| Self::read_for_job(host, job))
     }
 
-    /// Stores the credentials of this job, or outside of one the user's. `tls_port` is the node's port, if it has TLS.
+    /// Stores the credentials of this job, or outside of one the user's. `tls_port` is the node's
+    /// port, if it has TLS.
     pub(crate) fn write(
         host: &str,
         source: TokenSource,
@@ -131,7 +137,8 @@ impl StoredCredentials {
         self.tls_ports.is_empty() || self.tls_ports.contains(&port)
     }
 
-    /// A token that may be [`TOKEN_CACHE_TTL`] old, so that GitHub is not asked each time that Bazel asks.
+    /// A token that may be [`TOKEN_CACHE_TTL`] old, so that GitHub is not asked each time that
+    /// Bazel asks.
     pub(crate) async fn recent_token(&self) -> anyhow::Result<String> {
         // The user's login gets no token file, because only a job's `login` removes it.
         if !matches!(self.source, TokenSource::Github { .. }) || ci_job::id().is_none() {

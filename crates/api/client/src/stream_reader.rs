@@ -1,4 +1,5 @@
-//! A resumable `ByteStream.Read` of a blob or a log: after a failure, it continues at the current offset.
+//! A resumable `ByteStream.Read` of a blob or a log: after a failure, it continues at the current
+//! offset.
 
 use std::{fmt, ops::Range, sync::Mutex};
 
@@ -37,7 +38,8 @@ impl StreamReader {
         Self { offset: range.start.cast_signed(), end, ..Self::new(connection, resource_name) }
     }
 
-    /// The next piece, which is empty for a log's heartbeat, or `None` at the end. Each has the limits of a call.
+    /// The next piece, which is empty for a log's heartbeat, or `None` at the end. Each has the
+    /// limits of a call.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let piece = match self.end {
             Some(end) if self.offset >= end => None,

@@ -16,7 +16,8 @@ use tokio_rustls::TlsConnector;
 /// The certificates of a client.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct TlsArgs {
-    /// PEM CA certificates that the node's certificate is checked against [default: those of the system]
+    /// PEM CA certificates that the node's certificate is checked against [default: those of the
+    /// system]
     #[arg(long = "tls_certificate", value_name = "FILE")]
     tls_certificate: Option<PathBuf>,
     /// PEM certificate of this client, for mTLS

@@ -1,4 +1,5 @@
-//! The subcommand `token`, which creates, lists and revokes a cluster's access tokens through the route `/access/tokens`.
+//! The subcommand `token`, which creates, lists and revokes a cluster's access tokens through the
+//! route `/access/tokens`.
 
 use anyhow::Context as _;
 use chrono::{DateTime, SecondsFormat};

@@ -1,4 +1,5 @@
-//! Turns `BBB_*` environment variables into flags, by the same rules as a node, so that an external worker's service needs no command line.
+//! Turns `BBB_*` environment variables into flags, by the same rules as a node, so that an external
+//! worker's service needs no command line.
 
 use std::collections::BTreeMap;
 

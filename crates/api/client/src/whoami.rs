@@ -1,6 +1,9 @@
-//! The subcommand `whoami`, which prints the caller's identity and permissions from the route `/access/whoami`.
+//! The subcommand `whoami`, which prints the caller's identity and permissions from the route
+//! `/access/whoami`.
 //!
-//! Bazel sends the headers of its `.bazelrc` beside the stored credentials, so a build may have another identity than this command. The command therefore repeats the request with those headers, if they are meant for this node.
+//! Bazel sends the headers of its `.bazelrc` beside the stored credentials, so a build may have
+//! another identity than this command. The command therefore repeats the request with those
+//! headers, if they are meant for this node.
 
 use http::HeaderMap;
 

@@ -1,4 +1,5 @@
-//! The subcommand `why`, which explains cache misses. It calls the route `/why`, or compares two actions itself.
+//! The subcommand `why`, which explains cache misses. It calls the route `/why`, or compares two
+//! actions itself.
 
 use bbb_digest::{Digest, InstanceName};
 

@@ -1,4 +1,6 @@
-//! [`WorkerServer`]: the server to which an external worker connects. It uses the client commands' flags and dialer, but requires TLS beyond loopback, and adds keepalive pings and large HTTP/2 windows for a long-lived connection.
+//! [`WorkerServer`]: the server to which an external worker connects. It uses the client commands'
+//! flags and dialer, but requires TLS beyond loopback, and adds keepalive pings and large HTTP/2
+//! windows for a long-lived connection.
 
 use std::{net::IpAddr, time::Duration};
 

@@ -1,7 +1,9 @@
-//! Finds the servers that Bazel would use in the current folder, and the headers that it would send them. Client commands use these when `--server` is absent.
+//! Finds the servers that Bazel would use in the current folder, and the headers that it would send
+//! them. Client commands use these when `--server` is absent.
 //!
-//! A cloned repository can name any server and import any file. So the lines of files in the workspace are kept apart
-//! from the user's other lines, and a header is found only for a server that its own group of lines names.
+//! A cloned repository can name any server and import any file. So the lines of files in the
+//! workspace are kept apart from the user's other lines, and a header is found only for a server
+//! that its own group of lines names.
 
 use std::{
     env,
@@ -103,8 +105,8 @@ impl Workspace {
         headers(&Vec::from_iter(variants), is_meant)
     }
 
-    /// The headers for a server that the user has named: those for any port of its host, or all if no file names a
-    /// server. Those for TLS must not travel without it.
+    /// The headers for a server that the user has named: those for any port of its host, or all if
+    /// no file names a server. Those for TLS must not travel without it.
     pub(crate) fn headers_for_explicit(&self, server: &Address) -> Vec<BazelHeaders> {
         let variants = BazelOptions::of_each_config(&self.lines);
         let names_none =

@@ -1,4 +1,5 @@
-//! Stores the distrust cutoff durably, in the bucket or in `--cache_dir`, as one line of RFC 3339 text.
+//! Stores the distrust cutoff durably, in the bucket or in `--cache_dir`, as one line of RFC 3339
+//! text.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,7 +17,8 @@ use crate::{cutoff_time, stored_setting::StoredSetting};
 /// The name of the bucket setting, and of the file.
 const SETTING_NAME: &str = "distrust-results-before";
 
-/// The file in `--cache_dir` with a copy of the bucket's cutoff. It keeps the cutoff in force if the bucket's object is deleted while no node runs.
+/// The file in `--cache_dir` with a copy of the bucket's cutoff. It keeps the cutoff in force if
+/// the bucket's object is deleted while no node runs.
 const LOCAL_COPY_FILE: &str = "access/cutoff-of-bucket";
 
 /// Where the cutoff is stored: beside the results that it applies to.

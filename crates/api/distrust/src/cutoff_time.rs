@@ -16,7 +16,8 @@ pub fn parse_past(text: &str, now: SystemTime) -> Result<SystemTime, String> {
     Ok(time)
 }
 
-/// Parses RFC 3339, a date or Unix seconds. A time of day needs a zone, because a wrong guess would keep hours of bad results.
+/// Parses RFC 3339, a date or Unix seconds. A time of day needs a zone, because a wrong guess would
+/// keep hours of bad results.
 pub(crate) fn parse(text: &str) -> Option<SystemTime> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let time: DateTime<Utc> = match text.strip_prefix('@') {

@@ -1,8 +1,11 @@
-//! [`Distrust`] tells the action cache whether a stored result may be served. It combines the cutoff time, the distrusted writers, the shortcut bans and the exec root.
+//! [`Distrust`] tells the action cache whether a stored result may be served. It combines the
+//! cutoff time, the distrusted writers, the shortcut bans and the exec root.
 //!
-//! The cutoff in force is the later of `--distrust_results_before` and the stored cutoff, which `PUT /distrust` sets.
+//! The cutoff in force is the later of `--distrust_results_before` and the stored cutoff, which
+//! `PUT /distrust` sets.
 //!
-//! With a bucket, cache hits and executions trigger the refreshes, so an idle node makes no requests.
+//! With a bucket, cache hits and executions trigger the refreshes, so an idle node makes no
+//! requests.
 
 use std::{
     sync::Arc,
@@ -25,11 +28,13 @@ use crate::{
     shortcut_bans::{Shortcut, ShortcutBans},
 };
 
-/// This node's reasons to treat stored results as cache misses. A cutoff of [`UNIX_EPOCH`] stands for none.
+/// This node's reasons to treat stored results as cache misses. A cutoff of [`UNIX_EPOCH`] stands
+/// for none.
 #[derive(Debug)]
 pub struct Distrust {
     flag_cutoff: SystemTime,
-    /// Locked from reading to publishing, so that a slow refresh cannot undo a newer change. Cache lookups never take it.
+    /// Locked from reading to publishing, so that a slow refresh cannot undo a newer change. Cache
+    /// lookups never take it.
     store: Mutex<CutoffStore>,
     cutoff_in_force: watch::Sender<SystemTime>,
     is_shared: bool,
@@ -91,7 +96,8 @@ impl Distrust {
         self.is_shared
     }
 
-    /// Stores `time`, unless the stored cutoff is later: distrusting some results must not bring others back.
+    /// Stores `time`, unless the stored cutoff is later: distrusting some results must not bring
+    /// others back.
     pub async fn raise_cutoff(&self, time: SystemTime, client: &Client) -> anyhow::Result<()> {
         let store = self.store.lock().await;
         let time = store.read().await?.map_or(time, |stored| stored.max(time));
@@ -108,7 +114,9 @@ impl Distrust {
         Ok(())
     }
 
-    /// Stores the cutoff again if another program has deleted it, and then returns a message for the operator. Store errors are ignored: they have a health finding of their own, and the next call retries.
+    /// Stores the cutoff again if another program has deleted it, and then returns a message for
+    /// the operator. Store errors are ignored: they have a health finding of their own, and the
+    /// next call retries.
     pub async fn restore_if_deleted(&self) -> Option<String> {
         if !self.is_shared {
             let _repeated_later = self.exec_root.refresh().await;
@@ -127,7 +135,8 @@ impl Distrust {
         Some(format!("the distrust of results before {cutoff} was deleted, and stays in force"))
     }
 
-    /// The text of `GET /distrust`: a line for each distrusted writer, each shortcut ban and the cutoff.
+    /// The text of `GET /distrust`: a line for each distrusted writer, each shortcut ban and the
+    /// cutoff.
     pub fn describe(&self) -> String {
         let cutoff = *self.cutoff_in_force.borrow();
         let mut lines: Vec<_> = self.writers.all().iter().map(describe_writer).collect();
@@ -181,7 +190,8 @@ impl Distrust {
         Ok(())
     }
 
-    /// Puts a stored cutoff in force. `client` is set if a request to this node caused the change. Such a request is logged even if it changes nothing.
+    /// Puts a stored cutoff in force. `client` is set if a request to this node caused the change.
+    /// Such a request is logged even if it changes nothing.
     fn publish(&self, stored: SystemTime, client: Option<&Client>) {
         let cutoff = stored.max(self.flag_cutoff);
         if self.cutoff_in_force.send_replace(cutoff) == cutoff && client.is_none() {

@@ -1,6 +1,8 @@
-//! Tracks the path at which all actions of a cache see their inputs (ADR 101). The path can end up in outputs, so only results that were executed at the current one are served.
+//! Tracks the path at which all actions of a cache see their inputs (ADR 101). The path can end up
+//! in outputs, so only results that were executed at the current one are served.
 //!
-//! The setting is stored beside the results. A cache without it uses `/build`. A cache with it uses the unique path `/bbb-exec-root`, and never goes back.
+//! The setting is stored beside the results. A cache without it uses `/build`. A cache with it uses
+//! the unique path `/bbb-exec-root`, and never goes back.
 
 use std::{
     path::Path,

@@ -1,6 +1,8 @@
-//! Decides which cached action results are no longer served, so that a cluster recovers from bad results without deleting its cache (`docs/how-to/remove-bad-results.md`).
+//! Decides which cached action results are no longer served, so that a cluster recovers from bad
+//! results without deleting its cache (`docs/how-to/remove-bad-results.md`).
 //!
-//! The action cache layer [`bbb_store::Trusted`] consults [`Distrust`] on every hit. A result becomes a cache miss if it
+//! The action cache layer [`bbb_store::Trusted`] consults [`Distrust`] on every hit. A result
+//! becomes a cache miss if it
 //!
 //! - was written before the cutoff time for all results, or before the cutoff of its writer;
 //! - came from a persistent worker or from reuse, and [`ShortcutBans`] bans that shortcut;
@@ -8,7 +10,8 @@
 //! - was executed at another path than the [`CacheExecRoot`]; or
 //! - is the tombstone of a removed result.
 //!
-//! This state is in the bucket, or in `--cache_dir` on a node without one. The HTTP routes that change it are in the binary's crate.
+//! This state is in the bucket, or in `--cache_dir` on a node without one. The HTTP routes that
+//! change it are in the binary's crate.
 
 mod cutoff_store;
 pub mod cutoff_time;

@@ -1,4 +1,5 @@
-//! Refreshes the cutoff and the shortcut bans on demand (stale-while-revalidate). Lookups trigger the reads from the bucket, so an idle node makes no requests.
+//! Refreshes the cutoff and the shortcut bans on demand (stale-while-revalidate). Lookups trigger
+//! the reads from the bucket, so an idle node makes no requests.
 
 use std::time::Duration;
 
@@ -10,10 +11,12 @@ use tokio::{
 /// The age at which lookups wait for a value to be read from the bucket again.
 pub const MAX_STALENESS: Duration = Duration::from_secs(5);
 
-/// From this age on a lookup starts a refresh in the background, so that a busy node never waits for one.
+/// From this age on a lookup starts a refresh in the background, so that a busy node never waits
+/// for one.
 const REFRESH_AGE: Duration = Duration::from_secs(4);
 
-/// How long a lookup waits for a refresh. Results that await write-back must stay readable while the bucket is down.
+/// How long a lookup waits for a refresh. Results that await write-back must stay readable while
+/// the bucket is down.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Lets lookups wake, and wait for, the one task that refreshes a value.
@@ -25,7 +28,8 @@ pub(crate) struct RefreshTrigger {
 }
 
 impl RefreshTrigger {
-    /// Requests a refresh if one is due, and waits for it if the value is older than [`MAX_STALENESS`].
+    /// Requests a refresh if one is due, and waits for it if the value is older than
+    /// [`MAX_STALENESS`].
     pub(crate) async fn request_if_old(&self) {
         if !self.is_due() {
             return;

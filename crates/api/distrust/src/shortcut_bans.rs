@@ -1,6 +1,12 @@
-//! The cluster-wide list of shortcut bans. When a recheck finds a wrong result, it bans the shortcut that gave the result: a tool's persistent worker, or the reuse of a command's results. Earlier results of that shortcut become cache misses.
+//! The cluster-wide list of shortcut bans. When a recheck finds a wrong result, it bans the
+//! shortcut that gave the result: a tool's persistent worker, or the reuse of a command's results.
+//! Earlier results of that shortcut become cache misses.
 //!
-//! Each ban is an object of a [`SyncedList`] below [`ShortcutBans::FOLDER`], and its name alone decides: `ID.json` applies to all clients, and `ID-SCOPE.json` to one scope. `ID` is the id of the tool or command, and `SCOPE` the SHA-256 hash of the scope's name. Bans have scopes because an untrusted action can make a tool misbehave, and must not withdraw the results of other clients.
+//! Each ban is an object of a [`SyncedList`] below [`ShortcutBans::FOLDER`], and its name alone
+//! decides: `ID.json` applies to all clients, and `ID-SCOPE.json` to one scope. `ID` is the id of
+//! the tool or command, and `SCOPE` the SHA-256 hash of the scope's name. Bans have scopes because
+//! an untrusted action can make a tool misbehave, and must not withdraw the results of other
+//! clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,7 +84,8 @@ impl ShortcutBans {
     /// The folder of the bans, in the bucket and in `--cache_dir`.
     pub const FOLDER: &str = "cold-tools/v1";
 
-    /// Follows the bans in `store` in a task of `tasks`. If `store` is in a bucket, `disk` keeps copies, from which deleted bans are restored.
+    /// Follows the bans in `store` in a task of `tasks`. If `store` is in a bucket, `disk` keeps
+    /// copies, from which deleted bans are restored.
     pub fn start(
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
@@ -91,7 +98,8 @@ impl ShortcutBans {
         bans
     }
 
-    /// Whether `tool` must run as a plain command for `scope`, which is empty for none. Its warm results are then cache misses.
+    /// Whether `tool` must run as a plain command for `scope`, which is empty for none. Its warm
+    /// results are then cache misses.
     pub async fn bans_persistent_worker(&self, tool: &str, scope: &str) -> bool {
         self.is_banned(tool, scope).await
     }
@@ -111,7 +119,8 @@ impl ShortcutBans {
             || names.iter().any(|name| state.known.contains_key(name))
     }
 
-    /// Bans the shortcut that gave the wrong result of `writer`: on this node at once, and on other nodes once the ban is stored.
+    /// Bans the shortcut that gave the wrong result of `writer`: on this node at once, and on other
+    /// nodes once the ban is stored.
     pub fn ban_shortcut_of(&self, writer: &Provenance, row: &RecheckRow) {
         let name = match &writer.reused {
             Some(reused) => object_name(&reused.command, &reused.scope),

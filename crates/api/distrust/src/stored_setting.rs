@@ -1,4 +1,5 @@
-//! Reads and writes a cache-wide setting, such as the cutoff or the exec root. It is a small text object in the bucket, or a file in `--cache_dir` on a node without one.
+//! Reads and writes a cache-wide setting, such as the cutoff or the exec root. It is a small text
+//! object in the bucket, or a file in `--cache_dir` on a node without one.
 
 use std::{
     fmt, io,

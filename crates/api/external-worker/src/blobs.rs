@@ -1,6 +1,8 @@
-//! [`LeasedBlobs`]: the CAS as one task of an external worker sees it. Reads go through the local cache, and calls to the cluster carry the lease's ticket.
+//! [`LeasedBlobs`]: the CAS as one task of an external worker sees it. Reads go through the local
+//! cache, and calls to the cluster carry the lease's ticket.
 //!
-//! All leases share the cache and its in-flight downloads. Only the cluster's CAS decides what is stored.
+//! All leases share the cache and its in-flight downloads. Only the cluster's CAS decides what is
+//! stored.
 
 use std::{fmt, io, path::Path, sync::Arc};
 

@@ -1,4 +1,6 @@
-//! [`ClusterClient`]: the state of an external worker that survives reconnects: its credentials, the tickets of its tasks, and the connection for blobs. It also routes requests to the current stream.
+//! [`ClusterClient`]: the state of an external worker that survives reconnects: its credentials,
+//! the tickets of its tasks, and the connection for blobs. It also routes requests to the current
+//! stream.
 
 use std::{
     collections::HashMap,
@@ -44,7 +46,8 @@ pub(crate) type PendingQuestion = (Question, oneshot::Sender<Answer>);
 
 pub(crate) struct ClusterClient {
     pub(crate) server: WorkerServer,
-    /// The connection for blobs. A stream has its own connection, so that its heartbeats do not wait behind them.
+    /// The connection for blobs. A stream has its own connection, so that its heartbeats do not
+    /// wait behind them.
     connection: Connection,
     /// The credential, as of its last renewal.
     pub(crate) headers: watch::Sender<HeaderMap>,
@@ -144,7 +147,8 @@ impl ClusterClient {
         receiver
     }
 
-    /// Sends a request to the node and waits for its answer. Retries on the next stream if this one ends first.
+    /// Sends a request to the node and waits for its answer. Retries on the next stream if this one
+    /// ends first.
     pub(crate) async fn request(&self, question: Question) -> Answer {
         let mut failing_since = None;
         let mut failures = 0;

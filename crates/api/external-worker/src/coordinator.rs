@@ -1,4 +1,6 @@
-//! [`RemoteCoordinator`]: implements [`Coordinator`] for an external worker. Blobs go through the local cache to the cluster's CAS; results and logs go over the stream to the node that the worker has dialled.
+//! [`RemoteCoordinator`]: implements [`Coordinator`] for an external worker. Blobs go through the
+//! local cache to the cluster's CAS; results and logs go over the stream to the node that the
+//! worker has dialled.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 

@@ -29,7 +29,8 @@ impl Findings {
         });
     }
 
-    /// Subscribes to changes. The current findings count as one, because each stream begins without any.
+    /// Subscribes to changes. The current findings count as one, because each stream begins without
+    /// any.
     pub(crate) fn changes(&self) -> watch::Receiver<WorkerFindings> {
         let mut changes = self.0.subscribe();
         changes.mark_changed();

@@ -1,4 +1,5 @@
-//! [`InlineOutputs`]: the small outputs of a task, which are sent inline with the report of its outcome. That saves a round trip and a write to the bucket.
+//! [`InlineOutputs`]: the small outputs of a task, which are sent inline with the report of its
+//! outcome. That saves a round trip and a write to the bucket.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ pub(crate) struct InlineOutputs {
 
 struct InlineOutput {
     digest: Digest,
-    /// The content, until it is first sent. If the outcome must be sent again on another stream, it comes from `local`.
+    /// The content, until it is first sent. If the outcome must be sent again on another stream, it
+    /// comes from `local`.
     bytes: Option<Bytes>,
     local: Arc<dyn Cas>,
 }

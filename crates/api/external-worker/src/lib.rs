@@ -1,8 +1,10 @@
-//! An external worker's side of its connection to the cluster (docs/adr/0096-external-workers-show-tickets.md).
+//! An external worker's side of its connection to the cluster
+//! (docs/adr/0096-external-workers-show-tickets.md).
 //!
-//! The worker is that of `bbb-worker`. This crate gives it another way to connect: an [`Attach`](bbb_worker::Attach)
-//! whose stream goes to any node's client port (`stream`), and a [`Coordinator`] that fills the local cache through that
-//! port (`blobs`). It listens nowhere, and compiles for macOS too.
+//! The worker is that of `bbb-worker`. This crate gives it another way to connect: an
+//! [`Attach`](bbb_worker::Attach) whose stream goes to any node's client port (`stream`), and a
+//! [`Coordinator`] that fills the local cache through that port (`blobs`). It listens nowhere, and
+//! compiles for macOS too.
 
 mod blobs;
 mod client;
@@ -54,8 +56,8 @@ impl ExternalWorker {
         Ok(Self { cluster: Arc::new(ClusterClient::new(server)?), tasks: TaskGroup::new("link") })
     }
 
-    /// The coordinator for a worker with `settings`, whose transfers it adapts to a remote cluster. `disk` is the local cache, and
-    /// `trees_bytes` the memory for parsed trees.
+    /// The coordinator for a worker with `settings`, whose transfers it adapts to a remote cluster.
+    /// `disk` is the local cache, and `trees_bytes` the memory for parsed trees.
     pub fn coordinator(
         &self,
         settings: &mut Settings,
@@ -77,7 +79,8 @@ impl ExternalWorker {
         ))
     }
 
-    /// Sets the health finding with the id `kind`, or clears it. Findings about the disk are reported automatically.
+    /// Sets the health finding with the id `kind`, or clears it. Findings about the disk are
+    /// reported automatically.
     pub fn report(&self, kind: &str, cause: Option<&String>) {
         self.cluster.findings.report(kind, cause);
     }
@@ -112,7 +115,8 @@ impl ExternalWorker {
     /// Takes actions in `tasks` until a signal comes, and then lets them finish for up to `drain`.
     ///
     /// # Errors
-    /// One line, if the cluster refuses the worker or a task of `tasks` fails. Running actions are killed first.
+    /// One line, if the cluster refuses the worker or a task of `tasks` fails. Running actions are
+    /// killed first.
     pub async fn serve(
         self,
         offer: WorkerOffer,

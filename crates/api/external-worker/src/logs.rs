@@ -78,7 +78,8 @@ impl SentLogs {
     }
 }
 
-/// `None` if nothing is new. Without a sandbox, the action may have replaced the file with a symlink or FIFO.
+/// `None` if nothing is new. Without a sandbox, the action may have replaced the file with a
+/// symlink or FIFO.
 fn read(path: &Path, offset: u64) -> Option<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);

@@ -1,4 +1,5 @@
-//! Opens the gRPC stream `ExternalWorkers.Attach` to a node, and relays between it and the worker loop: tasks come in, and reports, live logs and questions go out.
+//! Opens the gRPC stream `ExternalWorkers.Attach` to a node, and relays between it and the worker
+//! loop: tasks come in, and reports, live logs and questions go out.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -66,8 +67,8 @@ pub(crate) struct AttachFailure {
 #[derive(PartialEq, Eq)]
 enum FailureKind {
     Transient,
-    /// A wrong address, certificate or version. In a worker that has been attached, this may be a captive portal or a node
-    /// in an upgrade.
+    /// A wrong address, certificate or version. In a worker that has been attached, this may be a
+    /// captive portal or a node in an upgrade.
     Mismatch,
     Refused,
 }
@@ -205,7 +206,8 @@ impl Dialler {
     }
 }
 
-/// The state of one stream. Each direction has its own loop, so that a slow upload delays no message from the scheduler.
+/// The state of one stream. Each direction has its own loop, so that a slow upload delays no
+/// message from the scheduler.
 struct Relay {
     cluster: Arc<ClusterClient>,
     leases: Mutex<HashMap<Lease, OperationId>>,

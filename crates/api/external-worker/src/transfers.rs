@@ -1,4 +1,5 @@
-//! Moves blobs between the worker and the cluster: small ones in shared batches, large ones as streams.
+//! Moves blobs between the worker and the cluster: small ones in shared batches, large ones as
+//! streams.
 
 mod batches;
 
@@ -94,7 +95,8 @@ impl Transfers {
         Ok(Content::Stream(holding_permit.boxed()))
     }
 
-    /// The digests of a blob's chunks in the bucket. `None` if the node does not know, or does not say soon.
+    /// The digests of a blob's chunks in the bucket. `None` if the node does not know, or does not
+    /// say soon.
     pub(crate) async fn chunks(&self, lease: &LeaseKey, blob: Digest) -> Option<Vec<Digest>> {
         let _permit = self.questions.acquire().await;
         let question = Question::Chunks(ChunksQuestion {

@@ -87,7 +87,8 @@ async fn look_up(
     let memory = match context.replies.try_reserve_reply(reply_bytes) {
         Some(memory) => memory,
         None => {
-            // Free the result during the wait and load it again, because waiting calls must not hold unreserved memory.
+            // Free the result during the wait and load it again, because waiting calls must not
+            // hold unreserved memory.
             drop(result);
             let memory = context.replies.reserve(reply_bytes).await?;
             result = load().await?.ok_or_else(cache_miss)?;

@@ -1,7 +1,7 @@
 //! The `Fetch` and `Push` services of the Remote Asset API (`build.bazel.remote.asset.v1`).
 //!
-//! Parses requests and passes them to `bbb-assets`. Failures outside the cluster are reported in the
-//! response, with the error of each URI. All other errors fail the call.
+//! Parses requests and passes them to `bbb-assets`. Failures outside the cluster are reported in
+//! the response, with the error of each URI. All other errors fail the call.
 
 mod directory_messages;
 mod parse;
@@ -95,7 +95,8 @@ impl AssetService {
         self.gate.authorize(caller, instance, needed).map_err(bbb_store::Error::into_status)
     }
 
-    /// Looks in the caller's scope and then among the shared assets. A download is stored in the scope, unless the scope may share and a checksum pins the content.
+    /// Looks in the caller's scope and then among the shared assets. A download is stored in the
+    /// scope, unless the scope may share and a checksum pins the content.
     async fn fetch_in_scope(
         &self,
         scope: &Scope,
@@ -163,10 +164,11 @@ impl AssetService {
     }
 }
 
-/// Whether the client may never read `FetchBlobResponse.status`, so that a failure must fail the call.
+/// Whether the client may never read `FetchBlobResponse.status`, so that a failure must fail the
+/// call.
 ///
-/// Bazel before 8.2 takes a failure for an empty file, and Please for a file without a digest. Please
-/// does not name itself in this call; only its gRPC library is known.
+/// Bazel before 8.2 takes a failure for an empty file, and Please for a file without a digest.
+/// Please does not name itself in this call; only its gRPC library is known.
 fn ignores_status(request: &Request<FetchBlobRequest>) -> bool {
     let Some(client) = request.extensions().get::<RequestMetadata>() else { return false };
     let agent = request.metadata().get("user-agent").map(|agent| agent.as_bytes());

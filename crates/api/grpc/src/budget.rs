@@ -1,6 +1,7 @@
 //! The memory budgets from which calls reserve before they read a request or build a large reply.
 //!
-//! A budget also gives access to the [`SpoolSpace`], so that a call can buffer a slow client's data on disk.
+//! A budget also gives access to the [`SpoolSpace`], so that a call can buffer a slow client's data
+//! on disk.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The Build Event Service (`PublishBuildEvent`, Bazel's `--bes_backend`). Removes the gRPC framing, passes the event bytes to [`Ingest`], and streams the acknowledgements back.
+//! The Build Event Service (`PublishBuildEvent`, Bazel's `--bes_backend`). Removes the gRPC
+//! framing, passes the event bytes to [`Ingest`], and streams the acknowledgements back.
 
 use axum::{Router, body::BodyDataStream, routing::post};
 use bbb_access::{Caller, Rights};
@@ -43,7 +44,8 @@ fn publish_stream(ingest: &Ingest, request: Request) -> Response {
     wire::streaming(acks.map_err(stream_status).map_ok(responses).try_flatten(), None)
 }
 
-/// The identity and permissions under which the caller's events are stored. `None` without a policy file.
+/// The identity and permissions under which the caller's events are stored. `None` without a policy
+/// file.
 fn sender(caller: &Caller) -> Option<Sender> {
     let identity = caller.identity()?;
     Some(Sender {
@@ -92,7 +94,8 @@ impl PieceReader {
             if !self.fill().await? {
                 return Ok(None);
             }
-            // A message starts with its compression flag and its length. The router has already inflated gzip.
+            // A message starts with its compression flag and its length. The router has already
+            // inflated gzip.
             if self.unread.get_u8() != 0 {
                 return Err(StreamError::Invalid("the only supported compression is gzip"));
             }

@@ -1,4 +1,5 @@
-//! The `Capabilities` service. It announces what the caller may do; each possible response is encoded once.
+//! The `Capabilities` service. It announces what the caller may do; each possible response is
+//! encoded once.
 
 use std::sync::Arc;
 
@@ -38,7 +39,8 @@ const HIGH_API_VERSION: (i32, i32) = (2, 13);
 
 /// The routes of the service.
 pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
-    // If the response reflects the caller's permissions, Bazel warns instead of failing at its first upload.
+    // If the response reflects the caller's permissions, Bazel warns instead of failing at its
+    // first upload.
     let response = |may_upload: bool, may_execute: bool| {
         let settings = Settings {
             client_results: settings.client_results && may_upload,

@@ -23,7 +23,8 @@ mod tree;
 /// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "build.bazel.remote.execution.v2.ContentAddressableStorage";
 
-/// How many blobs of one call are read or written at once. With a bucket index, concurrent blobs share bucket requests.
+/// How many blobs of one call are read or written at once. With a bucket index, concurrent blobs
+/// share bucket requests.
 fn concurrent_blobs(stores: &bbb_store::Stores) -> usize {
     if stores.index().is_some() { 1024 } else { 64 }
 }

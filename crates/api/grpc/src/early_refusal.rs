@@ -1,7 +1,8 @@
-//! Authenticates each request of a client, and refuses it before its body is read if the caller lacks the right in
-//! every instance. The refusal says what to change in the client, and is logged.
+//! Authenticates each request of a client, and refuses it before its body is read if the caller
+//! lacks the right in every instance. The refusal says what to change in the client, and is logged.
 //!
-//! The instance name is in the body, so each service checks the per-instance permission itself, through the [`Gate`].
+//! The instance name is in the body, so each service checks the per-instance permission itself,
+//! through the [`Gate`].
 
 use axum::response::{IntoResponse as _, Response};
 use bbb_access::{Caller, Credential, Error, Gate, Identity, Rights, TOKEN_HEADER};
@@ -20,20 +21,23 @@ use crate::{
 /// The permission that is checked before a request's body is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredRights {
-    /// One of these rights in some instance. The handler must then ask the gate about the request's own instance.
+    /// One of these rights in some instance. The handler must then ask the gate about the request's
+    /// own instance.
     InRequestInstance(Rights),
     /// One of these rights in all instances, because the request is about the whole cluster.
     Everywhere(Rights),
 }
 
-/// The method, the path and the required rights of an HTTP route for operators. `GET` includes `HEAD`.
+/// The method, the path and the required rights of an HTTP route for operators. `GET` includes
+/// `HEAD`.
 pub type RouteRule = (http::Method, &'static str, RequiredRights);
 
 /// The check in front of all routes for clients.
 pub(crate) struct AuthCheck {
     gate: Gate,
     routes: &'static [RouteRule],
-    /// Throttles the log lines of [`Refusal::Forbidden`] separately, so that anonymous noise does not hide them.
+    /// Throttles the log lines of [`Refusal::Forbidden`] separately, so that anonymous noise does
+    /// not hide them.
     forbidden_log: Throttle,
     other_log: Throttle,
 }
@@ -66,7 +70,8 @@ impl AuthCheck {
                     };
                     let ticket_suffices = caller.has_ticket()
                         && Method::at(request.uri.path()).is_some_and(Method::accepts_lease_ticket);
-                    // The worker gateway checks `WORK` itself, with its own error messages, before it reads a message.
+                    // The worker gateway checks `WORK` itself, with its own error messages, before
+                    // it reads a message.
                     if rights.allows_any(needed) || ticket_suffices || needed == Rights::WORK {
                         request.extensions.insert(caller);
                         return None;
@@ -107,7 +112,8 @@ impl AuthCheck {
         })
     }
 
-    /// A method or route that is not listed is for administrators, so that a new one is safe by default.
+    /// A method or route that is not listed is for administrators, so that a new one is safe by
+    /// default.
     fn need(&self, request: &Parts) -> RequiredRights {
         let path = request.uri.path();
         if let Some(method) = Method::at(path) {

@@ -194,8 +194,9 @@ pub(crate) async fn find(
     if watch.current().key.instance == name.instance { Ok(watch) } else { Err(unknown()) }
 }
 
-/// Streams an operation's current state and its changes until it ends. Dropping the stream tells the
-/// scheduler that the client has left: after Ctrl-C, Bazel closes its streams and cancels nothing.
+/// Streams an operation's current state and its changes until it ends. Dropping the stream tells
+/// the scheduler that the client has left: after Ctrl-C, Bazel closes its streams and cancels
+/// nothing.
 fn updates(
     mut watch: Watch,
     inlining: Option<Inlining>,

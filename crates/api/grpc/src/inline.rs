@@ -70,7 +70,8 @@ impl Inlining {
         sizes.filter(|size| *size <= MAX_INLINED_BYTES).sum::<u64>().min(MAX_REPLY_BYTES as u64)
     }
 
-    /// Inlines into a result: stdout first, then stderr, then files in their order, while they fit into a reply.
+    /// Inlines into a result: stdout first, then stderr, then files in their order, while they fit
+    /// into a reply.
     pub(crate) async fn fill(&self, result: &mut ActionResult) {
         let free = MAX_REPLY_BYTES.saturating_sub(ENVELOPE_BYTES + result.encoded_len());
         let mut free = free as u64;

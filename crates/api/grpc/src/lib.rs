@@ -6,10 +6,11 @@
 //! Memory stays within a [`Budget`] whatever a client sends. An error for a malformed request names
 //! the invalid field. A storage fault is UNAVAILABLE, never NOT_FOUND.
 //!
-//! [`Services`] is the router for clients or for other nodes. `bbb-port` chooses between the two by a
-//! connection's handshake.
+//! [`Services`] is the router for clients or for other nodes. `bbb-port` chooses between the two by
+//! a connection's handshake.
 //!
-//! The services get stores only from the [`Gate`](bbb_access::Gate), for the caller and the instance of a request.
+//! The services get stores only from the [`Gate`](bbb_access::Gate), for the caller and the
+//! instance of a request.
 //!
 //! The crate does not know where blobs are stored, how actions run or how nodes authenticate.
 

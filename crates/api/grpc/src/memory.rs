@@ -1,5 +1,5 @@
-//! Divides the node's memory for calls among requests, replies, uploads and compressed data. The node makes one
-//! [`Budgets`] for clients and one for other nodes, and passes them to the routers.
+//! Divides the node's memory for calls among requests, replies, uploads and compressed data. The
+//! node makes one [`Budgets`] for clients and one for other nodes, and passes them to the routers.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The table of gRPC methods that clients can call. Each has its required rights, for `early_refusal`, and its kind of call ([`CallType`]), by which the port counts and drains it.
+//! The table of gRPC methods that clients can call. Each has its required rights, for
+//! `early_refusal`, and its kind of call ([`CallType`]), by which the port counts and drains it.
 
 use bbb_access::Rights;
 use bbb_port::{
@@ -21,7 +22,8 @@ pub(crate) struct Method {
     pub(crate) call_type: CallType,
 }
 
-/// A service's full name, and for each of its methods the name, the rights that it needs and what ends a call of it.
+/// A service's full name, and for each of its methods the name, the rights that it needs and what
+/// ends a call of it.
 type Service = (&'static str, &'static [(&'static str, Rights, CallType)]);
 
 const NONE: Rights = Rights::NONE;
@@ -103,7 +105,8 @@ const SERVICES: &[Service] = &[
     ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", NONE, Subscription)]),
 ];
 
-/// The methods that an external worker may call with the ticket of a lease, in the place of the right that they need.
+/// The methods that an external worker may call with the ticket of a lease, in the place of the
+/// right that they need.
 const LEASE_TICKET_METHODS: [&str; 5] =
     ["Read", "Write", "FindMissingBlobs", "BatchReadBlobs", "BatchUpdateBlobs"];
 
@@ -131,8 +134,9 @@ pub(crate) fn classify(path: &str, headers: &HeaderMap) -> Option<CallKind> {
     Some(CallKind { service, method: name, call_type, status_if_lost })
 }
 
-/// Without other nodes an operation ends with this process. After UNAVAILABLE, Bazel would spend a retry on
-/// `WaitExecution` to learn that, which halves the time the node has to restart (`GrpcRemoteExecutor.executeRemotely`).
+/// Without other nodes an operation ends with this process. After UNAVAILABLE, Bazel would spend a
+/// retry on `WaitExecution` to learn that, which halves the time the node has to restart
+/// (`GrpcRemoteExecutor.executeRemotely`).
 fn operation_lost() -> Status {
     status::not_found("the node is stopping and drops the operation: call Execute again")
 }

@@ -1,6 +1,8 @@
-//! Routes each request to a gRPC service, an HTTP tool cache, an operator route or the web UI. Requests for the services and operator routes are first authenticated and gzip-decoded.
+//! Routes each request to a gRPC service, an HTTP tool cache, an operator route or the web UI.
+//! Requests for the services and operator routes are first authenticated and gzip-decoded.
 //!
-//! For gRPC calls these steps are plain function calls, because each axum layer would cost every call a clone and a boxed future.
+//! For gRPC calls these steps are plain function calls, because each axum layer would cost every
+//! call a clone and a boxed future.
 
 use std::sync::Arc;
 
@@ -23,7 +25,8 @@ use crate::{
     wire::{inflated, refuse},
 };
 
-/// A protocol over HTTP that shares the port, such as a tool cache. It must authenticate its callers itself.
+/// A protocol over HTTP that shares the port, such as a tool cache. It must authenticate its
+/// callers itself.
 pub trait OtherProtocol: Send + Sync + 'static {
     /// Answers `request`, or returns it if it does not belong to the protocol.
     ///
@@ -51,7 +54,8 @@ pub(crate) struct RequestRouter {
     /// For gRPC calls that have been admitted.
     services: Router,
     other_protocol: Option<Arc<dyn OtherProtocol>>,
-    /// Serves the remaining requests: the API routes with [`ApiMiddleware`], and the web UI as the fallback.
+    /// Serves the remaining requests: the API routes with [`ApiMiddleware`], and the web UI as the
+    /// fallback.
     routes: Router,
 }
 

@@ -1,7 +1,8 @@
-//! Assembles gRPC services, operator routes and the web UI into routers, which the node passes to a port.
+//! Assembles gRPC services, operator routes and the web UI into routers, which the node passes to a
+//! port.
 //!
-//! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other nodes.
-//! Neither can reach the other's services.
+//! [`Services::new`] builds the router for clients and [`Services::for_nodes`] the one for other
+//! nodes. Neither can reach the other's services.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -138,8 +139,8 @@ impl Services {
         services
     }
 
-    /// A router for other nodes that serves only blobs. The node uses it for reads that must stay in
-    /// its local cache.
+    /// A router for other nodes that serves only blobs. The node uses it for reads that must stay
+    /// in its local cache.
     pub fn for_nodes_local(max_blob_bytes: u64, budgets: &Budgets, gate: Gate) -> Self {
         Self::blob_services(max_blob_bytes, budgets, &gate, None, &Tracker::default())
     }
@@ -226,8 +227,8 @@ impl Services {
         Self { health, ..self }
     }
 
-    /// Adds HTTP routes for operators, which need the same credentials as gRPC calls. `rules` has the rights
-    /// that each needs.
+    /// Adds HTTP routes for operators, which need the same credentials as gRPC calls. `rules` has
+    /// the rights that each needs.
     #[must_use]
     pub fn with_operator_routes(mut self, routes: Router, rules: &'static [RouteRule]) -> Self {
         if let Callers::Clients(_, known) = &mut self.callers {
@@ -237,13 +238,15 @@ impl Services {
         self
     }
 
-    /// Lets the web UI answer every other HTTP request. `web_ui` must authenticate its callers itself, because browsers cannot send the header that the API requires.
+    /// Lets the web UI answer every other HTTP request. `web_ui` must authenticate its callers
+    /// itself, because browsers cannot send the header that the API requires.
     #[must_use]
     pub fn with_web_ui(self, web_ui: Option<Router>) -> Self {
         Self { web_ui, ..self }
     }
 
-    /// Offers `protocol` each request that is no gRPC call, before the routes and the web UI get it.
+    /// Offers `protocol` each request that is no gRPC call, before the routes and the web UI get
+    /// it.
     #[must_use]
     pub fn with_other_protocol(self, protocol: Arc<dyn OtherProtocol>) -> Self {
         Self { other_protocol: Some(protocol), ..self }
@@ -264,8 +267,8 @@ impl Services {
         }
     }
 
-    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Callers are
-    /// authenticated as those of `self`.
+    /// Nests `others` under a path prefix, such as `/near` for reads from the local cache. Callers
+    /// are authenticated as those of `self`.
     #[must_use]
     pub fn with_services_under(mut self, prefix: &str, others: Self) -> Self {
         self.router = self.router.nest(prefix, others.router.fallback(unknown));
@@ -273,8 +276,8 @@ impl Services {
         self
     }
 
-    /// Builds the final router, and adds `/healthz` for clients. Uploads can be resumed only if a port starts the
-    /// services instead.
+    /// Builds the final router, and adds `/healthz` for clients. Uploads can be resumed only if a
+    /// port starts the services instead.
     pub fn into_router(self, stop: Stop) -> Router {
         let router = Arc::new(self.into_request_router(stop));
         Router::new().fallback(move |request| router.answer(request))

@@ -1,4 +1,5 @@
-//! Scratch files for the data of slow clients, so that a call holds memory only while the node works on it.
+//! Scratch files for the data of slow clients, so that a call holds memory only while the node
+//! works on it.
 //!
 //! The files count against the disk store's limit. None is kept open, so spools need no descriptors
 //! while they wait. A checksum covers each, because the disk may lose a write.
@@ -25,7 +26,8 @@ use tokio::{runtime::Handle, time::Instant};
 /// All spools together take at most the disk store's limit divided by this.
 const QUOTA_DIVISOR: u64 = 2;
 
-/// Spools older than `NEW_SPOOL_AGE` leave 1/`HEADROOM_DIVISOR` of that space free, for calls that end soon.
+/// Spools older than `NEW_SPOOL_AGE` leave 1/`HEADROOM_DIVISOR` of that space free, for calls that
+/// end soon.
 const NEW_SPOOL_AGE: Duration = Duration::from_secs(2);
 const HEADROOM_DIVISOR: u64 = 4;
 
@@ -42,7 +44,8 @@ struct SpoolDisk {
     quota: bbb_sync::Budget,
 }
 
-/// Bytes in a scratch file. A clone is a snapshot that must only be read. The file is deleted with the last clone.
+/// Bytes in a scratch file. A clone is a snapshot that must only be read. The file is deleted with
+/// the last clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Spool {
     space: SpoolSpace,
@@ -117,7 +120,8 @@ impl Spool {
         Ok(())
     }
 
-    /// The content, in pieces of up to `piece_bytes`. The last piece is withheld if the file has changed.
+    /// The content, in pieces of up to `piece_bytes`. The last piece is withheld if the file has
+    /// changed.
     pub(crate) fn stream(&self, piece_bytes: u64) -> BoxStream<'static, io::Result<Bytes>> {
         let len_bytes = self.len_bytes;
         let (Some(file), Some(expected)) = (self.file.clone(), &self.checksum) else {

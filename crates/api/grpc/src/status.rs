@@ -1,4 +1,5 @@
-//! Converts the errors of lower crates to gRPC statuses. No other file of this crate constructs a [`Status`].
+//! Converts the errors of lower crates to gRPC statuses. No other file of this crate constructs a
+//! [`Status`].
 //!
 //! Each error maps to the code that tells the client how to react, with the `google.rpc` details
 //! that REAPI requires. Statuses shared with workers come from [`bbb_reapi::status`]. No mapping
@@ -123,9 +124,9 @@ impl IntoStatus for LogError {
     }
 }
 
-/// FAILED_PRECONDITION with a `PreconditionFailure` of type `MISSING` for each blob, as the comment of
-/// `Execution.Execute` asks for. Names as many as a call's trailers hold; the message within a response
-/// is [`missing_inputs_message`].
+/// FAILED_PRECONDITION with a `PreconditionFailure` of type `MISSING` for each blob, as the comment
+/// of `Execution.Execute` asks for. Names as many as a call's trailers hold; the message within a
+/// response is [`missing_inputs_message`].
 pub fn missing_inputs(missing: &[Digest]) -> Status {
     from_message(statuses::missing_at_most(missing, MAX_VIOLATIONS_IN_TRAILERS))
 }

@@ -1,4 +1,5 @@
-//! Reads a claim of an OIDC token as text, for policy rules. It distinguishes a claim that the person lacks from one that the issuer has left out, which may have any value.
+//! Reads a claim of an OIDC token as text, for policy rules. It distinguishes a claim that the
+//! person lacks from one that the issuer has left out, which may have any value.
 
 use serde_json::{Value, json};
 
@@ -36,7 +37,8 @@ impl ClaimError {
     }
 }
 
-/// The value of a claim as text, or the values of a list. Dots in `name` lead into objects, as in `realm_access.roles`.
+/// The value of a claim as text, or the values of a list. Dots in `name` lead into objects, as in
+/// `realm_access.roles`.
 ///
 /// # Errors
 /// If the claim is absent, or is an address that the issuer calls unverified.
@@ -63,7 +65,8 @@ pub(crate) fn mark_user_info_failed(claims: &mut Claims) {
     };
 }
 
-/// A key can have dots of its own, as URLs and client ids have. The longest key that leads to a value wins.
+/// A key can have dots of its own, as URLs and client ids have. The longest key that leads to a
+/// value wins.
 fn find<'a>(object: &'a Claims, path: &str) -> Option<&'a Value> {
     object.get(path).or_else(|| {
         let inside = |(dot, _)| find(object.get(&path[..dot])?.as_object()?, &path[dot + 1..]);

@@ -1,7 +1,7 @@
 //! Why a credential is not accepted. `bbb-access` uses this error for its own tokens too.
 
-/// A credential, a sign-in or a request about credentials was not accepted. The messages are for the client, and hold
-/// no secret.
+/// A credential, a sign-in or a request about credentials was not accepted. The messages are for
+/// the client, and hold no secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The credential or the request is wrong. Do not retry.

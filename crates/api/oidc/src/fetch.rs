@@ -1,4 +1,5 @@
-//! The HTTP client for an OIDC issuer's endpoints. It requires TLS except on loopback, follows no redirects, and bounds the time and size of each response.
+//! The HTTP client for an OIDC issuer's endpoints. It requires TLS except on loopback, follows no
+//! redirects, and bounds the time and size of each response.
 
 use std::time::Duration;
 

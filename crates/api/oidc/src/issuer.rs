@@ -1,6 +1,8 @@
-//! Verifies the JWTs of one OIDC issuer (OpenID Connect Core, section 3.1.3.7), and caches its discovery document and public keys (JWKS).
+//! Verifies the JWTs of one OIDC issuer (OpenID Connect Core, section 3.1.3.7), and caches its
+//! discovery document and public keys (JWKS).
 //!
-//! Keys stay in use until the issuer publishes others, so an issuer that is down stops no token whose key is known.
+//! Keys stay in use until the issuer publishes others, so an issuer that is down stops no token
+//! whose key is known.
 
 use std::{
     sync::{Arc, Mutex},
@@ -35,7 +37,8 @@ const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 pub struct Issuer {
     pub(crate) url: String,
     metadata: Mutex<Option<Arc<IssuerMetadata>>>,
-    /// The start and the outcome of the last read. Locked during a read, so that all who wait share the next one.
+    /// The start and the outcome of the last read. Locked during a read, so that all who wait share
+    /// the next one.
     last_read: tokio::sync::Mutex<Option<(Instant, Result<(), Error>)>>,
     warnings: Throttle,
     pub(crate) user_info_warnings: Throttle,
@@ -67,7 +70,8 @@ struct KeySet {
     keys: Vec<Value>,
 }
 
-/// Decodes a token's claims without checking its signature. Use them only to choose the issuer that verifies the token.
+/// Decodes a token's claims without checking its signature. Use them only to choose the issuer that
+/// verifies the token.
 pub fn unverified_claims(token: &str) -> Option<Claims> {
     jsonwebtoken::dangerous::insecure_decode_claims(token).ok()
 }
@@ -95,8 +99,8 @@ impl Issuer {
         }
     }
 
-    /// Checks the signature, issuer, audience and times of `token`, and returns its claims. A key that is not known
-    /// makes it read the keys again.
+    /// Checks the signature, issuer, audience and times of `token`, and returns its claims. A key
+    /// that is not known makes it read the keys again.
     ///
     /// # Errors
     /// [`Error::Unavailable`] only if the key is not known and the issuer does not answer.
@@ -168,7 +172,8 @@ impl Issuer {
             None => {}
         }
         let started = Instant::now();
-        // A caller that goes away cancels the read. The next one must still keep the interval, and read itself.
+        // A caller that goes away cancels the read. The next one must still keep the interval, and
+        // read itself.
         *last_read =
             Some((requested_at, Err(Error::Unavailable(format!("{} has not answered", self.url)))));
         let outcome = self.read().await.map(|new| *lock(&self.metadata) = Some(Arc::new(new)));
@@ -188,7 +193,8 @@ impl Issuer {
             fetch::json(Method::GET, &url, |request| request).await?;
         if discovery.issuer != self.url {
             let other = discovery.issuer;
-            // Microsoft Entra answers so for `common` and `organizations`, which stand for all of its customers.
+            // Microsoft Entra answers so for `common` and `organizations`, which stand for all of
+            // its customers.
             let advice =
                 if other.contains("{tenantid}") { ", with the id of your tenant" } else { "" };
             return Err(Error::Unavailable(format!(

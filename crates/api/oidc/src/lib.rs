@@ -1,7 +1,8 @@
-//! OpenID Connect: [`Issuer`] verifies the tokens of one issuer with its published keys, and signs people in by the
-//! authorization code flow.
+//! OpenID Connect: [`Issuer`] verifies the tokens of one issuer with its published keys, and signs
+//! people in by the authorization code flow.
 //!
-//! `bbb-access` maps claims to permissions. This crate contacts only the issuers that its user names, and the addresses in their discovery documents.
+//! `bbb-access` maps claims to permissions. This crate contacts only the issuers that its user
+//! names, and the addresses in their discovery documents.
 
 mod claims;
 mod error;

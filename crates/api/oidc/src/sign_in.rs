@@ -1,4 +1,5 @@
-//! Single sign-on for the web UI: the authorization code flow with PKCE (OpenID Connect Core, section 3.1; RFC 7636), as the relying party.
+//! Single sign-on for the web UI: the authorization code flow with PKCE (OpenID Connect Core,
+//! section 3.1; RFC 7636), as the relying party.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -42,9 +43,11 @@ pub struct ClientRegistration<'a> {
     pub redirect_url: &'a str,
 }
 
-/// One browser's attempt to sign in: a random text of at least 43 letters and digits, which that browser keeps.
+/// One browser's attempt to sign in: a random text of at least 43 letters and digits, which that
+/// browser keeps.
 ///
-/// It is the PKCE verifier, and the state and the nonce derive from it. So any node can finish what another began.
+/// It is the PKCE verifier, and the state and the nonce derive from it. So any node can finish what
+/// another began.
 #[derive(Clone, Copy)]
 pub struct SignInAttempt<'a>(pub &'a str);
 
@@ -122,9 +125,10 @@ impl Issuer {
         Ok(url.into())
     }
 
-    /// Exchanges the `code` with which the browser came back for the claims about the person: those of the ID token,
-    /// and further ones from the UserInfo endpoint, where many issuers keep the groups. If that endpoint fails, the
-    /// claims that the token lacks are [unknown](crate::ClaimError::NoUserInfo).
+    /// Exchanges the `code` with which the browser came back for the claims about the person: those
+    /// of the ID token, and further ones from the UserInfo endpoint, where many issuers keep the
+    /// groups. If that endpoint fails, the claims that the token lacks are
+    /// [unknown](crate::ClaimError::NoUserInfo).
     ///
     /// # Errors
     /// If the issuer refuses or does not answer, or its token is not for this attempt.
@@ -151,7 +155,8 @@ impl Issuer {
         access_token: &str,
         claims: &mut Claims,
     ) -> Result<(), Error> {
-        // The endpoint of AD FS has only the claim `sub`, and refuses the tokens for any resource but itself.
+        // The endpoint of AD FS has only the claim `sub`, and refuses the tokens for any resource
+        // but itself.
         let endpoint = discovery.userinfo_endpoint.as_ref();
         let Some(endpoint) = endpoint.filter(|_| discovery.access_token_issuer.is_none()) else {
             return Ok(());
@@ -170,7 +175,8 @@ impl Issuer {
                 if let Some(left_out) = self.user_info_warnings.admit() {
                     tracing::warn!(issuer = self.url, %error, left_out, "Failed to read the UserInfo of a person; using only the ID token");
                 }
-                // Some issuers put the address into the token, and say only at this endpoint that it is unverified.
+                // Some issuers put the address into the token, and say only at this endpoint that
+                // it is unverified.
                 let mut announced = discovery.claims_supported.as_array().into_iter().flatten();
                 if announced.any(|it| it == "email_verified")
                     && !claims.contains_key("email_verified")
@@ -184,8 +190,9 @@ impl Issuer {
     }
 }
 
-/// Exchanges the code for tokens. The client's secret goes into a header, and into the form if the issuer refuses that:
-/// RFC 6749, section 2.3.1, allows both, and many issuers accept only the one that was registered for the client.
+/// Exchanges the code for tokens. The client's secret goes into a header, and into the form if the
+/// issuer refuses that: RFC 6749, section 2.3.1, allows both, and many issuers accept only the one
+/// that was registered for the client.
 async fn exchange_code(
     endpoint: &str,
     registration: ClientRegistration<'_>,

@@ -1,6 +1,7 @@
 //! Lets `jsonwebtoken` check signatures with `ring`, which TLS uses too.
 //!
-//! Only public-key algorithms are accepted. With HMAC, anybody could sign a token by using a published key as the secret.
+//! Only public-key algorithms are accepted. With HMAC, anybody could sign a token by using a
+//! published key as the secret.
 
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind,

@@ -1,4 +1,5 @@
-//! Tests of tokens, keys and sign-ins against an issuer on loopback. A key has a name of one letter.
+//! Tests of tokens, keys and sign-ins against an issuer on loopback. A key has a name of one
+//! letter.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -28,7 +29,8 @@ const CLIENT: ClientRegistration<'_> = ClientRegistration {
     redirect_url: "https://builds.example/back",
 };
 
-/// Answers with the document of a path: with 400 if that has an `error`, and with 503 if there is none.
+/// Answers with the document of a path: with 400 if that has an `error`, and with 503 if there is
+/// none.
 #[derive(Default)]
 struct Server {
     documents: HashMap<&'static str, Value>,

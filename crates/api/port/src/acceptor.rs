@@ -1,4 +1,6 @@
-//! The port's accept loop. For each connection it detects the protocol, completes any TLS handshake, and waits for a connection slot (see `flow_control`). At the connection limit it evicts idle connections, or else answers with an error that names the limit.
+//! The port's accept loop. For each connection it detects the protocol, completes any TLS
+//! handshake, and waits for a connection slot (see `flow_control`). At the connection limit it
+//! evicts idle connections, or else answers with an error that names the limit.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -29,10 +31,12 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after `accept` has failed.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How long a connection waits for a slot. Far below the deadlines of clients, so they can retry or report the refusal.
+/// How long a connection waits for a slot. Far below the deadlines of clients, so they can retry or
+/// report the refusal.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many connections without a slot get an error response at once, and for how long. Further ones are just closed.
+/// How many connections without a slot get an error response at once, and for how long. Further
+/// ones are just closed.
 const MAX_REFUSING: usize = 64;
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -102,7 +106,8 @@ impl Acceptor {
     ) {
         // Each stage is boxed, so a connection holds only the memory of its current stage.
         let admission = pending.run(Box::pin(self.admit(stream, from)));
-        // Each of three layers may give `None`: the port closes, the pending connection is evicted, or `admit` fails.
+        // Each of three layers may give `None`: the port closes, the pending connection is evicted,
+        // or `admit` fails.
         if let Some((identified, permit)) =
             self.stop.until_requested(admission).await.flatten().flatten()
         {
@@ -110,7 +115,8 @@ impl Acceptor {
         }
     }
 
-    /// Identifies a connection and gets it a slot. Returns `None` if the connection is to be closed.
+    /// Identifies a connection and gets it a slot. Returns `None` if the connection is to be
+    /// closed.
     async fn admit(
         &self,
         stream: TcpStream,
@@ -163,7 +169,8 @@ impl Acceptor {
             metrics: is_client.then(|| self.metrics.clone()),
             routes: identified.routes,
             window_bytes,
-            // A drain ignores other nodes: their streams stay open for as long as this node is a member.
+            // A drain ignores other nodes: their streams stay open for as long as this node is a
+            // member.
             drain: if is_client { self.drain() } else { Drain::default() },
             evictions: is_client.then_some(&self.evictions),
             stop: &self.stop,

@@ -1,6 +1,8 @@
-//! The interface between a port and the services that it serves: a request handler, and a function that classifies each call.
+//! The interface between a port and the services that it serves: a request handler, and a function
+//! that classifies each call.
 //!
-//! The kind decides whether a drain waits for the call, where the call first runs, and its labels in the metrics.
+//! The kind decides whether a drain waits for the call, where the call first runs, and its labels
+//! in the metrics.
 
 use std::sync::Arc;
 
@@ -35,7 +37,8 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Routes that classify calls as these do, but answer with `router`, so that refusals are counted too.
+    /// Routes that classify calls as these do, but answer with `router`, so that refusals are
+    /// counted too.
     pub(crate) fn with_router(&self, router: Router) -> Self {
         let answer = move |request| router.clone().oneshot(request).map(|Ok(it)| it).boxed();
         Self { handler: Arc::new(answer), classify: self.classify }
@@ -45,7 +48,8 @@ impl Routes {
 /// Handles one HTTP request.
 pub type RequestHandler = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// Finds the kind of a call from its path and headers. A call without a kind is an [`CallType::Transfer`] and is not measured.
+/// Finds the kind of a call from its path and headers. A call without a kind is an
+/// [`CallType::Transfer`] and is not measured.
 pub type Classify = fn(&str, &HeaderMap) -> Option<CallKind>;
 
 /// How the port treats a call.
@@ -57,7 +61,8 @@ pub struct CallKind {
     pub method: &'static str,
     /// The type of the call.
     pub call_type: CallType,
-    /// Replaces UNAVAILABLE as the status of a stream that the port interrupts while no other node continues its work.
+    /// Replaces UNAVAILABLE as the status of a stream that the port interrupts while no other node
+    /// continues its work.
     pub status_if_lost: Option<fn() -> Status>,
 }
 

@@ -1,6 +1,8 @@
-//! Tracks each call from its request to the end of its response, for metrics, idle detection and the drain.
+//! Tracks each call from its request to the end of its response, for metrics, idle detection and
+//! the drain.
 //!
-//! When the port closes, this module also ends the open-ended streams (operations and subscriptions) with a status that makes the client retry.
+//! When the port closes, this module also ends the open-ended streams (operations and
+//! subscriptions) with a status that makes the client retry.
 
 use std::{
     pin::Pin,
@@ -27,8 +29,8 @@ use crate::{
     status,
 };
 
-/// How long open-ended streams continue after the port closes. Results of the last actions go out in this time, and clients
-/// receive GOAWAY first, so they retry on a new connection.
+/// How long open-ended streams continue after the port closes. Results of the last actions go out
+/// in this time, and clients receive GOAWAY first, so they retry on a new connection.
 const STREAM_GRACE: Duration = Duration::from_millis(100);
 
 /// How many calls of one connection have started and ended.

@@ -37,7 +37,8 @@ pub fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
     }
 }
 
-/// Whether the client uses grpc-go, the only sign that a lookup may come from the Please build tool.
+/// Whether the client uses grpc-go, the only sign that a lookup may come from the Please build
+/// tool.
 pub(crate) fn is_go(headers: &HeaderMap) -> bool {
     headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"grpc-go/"))
 }

@@ -1,8 +1,9 @@
 //! Merges the small writes of a connection into few large ones. Used by `connection`.
 //!
-//! h2 writes and flushes once for each data frame, and most clients allow frames of only 16 KiB. Each
-//! write is a system call and a TCP segment or TLS record, which costs more than copying the frame.
-//! So [`Coalescing`] ignores flushes, and [`Flusher::run`] flushes whenever the connection goes idle.
+//! h2 writes and flushes once for each data frame, and most clients allow frames of only 16 KiB.
+//! Each write is a system call and a TCP segment or TLS record, which costs more than copying the
+//! frame. So [`Coalescing`] ignores flushes, and [`Flusher::run`] flushes whenever the connection
+//! goes idle.
 
 use std::{
     future::poll_fn,
@@ -41,7 +42,8 @@ impl<I: AsyncWrite + Unpin> Flusher<I> {
     /// Polls `connection`, which writes to the [`Coalescing`], and flushes after each poll. While
     /// `expects_more` holds, tasks that are ready to run may run once to add to the write.
     ///
-    /// Fails if the socket does. When `connection` ends without a shutdown, what the socket does not accept at once is lost.
+    /// Fails if the socket does. When `connection` ends without a shutdown, what the socket does
+    /// not accept at once is lost.
     pub(crate) async fn run<T>(
         &self,
         connection: impl Future<Output = T>,
@@ -201,7 +203,8 @@ mod tests {
             pending::<()>().await;
         };
         assert!(flusher.run(connection, || false).now_or_never().is_none());
-        // Four frames fill the buffer. The fifth leaves before the large write, which is not copied. Then 9 + 9 bytes.
+        // Four frames fill the buffer. The fifth leaves before the large write, which is not
+        // copied. Then 9 + 9 bytes.
         assert_eq!(lock(&flusher.0).io.0, [64 << 10, 16 << 10, 40 << 10, 18]);
     }
 

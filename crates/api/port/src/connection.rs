@@ -48,7 +48,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// How long the headers of an HTTP/1 request may take to come.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long open calls may continue after the port closes. Clients cannot reconnect meanwhile, so it is short.
+/// How long open calls may continue after the port closes. Clients cannot reconnect meanwhile, so
+/// it is short.
 const CLOSE_GRACE: Duration = Duration::from_millis(1500);
 
 /// How long a connection must be without calls before it is closed in favour of a new one.
@@ -81,7 +82,8 @@ pub(crate) struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Serves `io` until the connection ends. Requests carry the remote address as tonic's [`TcpConnectInfo`].
+    /// Serves `io` until the connection ends. Requests carry the remote address as tonic's
+    /// [`TcpConnectInfo`].
     pub(crate) async fn serve<I>(self, io: I, socket_of: Option<SocketOf<I>>)
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -175,7 +177,8 @@ impl RequestExtensions {
     }
 }
 
-/// Resolves when a new connection needs a slot and this one is idle. A busy connection passes the request to the next one.
+/// Resolves when a new connection needs a slot and this one is idle. A busy connection passes the
+/// request to the next one.
 async fn eviction(evictions: Option<&Notify>, call_counts: &CallCounts) {
     let Some(evictions) = evictions else { return std::future::pending().await };
     loop {
@@ -190,7 +193,8 @@ async fn eviction(evictions: Option<&Notify>, call_counts: &CallCounts) {
     }
 }
 
-/// Resolves when an evicted connection can be dropped even though its client has not acknowledged GOAWAY.
+/// Resolves when an evicted connection can be dropped even though its client has not acknowledged
+/// GOAWAY.
 async fn flushed(call_counts: &CallCounts) {
     loop {
         let ended = call_counts.ended();
@@ -222,7 +226,8 @@ fn builder(
         .max_frame_size(MAX_FRAME_BYTES)
         .max_header_list_size(MAX_HEADER_BYTES)
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
-        // h2 counts data that arrives after an early answer as an error, over the whole life of the connection.
+        // h2 counts data that arrives after an early answer as an error, over the whole life of the
+        // connection.
         .max_local_error_reset_streams(None)
         // A client may cancel all of its calls at once, before the server has seen them.
         .max_pending_accept_reset_streams(MAX_CONCURRENT_STREAMS as usize)

@@ -12,8 +12,9 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Sends GOAWAY on the current connections of clients. Open calls continue; further calls use a new connection,
-    /// which a load balancer can give to another node. Call this only if other nodes continue the operations.
+    /// Sends GOAWAY on the current connections of clients. Open calls continue; further calls use a
+    /// new connection, which a load balancer can give to another node. Call this only if other
+    /// nodes continue the operations.
     pub fn redirect_clients(&self) {
         self.redirects.send_replace(true);
     }
@@ -29,7 +30,8 @@ impl Drain {
     }
 }
 
-/// Counts open calls as the receivers of a channel. The channel's value says whether counting has ended.
+/// Counts open calls as the receivers of a channel. The channel's value says whether counting has
+/// ended.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenCalls(watch::Sender<bool>);
 
@@ -37,7 +39,8 @@ pub(crate) struct OpenCalls(watch::Sender<bool>);
 pub(crate) type CallGuard = watch::Receiver<bool>;
 
 impl OpenCalls {
-    /// Registers a call. Calls that start during the wait are not counted, or a busy node would never finish it.
+    /// Registers a call. Calls that start during the wait are not counted, or a busy node would
+    /// never finish it.
     pub(crate) fn register(&self) -> Option<CallGuard> {
         let is_finishing = *self.0.borrow();
         (!is_finishing).then(|| self.0.subscribe())

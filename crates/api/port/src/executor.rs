@@ -1,7 +1,8 @@
 //! The hyper executor that starts the HTTP/2 calls of one connection. Used by `connection`.
 //!
-//! Each call is a task. For a lookup that is answered from memory, making that task and waking a thread for it is up to a
-//! quarter of the cost. So the connection polls a lookup once itself, and makes a task only if the lookup has to wait.
+//! Each call is a task. For a lookup that is answered from memory, making that task and waking a
+//! thread for it is up to a quarter of the cost. So the connection polls a lookup once itself, and
+//! makes a task only if the lookup has to wait.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -24,7 +25,8 @@ pub(crate) struct CallExecutor {
 }
 
 impl CallExecutor {
-    /// Sets the type of the next call. hyper executes each call right after it has passed the request to the service.
+    /// Sets the type of the next call. hyper executes each call right after it has passed the
+    /// request to the service.
     pub(crate) fn set_next_call_type(&self, ends: Option<CallType>) {
         self.next_is_lookup.store(ends == Some(CallType::Lookup), Ordering::Relaxed);
     }

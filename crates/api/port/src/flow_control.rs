@@ -14,13 +14,15 @@ use bbb_sync::{Budget, Reservation};
 use futures::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The window that every connection has at least, in bytes. HTTP/2 allows no smaller initial window.
+/// The window that every connection has at least, in bytes. HTTP/2 allows no smaller initial
+/// window.
 pub(crate) const MIN_WINDOW_BYTES: u64 = 64 << 10;
 
 /// The largest window of a connection, in bytes.
 pub(crate) const MAX_WINDOW_BYTES: u64 = 16 << 20;
 
-/// The largest window of one stream, in bytes. A connection with a small window gives its streams less.
+/// The largest window of one stream, in bytes. A connection with a small window gives its streams
+/// less.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// A connection takes at most the spare memory divided by this.
@@ -72,7 +74,8 @@ impl ConnectionPermit {
 }
 
 impl ConnectionSlots {
-    /// Shares `bytes` among at most `max_connections`. There is always a slot for one client, and one node if `has_nodes`.
+    /// Shares `bytes` among at most `max_connections`. There is always a slot for one client, and
+    /// one node if `has_nodes`.
     pub(crate) fn new(bytes: u64, max_connections: u64, has_nodes: bool) -> Self {
         let slots = (bytes / 2 / MIN_WINDOW_BYTES).min(max_connections).max(1);
         let for_nodes = if has_nodes { slots.div_ceil(NODE_SLOT_DIVISOR) } else { 0 };
@@ -125,13 +128,14 @@ impl ConnectionSlots {
     }
 }
 
-/// The window of each stream of a connection. It leaves a quarter of the connection's window to the other streams, or
-/// one call that waits for memory would starve the call that holds it.
+/// The window of each stream of a connection. It leaves a quarter of the connection's window to the
+/// other streams, or one call that waits for memory would starve the call that holds it.
 pub(crate) fn stream_window_bytes(connection_window_bytes: u32) -> u32 {
     STREAM_WINDOW_BYTES.min(connection_window_bytes / 4 * 3)
 }
 
-/// Bounds the unread data of one connection's calls that wait for memory. Every request has it as an extension.
+/// Bounds the unread data of one connection's calls that wait for memory. Every request has it as
+/// an extension.
 ///
 /// That data occupies the flow-control window. If it filled the window, calls that hold memory
 /// could not receive data and would never release their memory. One call may always wait.

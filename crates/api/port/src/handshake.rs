@@ -26,7 +26,8 @@ use crate::{
     tls::ClientTls,
 };
 
-/// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6: `handshake_failure`).
+/// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6:
+/// `handshake_failure`).
 const HANDSHAKE_FAILURE_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
 
 /// The routers and TLS configurations of a port.

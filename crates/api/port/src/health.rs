@@ -29,7 +29,8 @@ pub enum HealthState {
     BucketFailing,
     /// The node should have peers and has none.
     NoPeers,
-    /// The node has another problem, with this name, which sending its clients elsewhere would not cure.
+    /// The node has another problem, with this name, which sending its clients elsewhere would not
+    /// cure.
     Degraded(&'static str),
     /// The node is draining. This state is final.
     Stopping,
@@ -48,8 +49,8 @@ impl HealthState {
 
     /// Whether a load balancer should send the node new connections.
     ///
-    /// A failing bucket or a wrong key usually affects all nodes. Removing all of them would fail every build at once,
-    /// whereas calls that wait for the bucket outlast a short outage.
+    /// A failing bucket or a wrong key usually affects all nodes. Removing all of them would fail
+    /// every build at once, whereas calls that wait for the bucket outlast a short outage.
     pub const fn is_ready(self) -> bool {
         matches!(self, Self::Ok | Self::BucketFailing | Self::NoPeers | Self::Degraded(_))
     }
@@ -87,7 +88,8 @@ impl Health {
         *self.state.borrow()
     }
 
-    /// Returns the current state to an operator or a health check, and records the time of the query.
+    /// Returns the current state to an operator or a health check, and records the time of the
+    /// query.
     pub fn query(&self) -> HealthState {
         *lock(&self.last_asked) = Some(Instant::now());
         self.state()

@@ -7,8 +7,8 @@
 //! Silent and idle connections never keep a new client out. The flow-control windows of all
 //! connections stay within a memory bound, part of which is reserved for other nodes.
 //!
-//! A [`Port`] serves one [`Application`] to clients and another to nodes. The crate knows no service and no store,
-//! nor how nodes get their certificates.
+//! A [`Port`] serves one [`Application`] to clients and another to nodes. The crate knows no
+//! service and no store, nor how nodes get their certificates.
 
 mod acceptor;
 mod application;

@@ -1,4 +1,5 @@
-//! The Prometheus histogram `bbb_rpc_seconds`: the latency of clients' gRPC calls by service, method and status code.
+//! The Prometheus histogram `bbb_rpc_seconds`: the latency of clients' gRPC calls by service,
+//! method and status code.
 
 use bbb_metrics::{Histograms, REQUEST_SECONDS, Scrape, histograms};
 use http::HeaderMap;
@@ -28,7 +29,8 @@ const CODES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
-/// The durations of calls. Only known methods are measured, so the labels are bounded. Clones share their state.
+/// The durations of calls. Only known methods are measured, so the labels are bounded. Clones share
+/// their state.
 #[derive(Clone, Debug)]
 pub struct CallMetrics(Histograms);
 

@@ -1,7 +1,8 @@
 //! Bounds the connections that were accepted but are not served yet.
 //!
-//! At the limit the oldest one is closed. A real client is pending for a round trip or two, so the oldest connection is
-//! almost always a silent one, and silent connections never delay the accept loop.
+//! At the limit the oldest one is closed. A real client is pending for a round trip or two, so the
+//! oldest connection is almost always a silent one, and silent connections never delay the accept
+//! loop.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,5 @@
-//! The configuration of a port, and the start of its tasks. The node builds one for its main address, and another
-//! for `--pages_listen`.
+//! The configuration of a port, and the start of its tasks. The node builds one for its main
+//! address, and another for `--pages_listen`.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -23,8 +23,9 @@ use crate::{
 /// The most file descriptors that the limits on connections are derived from.
 const MAX_OPEN_FILES: u64 = 65_536;
 
-/// How many connections may be pending (accepted, but not served yet) for each one that can be served, and at least.
-/// Evicting idle connections clears a backlog of this size before its connections time out.
+/// How many connections may be pending (accepted, but not served yet) for each one that can be
+/// served, and at least. Evicting idle connections clears a backlog of this size before its
+/// connections time out.
 const PENDING_PER_SLOT: usize = 4;
 const MIN_PENDING: usize = 1_024;
 
@@ -54,7 +55,8 @@ impl Port {
         }
     }
 
-    /// Sets the process's limit of open files. Served connections take at most half of it, pending ones a quarter.
+    /// Sets the process's limit of open files. Served connections take at most half of it, pending
+    /// ones a quarter.
     #[must_use]
     pub fn with_open_files(self, limit: u64) -> Self {
         Self { open_files: limit.min(MAX_OPEN_FILES), ..self }
@@ -94,8 +96,8 @@ impl Port {
         Self { on_refused_node: Some(Box::new(callback)), ..self }
     }
 
-    /// Serves on `listener` with tasks of `tasks`. When the group stops, the port closes and open calls end within two
-    /// seconds. Use the returned [`Drain`] to wait for them before that.
+    /// Serves on `listener` with tasks of `tasks`. When the group stops, the port closes and open
+    /// calls end within two seconds. Use the returned [`Drain`] to wait for them before that.
     pub fn serve(self, listener: TcpListener, tasks: &TaskGroup) -> Drain {
         let stop = tasks.stop();
         if let Some(tls) = self.client_tls.clone() {

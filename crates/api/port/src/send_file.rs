@@ -1,6 +1,9 @@
-//! Sends file ranges with `sendfile(2)` on plaintext HTTP/1 connections, at a third of the CPU time of reading and writing them.
+//! Sends file ranges with `sendfile(2)` on plaintext HTTP/1 connections, at a third of the CPU time
+//! of reading and writing them.
 //!
-//! hyper sends only bytes from memory. So the response body yields a placeholder: a slice of one constant buffer, as long as the range. hyper passes the slice on without a copy, and [`SendfileIo`] recognises its address and sends the file range instead.
+//! hyper sends only bytes from memory. So the response body yields a placeholder: a slice of one
+//! constant buffer, as long as the range. hyper passes the slice on without a copy, and
+//! [`SendfileIo`] recognises its address and sends the file range instead.
 
 use std::{
     collections::VecDeque,
@@ -28,7 +31,8 @@ static PLACEHOLDERS: LazyLock<Bytes> =
 /// An extension of the requests whose responses can have file ranges.
 #[derive(Clone, Debug, Default)]
 pub struct FileSender {
-    /// The ranges whose placeholders hyper holds, in order. hyper takes no more while it has a buffer's worth.
+    /// The ranges whose placeholders hyper holds, in order. hyper takes no more while it has a
+    /// buffer's worth.
     ranges: Arc<Mutex<VecDeque<FileRange>>>,
 }
 
@@ -42,8 +46,8 @@ impl FileSender {
     /// The longest range for one placeholder.
     pub const MAX_PART_BYTES: u64 = 1 << 20;
 
-    /// Returns the placeholder for the start of `range`, up to [`Self::MAX_PART_BYTES`]. It must be the next frame of
-    /// the response's body, unchanged. Nothing may write to the file any more.
+    /// Returns the placeholder for the start of `range`, up to [`Self::MAX_PART_BYTES`]. It must be
+    /// the next frame of the response's body, unchanged. Nothing may write to the file any more.
     pub fn placeholder(&self, file: &Arc<File>, range: Range<u64>) -> Bytes {
         let len = (range.end - range.start).min(Self::MAX_PART_BYTES);
         if len > 0 {

@@ -1,4 +1,5 @@
-//! The gRPC statuses that the port itself sends. The services send these too, and build theirs with the same size limit.
+//! The gRPC statuses that the port itself sends. The services send these too, and build theirs with
+//! the same size limit.
 
 use std::time::Duration;
 

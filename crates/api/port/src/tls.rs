@@ -82,7 +82,8 @@ pub enum TlsError {
     /// The certificate has expired.
     #[error("{0}: its certificate expired {1} ago; renew it")]
     Expired(TlsFile, String),
-    /// The file holds a format or algorithm that rustls cannot use; the text says which, and what to do.
+    /// The file holds a format or algorithm that rustls cannot use; the text says which, and what
+    /// to do.
     #[error("{0}: {1}")]
     Unsupported(TlsFile, String),
     /// rustls rejected the file's content.
@@ -280,7 +281,8 @@ impl TlsFile {
         if let Some(found) = diagnosis::binary_file(&bytes) {
             return Err(TlsError::Unsupported(self.clone(), found));
         }
-        // `cat` joins two blocks on one line if the first lacks a final newline; pasting from YAML indents them.
+        // `cat` joins two blocks on one line if the first lacks a final newline; pasting from YAML
+        // indents them.
         let text = bbb_textfile::decode(&bytes).replace("----------BEGIN", "-----\n-----BEGIN");
         Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect::<String>().into_bytes())
     }

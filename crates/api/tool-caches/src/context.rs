@@ -1,4 +1,6 @@
-//! The context of one authenticated HTTP request, which every tool's handler receives. This file has its cache lookups, writes and permission check; `methods`, `download`, `upload` and `removal` add further methods.
+//! The context of one authenticated HTTP request, which every tool's handler receives. This file
+//! has its cache lookups, writes and permission check; `methods`, `download`, `upload` and
+//! `removal` add further methods.
 
 use std::{
     sync::Arc,
@@ -21,7 +23,8 @@ use crate::{
     usage::UsageCounts,
 };
 
-/// An upload later than this after a miss is unrelated to it, so the gap does not count as build time.
+/// An upload later than this after a miss is unrelated to it, so the gap does not count as build
+/// time.
 const MAX_WORK_TIME: Duration = Duration::from_hours(2);
 
 /// A request of a caller who may read the instance, or a DELETE of its administrator.
@@ -53,7 +56,8 @@ impl<'a> RequestContext<'a> {
         self.head.headers.get(name)?.to_str().ok()
     }
 
-    /// Looks up `key` without counting a hit or miss. The future does not borrow the request, so several can run at once.
+    /// Looks up `key` without counting a hit or miss. The future does not borrow the request, so
+    /// several can run at once.
     pub(crate) fn find(&self, key: &str) -> impl Future<Output = Result<Option<Entry>>> + use<> {
         let lookup = self.find_result(record_name(self.tool, key).key());
         async move { Ok(lookup.await?.and_then(|result| Entry::of(&result))) }
@@ -110,7 +114,8 @@ impl<'a> RequestContext<'a> {
         self.misses.insert(key, Instant::now());
     }
 
-    /// Estimates an entry's build time, because a tool builds between its miss and its upload. Zero if this node saw no miss.
+    /// Estimates an entry's build time, because a tool builds between its miss and its upload. Zero
+    /// if this node saw no miss.
     pub(crate) fn time_since_miss(&self, key: Digest) -> Duration {
         let time = self.misses.remove(&key).map(|(_, missed_at)| missed_at.elapsed());
         time.filter(|time| *time < MAX_WORK_TIME).unwrap_or_default()

@@ -1,4 +1,5 @@
-//! Recognises the placeholder credentials that tools send when their CI job has no token, as in a pull request from a fork. The server treats such a request as anonymous instead of rejecting it.
+//! Recognises the placeholder credentials that tools send when their CI job has no token, as in a
+//! pull request from a fork. The server treats such a request as anonymous instead of rejecting it.
 
 use bbb_access::TOKEN_HEADER;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};

@@ -1,4 +1,6 @@
-//! Sends a CAS blob as an HTTP response, with support for range and conditional requests (RFC 9110, sections 13 and 14). The response is always an attachment, so that no browser renders uploaded content.
+//! Sends a CAS blob as an HTTP response, with support for range and conditional requests (RFC 9110,
+//! sections 13 and 14). The response is always an attachment, so that no browser renders uploaded
+//! content.
 
 use axum::{body::Body, response::Response};
 use bbb_digest::Digest;
@@ -79,7 +81,8 @@ impl RequestContext<'_> {
                     Ok::<_, Error>(piece.map(|piece| (piece, (pieces, outage))))
                 });
                 let mut pieces = pieces.fuse().boxed();
-                // Until the status is sent, a fault can become a miss. Afterwards it breaks the connection.
+                // Until the status is sent, a fault can become a miss. Afterwards it breaks the
+                // connection.
                 let first = pieces.try_next().await?;
                 Body::from_stream(stream::iter(first.map(Ok)).chain(pieces))
             }
@@ -115,7 +118,8 @@ fn file_body(file: PinnedFile, sender: Option<FileSender>, memory: Budget) -> Bo
     }))
 }
 
-/// The next piece of the file's range: a placeholder for a zero-copy send if possible, otherwise the bytes.
+/// The next piece of the file's range: a placeholder for a zero-copy send if possible, otherwise
+/// the bytes.
 async fn next_piece(
     file: &PinnedFile,
     sender: Option<&FileSender>,

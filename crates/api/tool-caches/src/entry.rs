@@ -1,4 +1,5 @@
-//! The cache entry that a tool's key maps to, and its encoding as an `ActionResult`, which lets the action cache store it.
+//! The cache entry that a tool's key maps to, and its encoding as an `ActionResult`, which lets the
+//! action cache store it.
 
 use std::time::Duration;
 
@@ -16,9 +17,11 @@ pub(crate) struct Entry {
     /// The digest of the blob, or of the tree's root `Directory`.
     pub(crate) digest: Digest,
     pub(crate) is_tree: bool,
-    /// A blob that describes the files of a tree. The entry is served only while that blob exists too.
+    /// A blob that describes the files of a tree. The entry is served only while that blob exists
+    /// too.
     pub(crate) attributes: Option<Digest>,
-    /// When the content was made, in nanoseconds since 1970 by the client's clock; zero if that is not known.
+    /// When the content was made, in nanoseconds since 1970 by the client's clock; zero if that is
+    /// not known.
     pub(crate) made_at_ns: u64,
     /// How long the content took to make; zero if that is not known.
     pub(crate) build_time: Duration,

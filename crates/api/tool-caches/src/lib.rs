@@ -1,8 +1,8 @@
 //! The HTTP cache protocols of build tools, on the node's port and over its stores.
 //!
-//! Each protocol is one file in `tools`, which maps its requests to *entries*: names for a blob or a tree. An entry is
-//! stored as an action result under a key that no action has, so scopes, distrust, write-back and expiry apply to it
-//! unchanged.
+//! Each protocol is one file in `tools`, which maps its requests to *entries*: names for a blob or
+//! a tree. An entry is stored as an action result under a key that no action has, so scopes,
+//! distrust, write-back and expiry apply to it unchanged.
 //!
 //! Each layer uses only those below it:
 //!

@@ -1,4 +1,5 @@
-//! The generic handlers for GET, PUT and DELETE of one cache entry, which the protocols in `tools` share.
+//! The generic handlers for GET, PUT and DELETE of one cache entry, which the protocols in `tools`
+//! share.
 
 use axum::response::{IntoResponse as _, Response};
 use bbb_access::Rights;
@@ -35,7 +36,8 @@ impl RequestContext<'_> {
         self.store(key, entry).await
     }
 
-    /// The first half of [`Self::put`]: checks the permission and the preconditions, and stores the body as a blob.
+    /// The first half of [`Self::put`]: checks the permission and the preconditions, and stores the
+    /// body as a blob.
     pub(crate) async fn receive_entry(&mut self, key: &str) -> Result<Entry> {
         self.require(Rights::UPLOAD)?;
         if key.is_empty() {
@@ -61,8 +63,8 @@ impl RequestContext<'_> {
         Ok(StatusCode::OK.into_response())
     }
 
-    /// Answers the DELETE that is part of a tool's protocol. Unless an administrator sends it, it acts like an upload: in
-    /// a scope it hides the entry only from that scope.
+    /// Answers the DELETE that is part of a tool's protocol. Unless an administrator sends it, it
+    /// acts like an upload: in a scope it hides the entry only from that scope.
     pub(crate) async fn delete(&mut self, key: &str) -> Result<Response> {
         if self.is_administrator() {
             self.remove(key).await?;

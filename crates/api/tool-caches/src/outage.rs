@@ -1,6 +1,9 @@
 //! A circuit breaker that keeps HTTP cache requests from waiting for a bucket that is down.
 //!
-//! The stores retry a failing bucket for most of a minute, which suits Bazel's gRPC calls. A tool that can build without its cache needs a quick answer instead. There is no fixed deadline: an operation is abandoned only while the node knows that the bucket fails, so a slow bucket and large transfers keep working.
+//! The stores retry a failing bucket for most of a minute, which suits Bazel's gRPC calls. A tool
+//! that can build without its cache needs a quick answer instead. There is no fixed deadline: an
+//! operation is abandoned only while the node knows that the bucket fails, so a slow bucket and
+//! large transfers keep working.
 
 use std::{
     fmt,
@@ -16,14 +19,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{Error, Result};
 
-/// How long an operation gets while the bucket fails. The disk, the index and the write-back queue answer in this time.
+/// How long an operation gets while the bucket fails. The disk, the index and the write-back queue
+/// answer in this time.
 const GRACE: Duration = Duration::from_millis(100);
 /// The same for a download, whose client already counts on a hit.
 const DOWNLOAD_GRACE: Duration = Duration::from_secs(2);
-/// After one operation has used up its grace, those of its kind get none for this long. Otherwise the waits of a job
-/// with thousands of requests would add up.
+/// After one operation has used up its grace, those of its kind get none for this long. Otherwise
+/// the waits of a job with thousands of requests would add up.
 const SKIP_FOR: Duration = Duration::from_secs(30);
-/// An operation that takes this long makes the node check the bucket, because a hanging bucket has no other symptom.
+/// An operation that takes this long makes the node check the bucket, because a hanging bucket has
+/// no other symptom.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
 /// The bucket's health, as the node observes it.
@@ -68,7 +73,8 @@ impl OutageGuard {
         Self { bucket, skipped_until: Arc::default() }
     }
 
-    /// Runs `work`, unless it would wait for a bucket that fails. A write that is given up may still take effect.
+    /// Runs `work`, unless it would wait for a bucket that fails. A write that is given up may
+    /// still take effect.
     pub(crate) async fn run<T, E: Into<Error>>(
         &self,
         operation: Operation,
@@ -96,7 +102,8 @@ impl OutageGuard {
             biased;
             done = work => done.map_err(Into::into),
             () = until_failing => {
-                // Downloads are never skipped, since the disk may have the blob. Without hits, no new ones begin.
+                // Downloads are never skipped, since the disk may have the blob. Without hits, no
+                // new ones begin.
                 let skipped = if is_download { Operation::Lookup } else { operation };
                 lock(&self.skipped_until)[skipped as usize] = Some(Instant::now() + SKIP_FOR);
                 Err(bucket_fails())

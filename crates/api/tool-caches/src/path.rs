@@ -1,7 +1,8 @@
 //! Finds the tool, the instance and the key in the path of a request.
 //!
-//! A path is `/TOOL/KEY`, or `/TOOL/INSTANCE/-/KEY`. Bazel's `[/INSTANCE]/ac/HASH` and `[/INSTANCE]/cas/HASH`,
-//! Turborepo's `/v8/artifacts` and Nx's `/v1/cache` need no name of a tool. No page has any of these paths.
+//! A path is `/TOOL/KEY`, or `/TOOL/INSTANCE/-/KEY`. Bazel's `[/INSTANCE]/ac/HASH` and
+//! `[/INSTANCE]/cas/HASH`, Turborepo's `/v8/artifacts` and Nx's `/v1/cache` need no name of a tool.
+//! No page has any of these paths.
 
 use bbb_digest::InstanceName;
 use percent_encoding::percent_decode_str;

@@ -1,4 +1,5 @@
-//! Handles an administrator's DELETE, which removes a bad cache entry for all clients and scopes, and records that in the audit log.
+//! Handles an administrator's DELETE, which removes a bad cache entry for all clients and scopes,
+//! and records that in the audit log.
 
 use axum::response::Response;
 use bbb_access::{Removals, Rights};

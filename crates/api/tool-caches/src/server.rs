@@ -1,4 +1,6 @@
-//! The HTTP entry point of the tool caches. It picks the tool from the path, authenticates the caller, runs the tool's handler, records metrics and usage, and sets the common response headers.
+//! The HTTP entry point of the tool caches. It picks the tool from the path, authenticates the
+//! caller, runs the tool's handler, records metrics and usage, and sets the common response
+//! headers.
 
 use std::{
     pin::pin,
@@ -36,7 +38,8 @@ use crate::{
     usage::{self, Usage, UsageCounts},
 };
 
-/// `GET /setup/TOOL?origin=URL&instance=NAME` returns a tool's setup snippet. It needs no permission.
+/// `GET /setup/TOOL?origin=URL&instance=NAME` returns a tool's setup snippet. It needs no
+/// permission.
 const SETUP_PATH: &str = "/setup/";
 
 /// How many misses are remembered, to time the work until their upload.
@@ -128,7 +131,8 @@ impl ToolCaches {
                 discard(body, MAX_DISCARD_TIME).await;
             }
         }
-        // Over HTTP/2, hyper would send an error's text, which clients take for a violation of the protocol.
+        // Over HTTP/2, hyper would send an error's text, which clients take for a violation of the
+        // protocol.
         if head.method == Method::HEAD {
             *response.body_mut() = Body::empty();
         }
@@ -139,7 +143,8 @@ impl ToolCaches {
         response
     }
 
-    /// Dispatches a request and records its latency. Turns a fault into the response that lets the tool build without its cache.
+    /// Dispatches a request and records its latency. Turns a fault into the response that lets the
+    /// tool build without its cache.
     async fn serve_tool(
         &self,
         mut target: Target<'_>,
@@ -240,7 +245,8 @@ impl ToolCaches {
                 return Err(Error::Unauthenticated(reason));
             }
         };
-        // By DNS rebinding, any site could have its visitors' browsers use a node that needs no token.
+        // By DNS rebinding, any site could have its visitors' browsers use a node that needs no
+        // token.
         let is_browser =
             head.headers.contains_key(header::ORIGIN) || agent_is(&head.headers, "Mozilla/");
         if is_browser && caller.credential() == Credential::None {
@@ -272,7 +278,8 @@ impl ToolCaches {
     }
 }
 
-/// Whether the request is a GET or HEAD of a tool's base URL, which reports whether the caller can use the cache now. Setup snippets send it before a job begins.
+/// Whether the request is a GET or HEAD of a tool's base URL, which reports whether the caller can
+/// use the cache now. Setup snippets send it before a job begins.
 fn is_health_check(target: &Target<'_>, head: &Parts) -> bool {
     target.key.is_empty() && matches!(head.method, Method::GET | Method::HEAD)
 }
@@ -281,15 +288,16 @@ fn agent_is(headers: &HeaderMap, start: &str) -> bool {
     headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(start.as_bytes()))
 }
 
-/// Reads and discards a request body. Most clients read no response until they have sent the whole body, and a connection that closes earlier fails their build.
+/// Reads and discards a request body. Most clients read no response until they have sent the whole
+/// body, and a connection that closes earlier fails their build.
 async fn discard(body: Body, limit: Duration) {
     let mut pieces = body.into_data_stream();
     let read_all = async { while let Some(Ok(_)) = pieces.next().await {} };
     let _closes_the_connection = timeout(limit, read_all).await;
 }
 
-/// Sends `message` at once, and ends it only after reading on for a moment. A proxy whose write fails before it has
-/// read the response answers 502.
+/// Sends `message` at once, and ends it only after reading on for a moment. A proxy whose write
+/// fails before it has read the response answers 502.
 fn lingering(message: Body, unwanted: Body) -> Body {
     let end = futures::stream::once(discard(unwanted, MAX_LINGER_TIME)).filter_map(async |()| None);
     Body::from_stream(message.into_data_stream().chain(end))

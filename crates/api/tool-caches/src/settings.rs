@@ -1,4 +1,5 @@
-//! The dependencies and limits that the node passes to [`ToolCaches`](crate::ToolCaches) at startup.
+//! The dependencies and limits that the node passes to [`ToolCaches`](crate::ToolCaches) at
+//! startup.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! The URLs, flags and shell fragments from which each tool builds its setup snippet: the configuration that points the tool at this cluster. The `setup` command and the web UI show these snippets.
+//! The URLs, flags and shell fragments from which each tool builds its setup snippet: the
+//! configuration that points the tool at this cluster. The `setup` command and the web UI show
+//! these snippets.
 
 use bbb_digest::InstanceName;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -53,10 +55,11 @@ impl Setup {
         }
     }
 
-    /// Lines for a shell that unset `variables`, with a warning, unless the cache of `tool` can be used now.
+    /// Lines for a shell that unset `variables`, with a warning, unless the cache of `tool` can be
+    /// used now.
     ///
-    /// They change nothing if curl is missing, or if a node of an earlier release answers 404. The token is no argument,
-    /// because other jobs of the machine could see that.
+    /// They change nothing if curl is missing, or if a node of an earlier release answers 404. The
+    /// token is no argument, because other jobs of the machine could see that.
     pub(crate) fn unset_if_unusable(&self, tool: &str, variables: &str) -> String {
         let pipe = self.if_token(r#"echo "x-build-key: ${BBB_TOKEN:-}" | "#);
         let header = self.if_token(" -H @-");
@@ -70,7 +73,8 @@ esac
         )
     }
 
-    /// `text` if clients need a token, otherwise the empty string. Snippets expect the token in `BBB_TOKEN`.
+    /// `text` if clients need a token, otherwise the empty string. Snippets expect the token in
+    /// `BBB_TOKEN`.
     pub(crate) fn if_token(&self, text: &'static str) -> &'static str {
         if self.needs_token { text } else { "" }
     }

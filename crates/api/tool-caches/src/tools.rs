@@ -1,4 +1,5 @@
-//! The registry of the build tools whose HTTP cache protocols the node serves. To add one, write its file and list it here.
+//! The registry of the build tools whose HTTP cache protocols the node serves. To add one, write
+//! its file and list it here.
 
 mod bazel;
 mod ccache;

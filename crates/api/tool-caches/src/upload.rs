@@ -1,4 +1,5 @@
-//! Reads request bodies within the size and memory limits: uploads into the CAS, and small messages into memory. Nothing is stored before a body has arrived whole and its hash is checked.
+//! Reads request bodies within the size and memory limits: uploads into the CAS, and small messages
+//! into memory. Nothing is stored before a body has arrived whole and its hash is checked.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ struct BodyReader {
 }
 
 impl RequestContext<'_> {
-    /// Stores the body as a blob. With `expected`, whose size is ignored, the body must have that hash.
+    /// Stores the body as a blob. With `expected`, whose size is ignored, the body must have that
+    /// hash.
     pub(crate) async fn receive(&mut self, expected: Option<Digest>) -> Result<Digest> {
         let settings = self.settings;
         let outage = self.outage;

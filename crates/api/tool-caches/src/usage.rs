@@ -1,4 +1,5 @@
-//! Aggregates hits, misses and bytes by tool, identity and instance, and periodically records the sums as rows of the table `tool_caches`. That avoids one row per request.
+//! Aggregates hits, misses and bytes by tool, identity and instance, and periodically records the
+//! sums as rows of the table `tool_caches`. That avoids one row per request.
 
 use std::{
     collections::HashMap,
@@ -89,7 +90,8 @@ impl Usage {
         }
     }
 
-    /// Records the sums that are old or have not grown since the last tick; with `is_last`, all of them.
+    /// Records the sums that are old or have not grown since the last tick; with `is_last`, all of
+    /// them.
     pub(crate) fn tick(&self, recorder: &Recorder, is_last: bool) {
         let is_due = |_: &u64, sum: &mut Sum| {
             sum.ticks += 1;

@@ -1,6 +1,9 @@
-//! The JSON messages with which `cache save` and `cache restore` store a CI job's folders on a node and find them again.
+//! The JSON messages with which `cache save` and `cache restore` store a CI job's folders on a node
+//! and find them again.
 //!
-//! Each side has its own type `P` for a set of paths: a node accepts any text, while the commands refuse a path that leaves their folder. A node also stores a [`SavedTree`] as JSON, so no field may be renamed.
+//! Each side has its own type `P` for a set of paths: a node accepts any text, while the commands
+//! refuse a path that leaves their folder. A node also stores a [`SavedTree`] as JSON, so no field
+//! may be renamed.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +20,8 @@ pub struct SavedTree<P> {
     /// The root `Directory`.
     #[serde(flatten)]
     pub root: WireDigest,
-    /// The files' times and modes, which only the commands read. Clients and nodes up to f8e1ca7f store none.
+    /// The files' times and modes, which only the commands read. Clients and nodes up to f8e1ca7f
+    /// store none.
     pub attributes: Option<WireDigest>,
     /// The paths that the user saved.
     pub paths: P,

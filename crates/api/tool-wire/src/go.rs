@@ -1,4 +1,5 @@
-//! The JSON messages with which `gocacheprog` looks up and stores entries of Go's build cache on a node. The command also stores an [`Output`] as JSON, so no field may be renamed.
+//! The JSON messages with which `gocacheprog` looks up and stores entries of Go's build cache on a
+//! node. The command also stores an [`Output`] as JSON, so no field may be renamed.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +11,8 @@ pub const TOOL: &str = "go";
 /// The most actions that one request may name.
 pub const MAX_BATCH: usize = 256;
 
-/// An action's output. `POST store` takes a list of these. `POST lookup` takes a list of actions, and returns an output
-/// or `null` for each.
+/// An action's output. `POST store` takes a list of these. `POST lookup` takes a list of actions,
+/// and returns an output or `null` for each.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Output {
     /// Go's id of the action.
@@ -23,7 +24,8 @@ pub struct Output {
     pub id: String,
     /// How long the action took.
     pub made_in_us: u64,
-    /// When the output was built, in Unix nanoseconds. Go ignores test results from before `go clean -testcache`, so an unknown time is zero.
+    /// When the output was built, in Unix nanoseconds. Go ignores test results from before
+    /// `go clean -testcache`, so an unknown time is zero.
     #[serde(default)]
     pub made_at_ns: u64,
 }

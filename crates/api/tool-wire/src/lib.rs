@@ -1,4 +1,5 @@
-//! The JSON messages of the commands `cache save`, `cache restore` and `gocacheprog`. The client (`bbb-client`) and the node (`bbb-tool-caches`) share these definitions.
+//! The JSON messages of the commands `cache save`, `cache restore` and `gocacheprog`. The client
+//! (`bbb-client`) and the node (`bbb-tool-caches`) share these definitions.
 
 pub mod files;
 pub mod go;

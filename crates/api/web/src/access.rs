@@ -1,6 +1,8 @@
-//! Authenticates the visitor of a web UI request, and implements the browser defences: the `Host` check against DNS rebinding, the `Origin` check against CSRF, and cookie attributes.
+//! Authenticates the visitor of a web UI request, and implements the browser defences: the `Host`
+//! check against DNS rebinding, the `Origin` check against CSRF, and cookie attributes.
 //!
-//! `bbb-access` checks the credentials and holds the rules, for the web UI as for the API; see `docs/how-to/secure.md`.
+//! `bbb-access` checks the credentials and holds the rules, for the web UI as for the API; see
+//! `docs/how-to/secure.md`.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -41,7 +43,8 @@ pub struct BrowserAccess {
 }
 
 impl Visitor {
-    /// Authenticates a request at `now`, in Unix seconds. A rejected credential gives an anonymous visitor.
+    /// Authenticates a request at `now`, in Unix seconds. A rejected credential gives an anonymous
+    /// visitor.
     pub(crate) async fn of(gate: &Gate, headers: &HeaderMap, client: &Client, now: u64) -> Self {
         let gate = gate.clone();
         match gate.authenticator().authenticate_web_ui(headers, client, now).await {
@@ -95,12 +98,14 @@ impl Visitor {
         self.gate.results_of_scope(&self.caller, instance, scope)
     }
 
-    /// The stores of an instance, which refuse writes. Fails with `Denied` if the visitor may not read them.
+    /// The stores of an instance, which refuse writes. Fails with `Denied` if the visitor may not
+    /// read them.
     pub(crate) fn stores(&self, instance: &InstanceName) -> bbb_store::Result<Stores> {
         self.gate.stores(&self.caller, instance)
     }
 
-    /// The token of a share link that is valid until `expires`, in Unix seconds. `None` if the pages need no sign-in.
+    /// The token of a share link that is valid until `expires`, in Unix seconds. `None` if the
+    /// pages need no sign-in.
     pub(crate) fn share(&self, build: &str, expires: u64) -> Option<String> {
         self.gate.authenticator().share_link_token(&self.caller, build, expires)
     }

@@ -1,4 +1,6 @@
-//! Routes of an action's pages, below `/a/FUNCTION/HASH/SIZE`. There are four tabs: Overview, Inputs, Why not cached, and Runs. `viewed` loads the data that they share. The short Inputs tab is implemented here.
+//! Routes of an action's pages, below `/a/FUNCTION/HASH/SIZE`. There are four tabs: Overview,
+//! Inputs, Why not cached, and Runs. `viewed` loads the data that they share. The short Inputs tab
+//! is implemented here.
 
 mod discarded;
 mod output;

@@ -1,8 +1,8 @@
-//! Composes the sentence that says why an action failed, from the cluster's record of it or from Bazel's event. The
-//! pages of actions and of builds both use it.
+//! Composes the sentence that says why an action failed, from the cluster's record of it or from
+//! Bazel's event. The pages of actions and of builds both use it.
 //!
-//! The exit code in Bazel's event for an action is Bazel's own, such as 34 for any remote error. The command's exit
-//! code is only in the cluster's record and in Bazel's console output.
+//! The exit code in Bazel's event for an action is Bazel's own, such as 34 for any remote error.
+//! The command's exit code is only in the cluster's record and in Bazel's console output.
 
 use bbb_html::format;
 

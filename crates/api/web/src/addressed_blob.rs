@@ -1,5 +1,5 @@
-//! Parses the digest and the instance name in the URL of an action, a directory or a file, and reads blobs of that
-//! instance.
+//! Parses the digest and the instance name in the URL of an action, a directory or a file, and
+//! reads blobs of that instance.
 
 use bbb_digest::{Digest, Function};
 use bbb_store::{ReadOptions, Stores};

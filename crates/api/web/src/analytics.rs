@@ -1,7 +1,9 @@
-//! The routes of the pages about many builds: trends, tests, cache, cost, capacity, and the SQL query box.
+//! The routes of the pages about many builds: trends, tests, cache, cost, capacity, and the SQL
+//! query box.
 //!
-//! Each page but `/data` reads its period from the URL (`parameters`), gets a report from `bbb-trends`, and sends it
-//! as JSON or draws it (`response`). `layout`, `cells` and `links` have what the pages share.
+//! Each page but `/data` reads its period from the URL (`parameters`), gets a report from
+//! `bbb-trends`, and sends it as JSON or draws it (`response`). `layout`, `cells` and `links` have
+//! what the pages share.
 
 mod build_times;
 mod cache;

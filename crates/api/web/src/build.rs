@@ -1,6 +1,9 @@
-//! The routes of one build's pages, of the comparison of two builds, and of the builds of one CI job.
+//! The routes of one build's pages, of the comparison of two builds, and of the builds of one CI
+//! job.
 //!
-//! A build has two sources, and either may be absent: the client's build events, and the rows that the cluster recorded for its requests. `invocation` joins them, `frame` draws the heading, and each tab has a module. A route that is `shareable` also opens by a share link.
+//! A build has two sources, and either may be absent: the client's build events, and the rows that
+//! the cluster recorded for its requests. `invocation` joins them, `frame` draws the heading, and
+//! each tab has a module. A route that is `shareable` also opens by a share link.
 
 mod action_list;
 mod attachment;

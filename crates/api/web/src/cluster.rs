@@ -1,4 +1,5 @@
-//! The routes of the pages about the cluster's present state: the front page, the queue and the nodes.
+//! The routes of the pages about the cluster's present state: the front page, the queue and the
+//! nodes.
 
 mod external_workers;
 mod headlines;

@@ -1,5 +1,5 @@
-//! Composes the `.bazelrc` lines and shell commands that connect a tool to this cluster, for visitors to copy from
-//! the pages.
+//! Composes the `.bazelrc` lines and shell commands that connect a tool to this cluster, for
+//! visitors to copy from the pages.
 
 use bbb_digest::Digest;
 

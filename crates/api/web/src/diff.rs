@@ -1,5 +1,5 @@
-//! Draws the differences between two actions, trees or texts, which `bbb-action-diff` computes. The pages that
-//! explain cache misses use it.
+//! Draws the differences between two actions, trees or texts, which `bbb-action-diff` computes. The
+//! pages that explain cache misses use it.
 
 use bbb_action_diff::{
     ActionDiff, DiffLine, FileChange, LineKind, TextDiff, TreeDiff, ValueChange,

@@ -1,5 +1,5 @@
-//! The error that a page's handler returns: an HTTP status, why the page cannot be shown, and what the visitor can do
-//! about it.
+//! The error that a page's handler returns: an HTTP status, why the page cannot be shown, and what
+//! the visitor can do about it.
 
 use http::StatusCode;
 use serde::Serialize;

@@ -1,8 +1,8 @@
-//! Selects the lines of a command's output that a page shows: its end, its first error, or both ends of a stack
-//! trace.
+//! Selects the lines of a command's output that a page shows: its end, its first error, or both
+//! ends of a stack trace.
 //!
-//! The input is a [`Screen`], the lines that a terminal would show. Blobs are stored unredacted, so callers make the
-//! screen with `Secrets::screen`, which masks secrets.
+//! The input is a [`Screen`], the lines that a terminal would show. Blobs are stored unredacted, so
+//! callers make the screen with `Secrets::screen`, which masks secrets.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -169,7 +169,8 @@ pub(crate) fn whole_lines(end: &[u8], size_bytes: u64) -> &[u8] {
     if (end.len() as u64) < size_bytes { without_cut_line(end) } else { end }
 }
 
-/// Drops the start of text that was cut, because redaction would not recognize the rest of a secret.
+/// Drops the start of text that was cut, because redaction would not recognize the rest of a
+/// secret.
 pub(crate) fn without_cut_line(tail: &[u8]) -> &[u8] {
     let searched = &tail[..tail.len() / 2];
     let end = searched.iter().position(|&byte| byte == b'\n');
@@ -177,7 +178,8 @@ pub(crate) fn without_cut_line(tail: &[u8]) -> &[u8] {
     &tail[end.map_or(0, |end| end + 1)..]
 }
 
-/// The first lines of the last `Caused by:` exception in the first indented stack trace of `lines`; empty if none.
+/// The first lines of the last `Caused by:` exception in the first indented stack trace of `lines`;
+/// empty if none.
 fn root_cause(screen: &Screen, lines: Range<usize>) -> Range<usize> {
     let is_cause = |text: &str| text.starts_with("Caused by: ");
     let texts = lines.filter_map(|index| Some((index, screen.line(index)?.text())));

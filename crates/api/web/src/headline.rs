@@ -1,4 +1,5 @@
-//! The one-sentence summaries at the top of most pages, such as "9 of 11 minutes went to linking", and their HTML, Markdown and JSON forms.
+//! The one-sentence summaries at the top of most pages, such as "9 of 11 minutes went to linking",
+//! and their HTML, Markdown and JSON forms.
 
 use std::fmt::{self, Display};
 
@@ -21,7 +22,8 @@ pub(crate) struct Headline {
     pub(crate) url: Option<Url>,
 }
 
-/// Fixed wording and user-supplied names, kept apart so that each output format can quote the names.
+/// Fixed wording and user-supplied names, kept apart so that each output format can quote the
+/// names.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sentence(Vec<SentencePart>);
 

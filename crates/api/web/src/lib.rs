@@ -1,6 +1,9 @@
 //! The web UI: server-rendered pages about builds, actions and the cluster, and their JSON forms.
 //!
-//! `router` checks access and calls a handler with a `PageRequest`. The handler gathers a serializable view model, mostly from the row index, and passes it to `PageRequest::respond` with a function that draws it. So HTML and JSON have the same content, and the serialized field names are a released API.
+//! `router` checks access and calls a handler with a `PageRequest`. The handler gathers a
+//! serializable view model, mostly from the row index, and passes it to `PageRequest::respond` with
+//! a function that draws it. So HTML and JSON have the same content, and the serialized field names
+//! are a released API.
 
 mod access;
 mod action;

@@ -1,5 +1,5 @@
-//! How builds and actions appear wherever they are listed: the tables, cells and status words that several pages
-//! share.
+//! How builds and actions appear wherever they are listed: the tables, cells and status words that
+//! several pages share.
 
 mod actions;
 mod builds;

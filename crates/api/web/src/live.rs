@@ -1,4 +1,5 @@
-//! Reads the queued and running actions from the scheduler, and draws them for the cluster, build and action pages. These executions are not in the row index yet.
+//! Reads the queued and running actions from the scheduler, and draws them for the cluster, build
+//! and action pages. These executions are not in the row index yet.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Writes CommonMark of a bounded size for a build's Markdown report, and prevents markup injection.
+//! Writes CommonMark of a bounded size for a build's Markdown report, and prevents markup
+//! injection.
 //!
 //! Users' text goes into code spans and blocks. There it forms no link, image, mention or HTML.
 

@@ -1,4 +1,6 @@
-//! LRU caches of data that is expensive to derive from a build, such as its timeline and parsed log, so that paging and refreshing are cheap. [`blocking`] runs such derivations off the async threads.
+//! LRU caches of data that is expensive to derive from a build, such as its timeline and parsed
+//! log, so that paging and refreshing are cheap. [`blocking`] runs such derivations off the async
+//! threads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -12,7 +14,8 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 
-/// A build may load one action row for this many bytes of the memos' memory, within the next two bounds.
+/// A build may load one action row for this many bytes of the memos' memory, within the next two
+/// bounds.
 const CACHE_BYTES_PER_ROW: u64 = 32;
 /// Enough for 100,000 misses, each of which has a row for its lookup and one for its execution.
 const MIN_ROW_LIMIT: u64 = 200_000;
@@ -149,7 +152,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
 mod tests {
     use super::*;
 
-    /// Asks for version `number` of `key`. Computing it takes 100 ms and gives `new`, which is also its size.
+    /// Asks for version `number` of `key`. Computing it takes 100 ms and gives `new`, which is also
+    /// its size.
     async fn get(memo: &Memo<usize>, key: &str, number: u64, growing: bool, new: usize) -> usize {
         let compute = async {
             tokio::time::advance(Duration::from_millis(100)).await;

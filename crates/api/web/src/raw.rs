@@ -1,5 +1,5 @@
-//! Sends users' files for the download links of all pages, with headers that stop a browser from running their
-//! content.
+//! Sends users' files for the download links of all pages, with headers that stop a browser from
+//! running their content.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};

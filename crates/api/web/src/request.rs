@@ -1,4 +1,5 @@
-//! [`PageRequest`] is the argument of every web UI handler. It gives the request's parameters, limits stores and rows to what the visitor may see, and builds the response as HTML or JSON.
+//! [`PageRequest`] is the argument of every web UI handler. It gives the request's parameters,
+//! limits stores and rows to what the visitor may see, and builds the response as HTML or JSON.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -45,7 +46,8 @@ pub(crate) struct PageRequest {
     pub(crate) reader: AccessLevel,
     /// The decoded values of the route's placeholders.
     pub(crate) params: Vec<(&'static str, String)>,
-    /// Whether the page at a URL is open to visitors who may see only some instances. The router knows that.
+    /// Whether the page at a URL is open to visitors who may see only some instances. The router
+    /// knows that.
     pub(crate) is_by_instance: fn(&Url) -> bool,
 }
 
@@ -80,7 +82,8 @@ impl PageRequest {
         Ok(self.visitor.stores(&name)?)
     }
 
-    /// The action cache as the clients of `scope` see it, if the visitor may see the instance's pages.
+    /// The action cache as the clients of `scope` see it, if the visitor may see the instance's
+    /// pages.
     pub(crate) fn results_of_scope(
         &self,
         instance: &str,
@@ -97,7 +100,8 @@ impl PageRequest {
         Ok(self.site.gate.authenticator().identities().ok_or_else(missing)?)
     }
 
-    /// Whether the visitor may see less than the whole cluster: at most a shared build or some instances. A build's pages then reveal nothing about other builds.
+    /// Whether the visitor may see less than the whole cluster: at most a shared build or some
+    /// instances. A build's pages then reveal nothing about other builds.
     pub(crate) fn is_restricted(&self) -> bool {
         matches!(self.reader, AccessLevel::SharedBuildOnly | AccessLevel::Restricted { .. })
     }
@@ -113,7 +117,8 @@ impl PageRequest {
         self.instances().map_or_else(|| index.clone(), |instances| index.restricted_to(instances))
     }
 
-    /// Whether the visitor may follow a link to this kind of page. A share link opens its build, and no kind of page.
+    /// Whether the visitor may follow a link to this kind of page. A share link opens its build,
+    /// and no kind of page.
     pub(crate) fn may_open(&self, url: &Url) -> bool {
         match self.reader {
             AccessLevel::SharedBuildOnly => false,

@@ -1,4 +1,6 @@
-//! The web UI's HTTP entry point. For each request it authenticates the visitor, checks `Host` and `Origin`, finds the route, limits concurrency, enforces the route's [`Audience`], calls the handler, and adds security headers.
+//! The web UI's HTTP entry point. For each request it authenticates the visitor, checks `Host` and
+//! `Origin`, finds the route, limits concurrency, enforces the route's [`Audience`], calls the
+//! handler, and adds security headers.
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -236,7 +238,8 @@ fn error_response(request: &PageRequest, error: &Error) -> Response {
 mod tests {
     use super::*;
 
-    /// A route that `Routes::get` adds needs the right `pages` in all instances. Any other must be listed here.
+    /// A route that `Routes::get` adds needs the right `pages` in all instances. Any other must be
+    /// listed here.
     #[test]
     fn only_these_routes_are_open_to_others_than_members() {
         let routes = all_routes();

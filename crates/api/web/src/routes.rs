@@ -1,5 +1,5 @@
-//! The table of routes: for each URL pattern its handler, and who may open it. Each group of pages adds its own
-//! routes, and `router` looks requests up here.
+//! The table of routes: for each URL pattern its handler, and who may open it. Each group of pages
+//! adds its own routes, and `router` looks requests up here.
 
 use std::cmp::Reverse;
 
@@ -19,7 +19,8 @@ pub(crate) enum Audience {
     AllInstances,
     /// Also callers who may see only some instances. The handler must show nothing of any other.
     SomeInstances,
-    /// Like `SomeInstances` if the build `{id}` is in the caller's instances. Also callers with a share link for that build.
+    /// Like `SomeInstances` if the build `{id}` is in the caller's instances. Also callers with a
+    /// share link for that build.
     ShareLinks,
     /// Also callers who have not signed in.
     Anyone,
@@ -42,7 +43,8 @@ where
 
 pub(crate) struct Route {
     pub(crate) method: Method,
-    /// A path in which `{name}` stands for one segment, or for its start before an ending such as `.md`.
+    /// A path in which `{name}` stands for one segment, or for its start before an ending such as
+    /// `.md`.
     pub(crate) pattern: &'static str,
     pub(crate) audience: Audience,
     /// Whether an operator needs it while the bucket is down and other pages hang.
@@ -50,7 +52,8 @@ pub(crate) struct Route {
     pub(crate) handler: Box<dyn Handler>,
 }
 
-/// All routes and assets. Of two routes that match, the one with fewer placeholders wins, then the longer.
+/// All routes and assets. Of two routes that match, the one with fewer placeholders wins, then the
+/// longer.
 #[derive(Default)]
 pub(crate) struct Routes {
     routes: Vec<Route>,
@@ -69,7 +72,8 @@ impl Routes {
         self.add(Method::GET, pattern, Audience::ShareLinks, handler);
     }
 
-    /// Adds a page that reads rows only through [`PageRequest::index`], and blobs only in instances that it asks the gate about.
+    /// Adds a page that reads rows only through [`PageRequest::index`], and blobs only in instances
+    /// that it asks the gate about.
     pub(crate) fn by_instance(&mut self, pattern: &'static str, handler: impl Handler) {
         self.add(Method::GET, pattern, Audience::SomeInstances, handler);
     }

@@ -1,5 +1,5 @@
-//! `/search`: finds builds, targets, actions, blobs and nodes for the text in the search box. A single match opens
-//! at once.
+//! `/search`: finds builds, targets, actions, blobs and nodes for the text in the search box. A
+//! single match opens at once.
 
 pub(crate) mod query;
 
@@ -109,7 +109,8 @@ async fn exact_or_partial_matches(request: &PageRequest, text: &str) -> Result<V
     Ok(matches)
 }
 
-/// The targets with this name; or else those with a label, and the builds with a description, that contains it.
+/// The targets with this name; or else those with a label, and the builds with a description, that
+/// contains it.
 async fn partial_matches(request: &PageRequest, text: &str) -> Result<Vec<SearchMatch>> {
     let LabelMatches { named, partial } = request.index().labels_matching(text).await?;
     let target = |label: &String| SearchMatch::new("target", label, urls::target(label));

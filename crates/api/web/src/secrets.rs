@@ -1,5 +1,5 @@
-//! Masks secrets in the text of blobs, such as logs, before a page shows it. Blobs are stored unchanged, so the
-//! rules that redact build events are applied here when they are read.
+//! Masks secrets in the text of blobs, such as logs, before a page shows it. Blobs are stored
+//! unchanged, so the rules that redact build events are applied here when they are read.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -36,7 +36,8 @@ impl Secrets {
         self,
         variables: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Self {
-        // `Redaction::text` returns `Some` only if it masks something, so this asks whether the name marks a secret.
+        // `Redaction::text` returns `Some` only if it masks something, so this asks whether the
+        // name marks a secret.
         let is_secret = |(name, _): &(&str, &str)| self.0.text(&format!("{name}=value")).is_some();
         let mut rules = Redaction::clone(&self.0);
         rules.secrets.extend(variables.filter(is_secret).map(|(_, value)| value.to_owned()));
@@ -52,7 +53,8 @@ impl Secrets {
         self.0.text(text).unwrap_or_else(|| text.to_owned())
     }
 
-    /// Redacts terminal output. Colours are dropped if an escape sequence splits a secret or its name.
+    /// Redacts terminal output. Colours are dropped if an escape sequence splits a secret or its
+    /// name.
     pub(crate) fn output(&self, output: &[u8]) -> String {
         let text = self.text(&String::from_utf8_lossy(output));
         if !text.contains('\x1b') {

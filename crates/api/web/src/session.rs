@@ -1,4 +1,5 @@
-//! The web UI's cookie handlers: sign-in and sign-out, share links that open one build without a sign-in, and the colour theme. Also the response to a visitor who lacks a permission.
+//! The web UI's cookie handlers: sign-in and sign-out, share links that open one build without a
+//! sign-in, and the colour theme. Also the response to a visitor who lacks a permission.
 
 use std::time::Duration;
 
@@ -35,8 +36,8 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/share/{id}", share);
 }
 
-/// Runs `handler` for a restricted visitor who has a share link for the build `{id}` or may see some instances, and refuses
-/// any other.
+/// Runs `handler` for a restricted visitor who has a share link for the build `{id}` or may see
+/// some instances, and refuses any other.
 pub(crate) async fn serve_restricted(request: &PageRequest, handler: &dyn Handler) -> PageResult {
     let with_share_token = |token: &str| {
         let visitor =

@@ -1,6 +1,8 @@
-//! Single sign-on (SSO) with the policy file's OpenID Connect issuer: the redirect to the issuer, the callback, and the page on which a signed-in user approves a terminal.
+//! Single sign-on (SSO) with the policy file's OpenID Connect issuer: the redirect to the issuer,
+//! the callback, and the page on which a signed-in user approves a terminal.
 //!
-//! The `login` command generates a token and prints a link with the token's hash, so the browser may be on any machine.
+//! The `login` command generates a token and prints a link with the token's hash, so the browser
+//! may be on any machine.
 
 use std::time::Duration;
 
@@ -44,8 +46,8 @@ async fn start(request: PageRequest) -> PageResult {
     Ok(([(SET_COOKIE, cookie)], Redirect::to(&url)).into_response())
 }
 
-/// With `response_mode=form_post`, the issuer's page posts the answer. Browsers send no cookie with a form of another
-/// site, but they do after this redirect.
+/// With `response_mode=form_post`, the issuer's page posts the answer. Browsers send no cookie with
+/// a form of another site, but they do after this redirect.
 async fn posted_callback(request: PageRequest) -> PageResult {
     let pass_on = |url: Url, name| {
         let value = request.field(name);

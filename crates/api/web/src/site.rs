@@ -1,4 +1,6 @@
-//! [`Site`] holds the web UI's dependencies, which the node supplies at startup. The [`ClusterStatusSource`] trait gives pages the nodes' status without a dependency on membership. This file also builds the site-wide banners about incomplete data.
+//! [`Site`] holds the web UI's dependencies, which the node supplies at startup. The
+//! [`ClusterStatusSource`] trait gives pages the nodes' status without a dependency on membership.
+//! This file also builds the site-wide banners about incomplete data.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! `/t?label=`: the history of one target across builds, with a tab each for its test runs, builds and actions.
+//! `/t?label=`: the history of one target across builds, with a tab each for its test runs, builds
+//! and actions.
 
 mod case;
 mod results;

@@ -1,5 +1,5 @@
-//! How a case of a test's `test.xml` appears wherever it is shown: its status, its redacted text, and the link to
-//! its history.
+//! How a case of a test's `test.xml` appears wherever it is shown: its status, its redacted text,
+//! and the link to its history.
 
 use bbb_build_events::{CaseStatus, TestCase};
 use bbb_html::{Tone, Url, ansi};

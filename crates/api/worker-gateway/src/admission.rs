@@ -1,4 +1,5 @@
-//! Authenticates an external worker, and applies its policy rule: rewrites the name, pools and properties of its offer, and checks which tasks it may get.
+//! Authenticates an external worker, and applies its policy rule: rewrites the name, pools and
+//! properties of its offer, and checks which tasks it may get.
 
 use std::{sync::Arc, time::Duration};
 
@@ -62,8 +63,8 @@ impl AuthenticatedWorker {
         }
     }
 
-    /// The same worker with renewed credentials. `None` unless they have been verified, so that a token
-    /// which cannot be checked never replaces a revoked one.
+    /// The same worker with renewed credentials. `None` unless they have been verified, so that a
+    /// token which cannot be checked never replaces a revoked one.
     pub(crate) async fn renewed(&self, gate: &Gate, authorization: &str) -> Option<Self> {
         let mut headers = self.headers.clone();
         headers.insert(AUTHORIZATION, authorization.parse().ok()?);
@@ -76,7 +77,8 @@ impl AuthenticatedWorker {
         self.identities.expiring_in(&self.headers)
     }
 
-    /// The offer as the scheduler gets it. The name ends in the identity, so no worker can displace that of another.
+    /// The offer as the scheduler gets it. The name ends in the identity, so no worker can displace
+    /// that of another.
     pub(crate) fn offer(&self, requested: WorkerOffer) -> Result<WorkerOffer, Status> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if !(1..=MAX_NAME_BYTES).contains(&requested.name.len())
@@ -124,8 +126,9 @@ impl AuthenticatedWorker {
         })
     }
 
-    /// Whether the worker with the properties `offered` may see `task`. The scheduler has decided that already, unless it
-    /// is of an earlier release, or the rule has changed while the action was queued.
+    /// Whether the worker with the properties `offered` may see `task`. The scheduler has decided
+    /// that already, unless it is of an earlier release, or the rule has changed while the action
+    /// was queued.
     pub(crate) fn may_run(&self, offered: &Platform, task: &Task) -> bool {
         let submission = &task.submission;
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();

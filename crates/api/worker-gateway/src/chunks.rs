@@ -1,4 +1,5 @@
-//! Looks up the chunk digests of a large blob for an external worker, so that it downloads only the chunks that it lacks.
+//! Looks up the chunk digests of a large blob for an external worker, so that it downloads only the
+//! chunks that it lacks.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use bbb_worker::Coordinator as _;
 
 use crate::Gateway;
 
-/// The lookup's timeout. It is short, because a peer may serve the whole blob while the bucket is down.
+/// The lookup's timeout. It is short, because a peer may serve the whole blob while the bucket is
+/// down.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// The most chunk digests that fit into a message.

@@ -1,4 +1,5 @@
-//! Collects an external worker's health findings for the scheduler: those that it reports, and those that only its node can detect (an expiring token, a wrong default image).
+//! Collects an external worker's health findings for the scheduler: those that it reports, and
+//! those that only its node can detect (an expiring token, a wrong default image).
 
 use std::time::Duration;
 

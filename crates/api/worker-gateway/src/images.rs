@@ -1,4 +1,5 @@
-//! Resolves and pulls container images on behalf of an external worker. Only this node calls the registry, so the worker never sees the operator's or a header's credentials.
+//! Resolves and pulls container images on behalf of an external worker. Only this node calls the
+//! registry, so the worker never sees the operator's or a header's credentials.
 
 use bbb_reapi::{Action, Command, Properties};
 use bbb_registry::{ImageRequest, PullError};
@@ -20,7 +21,8 @@ impl Gateway {
             }
             let mut image = bbb_node_rpc::write_image(&image);
             if !task.submission.key.restrictions.may_run_containers {
-                // Only Docker needs the manifests and the configuration, so other actions are spared their size.
+                // Only Docker needs the manifests and the configuration, so other actions are
+                // spared their size.
                 image.documents.clear();
             }
             Ok(image)
@@ -33,8 +35,9 @@ impl Gateway {
         }
     }
 
-    /// Refuses any image but the action's and the default, because the operator's credentials may give access to others.
-    /// An action with Docker may pull whatever its client could name as an action's image.
+    /// Refuses any image but the action's and the default, because the operator's credentials may
+    /// give access to others. An action with Docker may pull whatever its client could name as an
+    /// action's image.
     async fn pull(&self, task: &Task, question: &ImageQuestion) -> Result<ImageRequest, PullError> {
         let ImageQuestion { reference, architecture, .. } = question.clone();
         let properties = self.properties(task).await?;

@@ -1,6 +1,8 @@
-//! The tasks that this node has leased to an external worker, with two proofs that the worker carries for each.
+//! The tasks that this node has leased to an external worker, with two proofs that the worker
+//! carries for each.
 //!
-//! A short-lived ticket lets the worker read the task's inputs from any node. A sealed (encrypted) copy of the task lets any node adopt it after a reconnect.
+//! A short-lived ticket lets the worker read the task's inputs from any node. A sealed (encrypted)
+//! copy of the task lets any node adopt it after a reconnect.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,13 +14,15 @@ use prost::Message as _;
 
 use crate::admission::AuthenticatedWorker;
 
-/// How long a ticket is valid, and so how long an ended lease still gives access to its inputs. Other nodes add the allowed clock skew.
+/// How long a ticket is valid, and so how long an ended lease still gives access to its inputs.
+/// Other nodes add the allowed clock skew.
 const TICKET_LIFETIME: Duration = Duration::from_secs(15);
 
 /// How often tickets are renewed. The rest of their lifetime allows for a break.
 pub(crate) const RENEW_EVERY: Duration = Duration::from_secs(3);
 
-/// How long after its ticket has expired a task can be adopted. A worker retains an outcome for two minutes.
+/// How long after its ticket has expired a task can be adopted. A worker retains an outcome for two
+/// minutes.
 const ADOPTABLE_FOR: Duration = Duration::from_secs(120);
 
 /// A ticket with this many layers still fits the 8 KiB that nginx allows a header.
@@ -33,7 +37,8 @@ pub(crate) struct LeasedTask {
     pub(crate) logs: Option<RelayedLogs>,
     /// Whether its command has ended.
     pub(crate) is_uploading: bool,
-    /// Whether the scheduler has taken the lease back. The task then gets no ticket, and its result is dropped.
+    /// Whether the scheduler has taken the lease back. The task then gets no ticket, and its result
+    /// is dropped.
     pub(crate) is_revoked: bool,
 }
 
@@ -48,7 +53,8 @@ impl LeasedTask {
         }
     }
 
-    /// The task that `worker` has got from any node, with its progress. `None` if it is forged or too old.
+    /// The task that `worker` has got from any node, with its progress. `None` if it is forged or
+    /// too old.
     pub(crate) fn of_holding(
         worker: &AuthenticatedWorker,
         holding: &proto::SealedHolding,

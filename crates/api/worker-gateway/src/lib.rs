@@ -1,11 +1,16 @@
-//! A node's side of external workers: the service `ExternalWorkers` (docs/adr/0096-external-workers-show-tickets.md).
+//! A node's side of external workers: the service `ExternalWorkers`
+//! (docs/adr/0096-external-workers-show-tickets.md).
 //!
-//! A worker is not trusted. This node attaches to the scheduler in its place, and so is its coordinator:
+//! A worker is not trusted. This node attaches to the scheduler in its place, and so is its
+//! coordinator:
 //! - It gives the worker's offer the name and the pools that the policy allows (`admission`).
-//! - It passes on only the tasks that the worker's rule admits, without secrets, and issues their tickets (`leases`).
-//! - It takes a result only for a lease that is in force, and decides where it is cached (`results`).
+//! - It passes on only the tasks that the worker's rule admits, without secrets, and issues their
+//!   tickets (`leases`).
+//! - It takes a result only for a lease that is in force, and decides where it is cached
+//!   (`results`).
 //!
-//! Blobs do not pass through this crate. The CAS services serve them on any node, to a worker with a ticket.
+//! Blobs do not pass through this crate. The CAS services serve them on any node, to a worker with
+//! a ticket.
 
 mod admission;
 mod chunks;

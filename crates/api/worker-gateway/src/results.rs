@@ -1,4 +1,5 @@
-//! Validates the outcome that an untrusted external worker reports, stores its inline outputs, caches its result, and returns the outcome for the scheduler.
+//! Validates the outcome that an untrusted external worker reports, stores its inline outputs,
+//! caches its result, and returns the outcome for the scheduler.
 
 use bbb_digest::Digest;
 use bbb_logs::RelayedLogs;
@@ -38,7 +39,8 @@ pub(crate) fn truncated(text: &str) -> &str {
 }
 
 impl ReportedOutcome {
-    /// Stores the result, and returns the outcome without the claims that only a node may make: provenance, worker name and `cached_result`.
+    /// Stores the result, and returns the outcome without the claims that only a node may make:
+    /// provenance, worker name and `cached_result`.
     pub(crate) async fn accept(
         self,
         member: &NodeCoordinator,
@@ -75,7 +77,8 @@ impl ReportedOutcome {
     }
 }
 
-/// Stores the inline outputs and the result. Like those of a member, they share one write if there are no others.
+/// Stores the inline outputs and the result. Like those of a member, they share one write if there
+/// are no others.
 async fn store(
     member: &NodeCoordinator,
     writer: ResultWriter<'_>,

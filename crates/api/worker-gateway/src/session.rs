@@ -1,6 +1,8 @@
-//! The gRPC stream of one external worker: checks and relays messages between it and the scheduler, renews its tickets, and answers its requests for images, chunk lists and shortcut bans.
+//! The gRPC stream of one external worker: checks and relays messages between it and the scheduler,
+//! renews its tickets, and answers its requests for images, chunk lists and shortcut bans.
 //!
-//! Leases end with the stream. The worker then attaches again, to any node, and shows the sealed tasks that it still has.
+//! Leases end with the stream. The worker then attaches again, to any node, and shows the sealed
+//! tasks that it still has.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -29,7 +31,8 @@ use crate::{
     results::{ReportedOutcome, truncated},
 };
 
-/// A worker that is silent for this many heartbeats is lost. One large message may take some on a slow connection.
+/// A worker that is silent for this many heartbeats is lost. One large message may take some on a
+/// slow connection.
 const LOST_AFTER_BEATS: u32 = 5;
 
 /// The same while a result is on its way, which may have megabytes.
@@ -37,7 +40,8 @@ const LOST_AFTER_BEATS_OF_UPLOAD: u32 = 30;
 
 const MAX_HOLDINGS: usize = 4 * MAX_SLOTS as usize;
 
-/// Messages to the worker for each lease: its orders and answers. A worker that lets more pile up is lost.
+/// Messages to the worker for each lease: its orders and answers. A worker that lets more pile up
+/// is lost.
 const MESSAGES_PER_LEASE: usize = 6;
 const SPARE_MESSAGES: usize = 64;
 
@@ -209,7 +213,8 @@ impl Session {
         self.send(None, tickets)
     }
 
-    /// Ends the work of a worker that has lost its permission, so that its actions need not wait for it.
+    /// Ends the work of a worker that has lost its permission, so that its actions need not wait
+    /// for it.
     fn return_all(&mut self) {
         self.scheduler.report(FromWorker::Draining);
         for lease in std::mem::take(&mut self.leases).into_keys() {

@@ -34,7 +34,8 @@ pub enum UnpackError {
 }
 
 impl UnpackError {
-    /// The error for a rejected entry. `what` is the predicate of the message, such as "is a device".
+    /// The error for a rejected entry. `what` is the predicate of the message, such as "is a
+    /// device".
     pub fn entry(path: &[u8], what: impl Into<String>) -> Self {
         bad_entry(path, what)
     }

@@ -18,11 +18,11 @@ const READ_BYTES: usize = 128 << 10;
 const ZSTD_WINDOW_LOG: u32 = 27;
 const XZ_MEMORY_KIB: u32 = 128 << 10;
 
-/// Returns the tar stream inside `packed`, which is plain or compressed with gzip, zstd or xz. No bytes at all count as
-/// a plain archive. The size of the output is not limited.
+/// Returns the tar stream inside `packed`, which is plain or compressed with gzip, zstd or xz. No
+/// bytes at all count as a plain archive. The size of the output is not limited.
 ///
-/// [`TarEntries`](crate::TarEntries) tells the returned reader's errors apart, also if they reach it through another
-/// reader.
+/// [`TarEntries`](crate::TarEntries) tells the returned reader's errors apart, also if they reach
+/// it through another reader.
 ///
 /// # Errors
 /// If the first bytes cannot be read, or are of another format.

@@ -9,8 +9,8 @@
 //! tar and zip are parsed here because libraries are lenient, allocate what headers claim, and
 //! disagree on ambiguous archives. This code rejects ambiguous ones.
 //!
-//! For the layers of container images, [`decompress_tar`] and [`TarEntries`] offer the entries of a tar stream
-//! as they are, without these checks.
+//! For the layers of container images, [`decompress_tar`] and [`TarEntries`] offer the entries of a
+//! tar stream as they are, without these checks.
 //!
 //! All functions block. The crate knows nothing of digests, stores or tasks.
 

@@ -1,7 +1,7 @@
 //! Checks that no symlink of a finished tree resolves to a path above its root.
 //!
-//! A target can pass through other symlinks (`a/b -> ..`, `c -> a/b/..`), which may come later in an
-//! archive. So the check follows links as the kernel does, after the last entry.
+//! A target can pass through other symlinks (`a/b -> ..`, `c -> a/b/..`), which may come later in
+//! an archive. So the check follows links as the kernel does, after the last entry.
 
 use std::ptr;
 
@@ -61,8 +61,8 @@ enum Unresolved {
     TooLong,
 }
 
-/// The directories from the root to a path. `None` is a file or an absent name. These count as empty
-/// directories, because an action may create one there.
+/// The directories from the root to a path. `None` is a file or an absent name. These count as
+/// empty directories, because an action may create one there.
 type Position<'a, T> = Vec<Option<&'a T>>;
 
 struct Resolver<'a> {
@@ -72,8 +72,8 @@ struct Resolver<'a> {
 }
 
 impl<'a> Resolver<'a> {
-    /// Checks the links below `directory`, whose parents are `position`. An error has the link's path.
-    /// The unpacker's depth limit bounds the recursion.
+    /// Checks the links below `directory`, whose parents are `position`. An error has the link's
+    /// path. The unpacker's depth limit bounds the recursion.
     fn check<T: LinkTree>(
         &mut self,
         directory: &'a T,

@@ -1,4 +1,5 @@
-//! The trait through which `unpack` delivers an archive's entries. `bbb-assets` implements it for the CAS.
+//! The trait through which `unpack` delivers an archive's entries. `bbb-assets` implements it for
+//! the CAS.
 
 use std::io::{self, Read};
 
@@ -29,8 +30,8 @@ pub trait Sink {
     /// Any error aborts the unpacking.
     fn link(&mut self, path: &EntryPath, to: &EntryPath) -> io::Result<()>;
 
-    /// Adds a symlink whose target lexically stays within the root. If it leaves the root through other
-    /// symlinks, unpacking fails after the last entry.
+    /// Adds a symlink whose target lexically stays within the root. If it leaves the root through
+    /// other symlinks, unpacking fails after the last entry.
     ///
     /// # Errors
     /// Any error aborts the unpacking.

@@ -1,4 +1,5 @@
-//! The input from which `unpack` reads an archive. Keeps read errors apart from damage in the archive.
+//! The input from which `unpack` reads an archive. Keeps read errors apart from damage in the
+//! archive.
 
 use std::io::{self, BufReader, Read, Seek};
 

@@ -1,8 +1,8 @@
 //! Reads tar archives: v7, ustar (POSIX.1-1988), pax (POSIX.1-2001) and GNU.
 //!
-//! For [`unpack`], an archive without a final zero block is truncated. Data after that block is ignored, but still
-//! read so that the decompressor verifies its checksum. Sparse files, devices and multi-volume
-//! archives are rejected. [`entries`] is more lenient.
+//! For [`unpack`], an archive without a final zero block is truncated. Data after that block is
+//! ignored, but still read so that the decompressor verifies its checksum. Sparse files, devices
+//! and multi-volume archives are rejected. [`entries`] is more lenient.
 
 pub(super) mod entries;
 pub(super) mod header;
@@ -67,8 +67,8 @@ impl Extensions {
 enum Dialect {
     /// Rejects what tools disagree on.
     Strict,
-    /// Follows Go's `archive/tar`, which container runtimes use: the end blocks may be missing, and global pax
-    /// records are ignored.
+    /// Follows Go's `archive/tar`, which container runtimes use: the end blocks may be missing, and
+    /// global pax records are ignored.
     Go,
 }
 
@@ -85,8 +85,8 @@ pub(super) fn unpack(
     Ok(())
 }
 
-/// Reads the header of the next entry, with its extensions applied. After the last entry, reads the archive to its
-/// end and returns `None`.
+/// Reads the header of the next entry, with its extensions applied. After the last entry, reads the
+/// archive to its end and returns `None`.
 fn next_header(
     archive: &mut impl Read,
     previous_path: &[u8],

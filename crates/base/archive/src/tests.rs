@@ -9,7 +9,8 @@ use std::io::{self, Cursor, Read, Seek};
 
 use super::*;
 
-/// A sink that records one line per entry. `*` marks an executable, `==` a hard link and `->` a symlink.
+/// A sink that records one line per entry. `*` marks an executable, `==` a hard link and `->` a
+/// symlink.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Recorder(Vec<String>);
 

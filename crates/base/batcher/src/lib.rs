@@ -1,6 +1,8 @@
 //! Batches concurrent small requests to one peer into shared RPCs.
 //!
-//! Requests with the same [`BatchKey`] wait in one queue. No timer is involved: a request waits only until the queue may start another call, and that call takes the requests that have arrived by then. So a call always starts after its requests were submitted.
+//! Requests with the same [`BatchKey`] wait in one queue. No timer is involved: a request waits
+//! only until the queue may start another call, and that call takes the requests that have arrived
+//! by then. So a call always starts after its requests were submitted.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -44,7 +46,8 @@ pub trait BatchKey: Clone + Eq + Hash + Send + Sync + 'static {
     fn response_bytes(request: &Self::Request) -> u64;
 }
 
-/// Makes one call, and returns the responses in the order of the requests. The last ones may be absent.
+/// Makes one call, and returns the responses in the order of the requests. The last ones may be
+/// absent.
 type BatchCall<K> = dyn Fn(K, Vec<<K as BatchKey>::Request>) -> BoxFuture<'static, Vec<<K as BatchKey>::Response>>
     + Send
     + Sync;
@@ -100,7 +103,8 @@ impl<K: BatchKey> Batcher<K> {
         Arc::new(Self { call: Box::new(call), group: group.clone(), queues: Mutex::default() })
     }
 
-    /// Lets the caller make a call of its own, which is faster for a lone request. Returns `None` if the queue is busy.
+    /// Lets the caller make a call of its own, which is faster for a lone request. Returns `None`
+    /// if the queue is busy.
     pub fn try_single(&self, key: &K) -> Option<SingleCall<'_, K>> {
         let mut queues = lock(&self.queues);
         let queue = queues.entry(key.clone()).or_default();
@@ -111,7 +115,8 @@ impl<K: BatchKey> Batcher<K> {
         Some(SingleCall { batcher: self, key: key.clone() })
     }
 
-    /// Submits a request for a batched call. Returns `None` if the queue is full, the call has left out the response, or the node stops.
+    /// Submits a request for a batched call. Returns `None` if the queue is full, the call has left
+    /// out the response, or the node stops.
     pub async fn submit(self: &Arc<Self>, key: &K, request: K::Request) -> Option<K::Response> {
         let (sender, receiver) = oneshot::channel();
         let needs_task = {

@@ -61,8 +61,8 @@ impl Digest {
     /// Reads a digest as messages and resource names carry it.
     ///
     /// # Errors
-    /// If the hash is not the lowercase hexadecimal form of a hash of `function`, or the size is out of
-    /// range.
+    /// If the hash is not the lowercase hexadecimal form of a hash of `function`, or the size is
+    /// out of range.
     pub fn parse(function: Function, hex: &str, size_bytes: i64) -> Result<Self, DigestError> {
         Self::parse_bytes(function, hex.as_bytes(), size_bytes)
     }
@@ -202,7 +202,8 @@ impl PartialEq for Digest {
 impl Eq for Digest {}
 
 impl hash::Hash for Digest {
-    /// The hash's first 16 bytes are as good a key as all of them, and every function gives at least 20.
+    /// The hash's first 16 bytes are as good a key as all of them, and every function gives at
+    /// least 20.
     fn hash<H: hash::Hasher>(&self, state: &mut H) {
         state.write(&self.hash[..16]);
     }

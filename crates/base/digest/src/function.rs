@@ -5,8 +5,8 @@ use std::fmt;
 
 /// A digest function that this system computes.
 ///
-/// The names are those of `DigestFunction.Value` in the Remote Execution API. MD5 and MURMUR3 are left
-/// out on purpose: collisions can be made at will, so a cache keyed by them can be poisoned.
+/// The names are those of `DigestFunction.Value` in the Remote Execution API. MD5 and MURMUR3 are
+/// left out on purpose: collisions can be made at will, so a cache keyed by them can be poisoned.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Function {
     /// SHA-256, what most clients use.

@@ -1,4 +1,5 @@
-//! Multi-buffer SHA-256: hashes several messages at once, one in each SIMD lane. Used by [`Hasher`](crate::Hasher).
+//! Multi-buffer SHA-256: hashes several messages at once, one in each SIMD lane. Used by
+//! [`Hasher`](crate::Hasher).
 //!
 //! Without the processor's SHA extensions this hashes two to four times as many bytes a second as
 //! one message at a time. Libraries hide the state that the lanes need, so padding is done here.

@@ -1,4 +1,5 @@
-//! The web UI's style sheets, scripts and images. They are compiled into the binary, and their URLs carry a content hash for cache busting.
+//! The web UI's style sheets, scripts and images. They are compiled into the binary, and their URLs
+//! carry a content hash for cache busting.
 
 /// A static file, served below `/assets/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! The web UI's basic content blocks: sections, banners, empty states, copyable commands, key figures and key-value lists. A page and a section space their children evenly.
+//! The web UI's basic content blocks: sections, banners, empty states, copyable commands, key
+//! figures and key-value lists. A page and a section space their children evenly.
 
 use maud::{Markup, Render, html};
 

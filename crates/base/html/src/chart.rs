@@ -1,4 +1,5 @@
-//! The web UI's bar, line and band charts, rendered on the server as SVG. Each can also show its numbers as a table.
+//! The web UI's bar, line and band charts, rendered on the server as SVG. Each can also show its
+//! numbers as a table.
 //!
 //! Positions are percentages, so a chart fills any width while its text keeps its size.
 
@@ -99,7 +100,8 @@ impl<'a> Chart<'a> {
         Self { marked: columns.into_iter().collect(), ..self }
     }
 
-    /// The horizontal position, in percent, of a place `within` a column: 0 is its left edge, 1 its right edge.
+    /// The horizontal position, in percent, of a place `within` a column: 0 is its left edge, 1 its
+    /// right edge.
     fn x(&self, column: usize, within: f64) -> f64 {
         (column as f64 + within) * 100.0 / self.labels.len() as f64
     }
@@ -269,14 +271,16 @@ mod tests {
             Mark::Bars(2),
             [Some(3.0)],
         );
-        // The axis ends at 4 and y counts from the top, so `b` spans 75 to 0. A bar covers 70% of its column.
+        // The axis ends at 4 and y counts from the top, so `b` spans 75 to 0. A bar covers 70% of
+        // its column.
         assert!(chart.render().0.contains("M 15.00,0.0 85.00,0.0 85.00,75.0 15.00,75.0"));
     }
 
     #[test]
     fn a_line_breaks_at_a_gap_and_shows_a_single_value() {
         let chart = chart(4).series("a", Mark::Line(1), [Some(4.0), Some(2.0), None, Some(1.0)]);
-        // Each column is 25 wide, and the axis ends at 4. The single value is a line as wide as a bar.
+        // Each column is 25 wide, and the axis ends at 4. The single value is a line as wide as a
+        // bar.
         assert!(chart.render().0.contains("M 12.50,0.0 37.50,50.0M 78.75,75.0 96.25,75.0\""));
     }
 

@@ -1,4 +1,5 @@
-//! The web UI's tabs, filter forms and paging links. Their state is in the URL, so they work without JavaScript.
+//! The web UI's tabs, filter forms and paging links. Their state is in the URL, so they work
+//! without JavaScript.
 
 use maud::{Markup, Render, html};
 

@@ -1,4 +1,5 @@
-//! Formats numbers, durations, sizes and times for people. The web UI and the command line's reports both use it.
+//! Formats numbers, durations, sizes and times for people. The web UI and the command line's
+//! reports both use it.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! The HTML components of the web UI: layout, tables, controls, charts and terminal output. `bbb-web` composes pages from them; other crates use only [`format`](mod@format).
+//! The HTML components of the web UI: layout, tables, controls, charts and terminal output.
+//! `bbb-web` composes pages from them; other crates use only [`format`](mod@format).
 //!
-//! Text is escaped by construction (`maud`). No markup carries an inline style or script, because the content
-//! security policy forbids both. `assets/site.css` defines the scales and colours.
+//! Text is escaped by construction (`maud`). No markup carries an inline style or script, because
+//! the content security policy forbids both. `assets/site.css` defines the scales and colours.
 //!
 //! This crate knows nothing of builds, storage or HTTP.
 

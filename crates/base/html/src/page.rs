@@ -1,4 +1,5 @@
-//! The web UI's page layout. A handler fills a [`Page`] with a heading and content, and [`Page::document`] adds the navigation, search box and footer.
+//! The web UI's page layout. A handler fills a [`Page`] with a heading and content, and
+//! [`Page::document`] adds the navigation, search box and footer.
 
 use maud::{DOCTYPE, Markup, Render, html};
 
@@ -151,7 +152,8 @@ impl Page {
         Self { tabs: tabs.render(), ..self }
     }
 
-    /// Appends to the page's headlines and notices, which stand above all [`body`](Self::body) content, filters included.
+    /// Appends to the page's headlines and notices, which stand above all [`body`](Self::body)
+    /// content, filters included.
     pub fn headlines(mut self, findings: impl Render) -> Self {
         findings.render_to(&mut self.findings.0);
         self

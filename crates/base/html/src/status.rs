@@ -1,5 +1,5 @@
-//! Status icons, and bars that show proportions. Each has a shape or a label beside its colour, so that colour is
-//! never the only signal.
+//! Status icons, and bars that show proportions. Each has a shape or a label beside its colour, so
+//! that colour is never the only signal.
 
 use maud::{Markup, html};
 

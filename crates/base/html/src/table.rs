@@ -1,4 +1,5 @@
-//! The web UI's HTML tables. Each [`Column`] decides its alignment, its wrapping, and whether narrow screens hide it.
+//! The web UI's HTML tables. Each [`Column`] decides its alignment, its wrapping, and whether
+//! narrow screens hide it.
 
 use maud::{Markup, Render, html};
 

@@ -1,4 +1,5 @@
-//! [`Url`] builds the web UI's links and reads query parameters. It percent-encodes segments and parameters, and never names another host, so user input is safe in links and redirects.
+//! [`Url`] builds the web UI's links and reads query parameters. It percent-encodes segments and
+//! parameters, and never names another host, so user input is safe in links and redirects.
 
 use std::fmt::{self, Display};
 

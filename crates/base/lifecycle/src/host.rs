@@ -1,4 +1,5 @@
-//! A thread-local hook through which the simulation (`bbb-sim`) wraps every task of a `TaskGroup`, to suspend or kill a simulated node. A real node sets no [`TaskHost`].
+//! A thread-local hook through which the simulation (`bbb-sim`) wraps every task of a `TaskGroup`,
+//! to suspend or kill a simulated node. A real node sets no [`TaskHost`].
 
 use std::{cell::RefCell, pin::Pin, rc::Rc};
 

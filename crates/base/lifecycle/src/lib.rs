@@ -1,8 +1,8 @@
 //! Ownership and shutdown of background tasks, and signal handling.
 //!
 //! Every background task of a node belongs to a [`TaskGroup`]. The node's `shutdown.rs` defines the
-//! order in which groups shut down. A panic is logged, stops the task's group and resolves [`TaskGroup::failed`],
-//! so that a broken node does not appear healthy.
+//! order in which groups shut down. A panic is logged, stops the task's group and resolves
+//! [`TaskGroup::failed`], so that a broken node does not appear healthy.
 //!
 //! A simulation can suspend and kill tasks through a [`TaskHost`].
 //!

@@ -1,7 +1,8 @@
 //! Prometheus metrics, on top of the `prometheus` crate.
 //!
-//! There is no global registry. A component owns its [`Counters`] and [`Histograms`], or keeps plain statistics, and
-//! adds them to a [`Scrape`] when one is requested. Label values that clients choose must pass a [`SeriesLimit`].
+//! There is no global registry. A component owns its [`Counters`] and [`Histograms`], or keeps
+//! plain statistics, and adds them to a [`Scrape`] when one is requested. Label values that clients
+//! choose must pass a [`SeriesLimit`].
 
 #![expect(
     clippy::expect_used,

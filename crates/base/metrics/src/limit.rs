@@ -1,4 +1,5 @@
-//! Limits the cardinality of metrics whose label values come from clients. Series beyond the limit are merged into one called `other`.
+//! Limits the cardinality of metrics whose label values come from clients. Series beyond the limit
+//! are merged into one called `other`.
 
 use std::{
     collections::HashSet,

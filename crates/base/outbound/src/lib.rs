@@ -1,7 +1,8 @@
-//! HTTP proxy support for outbound connections: parses `HTTPS_PROXY`, `NO_PROXY` and related variables, and builds HTTP clients that obey them.
+//! HTTP proxy support for outbound connections: parses `HTTPS_PROXY`, `NO_PROXY` and related
+//! variables, and builds HTTP clients that obey them.
 //!
-//! Code that opens its own sockets asks [`Proxies`]. Where `reqwest` chooses the proxy, [`NoProxy`] still decides which
-//! hosts are reached directly. The crate does not know what is requested.
+//! Code that opens its own sockets asks [`Proxies`]. Where `reqwest` chooses the proxy, [`NoProxy`]
+//! still decides which hosts are reached directly. The crate does not know what is requested.
 
 pub mod hostile;
 mod no_proxy;

@@ -2,8 +2,8 @@
 
 use hyper_util::client::proxy::matcher::Matcher;
 
-/// The domains, addresses and networks of both `NO_PROXY` and `no_proxy`. Commas or white space separate them, and `*`
-/// stands for all hosts.
+/// The domains, addresses and networks of both `NO_PROXY` and `no_proxy`. Commas or white space
+/// separate them, and `*` stands for all hosts.
 #[derive(Debug)]
 pub struct NoProxy(Matcher);
 

@@ -35,7 +35,8 @@ pub struct InvalidProxy {
     what: String,
 }
 
-/// How the proxy variables are interpreted. A node and the client commands differ, and must stay so because both behaviours are released.
+/// How the proxy variables are interpreted. A node and the client commands differ, and must stay so
+/// because both behaviours are released.
 struct Convention {
     /// The variables for each scheme. The first that is not empty counts.
     http: &'static [&'static str],

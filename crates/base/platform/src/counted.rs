@@ -1,4 +1,6 @@
-//! Counted resources, such as GPUs and licences: parses the amounts that a worker offers and an action claims, and checks whether claims fit. The scheduler and the worker share this accounting.
+//! Counted resources, such as GPUs and licences: parses the amounts that a worker offers and an
+//! action claims, and checks whether claims fit. The scheduler and the worker share this
+//! accounting.
 //!
 //! A worker offers `resources:NAME=N`, or a list of devices in the place of `N`. An action asks for
 //! `resources:NAME=N`. A `--sandbox_device` is counted too: an exclusive action takes all of it.
@@ -56,7 +58,8 @@ impl Inventory {
         inventory
     }
 
-    /// The amounts that an action with this [`requirement`](crate::requirement) claims on this worker.
+    /// The amounts that an action with this [`requirement`](crate::requirement) claims on this
+    /// worker.
     pub fn claim<'a>(&self, requirement: impl Iterator<Item = (&'a str, &'a str)>) -> Amounts {
         let mut claim = Amounts::new();
         if self.totals.is_empty() {

@@ -1,4 +1,5 @@
-//! Parses decimal numbers, sizes (`1.5GiB`) and durations (`1h30m`) for platform properties and flags. It uses no floating point, so results are exact.
+//! Parses decimal numbers, sizes (`1.5GiB`) and durations (`1h30m`) for platform properties and
+//! flags. It uses no floating point, so results are exact.
 
 use std::time::Duration;
 
@@ -58,7 +59,8 @@ pub fn scaled(number: &str, unit: u128) -> Option<Scaled> {
     Some(Scaled { whole: whole.checked_add(part / scale)?, has_remainder: part % scale != 0 })
 }
 
-/// Bytes: `8GiB`, `10Gi`, `1.5G` (powers of 1,024), `500MB` (powers of 1,000), or a plain number, in any case.
+/// Bytes: `8GiB`, `10Gi`, `1.5G` (powers of 1,024), `500MB` (powers of 1,000), or a plain number,
+/// in any case.
 pub fn bytes(text: &str) -> Option<Scaled> {
     let lower = text.trim().to_ascii_lowercase();
     let unit = SIZE_UNITS.iter().find(|(name, _)| lower.ends_with(name));

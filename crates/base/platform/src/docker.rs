@@ -1,4 +1,5 @@
-//! Recognises the platform properties with which BUILD files written for BuildBuddy or EngFlow ask for a Docker daemon, so that they work here unchanged.
+//! Recognises the platform properties with which BUILD files written for BuildBuddy or EngFlow ask
+//! for a Docker daemon, so that they work here unchanged.
 
 use crate::table::{FALSE, Rule, Setting, is_one_of, rule};
 

@@ -1,4 +1,5 @@
-//! The properties that route actions to external workers, or keep them away. Nodes set them from the policy file.
+//! The properties that route actions to external workers, or keep them away. Nodes set them from
+//! the policy file.
 
 use crate::{
     matching::{Routing, original_property, routing},
@@ -9,15 +10,16 @@ use crate::{
 /// Every external worker offers this pair, and an action that must not run on a member requires it.
 pub const EXTERNAL: (&str, &str) = ("bbb-workers", "external");
 
-/// A worker whose rule admits only some actions has the rule's id under this name. An action has the id of each such rule
-/// that admits it. No client and no worker can set it.
+/// A worker whose rule admits only some actions has the rule's id under this name. An action has
+/// the id of each such rule that admits it. No client and no worker can set it.
 pub const ADMITTED_BY: &str = "bbb-admitted-by";
 
-/// A node adds this pair to the offer of an external worker whose `--default_image` it will not pull.
+/// A node adds this pair to the offer of an external worker whose `--default_image` it will not
+/// pull.
 pub const WRONG_DEFAULT_IMAGE: (&str, &str) = ("bbb-default-image", "wrong");
 
-/// Why a worker with the properties `offered` declines an action although it may satisfy all that is `required`: a clause
-/// whose subject is "it".
+/// Why a worker with the properties `offered` declines an action although it may satisfy all that
+/// is `required`: a clause whose subject is "it".
 pub fn refusal_reason<'a>(
     offered: impl Iterator<Item = (&'a str, &'a str)> + Clone,
     required: impl Iterator<Item = (&'a str, &'a str)> + Clone,

@@ -1,10 +1,13 @@
 //! What each platform property of an action means.
 //!
-//! Clients send properties that were defined for many different servers. One table (`table.rs`, documented in
-//! `docs/reference/properties.md`) says how each is handled, and four sets of pure functions read it:
+//! Clients send properties that were defined for many different servers. One table (`table.rs`,
+//! documented in `docs/reference/properties.md`) says how each is handled, and four sets of pure
+//! functions read it:
 //!
-//! - [`ActionOptions`]: how the action runs. Admission and the worker parse the same properties into the same value.
-//! - [`routing`], [`satisfies`] and [`advice`]: which workers may run the action. The scheduler uses them.
+//! - [`ActionOptions`]: how the action runs. Admission and the worker parse the same properties
+//!   into the same value.
+//! - [`routing`], [`satisfies`] and [`advice`]: which workers may run the action. The scheduler
+//!   uses them.
 //! - [`Override`]: whether a property may be set in a request header instead of the action.
 //! - [`redacted`]: the form in which a value may be printed.
 //!

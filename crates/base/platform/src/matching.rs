@@ -1,4 +1,5 @@
-//! Matches the platform properties that an action requires against those that a worker offers with `--platform`. The scheduler uses this to choose workers, and to explain why none fits.
+//! Matches the platform properties that an action requires against those that a worker offers with
+//! `--platform`. The scheduler uses this to choose workers, and to explain why none fits.
 
 use crate::{
     counted,
@@ -37,12 +38,14 @@ const OFFERED_OR_OBEYED: &str = "offered-or-obeyed";
 /// How a property restricts the choice of worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routing {
-    /// Only a worker that offers the property may run the action. Unsupported features belong here, so that an
-    /// operator can declare that a worker has them.
+    /// Only a worker that offers the property may run the action. Unsupported features belong here,
+    /// so that an operator can declare that a worker has them.
     Required,
-    /// A hint. If some workers offer exactly this pair, they run the action; otherwise any worker does.
+    /// A hint. If some workers offer exactly this pair, they run the action; otherwise any worker
+    /// does.
     IfOffered,
-    /// If some workers offer exactly this pair, they run the action; otherwise it requires [`offered_or_obeyed`].
+    /// If some workers offer exactly this pair, they run the action; otherwise it requires
+    /// [`offered_or_obeyed`].
     IfOfferedElseObeyed,
     /// The property plays no part in scheduling.
     Never,
@@ -89,12 +92,14 @@ pub fn ignored(name: &str, value: &str) -> Option<&'static str> {
     (is_ignored && !value.trim().is_empty()).then_some(known)
 }
 
-/// The properties of an action that the scheduler gets. `options` are those parsed from `properties`.
+/// The properties of an action that the scheduler gets. `options` are those parsed from
+/// `properties`.
 pub fn requirement<'a>(
     properties: impl Iterator<Item = (&'a str, &'a str)>,
     options: &'a ActionOptions,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    // Several properties can set the network and the devices. `options` holds their outcome, which is added in one spelling.
+    // Several properties can set the network and the devices. `options` holds their outcome, which
+    // is added in one spelling.
     let routed = properties.filter(|(name, value)| {
         let is_device =
             matches!(rule(name), Some(Rule::Obey(Setting::Devices | Setting::ExclusiveDevices)));
@@ -129,7 +134,8 @@ pub fn original_property<'a>(required: (&'a str, &'a str)) -> (&'a str, &'a str)
     }
 }
 
-/// Whether a worker with the properties `offered` provides `name=value` as it is, and so leaves it out of the [`ActionOptions`].
+/// Whether a worker with the properties `offered` provides `name=value` as it is, and so leaves it
+/// out of the [`ActionOptions`].
 pub fn is_provided<'a>(
     mut offered: impl Iterator<Item = (&'a str, &'a str)>,
     (name, value): (&str, &str),
@@ -138,8 +144,8 @@ pub fn is_provided<'a>(
         && offered.any(|offered| offered != (IMAGE, ANY_IMAGE) && satisfies(offered, (name, value)))
 }
 
-/// Whether a worker with the properties `offered` satisfies one required property. Every worker gives the host's network
-/// unless it forbids it.
+/// Whether a worker with the properties `offered` satisfies one required property. Every worker
+/// gives the host's network unless it forbids it.
 pub fn is_satisfied<'a>(
     mut offered: impl Iterator<Item = (&'a str, &'a str)>,
     required: (&str, &str),
@@ -184,7 +190,8 @@ pub fn satisfies(offered: (&str, &str), required: (&str, &str)) -> bool {
     }
 }
 
-/// Advice for the user when no worker offers `name=value`: the rest of a sentence that starts with the name.
+/// Advice for the user when no worker offers `name=value`: the rest of a sentence that starts with
+/// the name.
 pub fn advice(name: &str, value: &str) -> Option<&'static str> {
     match routing(name, value) {
         Routing::Required => {}

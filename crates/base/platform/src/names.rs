@@ -1,10 +1,11 @@
-//! The names and special values of the platform properties that other crates refer to. `table.rs` says how each is handled.
+//! The names and special values of the platform properties that other crates refer to. `table.rs`
+//! says how each is handled.
 
 /// Whether the action sees the host's network: `on` or `off`.
 pub const NETWORK: &str = "network";
 
-/// Where the command sees its input root. A worker's own value is the default, because BuildStream expects `/`
-/// without asking for it.
+/// Where the command sees its input root. A worker's own value is the default, because BuildStream
+/// expects `/` without asking for it.
 pub const INPUT_ROOT: &str = "InputRootAbsolutePath";
 
 /// How inputs are staged: [`AUTO`] or [`PLAIN`].
@@ -16,7 +17,8 @@ pub const AUTO: &str = "auto";
 /// Stage without an overlay, on which `rename(2)` of an input directory fails with EXDEV.
 pub const PLAIN: &str = "plain";
 
-/// With `off`, the action is never answered with the result of another action. The default is [`AUTO`].
+/// With `off`, the action is never answered with the result of another action. The default is
+/// [`AUTO`].
 pub const REUSE: &str = "reuse";
 
 /// The number of CPUs that are reserved for the action, and its limit.
@@ -46,13 +48,15 @@ pub const REGISTRY_PASSWORD: &str = "container-registry-password";
 /// The name of the one worker that may run the action. Every worker offers its own.
 pub const WORKER: &str = "worker-name";
 
-/// Devices that the action sees, separated by commas. A worker offers each of its devices by this name.
+/// Devices that the action sees, separated by commas. A worker offers each of its devices by this
+/// name.
 pub const DEVICE: &str = "sandbox-device";
 
 /// Like [`DEVICE`], but no other action has these devices meanwhile.
 pub const EXCLUSIVE_DEVICE: &str = "sandbox-device-exclusive";
 
-/// Whether the command becomes the arguments of its image's entry point. A worker that obeys it offers `true`.
+/// Whether the command becomes the arguments of its image's entry point. A worker that obeys it
+/// offers `true`.
 pub const USE_ENTRYPOINT: &str = "dockerUseEntrypoint";
 
 /// A named group of workers.

@@ -1,4 +1,5 @@
-//! The properties that a worker offers implicitly, besides its `--platform`, and the internal ones with which the cluster routes actions by worker pool and exec root.
+//! The properties that a worker offers implicitly, besides its `--platform`, and the internal ones
+//! with which the cluster routes actions by worker pool and exec root.
 
 use crate::{
     external::{ADMITTED_BY, WRONG_DEFAULT_IMAGE},

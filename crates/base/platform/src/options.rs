@@ -26,7 +26,8 @@ const MAX_QUOTED_BYTES: usize = 100;
 const MAX_MILLICPUS: u64 = 1_000_000_000;
 const MAX_MEMORY_BYTES: u64 = 1 << 50;
 
-/// A longer time between SIGTERM and SIGKILL is cut to this. The scheduler gives up an attempt a minute after its timeout.
+/// A longer time between SIGTERM and SIGKILL is cut to this. The scheduler gives up an attempt a
+/// minute after its timeout.
 const MAX_TERMINATION_GRACE: Duration = Duration::from_secs(30);
 
 /// BuildBuddy defines a compute unit as 1 CPU and 2.5 GB.
@@ -55,13 +56,16 @@ pub struct ActionOptions {
     pub default_timeout: Option<Duration>,
     /// The time between SIGTERM and SIGKILL after the timeout. `None` leaves it to the worker.
     pub termination_grace: Option<Duration>,
-    /// The reference to the image that becomes the root, not validated. `None` leaves it to the worker.
+    /// The reference to the image that becomes the root, not validated. `None` leaves it to the
+    /// worker.
     pub image: Option<String>,
-    /// The user that the command sees, as `USER[:GROUP]` with names or numbers. `None` is the sandbox's own.
+    /// The user that the command sees, as `USER[:GROUP]` with names or numbers. `None` is the
+    /// sandbox's own.
     pub user: Option<String>,
     /// The paths of the devices that the action sees, and how it shares each.
     pub devices: BTreeMap<String, Sharing>,
-    /// Whether it takes an amount of a [counted resource](crate::counted), which may come with devices.
+    /// Whether it takes an amount of a [counted resource](crate::counted), which may come with
+    /// devices.
     pub has_counted_resources: bool,
     /// Whether the command becomes the arguments of its image's entry point.
     pub uses_entrypoint: bool,
@@ -146,13 +150,14 @@ impl ActionOptions {
         self.uses_docker || !self.secret_names.is_empty()
     }
 
-    /// Whether the action uses a device or a counted resource, so that more than its inputs can decide its result.
+    /// Whether the action uses a device or a counted resource, so that more than its inputs can
+    /// decide its result.
     pub fn uses_devices_or_resources(&self) -> bool {
         !self.devices.is_empty() || self.has_counted_resources
     }
 
-    /// The resources that the scheduler reserves on the worker: the estimate, and at most the limit. Files in
-    /// `/dev/shm` occupy memory, so at least its size is reserved.
+    /// The resources that the scheduler reserves on the worker: the estimate, and at most the
+    /// limit. Files in `/dev/shm` occupy memory, so at least its size is reserved.
     pub fn reservation(&self) -> Resources {
         let within = |limit: u64, estimate| if limit > 0 { limit.min(estimate) } else { estimate };
         let memory_bytes = self.estimate.memory_bytes.max(self.shared_memory_bytes.unwrap_or(0));

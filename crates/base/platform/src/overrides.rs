@@ -1,6 +1,8 @@
-//! Decides whether a platform property from a request header, as BuildBuddy's clients send them, may override the action's own.
+//! Decides whether a platform property from a request header, as BuildBuddy's clients send them,
+//! may override the action's own.
 //!
-//! Headers are not in the action's digest, under which its result is cached. So an override may change when and where the action runs, but nothing that its command sees.
+//! Headers are not in the action's digest, under which its result is cached. So an override may
+//! change when and where the action runs, but nothing that its command sees.
 
 use crate::{
     matching::{Routing, ignored, routing, satisfies},
@@ -11,7 +13,8 @@ use crate::{
 /// How a property from a header is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Override {
-    /// The override changes only the reservation or the timeout. Parse the [`ActionOptions`] with it.
+    /// The override changes only the reservation or the timeout. Parse the [`ActionOptions`] with
+    /// it.
     Obeyed,
     /// The override changes nothing, or holds registry credentials, which the caller passes on.
     Satisfied,
@@ -22,8 +25,8 @@ pub enum Override {
 }
 
 impl Override {
-    /// Classifies the header property `name=value` for an action with the properties `own`. Names are compared without case, because
-    /// the name of a header has none.
+    /// Classifies the header property `name=value` for an action with the properties `own`. Names
+    /// are compared without case, because the name of a header has none.
     pub fn of(name: &str, value: &str, own: &[(String, String)]) -> Self {
         let replaced = own.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
         let replaced = replaced.map(|(_, value)| value.as_str());

@@ -36,7 +36,8 @@ fn is_secret(name: &str) -> bool {
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// Recognises `user:password@host` and URLs with a query. The `@` of `image:tag@sha256:…` marks no credentials.
+/// Recognises `user:password@host` and URLs with a query. The `@` of `image:tag@sha256:…` marks no
+/// credentials.
 fn has_credentials(value: &str) -> bool {
     let value = value.rsplit_once("@sha256:").map_or(value, |(image, _)| image);
     let has_user = value.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'));

@@ -1,4 +1,5 @@
-//! Parses `env-secrets`, the property that lists an action's secret environment variables. Their values come in a request header, so that they are not stored with the action.
+//! Parses `env-secrets`, the property that lists an action's secret environment variables. Their
+//! values come in a request header, so that they are not stored with the action.
 
 use std::collections::BTreeSet;
 

@@ -13,8 +13,8 @@ use crate::names::{
 pub(crate) enum Rule {
     /// Changes how the action runs.
     Obey(Setting),
-    /// Changes how the action runs, unless the value is one of `unset`. Only a worker that can run images obeys it. A
-    /// worker that offers the same value is taken to provide it already.
+    /// Changes how the action runs, unless the value is one of `unset`. Only a worker that can run
+    /// images obeys it. A worker that offers the same value is taken to provide it already.
     Contain { setting: Setting, unset: &'static [&'static str] },
     /// Reserves a part of the worker without limiting the action.
     Reserve(Estimate),
@@ -24,7 +24,8 @@ pub(crate) enum Rule {
     MatchHost,
     /// Has no effect. The result's message says so.
     Ignore,
-    /// Works outside the [`ActionOptions`](crate::ActionOptions): by being in the action's digest, or for persistent workers.
+    /// Works outside the [`ActionOptions`](crate::ActionOptions): by being in the action's digest,
+    /// or for persistent workers.
     Accept,
     /// Registry credentials. They are not passed to the scheduler and are never printed.
     Credential,
@@ -145,7 +146,8 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&[docker::ISOLATION_TYPE], Rule::RefuseValue { value: "firecracker", reason: NO_VM }),
     (&["unixUID", "unixGID"], Rule::Refuse { except: &["1000"], reason: OTHER_USER }),
     (&[docker::PRIVILEGED], Rule::Refuse { except: FALSE, reason: NO_PRIVILEGES }),
-    // Sanitizers and debuggers ask for SYS_PTRACE. An action can trace its own processes without it.
+    // Sanitizers and debuggers ask for SYS_PTRACE. An action can trace its own processes without
+    // it.
     (
         &["dockerAddCapabilities"],
         Rule::Refuse { except: &["SYS_PTRACE", "CAP_SYS_PTRACE"], reason: NO_PRIVILEGES },
@@ -169,8 +171,8 @@ pub(crate) fn rule(name: &str) -> Option<Rule> {
     rules().find(|(known, _)| is_spelling_of(known, name)).map(|(_, rule)| rule)
 }
 
-/// Other servers' names are compared without case. Ours are common words, so they are compared exactly: an operator
-/// may label workers with `Memory=large`.
+/// Other servers' names are compared without case. Ours are common words, so they are compared
+/// exactly: an operator may label workers with `Memory=large`.
 pub(crate) fn is_spelling_of(known: &str, name: &str) -> bool {
     known == name || (known.eq_ignore_ascii_case(name) && !is_own_property(known))
 }

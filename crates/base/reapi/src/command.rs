@@ -170,8 +170,8 @@ impl Command {
     }
 }
 
-/// Accepts `.` segments and a trailing slash: reclient sends `.` for the input root. `..` is refused, because its
-/// meaning depends on symlinks.
+/// Accepts `.` segments and a trailing slash: reclient sends `.` for the input root. `..` is
+/// refused, because its meaning depends on symlinks.
 fn working_directory(path: &str) -> Result<OutputPath, Invalid> {
     if path.starts_with('/') {
         return Err(Invalid::new("path", "is absolute; it must be relative to the input root"));
@@ -240,7 +240,8 @@ fn outputs(
     let files = resolve_outputs("output_files", base, files)?;
     let directories = resolve_outputs("output_directories", base, directories)?;
     let file_paths: BTreeSet<_> = files.iter().map(|file| &file.path).collect();
-    // Buck2's compatibility mode lists outputs in both fields, because it does not know their types.
+    // Buck2's compatibility mode lists outputs in both fields, because it does not know their
+    // types.
     if directories.iter().any(|directory| file_paths.contains(&directory.path)) {
         let paths: BTreeSet<_> = files.into_iter().chain(directories).collect();
         return Ok(Outputs::Paths(paths.into_iter().collect()));

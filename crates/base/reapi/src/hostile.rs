@@ -49,7 +49,8 @@ mod tests {
     use super::*;
     use crate::{ToProto as _, proto::reapi};
 
-    /// An encoded directory with some bytes of it changed: random bytes alone rarely get past the first field.
+    /// An encoded directory with some bytes of it changed: random bytes alone rarely get past the
+    /// first field.
     fn damaged_directory() -> impl Strategy<Value = Vec<u8>> {
         let digest = Digest::of(Function::Sha256, b"x").to_proto();
         let file = |name: String| reapi::FileNode {

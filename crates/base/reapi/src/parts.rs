@@ -1,4 +1,5 @@
-//! Guards against protobuf decoding bombs: counts the parts (repeated elements and nested messages) of an encoded message, and rejects a message with too many.
+//! Guards against protobuf decoding bombs: counts the parts (repeated elements and nested messages)
+//! of an encoded message, and rejects a message with too many.
 //!
 //! prost cannot limit what it allocates, so this walks the fields with prost's own primitives,
 //! without decoding them.

@@ -1,4 +1,5 @@
-//! Validates the paths and digests of an `ActionResult` that a client uploads, and repairs Bazel's empty symlink targets, before the result is cached.
+//! Validates the paths and digests of an `ActionResult` that a client uploads, and repairs Bazel's
+//! empty symlink targets, before the result is cached.
 
 use bbb_digest::Function;
 
@@ -68,8 +69,8 @@ fn check(function: Function, result: &ActionResult) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Accepts the paths that `Execute` accepts as outputs. They are relative to the action's working directory, which a
-/// result does not state, so it is assumed to be deep enough for every `..`.
+/// Accepts the paths that `Execute` accepts as outputs. They are relative to the action's working
+/// directory, which a result does not state, so it is assumed to be deep enough for every `..`.
 fn check_path(path: &str, may_be_empty: bool) -> Result<(), Invalid> {
     if path.is_empty() && !may_be_empty {
         return Err(Invalid::new("path", "is empty"));

@@ -2,7 +2,8 @@
 
 use crate::Command;
 
-/// The extensions of files that compilers read. Scripts are absent, because a generator is not the source of its output.
+/// The extensions of files that compilers read. Scripts are absent, because a generator is not the
+/// source of its output.
 const EXTENSIONS: [&str; 24] = [
     "c", "cc", "cpp", "cxx", "c++", "C", "cppm", "m", "mm", "s", "S", "asm", "cu", "f", "f90",
     "go", "rs", "java", "kt", "swift", "hs", "ml", "ts", "proto",
@@ -14,9 +15,9 @@ const MAX_PATH_BYTES: usize = 512;
 impl Command {
     /// The one source file that the command compiles, as its arguments spell it.
     ///
-    /// The alphabetically first output must be named after the file, as `main.pic.d` is after `main.c`. The arguments
-    /// must name no other source file with that extension, or after which that output is named. Parameter files are not
-    /// read.
+    /// The alphabetically first output must be named after the file, as `main.pic.d` is after
+    /// `main.c`. The arguments must name no other source file with that extension, or after which
+    /// that output is named. Parameter files are not read.
     pub fn source_file(&self) -> Option<&str> {
         let outputs = || self.outputs.iter().map(|output| &*output.declared);
         if self.arguments.iter().map(String::len).sum::<usize>() > MAX_SEARCHED_BYTES {

@@ -107,8 +107,8 @@ pub fn invalid(invalid: &Invalid) -> rpc::Status {
     rpc::Status { details, ..plain(Code::InvalidArgument, invalid.to_string()) }
 }
 
-/// FAILED_PRECONDITION for blobs that must be uploaded first, with a [`PreconditionFailure`] that names
-/// each once.
+/// FAILED_PRECONDITION for blobs that must be uploaded first, with a [`PreconditionFailure`] that
+/// names each once.
 pub fn missing(digests: &[Digest]) -> rpc::Status {
     missing_at_most(digests, usize::MAX)
 }
@@ -134,8 +134,8 @@ pub fn missing_at_most(digests: &[Digest], limit: usize) -> rpc::Status {
     rpc::Status { details, ..plain(Code::FailedPrecondition, message) }
 }
 
-/// The name of a blob in a [`PreconditionViolation`]: its resource name without the instance (comment of
-/// `Execution.Execute`).
+/// The name of a blob in a [`PreconditionViolation`]: its resource name without the instance
+/// (comment of `Execution.Execute`).
 pub fn missing_subject(digest: Digest) -> String {
     // `Digest`'s `Display` includes the function in the same cases as resource names do.
     format!("blobs/{digest}")

@@ -112,7 +112,8 @@ impl TreeBuilder {
     fn parents_first(&self, root: Digest) -> Vec<&(Directory, Bytes)> {
         let mut order = Vec::new();
         let mut seen = HashSet::from([root]);
-        // The directories from the root to the current one, each with the number of children visited so far.
+        // The directories from the root to the current one, each with the number of children
+        // visited so far.
         let mut path: Vec<(Digest, usize)> = vec![(root, 0)];
         while let Some((digest, next)) = path.last_mut() {
             let Some(entry) = self.directories.get(digest) else {

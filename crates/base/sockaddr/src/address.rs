@@ -12,7 +12,8 @@ use thiserror::Error;
 
 /// An address that an interface may carry, or that a filter names.
 ///
-/// A prefix is at most 32 (IPv4) or 128 (IPv6) bits; [`SockAddr::v4`] and [`SockAddr::v6`] clamp it.
+/// A prefix is at most 32 (IPv4) or 128 (IPv6) bits; [`SockAddr::v4`] and [`SockAddr::v6`] clamp
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SockAddr {
     /// An IPv4 address in its network.

@@ -121,7 +121,8 @@ impl<'t> Evaluator<'t> {
         }
     }
 
-    /// Evaluates an `if`, or a `with` if `is_with` is set, whose body gets the pipeline's value as `dot`.
+    /// Evaluates an `if`, or a `with` if `is_with` is set, whose body gets the pipeline's value as
+    /// `dot`.
     fn condition(
         &mut self,
         dot: &Value,

@@ -1,4 +1,5 @@
-//! A recursive descent parser for the grammar of Go's text/template, which go-sockaddr templates use.
+//! A recursive descent parser for the grammar of Go's text/template, which go-sockaddr templates
+//! use.
 //!
 //! It bounds nesting, rejects unknown functions and variables, and collects the templates of
 //! `define` and `block` by name.
@@ -169,7 +170,8 @@ impl Parser<'_> {
         }
     }
 
-    /// An action that is neither `end` nor `else`. `None` for a `define`, which goes to `self.defined` instead.
+    /// An action that is neither `end` nor `else`. `None` for a `define`, which goes to
+    /// `self.defined` instead.
     fn action(&mut self) -> Result<Option<Node>, OffsetError> {
         let at = self.at();
         let keyword = match self.peek_word() {
@@ -304,8 +306,8 @@ impl Parser<'_> {
         }
     }
 
-    /// Parses a pipeline, leaving the closing `}}` or `)` unconsumed. `context` names its place in errors. With
-    /// `range`, it may set two variables.
+    /// Parses a pipeline, leaving the closing `}}` or `)` unconsumed. `context` names its place in
+    /// errors. With `range`, it may set two variables.
     fn pipeline(&mut self, context: &str, range: bool) -> Result<Pipeline, OffsetError> {
         self.skip_space();
         let at = self.at();
@@ -338,8 +340,8 @@ impl Parser<'_> {
         Ok(Pipeline { at, variables, declares, commands })
     }
 
-    /// Parses `$x :=`, `$x =` or, in a range, `$i, $x :=`. Otherwise consumes nothing. Returns the variables, and
-    /// whether the operator was `:=`.
+    /// Parses `$x :=`, `$x =` or, in a range, `$i, $x :=`. Otherwise consumes nothing. Returns the
+    /// variables, and whether the operator was `:=`.
     fn declaration(&mut self, range: bool) -> Result<(Vec<String>, bool), OffsetError> {
         let start = self.next;
         let mut variables = Vec::new();

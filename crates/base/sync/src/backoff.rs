@@ -25,7 +25,8 @@ impl Backoff {
         self.first.saturating_mul(2_u32.saturating_pow(retries)).min(self.max)
     }
 
-    /// A random time between half and all of [`Self::delay`], so that callers do not retry together.
+    /// A random time between half and all of [`Self::delay`], so that callers do not retry
+    /// together.
     pub fn jittered(self, retries: u32) -> Duration {
         self.jittered_by(retries, crate::machine::random())
     }

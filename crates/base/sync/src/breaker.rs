@@ -1,7 +1,7 @@
 //! A circuit breaker, so that calls do not keep waiting for an unresponsive server.
 //!
-//! A failure opens the circuit and the server is skipped for a while. Then one trial call is allowed.
-//! Success closes the circuit; failure reopens it for longer.
+//! A failure opens the circuit and the server is skipped for a while. Then one trial call is
+//! allowed. Success closes the circuit; failure reopens it for longer.
 
 use std::{
     sync::{Arc, Mutex},

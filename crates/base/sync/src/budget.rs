@@ -1,4 +1,5 @@
-//! A memory budget: a semaphore of bytes that bounds the memory of concurrent tasks. Callers choose how long to wait and which error to return.
+//! A memory budget: a semaphore of bytes that bounds the memory of concurrent tasks. Callers choose
+//! how long to wait and which error to return.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ const UNIT_BYTES: u64 = 256;
 
 /// Bytes that tasks reserve before they allocate them. Clones share the budget.
 ///
-/// A request for more than the whole budget gets the whole budget, so it runs alone instead of never.
+/// A request for more than the whole budget gets the whole budget, so it runs alone instead of
+/// never.
 #[derive(Clone, Debug)]
 pub struct Budget {
     free_units: Arc<Semaphore>,
@@ -83,7 +85,8 @@ impl Reservation {
         *self = self.split(bytes);
     }
 
-    /// Shrinks the reservation to the size of `bytes`, and keeps it until their last clone is dropped.
+    /// Shrinks the reservation to the size of `bytes`, and keeps it until their last clone is
+    /// dropped.
     pub fn holding(mut self, bytes: impl Into<Bytes>) -> Bytes {
         let bytes = bytes.into();
         if self.0.is_none() {

@@ -1,4 +1,5 @@
-//! The wall clock and random numbers, behind a thread-local hook so that the simulation (`bbb-sim`) can make them deterministic. A real node sets no hook.
+//! The wall clock and random numbers, behind a thread-local hook so that the simulation (`bbb-sim`)
+//! can make them deterministic. A real node sets no hook.
 
 use std::{cell::RefCell, fmt, sync::Arc, time::SystemTime};
 
@@ -6,8 +7,8 @@ thread_local! {
     static SIMULATED: RefCell<Option<Arc<dyn SimulatedMachine>>> = const { RefCell::new(None) };
 }
 
-/// Stands in for the machine on one thread. While it does, [`spawn_blocking`](crate::spawn_blocking) uses no other
-/// thread.
+/// Stands in for the machine on one thread. While it does,
+/// [`spawn_blocking`](crate::spawn_blocking) uses no other thread.
 pub trait SimulatedMachine: Send + Sync + fmt::Debug {
     /// The time by this machine's clock, which may be wrong.
     fn wall_clock(&self) -> SystemTime;

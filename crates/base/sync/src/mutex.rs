@@ -2,7 +2,8 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks `mutex` even if a holder has panicked, so that one failed request does not fail all others.
+/// Locks `mutex` even if a holder has panicked, so that one failed request does not fail all
+/// others.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,10 @@
-//! What the tests of all crates share: waits for a condition, and the one way to skip a test that the machine cannot run, and to leave its long form to the release tier (the checks
-//! of `scripts/test release`).
+//! What the tests of all crates share: waits for a condition, and the one way to skip a test that
+//! the machine cannot run, and to leave its long form to the release tier (the checks of
+//! `scripts/test release`).
 //!
-//! A skipped test counts as passed, so under the variable `CI` it fails instead, unless its reason is in [`ALLOWED`].
-//! Every skip is printed, and appended to the file that `BBB_SKIPS` names, which `scripts/test` lists at its end.
+//! A skipped test counts as passed, so under the variable `CI` it fails instead, unless its reason
+//! is in [`ALLOWED`]. Every skip is printed, and appended to the file that `BBB_SKIPS` names, which
+//! `scripts/test` lists at its end.
 
 mod wait;
 
@@ -21,7 +23,8 @@ pub const NO_CGROUP_V1: &str = "this machine has no cgroup v1 memory controller"
 /// The test copies a shell's libraries by their paths on x86-64.
 pub const NOT_X86_64: &str = "this machine has no libraries for x86-64";
 
-/// The reasons for which CI may skip a test. Each is a property of a machine that its owner cannot be asked to change.
+/// The reasons for which CI may skip a test. Each is a property of a machine that its owner cannot
+/// be asked to change.
 pub const ALLOWED: [&str; 3] = [NO_32_BIT_PROGRAMS, NO_CGROUP_V1, NOT_X86_64];
 
 const CI: &str = "CI";
@@ -46,7 +49,8 @@ pub enum Need {
     Program(&'static str),
 }
 
-/// Returns from the test, as skipped, unless the machine meets each [`Need`]: `needs!(Root, Program("ip"))`.
+/// Returns from the test, as skipped, unless the machine meets each [`Need`]:
+/// `needs!(Root, Program("ip"))`.
 #[macro_export]
 macro_rules! needs {
     ($($need:ident $(($argument:expr))?),+) => {
@@ -57,7 +61,8 @@ macro_rules! needs {
 }
 
 impl Need {
-    /// Why the machine does not meet this need. Under `CI` there is no reason, so the test runs and shows what is missing.
+    /// Why the machine does not meet this need. Under `CI` there is no reason, so the test runs and
+    /// shows what is missing.
     pub fn obstacle(self) -> Option<String> {
         const UNSHARE: &str = "unshare --user --map-root-user --mount --pid --fork --mount-proc";
         const OVERLAY: &str = "mkdir a b c && mount -t overlay -o userxattr,lowerdir=a,upperdir=b,workdir=c x a && rmdir c/work";
@@ -96,7 +101,8 @@ fn is_set(variable: &str) -> bool {
     env::var_os(variable).is_some_and(|value| !value.is_empty())
 }
 
-/// Reports that the current test, or the rest of it, cannot run: `return skip("needs extended attributes")`.
+/// Reports that the current test, or the rest of it, cannot run:
+/// `return skip("needs extended attributes")`.
 ///
 /// # Panics
 /// Under `CI`, unless the reason is in [`ALLOWED`]. Also if the list of skips cannot be written.
@@ -120,12 +126,14 @@ pub fn short_or_long<T>(short: T, long: T) -> T {
     if env::var("BBB_LONG").is_ok_and(|value| value == "yes") { long } else { short }
 }
 
-/// How many seeds a simulation runs: `all` under `CI` and in the release tier, and otherwise a quarter.
+/// How many seeds a simulation runs: `all` under `CI` and in the release tier, and otherwise a
+/// quarter.
 pub fn seed_count(all: u64) -> u64 {
     if is_set(CI) { all } else { short_or_long(all.div_ceil(4), all) }
 }
 
-/// Runs a command that runs tests again with fewer privileges. They may skip what needs more, because their first run covers it.
+/// Runs a command that runs tests again with fewer privileges. They may skip what needs more,
+/// because their first run covers it.
 ///
 /// # Panics
 /// If the command fails, or no test passes.
@@ -183,7 +191,7 @@ mod tests {
 
     #[test]
     fn an_unmet_need_is_listed_but_under_ci_the_test_runs() {
-        let list = env::temp_dir().join(format!("bbb-testings-{}", std::process::id()));
+        let list = env::temp_dir().join(format!("bbb-skips-{}", std::process::id()));
         let passes = |ci| {
             let mut command = this_binary("tests::needing");
             command.env(CI, ci).env(SKIPS, &list).env("CARGO_PKG_NAME", "crate");

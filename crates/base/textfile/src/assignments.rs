@@ -7,12 +7,13 @@ pub struct Assignment<'a> {
     pub line: usize,
     /// The text before `=`, without a leading `export`.
     pub name: &'a str,
-    /// The text after `=`, without spaces and one pair of quotes around it. `None` if the line has no `=`.
+    /// The text after `=`, without spaces and one pair of quotes around it. `None` if the line has
+    /// no `=`.
     pub value: Option<&'a str>,
 }
 
-/// The lines of `text` that are neither blank nor comments. As for systemd, `#` and `;` start a comment only at the
-/// beginning of a line. Nothing is expanded or unescaped.
+/// The lines of `text` that are neither blank nor comments. As for systemd, `#` and `;` start a
+/// comment only at the beginning of a line. Nothing is expanded or unescaped.
 pub fn assignments(text: &str) -> impl Iterator<Item = Assignment<'_>> {
     let lines = (1..).zip(text.lines().map(str::trim));
     lines.filter(|(_, text)| !text.is_empty() && !text.starts_with(['#', ';'])).map(

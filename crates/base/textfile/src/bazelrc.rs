@@ -11,7 +11,8 @@ pub struct BazelrcLine {
     pub words: Vec<String>,
 }
 
-/// The lines of `text` that are neither blank nor comments. A backslash at its end continues a line.
+/// The lines of `text` that are neither blank nor comments. A backslash at its end continues a
+/// line.
 pub fn bazelrc_lines(text: &str) -> Vec<BazelrcLine> {
     let parse = |line: &str| {
         // Bazel tolerates an unclosed quote. The words before it are kept.

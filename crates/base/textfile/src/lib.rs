@@ -1,7 +1,8 @@
-//! Decodes text files as editors and shells save them: settings, keys, certificates and AWS profiles.
+//! Decodes text files as editors and shells save them: settings, keys, certificates and AWS
+//! profiles.
 //!
-//! Notepad writes a byte-order mark, and `>` in Windows PowerShell writes UTF-16. Neither is visible to the person
-//! who saved the file, so neither may change what the file means.
+//! Notepad writes a byte-order mark, and `>` in Windows PowerShell writes UTF-16. Neither is
+//! visible to the person who saved the file, so neither may change what the file means.
 
 mod assignments;
 mod bazelrc;
@@ -13,17 +14,19 @@ pub use assignments::{Assignment, assignments};
 pub use bazelrc::{BazelrcLine, bazelrc_lines};
 pub use systemd::{SystemdVariable, systemd_variables};
 
-/// The text of a file in UTF-8, or in UTF-16 with a byte-order mark, with `\n` as its only line ending.
+/// The text of a file in UTF-8, or in UTF-16 with a byte-order mark, with `\n` as its only line
+/// ending.
 ///
-/// Byte-order marks are dropped everywhere, because `cat` leaves them between files. Invalid sequences become U+FFFD,
-/// so a comment in another encoding does not make the file unusable.
+/// Byte-order marks are dropped everywhere, because `cat` leaves them between files. Invalid
+/// sequences become U+FFFD, so a comment in another encoding does not make the file unusable.
 pub fn decode(bytes: &[u8]) -> String {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => Cow::Owned(utf16(rest, u16::from_le_bytes)),
         [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16(rest, u16::from_be_bytes)),
         _ => String::from_utf8_lossy(bytes),
     };
-    // For valid UTF-8 this is the only allocation, so that a caller can zero the only copy of a secret.
+    // For valid UTF-8 this is the only allocation, so that a caller can zero the only copy of a
+    // secret.
     let mut plain = String::with_capacity(text.len());
     let mut characters = text.chars().filter(|&c| c != '\u{feff}').peekable();
     while let Some(character) = characters.next() {

@@ -1,7 +1,8 @@
-//! Reads a file as systemd's `EnvironmentFile=` does, which is stricter than [`assignments`](crate::assignments).
+//! Reads a file as systemd's `EnvironmentFile=` does, which is stricter than
+//! [`assignments`](crate::assignments).
 //!
-//! The rules are those of `systemd.exec(5)`. Where versions differ, this follows those before 254, which continue a
-//! comment after a backslash at the end of its line.
+//! The rules are those of `systemd.exec(5)`. Where versions differ, this follows those before 254,
+//! which continue a comment after a backslash at the end of its line.
 
 use std::{collections::BTreeMap, iter::Peekable, str::Chars};
 
@@ -14,8 +15,8 @@ pub struct SystemdVariable {
     pub value: String,
 }
 
-/// The variables that systemd sets from a file, by name. `text` must not be [decoded](crate::decode), because systemd
-/// knows no byte-order mark.
+/// The variables that systemd sets from a file, by name. `text` must not be
+/// [decoded](crate::decode), because systemd knows no byte-order mark.
 pub fn systemd_variables(text: &str) -> BTreeMap<String, SystemdVariable> {
     let mut reader = EnvironmentFileReader { rest: text.chars().peekable(), line: 1 };
     let mut variables = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! The route `/distrust`, for the cutoff time before which all action results are cache misses. GET shows the cutoff, PUT raises it to the time in the body, and DELETE withdraws it.
+//! The route `/distrust`, for the cutoff time before which all action results are cache misses. GET
+//! shows the cutoff, PUT raises it to the time in the body, and DELETE withdraws it.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -23,7 +24,8 @@ const MAX_BODY_BYTES: usize = 256;
 
 type TextResponse = Result<String, (StatusCode, String)>;
 
-/// Clients that may not write results (`client_results` is false) may not bring distrusted ones back either.
+/// Clients that may not write results (`client_results` is false) may not bring distrusted ones
+/// back either.
 pub(crate) fn routes(distrust: Arc<Distrust>, audit: Audit, client_results: bool) -> Router {
     let methods = get(show).put(raise).layer(DefaultBodyLimit::max(MAX_BODY_BYTES));
     let methods = if client_results { methods.delete(clear) } else { methods.delete(forbidden) };

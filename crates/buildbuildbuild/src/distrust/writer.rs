@@ -1,6 +1,9 @@
-//! The route `/distrust/writer`, which turns the results of one identity, scope or node into cache misses, for example after a token has leaked.
+//! The route `/distrust/writer`, which turns the results of one identity, scope or node into cache
+//! misses, for example after a token has leaked.
 //!
-//! PUT distrusts the writer's results from before the time in the body, DELETE trusts them again, and GET changes nothing. Each response lists the builds that got cache hits from the writer, or warns that the name matches nothing.
+//! PUT distrusts the writer's results from before the time in the body, DELETE trusts them again,
+//! and GET changes nothing. Each response lists the builds that got cache hits from the writer, or
+//! warns that the name matches nothing.
 
 use axum::{
     Router,
@@ -48,7 +51,8 @@ async fn handle(
     let is_known = async || {
         is_identity && identities.has_token_of(name) || !is_unrecorded(&index, kind, name).await
     };
-    // Recorded rows can be incomplete, so an unknown name is accepted if it was typed in full. A name that `full_name` has completed must be known.
+    // Recorded rows can be incomplete, so an unknown name is accepted if it was typed in full. A
+    // name that `full_name` has completed must be known.
     if before.is_some() && name != typed && !is_known().await {
         let what = format!(
             "{typed:?} matches no token and no recorded identity. Nothing was changed. \

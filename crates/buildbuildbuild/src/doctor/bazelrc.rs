@@ -8,7 +8,8 @@ use reqwest::Url;
 use super::finding::Check;
 use crate::flags::{Settings, read_text};
 
-/// The releases of Bazel that have chunking, but not the fix for <https://github.com/bazelbuild/bazel/issues/29544>.
+/// The releases of Bazel that have chunking, but not the fix for
+/// <https://github.com/bazelbuild/bazel/issues/29544>.
 const TRUNCATING_VERSIONS: [&str; 2] = ["8.7.0", "9.1.0"];
 
 pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
@@ -156,7 +157,8 @@ fn check_execution(check: &mut Check<'_>, options: &BazelOptions, settings: &Set
     }
 }
 
-/// The version in the `.bazelversion` beside `bazelrc`, if that Bazel can truncate outputs with these options.
+/// The version in the `.bazelversion` beside `bazelrc`, if that Bazel can truncate outputs with
+/// these options.
 fn truncating_version(options: &BazelOptions, bazelrc: &Path) -> Option<&'static str> {
     let has_disk_cache = options.last("disk_cache").is_some_and(|folder| folder != "false");
     if !(has_disk_cache && options.is_on("experimental_remote_cache_chunking")) {

@@ -1,4 +1,5 @@
-//! The checks of `doctor` for the bucket: its permissions, lifecycle rules, versioning, latency, throughput and clock.
+//! The checks of `doctor` for the bucket: its permissions, lifecycle rules, versioning, latency,
+//! throughput and clock.
 
 use std::time::Duration;
 

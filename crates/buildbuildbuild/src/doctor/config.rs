@@ -1,4 +1,5 @@
-//! Two checks of `doctor`: that systemd's `EnvironmentFile=` would parse the `--config` file as the node does, and that `--cache_size` can hold a build.
+//! Two checks of `doctor`: that systemd's `EnvironmentFile=` would parse the `--config` file as the
+//! node does, and that `--cache_size` can hold a build.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -13,14 +14,16 @@ const SERVICE_FOLDERS: [&str; 2] = ["/etc/default", "/etc/sysconfig"];
 /// Without a bucket, a smaller cache does not hold the outputs of an ordinary build.
 const MIN_CACHE_BYTES: u64 = 1 << 30;
 
-/// A line that the service does not get as it is written, and how to write it instead. Neither text quotes the value, which may be a secret.
+/// A line that the service does not get as it is written, and how to write it instead. Neither text
+/// quotes the value, which may be a secret.
 #[derive(Debug)]
 struct Difference {
     what: String,
     fix: String,
 }
 
-/// Differences are errors in the service's file, and warnings in another file with `BBB_` names, which may be installed for the service later.
+/// Differences are errors in the service's file, and warnings in another file with `BBB_` names,
+/// which may be installed for the service later.
 pub(super) fn check_file(mut check: Check<'_>, flags: &Flags) {
     let Some(path) = &flags.config else { return };
     let Ok(bytes) = read_bytes(path) else { return };
@@ -67,7 +70,8 @@ fn differences(bytes: &[u8]) -> Vec<Difference> {
     assignments(&decode(bytes)).filter_map(|line| difference(line, &variables)).collect()
 }
 
-/// Compares a line as the node reads it with `variables`, which systemd makes of the same file. `None` if they agree.
+/// Compares a line as the node reads it with `variables`, which systemd makes of the same file.
+/// `None` if they agree.
 fn difference(
     Assignment { line, name, value }: Assignment<'_>,
     variables: &BTreeMap<String, SystemdVariable>,

@@ -1,4 +1,6 @@
-//! The check of `doctor` for the path at which actions see their inputs. It warns about a cache that still uses `/build`, and reports an `--exec_root` that contradicts the cache's stored setting.
+//! The check of `doctor` for the path at which actions see their inputs. It warns about a cache
+//! that still uses `/build`, and reports an `--exec_root` that contradicts the cache's stored
+//! setting.
 
 use bbb_disk::Disk;
 use bbb_distrust::{EXEC_ROOT_SETTING_NAME, ExecRootChoice};

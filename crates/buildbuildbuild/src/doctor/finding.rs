@@ -1,4 +1,5 @@
-//! Collects the results of `doctor`'s checks, and prints them as text or JSON. A warning or an error comes with its consequence and its fix.
+//! Collects the results of `doctor`'s checks, and prints them as text or JSON. A warning or an
+//! error comes with its consequence and its fix.
 
 use std::fmt::{self, Display};
 

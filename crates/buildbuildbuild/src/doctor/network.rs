@@ -1,4 +1,5 @@
-//! The checks of `doctor` for the node's ports, and whether it and its peers reach and trust each other.
+//! The checks of `doctor` for the node's ports, and whether it and its peers reach and trust each
+//! other.
 
 use std::{
     io,
@@ -80,7 +81,8 @@ pub(super) async fn check_ports(
             report_health(check, address, &page);
             return Some(page);
         }
-        // The doctor has no client certificate with which to distinguish a node from another program.
+        // The doctor has no client certificate with which to distinguish a node from another
+        // program.
         if settings.has_client_ca() {
             let fix = "If the node is not running, stop that program or change --port.";
             check.warning(format!("{address} is in use"), "A second node cannot start there.", fix);

@@ -1,4 +1,6 @@
-//! The checks of `doctor` for the installed systemd unit: whether its hardening hides a file, folder or device that the settings need. `doctor` itself runs outside the unit, so its other checks cannot notice that.
+//! The checks of `doctor` for the installed systemd unit: whether its hardening hides a file,
+//! folder or device that the settings need. `doctor` itself runs outside the unit, so its other
+//! checks cannot notice that.
 
 use std::{
     fs,
@@ -134,7 +136,8 @@ impl Unit {
         self.covers("BindPaths", "/", path) || self.covers("BindReadOnlyPaths", "/", path)
     }
 
-    /// Whether `path` is at or below a path of `property`, whose words look like `-SOURCE:TARGET:OPTIONS`.
+    /// Whether `path` is at or below a path of `property`, whose words look like
+    /// `-SOURCE:TARGET:OPTIONS`.
     fn covers(&self, property: &str, base: &str, path: &Path) -> bool {
         self.values(property).any(|word| {
             let mut parts = word.trim_start_matches(['-', '+']).split(':');
@@ -144,7 +147,8 @@ impl Unit {
         })
     }
 
-    /// The words of all lines of `property`. systemctl puts a word with spaces between double quotes.
+    /// The words of all lines of `property`. systemctl puts a word with spaces between double
+    /// quotes.
     fn values(&self, property: &str) -> impl Iterator<Item = &str> {
         let values =
             self.0.lines().filter_map(move |it| it.strip_prefix(property)?.strip_prefix('='));
@@ -172,7 +176,8 @@ fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// `systemctl show` prints these options as a unit has them. `scripts/kernel-trial` asks a real systemd.
+    /// `systemctl show` prints these options as a unit has them. `scripts/kernel-trial` asks a real
+    /// systemd.
     fn package_with(more: &str) -> Unit {
         Unit(
             include_str!("../../../../packaging/systemd/buildbuildbuild.service").to_owned() + more,

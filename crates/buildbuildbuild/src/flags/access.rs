@@ -1,4 +1,5 @@
-//! Validates the flags for client authentication and permissions: shared-secret headers, mTLS writers and `--policy`. Also `--recheck_every`, whose default depends on them.
+//! Validates the flags for client authentication and permissions: shared-secret headers, mTLS
+//! writers and `--policy`. Also `--recheck_every`, whose default depends on them.
 
 use std::path::PathBuf;
 
@@ -20,11 +21,13 @@ pub struct AccessFlags {
     pub readers: Vec<RequiredHeader>,
     /// Whether clients without a valid header may read (`--anonymous_reads`).
     pub anonymous_reads: bool,
-    /// Common names or `PREFIX*` of the client certificates that may write; if empty, all may (`--tls_writer`).
+    /// Common names or `PREFIX*` of the client certificates that may write; if empty, all may
+    /// (`--tls_writer`).
     pub certificate_writers: Vec<String>,
     /// The policy file (`--policy`). It is read when the node starts.
     pub policy: Option<PathBuf>,
-    /// One of this many cache hits, reuses and warm results is run again; 0 for none (`--recheck_every`).
+    /// One of this many cache hits, reuses and warm results is run again; 0 for none
+    /// (`--recheck_every`).
     pub recheck_every: usize,
 }
 

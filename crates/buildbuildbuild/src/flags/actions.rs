@@ -1,4 +1,5 @@
-//! Validates the flags for optional features of actions: devices, nested namespaces, Docker, persistent workers, reuse, lazy inputs and the exec root.
+//! Validates the flags for optional features of actions: devices, nested namespaces, Docker,
+//! persistent workers, reuse, lazy inputs and the exec root.
 
 use std::{
     collections::BTreeSet,
@@ -102,7 +103,8 @@ impl ActionFlags {
     }
 }
 
-/// The devices that the resources among `properties` list. Refuses a device that is also in another resource, or among the `named` ones of `--sandbox_device`.
+/// The devices that the resources among `properties` list. Refuses a device that is also in another
+/// resource, or among the `named` ones of `--sandbox_device`.
 fn resource_devices(properties: &[String], named: &[PathBuf]) -> Result<Vec<PathBuf>, FlagError> {
     let mut listed = Vec::new();
     let mut resources = Vec::new();

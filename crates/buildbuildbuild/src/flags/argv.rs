@@ -1,6 +1,9 @@
 //! Parses the command line into [`Flags`].
 //!
-//! Flags may be written in Go's style, so the arguments are first rewritten for clap: one dash becomes two and a value joins its flag (`-port 80` becomes `--port=80`), whatever the value starts with. This module reports unknown arguments itself; clap only fills the struct and writes `--help`.
+//! Flags may be written in Go's style, so the arguments are first rewritten for clap: one dash
+//! becomes two and a value joins its flag (`-port 80` becomes `--port=80`), whatever the value
+//! starts with. This module reports unknown arguments itself; clap only fills the struct and writes
+//! `--help`.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,5 @@
-//! The default of `--cache_size`: half of the space that was free at the first start, which a file in `--cache_dir` records.
+//! The default of `--cache_size`: half of the space that was free at the first start, which a file
+//! in `--cache_dir` records.
 
 use std::{fs, io, path::Path};
 
@@ -18,8 +19,8 @@ pub(crate) fn default_bytes(cache_dir: &Path) -> io::Result<u64> {
     }
 }
 
-/// At the first start, records half of the free space as the default of `--cache_size`, whatever the flag says now.
-/// Measured later, the default would shrink as the cache fills.
+/// At the first start, records half of the free space as the default of `--cache_size`, whatever
+/// the flag says now. Measured later, the default would shrink as the cache fills.
 ///
 /// # Errors
 /// When the free space cannot be determined or the file cannot be written.
@@ -27,7 +28,8 @@ pub fn remember_default_cache_size(cache_dir: &Path) -> io::Result<()> {
     remember_cache_size(cache_dir, default_bytes(cache_dir)?)
 }
 
-/// Records `bytes` as the default, unless one is recorded. The folder must exist and belong to this node.
+/// Records `bytes` as the default, unless one is recorded. The folder must exist and belong to this
+/// node.
 ///
 /// # Errors
 /// When the file cannot be written.

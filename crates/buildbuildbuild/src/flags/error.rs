@@ -1,4 +1,5 @@
-//! [`FlagError`]: the one-line error for a wrong command line, variable or `--config`. The binary then exits with 2.
+//! [`FlagError`]: the one-line error for a wrong command line, variable or `--config`. The binary
+//! then exits with 2.
 
 use thiserror::Error;
 

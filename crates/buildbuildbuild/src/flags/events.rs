@@ -1,4 +1,5 @@
-//! Validates the flags for the retention and redaction of build events: `--bes_keep`, `--redact` and `--keep_env`.
+//! Validates the flags for the retention and redaction of build events: `--bes_keep`, `--redact`
+//! and `--keep_env`.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Parses `--fetch_allow` and `--fetch_only`, the allowlists of hosts from which the Remote Asset API may download.
+//! Parses `--fetch_allow` and `--fetch_only`, the allowlists of hosts from which the Remote Asset
+//! API may download.
 
 use bbb_assets::HostPattern;
 

@@ -1,4 +1,5 @@
-//! Validates the extra mounts of the sandbox: read-only host folders (`--sandbox_folder`, `--image_folder`) and caches that outlive an action (`--sandbox_cache`).
+//! Validates the extra mounts of the sandbox: read-only host folders (`--sandbox_folder`,
+//! `--image_folder`) and caches that outlive an action (`--sandbox_cache`).
 
 use std::path::{Component, Path, PathBuf};
 
@@ -22,7 +23,8 @@ pub struct FolderFlags {
 }
 
 impl FolderFlags {
-    /// Refuses a folder that is missing, would be hidden by a sandbox mount, or would expose the store.
+    /// Refuses a folder that is missing, would be hidden by a sandbox mount, or would expose the
+    /// store.
     pub(super) fn parse(flags: &Flags, cache_dir: &Path) -> Result<Self, FlagError> {
         let of_host = |text: &str, _: &[PathBuf]| parse_host_folder(text, cache_dir);
         let in_images = parse_each("image_folder", &flags.image_folder, of_host)?;

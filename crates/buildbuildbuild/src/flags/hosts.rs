@@ -1,4 +1,5 @@
-//! Turns the value of an address flag, such as `--listen`, into an IP address. The value may be a go-sockaddr template like `{{ GetPrivateIP }}`, so that one setting suits all machines.
+//! Turns the value of an address flag, such as `--listen`, into an IP address. The value may be a
+//! go-sockaddr template like `{{ GetPrivateIP }}`, so that one setting suits all machines.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,4 +1,5 @@
-//! Validates the flags for container images: the default image, the allowlist, registry credentials and mirrors.
+//! Validates the flags for container images: the default image, the allowlist, registry credentials
+//! and mirrors.
 
 use std::{fmt::Display, path::PathBuf, str::FromStr};
 

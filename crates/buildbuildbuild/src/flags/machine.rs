@@ -1,4 +1,5 @@
-//! The properties of this machine from which the defaults of flags are derived. Tests supply a [`Machine`] of their own.
+//! The properties of this machine from which the defaults of flags are derived. Tests supply a
+//! [`Machine`] of their own.
 
 use std::fs;
 use std::net::IpAddr;
@@ -19,7 +20,8 @@ pub struct Machine {
     pub interfaces: Interfaces,
     /// As `uname -n` prints it; may include a domain.
     pub host_name: String,
-    /// The content of `/etc/machine-id`, which differs between clones of one image. Empty if there is none.
+    /// The content of `/etc/machine-id`, which differs between clones of one image. Empty if there
+    /// is none.
     pub id: String,
     /// A random suffix for the default node name.
     pub name_suffix: String,
@@ -103,7 +105,8 @@ fn memory_bytes(root: &Path) -> u64 {
     limits.min().map_or(total, |limit| limit.min(total))
 }
 
-/// The possible limit files for a line of /proc/self/cgroup: the cgroup's and its ancestors'. In a container, the cgroup's files appear at the root instead of under its path.
+/// The possible limit files for a line of /proc/self/cgroup: the cgroup's and its ancestors'. In a
+/// container, the cgroup's files appear at the root instead of under its path.
 fn memory_limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let controllers = fields.next().unwrap_or_default();

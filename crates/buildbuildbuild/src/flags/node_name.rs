@@ -1,7 +1,8 @@
-//! Chooses the name of a node without `--node_name`, and stores it in `--cache_dir`. The name decides which blobs the node owns, so it should survive a restart.
+//! Chooses the name of a node without `--node_name`, and stores it in `--cache_dir`. The name
+//! decides which blobs the node owns, so it should survive a restart.
 //!
-//! A copy of the folder at another path, or on a machine with another name or id, starts under a new name: of two
-//! nodes with one name, only one is a member.
+//! A copy of the folder at another path, or on a machine with another name or id, starts under a
+//! new name: of two nodes with one name, only one is a member.
 
 use std::{
     fs,
@@ -12,7 +13,8 @@ use bbb_digest::{Digest, Function};
 
 use super::{machine::Machine, values::parse_name};
 
-/// Its two lines are the name, and a hash of the host name, machine id and folder for which it was chosen.
+/// Its two lines are the name, and a hash of the host name, machine id and folder for which it was
+/// chosen.
 const FILE: &str = "default_node_name";
 
 /// The name of a node without `--node_name`, and the file that records it.

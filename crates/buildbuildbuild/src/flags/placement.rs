@@ -1,4 +1,5 @@
-//! Parses the flags that steer actions and cache traffic to or from this machine: `--zone`, `--preemptible` and `--pool`.
+//! Parses the flags that steer actions and cache traffic to or from this machine: `--zone`,
+//! `--preemptible` and `--pool`.
 
 use bbb_platform::parse_pool;
 

@@ -1,4 +1,5 @@
-//! `--print_config`: the settings in the format of `--config`, with their origins and without secrets.
+//! `--print_config`: the settings in the format of `--config`, with their origins and without
+//! secrets.
 
 use bbb_bucket::{BucketLocation, CloudVariable};
 use clap::CommandFactory as _;
@@ -44,7 +45,8 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
     lines.join("\n") + "\n"
 }
 
-/// The value of a flag that depends on the machine or on other flags. `None` if the default in `--help` applies.
+/// The value of a flag that depends on the machine or on other flags. `None` if the default in
+/// `--help` applies.
 fn effective_value(flag: &str, settings: &Settings, machine: &Machine) -> Option<String> {
     let cluster = settings.cluster.as_ref();
     let s3 = settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }));

@@ -1,6 +1,8 @@
-//! The flags of a node as they are written. The doc comments of the fields are the text of `--help`.
+//! The flags of a node as they are written. The doc comments of the fields are the text of
+//! `--help`.
 //!
-//! Every value stays text here; [`Settings`](super::Settings) parses it and reports invalid values. A field is `None` or empty if its flag is absent.
+//! Every value stays text here; [`Settings`](super::Settings) parses it and reports invalid values.
+//! A field is `None` or empty if its flag is absent.
 
 use clap::Parser;
 
@@ -47,13 +49,15 @@ pub struct Flags {
     /// Port for gRPC clients, HTTP caches, the web UI and Prometheus metrics [default: 1234]
     #[arg(long, help_heading = NODE)]
     pub port: Option<String>,
-    /// Actions that this node runs at once; auto follows the load of the machine, 0 makes it a cache only [default: 0]
+    /// Actions that this node runs at once; auto follows the load of the machine, 0 makes it a
+    /// cache only [default: 0]
     #[arg(long, value_name = "N", help_heading = NODE)]
     pub worker_slots: Option<String>,
     /// Folder for the local cache and for running actions [default: under the user's cache folder]
     #[arg(long, value_name = "DIR", help_heading = NODE)]
     pub cache_dir: Option<String>,
-    /// Limit for everything in --cache_dir, enforced by LRU eviction; a percentage is of the space that was free at first start [default: 50%]
+    /// Limit for everything in --cache_dir, enforced by LRU eviction; a percentage is of the space
+    /// that was free at first start [default: 50%]
     #[arg(long, value_name = "SIZE", help_heading = NODE)]
     pub cache_size: Option<String>,
     /// Limit for blobs and buffers in memory; a percentage is of the machine [default: an eighth of
@@ -93,20 +97,25 @@ pub struct Flags {
     /// Region of the bucket, also read from AWS_REGION or the AWS profile [default: us-east-1]
     #[arg(long, help_heading = BUCKET)]
     pub region: Option<String>,
-    /// URL of an S3 server other than Amazon's, also read from AWS_ENDPOINT_URL or the AWS profile. With gs:// or az://, of an emulator [default: none]
+    /// URL of an S3 server other than Amazon's, also read from AWS_ENDPOINT_URL or the AWS profile.
+    /// With gs:// or az://, of an emulator [default: none]
     #[arg(long, value_name = "URL", help_heading = BUCKET)]
     pub endpoint: Option<String>,
     /// Put the bucket's name in the host name instead of the path [default: false]
     #[arg(long, value_name = "BOOL", help_heading = BUCKET,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub virtual_hosted_style: Option<String>,
-    /// Garbage collection by age: delete unused blobs, results and logs. Each is kept for at least half of this time after it was last written or looked up [default: none, keep]
+    /// Garbage collection by age: delete unused blobs, results and logs. Each is kept for at least
+    /// half of this time after it was last written or looked up [default: none, keep]
     #[arg(long, value_name = "DURATION", help_heading = BUCKET)]
     pub expire_after: Option<String>,
-    /// Garbage collection by size: delete the least recently used blobs, results and logs to keep the bucket near this size. Each is kept for at least 3h after it was last written or looked up [default: none]
+    /// Garbage collection by size: delete the least recently used blobs, results and logs to keep
+    /// the bucket near this size. Each is kept for at least 3h after it was last written or looked
+    /// up [default: none]
     #[arg(long, value_name = "SIZE", help_heading = BUCKET)]
     pub bucket_size: Option<String>,
-    /// Acknowledge uploads from the local disk, and in a cluster from a second node's too, and copy them to the bucket in the background, for lower write latency [default: false]
+    /// Acknowledge uploads from the local disk, and in a cluster from a second node's too, and copy
+    /// them to the bucket in the background, for lower write latency [default: false]
     #[arg(long, value_name = "BOOL", help_heading = BUCKET,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub write_back: Option<String>,
@@ -115,7 +124,8 @@ pub struct Flags {
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub compress: Option<String>,
 
-    /// File with the key that authenticates and encrypts traffic between nodes (mTLS and gossip) [default: none]
+    /// File with the key that authenticates and encrypts traffic between nodes (mTLS and gossip)
+    /// [default: none]
     #[arg(long, value_name = "FILE", help_heading = CLUSTER)]
     pub secret_key_file: Option<String>,
     /// The key itself; visible in the process list [default: none]
@@ -134,7 +144,8 @@ pub struct Flags {
     /// Only nodes with the same cluster name join each other [default: default_cluster]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub cluster_name: Option<String>,
-    /// Name of the node in results, logs and the web UI [default: the host name and a random suffix, which --cache_dir remembers]
+    /// Name of the node in results, logs and the web UI [default: the host name and a random
+    /// suffix, which --cache_dir remembers]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub node_name: Option<String>,
     /// Address for gossip, the UDP traffic by which nodes track each other [default: {{
@@ -150,24 +161,28 @@ pub struct Flags {
     /// Gossip port at which other nodes reach this one [default: the bind port]
     #[arg(long, value_name = "PORT", help_heading = CLUSTER)]
     pub advertise_port: Option<String>,
-    /// Availability zone of the machine; nodes read only from those of their zone, and from the bucket [default: none]
+    /// Availability zone of the machine; nodes read only from those of their zone, and from the
+    /// bucket [default: none]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub zone: Option<String>,
-    /// The machine may be taken away, like a spot instance, so long actions, retries and the shared cache prefer others [default: false]
+    /// The machine may be taken away, like a spot instance, so long actions, retries and the shared
+    /// cache prefer others [default: false]
     #[arg(long, value_name = "BOOL", help_heading = CLUSTER,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub preemptible: Option<String>,
 
-    /// File with the rules that give tokens, CI jobs, people and certificates their permissions; read again when it changes [default: none]
+    /// File with the rules that give tokens, CI jobs, people and certificates their permissions;
+    /// read again when it changes [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub policy: Option<String>,
 
-    /// One of this many cache hits, reuses and results of persistent workers is run again, to find wrong ones; 0 for none
-    /// [default: 100 with --policy, --reuse or --persistent_workers, else 0]
+    /// One of this many cache hits, reuses and results of persistent workers is run again, to find
+    /// wrong ones; 0 for none [default: 100 with --policy, --reuse or --persistent_workers, else 0]
     #[arg(long, value_name = "COUNT", help_heading = ACCESS)]
     pub recheck_every: Option<String>,
 
-    /// Header that clients must send (bazel --remote_header=); repeat it to accept several [default: none]
+    /// Header that clients must send (bazel --remote_header=); repeat it to accept several
+    /// [default: none]
     #[arg(long, value_name = "NAME=VALUE", help_heading = ACCESS)]
     pub required_header: Vec<String>,
     /// Header with which clients may read but not write or execute, repeatable [default: none]
@@ -186,16 +201,19 @@ pub struct Flags {
     /// Require mTLS: the CA that must have signed client certificates, PEM [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACCESS)]
     pub tls_client_ca: Option<String>,
-    /// Common name or PREFIX* of the client certificates that may write and execute; others may read. Repeatable [default: all]
+    /// Common name or PREFIX* of the client certificates that may write and execute; others may
+    /// read. Repeatable [default: all]
     #[arg(long, value_name = "NAME", help_heading = ACCESS)]
     pub tls_writer: Vec<String>,
-    /// Web UI (dashboard): auto (protected like the API), open (without the required header) or off [default: auto]
+    /// Web UI (dashboard): auto (protected like the API), open (without the required header) or off
+    /// [default: auto]
     #[arg(long, value_name = "MODE", help_heading = ACCESS)]
     pub pages: Option<String>,
     /// Serve the web UI at this address instead of the node's port [default: none]
     #[arg(long, value_name = "IP:PORT", help_heading = ACCESS)]
     pub pages_listen: Option<String>,
-    /// Address of the web UI behind a reverse proxy, for links [default: the address that was asked]
+    /// Address of the web UI behind a reverse proxy, for links [default: the address that was
+    /// asked]
     #[arg(long, value_name = "URL", help_heading = ACCESS)]
     pub public_url: Option<String>,
     /// Clients may write action results; false trusts workers alone [default: true]
@@ -209,8 +227,8 @@ pub struct Flags {
     /// Restrict downloads to this host, repeatable [default: every public host]
     #[arg(long, value_name = "HOST", help_heading = ACCESS)]
     pub fetch_only: Vec<String>,
-    /// Restrict images to this registry or HOST/REPOSITORY, which may be private, repeatable [default: those of every
-    /// public host]
+    /// Restrict images to this registry or HOST/REPOSITORY, which may be private, repeatable
+    /// [default: those of every public host]
     #[arg(long, value_name = "HOST", help_heading = ACCESS)]
     pub allowed_images: Vec<String>,
     /// Refuse images that are named by a tag [default: false]
@@ -225,11 +243,12 @@ pub struct Flags {
     /// Take only actions whose platform property Pool has this value, repeatable [default: none]
     #[arg(long, value_name = "NAME", help_heading = ACTIONS)]
     pub pool: Vec<String>,
-    /// Where actions see their inputs: /bbb-exec-root moves the whole cache there for good, and /build keeps a new cache from that
-    /// [default: what the cache has]
+    /// Where actions see their inputs: /bbb-exec-root moves the whole cache there for good, and
+    /// /build keeps a new cache from that [default: what the cache has]
     #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
     pub exec_root: Option<String>,
-    /// namespaces (refuse to run without), none, or auto (the best there is). Limits on memory and CPU need cgroup v2, or cgroup v1 and root [default: auto]
+    /// namespaces (refuse to run without), none, or auto (the best there is). Limits on memory and
+    /// CPU need cgroup v2, or cgroup v1 and root [default: auto]
     #[arg(long, value_name = "KIND", help_heading = ACTIONS)]
     pub sandbox: Option<String>,
     /// Give actions the host's network without the platform property network=on [default: false]
@@ -240,42 +259,50 @@ pub struct Flags {
     /// none]
     #[arg(long, value_name = "DIR", help_heading = ACTIONS)]
     pub sandbox_folder: Vec<String>,
-    /// Like --sandbox_folder, but actions in container images see it too, repeatable [default: none]
+    /// Like --sandbox_folder, but actions in container images see it too, repeatable [default:
+    /// none]
     #[arg(long, value_name = "DIR", help_heading = ACTIONS)]
     pub image_folder: Vec<String>,
-    /// Path in the sandbox whose files stay for later actions, like /tmp/zig-cache, repeatable [default: none]
+    /// Path in the sandbox whose files stay for later actions, like /tmp/zig-cache, repeatable
+    /// [default: none]
     #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
     pub sandbox_cache: Vec<String>,
-    /// Container image of actions that name none, like docker://debian:12 [default: this machine's tools]
+    /// Container image of actions that name none, like docker://debian:12 [default: this machine's
+    /// tools]
     #[arg(long, value_name = "IMAGE", help_heading = ACTIONS)]
     pub default_image: Option<String>,
     /// Docker's config.json with registry credentials; read again when it changes [default: none]
     #[arg(long, value_name = "FILE", help_heading = ACTIONS)]
     pub registry_config: Option<String>,
-    /// Server that is asked before a registry, like docker.io=https://mirror.example.com, repeatable [default: none]
+    /// Server that is asked before a registry, like docker.io=https://mirror.example.com,
+    /// repeatable [default: none]
     #[arg(long, value_name = "HOST=URL", help_heading = ACTIONS)]
     pub registry_mirror: Vec<String>,
-    /// Device that actions may ask for with the platform property sandbox-device, repeatable [default: none]
+    /// Device that actions may ask for with the platform property sandbox-device, repeatable
+    /// [default: none]
     #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
     pub sandbox_device: Vec<String>,
-    /// Let actions create namespaces, as Chromium and bwrap do; exposes more of the kernel to them [default: false]
+    /// Let actions create namespaces, as Chromium and bwrap do; exposes more of the kernel to them
+    /// [default: false]
     #[arg(long, value_name = "BOOL", help_heading = ACTIONS,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sandbox_nested_namespaces: Option<String>,
-    /// Give an action with init-dockerd=true a Docker daemon of its own; needs root, and exposes much more of the kernel
-    /// to that action [default: false]
+    /// Give an action with init-dockerd=true a Docker daemon of its own; needs root, and exposes
+    /// much more of the kernel to that action [default: false]
     #[arg(long, value_name = "BOOL", help_heading = ACTIONS,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sandbox_containers: Option<String>,
-    /// How many compilers that speak Bazel's worker protocol keep running between actions; only for clients that
-    /// trust each other [default: 0]
+    /// How many compilers that speak Bazel's worker protocol keep running between actions; only for
+    /// clients that trust each other [default: 0]
     #[arg(long, value_name = "N", help_heading = ACTIONS)]
     pub persistent_workers: Option<String>,
-    /// Answer an action with an earlier result if nothing that its command read has changed: off, compare or on. With
-    /// compare, every action still runs, and /cache shows what on would save [default: off]
+    /// Answer an action with an earlier result if nothing that its command read has changed: off,
+    /// compare or on. With compare, every action still runs, and /cache shows what on would save
+    /// [default: off]
     #[arg(long, value_name = "MODE", help_heading = ACTIONS)]
     pub reuse: Option<String>,
-    /// Fetch the inputs that a command read last time, and the others when it reads them [default: false]
+    /// Fetch the inputs that a command read last time, and the others when it reads them [default:
+    /// false]
     #[arg(long, value_name = "BOOL", help_heading = ACTIONS,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub lazy_inputs: Option<String>,
@@ -285,7 +312,8 @@ pub struct Flags {
     /// Longest timeout that an action may ask for [default: --action_timeout if given, else 24h]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub max_action_timeout: Option<String>,
-    /// How long actions wait while no worker suits them; raise it on all nodes to scale up from zero [default: 5s, or 30s after a worker has left]
+    /// How long actions wait while no worker suits them; raise it on all nodes to scale up from
+    /// zero [default: 5s, or 30s after a worker has left]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub worker_wait: Option<String>,
     /// For autoscaling: the queue time that desired_slots of /api/v1/scale aims at [default: 30s]
@@ -320,7 +348,8 @@ pub struct Flags {
     /// text or json [default: text]
     #[arg(long, value_name = "FORMAT", help_heading = LOG)]
     pub log_format: Option<String>,
-    /// OpenTelemetry collector that gets a trace of each action by OTLP/HTTP, like http://HOST:4318 [default: none]
+    /// OpenTelemetry collector that gets a trace of each action by OTLP/HTTP, like http://HOST:4318
+    /// [default: none]
     #[arg(long, value_name = "URL", help_heading = LOG)]
     pub otlp_endpoint: Option<String>,
     /// Header for the collector, repeatable [default: none]

@@ -232,7 +232,8 @@ impl Settings {
         })
     }
 
-    /// Refuses flags that contradict each other, and adds notes about limits that exceed the machine.
+    /// Refuses flags that contradict each other, and adds notes about limits that exceed the
+    /// machine.
     fn validated(mut self, flags: &Flags) -> Result<Self, FlagError> {
         check_contradictions(flags, &self)?;
         network::check(&self)?;
@@ -390,7 +391,8 @@ fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, FlagError> {
     let Some(text) = flags.cache_size.as_deref() else {
         return cache_size::default_bytes(cache_dir).map_err(unknown_space);
     };
-    // The default is half of what was free at first start. What is free now shrinks as the cache fills.
+    // The default is half of what was free at first start. What is free now shrinks as the cache
+    // fills.
     let half = if text.contains('%') {
         cache_size::default_bytes(cache_dir).map_err(unknown_space)?
     } else {

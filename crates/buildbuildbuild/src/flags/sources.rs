@@ -1,6 +1,8 @@
-//! Merges the flags of the command line, of `BBB_` variables and of `--config`, in this order of precedence.
+//! Merges the flags of the command line, of `BBB_` variables and of `--config`, in this order of
+//! precedence.
 //!
-//! A flag takes all its values from one source, also if it is repeatable. `--config` may also set the variables that the S3 and HTTP libraries read, such as `AWS_PROFILE` and `HTTPS_PROXY`.
+//! A flag takes all its values from one source, also if it is repeatable. `--config` may also set
+//! the variables that the S3 and HTTP libraries read, such as `AWS_PROFILE` and `HTTPS_PROXY`.
 
 mod literal;
 
@@ -16,7 +18,8 @@ use super::{
 };
 
 const PREFIX: &str = "BBB_";
-/// Variables that set no flag, but belong in the settings of an external worker. The systemd unit reads the last.
+/// Variables that set no flag, but belong in the settings of an external worker. The systemd unit
+/// reads the last.
 const WORKER_VARIABLES: [&str; 2] = ["BBB_TOKEN", "BBB_COMMAND"];
 /// Shorter names resemble some flag by chance.
 const MIN_COMPARED_BYTES: usize = 6;
@@ -30,11 +33,13 @@ pub type Environment = BTreeMap<String, String>;
 pub struct Sources {
     /// All flag values, in order of precedence. A repeatable flag has several.
     pub(crate) flag_values: Vec<RawSetting>,
-    /// The variables for libraries that `--config` sets and the environment lacks, such as `AWS_PROFILE`.
+    /// The variables for libraries that `--config` sets and the environment lacks, such as
+    /// `AWS_PROFILE`.
     pub variables: Environment,
     /// The variables for libraries that are in force, from the environment or from `--config`.
     pub(crate) library_variables: Vec<RawSetting>,
-    /// Remarks on variables that look like misspelled flags, and on values that look as if a shell should read them.
+    /// Remarks on variables that look like misspelled flags, and on values that look as if a shell
+    /// should read them.
     pub(crate) notes: Vec<String>,
 }
 
@@ -138,7 +143,8 @@ impl Sources {
         let mut found = Vec::new();
         for (variable, value) in environment.iter().filter(|(_, value)| !value.trim().is_empty()) {
             let Some(name) = variable.strip_prefix(PREFIX) else {
-                // A line in the style of `--config`, which systemd has passed on. Names of one word are too common.
+                // A line in the style of `--config`, which systemd has passed on. Names of one word
+                // are too common.
                 if variable.contains('_') && specs.iter().any(|flag| flag.name == *variable) {
                     self.warn_ignored(variable, variable);
                 }
@@ -165,7 +171,8 @@ impl Sources {
         self.notes.push(format!("the variable {variable} is ignored; did you mean {meant}?"));
     }
 
-    /// The environment has precedence. If it has the same value, the program has restarted itself with the file's.
+    /// The environment has precedence. If it has the same value, the program has restarted itself
+    /// with the file's.
     fn add_library_variable(&mut self, new: RawSetting) {
         self.variables.insert(new.name.clone(), new.value.clone());
         match self.library_variables.iter_mut().find(|setting| setting.name == new.name) {
@@ -232,7 +239,8 @@ pub(crate) fn variable_of(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_uppercase())
 }
 
-/// The flag with this name in any spelling. The name of a repeatable flag may end in `_` and a number.
+/// The flag with this name in any spelling. The name of a repeatable flag may end in `_` and a
+/// number.
 fn flag_named<'a>(name: &str, specs: &'a [FlagSpec]) -> Option<&'a FlagSpec> {
     let name = spec::normalized(name);
     let numbered = name.rsplit_once('_').filter(|(_, number)| number.parse::<u32>().is_ok());
@@ -242,7 +250,8 @@ fn flag_named<'a>(name: &str, specs: &'a [FlagSpec]) -> Option<&'a FlagSpec> {
     })
 }
 
-/// Whether a variable in the environment can change what a node does. Other programs have more names that end in `_PROXY`.
+/// Whether a variable in the environment can change what a node does. Other programs have more
+/// names that end in `_PROXY`.
 fn is_known_to_libraries(name: &str) -> bool {
     let proxy = name.to_ascii_uppercase();
     let scheme = proxy.strip_suffix("_PROXY");

@@ -1,4 +1,5 @@
-//! The names and kinds of flags, read from their clap definitions, and suggestions for misspelled names.
+//! The names and kinds of flags, read from their clap definitions, and suggestions for misspelled
+//! names.
 
 use clap::{ArgAction, Command};
 

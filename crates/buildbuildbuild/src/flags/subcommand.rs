@@ -1,4 +1,5 @@
-//! The subcommands of `buildbuildbuild`, and the arguments of `init`, `doctor` and `bucket`. The doc comments of variants and fields are the text of `--help`.
+//! The subcommands of `buildbuildbuild`, and the arguments of `init`, `doctor` and `bucket`. The
+//! doc comments of variants and fields are the text of `--help`.
 
 use std::path::PathBuf;
 
@@ -12,10 +13,12 @@ pub enum Subcommand {
     /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
     #[command(display_order = 10)]
     Init(InitArgs),
-    /// Check this machine and the settings, and say how to fix problems; takes the flags of a node, or with --server those of a worker
+    /// Check this machine and the settings, and say how to fix problems; takes the flags of a node,
+    /// or with --server those of a worker
     #[command(display_order = 20)]
     Doctor(DoctorArgs),
-    /// Run actions for a cluster, with only its address and a token; takes a node's flags for slots, folder, platform and sandbox
+    /// Run actions for a cluster, with only its address and a token; takes a node's flags for
+    /// slots, folder, platform and sandbox
     #[command(display_order = 25)]
     Worker(Box<ServerArgs>),
     /// Verify, repair or upgrade the bucket; takes the flags of a node

@@ -1,4 +1,5 @@
-//! `--otlp_endpoint` and `--otlp_header`: the OpenTelemetry collector that receives a trace of each action.
+//! `--otlp_endpoint` and `--otlp_header`: the OpenTelemetry collector that receives a trace of each
+//! action.
 
 use bbb_telemetry::TraceSettings;
 use reqwest::{

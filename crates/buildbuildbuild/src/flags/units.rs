@@ -62,7 +62,8 @@ pub fn format_bytes(bytes: u64) -> String {
     format!("{bytes} bytes")
 }
 
-/// A duration as it is written on a command line: `30d`, `1h30m`, `0s`; what is below a second is left out.
+/// A duration as it is written on a command line: `30d`, `1h30m`, `0s`; what is below a second is
+/// left out.
 pub fn format_duration(duration: Duration) -> String {
     let mut rest = duration.as_secs();
     let mut text = String::new();

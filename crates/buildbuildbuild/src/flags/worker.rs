@@ -1,4 +1,5 @@
-//! Resolves the settings of `buildbuildbuild worker`, an external worker. It accepts only a subset of a node's flags, and defaults to automatic slots and a mandatory sandbox.
+//! Resolves the settings of `buildbuildbuild worker`, an external worker. It accepts only a subset
+//! of a node's flags, and defaults to automatic slots and a mandatory sandbox.
 
 use super::{error::FlagError, machine::Machine, raw::Flags, settings::Settings, sources::Origin};
 

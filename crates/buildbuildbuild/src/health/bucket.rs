@@ -1,4 +1,5 @@
-//! The health check of the bucket. It reports failing requests, lack of space, lost objects, overdue garbage collection, and lifecycle rules or versioning that work against the cache.
+//! The health check of the bucket. It reports failing requests, lack of space, lost objects,
+//! overdue garbage collection, and lifecycle rules or versioning that work against the cache.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,8 +12,8 @@ use super::{NodeHealth, UPDATE_EVERY, kinds};
 const BUCKET_TRUSTED_FOR: Duration = Duration::from_secs(4);
 /// How long a check of the bucket may retry.
 pub(crate) const BUCKET_CHECK_DEADLINE: Duration = Duration::from_secs(4);
-/// How long after a request for the health state, or a failed request, the bucket is checked. Otherwise an idle node sends
-/// no requests, which cost money.
+/// How long after a request for the health state, or a failed request, the bucket is checked.
+/// Otherwise an idle node sends no requests, which cost money.
 const BUCKET_WATCHED_FOR: Duration = Duration::from_secs(60);
 
 /// Reports what the bucket store last learned of the bucket's settings. Sends no request.

@@ -1,4 +1,5 @@
-//! The health check of the local disk. It reports failed writes, lack of space, files that another program has deleted, and a cache so small that it evicts new entries.
+//! The health check of the local disk. It reports failed writes, lack of space, files that another
+//! program has deleted, and a cache so small that it evicts new entries.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -10,7 +11,8 @@ use crate::flags::{format_bytes, format_duration};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 
-/// Builds read their outputs minutes after they write them. A cache that evicts sooner than this fails builds.
+/// Builds read their outputs minutes after they write them. A cache that evicts sooner than this
+/// fails builds.
 const MIN_RETENTION: Duration = Duration::from_mins(15);
 
 /// Reports on `disk` until it is dropped. In front of a bucket, early eviction loses nothing.
@@ -34,8 +36,8 @@ pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth)
     }
 }
 
-/// Finds out whether the store evicts entries within [`MIN_RETENTION`] of their write. It has done so if, since some
-/// moment within that time, it has evicted more than it held at that moment.
+/// Finds out whether the store evicts entries within [`MIN_RETENTION`] of their write. It has done
+/// so if, since some moment within that time, it has evicted more than it held at that moment.
 #[derive(Default)]
 struct RetentionCheck {
     /// For each sample, the value of `evicted_bytes` at which all that the store held then is gone.
@@ -105,8 +107,9 @@ mod tests {
         let burst = (0..30).map(|minute: u64| stats(10 * GIB, minute.min(5) * 3 * GIB));
         let verdicts = verdicts(burst);
         let minutes: Vec<_> = (0..30).filter(|minute| verdicts[*minute]).collect();
-        // By minute 4, 12 GiB are evicted, more than the 10 held at minute 0. The total of 15 also exceeds the 3 + 10
-        // of minute 1, whose sample counts until minute 16, but not the 6 + 10 of minute 2.
+        // By minute 4, 12 GiB are evicted, more than the 10 held at minute 0. The total of 15 also
+        // exceeds the 3 + 10 of minute 1, whose sample counts until minute 16, but not the 6 + 10
+        // of minute 2.
         assert_eq!(minutes, Vec::from_iter(4..=16));
     }
 }

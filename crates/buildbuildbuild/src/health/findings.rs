@@ -1,4 +1,5 @@
-//! Merges the health findings of this node, of other members (from gossip) and of workers (from the scheduler) into the one list that operators see.
+//! Merges the health findings of this node, of other members (from gossip) and of workers (from the
+//! scheduler) into the one list that operators see.
 
 use bbb_membership::{ClusterView, MemberLoad};
 
@@ -66,7 +67,8 @@ pub(super) fn advertises(load: &MemberLoad, kind: &FindingKind) -> bool {
         || load.disk_failing && *kind == kinds::DISK_FAILING
 }
 
-/// Merges the findings of the node `name`, whose diagnoses `own` gives, with those of the other members.
+/// Merges the findings of the node `name`, whose diagnoses `own` gives, with those of the other
+/// members.
 pub(super) fn merge(
     name: &str,
     own: impl Fn(&FindingKind) -> Option<Diagnosis>,

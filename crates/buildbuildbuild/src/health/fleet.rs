@@ -1,4 +1,5 @@
-//! The health check of all workers. Every node polls the scheduler for their state, so that `status` on any node can name a bad worker and the cause.
+//! The health check of all workers. Every node polls the scheduler for their state, so that
+//! `status` on any node can name a bad worker and the cause.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +18,8 @@ use crate::scheduler_handle::SchedulerHandle;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// The kinds that one worker can have. Other kinds, such as those about the bucket or the policy, are ignored if an external worker reports them.
+/// The kinds that one worker can have. Other kinds, such as those about the bucket or the policy,
+/// are ignored if an external worker reports them.
 pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
     &kinds::DISK_FAILING,
     &kinds::DISK_FULL,

@@ -1,6 +1,9 @@
-//! The kinds of health findings: the problems that a node can report, each with its severity and remedy.
+//! The kinds of health findings: the problems that a node can report, each with its severity and
+//! remedy.
 //!
-//! To add one, add a constant and its entry in [`ALL`], call [`NodeHealth::report`](super::NodeHealth::report), and add a row to `docs/runbook.md`. The log, `status`, `/healthz`, the web UI, the metrics, the alerts and `doctor` then show it.
+//! To add one, add a constant and its entry in [`ALL`], call
+//! [`NodeHealth::report`](super::NodeHealth::report), and add a row to `docs/runbook.md`. The log,
+//! `status`, `/healthz`, the web UI, the metrics, the alerts and `doctor` then show it.
 
 use bbb_port::HealthState;
 use bbb_scheduler::findings;
@@ -26,7 +29,8 @@ impl Severity {
 /// A kind of problem.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FindingKind {
-    /// Its bit in [`Load::findings`](bbb_membership::Load::findings). Other releases read it, so it is never reused.
+    /// Its bit in [`Load::findings`](bbb_membership::Load::findings). Other releases read it, so it
+    /// is never reused.
     pub(super) bit: u64,
     /// Its name in JSON and in metrics.
     pub(crate) id: &'static str,
@@ -38,7 +42,8 @@ pub(crate) struct FindingKind {
     pub(crate) remedy: &'static str,
 }
 
-/// All kinds. `/healthz` names the first that a node has. The first four stay first, because alerts read their states.
+/// All kinds. `/healthz` names the first that a node has. The first four stay first, because alerts
+/// read their states.
 pub(crate) const ALL: &[&FindingKind] = &[
     &DISK_FAILING,
     &DISK_FULL,

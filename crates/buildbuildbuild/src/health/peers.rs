@@ -1,4 +1,5 @@
-//! The health check for a node that has failed to join its cluster: its `--secret_key` differs, or no node of `--join` answers.
+//! The health check for a node that has failed to join its cluster: its `--secret_key` differs, or
+//! no node of `--join` answers.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The health check of `--policy`. It reports a changed file that failed to load, a restrictive rule that an earlier rule shadows, and members whose policy files differ.
+//! The health check of `--policy`. It reports a changed file that failed to load, a restrictive
+//! rule that an earlier rule shadows, and members whose policy files differ.
 
 use std::time::Duration;
 
@@ -41,7 +42,8 @@ pub(super) async fn watch(health: NodeHealth) {
     }
 }
 
-/// Describes the groups of members with the same fingerprint, the largest first. Earlier releases advertise none.
+/// Describes the groups of members with the same fingerprint, the largest first. Earlier releases
+/// advertise none.
 fn describe_differences<'a>(
     members: impl Iterator<Item = (&'a str, Option<u64>)>,
 ) -> Option<String> {

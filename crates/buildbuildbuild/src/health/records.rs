@@ -1,4 +1,5 @@
-//! The health check for stored tokens, cutoffs and shortcut bans that another program has deleted, such as a lifecycle rule. Unlike cache entries, no build can recreate them.
+//! The health check for stored tokens, cutoffs and shortcut bans that another program has deleted,
+//! such as a lifecycle rule. Unlike cache entries, no build can recreate them.
 
 use std::{sync::Arc, time::Duration};
 

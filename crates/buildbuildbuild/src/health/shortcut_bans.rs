@@ -1,4 +1,5 @@
-//! Raises a health finding for a day after a persistent worker or reuse was banned for a wrong result, because earlier builds may have used such results.
+//! Raises a health finding for a day after a persistent worker or reuse was banned for a wrong
+//! result, because earlier builds may have used such results.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The health checks for interchangeable workers whose host tools or CPU architectures differ. An action's cached result would then depend on the worker that ran it. `fleet.rs` calls them.
+//! The health checks for interchangeable workers whose host tools or CPU architectures differ. An
+//! action's cached result would then depend on the worker that ran it. `fleet.rs` calls them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The health check for actions that fail because the cluster has no worker, or none that matches their platform. A cluster that is used only as a cache has no such finding.
+//! The health check for actions that fail because the cluster has no worker, or none that matches
+//! their platform. A cluster that is used only as a cache has no such finding.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! Chooses the environment variables, such as bucket credentials and proxies, that `init` copies into its env files. The systemd service has neither the user's environment nor the user's cloud credentials.
+//! Chooses the environment variables, such as bucket credentials and proxies, that `init` copies
+//! into its env files. The systemd service has neither the user's environment nor the user's cloud
+//! credentials.
 
 use bbb_bucket::{BucketLocation, Cloud, CloudVariable};
 
@@ -36,7 +38,8 @@ impl InheritedVariables {
             .is_some_and(|bucket| matches!(bucket.location, BucketLocation::S3 { .. }));
         let cloud = settings.bucket.as_ref().and_then(|bucket| bucket.location.cloud());
         let mut this = Self { cloud, ..Self::default() };
-        // The values in force, which may come from the profile. Unlike `--endpoint`, the variable may have a path or the bucket's name.
+        // The values in force, which may come from the profile. Unlike `--endpoint`, the variable
+        // may have a path or the bucket's name.
         for (name, flag, value) in [
             ("AWS_ENDPOINT_URL", &flags.endpoint, &machine.aws_endpoint),
             ("BBB_REGION", &flags.region, &machine.aws_region),

@@ -1,5 +1,5 @@
-//! The systemd unit that `init` writes, and the shell commands that install it and let its user access the files and
-//! folders in the settings.
+//! The systemd unit that `init` writes, and the shell commands that install it and let its user
+//! access the files and folders in the settings.
 
 use std::{
     fs,
@@ -198,7 +198,8 @@ fn allows_others(path: &Path, mode: u32) -> bool {
     path.metadata().is_ok_and(|found| found.permissions().mode() & mode != 0)
 }
 
-/// Whether a folder has content that is neither a bucket's (which has `v1/meta`) nor a store's (which has `VERSION`).
+/// Whether a folder has content that is neither a bucket's (which has `v1/meta`) nor a store's
+/// (which has `VERSION`).
 fn has_foreign_files(folder: &Path) -> bool {
     if folder.join("v1/meta").exists() {
         return false;
@@ -206,7 +207,8 @@ fn has_foreign_files(folder: &Path) -> bool {
     let is_store = folder.join("VERSION").exists();
     fs::read_dir(folder).into_iter().flatten().flatten().any(|entry| {
         let name = entry.file_name();
-        // A store accepts hidden entries beside its own. Outside the service's home they may be a person's.
+        // A store accepts hidden entries beside its own. Outside the service's home they may be a
+        // person's.
         if name.as_encoded_bytes().starts_with(b".") {
             folder != Path::new(STATE_DIRECTORY)
         } else {

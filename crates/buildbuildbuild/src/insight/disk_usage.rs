@@ -1,4 +1,5 @@
-//! Counts the build history on the local disk against `--cache_size`, and deletes the oldest builds and rows when they exceed their share.
+//! Counts the build history on the local disk against `--cache_size`, and deletes the oldest builds
+//! and rows when they exceed their share.
 
 use std::{
     fs,
@@ -54,13 +55,15 @@ impl DiskUsage {
         }
     }
 
-    /// Returns the size of the folder afterwards. Events and rows are each entitled to half of the limit.
+    /// Returns the size of the folder afterwards. Events and rows are each entitled to half of the
+    /// limit.
     fn trim(&self) -> u64 {
         let bytes = size(&self.folder);
         if bytes <= self.max_bytes {
             return bytes;
         }
-        // `inv` has a folder of events for each build. Rows are in `tables`, by day, and the newest ones in `journal`.
+        // `inv` has a folder of events for each build. Rows are in `tables`, by day, and the newest
+        // ones in `journal`.
         let mut builds: Vec<_> = children(&self.objects.join("inv")).collect();
         builds.sort_by_cached_key(|folder| modified(folder));
         let mut rows: Vec<_> =
@@ -77,7 +80,8 @@ impl DiskUsage {
     }
 }
 
-/// Deletes `paths` from the first until the rest fits, and any that is too large by itself. Returns the size of the rest.
+/// Deletes `paths` from the first until the rest fits, and any that is too large by itself. Returns
+/// the size of the rest.
 fn delete_oldest(paths: &[PathBuf], max_bytes: u64) -> u64 {
     let mut bytes = 0;
     let mut retained_bytes = 0;

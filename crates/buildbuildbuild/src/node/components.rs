@@ -1,4 +1,6 @@
-//! The second step of a node's startup: starts the components between the stores and the port. They are the scheduler, the recording of actions, live logs, build events, remote assets and image pulls.
+//! The second step of a node's startup: starts the components between the stores and the port. They
+//! are the scheduler, the recording of actions, live logs, build events, remote assets and image
+//! pulls.
 
 use std::{path::Path, sync::Arc};
 

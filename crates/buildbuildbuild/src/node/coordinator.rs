@@ -1,4 +1,5 @@
-//! Assembles the node's coordinator, through which its own worker and external workers store results and logs, and learn which persistent workers are banned.
+//! Assembles the node's coordinator, through which its own worker and external workers store
+//! results and logs, and learn which persistent workers are banned.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! The first step of a node's startup: opens the bucket and the disk, starts cluster membership, and loads the access and distrust state. `instances` then stacks the CAS and action cache layers of each REAPI instance.
+//! The first step of a node's startup: opens the bucket and the disk, starts cluster membership,
+//! and loads the access and distrust state. `instances` then stacks the CAS and action cache layers
+//! of each REAPI instance.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -305,7 +307,8 @@ pub(super) fn instances(
     }))
 }
 
-/// The stores of `instances`, with results that go straight to the bucket. `None` if the disk acknowledges writes.
+/// The stores of `instances`, with results that go straight to the bucket. `None` if the disk
+/// acknowledges writes.
 pub(super) fn direct_results(
     stores: &NodeStores,
     instances: &Arc<Instances>,

@@ -1,4 +1,5 @@
-//! Runs the subcommand `worker`, an external worker. It has a node's disk cache, sandbox and executor, but no port, bucket or cluster key: it connects to a node with a token.
+//! Runs the subcommand `worker`, an external worker. It has a node's disk cache, sandbox and
+//! executor, but no port, bucket or cluster key: it connects to a node with a token.
 
 use std::sync::Arc;
 
@@ -75,7 +76,8 @@ pub(crate) async fn check_external(
     ExternalWorker::new(server)?.check(offer).await
 }
 
-/// Gets the container image of one task from its coordinator, because an external worker has no registry credentials.
+/// Gets the container image of one task from its coordinator, because an external worker has no
+/// registry credentials.
 struct LeasedImages {
     worker: ExternalWorker,
     operation: OperationId,

@@ -1,4 +1,5 @@
-//! Assembles a worker, for a node or for the subcommand `worker`: starts the sandbox, and wraps the executor with container images, the FUSE input layer and Docker.
+//! Assembles a worker, for a node or for the subcommand `worker`: starts the sandbox, and wraps the
+//! executor with container images, the FUSE input layer and Docker.
 
 use std::{
     path::{Path, PathBuf},
@@ -28,10 +29,12 @@ use crate::{
     terminated::RetryTerminated,
 };
 
-/// Without a bucket, outputs are only moved. The disk store does that in batches, which this keeps full.
+/// Without a bucket, outputs are only moved. The disk store does that in batches, which this keeps
+/// full.
 const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 
-/// How a worker reaches its cluster: directly within a node, or over an external worker's connection.
+/// How a worker reaches its cluster: directly within a node, or over an external worker's
+/// connection.
 pub(super) struct ClusterAccess<'a> {
     /// Returns the worker's coordinator, and adapts the worker's settings to it.
     pub(super) coordinator: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn Coordinator> + Sync),
@@ -129,7 +132,8 @@ pub(super) async fn start_executor(
     Ok(StartedWorker { executor, offer, capabilities, unpacked, persistent, layer_counts })
 }
 
-/// Starts the cache of unpacked images. Returns `None` if the sandbox lacks the overlays that images need.
+/// Starts the cache of unpacked images. Returns `None` if the sandbox lacks the overlays that
+/// images need.
 fn start_images(
     settings: &Settings,
     probe: &SandboxFeatures,
@@ -174,7 +178,8 @@ async fn start_docker(
     Ok(Some(Arc::new(docker.context("cannot generate the key for Docker's proxy")?)))
 }
 
-/// The settings of the FUSE input layer. If FUSE does not work, they turn the layer off, and the second value is the reason.
+/// The settings of the FUSE input layer. If FUSE does not work, they turn the layer off, and the
+/// second value is the reason.
 async fn layer_settings(
     settings: &Settings,
     disk: &Arc<Disk>,
@@ -237,7 +242,8 @@ fn offer_with_images(offer: &WorkerOffer, images: Option<&Images>) -> WorkerOffe
     }
 }
 
-/// Prepares the worker's `folder` and that for `images`, and starts a sandbox whose actions work there.
+/// Prepares the worker's `folder` and that for `images`, and starts a sandbox whose actions work
+/// there.
 async fn start_sandbox(
     settings: &Settings,
     folder: &Path,

@@ -1,4 +1,5 @@
-//! The route `/cluster`: this node's counters since startup, and the cluster's members, action queues and workers, as JSON.
+//! The route `/cluster`: this node's counters since startup, and the cluster's members, action
+//! queues and workers, as JSON.
 //!
 //! The only remote call is to the scheduler, for queue and worker state.
 
@@ -128,7 +129,8 @@ fn member(member: &Member) -> Value {
     })
 }
 
-/// Its keys differ from a member's, so that scripts that search the page for members do not count it.
+/// Its keys differ from a member's, so that scripts that search the page for members do not count
+/// it.
 fn departure(Departure { id, at, was_announced }: &Departure) -> Value {
     json!({
         "node": &*id.name,

@@ -1,4 +1,5 @@
-//! The route `/metrics`, for Prometheus. A test keeps the table in `docs/reference/metrics.md` equal to the help texts here.
+//! The route `/metrics`, for Prometheus. A test keeps the table in `docs/reference/metrics.md`
+//! equal to the help texts here.
 //!
 //! Names that begin with `buildbuildbuild_` are older than those with `bbb_`, and stay.
 

@@ -1,4 +1,5 @@
-//! The routes `/status` and `/status.json`, which the subcommand `status` prints: the cluster's health, its current work, and the action latency, users and hit rate of the last hour.
+//! The routes `/status` and `/status.json`, which the subcommand `status` prints: the cluster's
+//! health, its current work, and the action latency, users and hit rate of the last hour.
 
 use std::{
     cmp::Reverse,

@@ -1,4 +1,5 @@
-//! Serves the HTTP caches for ccache, Gradle and other tools (`bbb-tool-caches`) on the node's port, through adapters for the router, the bucket's health and the peers.
+//! Serves the HTTP caches for ccache, Gradle and other tools (`bbb-tool-caches`) on the node's
+//! port, through adapters for the router, the bucket's health and the peers.
 
 use std::{fmt, sync::Arc};
 

@@ -113,7 +113,8 @@ impl WorkerCapabilities {
     fn limits(&self, settings: &Settings) -> String {
         let Enforcement { memory, processes, cpu } = self.probe.limits;
         let all = [("memory", memory), ("processes", processes), ("processors", cpu)];
-        // The worker never uses per-process limits: they would hit programs that reserve more memory than they use.
+        // The worker never uses per-process limits: they would hit programs that reserve more
+        // memory than they use.
         let scopes = [(true, "per action"), (false, "not at all")];
         let scopes = scopes.into_iter().filter_map(|(is_limited, how)| {
             let names = all

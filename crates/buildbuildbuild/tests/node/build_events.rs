@@ -1,7 +1,7 @@
 //! The Build Event Service of real nodes, with a client that behaves like Bazel.
 //!
-//! `script::build(tests)` makes a start event, six events per test and a finish event. `script::requests` adds one
-//! request that ends the stream. Each request gets one acknowledgement.
+//! `script::build(tests)` makes a start event, six events per test and a finish event.
+//! `script::requests` adds one request that ends the stream. Each request gets one acknowledgement.
 //!
 //! `BBB_ROUNDS` sets the number of kills, and `BBB_EVENTS` the length of the long stream.
 
@@ -54,7 +54,8 @@ async fn publish(
     answer.map(tonic::Response::into_inner)
 }
 
-/// Reads acknowledgements until the stream ends, checks their sequence numbers, and counts them in `acked`.
+/// Reads acknowledgements until the stream ends, checks their sequence numbers, and counts them in
+/// `acked`.
 async fn count_acks(acks: &mut Streaming<Response>, acked: &mut u64) -> tonic::Result<()> {
     while let Some(ack) = acks.message().await? {
         *acked += 1;
@@ -72,7 +73,8 @@ async fn page(node: &Node, path: &str) -> String {
     response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
-/// Waits until the bucket alone has the whole build. On a slow disk, some events wait in a local spool first.
+/// Waits until the bucket alone has the whole build. On a slow disk, some events wait in a local
+/// spool first.
 async fn stored(bucket: &Path) -> Arc<Build> {
     let store = LocalFileSystem::new_with_prefix(bucket).unwrap();
     let store = object_store::prefix::PrefixStore::new(store, "insight/v1");
@@ -106,7 +108,8 @@ async fn killed_nodes_neither_lose_nor_double_events() {
         acked += 1;
         assert_eq!(acks.message().await.unwrap().unwrap().sequence, acked);
         (receiver, other) = (other, node(bucket.path(), Some(receiver)).await);
-        // Every third round leaves the remaining acknowledgements unread, so stored events are sent again.
+        // Every third round leaves the remaining acknowledgements unread, so stored events are sent
+        // again.
         if round % 3 > 0 {
             assert!(count_acks(&mut acks, &mut acked).await.is_err());
         }

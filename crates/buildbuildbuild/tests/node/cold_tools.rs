@@ -1,4 +1,5 @@
-//! Rechecks compare the results of persistent workers with plain runs, and a tool that differs goes cold.
+//! Rechecks compare the results of persistent workers with plain runs, and a tool that differs goes
+//! cold.
 
 use bbb_reapi::{
     ToProto as _,

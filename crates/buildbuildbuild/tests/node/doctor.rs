@@ -14,7 +14,8 @@ use crate::rig::Node;
 
 const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
 
-/// A folder in which `doctor` runs. Environment variables supply valid settings, and the flags of a case override them.
+/// A folder in which `doctor` runs. Environment variables supply valid settings, and the flags of a
+/// case override them.
 struct DoctorFolder(tempfile::TempDir);
 
 impl DoctorFolder {
@@ -29,7 +30,8 @@ impl DoctorFolder {
         fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
     }
 
-    /// Each finding as `LEVEL CHECK: TEXT`, with its fix on a second line. `DIR` in a flag stands for the folder.
+    /// Each finding as `LEVEL CHECK: TEXT`, with its fix on a second line. `DIR` in a flag stands
+    /// for the folder.
     fn findings(&self, flags: &str) -> Vec<String> {
         let folder = self.0.path().to_str().unwrap();
         let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
@@ -168,7 +170,8 @@ fn names_wrong_addresses_and_exposed_secrets() {
     }
 }
 
-/// An S3 server whose clock stands in 2020, and which allows nothing but to write and read single objects.
+/// An S3 server whose clock stands in 2020, and which allows nothing but to write and read single
+/// objects.
 fn serve_strict_bucket(listener: &TcpListener) {
     for stream in listener.incoming() {
         let mut stream = BufReader::new(stream.unwrap());

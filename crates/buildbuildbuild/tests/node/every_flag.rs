@@ -1,7 +1,7 @@
 //! Every subcommand and flag runs in the main tier. A new one fails a test here until it does.
 //!
-//! Subcommands share the names of flags, so theirs count only if they run here. A flag of the node counts wherever a test
-//! of the binary or a suite of the main tier has it.
+//! Subcommands share the names of flags, so theirs count only if they run here. A flag of the node
+//! counts wherever a test of the binary or a suite of the main tier has it.
 
 mod commands;
 mod node_flags;
@@ -45,8 +45,8 @@ fn code_in(path: &Path) -> String {
     text.lines().filter(|line| !is_comment(line)).flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Starts an HTTP server, and returns its `HOST:PORT`. `answer` gets the head of a request, and returns the status with
-/// any headers, and the body.
+/// Starts an HTTP server, and returns its `HOST:PORT`. `answer` gets the head of a request, and
+/// returns the status with any headers, and the body.
 fn http_server(answer: impl Fn(&str) -> (String, Vec<u8>) + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -65,7 +65,8 @@ fn http_server(answer: impl Fn(&str) -> (String, Vec<u8>) + Send + 'static) -> S
     address
 }
 
-/// Starts a registry that has one empty image under every name. With `login`, it wants that in each request.
+/// Starts a registry that has one empty image under every name. With `login`, it wants that in each
+/// request.
 fn registry(login: Option<&'static str>) -> String {
     let layer = vec![0; 1024];
     let name = |blob: &[u8]| format!("sha256:{}", Digest::of(Function::Sha256, blob).hex());

@@ -1,5 +1,6 @@
-//! A *finding* is a problem that a node has detected. It appears in `/healthz`, `status`, the first page, the metrics
-//! and `doctor`. Only a fault of the node's own disk takes the node out of service (503 from `/healthz`).
+//! A *finding* is a problem that a node has detected. It appears in `/healthz`, `status`, the first
+//! page, the metrics and `doctor`. Only a fault of the node's own disk takes the node out of
+//! service (503 from `/healthz`).
 
 use std::{fs, process::Command};
 
@@ -122,7 +123,8 @@ async fn an_idle_node_notices_that_its_disk_is_full_and_free_again() {
     bbb_testing::needs!(Namespaces);
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().to_str().unwrap().to_owned();
-    // The file system exists only in the node's own mount namespace, which the test reaches through /proc.
+    // The file system exists only in the node's own mount namespace, which the test reaches through
+    // /proc.
     let script = r#"echo $$ >"$0/pid"; mkdir "$0/store"; mount -t tmpfs -o size=64m tmpfs "$0/store"; exec "$@""#;
     let line = ["unshare", "--map-root-user", "--mount", "sh", "-ec", script, &path, BINARY];
     let node = Node::start_by(&line, folder, &["--sandbox=none", "--insight_keep=0"]).await;
@@ -162,8 +164,8 @@ async fn the_first_status_of_an_idle_node_knows_that_its_bucket_is_gone() {
     let [bucket, elsewhere] = ["bucket", "elsewhere"].map(|name| folder.path().join(name));
     let node = Node::start_member(&bucket, &[]).await;
     fs::rename(&bucket, elsewhere).unwrap();
-    // For 4 s, the node's requests at its start count as proof that the bucket works. The test sleeps instead of
-    // polling, because any status request would start the health checks early.
+    // For 4 s, the node's requests at its start count as proof that the bucket works. The test
+    // sleeps instead of polling, because any status request would start the health checks early.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let (code, text) = check(&node, &[]);
     assert!(code == Some(1) && text.contains("The bucket fails"), "{text}");

@@ -1,4 +1,5 @@
-//! The effect of flags on a running node and its actions: the cache size, host folders, the input root and exec roots.
+//! The effect of flags on a running node and its actions: the cache size, host folders, the input
+//! root and exec roots.
 
 use std::{fs, path::Path, process::Command};
 

@@ -62,7 +62,8 @@ async fn removes_rows_and_events_for_permitted_clients_only() {
         let content = segment.fetch(&store).await.unwrap();
         rows.extend(decode_rows(&content, RowTable::Invocations, None).unwrap());
     }
-    // Forgetting the build `a` removes its row. Forgetting the user of `b` only removes the name. Both lose their events.
+    // Forgetting the build `a` removes its row. Forgetting the user of `b` only removes the name.
+    // Both lose their events.
     assert_eq!(rows, [("b", "<forgotten>"), ("c", "ci")].map(row));
     assert_eq!(builds.map(|(id, _)| events(id).exists()), [false, false, true]);
 }

@@ -1,11 +1,14 @@
-//! Histories of writes, restarts and faults on real nodes over failing block devices, checked against
-//! `docs/concepts/durability.md`: no wrong byte, no promised blob missing, no result without its blob.
+//! Histories of writes, restarts and faults on real nodes over failing block devices, checked
+//! against `docs/concepts/durability.md`: no wrong byte, no promised blob missing, no result
+//! without its blob.
 //!
-//! A *history* is a sequence of steps, and a *promise* is an acknowledged write that must still be readable. Nodes and
-//! blobs are named by their indices: `world.apply(0, Step::Write(5))` writes blob 5 to the first node.
+//! A *history* is a sequence of steps, and a *promise* is an acknowledged write that must still be
+//! readable. Nodes and blobs are named by their indices: `world.apply(0, Step::Write(5))` writes
+//! blob 5 to the first node.
 //!
-//! Needs root. Each history runs in a child process with its own mount, PID and network namespaces, so it leaves
-//! nothing behind. A seed fixes the steps, though not the timing of the nodes' background work.
+//! Needs root. Each history runs in a child process with its own mount, PID and network namespaces,
+//! so it leaves nothing behind. A seed fixes the steps, though not the timing of the nodes'
+//! background work.
 
 mod client;
 mod promises;
@@ -77,7 +80,8 @@ async fn random_history(dir: &Path, seed: u64) {
         if let Step::Write(blob) | Step::WriteResult(blob) = step {
             written.push(blob);
         }
-        // Only samples, because a read also repairs and refreshes. Recent writes are the most exposed.
+        // Only samples, because a read also repairs and refreshes. Recent writes are the most
+        // exposed.
         let recent = &written[written.len().saturating_sub(3)..];
         for blobs in [recent, &written] {
             let blob = *blobs.choose(&mut random).unwrap();
@@ -142,7 +146,8 @@ async fn synced_writes_survive_a_power_loss() {
     }
 }
 
-/// A node that has stored [`LARGE`] and its result, and whose device then fails before the end of that blob.
+/// A node that has stored [`LARGE`] and its result, and whose device then fails before the end of
+/// that blob.
 async fn with_bad_blocks_in_a_blob(dir: &Path, has_bucket: bool) -> World {
     let mut world = World::start(dir, has_bucket, &[NodeFlags::default()]);
     world.apply(0, Step::WriteResult(LARGE)).await;
@@ -164,7 +169,8 @@ async fn writes_again(world: &mut World, blob: usize) {
     world.process(0).read(&world.blobs[blob], 0).await.unwrap();
 }
 
-/// In the parent, runs the current test in a child and returns none. In the child, returns its folder.
+/// In the parent, runs the current test in a child and returns none. In the child, returns its
+/// folder.
 fn isolated() -> Option<PathBuf> {
     let dir = child_dir();
     assert!(dir.is_some() || run_child(0), "the history failed");

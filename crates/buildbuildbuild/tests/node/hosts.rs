@@ -1,4 +1,5 @@
-//! Workers on unusual machines. `scripts/kernel-trial` has those that need another kernel or systemd.
+//! Workers on unusual machines. `scripts/kernel-trial` has those that need another kernel or
+//! systemd.
 
 use std::process::Command;
 

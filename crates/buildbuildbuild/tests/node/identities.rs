@@ -1,4 +1,5 @@
-//! A policy file on real nodes: tokens, rights and reloads. The suite `identities` has issuers, browsers and Bazel.
+//! A policy file on real nodes: tokens, rights and reloads. The suite `identities` has issuers,
+//! browsers and Bazel.
 
 mod mistakes;
 mod rechecks;
@@ -177,7 +178,8 @@ async fn a_changed_policy_applies_and_a_wrong_one_leaves_the_old_in_force() {
     assert_eq!(node.read_result("", action("a")).await, Code::NotFound);
 }
 
-/// A unit test makes sure that every route for operators has a rule, and another that every page has one.
+/// A unit test makes sure that every route for operators has a rule, and another that every page
+/// has one.
 #[tokio::test]
 async fn each_route_opens_for_its_right_and_for_no_other() {
     let names = Rights::NAMED.map(|(name, _)| name);

@@ -1,4 +1,5 @@
-//! The files of `init` start a cluster, and `--config` supplies what libraries read from the environment.
+//! The files of `init` start a cluster, and `--config` supplies what libraries read from the
+//! environment.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 

@@ -1,4 +1,5 @@
-//! What a whole node keeps from its actions: its files, its secrets, and the settings of its volume.
+//! What a whole node keeps from its actions: its files, its secrets, and the settings of its
+//! volume.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
 
@@ -8,7 +9,8 @@ const BINARY: &str = env!("CARGO_BIN_EXE_buildbuildbuild");
 const KEY: &str = "K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei";
 const MEMBER: [&str; 3] = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
 
-/// Runs the node as an ordinary user, after `setup` has run as root of new user and mount namespaces.
+/// Runs the node as an ordinary user, after `setup` has run as root of new user and mount
+/// namespaces.
 pub(crate) fn command_after(setup: &str) -> Vec<String> {
     let script = format!(
         "exec 3<\"$0\"; {setup}; exec unshare -U --map-user=1000 --map-group=1000 /proc/self/fd/3 \"$@\""
@@ -70,7 +72,8 @@ fn a_worker_that_could_not_forbid_the_network_does_not_start() {
         let error = refusal(&[BINARY.into()], flags);
         assert!(error.contains(text), "{error}");
     }
-    // Allows one nested user namespace. `command_after` uses it up, so the sandbox cannot create its own.
+    // Allows one nested user namespace. `command_after` uses it up, so the sandbox cannot create
+    // its own.
     let no_namespaces = command_after("echo 1 >/proc/sys/user/max_user_namespaces");
     let error = refusal(&no_namespaces, &["--platform=network=off"]);
     assert!(error.contains("network=off needs namespaces"), "{error}");
@@ -158,8 +161,8 @@ async fn outputs_do_not_depend_on_the_volume_or_the_umask() {
     let other = rustix::process::geteuid().is_root().then_some(4321).or(other);
     std::os::unix::fs::chown(&store, None, other).unwrap();
     fs::set_permissions(&store, fs::Permissions::from_mode(0o2775)).unwrap();
-    // A POSIX ACL as the kernel encodes it: version 2, then entries for the owner (1), the group (4) and others (0x20),
-    // each with all rights (7).
+    // A POSIX ACL as the kernel encodes it: version 2, then entries for the owner (1), the group
+    // (4) and others (0x20), each with all rights (7).
     let entries = [1, 4, 0x20].map(|tag| [tag, 0, 7, 0, 255, 255, 255, 255]).concat();
     let acl = [&[2, 0, 0, 0], &entries[..]].concat();
     let none = rustix::fs::XattrFlags::empty();

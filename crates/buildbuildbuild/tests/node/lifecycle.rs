@@ -1,4 +1,5 @@
-//! A node from start to stop: readiness, draining, logs that cannot be written, and many connections.
+//! A node from start to stop: readiness, draining, logs that cannot be written, and many
+//! connections.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -175,7 +176,8 @@ async fn kills_actions_at_the_drain_timeout_and_lets_the_client_retry() {
     let mut watched_by_bazel = bazel.wait_execution(request).await.unwrap().into_inner();
     terminate(&node);
     assert_eq!(outcome(&mut running).await, Err(Code::Unavailable));
-    // NOT_FOUND makes Bazel call Execute again at once. After UNAVAILABLE it would first spend a retry on WaitExecution.
+    // NOT_FOUND makes Bazel call Execute again at once. After UNAVAILABLE it would first spend a
+    // retry on WaitExecution.
     assert_eq!(outcome(&mut watched_by_bazel).await, Err(Code::NotFound));
     let log = node.log();
     assert!(

@@ -1,4 +1,5 @@
-//! `docs/reference/limits.md` states the values that the code has. Most constants are private, so they are read from the source.
+//! `docs/reference/limits.md` states the values that the code has. Most constants are private, so
+//! they are read from the source.
 
 use std::{fs, path::Path};
 
@@ -10,7 +11,8 @@ fn documented_limits_equal_their_constants() {
     assert!(rows.len() > 40, "the tables were not found");
     let mut wrong = Vec::new();
     for row in rows {
-        // Cell 2 has the value, and cell 4 a link with the constant's name as its text and the source file as its target.
+        // Cell 2 has the value, and cell 4 a link with the constant's name as its text and the
+        // source file as its target.
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
         let (name, path) = cells[4].trim_matches(['[', '`', ')']).split_once("`](").unwrap();
         let source = fs::read_to_string(docs.join(path)).unwrap_or_default();
@@ -50,7 +52,8 @@ fn field(source: &str, name: &str) -> Option<u64> {
         .find_map(|rest| evaluate(rest.split([',', '}']).next()?))
 }
 
-/// Evaluates the forms that limits are written in: `24 * 3600`, `(4 << 20) + (64 << 10)`, `Duration::from_secs(30)`.
+/// Evaluates the forms that limits are written in: `24 * 3600`, `(4 << 20) + (64 << 10)`,
+/// `Duration::from_secs(30)`.
 fn evaluate(expression: &str) -> Option<u64> {
     let text = expression.trim().trim_start_matches("Duration::from_secs").trim_matches(['(', ')']);
     let apply = |operator, operation: fn(u64, u64) -> u64| {

@@ -9,8 +9,8 @@ use crate::rig::{Files, Node};
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md");
 const TABLE_HEAD: &str = "| metric | labels | type | meaning |\n|---|---|---|---|\n";
 
-/// The scheduling node of a cluster with a bucket exports every metric. It has looked an action up, run it, served it
-/// from the cache, and run a failing one.
+/// The scheduling node of a cluster with a bucket exports every metric. It has looked an action up,
+/// run it, served it from the cache, and run a failing one.
 async fn scrape_after_use() -> String {
     let bucket = tempfile::tempdir().unwrap();
     let node = Node::start_member(bucket.path(), &[]).await;

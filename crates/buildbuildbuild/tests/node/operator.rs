@@ -1,4 +1,5 @@
-//! What operators and their tools learn from a node: health, status, log lines, demand, traces and readiness.
+//! What operators and their tools learn from a node: health, status, log lines, demand, traces and
+//! readiness.
 
 use std::{fs, os::unix::net::UnixDatagram, process::Command, time::Duration};
 

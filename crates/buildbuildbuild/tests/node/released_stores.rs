@@ -1,5 +1,5 @@
-//! A node can read everything in the stores that a released version wrote. `docs/internals/formats.md` describes the
-//! archives in `tests/released`.
+//! A node can read everything in the stores that a released version wrote.
+//! `docs/internals/formats.md` describes the archives in `tests/released`.
 
 use std::{fs, path::Path};
 

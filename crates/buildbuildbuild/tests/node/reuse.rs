@@ -1,4 +1,5 @@
-//! `--reuse` on real nodes: when an action is answered with the result of another, and what the cluster says about it.
+//! `--reuse` on real nodes: when an action is answered with the result of another, and what the
+//! cluster says about it.
 
 mod lazy;
 mod released;
@@ -246,7 +247,8 @@ async fn a_result_that_the_layer_has_changed_is_a_wrong_reuse_in_both_modes() {
     }
 }
 
-/// A plain run of a small tree has no overlay, and this command tells of that without looking at an input.
+/// A plain run of a small tree has no overlay, and this command tells of that without looking at an
+/// input.
 #[tokio::test]
 async fn a_wrong_reuse_is_withdrawn_and_its_command_stopped_on_all_nodes() {
     bbb_testing::needs!(Sandbox, Fuse);

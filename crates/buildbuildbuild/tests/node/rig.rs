@@ -1,4 +1,5 @@
-//! The tool of all tests in this folder: starts a node process on loopback, runs actions on it and fetches its pages.
+//! The tool of all tests in this folder: starts a node process on loopback, runs actions on it and
+//! fetches its pages.
 
 use std::{
     collections::BTreeMap,
@@ -256,8 +257,8 @@ impl Node {
         self.execute(self.upload(files, script, action).await).await
     }
 
-    /// Uploads `action` with a shell script as its command and `files` as its inputs. Its output is `rig.out`, if the
-    /// script names that.
+    /// Uploads `action` with a shell script as its command and `files` as its inputs. Its output is
+    /// `rig.out`, if the script names that.
     pub(crate) async fn upload(
         &self,
         files: &Files,
@@ -383,8 +384,8 @@ pub(crate) fn blob(blobs: &mut BlobList, content: Vec<u8>) -> reapi::Digest {
     digest.to_proto()
 }
 
-/// Adds the directory `path` of `files` and all below it to `blobs`, and returns its digest. `path` is empty for the
-/// root, and otherwise ends with a slash.
+/// Adds the directory `path` of `files` and all below it to `blobs`, and returns its digest. `path`
+/// is empty for the root, and otherwise ends with a slash.
 pub(crate) fn directory(blobs: &mut BlobList, files: &Files, path: &str) -> reapi::Digest {
     let mut message = Directory::default();
     let inside = || files.iter().filter_map(|(at, file)| Some((at.strip_prefix(path)?, file)));

@@ -17,7 +17,8 @@ async fn reports_detected_namespaces() {
     for flag in ["--sandbox=auto", "--sandbox=namespaces"] {
         let node = Node::start(&[flag]).await;
         let [sandbox_line, limits, inputs, folders] = action_lines(&node);
-        // A node that is root runs actions under a fixed host UID. Inside the sandbox their UID is always 1000.
+        // A node that is root runs actions under a fixed host UID. Inside the sandbox their UID is
+        // always 1000.
         let actor = match user() {
             0 => "as an unprivileged user (1879049192)".to_owned(),
             user => format!("as the node's own user ({user})"),
@@ -118,7 +119,8 @@ async fn on_a_file_system_without_overlays_as_in_a_container_inputs_are_copies()
     assert_eq!((done.code, &*done.stdout), (0, "input\na\nb\n644\n"), "{done:?}");
 }
 
-/// ramfs can be an overlay's upper layer, but lacks extended attributes, whiteouts on rename, and id-mapped mounts.
+/// ramfs can be an overlay's upper layer, but lacks extended attributes, whiteouts on rename, and
+/// id-mapped mounts.
 #[tokio::test]
 async fn overlays_that_mount_but_cannot_change_inputs_are_not_used() {
     bbb_testing::needs!(Root, Sandbox);

@@ -11,7 +11,8 @@ use tonic::Code;
 
 use crate::rig::Node;
 
-/// Three nodes, whose requests carry the token `bbb_main`. It may do everything, and `bbb_pull` uploads in a scope.
+/// Three nodes, whose requests carry the token `bbb_main`. It may do everything, and `bbb_pull`
+/// uploads in a scope.
 async fn cluster() -> (TempDir, Vec<Node>) {
     let folder = tempfile::tempdir().unwrap();
     let [bucket, policy] = ["bucket", "policy.toml"].map(|name| folder.path().join(name));

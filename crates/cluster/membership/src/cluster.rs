@@ -48,7 +48,8 @@ const MAX_DATAGRAM_BYTES: usize = MAX_PACKET_BYTES + MAX_SEAL_BYTES;
 /// The queue length for discovered addresses. Discovery waits when the queue is full.
 const MAX_CANDIDATES: usize = 256;
 
-/// The queue length for introduction events; as many as gossip tracks members. Overflow is dropped, and the next regular introduction makes up for it.
+/// The queue length for introduction events; as many as gossip tracks members. Overflow is dropped,
+/// and the next regular introduction makes up for it.
 const MAX_EVENTS: usize = 4_096;
 
 /// How long leaving may take.
@@ -180,7 +181,8 @@ impl MembershipHandle {
         let _dropped = self.introduction_events.try_send(IntroductionEvent::Introduce(to.clone()));
     }
 
-    /// The view, for showing the members' loads. In a large cluster the loads can be minutes old, so this call also starts a refresh in the background.
+    /// The view, for showing the members' loads. In a large cluster the loads can be minutes old,
+    /// so this call also starts a refresh in the background.
     pub fn view_for_loads(&self) -> Arc<ClusterView> {
         let _dropped = self.introduction_events.try_send(IntroductionEvent::LoadsRead);
         Arc::clone(&self.view.borrow())

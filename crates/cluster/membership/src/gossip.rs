@@ -1,8 +1,14 @@
-//! Membership and failure detection by gossip: the SWIM protocol (Das, Gupta, Motivala, 2002), using the foca library.
+//! Membership and failure detection by gossip: the SWIM protocol (Das, Gupta, Motivala, 2002),
+//! using the foca library.
 //!
-//! This is a pure core, run by `cluster/gossip_task.rs`. Packets, discovered addresses and the time go in; packets to send come out. It has no clock, socket or task, so a simulation can run it under loss, delay, partitions and crashes.
+//! This is a pure core, run by `cluster/gossip_task.rs`. Packets, discovered addresses and the time
+//! go in; packets to send come out. It has no clock, socket or task, so a simulation can run it
+//! under loss, delay, partitions and crashes.
 //!
-//! On top of foca it adds [`Hello`] probes of discovered addresses and of ring [`Neighbours`], direct queries to suspects, and a rate limit on rejoins. A node that was declared down rejoins with a higher [`MemberId::generation`], whereas a suspect only raises SWIM's incarnation number. foca's members include nodes that the `ClusterView` has not admitted.
+//! On top of foca it adds [`Hello`] probes of discovered addresses and of ring [`Neighbours`],
+//! direct queries to suspects, and a rate limit on rejoins. A node that was declared down rejoins
+//! with a higher [`MemberId::generation`], whereas a suspect only raises SWIM's incarnation number.
+//! foca's members include nodes that the `ClusterView` has not admitted.
 //!
 //! Guarantees:
 //! - An unresponsive member is removed within seconds; a slow or lossy one is not.

@@ -1,4 +1,5 @@
-//! Checks for the fuzz targets and property tests: forged, corrupted or replayed packets are refused, and arbitrary gossip causes only a bounded number of replies.
+//! Checks for the fuzz targets and property tests: forged, corrupted or replayed packets are
+//! refused, and arbitrary gossip causes only a bounded number of replies.
 
 use std::{
     net::SocketAddr,
@@ -36,7 +37,8 @@ pub fn check_packet(bytes: &[u8]) {
         for purpose in [SealPurpose::Gossip, SealPurpose::BucketList] {
             let sealer = Sealer::new(&ring, purpose);
             assert!(sealer.open(now(), bytes).is_err(), "an unsealed packet was accepted");
-            // The first 12 bytes are the unencrypted header: magic, version, cluster tag and key id.
+            // The first 12 bytes are the unencrypted header: magic, version, cluster tag and key
+            // id.
             let mut headed = sealer.seal(now(), b"")[..12].to_vec();
             headed.extend_from_slice(bytes);
             let opened = sealer.open(now(), &headed);

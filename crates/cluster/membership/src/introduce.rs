@@ -1,4 +1,5 @@
-//! The trait for introductions, the periodic mTLS handshake between nodes. `bbb-node-rpc` implements it, so that this crate needs no gRPC.
+//! The trait for introductions, the periodic mTLS handshake between nodes. `bbb-node-rpc`
+//! implements it, so that this crate needs no gRPC.
 //!
 //! Gossip only shows that a node is alive. An introduction verifies that the node belongs to this
 //! cluster and fetches its properties.
@@ -9,7 +10,8 @@ use async_trait::async_trait;
 
 use crate::{Member, MemberId, MemberProperties};
 
-/// The longest pause between two introductions to one member in a small cluster. It is longer in a large one.
+/// The longest pause between two introductions to one member in a small cluster. It is longer in a
+/// large one.
 pub const SMALL_CLUSTER_PAUSE: Duration = Duration::from_secs(6);
 
 /// Verifies members and fetches their properties.
@@ -30,7 +32,8 @@ pub trait Introduce: Send + Sync + 'static {
         longest_pause: Duration,
     ) -> Result<MemberProperties, IntroduceError>;
 
-    /// The version of the data that introductions carry besides the properties. A change repeats the introductions to all members.
+    /// The version of the data that introductions carry besides the properties. A change repeats
+    /// the introductions to all members.
     fn revision(&self) -> u64;
 }
 

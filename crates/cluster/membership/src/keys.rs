@@ -1,6 +1,9 @@
 //! A cluster's secret keys and the keys derived from them.
 //!
-//! A [`SecretKey`] is user-supplied text that passed a strength check. A [`KeyRing`] holds the cluster name and its keys: the first encrypts what this node sends, and any can decrypt. A cluster without a key uses the same code with a public constant as its secret, which protects only against accidents.
+//! A [`SecretKey`] is user-supplied text that passed a strength check. A [`KeyRing`] holds the
+//! cluster name and its keys: the first encrypts what this node sends, and any can decrypt. A
+//! cluster without a key uses the same code with a public constant as its secret, which protects
+//! only against accidents.
 //!
 //! Derivation uses HKDF-SHA256 (RFC 5869) over a protocol salt, a purpose and the cluster name. No
 //! two purposes share a key, and clusters with different names cannot communicate even with equal

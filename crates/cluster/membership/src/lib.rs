@@ -1,4 +1,5 @@
-//! Cluster membership: discovery, failure detection, trust between nodes, and which node owns which data.
+//! Cluster membership: discovery, failure detection, trust between nodes, and which node owns which
+//! data.
 //!
 //! Other crates watch the [`ClusterView`] and need not know how it is maintained.
 //!

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-/// A node's identity and addresses, as carried by gossip. [`MemberProperties`] are fetched from the node
-/// directly.
+/// A node's identity and addresses, as carried by gossip. [`MemberProperties`] are fetched from the
+/// node directly.
 ///
 /// A restarted node has a higher generation, which supersedes its old identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -40,7 +40,8 @@ pub struct MemberProperties {
     pub is_leaving: bool,
     /// The zone of the node's machine; empty if it has none. Each zone has its own owners.
     pub zone: String,
-    /// Whether the node's machine may be taken away at any time. It then owns digests only if no other member of its zone does.
+    /// Whether the node's machine may be taken away at any time. It then owns digests only if no
+    /// other member of its zone does.
     pub is_preemptible: bool,
     /// Usage and health figures, which may be a few seconds old.
     pub load: MemberLoad,
@@ -67,9 +68,11 @@ pub struct MemberLoad {
     pub bucket_faults: u64,
     /// Rows that could not be recorded in the last hour.
     pub dropped_rows: u64,
-    /// One bit for each kind of health finding that the node reports; 0 from releases that do not report them.
+    /// One bit for each kind of health finding that the node reports; 0 from releases that do not
+    /// report them.
     pub findings: u64,
-    /// The fingerprint of the node's policy file; 0 without one, and `None` from releases that do not report it.
+    /// The fingerprint of the node's policy file; 0 without one, and `None` from releases that do
+    /// not report it.
     pub policy: Option<u64>,
 }
 

@@ -3,8 +3,8 @@
 //! Each member has a score for each key, and the highest scores own the key. When a member joins or
 //! leaves, only its own share of the keys moves.
 //!
-//! Each zone has its own owners, so that reads between nodes stay within it. Preemptible members own keys only in a zone
-//! without others.
+//! Each zone has its own owners, so that reads between nodes stay within it. Preemptible members
+//! own keys only in a zone without others.
 
 use crate::{ClusterView, MemberId};
 
@@ -13,8 +13,8 @@ use crate::{ClusterView, MemberId};
 pub const OWNERS: usize = 2;
 
 impl ClusterView {
-    /// The owners of `key`, best first, among the members of this node's zone that are not leaving. Trailing elements are
-    /// `None` if there are too few members.
+    /// The owners of `key`, best first, among the members of this node's zone that are not leaving.
+    /// Trailing elements are `None` if there are too few members.
     ///
     /// `key` must be uniformly distributed, like a digest's hash. Only its first eight bytes are
     /// used.

@@ -1,4 +1,5 @@
-//! [`ClusterView`]: the members that one node has admitted, and which of them is the leader. It is an immutable value, replaced as a whole when it changes. Other crates read membership only here.
+//! [`ClusterView`]: the members that one node has admitted, and which of them is the leader. It is
+//! an immutable value, replaced as a whole when it changes. Other crates read membership only here.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ pub struct ClusterView {
     /// This node.
     me: MemberId,
     members: Arc<[Member]>,
-    /// The index and the rendezvous hashing seed of each member that may own keys. Precomputed because every owner
-    /// lookup needs them.
+    /// The index and the rendezvous hashing seed of each member that may own keys. Precomputed
+    /// because every owner lookup needs them.
     pub(crate) owner_candidates: Arc<[(usize, u64)]>,
     departures: Arc<[Departure]>,
 }
@@ -85,9 +86,12 @@ impl ClusterView {
         self.members.iter().filter(|member| member.id != self.me)
     }
 
-    /// The leader, which schedules for the cluster: the oldest member, preferring members that are not leaving, and then those that are not preemptible.
+    /// The leader, which schedules for the cluster: the oldest member, preferring members that are
+    /// not leaving, and then those that are not preemptible.
     ///
-    /// Joining nodes have later generations, so the leader changes only when it leaves, is lost, or is preemptible. This assumes that clock skew, which sealing limits to minutes, is less than its uptime. A lost node rejoins with a new generation.
+    /// Joining nodes have later generations, so the leader changes only when it leaves, is lost, or
+    /// is preemptible. This assumes that clock skew, which sealing limits to minutes, is less than
+    /// its uptime. A lost node rejoins with a new generation.
     pub fn leader(&self) -> &Member {
         let seniority = |Member { id, properties }: &&Member| {
             (properties.is_leaving, properties.is_preemptible, id.generation)

@@ -1,6 +1,10 @@
-//! Notifies the other nodes of each pack that this node has written to the bucket, so that their index has its blobs before the client's write is acknowledged. Large clusters fan out through `relay.rs`.
+//! Notifies the other nodes of each pack that this node has written to the bucket, so that their
+//! index has its blobs before the client's write is acknowledged. Large clusters fan out through
+//! `relay.rs`.
 //!
-//! The periodic handshake (`introduce.rs`) subscribes two nodes to each other until well after the next handshake. It also carries each node's pack count, so a failed announcement is repaired by repeating the handshake at once.
+//! The periodic handshake (`introduce.rs`) subscribes two nodes to each other until well after the
+//! next handshake. It also carries each node's pack count, so a failed announcement is repaired by
+//! repeating the handshake at once.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +22,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::{CallError, Connections, call::WaitsFor, proto};
 
-/// Once announcements to a node have failed for this long, it gets none until the next introduction.
+/// Once announcements to a node have failed for this long, it gets none until the next
+/// introduction.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(15);
 
 /// The most subscribers; as many as gossip tracks members.
@@ -30,8 +35,8 @@ pub(crate) const MAX_RELAYED_BYTES: usize = 32 << 10;
 /// Fewer subscribers than this are called one by one.
 const MIN_GROUP: usize = 8;
 
-/// How long a node relies on another's announcements after it began an introduction, given the longest pause between
-/// its introductions.
+/// How long a node relies on another's announcements after it began an introduction, given the
+/// longest pause between its introductions.
 pub(crate) fn relied_on_for(longest_pause: Duration) -> Duration {
     longest_pause * 2
 }
@@ -85,7 +90,8 @@ impl Subscribers {
         }
     }
 
-    /// Announces to a node again. Call it before reading the position for an introduction to that node.
+    /// Announces to a node again. Call it before reading the position for an introduction to that
+    /// node.
     pub(crate) fn resume(&self, id: &MemberId) {
         if let Some(subscription) = lock(&self.nodes).get_mut(id) {
             subscription.failing_since = None;
@@ -105,7 +111,8 @@ impl Subscribers {
         writers.map(|(id, subscription)| (id.clone(), subscription.series)).collect()
     }
 
-    /// Sends through the group's relay, and directly to the nodes that the relay did not reach. Returns whether all have received the announcement.
+    /// Sends through the group's relay, and directly to the nodes that the relay did not reach.
+    /// Returns whether all have received the announcement.
     async fn announce_to_group(
         &self,
         group: &[(MemberId, Subscription)],
@@ -122,7 +129,8 @@ impl Subscribers {
             && reached.is_some()
     }
 
-    /// Calls the nodes whose series are not `reached` yet. Returns whether all have taken the announcement.
+    /// Calls the nodes whose series are not `reached` yet. Returns whether all have taken the
+    /// announcement.
     async fn announce_to_each(
         &self,
         nodes: &[(MemberId, Subscription)],
@@ -138,7 +146,8 @@ impl Subscribers {
         join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
     }
 
-    /// Returns the series of the nodes that `node` has relayed the announcement to, or `None` if the call has failed.
+    /// Returns the series of the nodes that `node` has relayed the announcement to, or `None` if
+    /// the call has failed.
     async fn announce_to(
         &self,
         node: &MemberId,

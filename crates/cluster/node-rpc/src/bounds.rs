@@ -1,4 +1,5 @@
-//! The timeouts for connecting to other nodes, and for each kind of cache, asset and image call. After most of them, the caller falls back to another node or to the bucket.
+//! The timeouts for connecting to other nodes, and for each kind of cache, asset and image call.
+//! After most of them, the caller falls back to another node or to the bucket.
 
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ pub struct PeerTimeouts {
     pub locate: Duration,
     /// For asking a node about its pending write-backs. Nothing can stand in for that node.
     pub pending: Duration,
-    /// For getting a pending blob of another zone through the bucket. Well below `owner_first_byte`.
+    /// For getting a pending blob of another zone through the bucket. Well below
+    /// `owner_first_byte`.
     pub through_bucket: Duration,
     /// For copying a pending write-back to another node, in addition to a time for its size.
     pub replication: Duration,
@@ -42,7 +44,8 @@ pub struct PeerTimeouts {
     pub asset_forwarding: Duration,
     /// For an owner to resolve an image, which may take several requests to its registry.
     pub image_resolved: Duration,
-    /// For an owner to make progress with an image's layers. Storing a large layer in the bucket shows none.
+    /// For an owner to make progress with an image's layers. Storing a large layer in the bucket
+    /// shows none.
     pub image_progress: Duration,
 }
 

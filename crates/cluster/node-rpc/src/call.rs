@@ -60,7 +60,9 @@ pub(crate) enum WaitsFor {
     /// The node and its bucket. A timeout opens only the bucket breaker, so the node's disk stays
     /// readable.
     Bucket,
-    /// An external server, possibly for minutes. A timeout opens no breaker. Only a failed connection skips the node, because a node that timed out on another call can still save a second download.
+    /// An external server, possibly for minutes. A timeout opens no breaker. Only a failed
+    /// connection skips the node, because a node that timed out on another call can still save a
+    /// second download.
     ExternalServer,
 }
 

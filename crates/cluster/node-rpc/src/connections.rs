@@ -1,4 +1,5 @@
-//! The connection pool that all clients in this crate share: one lazily opened gRPC connection per peer, with its circuit breakers.
+//! The connection pool that all clients in this crate share: one lazily opened gRPC connection per
+//! peer, with its circuit breakers.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,5 @@
-//! Runs a callback when a node leaves the cluster, so that the connection pool and the handshake can drop their state for that node.
+//! Runs a callback when a node leaves the cluster, so that the connection pool and the handshake
+//! can drop their state for that node.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! How calls reach another node: the trait [`Dialer`], and its implementation by HTTP/2 over mutual TLS.
+//! How calls reach another node: the trait [`Dialer`], and its implementation by HTTP/2 over mutual
+//! TLS.
 
 mod connector;
 mod on_demand;
@@ -21,12 +22,14 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// The largest accepted HTTP/2 frame.
 const MAX_FRAME_BYTES: u32 = 256 << 10;
 
-/// Sends gRPC requests to one node. An error means that the node was not reached, or that its answer was lost.
+/// Sends gRPC requests to one node. An error means that the node was not reached, or that its
+/// answer was lost.
 pub type PeerChannel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, io::Error>;
 
 /// Opens channels to other nodes. The simulation has its own.
 pub trait Dialer: Send + Sync + 'static {
-    /// A new channel, which connects on first use and again after a failure. `timeouts` has the timeouts for that.
+    /// A new channel, which connects on first use and again after a failure. `timeouts` has the
+    /// timeouts for that.
     fn dial(&self, to: &MemberId, timeouts: PeerTimeouts) -> PeerChannel;
 }
 

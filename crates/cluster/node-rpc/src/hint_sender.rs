@@ -1,4 +1,5 @@
-//! After this node has written a blob, tells the digest's owner nodes that the blob is on this node's disk. With that hint, an owner can read the blob from here instead of from the bucket.
+//! After this node has written a blob, tells the digest's owner nodes that the blob is on this
+//! node's disk. With that hint, an owner can read the blob from here instead of from the bucket.
 //!
 //! Each owner has at most one batch in flight while the next accumulates. Delivery is best effort.
 

@@ -1,6 +1,8 @@
-//! Forwards each container image pull to one node, so that the cluster downloads an image from its registry only once. Rendezvous hashing of the repository name picks that node, the owner.
+//! Forwards each container image pull to one node, so that the cluster downloads an image from its
+//! registry only once. Rendezvous hashing of the repository name picks that node, the owner.
 //!
-//! A node pulls for itself if the owner runs an older release, is slow or gone, or fails. The owner may lack credentials or a route to the registry that this node has.
+//! A node pulls for itself if the owner runs an older release, is slow or gone, or fails. The owner
+//! may lack credentials or a route to the registry that this node has.
 
 mod service;
 mod wire;
@@ -31,8 +33,8 @@ use crate::{
 const RESOLVE: &str = "/bbb.peer.v1.Images/Resolve";
 const FETCH_LAYERS: &str = "/bbb.peer.v1.Images/FetchLayers";
 
-/// Maximum number of forwarded calls in flight; further ones run locally. Each occupies a stream of a connection that
-/// also carries blobs and results.
+/// Maximum number of forwarded calls in flight; further ones run locally. Each occupies a stream of
+/// a connection that also carries blobs and results.
 const MAX_FORWARDED: usize = 256;
 
 /// The [`ImageSource`] of a node in a cluster. This node's policy applies before the owner's.
@@ -50,7 +52,8 @@ struct Forwarder {
 }
 
 impl SharedImages {
-    /// Creates a source that picks owners from `view`. Serve the same `local` with [`ImagesService`].
+    /// Creates a source that picks owners from `view`. Serve the same `local` with
+    /// [`ImagesService`].
     pub fn new(
         local: Registries,
         view: watch::Receiver<Arc<ClusterView>>,
@@ -106,8 +109,8 @@ impl Forwarder {
         self.local.resolve_with_expiry(&pull).await
     }
 
-    /// The other node to ask, and the permit for the call. All tags of a repository have one owner, because they share
-    /// layers and tokens.
+    /// The other node to ask, and the permit for the call. All tags of a repository have one owner,
+    /// because they share layers and tokens.
     fn owner(
         &self,
         pull: &ImageRequest,

@@ -4,7 +4,9 @@
 //! `bbb-membership` starts introductions through the `Introduce` trait; `service.rs` passes on
 //! incoming ones.
 //!
-//! Each node proves its bucket by a marker object ([`NodeMark`]), which the other must find in its own bucket. The handshake repeats periodically, and also subscribes the nodes to each other's pack announcements.
+//! Each node proves its bucket by a marker object ([`NodeMark`]), which the other must find in its
+//! own bucket. The handshake repeats periodically, and also subscribes the nodes to each other's
+//! pack announcements.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -87,8 +89,8 @@ impl Introductions {
         })
     }
 
-    /// Spawns a task in `group` that stops relying on the announcements of members that leave the view. They may be
-    /// cut off from this node and still write to the bucket.
+    /// Spawns a task in `group` that stops relying on the announcements of members that leave the
+    /// view. They may be cut off from this node and still write to the bucket.
     pub fn follow(self: &Arc<Self>, view: watch::Receiver<Arc<ClusterView>>, group: &TaskGroup) {
         let this = Arc::clone(self);
         on_departure("announcers", view, group, move |gone| {
@@ -98,7 +100,8 @@ impl Introductions {
         });
     }
 
-    /// Registers the callback that repeats an introduction early. Only the first registration has an effect.
+    /// Registers the callback that repeats an introduction early. Only the first registration has
+    /// an effect.
     pub fn on_repeat_needed(&self, introduce_again: impl Fn(&MemberId) + Send + Sync + 'static) {
         let _already_set = self.subscribers.introduce_again.set(Box::new(introduce_again));
     }
@@ -149,7 +152,8 @@ impl Introductions {
         }
     }
 
-    /// Adds other nodes' announced packs to the local index, and relays the announcement if the request asks for that.
+    /// Adds other nodes' announced packs to the local index, and relays the announcement if the
+    /// request asks for that.
     pub(crate) async fn handle_announcement(
         &self,
         request: proto::AnnounceRequest,
@@ -172,7 +176,8 @@ impl Introductions {
         }
     }
 
-    /// Notes whether a node has pending write-backs, how far it has written, and whether it wants announcements.
+    /// Notes whether a node has pending write-backs, how far it has written, and whether it wants
+    /// announcements.
     fn register_peer(&self, introduction: &proto::Introduction, longest_pause: Duration) {
         let Some(member) = wire::read_member(introduction) else { return };
         if introduction.is_writer {
@@ -261,7 +266,8 @@ impl Introduce for Introductions {
         }
         self.validate(&me.id, &introduction).await?;
         self.register_peer(&introduction, Duration::ZERO);
-        // The node read its position after it had subscribed this one, so it announces all later packs.
+        // The node read its position after it had subscribed this one, so it announces all later
+        // packs.
         if let Some(position) = introduction.position.filter(|_| has_subscribed) {
             self.bucket.follow(position.into(), began + relied_on_for(longest_pause));
             lock(&self.followed).insert(to.clone(), position.series);

@@ -5,7 +5,8 @@
 //!   bucket.
 //! - [`PeerTier`] sits between disk and bucket. Each digest has an owner node, which is asked
 //!   first.
-//! - [`WriteBackNodes`] finds the writes that nodes with `--write_back` have not uploaded yet, and replicates each of them to a second such node.
+//! - [`WriteBackNodes`] finds the writes that nodes with `--write_back` have not uploaded yet, and
+//!   replicates each of them to a second such node.
 //! - [`SharedImages`] has one node pull a container image for all.
 //! - [`work`] connects all nodes' clients and workers to one scheduler.
 //!

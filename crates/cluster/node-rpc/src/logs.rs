@@ -84,7 +84,8 @@ impl SharedLogs {
         Ok(RemoteLog { stored, offset, incoming, idle, leaving, rest: None }.stream(first))
     }
 
-    /// The live log of an external worker is on the member that the worker has dialled, which its name does not show.
+    /// The live log of an external worker is on the member that the worker has dialled, which its
+    /// name does not show.
     async fn read_from_any(&self, log: &LogResource, offset: u64) -> Option<LogBytes> {
         let view = Arc::clone(&self.view.borrow());
         let peers: Vec<_> = view.others().map(|member| self.connections.to(&member.id)).collect();
@@ -182,7 +183,8 @@ impl Logs for SharedLogs {
     }
 }
 
-/// A `Write` with one message is a unary call on the wire. As such, its timeout also covers the body of the response.
+/// A `Write` with one message is a unary call on the wire. As such, its timeout also covers the
+/// body of the response.
 async fn write(peer: &Peer, request: WriteRequest) -> Result<WriteResponse, CallError> {
     peer.call(peer.acquire_permits(WaitsFor::Node)?, WRITE, request, WRITE_TIMEOUT).await
 }

@@ -1,8 +1,12 @@
-//! Makes write-back visible across the cluster: finds the blobs and results that nodes with `--write_back` (writers) have acknowledged but not yet uploaded.
+//! Makes write-back visible across the cluster: finds the blobs and results that nodes with
+//! `--write_back` (writers) have acknowledged but not yet uploaded.
 //!
-//! Before a node looks in the bucket, it queries every writer. An entry stays pending until it is in the bucket, so in this order no acknowledged write is missed. The responses depend on no owner and are not cached, so they cannot be stale. Without writers, no call is made.
+//! Before a node looks in the bucket, it queries every writer. An entry stays pending until it is
+//! in the bucket, so in this order no acknowledged write is missed. The responses depend on no
+//! owner and are not cached, so they cannot be stale. Without writers, no call is made.
 //!
-//! `writer` batches the queries to one node. `replica_sender` and `replica_receiver` replicate a pending entry to a second writer.
+//! `writer` batches the queries to one node. `replica_sender` and `replica_receiver` replicate a
+//! pending entry to a second writer.
 
 mod replica_receiver;
 mod replica_sender;
@@ -29,8 +33,8 @@ use self::writer::{MAX_KEYS_PER_QUERY, QueryResponse};
 pub(crate) use self::{replica_sender::ReplicaData, writer::WriterClient};
 use crate::{CallError, Connections, call::WaitsFor, proto, wire};
 
-/// How long after its last introduction a writer is asked although it is no member. A new node acknowledges writes
-/// before gossip has made it known everywhere.
+/// How long after its last introduction a writer is asked although it is no member. A new node
+/// acknowledges writes before gossip has made it known everywhere.
 const NEWCOMER_QUERIED_FOR: Duration = Duration::from_secs(12);
 
 /// The most writers; as many as gossip tracks members.
@@ -156,7 +160,8 @@ impl WriteBackNodes {
         pending
     }
 
-    /// Asks the other writers for a pending blob with the hash of `hash`. One that does not answer has none.
+    /// Asks the other writers for a pending blob with the hash of `hash`. One that does not answer
+    /// has none.
     pub(crate) async fn find_by_hash(
         &self,
         view: &ClusterView,
@@ -215,7 +220,9 @@ impl WriteBackNodes {
         }
     }
 
-    /// The members that may store this node's replicas, best first. Each node prefers its own zone, and there the next node by name, so that the load is even, and a result is replicated to the same node as its blobs.
+    /// The members that may store this node's replicas, best first. Each node prefers its own zone,
+    /// and there the next node by name, so that the load is even, and a result is replicated to the
+    /// same node as its blobs.
     pub(crate) fn replica_targets(
         &self,
         view: &ClusterView,
@@ -260,7 +267,8 @@ impl WriteBackNodes {
         }
     }
 
-    /// Reads a pending result from another node. Returns `None` if it is no longer pending, or the call fails.
+    /// Reads a pending result from another node. Returns `None` if it is no longer pending, or the
+    /// call fails.
     pub(crate) async fn read_result(
         &self,
         node: &MemberId,
@@ -283,7 +291,8 @@ impl WriteBackNodes {
         }
     }
 
-    /// Serves another node's [`Self::find`]. Keys that this version cannot parse are not pending here.
+    /// Serves another node's [`Self::find`]. Keys that this version cannot parse are not pending
+    /// here.
     pub(crate) fn handle_find(
         &self,
         me: &MemberId,

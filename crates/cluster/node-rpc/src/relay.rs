@@ -1,6 +1,9 @@
-//! Fans out pack announcements (`announcements.rs`) on behalf of other nodes. It batches the announcements of many senders into rounds of one call per recipient, so that in a large cluster a write costs a few calls and not one per member.
+//! Fans out pack announcements (`announcements.rs`) on behalf of other nodes. It batches the
+//! announcements of many senders into rounds of one call per recipient, so that in a large cluster
+//! a write costs a few calls and not one per member.
 //!
-//! Relaying is only an optimisation. The relay reports which nodes it has reached, and the sender calls the others directly.
+//! Relaying is only an optimisation. The relay reports which nodes it has reached, and the sender
+//! calls the others directly.
 
 use std::{
     collections::BTreeSet,
@@ -22,7 +25,8 @@ use crate::{
 const MAX_ROUND_BYTES: usize = 1 << 20;
 const MAX_ROUND_ANNOUNCEMENTS: usize = 4096;
 
-/// Each call of a round delays the next round by this much. An announcement that finds the relay idle does not wait.
+/// Each call of a round delays the next round by this much. An announcement that finds the relay
+/// idle does not wait.
 const PAUSE_PER_CALL: Duration = Duration::from_millis(2);
 
 /// Batches and forwards other nodes' announcements.

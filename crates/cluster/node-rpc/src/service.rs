@@ -1,5 +1,5 @@
-//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, pack announcements, blob-location hints and pending
-//! write-backs.
+//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, pack announcements,
+//! blob-location hints and pending write-backs.
 
 use std::{collections::HashSet, fmt, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! Counts this node's use of its peers' caches (reads, hits, fallbacks to the bucket, location hints), for the metrics.
+//! Counts this node's use of its peers' caches (reads, hits, fallbacks to the bucket, location
+//! hints), for the metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

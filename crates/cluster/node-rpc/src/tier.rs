@@ -1,18 +1,22 @@
 //! The peer tier: other nodes' caches, between this node's disk and the bucket.
 //!
-//! Rendezvous hashing gives each digest an owner node, and a second owner as a fallback. A node that misses locally asks the owner. The owner fetches the blob once for all callers: from a node that has reported the blob on its disk to either owner (a location hint), or else from the bucket. Popular blobs thus collect at their owners, and nothing is copied in advance.
+//! Rendezvous hashing gives each digest an owner node, and a second owner as a fallback. A node
+//! that misses locally asks the owner. The owner fetches the blob once for all callers: from a node
+//! that has reported the blob on its disk to either owner (a location hint), or else from the
+//! bucket. Popular blobs thus collect at their owners, and nothing is copied in advance.
 //!
-//! [`Tiers`](bbb_tiers::Tiers) has two stacks of layers, its *routes*. This tier provides a backing store for each:
-//! `own` for digests that this node owns and for requests from peers, and
-//! `remote_owned` for the rest. `own` asks peers only for what is on their disks, so requests cannot
-//! loop even while nodes disagree about ownership.
+//! [`Tiers`](bbb_tiers::Tiers) has two stacks of layers, its *routes*. This tier provides a backing
+//! store for each: `own` for digests that this node owns and for requests from peers, and
+//! `remote_owned` for the rest. `own` asks peers only for what is on their disks, so requests
+//! cannot loop even while nodes disagree about ownership.
 //!
-//! Before the bucket, both routes ask the nodes with `--write_back` ([`WriteBackNodes`]), which wait for
-//! no other node either.
+//! Before the bucket, both routes ask the nodes with `--write_back` ([`WriteBackNodes`]), which
+//! wait for no other node either.
 //!
-//! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded time before
-//! the fallback to the bucket, and a failure is never reported as a miss. Peers are trusted:
-//! connections are mutually authenticated, and whole blobs are hashed again as they arrive.
+//! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded
+//! time before the fallback to the bucket, and a failure is never reported as a miss. Peers are
+//! trusted: connections are mutually authenticated, and whole blobs are hashed again as they
+//! arrive.
 
 mod batches;
 mod copies;
@@ -75,8 +79,8 @@ pub struct PeerTier {
 }
 
 impl PeerTier {
-    /// Creates the tier. Hints and batches are sent by tasks in `group`, which must be stopped after all
-    /// readers and writers.
+    /// Creates the tier. Hints and batches are sent by tasks in `group`, which must be stopped
+    /// after all readers and writers.
     pub fn new(
         settings: &PeerTierSettings,
         bucket: Arc<dyn SharedStore>,
@@ -104,8 +108,9 @@ impl PeerTier {
         })
     }
 
-    /// Lets peers find this node's pending write-backs, and exchanges replicas of them with peers. Call it before the node
-    /// serves. A task in `group` ends write-back once this node is leaving and the cluster has other members.
+    /// Lets peers find this node's pending write-backs, and exchanges replicas of them with peers.
+    /// Call it before the node serves. A task in `group` ends write-back once this node is leaving
+    /// and the cluster has other members.
     pub fn share_pending(self: &Arc<Self>, entries: PendingEntries, group: &TaskGroup) {
         let replicator: Weak<Self> = Arc::downgrade(self);
         entries.replicate_to(replicator);

@@ -1,4 +1,5 @@
-//! Counts the bytes of the connections that this node opens to others, by whether they cross zones. Clouds bill those.
+//! Counts the bytes of the connections that this node opens to others, by whether they cross zones.
+//! Clouds bill those.
 
 use std::sync::{
     Arc, OnceLock,

@@ -1,4 +1,5 @@
-//! Converts a node's identity and advertised properties between the types of `bbb-membership` and the `node.proto` messages of the handshake.
+//! Converts a node's identity and advertised properties between the types of `bbb-membership` and
+//! the `node.proto` messages of the handshake.
 
 use bbb_membership::{ClusterView, MemberId, MemberLoad, MemberProperties};
 pub(crate) use bbb_work_wire::{digest, read_digest};

@@ -6,8 +6,8 @@
 //!
 //! [`ClusterDispatch`] combines three parts:
 //! - the operations that this node accepted (`table`, driven by `accepting`);
-//! - the scheduler while this node is the leader (`terms`, with one `operations_stream` task per submitting
-//!   node);
+//! - the scheduler while this node is the leader (`terms`, with one `operations_stream` task per
+//!   submitting node);
 //! - the local worker's stream (`relay`).
 //!
 //! `client` is the gRPC client and `server` the server.

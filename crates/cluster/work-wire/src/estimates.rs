@@ -1,4 +1,5 @@
-//! Converts the scheduler's estimates, measurements and fair shares to and from protobuf. Every value is valid, so these conversions cannot fail.
+//! Converts the scheduler's estimates, measurements and fair shares to and from protobuf. Every
+//! value is valid, so these conversions cannot fail.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Converts the scheduler's records of executions, and the results of health probes, to and from protobuf.
+//! Converts the scheduler's records of executions, and the results of health probes, to and from
+//! protobuf.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Converts a worker's health findings to and from protobuf, for its reports and the scheduler's snapshots.
+//! Converts a worker's health findings to and from protobuf, for its reports and the scheduler's
+//! snapshots.
 
 use bbb_scheduler::findings::WorkerFindings;
 

@@ -1,7 +1,8 @@
-//! The messages between schedulers, nodes and workers, and their conversion to and from the scheduler's types.
+//! The messages between schedulers, nodes and workers, and their conversion to and from the
+//! scheduler's types.
 //!
-//! Incoming messages are validated only here. A malformed message fails its call or closes its stream.
-//! Members and external workers share the messages about tasks.
+//! Incoming messages are validated only here. A malformed message fails its call or closes its
+//! stream. Members and external workers share the messages about tasks.
 
 mod estimates;
 mod executions;
@@ -20,7 +21,8 @@ pub use write::{Write, digest, id, outcome_bytes};
 /// The value of [`proto::Hello::protocol`].
 pub const EXTERNAL_PROTOCOL: u32 = 1;
 
-/// How many outputs a worker may send inline in the report of its outcome. That saves a round trip and a write to the bucket.
+/// How many outputs a worker may send inline in the report of its outcome. That saves a round trip
+/// and a write to the bucket.
 pub const MAX_INLINE_OUTPUTS: usize = 16;
 
 /// The limit on the sum of their sizes.

@@ -1,4 +1,5 @@
-//! The messages between the leader's scheduler and an accepting node (the one that a client called), by which that node submits, watches and cancels operations.
+//! The messages between the leader's scheduler and an accepting node (the one that a client
+//! called), by which that node submits, watches and cancels operations.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The private CA that lets the registry proxy terminate TLS for any registry that an action's Docker daemon pulls from.
+//! The private CA that lets the registry proxy terminate TLS for any registry that an action's
+//! Docker daemon pulls from.
 //!
 //! Its key never leaves the worker's memory, and only the daemons of actions trust it.
 

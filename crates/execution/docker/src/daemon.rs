@@ -1,4 +1,5 @@
-//! A [`Sandbox`] wrapper that starts `dockerd` before the action's command, with its pulls routed to the registry proxy.
+//! A [`Sandbox`] wrapper that starts `dockerd` before the action's command, with its pulls routed
+//! to the registry proxy.
 //!
 //! A script does that, inside the finished sandbox. The daemon is the client's code, so it must not
 //! run while the sandbox still sets up a process.

@@ -1,4 +1,5 @@
-//! The HTTPS proxy of an action's Docker daemon. It connects to nothing: it terminates the TLS of each `CONNECT` tunnel itself, and answers as the registry that the daemon has asked for.
+//! The HTTPS proxy of an action's Docker daemon. It connects to nothing: it terminates the TLS of
+//! each `CONNECT` tunnel itself, and answers as the registry that the daemon has asked for.
 
 use std::{
     convert::Infallible,

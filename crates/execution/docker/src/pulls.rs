@@ -64,7 +64,8 @@ impl Pulls {
         Self { source, action, calls, state: Mutex::default(), storage_fault: SetOnce::new() }
     }
 
-    /// The index or manifest that `reference` names. The image's other parts can be read afterwards.
+    /// The index or manifest that `reference` names. The image's other parts can be read
+    /// afterwards.
     pub(crate) async fn resolve(&self, reference: String) -> Result<Bytes, PullError> {
         let resolving = async {
             let image = self.image(reference).await?;

@@ -1,4 +1,5 @@
-//! A read-only OCI registry: the manifest and blob routes of the distribution specification, with which `proxy` answers the pulls of an action's Docker daemon.
+//! A read-only OCI registry: the manifest and blob routes of the distribution specification, with
+//! which `proxy` answers the pulls of an action's Docker daemon.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! [`WithDocker`] wraps a worker's stager and runner. For an action that asks for Docker, it checks the permission, runs the command as root beside a daemon, and serves the registry proxy meanwhile. Other actions pass through.
+//! [`WithDocker`] wraps a worker's stager and runner. For an action that asks for Docker, it checks
+//! the permission, runs the command as root beside a daemon, and serves the registry proxy
+//! meanwhile. Other actions pass through.
 
 use std::{io, sync::Arc};
 

@@ -1,6 +1,8 @@
-//! Parses an image's `/etc/passwd` and `/etc/group`, to resolve the property `dockerUser` to ids and a `HOME`, and to add the default accounts that the image lacks.
+//! Parses an image's `/etc/passwd` and `/etc/group`, to resolve the property `dockerUser` to ids
+//! and a `HOME`, and to add the default accounts that the image lacks.
 //!
-//! Malformed lines are skipped, and the first of several matching lines counts, as in the C library.
+//! Malformed lines are skipped, and the first of several matching lines counts, as in the C
+//! library.
 
 /// The id of the user and of the group that actions have by default.
 const BUILD_ID: u32 = 1000;
@@ -35,7 +37,8 @@ impl Accounts {
         Self { users: users.collect(), groups: accounts(group).collect() }
     }
 
-    /// Resolves Docker's `USER[:GROUP]` to ids. A number need not be listed; an unlisted user has group 0.
+    /// Resolves Docker's `USER[:GROUP]` to ids. A number need not be listed; an unlisted user has
+    /// group 0.
     pub(crate) fn resolve(&self, spec: &str) -> Result<(u32, u32), String> {
         let (user, group) = spec.split_once(':').unwrap_or((spec, ""));
         let (uid, listed) = find(&self.users, user, "user", "/etc/passwd")?;
@@ -46,7 +49,8 @@ impl Accounts {
         Ok((uid, gid))
     }
 
-    /// The image's variables for the user `uid`. As in Docker, `HOME` is the user's home, or `/`, unless the image sets it.
+    /// The image's variables for the user `uid`. As in Docker, `HOME` is the user's home, or `/`,
+    /// unless the image sets it.
     pub(crate) fn environment(
         &self,
         uid: u32,

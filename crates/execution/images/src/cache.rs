@@ -1,9 +1,11 @@
-//! A worker's cache of unpacked container images: pins an image for a task, and pulls and unpacks it first if needed.
+//! A worker's cache of unpacked container images: pins an image for a task, and pulls and unpacks
+//! it first if needed.
 //!
 //! Guarantees:
 //! - An image is unpacked once for any number of waiters, and to the end even if they leave.
 //! - An image does not change, and is not removed, while it is pinned.
-//! - Images count against the store's limit from their first byte, and are evicted in LRU order with its blobs.
+//! - Images count against the store's limit from their first byte, and are evicted in LRU order
+//!   with its blobs.
 //! - A failure leaves no files.
 //! - After a restart, an image is used only if it is known to be complete on the device.
 
@@ -48,8 +50,8 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(10);
 /// The most failures that are remembered.
 const MAX_FAILURES: usize = 256;
 
-/// How often a request waits for an unpacking that was started with other credentials or for another instance, and that fails for its own
-/// reasons.
+/// How often a request waits for an unpacking that was started with other credentials or for
+/// another instance, and that fails for its own reasons.
 const MAX_ATTEMPTS: usize = 4;
 
 /// The unpacked images of a node, by the digest of their manifest.
@@ -112,8 +114,9 @@ struct Failure {
 }
 
 impl UnpackedImages {
-    /// Takes over `folder`, which must be on the store's file system, and closes it to other users. In the background,
-    /// adopts the complete images of the previous process and removes everything else.
+    /// Takes over `folder`, which must be on the store's file system, and closes it to other users.
+    /// In the background, adopts the complete images of the previous process and removes everything
+    /// else.
     ///
     /// # Errors
     /// If the folder cannot be created or read.
@@ -137,10 +140,12 @@ impl UnpackedImages {
         Ok(images)
     }
 
-    /// Pins an image, after pulling and unpacking it if needed. `cas` is that of the pull's instance. `on_progress` is
-    /// called for each percent of each stage, and not at all if the image is ready.
+    /// Pins an image, after pulling and unpacking it if needed. `cas` is that of the pull's
+    /// instance. `on_progress` is called for each percent of each stage, and not at all if the
+    /// image is ready.
     ///
-    /// The caller must have resolved `pull` to `image`: no further permission is checked for an image that is ready.
+    /// The caller must have resolved `pull` to `image`: no further permission is checked for an
+    /// image that is ready.
     ///
     /// # Errors
     /// See [`ImageError`].
@@ -254,7 +259,8 @@ impl UnpackedImages {
         unpacking.stage.send_replace(stage);
     }
 
-    /// Waits for a permit to unpack. Gives up if all waiters leave first, so that the waiters bound the queue.
+    /// Waits for a permit to unpack. Gives up if all waiters leave first, so that the waiters bound
+    /// the queue.
     async fn permit_while_wanted(&self, unpacking: &Unpacking) -> Option<SemaphorePermit<'_>> {
         let mut permit = std::pin::pin!(self.unpackings.acquire());
         loop {

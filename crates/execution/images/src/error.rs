@@ -1,4 +1,5 @@
-//! The errors of pulling and unpacking an image, classified by whether the action fails or is retried elsewhere.
+//! The errors of pulling and unpacking an image, classified by whether the action fails or is
+//! retried elsewhere.
 
 use std::io;
 
@@ -42,7 +43,8 @@ impl ImageError {
         }
     }
 
-    /// Whether a request with other credentials, or for another registry or instance, might succeed.
+    /// Whether a request with other credentials, or for another registry or instance, might
+    /// succeed.
     pub(crate) const fn depends_on_pull(&self) -> bool {
         matches!(self, Self::Pull(_) | Self::Storage(_))
     }

@@ -1,7 +1,8 @@
 //! Unpacks container images on a node, and stages actions in them.
 //!
-//! [`UnpackedImages`] is the node's cache. It makes each image one [`FlatTree`]: a folder with all layers applied,
-//! which serves as the lower layer of an overlay. [`ImageStager`] gives it to the worker.
+//! [`UnpackedImages`] is the node's cache. It makes each image one [`FlatTree`]: a folder with all
+//! layers applied, which serves as the lower layer of an overlay. [`ImageStager`] gives it to the
+//! worker.
 
 mod accounts;
 mod cache;

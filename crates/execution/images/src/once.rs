@@ -9,8 +9,9 @@ use bbb_sandbox::User;
 
 use crate::{FlatTree, TreeError, TreeLimits, stager::user, tree::read_accounts};
 
-/// Applies the packed `layers` to the new folder `root`, and resolves `dockerUser` there. Only the disk limits the image's size. Blocks.
-/// Returns the user, and the image's `environment` with that user's `HOME`.
+/// Applies the packed `layers` to the new folder `root`, and resolves `dockerUser` there. Only the
+/// disk limits the image's size. Blocks. Returns the user, and the image's `environment` with that
+/// user's `HOME`.
 ///
 /// # Errors
 /// If a layer is broken, the disk is full, or the image lacks the user.

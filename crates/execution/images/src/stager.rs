@@ -1,6 +1,8 @@
-//! The [`Stager`] that gives an action its image and its user, before another stager builds its exec root.
+//! The [`Stager`] that gives an action its image and its user, before another stager builds its
+//! exec root.
 //!
-//! The inputs come after the image, so that a task takes no space while it waits, and the worker can take others.
+//! The inputs come after the image, so that a task takes no space while it waits, and the worker
+//! can take others.
 
 use std::{
     fs,
@@ -31,7 +33,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// A task that has waited this long for its image makes room for other tasks.
 const SET_ASIDE_AFTER: Duration = Duration::from_millis(250);
 
-/// A task gives up an image that has not advanced by a percent for this long. A stalled download fails much sooner.
+/// A task gives up an image that has not advanced by a percent for this long. A stalled download
+/// fails much sooner.
 const STALLED_AFTER: Duration = Duration::from_mins(30);
 
 /// The accounts of an action without an image.
@@ -70,7 +73,8 @@ struct ReadyImage {
 }
 
 impl<S> ImageStager<S> {
-    /// Wraps the stager of the inputs. Without `images`, a task that names one is left to other workers.
+    /// Wraps the stager of the inputs. Without `images`, a task that names one is left to other
+    /// workers.
     pub const fn new(inputs: S, images: Option<Images>) -> Self {
         Self { inputs, images }
     }
@@ -183,7 +187,8 @@ impl Images {
     }
 }
 
-/// Waits for an image while it advances. Unless that is over at once, the worker takes other tasks meanwhile.
+/// Waits for an image while it advances. Unless that is over at once, the worker takes other tasks
+/// meanwhile.
 async fn await_image<T, E>(
     getting: impl Future<Output = Result<T, E>>,
     advanced_at: &Mutex<Instant>,
@@ -268,7 +273,8 @@ pub fn registry_credentials(
     (!login.username.is_empty() || !login.password.is_empty()).then_some(login)
 }
 
-/// The client's registry credentials for an image that the action's Docker pulls. Only the registry of the action's own image gets them.
+/// The client's registry credentials for an image that the action's Docker pulls. Only the registry
+/// of the action's own image gets them.
 pub fn registry_credentials_for(
     reference: &str,
     submission: &Submission,
@@ -289,7 +295,8 @@ pub(crate) fn user(
     Ok(ids.map_or(User::DEFAULT, |(uid, gid)| User { uid, gid }))
 }
 
-/// Rejects a mount point below a symlink or file of the image, on which the sandbox of every worker would fail.
+/// Rejects a mount point below a symlink or file of the image, on which the sandbox of every worker
+/// would fail.
 fn check_mount_point(image: &Path, point: &Path) -> Result<(), Invalid> {
     let mut path = image.to_owned();
     for name in point.iter().skip(1) {
@@ -306,7 +313,8 @@ fn check_mount_point(image: &Path, point: &Path) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// An unreachable registry fails the action, because it is down for every worker, and a retry would pause each worker that it reaches.
+/// An unreachable registry fails the action, because it is down for every worker, and a retry would
+/// pause each worker that it reaches.
 fn pull_error(error: PullError) -> Error {
     match error {
         PullError::Invalid(what) => Invalid::new(format!("platform.{IMAGE}"), what).into(),
@@ -331,7 +339,8 @@ mod tests {
 
     use super::*;
 
-    /// Waits for an image that advances after each of these pauses. Returns the error, if any, and the updates.
+    /// Waits for an image that advances after each of these pauses. Returns the error, if any, and
+    /// the updates.
     async fn wait(pauses: &[Duration]) -> (Option<String>, Vec<TaskUpdate>) {
         let updates = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&updates);

@@ -1,4 +1,5 @@
-//! Applies the layers of an image to one folder, as the OCI image specification's `layer.md` describes.
+//! Applies the layers of an image to one folder, as the OCI image specification's `layer.md`
+//! describes.
 //!
 //! | entry | result |
 //! |---|---|
@@ -11,8 +12,8 @@
 //! | missing parents | created, in place of a regular file if need be |
 //! | `..` in a path | resolved as text, and never above the root |
 //!
-//! The tree therefore holds only folders, regular files and symlinks, none of which overlayfs interprets.
-//! No privilege is needed. All functions block.
+//! The tree therefore holds only folders, regular files and symlinks, none of which overlayfs
+//! interprets. No privilege is needed. All functions block.
 
 mod entry;
 mod finish;
@@ -41,13 +42,15 @@ use root::{Folder, Root};
 pub use usage::TreeLimits;
 use usage::{BLOCK_BYTES, Usage};
 
-/// The most folders above any entry, after symlinks are resolved. Bounds recursion and open descriptors.
+/// The most folders above any entry, after symlinks are resolved. Bounds recursion and open
+/// descriptors.
 const MAX_DEPTH: u8 = 128;
 
 /// The mode of the root and of parents without an entry.
 const FOLDER_MODE: u32 = 0o755;
 
-/// The time of what no layer describes, so that all nodes agree: 2000-01-01, which zip can represent.
+/// The time of what no layer describes, so that all nodes agree: 2000-01-01, which zip can
+/// represent.
 const DEFAULT_MTIME: Mtime = Mtime { seconds: 946_684_800, nanos: 0 };
 
 /// A folder to which layers are applied, the lowest first. After an error, discard the folder.
@@ -58,8 +61,8 @@ pub struct FlatTree {
     layer: u32,
     /// Every folder, by inode.
     folders: HashMap<u64, FolderState>,
-    /// What the current layer put into folders that also hold entries of lower layers: the folder's inode and a hash
-    /// of the name. Whiteouts spare these.
+    /// What the current layer put into folders that also hold entries of lower layers: the folder's
+    /// inode and a hash of the name. Whiteouts spare these.
     added: HashSet<(u64, u64)>,
     /// Hashes of the paths of devices and pipes, so that hard links to them are skipped too.
     skipped: HashSet<u64>,
@@ -67,7 +70,8 @@ pub struct FlatTree {
     hasher: RandomState,
     /// The folder of the last entry, with its path. Most entries share it with the one before.
     last_parent: Option<(Vec<u8>, Folder)>,
-    /// Whether something was removed since `last_parent` was opened, so that its path may lead elsewhere.
+    /// Whether something was removed since `last_parent` was opened, so that its path may lead
+    /// elsewhere.
     has_removed: bool,
 }
 
@@ -98,8 +102,8 @@ pub enum TreeError {
 impl FlatTree {
     /// Creates the folder `path`.
     ///
-    /// Before the tree grows beyond the bytes reserved so far, it calls `reserve` with the total that it needs.
-    /// `reserve` returns the new total, which may be more.
+    /// Before the tree grows beyond the bytes reserved so far, it calls `reserve` with the total
+    /// that it needs. `reserve` returns the new total, which may be more.
     ///
     /// # Errors
     /// If the folder exists or cannot be created.
@@ -128,7 +132,8 @@ impl FlatTree {
         })
     }
 
-    /// Applies the next layer: a tar stream, plain or compressed. A second thread decompresses it meanwhile.
+    /// Applies the next layer: a tar stream, plain or compressed. A second thread decompresses it
+    /// meanwhile.
     ///
     /// # Errors
     /// See [`TreeError`].

@@ -1,4 +1,5 @@
-//! Builds the `stat` attributes that the FUSE layer reports for inputs. They match those of staged inputs, so that a command sees no difference.
+//! Builds the `stat` attributes that the FUSE layer reports for inputs. They match those of staged
+//! inputs, so that a command sees no difference.
 
 use std::{
     fs::Metadata,

@@ -1,8 +1,10 @@
-//! [`InodeTable`]: resolves the FUSE layer's lookups in the input tree, and records them in the command's read set.
+//! [`InodeTable`]: resolves the FUSE layer's lookups in the input tree, and records them in the
+//! command's read set.
 //!
 //! An overlay with `xino` looks up every entry of a directory that is listed. If that counted as a
 //! read, Python, which lists each package that it imports from, would read all its modules. So the
-//! layer serves such files itself and forbids the kernel to cache them, and after each listing one lookup of each file goes unrecorded. Any further request for the file counts.
+//! layer serves such files itself and forbids the kernel to cache them, and after each listing one
+//! lookup of each file goes unrecorded. Any further request for the file counts.
 
 use std::{collections::HashMap, mem, sync::Arc};
 
@@ -53,7 +55,8 @@ pub(crate) enum LookupResult {
     /// The layers below have the entry, or none has.
     NotHere,
     Recorded(FileAttr),
-    /// The lookup is attributed to a listing. The kernel must ask again whenever the command uses the entry.
+    /// The lookup is attributed to a listing. The kernel must ask again whenever the command uses
+    /// the entry.
     Unrecorded(FileAttr),
 }
 

@@ -1,6 +1,8 @@
-//! [`Layer`]: the FUSE layer of one execution. The sandbox mounts it ([`TopLayer`]), and the worker serves its reads and collects its read set ([`InputLayer`]).
+//! [`Layer`]: the FUSE layer of one execution. The sandbox mounts it ([`TopLayer`]), and the worker
+//! serves its reads and collects its read set ([`InputLayer`]).
 //!
-//! A layer is never used for a second execution: the kernel caches lookups, and would not repeat them.
+//! A layer is never used for a second execution: the kernel caches lookups, and would not repeat
+//! them.
 
 use std::{
     fmt, io,

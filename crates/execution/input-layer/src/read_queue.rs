@@ -1,7 +1,9 @@
-//! Serves FUSE reads asynchronously: the session's thread queues each read, and the action's task fetches the lazy input if needed and replies. After many slow reads it fetches all remaining inputs.
+//! Serves FUSE reads asynchronously: the session's thread queues each read, and the action's task
+//! fetches the lazy input if needed and replies. After many slow reads it fetches all remaining
+//! inputs.
 //!
-//! A reply that is dropped fails its read with `EIO`. So once the task has stopped, no process waits for it, and all can
-//! be killed.
+//! A reply that is dropped fails its read with `EIO`. So once the task has stopped, no process
+//! waits for it, and all can be killed.
 
 use std::{
     future,
@@ -22,7 +24,8 @@ const CONCURRENT_READS: usize = 32;
 /// A read that takes longer had to fetch its file over the network.
 const SLOW_READ: Duration = Duration::from_millis(5);
 
-/// After this many slow reads, and this long a wait in sum, all inputs are fetched. One large file is no reason.
+/// After this many slow reads, and this long a wait in sum, all inputs are fetched. One large file
+/// is no reason.
 const MAX_SLOW_READS: u32 = 8;
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
@@ -34,7 +37,8 @@ pub(crate) struct ReadRequest {
 }
 
 pub(crate) struct ReadQueue {
-    /// Unbounded, but the kernel has one request for each thread of the action, and twelve that read ahead.
+    /// Unbounded, but the kernel has one request for each thread of the action, and twelve that
+    /// read ahead.
     queue: mpsc::UnboundedSender<Result<ReadRequest, Error>>,
     reads: Mutex<Option<mpsc::UnboundedReceiver<Result<ReadRequest, Error>>>>,
     waits: watch::Sender<WaitStats>,

@@ -1,7 +1,8 @@
-//! Handles the kernel's FUSE requests for one action's input layer, on a thread of its own. No handler waits for a download.
+//! Handles the kernel's FUSE requests for one action's input layer, on a thread of its own. No
+//! handler waits for a download.
 //!
-//! A request that is refused with `ENOSYS` is not sent again. That saves round trips for opening, closing and extended
-//! attributes.
+//! A request that is refused with `ENOSYS` is not sent again. That saves round trips for opening,
+//! closing and extended attributes.
 
 use std::{ffi::OsStr, io, os::fd::OwnedFd, sync::Arc, thread, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The [`Stager`] that decides whether an action gets the FUSE layer. With lazy inputs, it prefetches the files that the command read last time.
+//! The [`Stager`] that decides whether an action gets the FUSE layer. With lazy inputs, it
+//! prefetches the files that the command read last time.
 
 use std::{
     collections::HashSet,
@@ -20,7 +21,8 @@ use tokio::time::timeout;
 
 use crate::layer::Layer;
 
-/// A tree is fetched whole if this machine lacks at most this much of it. A file counts as a block at least.
+/// A tree is fetched whole if this machine lacks at most this much of it. A file counts as a block
+/// at least.
 const SMALL_BYTES: u64 = 4 << 20;
 const BLOCK_BYTES: u64 = 4096;
 
@@ -57,7 +59,8 @@ pub struct LayerCounts {
 pub struct LayerStager {
     inputs: InputStager,
     settings: LayerSettings,
-    /// Directories of trees that were fetched whole. If one has been evicted since, it is only fetched whole again.
+    /// Directories of trees that were fetched whole. If one has been evicted since, it is only
+    /// fetched whole again.
     fetched: Cache<(InstanceName, Digest), ()>,
 }
 
@@ -79,7 +82,8 @@ impl LayerStager {
         (!prefetch.has_overflowed()).then_some(prefetch)
     }
 
-    /// Whether fetching the whole tree costs little. Only directories that were not fetched before are checked.
+    /// Whether fetching the whole tree costs little. Only directories that were not fetched before
+    /// are checked.
     async fn is_mostly_cached(&self, store: &Arc<dyn LocalStore>, loaded: &LoadedAction) -> bool {
         let instance = &loaded.task.submission.key.instance;
         let cache = Arc::clone(store).local_cache(instance);

@@ -1,4 +1,5 @@
-//! A self-test at startup: runs a command in an overlay with a minimal FUSE layer, to find out whether `--reuse` and `--lazy_inputs` work on this machine.
+//! A self-test at startup: runs a command in an overlay with a minimal FUSE layer, to find out
+//! whether `--reuse` and `--lazy_inputs` work on this machine.
 
 use std::{
     ffi::OsStr,
@@ -31,7 +32,8 @@ const INPUT: FileAttr = FileAttr {
     ..ROOT
 };
 
-/// Has the sandbox execute and change an input that a layer serves, and change others below that layer.
+/// Has the sandbox execute and change an input that a layer serves, and change others below that
+/// layer.
 ///
 /// # Errors
 /// Why layers do not work here, in lowercase words.

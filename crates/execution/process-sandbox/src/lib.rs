@@ -1,9 +1,13 @@
-//! A [`Sandbox`] of plain processes, for Linux and macOS. It isolates nothing: a command can do whatever the worker can.
+//! A [`Sandbox`] of plain processes, for Linux and macOS. It isolates nothing: a command can do
+//! whatever the worker can.
 //!
-//! - Each command leads a process group. The group is killed when the command ends, times out or is cancelled, and when
-//!   the worker dies. A process that has left the group, as a daemon does, lives on.
-//! - `TMPDIR` is the action's own folder, and `DEVELOPER_DIR` and `SDKROOT` follow from Bazel's variables ([`Xcodes`]).
-//! - Of the limits, only that on stdout and stderr is enforced. Of the usage, only the wall time is measured.
+//! - Each command leads a process group. The group is killed when the command ends, times out or is
+//!   cancelled, and when the worker dies. A process that has left the group, as a daemon does,
+//!   lives on.
+//! - `TMPDIR` is the action's own folder, and `DEVELOPER_DIR` and `SDKROOT` follow from Bazel's
+//!   variables ([`Xcodes`]).
+//! - Of the limits, only that on stdout and stderr is enforced. Of the usage, only the wall time is
+//!   measured.
 
 mod process_group;
 mod start;
@@ -67,7 +71,8 @@ impl Sandbox for ProcessSandbox {
         let (cancelled, _cancel_on_drop) = start::pipe().map_err(setup_error("create a pipe"))?;
         let (sender, receiver) = oneshot::channel();
         let xcodes = Arc::clone(&self.xcodes);
-        // Not a blocking task of the runtime: those are limited in number, and a command may run for hours.
+        // Not a blocking task of the runtime: those are limited in number, and a command may run
+        // for hours.
         thread::Builder::new()
             .name("action".into())
             .spawn(move || sender.send(run(request, &xcodes, &cancelled)).is_ok())
@@ -84,7 +89,8 @@ impl Sandbox for ProcessSandbox {
     }
 }
 
-/// Completes the environment and runs the command; blocks. The request's guard is dropped after the command's end.
+/// Completes the environment and runs the command; blocks. The request's guard is dropped after the
+/// command's end.
 fn run(mut request: Request, xcodes: &Xcodes, cancelled: &PipeReader) -> Result<Exit, Error> {
     fs::set_permissions(&request.temporary, Permissions::from_mode(0o700))
         .map_err(setup_error("make TMPDIR private"))?;

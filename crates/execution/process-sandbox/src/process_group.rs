@@ -1,4 +1,5 @@
-//! Runs one command in a process group, copies its output, and kills the group. All functions block.
+//! Runs one command in a process group, copies its output, and kills the group. All functions
+//! block.
 
 use std::{
     io::{self, PipeReader},
@@ -29,13 +30,15 @@ const KILL_INTERVAL: Duration = Duration::from_millis(2);
 /// The interval at which a stopped command is polled.
 const STOPPED_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long killed processes may take to exit. Shorter than the time that the worker waits for a sandbox.
+/// How long killed processes may take to exit. Shorter than the time that the worker waits for a
+/// sandbox.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest single wait. On macOS, `poll` takes no more than 24 days.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// How much of an error message goes to stderr. It must fit into the smallest pipe, which nothing reads meanwhile.
+/// How much of an error message goes to stderr. It must fit into the smallest pipe, which nothing
+/// reads meanwhile.
 const MAX_MESSAGE_BYTES: usize = 500;
 
 /// Why a wait has ended.
@@ -47,7 +50,8 @@ enum WaitOutcome {
     Aborted,
 }
 
-/// Runs the command with exactly the environment of `request`. Kills it once `cancelled` is readable.
+/// Runs the command with exactly the environment of `request`. Kills it once `cancelled` is
+/// readable.
 pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Error> {
     let ExecRoot::Plain(root) = &request.root else {
         return Err(Error::Invalid("overlays require namespaces".into()));
@@ -83,7 +87,8 @@ pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Err
     Ok(Exit { status, timed_out, out_of_memory: false, started, usage })
 }
 
-/// Returns the status of `leader` and whether it timed out. Its group is gone afterwards, also after an error.
+/// Returns the status of `leader` and whether it timed out. Its group is gone afterwards, also
+/// after an error.
 fn supervise(
     mut leader: Child,
     request: &Request,

@@ -1,4 +1,6 @@
-//! Spawns an action's command, and the watchdog that kills it if the worker dies. A program that cannot be run fails its action as in a shell (exit code 126 or 127), unless the machine is at fault.
+//! Spawns an action's command, and the watchdog that kills it if the worker dies. A program that
+//! cannot be run fails its action as in a shell (exit code 126 or 127), unless the machine is at
+//! fault.
 
 use std::{
     ffi::{CStr, CString, OsStr},
@@ -31,9 +33,9 @@ pub(crate) enum SpawnOutcome {
     CannotRun(i32, String),
 }
 
-/// Held while a process is started or a pipe is created. Until it executes its program, a child has all descriptors of
-/// the worker, among them inputs that are being written and could then not be executed. And macOS marks a new pipe as
-/// close-on-exec in a second step.
+/// Held while a process is started or a pipe is created. Until it executes its program, a child has
+/// all descriptors of the worker, among them inputs that are being written and could then not be
+/// executed. And macOS marks a new pipe as close-on-exec in a second step.
 pub(crate) fn spawn_lock() -> MutexGuard<'static, ()> {
     static STARTING: Mutex<()> = Mutex::new(());
     lock(&STARTING)
@@ -72,8 +74,9 @@ pub(crate) fn command(request: &Request, folder: &Path, stdio: &Stdio) -> io::Re
     }
 }
 
-/// Starts a shell that kills `group` once its stdin is closed, as it is when the worker dies. macOS has no signal for
-/// the death of a parent. The shell has a group of its own, so that a signal to the worker's does not end it first.
+/// Starts a shell that kills `group` once its stdin is closed, as it is when the worker dies. macOS
+/// has no signal for the death of a parent. The shell has a group of its own, so that a signal to
+/// the worker's does not end it first.
 pub(crate) fn watchdog(group: Pid) -> io::Result<Child> {
     let mut command = Command::new(SHELL);
     command.args(["-c", "read line; kill -s KILL -- -$0", &group.as_raw_nonzero().to_string()]);
@@ -85,7 +88,8 @@ pub(crate) fn watchdog(group: Pid) -> io::Result<Child> {
     command.env_clear().process_group(0).spawn()
 }
 
-/// Executes `program`, through the shell if it is text without `#!`. The path stays relative, because a script sees it.
+/// Executes `program`, through the shell if it is text without `#!`. The path stays relative,
+/// because a script sees it.
 fn execute(program: &CStr, request: &Request, folder: &Path, stdio: &Stdio) -> io::Result<Child> {
     let program = OsStr::from_bytes(program.to_bytes());
     let spawn = |command: &mut Command| {

@@ -79,7 +79,8 @@ impl Rig {
         self.request(&["sh", "-c", script])
     }
 
-    /// The two derived variables and the content of `TMPDIR`, as a command with `variables` sees them.
+    /// The two derived variables and the content of `TMPDIR`, as a command with `variables` sees
+    /// them.
     async fn derive(&self, variables: &[(&str, &str)]) -> Result<String, String> {
         let mut request = self.script(r#"printf %s "$DEVELOPER_DIR|$SDKROOT"; ls -A "$TMPDIR""#);
         request.environment =

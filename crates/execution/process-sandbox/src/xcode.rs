@@ -1,8 +1,9 @@
-//! Derives `DEVELOPER_DIR` and `SDKROOT`, which Bazel leaves to the executor because they differ between Macs.
+//! Derives `DEVELOPER_DIR` and `SDKROOT`, which Bazel leaves to the executor because they differ
+//! between Macs.
 //!
-//! A version matches as in Bazel's `xcode-locator`: it is `15.4.0.15F31d`, which ends in the build, or a prefix such as
-//! `15.4`, which means the newest such Xcode. Another Xcode never stands in, because the result would be cached under the
-//! key of the one that was asked for.
+//! A version matches as in Bazel's `xcode-locator`: it is `15.4.0.15F31d`, which ends in the build,
+//! or a prefix such as `15.4`, which means the newest such Xcode. Another Xcode never stands in,
+//! because the result would be cached under the key of the one that was asked for.
 
 use std::{
     collections::HashMap,
@@ -31,7 +32,8 @@ const MAX_XCRUN_BYTES: u64 = 16 << 10;
 /// How many SDKs are remembered.
 const MAX_SDKS: usize = 256;
 
-/// The copies of Xcode on this machine. They are listed for each action that names one, so updates need no restart.
+/// The copies of Xcode on this machine. They are listed for each action that names one, so updates
+/// need no restart.
 #[derive(Debug)]
 pub struct Xcodes {
     folder: PathBuf,
@@ -91,7 +93,8 @@ impl Xcodes {
         Ok(variables)
     }
 
-    /// The developer folder for a version. Since Bazel 8.3, the version may be such a folder itself.
+    /// The developer folder for a version. Since Bazel 8.3, the version may be such a folder
+    /// itself.
     fn find(&self, version: &OsStr) -> io::Result<PathBuf> {
         let path = Path::new(version);
         if path.is_absolute() && path.is_dir() {
@@ -111,7 +114,8 @@ impl Xcodes {
         )))
     }
 
-    /// The folder of an SDK. Without `developer_dir`, it is that of the tools that `xcode-select` has chosen.
+    /// The folder of an SDK. Without `developer_dir`, it is that of the tools that `xcode-select`
+    /// has chosen.
     fn sdk(
         &self,
         developer_dir: Option<&Path>,

@@ -1,4 +1,5 @@
-//! The errors of starting a sandbox and of running a command in it. Each says whether the command may have run.
+//! The errors of starting a sandbox and of running a command in it. Each says whether the command
+//! may have run.
 
 use std::io;
 
@@ -21,10 +22,12 @@ pub enum Error {
     /// The launcher could not be started (again); the command did not run.
     #[error("the sandbox launcher failed to start")]
     Start(#[from] StartError),
-    /// The launcher or the action's init (the parent of its command) died; the command may have run, and is dead now.
+    /// The launcher or the action's init (the parent of its command) died; the command may have
+    /// run, and is dead now.
     #[error("the sandbox's launcher or init process died while the command ran")]
     Lost,
-    /// The kernel killed a process of the action, and not for the action's own limit. The outputs cannot be trusted.
+    /// The kernel killed a process of the action, and not for the action's own limit. The outputs
+    /// cannot be trusted.
     #[error("the machine ran out of memory and killed a process of the action")]
     OutOfMemory(Box<Exit>),
     /// Like [`Error::OutOfMemory`], but the victim is unknown because the action had no cgroup.

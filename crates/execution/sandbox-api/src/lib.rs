@@ -1,13 +1,18 @@
-//! The portable interface between a worker and its sandbox. `bbb-sandbox` implements it with the namespaces of Linux, and
-//! `bbb-process-sandbox` with plain processes.
+//! The portable interface between a worker and its sandbox. `bbb-sandbox` implements it with the
+//! namespaces of Linux, and `bbb-process-sandbox` with plain processes.
 //!
-//! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the action.
+//! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the
+//!   action.
 //! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
-//! - [`Sandbox::probe`] has the [`Capabilities`], by which a worker decides which actions it accepts.
-//! - [`ExecRootView`] reads an exec root after the action, without following symlinks out of it, and [`removal`] removes it.
-//! - [`program`] and [`streams`] are for implementations, so that all start a command and keep its output alike.
+//! - [`Sandbox::probe`] has the [`Capabilities`], by which a worker decides which actions it
+//!   accepts.
+//! - [`ExecRootView`] reads an exec root after the action, without following symlinks out of it,
+//!   and [`removal`] removes it.
+//! - [`program`] and [`streams`] are for implementations, so that all start a command and keep its
+//!   output alike.
 //!
-//! The crate knows nothing of digests, storage or REAPI. The caller stages files and owns all folders.
+//! The crate knows nothing of digests, storage or REAPI. The caller stages files and owns all
+//! folders.
 
 mod error;
 mod masking;
@@ -56,12 +61,14 @@ pub trait Sandbox: Send + Sync {
 
     /// Starts a command with pipes to its stdin and stdout, and returns without waiting for it.
     ///
-    /// Isolation and limits are those of [`Sandbox::run`], and [`Request::timeout`] bounds the command's whole life.
-    /// [`Request::stdout`] is not used, and [`Limits::file_bytes`] does not apply to the pipe.
+    /// Isolation and limits are those of [`Sandbox::run`], and [`Request::timeout`] bounds the
+    /// command's whole life. [`Request::stdout`] is not used, and [`Limits::file_bytes`] does not
+    /// apply to the pipe.
     ///
     /// # Errors
-    /// If the request is invalid, the pipes cannot be created, no launcher can be started, or the sandbox lacks
-    /// [`Capabilities::suspends_commands`]. [`Process::wait`] reports all later failures.
+    /// If the request is invalid, the pipes cannot be created, no launcher can be started, or the
+    /// sandbox lacks [`Capabilities::suspends_commands`]. [`Process::wait`] reports all later
+    /// failures.
     async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
 
     /// Why commands cannot have [`Network::Bridge`], as a lowercase message. `None` if they can.
@@ -69,7 +76,8 @@ pub trait Sandbox: Send + Sync {
         Some("the worker runs actions without namespaces".into())
     }
 
-    /// Tests whether FUSE top layers work here: executes, changes, renames and removes inputs below `layer`, which may serve [`TRIAL_INPUT`] itself.
+    /// Tests whether FUSE top layers work here: executes, changes, renames and removes inputs below
+    /// `layer`, which may serve [`TRIAL_INPUT`] itself.
     ///
     /// # Errors
     /// Why the test failed, as a lowercase message.
@@ -81,7 +89,8 @@ pub trait Sandbox: Send + Sync {
     fn probe(&self) -> &SandboxFeatures;
 }
 
-/// How actions are isolated, for flags and status output. A worker decides by [`Capabilities`] instead.
+/// How actions are isolated, for flags and status output. A worker decides by [`Capabilities`]
+/// instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Require namespaces; fail at startup without them.

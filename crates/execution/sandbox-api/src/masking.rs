@@ -1,4 +1,5 @@
-//! Replaces secrets in an action's stdout and stderr with `***`, even if a secret spans several writes. Used by `streams`.
+//! Replaces secrets in an action's stdout and stderr with `***`, even if a secret spans several
+//! writes. Used by `streams`.
 //!
 //! Only bytes that may begin a secret are held back, so live logs stay current.
 

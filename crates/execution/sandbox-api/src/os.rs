@@ -1,4 +1,5 @@
-//! Selects the Linux or the portable implementation of the file operations that `view` and `removal` need. Both modules have the same items.
+//! Selects the Linux or the portable implementation of the file operations that `view` and
+//! `removal` need. Both modules have the same items.
 
 #[cfg(target_os = "linux")]
 mod linux;

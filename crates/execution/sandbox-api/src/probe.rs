@@ -37,9 +37,11 @@ pub struct SandboxFeatures {
 pub struct Capabilities {
     /// Whether a command without [`crate::Request::network`] is kept from the host's network.
     pub isolates_network: bool,
-    /// Whether a command can change no files but those in its request's folders, and sees none of the worker's.
+    /// Whether a command can change no files but those in its request's folders, and sees none of
+    /// the worker's.
     pub isolates_files: bool,
-    /// Whether the exec root appears at [`crate::Request::mount_point`]. Otherwise the command sees its host path.
+    /// Whether the exec root appears at [`crate::Request::mount_point`]. Otherwise the command sees
+    /// its host path.
     pub mounts_exec_root: bool,
     /// Whether a spawned command obeys its [`crate::Control`].
     pub suspends_commands: bool,
@@ -76,7 +78,8 @@ pub enum HostUser {
 /// How each limit is enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Enforcement {
-    /// [`crate::Limits::memory_bytes`]; per process, it bounds the data that a process may write to.
+    /// [`crate::Limits::memory_bytes`]; per process, it bounds the data that a process may write
+    /// to.
     pub memory: Enforced,
     /// [`crate::Limits::processes`].
     pub processes: Enforced,

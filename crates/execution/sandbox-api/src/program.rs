@@ -1,4 +1,5 @@
-//! Resolves a command's program through `PATH`, as `execvp(3)` and a shell do. Both sandboxes use it, so that they find the same program and fail with the same exit codes.
+//! Resolves a command's program through `PATH`, as `execvp(3)` and a shell do. Both sandboxes use
+//! it, so that they find the same program and fail with the same exit codes.
 
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::fs::File;
@@ -10,8 +11,8 @@ pub const NOT_FOUND: i32 = 127;
 /// Exit code for a program that was found but could not be run.
 pub const NOT_RUN: i32 = 126;
 
-/// Whether the file's first line has no NUL byte. A binary for another platform must fail with "exec format error",
-/// not with a shell's syntax errors.
+/// Whether the file's first line has no NUL byte. A binary for another platform must fail with
+/// "exec format error", not with a shell's syntax errors.
 pub fn is_text(program: &CStr) -> bool {
     let mut start = [0; 128];
     File::open(OsStr::from_bytes(program.to_bytes()))

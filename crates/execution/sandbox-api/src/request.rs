@@ -37,19 +37,23 @@ pub const DEFAULT_GRACE: Duration = Duration::from_secs(2);
 /// One command to run. All host paths lie in the sandbox's folders and belong to the caller.
 #[derive(Clone)]
 pub struct Request {
-    /// The program and its arguments; at least one. The program is absolute, or relative to the working
-    /// directory (with a slash), or searched in `PATH` of `environment` (REAPI `Command.arguments`).
-    /// An executable text file without `#!` is run by `/bin/sh`.
+    /// The program and its arguments; at least one. The program is absolute, or relative to the
+    /// working directory (with a slash), or searched in `PATH` of `environment` (REAPI
+    /// `Command.arguments`). An executable text file without `#!` is run by `/bin/sh`.
     pub arguments: Vec<OsString>,
-    /// The environment of the command. Names have no `=`. A missing `PATH` is added: [`DEFAULT_SEARCH_PATH`].
+    /// The environment of the command. Names have no `=`. A missing `PATH` is added:
+    /// [`DEFAULT_SEARCH_PATH`].
     pub environment: Vec<(OsString, OsString)>,
     /// The action's exec root.
     pub root: ExecRoot,
-    /// A FUSE layer between the upper and the lower layers of `root`, which must be an overlay. Only for [`crate::Sandbox::run`].
+    /// A FUSE layer between the upper and the lower layers of `root`, which must be an overlay.
+    /// Only for [`crate::Sandbox::run`].
     pub top_layer: Option<Arc<dyn TopLayer>>,
-    /// The root file system, instead of the host's system folders. Requires overlays, and a `mount_point` other than `/`.
+    /// The root file system, instead of the host's system folders. Requires overlays, and a
+    /// `mount_point` other than `/`.
     pub image: Option<ImageRoot>,
-    /// The ids that the command sees as its own. They give no privileges. Requires namespaces, unless it is the default.
+    /// The ids that the command sees as its own. They give no privileges. Requires namespaces,
+    /// unless it is the default.
     pub user: User,
     /// The configured devices that the command sees. Without namespaces it sees all of the host's.
     pub devices: Vec<PathBuf>,
@@ -60,9 +64,11 @@ pub struct Request {
     pub skipped_mounts: SkippedMounts,
     /// Relative to the exec root; empty for the exec root itself. It must exist.
     pub working_directory: PathBuf,
-    /// A folder that becomes `/tmp`, or `TMPDIR` for plain processes: on disk, so that what an action leaves there costs no memory.
+    /// A folder that becomes `/tmp`, or `TMPDIR` for plain processes: on disk, so that what an
+    /// action leaves there costs no memory.
     pub temporary: PathBuf,
-    /// An existing file to which stdout is appended while the command runs. The command itself writes to a pipe.
+    /// An existing file to which stdout is appended while the command runs. The command itself
+    /// writes to a pipe.
     pub stdout: PathBuf,
     /// An existing file to which stderr is appended; may be the same.
     pub stderr: PathBuf,
@@ -70,7 +76,8 @@ pub struct Request {
     pub secrets: Vec<String>,
     /// The command's network access.
     pub network: Network,
-    /// A port in the command's network that the caller serves. Only for [`crate::Sandbox::run`] with namespaces.
+    /// A port in the command's network that the caller serves. Only for [`crate::Sandbox::run`]
+    /// with namespaces.
     pub loopback_port: Option<LoopbackPort>,
     /// Writable folders that outlive the command. Require namespaces.
     pub caches: Vec<CacheMount>,
@@ -80,13 +87,14 @@ pub struct Request {
     pub grace: Duration,
     /// Resource limits.
     pub limits: Limits,
-    /// A guard that is dropped after all processes of the action have exited, even if the execution is
-    /// cancelled. Use it to keep the action's folders from being removed early.
+    /// A guard that is dropped after all processes of the action have exited, even if the execution
+    /// is cancelled. Use it to keep the action's folders from being removed early.
     pub guard: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Request {
-    /// A request with defaults for all that is not given here: no environment, network, timeout or limits.
+    /// A request with defaults for all that is not given here: no environment, network, timeout or
+    /// limits.
     #[must_use]
     pub fn new(
         arguments: Vec<OsString>,
@@ -194,7 +202,8 @@ pub fn is_normal_path(path: &Path, is_absolute: bool) -> bool {
 pub enum Network {
     /// Only a loopback interface of its own.
     Loopback,
-    /// A private network namespace with outbound access to whatever the host reaches. Only for [`crate::Sandbox::run`], and unless there is a [`crate::Sandbox::bridge_refusal`].
+    /// A private network namespace with outbound access to whatever the host reaches. Only for
+    /// [`crate::Sandbox::run`], and unless there is a [`crate::Sandbox::bridge_refusal`].
     Bridge,
     /// The host's network namespace.
     Host,
@@ -215,7 +224,8 @@ pub struct CacheMount {
     /// Where it is on the host.
     #[serde(with = "serde_paths::path")]
     pub folder: PathBuf,
-    /// Where the command sees it. Without an image, one of the points that the sandbox was started with.
+    /// Where the command sees it. Without an image, one of the points that the sandbox was started
+    /// with.
     #[serde(with = "serde_paths::path")]
     pub point: PathBuf,
 }
@@ -234,7 +244,8 @@ pub struct ImageRoot {
     pub work: PathBuf,
 }
 
-/// The uid and gid that a command sees. The command owns the same files under any ids, and cannot switch to others.
+/// The uid and gid that a command sees. The command owns the same files under any ids, and cannot
+/// switch to others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct User {
     /// The user id.
@@ -248,7 +259,8 @@ impl User {
     pub const DEFAULT: Self = Self { uid: 1000, gid: 1000 };
 }
 
-/// Directories of an exec root at `/` that the sandbox must not mount over, because they hold inputs or outputs.
+/// Directories of an exec root at `/` that the sandbox must not mount over, because they hold
+/// inputs or outputs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedMounts {
     /// `/tmp` belongs to the exec root; [`Request::temporary`] is not used.
@@ -279,11 +291,14 @@ pub enum ExecRoot {
     },
 }
 
-/// A read-only FUSE file system that is the first lower layer of one overlay, which therefore asks it for every name.
+/// A read-only FUSE file system that is the first lower layer of one overlay, which therefore asks
+/// it for every name.
 pub trait TopLayer: Send + Sync {
-    /// Starts to answer the requests on `device`, an open `/dev/fuse` that has been mounted. Must not block.
+    /// Starts to answer the requests on `device`, an open `/dev/fuse` that has been mounted. Must
+    /// not block.
     ///
-    /// Files must belong to [`User::DEFAULT`]. Not even SIGKILL ends a process whose request has been read and not answered.
+    /// Files must belong to [`User::DEFAULT`]. Not even SIGKILL ends a process whose request has
+    /// been read and not answered.
     ///
     /// # Errors
     /// If it cannot start. The command then does not run.
@@ -299,19 +314,22 @@ pub enum Staging {
     Plain,
 }
 
-/// Resource limits; `None` means unlimited. [`crate::SandboxFeatures::limits`] says which are enforced.
+/// Resource limits; `None` means unlimited. [`crate::SandboxFeatures::limits`] says which are
+/// enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     /// Memory of all processes together, in bytes, page cache included.
     pub memory_bytes: Option<u64>,
     /// Concurrent processes and threads. A limit of 1,000 or more may be off by a few hundred.
     pub processes: Option<u32>,
-    /// CPU time, in thousandths of a CPU. The affinity mask has that many CPUs, rounded up, even without cgroups.
+    /// CPU time, in thousandths of a CPU. The affinity mask has that many CPUs, rounded up, even
+    /// without cgroups.
     pub cpu_thousandths: Option<u32>,
     /// Open files per process.
     pub open_files: Option<u64>,
-    /// Size of any one file, in bytes, holes included: a process that exceeds it gets SIGXFSZ. If stdout or stderr
-    /// exceeds it, the whole action is killed and reported as ended by that signal.
+    /// Size of any one file, in bytes, holes included: a process that exceeds it gets SIGXFSZ. If
+    /// stdout or stderr exceeds it, the whole action is killed and reported as ended by that
+    /// signal.
     pub file_bytes: Option<u64>,
     /// Size of `/dev/shm`, capped at `memory_bytes`. `None` stands for the sandbox's default.
     pub shared_memory_bytes: Option<u64>,
@@ -320,8 +338,8 @@ pub struct Limits {
 /// How a command terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// It exited with this code. 127 and 126, with a line on its stderr, also stand for a program that was not
-    /// found or could not be executed.
+    /// It exited with this code. 127 and 126, with a line on its stderr, also stand for a program
+    /// that was not found or could not be executed.
     Exited(i32),
     /// This signal killed it.
     Signaled(i32),
@@ -345,7 +363,8 @@ pub struct Exit {
     pub status: Status,
     /// Whether the command exceeded its timeout.
     pub timed_out: bool,
-    /// Whether [`Limits::memory_bytes`] killed one of its processes. Other out-of-memory kills are an [`crate::Error`].
+    /// Whether [`Limits::memory_bytes`] killed one of its processes. Other out-of-memory kills are
+    /// an [`crate::Error`].
     pub out_of_memory: bool,
     /// When the command was started, by the host's clock.
     pub started: SystemTime,

@@ -1,4 +1,5 @@
-//! For `#[serde(with)]`: encodes paths as bytes. Serde's own encoding refuses paths that are not UTF-8.
+//! For `#[serde(with)]`: encodes paths as bytes. Serde's own encoding refuses paths that are not
+//! UTF-8.
 
 /// One path.
 pub mod path {

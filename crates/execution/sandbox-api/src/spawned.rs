@@ -1,4 +1,5 @@
-//! The handles to a long-running command, such as a persistent worker, that [`crate::Sandbox::spawn`] has started.
+//! The handles to a long-running command, such as a persistent worker, that
+//! [`crate::Sandbox::spawn`] has started.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +16,8 @@ use crate::{Error, Exit};
 pub struct Spawned {
     /// Writes to the command's stdin. The command reads end-of-file after this is dropped.
     pub stdin: pipe::Sender,
-    /// Reads the command's stdout. End-of-file comes once the command has ended, even if it closed its stdout earlier.
+    /// Reads the command's stdout. End-of-file comes once the command has ended, even if it closed
+    /// its stdout earlier.
     pub stdout: pipe::Receiver,
     /// Stops, continues and measures the command.
     pub control: Box<dyn Control>,
@@ -23,14 +25,16 @@ pub struct Spawned {
     pub process: Box<dyn Process>,
 }
 
-/// A command and its descendants. Dropping the handle kills them all in the background; [`crate::Request::guard`] is
-/// dropped when that is done.
+/// A command and its descendants. Dropping the handle kills them all in the background;
+/// [`crate::Request::guard`] is dropped when that is done.
 #[async_trait]
 pub trait Process: fmt::Debug + Send + Sync {
-    /// Waits until the command and all its descendants have exited. Cancel-safe; a later call returns the same result.
+    /// Waits until the command and all its descendants have exited. Cancel-safe; a later call
+    /// returns the same result.
     ///
     /// # Errors
-    /// As for [`crate::Sandbox::run`]. A sandbox that could not be set up and a lost launcher are reported here.
+    /// As for [`crate::Sandbox::run`]. A sandbox that could not be set up and a lost launcher are
+    /// reported here.
     async fn wait(&mut self) -> Result<Exit, Error>;
 }
 
@@ -39,7 +43,8 @@ pub trait Process: fmt::Debug + Send + Sync {
 /// No call is cancel-safe. After an error or a cancelled call, kill the command.
 #[async_trait]
 pub trait Control: fmt::Debug + Send + Sync {
-    /// Stops the command's processes with SIGSTOP. A command can undo that by a timer that sends SIGCONT.
+    /// Stops the command's processes with SIGSTOP. A command can undo that by a timer that sends
+    /// SIGCONT.
     ///
     /// # Errors
     /// If the command has ended.
@@ -51,7 +56,8 @@ pub trait Control: fmt::Debug + Send + Sync {
     /// If the command has ended.
     async fn resume(&mut self) -> Result<(), Error>;
 
-    /// The total context switches of the command's threads, or `None` unless all of them sleep. Threads are read one by one, so only two equal results prove that the command is idle.
+    /// The total context switches of the command's threads, or `None` unless all of them sleep.
+    /// Threads are read one by one, so only two equal results prove that the command is idle.
     ///
     /// # Errors
     /// If the command has ended.
@@ -80,7 +86,8 @@ pub struct UsageSample {
 /// The folders that a command would lose if they were removed and created again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenFolders {
-    /// The inode numbers of its working directories, its open folders and all that it watches, on any file system.
+    /// The inode numbers of its working directories, its open folders and all that it watches, on
+    /// any file system.
     pub inodes: BTreeSet<u64>,
     /// Whether it watches anything with inotify.
     pub has_watches: bool,

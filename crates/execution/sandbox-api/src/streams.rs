@@ -1,7 +1,7 @@
 //! An action's stdout and stderr: pipes that the sandbox copies into the caller's files.
 //!
-//! The command never gets the files themselves. Opening `/dev/stdout` would truncate them, and a write error that
-//! the command ignores would go unnoticed.
+//! The command never gets the files themselves. Opening `/dev/stdout` would truncate them, and a
+//! write error that the command ignores would go unnoticed.
 //!
 //! A spawned command has pipes to the node as its stdin and stdout, so only its stderr is copied.
 
@@ -23,7 +23,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// The command's stdin, stdout and stderr.
 ///
-/// The sandbox keeps them open, so the read ends never report a hang-up and a silent command causes no extra wake-up.
+/// The sandbox keeps them open, so the read ends never report a hang-up and a silent command causes
+/// no extra wake-up.
 pub struct Stdio {
     /// `None` means `/dev/null`, which is opened later, in the action's mount namespace.
     pub stdin: Option<OwnedFd>,
@@ -59,8 +60,8 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Stdin is `/dev/null`. Creates pipes to two existing files, each of which may grow to `limit_bytes`.
-    /// Equal paths share one pipe, which preserves the order of writes.
+    /// Stdin is `/dev/null`. Creates pipes to two existing files, each of which may grow to
+    /// `limit_bytes`. Equal paths share one pipe, which preserves the order of writes.
     pub fn open(
         stdout: &Path,
         stderr: &Path,
@@ -120,7 +121,8 @@ impl Streams {
         self.streams.iter().map(|stream| PollFd::new(&stream.pipe, PollFlags::IN))
     }
 
-    /// Copies the bytes that are in the pipes now. Later ones stay, so an endless writer cannot delay a timeout.
+    /// Copies the bytes that are in the pipes now. Later ones stay, so an endless writer cannot
+    /// delay a timeout.
     pub fn copy(&mut self) {
         for stream in &mut self.streams {
             if let Err(truncation) = stream.copy(&mut self.buffer) {
@@ -144,7 +146,8 @@ struct Stream {
 }
 
 impl Stream {
-    /// Opens a regular file for appending, never through a symbolic link. Also returns the pipe's write end.
+    /// Opens a regular file for appending, never through a symbolic link. Also returns the pipe's
+    /// write end.
     fn open(path: &Path, limit_bytes: u64) -> io::Result<(Self, OwnedFd)> {
         let file = OpenOptions::new()
             .append(true)

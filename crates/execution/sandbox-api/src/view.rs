@@ -188,7 +188,8 @@ impl ExecRootView {
         }
     }
 
-    /// Resolves `path` from the root, one name at a time. `None` if it is absent or leaves the exec root.
+    /// Resolves `path` from the root, one name at a time. `None` if it is absent or leaves the exec
+    /// root.
     fn walk(&self, path: &Path) -> io::Result<Option<(ExecRootEntry, Resolved)>> {
         let mut remaining = VecDeque::new();
         if !push_front(&mut remaining, path, None) {
@@ -307,8 +308,8 @@ fn entry(entry_stat: EntryStat, origin: Origin) -> ExecRootEntry {
     ExecRootEntry { kind, mode, size_bytes, modified, links, origin }
 }
 
-/// Prepends the components of `path` to `remaining`. Returns false if the path starts outside the exec
-/// root.
+/// Prepends the components of `path` to `remaining`. Returns false if the path starts outside the
+/// exec root.
 ///
 /// An absolute path is accepted only as a symlink target below `mount_point`.
 fn push_front(remaining: &mut VecDeque<OsString>, path: &Path, mount_point: Option<&Path>) -> bool {

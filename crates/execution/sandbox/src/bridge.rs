@@ -1,5 +1,6 @@
-//! The node's side of [`Network::Bridge`](crate::Network::Bridge): one `slirp4netns` for each execution,
-//! which turns the packets of the action's network namespace into connections of the host.
+//! The node's side of [`Network::Bridge`](crate::Network::Bridge): one `slirp4netns` for each
+//! execution, which turns the packets of the action's network namespace into connections of the
+//! host.
 //!
 //! The action's init sends its namespaces over a socket, and the node gives its own end of that
 //! socket to `slirp4netns`. That program writes a byte there when it is ready, and exits when the
@@ -100,8 +101,8 @@ impl Bridge {
     }
 }
 
-/// A command prefix, if the machine has `unshare`. The sandbox of `slirp4netns` 1.2 fails where `/tmp`
-/// is a shared mount, as under systemd.
+/// A command prefix, if the machine has `unshare`. The sandbox of `slirp4netns` 1.2 fails where
+/// `/tmp` is a shared mount, as under systemd.
 fn with_private_mounts() -> Option<[PathBuf; 2]> {
     Some([find_program("unshare").ok()?, "--mount".into()])
 }

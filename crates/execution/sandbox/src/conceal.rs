@@ -1,4 +1,5 @@
-//! Scrubs secrets from the node's own `/proc/PID/environ` and `/proc/PID/cmdline` at startup, so that other processes cannot read them there.
+//! Scrubs secrets from the node's own `/proc/PID/environ` and `/proc/PID/cmdline` at startup, so
+//! that other processes cannot read them there.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -15,8 +16,9 @@ const ENVIRONMENT_FIELD: usize = 50;
 
 /// Removes secrets from `/proc/PID/environ` and `/proc/PID/cmdline`.
 ///
-/// Variables for which `is_secret(name, value)` holds stay available through [`std::env`]. Each of `values` is
-/// overwritten where it is an argument or follows `=` in one, also for [`std::env::args`].
+/// Variables for which `is_secret(name, value)` holds stay available through [`std::env`]. Each of
+/// `values` is overwritten where it is an argument or follows `=` in one, also for
+/// [`std::env::args`].
 ///
 /// # Errors
 /// If the process has a second thread, or cannot write to its own memory through `/proc`.
@@ -40,7 +42,8 @@ pub fn conceal_secrets(is_secret: impl Fn(&str, &str) -> bool, values: &[&str]) 
         if is_secret(&name.to_string_lossy(), &value.to_string_lossy()) {
             // If a name is repeated, its first value counts.
             if let Some(value) = std::env::var_os(name) {
-                // Copies it to the heap, out of the memory that `/proc` shows and that is overwritten below.
+                // Copies it to the heap, out of the memory that `/proc` shows and that is
+                // overwritten below.
                 sys::set_variable(name, &value);
             }
             variable.fill(0);
@@ -58,7 +61,8 @@ fn mask(argument: &mut [u8], value: &[u8]) {
 }
 
 fn field(stat: &str, number: usize) -> io::Result<u64> {
-    // The second field is the program's name, which may contain anything. `rest` starts at the third.
+    // The second field is the program's name, which may contain anything. `rest` starts at the
+    // third.
     let rest = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
     let value = rest.split_whitespace().nth(number - 3).and_then(|text| text.parse().ok());
     value.filter(|value| *value > 0).ok_or_else(|| io::ErrorKind::Unsupported.into())

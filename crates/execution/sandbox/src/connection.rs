@@ -1,4 +1,5 @@
-//! The node's connection to one launcher process: spawns the launcher, sends it calls, and routes its reports to the waiting executions. Used by `linux_sandbox`.
+//! The node's connection to one launcher process: spawns the launcher, sends it calls, and routes
+//! its reports to the waiting executions. Used by `linux_sandbox`.
 //!
 //! A writer thread and a reader thread keep blocking I/O off the async runtime. The reader ends
 //! when the launcher and all inits have closed the report pipe, so a lost launcher's actions are
@@ -46,7 +47,8 @@ type PendingExecutions = Mutex<Option<HashMap<u64, PendingExecution>>>;
 
 /// A running launcher. Dropping it ends the launcher and all its actions.
 pub(crate) struct LauncherConnection {
-    /// Frames to be written. Unbounded, but each execution adds at most two: its request and its cancellation.
+    /// Frames to be written. Unbounded, but each execution adds at most two: its request and its
+    /// cancellation.
     frames: Sender<(Vec<u8>, Vec<OwnedFd>)>,
     pending: Arc<PendingExecutions>,
     pid: u32,
@@ -124,8 +126,9 @@ impl LauncherConnection {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
-    /// Sends the encoded request `id` with its `descriptors`, and retains `guard` until all processes of the action have
-    /// exited. Returns `None` without sending if the launcher has exited.
+    /// Sends the encoded request `id` with its `descriptors`, and retains `guard` until all
+    /// processes of the action have exited. Returns `None` without sending if the launcher has
+    /// exited.
     pub(crate) fn send(
         &self,
         id: u64,
@@ -174,7 +177,8 @@ fn write_frames(mut to: &UnixStream, frames: &Receiver<(Vec<u8>, Vec<OwnedFd>)>)
         let sent = if passed.is_empty() { Ok(0) } else { descriptors::send(to, &frame, &passed) };
         drop(passed);
         if !sent.is_ok_and(|sent| to.write_all(&frame[sent..]).is_ok()) {
-            // The launcher exits at end-of-file, so that pending executions fail instead of waiting for ever.
+            // The launcher exits at end-of-file, so that pending executions fail instead of waiting
+            // for ever.
             return;
         }
     }

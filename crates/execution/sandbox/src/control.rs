@@ -1,4 +1,6 @@
-//! The node's end of the control socket of a spawned command, such as a persistent worker. Implements [`Control`] by asking the sandbox's init process to suspend, resume or measure the command. `launcher::control` is the other end.
+//! The node's end of the control socket of a spawned command, such as a persistent worker.
+//! Implements [`Control`] by asking the sandbox's init process to suspend, resume or measure the
+//! command. `launcher::control` is the other end.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,7 +14,8 @@ use crate::message::ControlCall;
 use crate::wire;
 use crate::{Control, Error, OpenFolders, UsageSample};
 
-/// Controls a command that was spawned with namespaces. For any other, calls return [`Error::Lost`].
+/// Controls a command that was spawned with namespaces. For any other, calls return
+/// [`Error::Lost`].
 #[derive(Debug)]
 pub(crate) struct ControlSocket(UnixStream);
 

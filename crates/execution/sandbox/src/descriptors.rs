@@ -1,4 +1,5 @@
-//! Passes file descriptors over a Unix socket (`SCM_RIGHTS`), between the node, the launcher and the init processes.
+//! Passes file descriptors over a Unix socket (`SCM_RIGHTS`), between the node, the launcher and
+//! the init processes.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -13,7 +14,8 @@ use rustix::net::{
 /// The most descriptors in one message.
 const MAX_DESCRIPTORS: usize = 3;
 
-/// Sends `descriptors` and the start of `bytes`, which must not be empty. Returns the number of bytes sent.
+/// Sends `descriptors` and the start of `bytes`, which must not be empty. Returns the number of
+/// bytes sent.
 pub(crate) fn send(socket: impl AsFd, bytes: &[u8], descriptors: &[OwnedFd]) -> Result<usize> {
     let descriptors: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
@@ -24,9 +26,11 @@ pub(crate) fn send(socket: impl AsFd, bytes: &[u8], descriptors: &[OwnedFd]) -> 
     rustix::io::retry_on_intr(send)
 }
 
-/// Reads once, without blocking. Returns the number of bytes, and the descriptors if some were sent with them.
+/// Reads once, without blocking. Returns the number of bytes, and the descriptors if some were sent
+/// with them.
 ///
-/// One read returns the descriptors of at most one message (unix(7)). The kernel drops those that exceed the limit on open files.
+/// One read returns the descriptors of at most one message (unix(7)). The kernel drops those that
+/// exceed the limit on open files.
 pub(crate) fn receive(
     socket: impl AsFd,
     buffer: &mut [u8],

@@ -1,6 +1,10 @@
-//! Plans how to hide the node's secrets and own folders ([`crate::Config::hidden`]) where they lie inside host folders that actions see, such as `/etc`. Also detects when the host has changed so that the launcher must be restarted with a new plan. `launcher::hiding` makes the mounts.
+//! Plans how to hide the node's secrets and own folders ([`crate::Config::hidden`]) where they lie
+//! inside host folders that actions see, such as `/etc`. Also detects when the host has changed so
+//! that the launcher must be restarted with a new plan. `launcher::hiding` makes the mounts.
 //!
-//! Planning runs in the node, which can resolve paths that the launcher's user cannot. The kernel detaches a mount when the file below it is replaced, so a file is hidden by rebuilding its folder without the file (ADR 52).
+//! Planning runs in the node, which can resolve paths that the launcher's user cannot. The kernel
+//! detaches a mount when the file below it is replaced, so a file is hidden by rebuilding its
+//! folder without the file (ADR 52).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,8 +19,8 @@ use crate::wire;
 /// The most symlinks that are followed for one path, as in the kernel.
 const MAX_LINKS: usize = 40;
 
-/// A folder is listed again only after it has been unchanged for this long. Otherwise the listing could include the
-/// temporary file that is about to replace a secret.
+/// A folder is listed again only after it has been unchanged for this long. Otherwise the listing
+/// could include the temporary file that is about to replace a secret.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a launcher hides, by the paths that actions see.
@@ -34,9 +38,11 @@ pub(crate) struct HiddenPaths {
 #[derive(Debug, Default)]
 pub(crate) struct HidingPlan {
     pub(crate) hidden_paths: HiddenPaths,
-    /// The hidden files that actions would see, now or once they exist, each with its `symlink_chain`.
+    /// The hidden files that actions would see, now or once they exist, each with its
+    /// `symlink_chain`.
     secrets: Vec<(PathBuf, Vec<PathBuf>)>,
-    /// The folders of `hidden_paths.files`. Actions see each as it was listed when the launcher started.
+    /// The folders of `hidden_paths.files`. Actions see each as it was listed when the launcher
+    /// started.
     rebuilt_folders: Vec<(PathBuf, Option<FileVersion>)>,
     /// Files below a mount of their own, which ends when they are replaced.
     overmounted_files: Vec<(PathBuf, Option<FileVersion>)>,
@@ -53,8 +59,9 @@ struct FileVersion {
 }
 
 impl HidingPlan {
-    /// Plans to hide `hidden` from actions that see the folders `shown`. The files that the `previous` plan hid
-    /// stay hidden while their folders exist: a rotated key often remains beside its successor.
+    /// Plans to hide `hidden` from actions that see the folders `shown`. The files that the
+    /// `previous` plan hid stay hidden while their folders exist: a rotated key often remains
+    /// beside its successor.
     pub(crate) fn new(hidden: &[PathBuf], shown: &[PathBuf], previous: &HiddenPaths) -> Self {
         let shown: Vec<_> = (shown.iter())
             .filter(|folder| !folder.is_symlink())
@@ -76,7 +83,8 @@ impl HidingPlan {
                 _ => {
                     let found = symlink_chain(path);
                     let visible: Vec<_> = found.iter().flat_map(|at| sandbox_paths(at)).collect();
-                    // A file that does not exist yet is watched if its nearest existing ancestor is visible.
+                    // A file that does not exist yet is watched if its nearest existing ancestor is
+                    // visible.
                     let nearest = path.ancestors().find_map(|it| fs::canonicalize(it).ok());
                     if !visible.is_empty()
                         || nearest.is_some_and(|it| !sandbox_paths(&it).is_empty())
@@ -145,7 +153,8 @@ fn versioned(path: &Path) -> (PathBuf, Option<FileVersion>) {
     (path.to_owned(), FileVersion::of(path))
 }
 
-/// Whether a folder that was listed at the version `planned` must be listed again. `None` is an absent folder.
+/// Whether a folder that was listed at the version `planned` must be listed again. `None` is an
+/// absent folder.
 fn needs_listing(planned: Option<FileVersion>, now: Option<FileVersion>) -> bool {
     match planned.zip(now) {
         Some((planned, now)) if planned.inode == now.inode => {
@@ -156,8 +165,8 @@ fn needs_listing(planned: Option<FileVersion>, now: Option<FileVersion>) -> bool
     }
 }
 
-/// The real path of the file `path`, and of each symlink that leads to it: a rename can put the next secret at any
-/// of them.
+/// The real path of the file `path`, and of each symlink that leads to it: a rename can put the
+/// next secret at any of them.
 fn symlink_chain(path: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut next = std::path::absolute(path).ok();

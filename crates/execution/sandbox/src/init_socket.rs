@@ -1,4 +1,6 @@
-//! A socket on which a sandbox's init process sends the node descriptors that must be opened inside the sandbox: the `/dev/fuse` of its top layer, the namespaces for its bridge network, or the listener on its loopback port.
+//! A socket on which a sandbox's init process sends the node descriptors that must be opened inside
+//! the sandbox: the `/dev/fuse` of its top layer, the namespaces for its bridge network, or the
+//! listener on its loopback port.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,7 +14,8 @@ use crate::descriptors;
 pub(crate) struct InitSocket(tokio::net::UnixStream);
 
 impl InitSocket {
-    /// Creates a socket pair, and adds the init's end to `passed`, the descriptors that accompany the launch request.
+    /// Creates a socket pair, and adds the init's end to `passed`, the descriptors that accompany
+    /// the launch request.
     pub(crate) fn open(passed: &mut Vec<OwnedFd>) -> io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;

@@ -8,10 +8,11 @@
 //! actions and exits too. Its stdin is a socket that carries [`Call`]s. Its stdout is a pipe for
 //! [`Report`]s, shared with every init.
 //!
-//! `template`, `hiding` and `identity` set up the state that all actions share, and `mount_points` creates mount
-//! points for exec roots. `init` is the first process of each action. It uses `mounts`, `image`, `top_layer`, `devices`, `network`
-//! and `seccomp` for isolation, `command` to start the program, `streams` for output and `process_tree` for
-//! termination. For a spawned command, `control` answers the node.
+//! `template`, `hiding` and `identity` set up the state that all actions share, and `mount_points`
+//! creates mount points for exec roots. `init` is the first process of each action. It uses
+//! `mounts`, `image`, `top_layer`, `devices`, `network` and `seccomp` for isolation, `command` to
+//! start the program, `streams` for output and `process_tree` for termination. For a spawned
+//! command, `control` answers the node.
 
 mod affinity;
 mod bridge;
@@ -87,8 +88,9 @@ const READ_BYTES: usize = 64 << 10;
 
 /// Turns this process into a launcher if it was started as one, and then does not return.
 ///
-/// To be called first thing in `main`, before any thread exists. [`crate::start`] executes the own binary with a
-/// hidden argument, which is why every binary that starts a sandbox this way has to call it.
+/// To be called first thing in `main`, before any thread exists. [`crate::start`] executes the own
+/// binary with a hidden argument, which is why every binary that starts a sandbox this way has to
+/// call it.
 pub fn main_if_launcher() {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == OsStr::new(ARGUMENT)) {
         main();
@@ -123,7 +125,8 @@ pub(crate) struct SharedState {
     /// A pipe that closes when the launcher dies. An init that is just starting would miss the
     /// parent-death signal.
     liveness_pipe: OwnedFd,
-    /// The write end of `liveness_pipe`. Each init closes its copy, so that only the launcher holds it.
+    /// The write end of `liveness_pipe`. Each init closes its copy, so that only the launcher holds
+    /// it.
     liveness_writer: Option<OwnedFd>,
 }
 
@@ -145,7 +148,8 @@ impl SharedState {
         let template = if settings.namespaces {
             let mut template = RootTemplate::enter(settings)?;
             if shares_limit {
-                // All actions stay in the node's memory cgroup. If the mount fails, they run as on a machine without limits.
+                // All actions stay in the node's memory cgroup. If the mount fails, they run as on
+                // a machine without limits.
                 let _ = cgroup_mount.mount();
             }
             template.linked_root = Some(linked_root::LinkedRoot::derive()?);
@@ -313,7 +317,8 @@ impl Launcher<'_> {
                 }
             }
             Call::Cancel(id) => {
-                // A pid namespace ends with its init. Without one, the init must live to kill its descendants.
+                // A pid namespace ends with its init. Without one, the init must live to kill its
+                // descendants.
                 let signal =
                     if self.shared.template.is_some() { Signal::KILL } else { Signal::TERM };
                 for (pid, _) in self.running.iter().filter(|(_, running)| running.id == id) {
@@ -441,8 +446,8 @@ impl Launcher<'_> {
                 self.kill_orphans();
             }
         }
-        // Closing its socket stops the cgroup helper. This comes last, so that all cgroups are empty and
-        // removable.
+        // Closing its socket stops the cgroup helper. This comes last, so that all cgroups are
+        // empty and removable.
         self.cgroups = None;
         while rustix::process::wait(WaitOptions::empty()).is_ok() {}
     }

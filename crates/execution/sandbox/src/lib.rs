@@ -13,7 +13,8 @@
 //! - `/dev` with null, zero, full, random, urandom, tty, shm (bounded) and pts;
 //! - `/etc/passwd` and `/etc/group` with `root`, `build` (1000) and `nobody`.
 //!
-//! With [`Request::image`], an overlay of that image replaces the system folders and the files in `/etc`.
+//! With [`Request::image`], an overlay of that image replaces the system folders and the files in
+//! `/etc`.
 //!
 //! The rest of the host, including the node's cache, is not mounted. The action has `no_new_privs`,
 //! no capabilities, a system call filter (`launcher::seccomp`) and no core dumps. Loopback is up;
@@ -24,9 +25,9 @@
 //! whole host. This mode is for machines that forbid namespaces.
 //!
 //! # Termination
-//! [`Sandbox::run`] returns only after all processes of the action have exited, including daemons, orphans and
-//! those that ignore signals. A timeout sends SIGTERM to all of them, then SIGKILL. If the node
-//! dies, the launcher kills all actions.
+//! [`Sandbox::run`] returns only after all processes of the action have exited, including daemons,
+//! orphans and those that ignore signals. A timeout sends SIGTERM to all of them, then SIGKILL. If
+//! the node dies, the launcher kills all actions.
 //!
 //! All `unsafe` code is in `sys`.
 
@@ -59,7 +60,8 @@ pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 pub const SYSTEM_FOLDERS: [&str; 9] =
     ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt"];
 
-/// The parts of the host's `/sys` that actions see, read-only: `lscpu`, hwloc and numerical libraries need them.
+/// The parts of the host's `/sys` that actions see, read-only: `lscpu`, hwloc and numerical
+/// libraries need them.
 const TOPOLOGY_FOLDERS: [&str; 3] =
     ["/sys/devices/system/cpu", "/sys/devices/system/node", "/sys/devices/system/memory"];
 
@@ -73,28 +75,33 @@ pub struct Config {
     /// root, use a file system with id-mapped mounts (all common ones except overlays and network
     /// file systems); otherwise actions have uid 0 on the host.
     pub folders: Vec<PathBuf>,
-    /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`]. One that actions could not
-    /// read is an error.
+    /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`]. One that
+    /// actions could not read is an error.
     pub extra_system_folders: Vec<PathBuf>,
     /// The subset of `extra_system_folders` that actions in images see too.
     pub image_folders: Vec<PathBuf>,
     /// The mount points at which requests may have a [`CacheMount`].
     pub cache_points: Vec<PathBuf>,
-    /// Files and folders that actions must not see even inside the folders that they do see. A file stays hidden when
-    /// it is replaced. `folders` are always hidden. Has no effect without namespaces.
+    /// Files and folders that actions must not see even inside the folders that they do see. A file
+    /// stays hidden when it is replaced. `folders` are always hidden. Has no effect without
+    /// namespaces.
     pub hidden: Vec<PathBuf>,
-    /// Whether requests for the host's network are refused. [`Mode::Auto`] then requires namespaces.
+    /// Whether requests for the host's network are refused. [`Mode::Auto`] then requires
+    /// namespaces.
     pub forbids_network: bool,
-    /// Character devices below `/dev` that a request may name. One that actions could not open is an error.
+    /// Character devices below `/dev` that a request may name. One that actions could not open is
+    /// an error.
     pub devices: Vec<PathBuf>,
-    /// Whether actions may create namespaces and mount file systems in them, which exposes much more of the kernel.
+    /// Whether actions may create namespaces and mount file systems in them, which exposes much
+    /// more of the kernel.
     pub nested_namespaces: bool,
     /// Whether every command is root of a user namespace in which it can run containers, whatever
     /// [`Request::user`] says. Requires root and cgroups; see `launcher::containers`.
     pub containers: bool,
     /// Whether overlays may be used. If not, exec roots are plain folders.
     pub overlays: bool,
-    /// Whether requests may have a [`TopLayer`]. [`Sandbox::try_top_layer`] tests whether FUSE works.
+    /// Whether requests may have a [`TopLayer`]. [`Sandbox::try_top_layer`] tests whether FUSE
+    /// works.
     pub top_layers: bool,
     /// Size of an action's `/dev/shm` in bytes, unless [`Limits::shared_memory_bytes`] sets it.
     pub shared_memory_bytes: u64,

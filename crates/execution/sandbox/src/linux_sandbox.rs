@@ -25,21 +25,23 @@ use crate::{Enforced, Enforcement, HostUser, SYSTEM_FOLDERS, SandboxFeatures, TO
 use crate::{Error, StartError};
 use crate::{Exit, Network, Request, Staging, Status, TopLayer};
 
-/// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is lost or its mounts
-/// are outdated.
+/// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is
+/// lost or its mounts are outdated.
 pub struct LinuxSandbox {
     config: Config,
     settings: Settings,
     probe: SandboxFeatures,
     namespace_error: Option<StartError>,
-    /// The outcome of the last bridge network trial. A success is final, so that a transient fault cannot put an action on the host's network.
+    /// The outcome of the last bridge network trial. A success is final, so that a transient fault
+    /// cannot put an action on the host's network.
     bridge_trial: watch::Sender<Option<Result<(), String>>>,
     /// The next request id. Ids are never reused, so a late report cannot match another request.
     next_id: AtomicU64,
     current: tokio::sync::Mutex<CurrentLauncher>,
 }
 
-/// The launcher that gets new requests. An earlier one exits when its last execution has dropped the connection.
+/// The launcher that gets new requests. An earlier one exits when its last execution has dropped
+/// the connection.
 struct CurrentLauncher {
     connection: Arc<LauncherConnection>,
     plan: HidingPlan,
@@ -50,8 +52,8 @@ struct CurrentLauncher {
 /// Runs trials, which takes a few milliseconds.
 ///
 /// # Errors
-/// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or hidden, actions cannot
-/// work in the first folder, or namespaces are required but do not work.
+/// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or
+/// hidden, actions cannot work in the first folder, or namespaces are required but do not work.
 pub async fn start(config: Config) -> Result<LinuxSandbox, StartError> {
     check_config(&config)?;
     match config.mode {
@@ -260,8 +262,8 @@ impl LinuxSandbox {
         }
     }
 
-    /// Sends `request` to the launcher. `passed` are its pipes, or else the sockets for its top layer, its
-    /// bridge and its loopback port.
+    /// Sends `request` to the launcher. `passed` are its pipes, or else the sockets for its top
+    /// layer, its bridge and its loopback port.
     async fn submit(
         &self,
         mut request: Request,
@@ -292,7 +294,8 @@ impl LinuxSandbox {
                     Error::Invalid("arguments, environment and paths are too long".into())
                 })?;
         let connection = self.connection().await?;
-        // The launcher died after `connection` checked it. Nothing ran, and the next request restarts it.
+        // The launcher died after `connection` checked it. Nothing ran, and the next request
+        // restarts it.
         let receiver = connection.send(id, frame, passed, guard).ok_or(StartError::Ended)?;
         Ok(Submitted::new(connection, id, receiver))
     }
@@ -312,7 +315,8 @@ impl LinuxSandbox {
         self.namespace_error.as_ref()
     }
 
-    /// Watches the outcome of the trials that [`Sandbox::bridge_refusal`] runs. `None` before the first trial.
+    /// Watches the outcome of the trials that [`Sandbox::bridge_refusal`] runs. `None` before the
+    /// first trial.
     pub fn bridge_trials(&self) -> watch::Receiver<Option<Result<(), String>>> {
         self.bridge_trial.subscribe()
     }
@@ -397,7 +401,8 @@ fn enforcement(features: &Features, namespaces: bool) -> Enforcement {
     }
 }
 
-/// Starts a launcher that hides the paths in `config`, and also the files that the `previous` launcher hid.
+/// Starts a launcher that hides the paths in `config`, and also the files that the `previous`
+/// launcher hid.
 async fn start_launcher(
     config: &Config,
     settings: &Settings,
@@ -414,7 +419,8 @@ async fn start_launcher(
             plan = HidingPlan::new(&hidden, &settings.system_folders, &previous);
             // Before the launcher starts, so that no replacement is missed.
             plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
-            // systemd replaces this file, and nothing can be mounted on the mount of a replaced file.
+            // systemd replaces this file, and nothing can be mounted on the mount of a replaced
+            // file.
             plan.watch(fs::canonicalize(launcher::RESOLV_CONF).as_deref().into_iter());
             plan.watch_folders(&config.folders);
         }

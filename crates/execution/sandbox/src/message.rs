@@ -1,6 +1,7 @@
 //! The messages between the node and its launcher, encoded with [`crate::wire`].
 //!
-//! The node sends [`Call`]s. The launcher answers with [`Report`]s, and so does the init process that it forks for each [`LaunchRequest`].
+//! The node sends [`Call`]s. The launcher answers with [`Report`]s, and so does the init process
+//! that it forks for each [`LaunchRequest`].
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -81,7 +82,8 @@ pub(crate) struct LaunchRequest {
     pub(crate) stderr: PathBuf,
     /// Whether [`Pipes`] come with the frame. The file `stdout` is then not used.
     pub(crate) has_pipes: bool,
-    /// Whether a socket comes with the frame instead, on which the init sends the device of the top layer.
+    /// Whether a socket comes with the frame instead, on which the init sends the device of the top
+    /// layer.
     pub(crate) has_top_layer: bool,
     /// For a bridge, a further socket comes with the frame.
     pub(crate) network: Network,
@@ -132,8 +134,8 @@ impl LaunchRequest {
     }
 }
 
-/// The command's ends of two pipes to the node, and the init's end of a socket for [`ControlCall`]s. They are passed as
-/// `SCM_RIGHTS` with the first byte of a request's frame.
+/// The command's ends of two pipes to the node, and the init's end of a socket for
+/// [`ControlCall`]s. They are passed as `SCM_RIGHTS` with the first byte of a request's frame.
 #[derive(Debug)]
 pub(crate) struct Pipes {
     pub(crate) stdin: OwnedFd,
@@ -235,6 +237,7 @@ pub(crate) enum Report {
     Ended { id: u64, exit_report: Box<ExitReport> },
     /// The init and its descendants have exited, with or without an earlier report.
     Gone(u64),
-    /// The launcher cannot start, because it cannot mount a required folder (`is_required`), or cannot hide a path.
+    /// The launcher cannot start, because it cannot mount a required folder (`is_required`), or
+    /// cannot hide a path.
     BadPath { is_required: bool, what: String, code: i32 },
 }

@@ -1,6 +1,7 @@
 //! The node's handle to a command that has been sent to the launcher.
 //!
-//! [`crate::Sandbox::run`] waits on the handle itself; [`crate::Sandbox::spawn`] returns it, with pipes to the command.
+//! [`crate::Sandbox::run`] waits on the handle itself; [`crate::Sandbox::spawn`] returns it, with
+//! pipes to the command.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -19,7 +20,8 @@ use crate::control::ControlSocket;
 use crate::message::{ExitReport, OomKill, Pipes};
 use crate::{Exit, Status, Usage};
 
-/// A command that has been sent to a launcher. Dropping the handle kills the command and its descendants.
+/// A command that has been sent to a launcher. Dropping the handle kills the command and its
+/// descendants.
 pub(crate) struct Submitted {
     /// Keeps the launcher alive, even after a newer one has replaced it.
     connection: Arc<LauncherConnection>,
@@ -87,7 +89,8 @@ pub(crate) fn open_pipes() -> io::Result<(pipe::Sender, pipe::Receiver, ControlS
     let (from_stdout, stdout) = io::pipe()?;
     let (to_init, control) = ControlSocket::pair()?;
     let pipes = Pipes { stdin: stdin.into(), stdout: stdout.into(), control };
-    // The command may run as another host user, and opening `/dev/stdin` or `/dev/stdout` checks the pipe's mode.
+    // The command may run as another host user, and opening `/dev/stdin` or `/dev/stdout` checks
+    // the pipe's mode.
     for pipe in [&pipes.stdin, &pipes.stdout] {
         rustix::fs::fchmod(pipe, Mode::from_raw_mode(0o666))?;
     }

@@ -27,8 +27,8 @@ pub(crate) enum Forked {
 /// Only for single-threaded processes: the launcher and its children.
 pub(crate) fn fork(namespaces: c_int) -> Result<Forked, SetupError> {
     let flags = libc::c_long::from(namespaces | libc::SIGCHLD);
-    // SAFETY: a null stack with neither CLONE_VM nor CLONE_SETTLS is a plain fork, and the caller has one
-    // thread, so no lock of another thread is inherited.
+    // SAFETY: a null stack with neither CLONE_VM nor CLONE_SETTLS is a plain fork, and the caller
+    // has one thread, so no lock of another thread is inherited.
     let pid = unsafe { libc::syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) };
     match pid {
         0 => Ok(Forked::Child),
@@ -55,17 +55,19 @@ pub(crate) fn vfork<T>(
         body: fn(&T) -> !,
     }
     extern "C" fn enter<T>(call: *mut c_void) -> c_int {
-        // SAFETY: `call` points to the `Call` below, which outlives the child: CLONE_VFORK holds its frame.
+        // SAFETY: `call` points to the `Call` below, which outlives the child: CLONE_VFORK holds
+        // its frame.
         let call = unsafe { &*call.cast::<Call<'_, T>>() };
         (call.body)(call.argument)
     }
     let call = Call { argument, body };
-    // The stack grows down. It starts at least 64 bytes below the end, aligned to 16 as the ABI requires.
+    // The stack grows down. It starts at least 64 bytes below the end, aligned to 16 as the ABI
+    // requires.
     let top = stack.as_mut_ptr_range().end;
     let top =
         top.wrapping_sub(top.align_offset(16).wrapping_add(16) % 16 + 64).map_addr(|a| a & !15);
-    // SAFETY: the stack is ours and unused by anyone else, the parent sleeps until the child has left this
-    // memory (CLONE_VFORK), and `enter` never returns.
+    // SAFETY: the stack is ours and unused by anyone else, the parent sleeps until the child has
+    // left this memory (CLONE_VFORK), and `enter` never returns.
     let pid = unsafe {
         libc::clone(
             enter::<T>,
@@ -89,7 +91,8 @@ pub(crate) fn execve(
     arguments: &[*const c_char],
     environment: &[*const c_char],
 ) -> io::Error {
-    // SAFETY: both arrays are null-terminated and their pointers are to strings that live as long as the call.
+    // SAFETY: both arrays are null-terminated and their pointers are to strings that live as long
+    // as the call.
     unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
     io::Error::last_os_error()
 }
@@ -121,12 +124,14 @@ pub(crate) fn block_signals(signals: &[c_int]) -> Result<(), SetupError> {
 /// Gives every signal its default action.
 pub(crate) fn default_signals() {
     for signal in 1..=64 {
-        // SAFETY: SIG_DFL is valid for every signal; those that cannot be set are refused, which is harmless.
+        // SAFETY: SIG_DFL is valid for every signal; those that cannot be set are refused, which is
+        // harmless.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
 }
 
-/// Waits for one of [`WATCHED_SIGNALS`] (they must be blocked), for at most `timeout`; `None` after that.
+/// Waits for one of [`WATCHED_SIGNALS`] (they must be blocked), for at most `timeout`; `None` after
+/// that.
 pub(crate) fn wait_signal(timeout: Option<Duration>) -> Option<c_int> {
     let set = signal_set(&WATCHED_SIGNALS);
     let limit = libc::timespec {
@@ -141,7 +146,8 @@ pub(crate) fn wait_signal(timeout: Option<Duration>) -> Option<c_int> {
 
 /// Sends `signal` to every process that this one may signal, but itself and pid 1.
 pub(crate) fn signal_all_processes(signal: c_int) {
-    // SAFETY: no memory is involved. Only called as pid 1 of a pid namespace, so it reaches nobody else.
+    // SAFETY: no memory is involved. Only called as pid 1 of a pid namespace, so it reaches nobody
+    // else.
     unsafe { libc::kill(-1, signal) };
 }
 
@@ -161,13 +167,15 @@ pub(crate) fn install_filter(filter: &[libc::sock_filter]) -> Result<(), SetupEr
             .map_err(|_| SetupError::new(SetupStep::Seccomp, io::ErrorKind::InvalidInput.into()))?,
         filter: filter.as_ptr().cast_mut(),
     };
-    // SAFETY: `program` points to `filter`, which outlives the call; the kernel copies and checks it.
+    // SAFETY: `program` points to `filter`, which outlives the call; the kernel copies and checks
+    // it.
     let rc =
         unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) };
     SetupError::check_return(rc, SetupStep::Seccomp)
 }
 
-/// Changes the attributes (`MOUNT_ATTR_*`) of the mount at `tree`, and of all below it where `recursive`.
+/// Changes the attributes (`MOUNT_ATTR_*`) of the mount at `tree`, and of all below it where
+/// `recursive`.
 pub(crate) fn set_mount_attributes(
     tree: BorrowedFd<'_>,
     recursive: bool,
@@ -265,14 +273,16 @@ pub(crate) fn signal_descriptor() -> Result<std::os::fd::OwnedFd, SetupError> {
     Ok(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) })
 }
 
-/// Sets a variable, for which the C library copies it to the heap. Only for a process with one thread.
+/// Sets a variable, for which the C library copies it to the heap. Only for a process with one
+/// thread.
 pub(crate) fn set_variable(name: &OsStr, value: &OsStr) {
-    // SAFETY: the only caller has checked that no other thread exists that could read the environment.
+    // SAFETY: the only caller has checked that no other thread exists that could read the
+    // environment.
     unsafe { std::env::set_var(name, value) };
 }
 
-/// Returns the free pages of all malloc arenas to the kernel. By itself, glibc frees only the top of each arena, so a
-/// process keeps the memory of its busiest moment.
+/// Returns the free pages of all malloc arenas to the kernel. By itself, glibc frees only the top
+/// of each arena, so a process keeps the memory of its busiest moment.
 pub fn release_free_memory() {
     #[cfg(target_env = "gnu")]
     // SAFETY: `malloc_trim` has no preconditions and locks each arena itself.
@@ -281,10 +291,12 @@ pub fn release_free_memory() {
     }
 }
 
-/// Allows two malloc arenas for each processor instead of glibc's eight. Call it before the first thread starts.
+/// Allows two malloc arenas for each processor instead of glibc's eight. Call it before the first
+/// thread starts.
 ///
-/// The top of each arena keeps up to twice the largest block that the process has ever freed (mallopt(3),
-/// `M_MMAP_THRESHOLD`), even after [`release_free_memory`]. So every arena can hold on to megabytes.
+/// The top of each arena keeps up to twice the largest block that the process has ever freed
+/// (mallopt(3), `M_MMAP_THRESHOLD`), even after [`release_free_memory`]. So every arena can hold on
+/// to megabytes.
 pub fn limit_malloc_arenas() {
     #[cfg(target_env = "gnu")]
     {
@@ -294,8 +306,9 @@ pub fn limit_malloc_arenas() {
     }
 }
 
-/// Makes a statically linked glibc resolve host names by `/etc/hosts` and DNS alone. It would otherwise load the host's
-/// NSS modules, which crash if they belong to another glibc. Call it before the first lookup.
+/// Makes a statically linked glibc resolve host names by `/etc/hosts` and DNS alone. It would
+/// otherwise load the host's NSS modules, which crash if they belong to another glibc. Call it
+/// before the first lookup.
 pub fn use_built_in_resolver() {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     {

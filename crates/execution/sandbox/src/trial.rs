@@ -1,7 +1,10 @@
-//! Self-tests that find out which kinds of exec root and network work on this machine. `linux_sandbox` runs them in real sandboxes, where they execute, change, rename and remove inputs as actions do.
+//! Self-tests that find out which kinds of exec root and network work on this machine.
+//! `linux_sandbox` runs them in real sandboxes, where they execute, change, rename and remove
+//! inputs as actions do.
 //!
-//! A trial is set up like an action, but its process calls [`Trial::perform`] instead of executing a program, because
-//! the host may have none in the usual places. A trial's files are all in one folder, which the caller removes.
+//! A trial is set up like an action, but its process calls [`Trial::perform`] instead of executing
+//! a program, because the host may have none in the usual places. A trial's files are all in one
+//! folder, which the caller removes.
 
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
@@ -57,7 +60,8 @@ impl Trial {
         Ok(Request { network, ..request })
     }
 
-    /// Runs in the exec root, with all restrictions of an action. The error names the step that failed.
+    /// Runs in the exec root, with all restrictions of an action. The error names the step that
+    /// failed.
     pub(crate) fn perform(self) -> Result<(), String> {
         step("execute an input", execute_input())?;
         if let Trial::HardLink(_) = self {
@@ -67,7 +71,8 @@ impl Trial {
         } else {
             step("write to an input", append_to_input())?;
         }
-        // An overlay needs whiteouts and opaque directories for these. Some file systems accept the mount and fail here.
+        // An overlay needs whiteouts and opaque directories for these. Some file systems accept the
+        // mount and fail here.
         step("rename an input", fs::rename("renamed", "moved"))?;
         step("remove an input", fs::remove_file("removed"))?;
         step("remove an input directory", fs::remove_dir_all("replaced"))?;
@@ -93,8 +98,8 @@ impl Trial {
     }
 }
 
-/// The input is no program. The kernel finds that out only after the mount's options and the security modules have
-/// allowed its execution.
+/// The input is no program. The kernel finds that out only after the mount's options and the
+/// security modules have allowed its execution.
 fn execute_input() -> io::Result<()> {
     let name = CString::new(TRIAL_INPUT)?;
     let error = sys::execve(&name, &[name.as_ptr(), std::ptr::null()], &[std::ptr::null()]);

@@ -1,4 +1,5 @@
-//! Validates a [`Request`] before it goes to the launcher: its paths must lie in the configured folders, and the sandbox must offer the features that it asks for.
+//! Validates a [`Request`] before it goes to the launcher: its paths must lie in the configured
+//! folders, and the sandbox must offer the features that it asks for.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -20,13 +20,15 @@ pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// of time makes any pause of this process count as only one.
 pub const LOST_AFTER_BEATS: u32 = 4;
 
-/// Reports per lease: three of progress, two about its image, one of activity, one of staging and one of completion.
+/// Reports per lease: three of progress, two about its image, one of activity, one of staging and
+/// one of completion.
 const REPORTS_PER_LEASE: usize = 8;
 
 /// Channel capacity for reports that concern no lease.
 const SPARE_REPORTS: usize = 8;
 
-/// Messages to the worker per lease: one of `Execution`, `Keep` or `Abandon`, one `Recall` and one `Revoke`.
+/// Messages to the worker per lease: one of `Execution`, `Keep` or `Abandon`, one `Recall` and one
+/// `Revoke`.
 const MESSAGES_PER_LEASE: usize = 3;
 
 /// Maximum number of leases that a connection is sized for, covering slots, prefetched tasks and
@@ -36,8 +38,8 @@ const MAX_LEASES: u32 = 4 * MAX_SLOTS;
 /// Channel capacity for messages to the worker that concern no lease.
 const SPARE_MESSAGES: usize = 8;
 
-/// The worker's end of a connection. Poll [`order`](Self::recv) continuously, even while all slots are
-/// busy: it sends the heartbeats and receives revocations.
+/// The worker's end of a connection. Poll [`order`](Self::recv) continuously, even while all slots
+/// are busy: it sends the heartbeats and receives revocations.
 #[derive(Debug)]
 pub struct WorkerConnection {
     orders: mpsc::Receiver<ToWorker>,
@@ -59,8 +61,8 @@ pub struct SchedulerEnd {
 }
 
 impl WorkerConnection {
-    /// Creates a connection for up to `max_leases` concurrent leases: the sum of slots, prefetched tasks and
-    /// holdings. Must be called within a runtime.
+    /// Creates a connection for up to `max_leases` concurrent leases: the sum of slots, prefetched
+    /// tasks and holdings. Must be called within a runtime.
     pub fn pair(max_leases: u32) -> (Self, SchedulerEnd) {
         let max_leases = max_leases.min(MAX_LEASES) as usize;
         let (order, orders) = mpsc::channel(MESSAGES_PER_LEASE * max_leases + SPARE_MESSAGES);
@@ -77,13 +79,13 @@ impl WorkerConnection {
         (link, SchedulerEnd { to_worker: order, reports })
     }
 
-    /// Waits for the scheduler's next message. Returns `None` if the scheduler is gone, was silent for
-    /// [`LOST_AFTER_BEATS`] or has dismissed this worker. The caller then reattaches with its
+    /// Waits for the scheduler's next message. Returns `None` if the scheduler is gone, was silent
+    /// for [`LOST_AFTER_BEATS`] or has dismissed this worker. The caller then reattaches with its
     /// remaining tasks.
     pub async fn recv(&mut self) -> Option<ToWorker> {
         loop {
-            // The channel is polled first, so that messages that arrived during a pause of this process reset the
-            // silence counter.
+            // The channel is polled first, so that messages that arrived during a pause of this
+            // process reset the silence counter.
             tokio::select! {
                 biased;
                 order = self.orders.recv() => {
@@ -106,7 +108,8 @@ impl WorkerConnection {
 
     /// Sends a report. Returns false if the scheduler is gone or has stopped reading.
     pub fn report(&self, report: FromWorker) -> bool {
-        // Activities repeat without bound, so they leave the channel's capacity to the reports that must arrive.
+        // Activities repeat without bound, so they leave the channel's capacity to the reports that
+        // must arrive.
         let queued = self.reports.max_capacity() - self.reports.capacity();
         if matches!(report, FromWorker::Activity(..)) && queued >= self.activity_backlog_limit {
             return true;
@@ -126,8 +129,9 @@ impl WorkerConnection {
         }
     }
 
-    /// Ends the reports, and waits until the scheduler has read them all and closed its side, or for as long as a
-    /// scheduler may be silent. Merely dropping the connection can lose the last reports.
+    /// Ends the reports, and waits until the scheduler has read them all and closed its side, or
+    /// for as long as a scheduler may be silent. Merely dropping the connection can lose the last
+    /// reports.
     pub async fn close(self) {
         let Self { mut orders, reports, .. } = self;
         drop(reports);
@@ -146,7 +150,8 @@ impl WorkerConnection {
     /// reports about leases.
     fn send_heartbeat(&self) {
         let unread = self.reports.max_capacity() - self.reports.capacity();
-        // One spare place is left for `FromWorker::Draining`, the only other report that concerns no lease.
+        // One spare place is left for `FromWorker::Draining`, the only other report that concerns
+        // no lease.
         if unread < SPARE_REPORTS - 1 {
             self.report(FromWorker::Alive);
         }

@@ -13,14 +13,17 @@
 //! at least every second so that the core can distinguish a pause of this process from silent
 //! workers.
 //!
-//! Each submodule adds one rule or one group of event handlers to [`Core`]. Start with `operation.rs`, `action_queue.rs` and `worker.rs` for the data, then `transitions.rs` and `placement.rs`.
+//! Each submodule adds one rule or one group of event handlers to [`Core`]. Start with
+//! `operation.rs`, `action_queue.rs` and `worker.rs` for the data, then `transitions.rs` and
+//! `placement.rs`.
 //!
 //! # Which lookups cannot fail
-//! These use `or_bug`, which panics on `None` in debug builds, so the property tests and the simulation check them.
+//! These use `or_bug`, which panics on `None` in debug builds, so the property tests and the
+//! simulation check them.
 //! - An operation named by an id, queue, timer or valid grant exists. Only `drop_operation` removes
 //!   one, with its ids and timer, and only after `end` has dequeued it and revoked its grant.
-//! - The queue of an unfinished operation or of a worker exists. `drop_queue` takes only queues without
-//!   unfinished operations, and removes them from all workers.
+//! - The queue of an unfinished operation or of a worker exists. `drop_queue` takes only queues
+//!   without unfinished operations, and removes them from all workers.
 //! - A worker named by a timer or reservation exists, because `lose_worker` clears both.
 //!
 //! Ids and leases in events, the queue of a revoked grant and the receiver of a recall may be gone.

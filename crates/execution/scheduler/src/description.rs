@@ -1,4 +1,5 @@
-//! Describes an action by target, mnemonic and output, and hashes these into the keys under which the history recognises the action in later builds.
+//! Describes an action by target, mnemonic and output, and hashes these into the keys under which
+//! the history recognises the action in later builds.
 
 use bbb_digest::InstanceName;
 
@@ -27,7 +28,8 @@ impl Description {
     }
 }
 
-/// Names the actions that do the same work in different builds. It is stored, so its derivation must not change.
+/// Names the actions that do the same work in different builds. It is stored, so its derivation
+/// must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ActionKind(pub u64);
 

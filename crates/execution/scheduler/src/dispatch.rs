@@ -47,7 +47,8 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
 
     /// Attaches a worker with the tasks that it still holds. For each of them the worker receives
     /// [`ToWorker::Keep`](crate::ToWorker::Keep) or
-    /// [`ToWorker::Abandon`](crate::ToWorker::Abandon). Dropping the connection detaches the worker.
+    /// [`ToWorker::Abandon`](crate::ToWorker::Abandon). Dropping the connection detaches the
+    /// worker.
     ///
     /// # Errors
     /// [`DispatchError::Full`] if there are too many workers, [`DispatchError::Stopped`] if the
@@ -64,7 +65,8 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
     /// [`DispatchError::Stopped`] if the scheduler is gone.
     async fn snapshot(&self) -> Result<Snapshot, DispatchError>;
 
-    /// Like [`Self::snapshot`], for an autoscaler of the worker pool `pool`. While one keeps asking, actions wait for the workers that it will start.
+    /// Like [`Self::snapshot`], for an autoscaler of the worker pool `pool`. While one keeps
+    /// asking, actions wait for the workers that it will start.
     ///
     /// # Errors
     /// [`DispatchError::Stopped`] if the scheduler is gone.
@@ -163,15 +165,16 @@ pub struct QueueState {
     pub queued: usize,
     /// The number of operations assigned to workers.
     pub executing: usize,
-    /// How many of those have no slot yet: they are prefetched, or wait for their image. 0 from a scheduler of an earlier
-    /// version.
+    /// How many of those have no slot yet: they are prefetched, or wait for their image. 0 from a
+    /// scheduler of an earlier version.
     pub without_slot: usize,
     /// The age of the oldest queued operation.
     pub oldest_wait: Duration,
     /// The slots of workers that can run them, busy ones included.
     pub slots: u64,
-    /// The slots that would finish the operations within [`Limits::slot_wait`](crate::core::Limits), and at least those
-    /// in use on workers that are not draining. 0 only from a scheduler of an earlier version.
+    /// The slots that would finish the operations within
+    /// [`Limits::slot_wait`](crate::core::Limits), and at least those in use on workers that are
+    /// not draining. 0 only from a scheduler of an earlier version.
     pub wanted_slots: u64,
     /// Whether no worker can run them, but an autoscaler is expected to start one.
     pub is_asleep: bool,

@@ -64,7 +64,8 @@ enum Request {
 type Reply<T> = oneshot::Sender<T>;
 
 impl Scheduler {
-    /// Starts a scheduler as a task of `group`. When the group stops, all worker connections and watches end.
+    /// Starts a scheduler as a task of `group`. When the group stops, all worker connections and
+    /// watches end.
     pub fn start(group: &TaskGroup, limits: Limits) -> Arc<Self> {
         Self::start_with(group, limits, Arc::new(SystemIds))
     }
@@ -91,7 +92,8 @@ impl Scheduler {
         self.call(|reply| Request::Restore(Box::new(history), reply)).await
     }
 
-    /// The scheduler's history, also after it has stopped. `None` if the history still has the version `known`.
+    /// The scheduler's history, also after it has stopped. `None` if the history still has the
+    /// version `known`.
     pub async fn history_after(&self, known: u64) -> Option<History> {
         if let Ok(history) = self.call(|reply| Request::History(known, reply)).await {
             return history;
@@ -283,8 +285,8 @@ impl Driver {
         }
     }
 
-    /// Handles a request. If the caller is gone, the reply is dropped along with any watch or connection
-    /// in it.
+    /// Handles a request. If the caller is gone, the reply is dropped along with any watch or
+    /// connection in it.
     fn serve(&mut self, request: Request) {
         let now = self.now();
         match request {

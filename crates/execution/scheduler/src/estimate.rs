@@ -1,4 +1,5 @@
-//! The measured time and resources of one execution, and the estimates that the scheduler derives from them to order and place later actions.
+//! The measured time and resources of one execution, and the estimates that the scheduler derives
+//! from them to order and place later actions.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ pub struct Measurement {
     pub memory_bytes: u64,
 }
 
-/// The expected time and resources of an action. It orders and places the action, and limits nothing.
+/// The expected time and resources of an action. It orders and places the action, and limits
+/// nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Estimate {
     /// The executions that the estimate comes from.
@@ -31,7 +33,8 @@ pub struct Estimate {
 }
 
 impl Estimate {
-    /// Whether the estimate comes from executions of the action's own target. Any other only ranks the action.
+    /// Whether the estimate comes from executions of the action's own target. Any other only ranks
+    /// the action.
     pub(crate) fn is_of_own_target(&self) -> bool {
         self.basis != EstimateBasis::Mnemonic
     }

@@ -1,10 +1,12 @@
-//! The scheduler's record of one execution (start) of a command. Discarded executions are published with their operation, so that clients and the web UI see every retry.
+//! The scheduler's record of one execution (start) of a command. Discarded executions are published
+//! with their operation, so that clients and the web UI see every retry.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
 use crate::AttemptId;
 
-/// The most discarded executions that one operation remembers. Only drains and returning clients can cause more than a few.
+/// The most discarded executions that one operation remembers. Only drains and returning clients
+/// can cause more than a few.
 pub const MAX_DISCARDED_EXECUTIONS: usize = 32;
 
 /// One start of a command.
@@ -32,7 +34,8 @@ impl Execution {
 pub enum ExecutionState {
     /// The command has not ended.
     Running,
-    /// The command has not ended, and has taken far longer than the earlier executions of its target.
+    /// The command has not ended, and has taken far longer than the earlier executions of its
+    /// target.
     Overdue,
     /// The command has ended by itself, but how is not known.
     Ended,

@@ -1,6 +1,10 @@
-//! [`History`]: statistics of earlier executions, from which the scheduler estimates an action's run time, resources and critical path. It is stored, so that it survives a failover. This file does no I/O.
+//! [`History`]: statistics of earlier executions, from which the scheduler estimates an action's
+//! run time, resources and critical path. It is stored, so that it survives a failover. This file
+//! does no I/O.
 //!
-//! Each [`ActionKind`] of action has one record of moving averages. The record also names the dependent kind with the longest chain, so following these links gives the remaining critical path of a build.
+//! Each [`ActionKind`] of action has one record of moving averages. The record also names the
+//! dependent kind with the longest chain, so following these links gives the remaining critical
+//! path of a build.
 
 use std::{
     collections::HashMap,
@@ -14,11 +18,13 @@ use crate::{
     ActionKind, Demand, Description, Estimate, EstimateBasis, Measurement, Platform, WorkerOffer,
 };
 
-/// The number of records in one generation. When the newer is full, the older is dropped with the kinds that have not run since.
+/// The number of records in one generation. When the newer is full, the older is dropped with the
+/// kinds that have not run since.
 const GENERATION: usize = 100_000;
 /// The most links of a path that are followed. It also ends a cycle.
 const MAX_PATH: usize = 64;
-/// The actions of one mnemonic differ much, so their longest time counts only after this many executions.
+/// The actions of one mnemonic differ much, so their longest time counts only after this many
+/// executions.
 const MIN_MNEMONIC_EXECUTIONS: u32 = 8;
 const MAX_WORKER_SHAPES: usize = 64;
 const MAX_SCALED_POOLS: usize = 256;
@@ -168,7 +174,8 @@ impl History {
         is_reliable.then(|| Duration::from_millis(record.longest_ms.into()))
     }
 
-    /// Records an execution that has passed, had its slot for `slot_time`, and read the outputs of the kinds `after`.
+    /// Records an execution that has passed, had its slot for `slot_time`, and read the outputs of
+    /// the kinds `after`.
     pub(crate) fn learn(
         &mut self,
         action: Action<'_>,
@@ -208,7 +215,8 @@ impl History {
         }
     }
 
-    /// Doubles the memory estimate of an action that was killed for lack of memory although its own estimate was reserved.
+    /// Doubles the memory estimate of an action that was killed for lack of memory although its own
+    /// estimate was reserved.
     pub(crate) fn raise_memory(&mut self, (instance, description): Action<'_>) {
         if let Some(&record) =
             ActionKind::of_action(instance, description).and_then(|kind| self.get(kind))

@@ -1,4 +1,5 @@
-//! The ids of operations and attempts, and the source of ids and wall-clock time, which simulations replace.
+//! The ids of operations and attempts, and the source of ids and wall-clock time, which simulations
+//! replace.
 
 use std::{fmt, time::SystemTime};
 
@@ -29,8 +30,8 @@ pub struct AttemptId(pub u128);
 const RANDOM_BITS: u32 = 88;
 
 impl AttemptId {
-    /// Builds the id from the grant time, 8 bits that tell the operation's executions apart, and 88 bits of the operation
-    /// id.
+    /// Builds the id from the grant time, 8 bits that tell the operation's executions apart, and 88
+    /// bits of the operation id.
     pub fn granted(operation: OperationId, attempt: u32, at: SystemTime) -> Self {
         let seconds = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let random = operation.0 & ((1 << RANDOM_BITS) - 1);
@@ -38,7 +39,8 @@ impl AttemptId {
         Self(u128::from(seconds as u32) << 96 | attempt | random)
     }
 
-    /// Whether the attempt was granted under this id, and not under that of an operation merged with it.
+    /// Whether the attempt was granted under this id, and not under that of an operation merged
+    /// with it.
     pub fn belongs_to(self, operation: OperationId) -> bool {
         (self.0 ^ operation.0).trailing_zeros() >= RANDOM_BITS
     }

@@ -1,4 +1,5 @@
-//! Small blobs (the action and its command) that travel with a submission and its lease, to save the worker its first CAS reads.
+//! Small blobs (the action and its command) that travel with a submission and its lease, to save
+//! the worker its first CAS reads.
 
 use std::sync::Arc;
 
@@ -14,14 +15,15 @@ const MAX_BYTES: usize = 16 << 10;
 /// With this many unfinished operations, a queue keeps no blobs of further ones.
 const MAX_OPERATIONS: usize = 2048;
 
-/// Copies of blobs that are in the CAS and that every worker needs. They spare a worker on another node its first
-/// reads. Any of them may be left out at any time, so a worker must be able to read them from the CAS.
+/// Copies of blobs that are in the CAS and that every worker needs. They spare a worker on another
+/// node its first reads. Any of them may be left out at any time, so a worker must be able to read
+/// them from the CAS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InlineBlobs(Arc<[Bytes]>);
 
 impl InlineBlobs {
-    /// Keeps those of the first two blobs that fit into 16 KiB. They are copied, because a slice would retain the
-    /// message that it came from.
+    /// Keeps those of the first two blobs that fit into 16 KiB. They are copied, because a slice
+    /// would retain the message that it came from.
     pub fn new(blobs: &[Bytes]) -> Self {
         let mut free_bytes = MAX_BYTES;
         let copy = |blob: &Bytes| {
@@ -31,7 +33,8 @@ impl InlineBlobs {
         Self(blobs.iter().take(MAX_BLOBS).filter_map(copy).collect())
     }
 
-    /// Drops the blobs if the queue already has many `unfinished` operations. This bounds its blobs to 32 MiB.
+    /// Drops the blobs if the queue already has many `unfinished` operations. This bounds its blobs
+    /// to 32 MiB.
     #[must_use]
     pub fn for_queue_length(self, unfinished: usize) -> Self {
         if unfinished < MAX_OPERATIONS { self } else { Self::default() }

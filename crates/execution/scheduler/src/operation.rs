@@ -85,8 +85,8 @@ pub enum End {
 /// Why an operation ended without a result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Sending the request again must be a person's decision: no worker satisfies the requirement and demand, or the
-    /// result of a command that must not run twice was lost.
+    /// Sending the request again must be a person's decision: no worker satisfies the requirement
+    /// and demand, or the result of a command that must not run twice was lost.
     #[error("{0}")]
     Unsatisfiable(Arc<str>),
     /// Every attempt failed without a result.

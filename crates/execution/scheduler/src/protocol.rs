@@ -1,4 +1,5 @@
-//! The messages between a scheduler and its workers, as plain Rust types. `bbb-work-wire` encodes them for the network.
+//! The messages between a scheduler and its workers, as plain Rust types. `bbb-work-wire` encodes
+//! them for the network.
 
 use std::{
     sync::Arc,
@@ -25,12 +26,13 @@ pub struct WorkerOffer {
     pub prefetch: u32,
     /// The processors and the memory that its tasks may ask for.
     pub capacity: Demand,
-    /// How long the worker had been running when it attached. `None` for a worker of an earlier version.
+    /// How long the worker had been running when it attached. `None` for a worker of an earlier
+    /// version.
     pub uptime: Option<Duration>,
     /// Whether it was already draining when it attached.
     pub is_draining: bool,
-    /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the default image. Empty for
-    /// a worker of an earlier version.
+    /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the
+    /// default image. Empty for a worker of an earlier version.
     pub tools: String,
     /// The most slots that it may open with [`FromWorker::Slots`]; 0 if their number is fixed.
     pub max_slots: u32,
@@ -48,8 +50,8 @@ pub struct WorkerOffer {
     pub process_id: Option<u64>,
 }
 
-/// Whether a worker of this name is external, and so no member of the cluster. Its name is `NAME@IDENTITY`, and that of a
-/// node has no `@`.
+/// Whether a worker of this name is external, and so no member of the cluster. Its name is
+/// `NAME@IDENTITY`, and that of a node has no `@`.
 pub fn is_external(worker: &str) -> bool {
     worker.contains('@')
 }
@@ -91,7 +93,8 @@ impl WorkerOffer {
 /// The most slots that one worker may have.
 pub const MAX_SLOTS: u32 = 4096;
 
-/// The most tasks that wait for their images at one worker without counting against its slots and its prefetching.
+/// The most tasks that wait for their images at one worker without counting against its slots and
+/// its prefetching.
 pub const MAX_AWAITING_IMAGE: u32 = 64;
 
 /// The most tasks that a worker gets by [`ToWorker::Warm`] when it attaches.
@@ -117,7 +120,8 @@ pub enum ToWorker {
     Recall(Lease),
     /// Stop the task. It uses capacity until the worker reports its end.
     Revoke(Lease),
-    /// While idle, fetch the inputs and the image of this earlier task, which later ones are likely to share.
+    /// While idle, fetch the inputs and the image of this earlier task, which later ones are likely
+    /// to share.
     Warm(Box<Task>),
     /// Run this earlier task at once, without a slot, and answer with [`FromWorker::Probed`].
     Probe(Lease, Box<Task>),
@@ -130,9 +134,11 @@ pub enum FromWorker {
     Alive,
     /// A task has reached this phase.
     Progress(Lease, Progress),
-    /// What a task that is fetching waits for, in words for people; empty for nothing special. It may be dropped.
+    /// What a task that is fetching waits for, in words for people; empty for nothing special. It
+    /// may be dropped.
     Activity(Lease, Arc<str>),
-    /// A task has begun, or with `false` ceased, to wait for its image. Meanwhile the worker has room for another task.
+    /// A task has begun, or with `false` ceased, to wait for its image. Meanwhile the worker has
+    /// room for another task.
     AwaitsImage(Lease, bool),
     /// A task's inputs are staged.
     Staged(Lease, Staged),

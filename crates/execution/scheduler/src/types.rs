@@ -22,7 +22,8 @@ pub struct ActionKey {
     pub instance: InstanceName,
     /// The digest of the `Action` message.
     pub action: Digest,
-    /// What the client's credential denies it. Clients with different restrictions never share an execution.
+    /// What the client's credential denies it. Clients with different restrictions never share an
+    /// execution.
     pub restrictions: Restrictions,
 }
 
@@ -38,7 +39,8 @@ impl ActionKey {
 pub struct Restrictions {
     /// The scope in which the result is cached; `None` for the results that all clients read.
     pub scope: Option<Arc<str>>,
-    /// Whether the result is cached for all clients in spite of `scope`, if nothing but the action has determined it.
+    /// Whether the result is cached for all clients in spite of `scope`, if nothing but the action
+    /// has determined it.
     pub shares: bool,
     /// Whether the action does not get the host's network even where that is the worker's default.
     pub no_network: bool,
@@ -86,7 +88,8 @@ impl Platform {
             .map(|(name, value)| (name, bbb_platform::redacted(name, value)))
     }
 
-    /// The values of the property `Pool`, by which autoscalers name workers. The default pool is not among them.
+    /// The values of the property `Pool`, by which autoscalers name workers. The default pool is
+    /// not among them.
     pub fn pools(&self) -> impl Iterator<Item = &str> {
         let named = self.iter().filter(|(name, value)| {
             name.eq_ignore_ascii_case("pool") && !value.eq_ignore_ascii_case("default")
@@ -94,7 +97,8 @@ impl Platform {
         named.map(|(_, pool)| pool)
     }
 
-    /// The pools whose actions a worker with these properties takes. The default pool has the empty name.
+    /// The pools whose actions a worker with these properties takes. The default pool has the empty
+    /// name.
     pub fn served_pools(&self) -> impl Iterator<Item = &str> {
         self.pools().chain((!self.contains(bbb_platform::DEDICATED)).then_some(""))
     }
@@ -110,7 +114,8 @@ impl Platform {
         self.iter().chain(more).map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
-    /// Why a worker with these properties declines actions with `requirement`; see [`bbb_platform::objection`].
+    /// Why a worker with these properties declines actions with `requirement`; see
+    /// [`bbb_platform::objection`].
     pub fn refusal_reason(&self, requirement: &Self) -> Option<&'static str> {
         bbb_platform::refusal_reason(self.iter(), requirement.iter())
     }
@@ -161,23 +166,27 @@ pub struct Submission {
     pub secrets: Secrets,
     /// Whether any result in the action cache will do. False if a client asked to skip the cache.
     pub accepts_cached: bool,
-    /// Whether a worker may have run the command already. The next worker then looks in the action cache first.
+    /// Whether a worker may have run the command already. The next worker then looks in the action
+    /// cache first.
     pub is_retry: bool,
     /// The names of workers that get the action only if no other can start it as soon.
     pub avoided_workers: Vec<String>,
-    /// Whether a second execution can do no harm: the action asks for no network, device, counted resource,
-    /// Docker or secret.
+    /// Whether a second execution can do no harm: the action asks for no network, device, counted
+    /// resource, Docker or secret.
     pub may_repeat: bool,
-    /// Whether the command must not run again once it has ended: the action asks for the network or a device.
-    /// Nodes of 0.1.0 may set neither flag. Their actions are no probes, but are retried after a loss, as in that version.
+    /// Whether the command must not run again once it has ended: the action asks for the network or
+    /// a device. Nodes of 0.1.0 may set neither flag. Their actions are no probes, but are retried
+    /// after a loss, as in that version.
     pub runs_once: bool,
     /// Whether the worker uses its FUSE input layer. The scheduler only passes this on.
     pub layer_use: LayerUse,
-    /// Changes whenever results are distrusted. A worker keeps no files from actions with another value.
+    /// Changes whenever results are distrusted. A worker keeps no files from actions with another
+    /// value.
     pub trust_epoch: u64,
     /// The kinds of some actions of the same build whose outputs it reads.
     pub predecessors: Vec<ActionKind>,
-    /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the scheduler.
+    /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the
+    /// scheduler.
     pub retry_memory_bytes: u64,
     /// Set if the submitter has already assigned an operation id. This makes it safe to submit
     /// again after a lost response or a scheduler failover.
@@ -198,8 +207,8 @@ pub enum LayerUse {
 }
 
 impl Submission {
-    /// Whether it shares an execution with an identical action in flight. With secrets it does not, because
-    /// one client's expired token would fail the others.
+    /// Whether it shares an execution with an identical action in flight. With secrets it does not,
+    /// because one client's expired token would fail the others.
     pub fn may_merge(&self) -> bool {
         self.mergeable && self.secrets.is_empty()
     }
@@ -241,7 +250,8 @@ pub struct Share {
     pub name: Arc<str>,
     /// While others wait, a share of twice the weight gets twice the slots. 0 counts as 1.
     pub weight: u32,
-    /// The most actions that it has queued or running at once; 0 for no limit. Further ones wait outside of the queue.
+    /// The most actions that it has queued or running at once; 0 for no limit. Further ones wait
+    /// outside of the queue.
     pub max_slots: u32,
 }
 
@@ -348,14 +358,17 @@ pub struct InputPart {
     pub bytes: u64,
 }
 
-/// The size of the [`InputPart`] that stands for an action's image, whose real size only workers learn.
+/// The size of the [`InputPart`] that stands for an action's image, whose real size only workers
+/// learn.
 pub const IMAGE_PART_BYTES: u64 = 256 << 20;
 
-/// The size of the [`InputPart`] that stands for a persistent worker: fetching this much takes as long as a JVM's start.
+/// The size of the [`InputPart`] that stands for a persistent worker: fetching this much takes as
+/// long as a JVM's start.
 pub const TOOL_PART_BYTES: u64 = 128 << 20;
 
 impl InputPart {
-    /// Whether the part counts in a worker's [`Staged`](crate::Staged). A folder of just the size of an image or a tool is taken for one.
+    /// Whether the part counts in a worker's [`Staged`](crate::Staged). A folder of just the size
+    /// of an image or a tool is taken for one.
     pub(crate) const fn is_staged(&self) -> bool {
         !matches!(self.bytes, IMAGE_PART_BYTES | TOOL_PART_BYTES)
     }

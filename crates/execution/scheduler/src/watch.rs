@@ -1,4 +1,5 @@
-//! Subscriptions to the state of an operation. The owner of the state learns when one ends, and why.
+//! Subscriptions to the state of an operation. The owner of the state learns when one ends, and
+//! why.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -7,13 +8,15 @@ use tokio::sync::{Notify, watch};
 
 use crate::{OperationId, OperationState};
 
-/// Why an operation has no watcher. In both cases it can be found for another minute, and is then cancelled.
+/// Why an operation has no watcher. In both cases it can be found for another minute, and is then
+/// cancelled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Absence {
     /// The client polls, or the node that served it is gone. The operation continues as usual.
     #[default]
     MayReturn,
-    /// The client's stream has ended, as after Ctrl-C. The operation does not start, and gives up its slot to other work.
+    /// The client's stream has ended, as after Ctrl-C. The operation does not start, and gives up
+    /// its slot to other work.
     Left,
 }
 
@@ -22,7 +25,8 @@ pub enum Absence {
 #[derive(Debug)]
 pub struct Watch {
     states: watch::Receiver<Arc<OperationState>>,
-    /// Declared after `states`, so that the owner no longer counts this receiver when it learns of the drop.
+    /// Declared after `states`, so that the owner no longer counts this receiver when it learns of
+    /// the drop.
     notice: DropNotice,
 }
 
@@ -91,7 +95,8 @@ impl DroppedWatches {
         std::mem::take(&mut lock(&self.dropped))
     }
 
-    /// Resolves when a watch was dropped with [`Absence::Left`], which should be handled at once. Cancel-safe.
+    /// Resolves when a watch was dropped with [`Absence::Left`], which should be handled at once.
+    /// Cancel-safe.
     pub async fn client_left(&self) {
         self.left.notified().await;
     }

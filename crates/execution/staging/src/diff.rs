@@ -1,4 +1,5 @@
-//! Compares an input tree with a base layer (a tree that is already staged), to find the entries and whiteouts that a delta layer above it needs. Directories with equal digests are not entered.
+//! Compares an input tree with a base layer (a tree that is already staged), to find the entries
+//! and whiteouts that a delta layer above it needs. Directories with equal digests are not entered.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -99,7 +100,8 @@ pub(crate) fn delta_size(
     Some(size)
 }
 
-/// Pairs each entry of `new` with the index of the entry of `old` that has its name. Neither need be sorted.
+/// Pairs each entry of `new` with the index of the entry of `old` that has its name. Neither need
+/// be sorted.
 fn pair_by_name<'a, T>(
     old: &'a [T],
     new: &'a [T],

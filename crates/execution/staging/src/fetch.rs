@@ -1,4 +1,5 @@
-//! Gets the blob of one input file from the CAS for `fill`: as bytes, as a pinned file of the local store, or as a temporary download.
+//! Gets the blob of one input file from the CAS for `fill`: as bytes, as a pinned file of the local
+//! store, or as a temporary download.
 
 use std::{
     path::{Path, PathBuf},
@@ -18,7 +19,8 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::{error::Error, tree_writer::FileContent};
 
-/// Numbers the temporary files of downloads. The digest is no unique name, because lazy reads may fetch one blob twice at once.
+/// Numbers the temporary files of downloads. The digest is no unique name, because lazy reads may
+/// fetch one blob twice at once.
 static NEXT_DOWNLOAD: AtomicU64 = AtomicU64::new(0);
 
 /// Where the inputs of an action come from.

@@ -1,4 +1,5 @@
-//! The last step of staging: fetches blobs and writes them into the files that `layout` has planned.
+//! The last step of staging: fetches blobs and writes them into the files that `layout` has
+//! planned.
 //!
 //! Each action writes the files that it needs and that nobody has written, also in a shared base.
 //! So it does not matter to others if one action fails or is cancelled halfway.
@@ -100,7 +101,8 @@ impl StagedInputs {
         let UnwrittenFiles { mut blobs, directories } = unwritten;
         let is_for_base =
             |(_, files): &(Digest, Vec<InputFile>)| files.iter().any(InputFile::is_in_base);
-        // The lock keeps concurrent actions from each fetching the whole base. An action with lazy inputs must not wait for it.
+        // The lock keeps concurrent actions from each fetching the whole base. An action with lazy
+        // inputs must not wait for it.
         let is_bulk = !directories.is_empty() && blobs.iter().any(is_for_base);
         let mut fill_lock = match self.base.as_ref().filter(|_| is_bulk) {
             Some(base) => Some(base.layer.filling.lock().await),
@@ -173,7 +175,8 @@ impl InputFile {
         self.parent.inputs.fill(UnwrittenFiles { blobs, directories: Vec::new() }).await.map(drop)
     }
 
-    /// Calls `write` with the file's layer, unless the file is written. `layers` caches the open layers, keyed by whether the layer is the base.
+    /// Calls `write` with the file's layer, unless the file is written. `layers` caches the open
+    /// layers, keyed by whether the layer is the base.
     fn write_with(
         &self,
         layers: &mut HashMap<bool, TreeWriter>,

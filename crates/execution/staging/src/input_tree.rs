@@ -1,4 +1,5 @@
-//! [`InputTree`]: an action's parsed input tree, checked against the limits of staging. It also looks up paths, and finds the directories to create for the outputs.
+//! [`InputTree`]: an action's parsed input tree, checked against the limits of staging. It also
+//! looks up paths, and finds the directories to create for the outputs.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -48,9 +49,11 @@ impl InputTree {
         Some(entry)
     }
 
-    /// The parents of all outputs, and the working directory if the tree lacks it. Sorted, so parents come first.
+    /// The parents of all outputs, and the working directory if the tree lacks it. Sorted, so
+    /// parents come first.
     ///
-    /// The API requires the working directory to be an input, but reclient sends one that only holds outputs.
+    /// The API requires the working directory to be an input, but reclient sends one that only
+    /// holds outputs.
     ///
     /// # Errors
     /// If an input file or symlink is where a directory must be.

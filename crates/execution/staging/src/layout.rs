@@ -1,7 +1,8 @@
-//! The second step of staging: creates the directories, symlinks, whiteouts and empty files of a [`Plan`]. `fill` writes the contents later. All functions block.
+//! The second step of staging: creates the directories, symlinks, whiteouts and empty files of a
+//! [`Plan`]. `fill` writes the contents later. All functions block.
 //!
-//! Entries are created in the order of their `Directory` message, whenever their content arrives, because XFS
-//! and Btrfs list a directory in the order of creation.
+//! Entries are created in the order of their `Directory` message, whenever their content arrives,
+//! because XFS and Btrfs list a directory in the order of creation.
 
 use std::io;
 

@@ -14,7 +14,8 @@
 //! is idle, new layers take its directories and large files by renaming them.
 //!
 //! Both ways have the same steps: `plan` decides where each entry comes from, `layout` creates the
-//! entries, and `fill` writes the content of the files. Lazy inputs defer a part of `fill` until the command reads them.
+//! entries, and `fill` writes the content of the files. Lazy inputs defer a part of `fill` until
+//! the command reads them.
 //!
 //! This crate knows nothing of tasks, commands or results.
 

@@ -182,8 +182,8 @@ mod tests {
         }
     }
 
-    /// The choice on a machine with these abilities. An `Err` holds the reason why one is lacking. `input_owner` is
-    /// the UID that can own hard-linked inputs; actions run as UID 7.
+    /// The choice on a machine with these abilities. An `Err` holds the reason why one is lacking.
+    /// `input_owner` is the UID that can own hard-linked inputs; actions run as UID 7.
     fn staging_choice(
         overlay: Result<(), &str>,
         reflinks: bool,
@@ -198,7 +198,8 @@ mod tests {
         let no = Err("too old");
         let yes = Ok(8);
         let own_files = Err("it owns them");
-        // Each case: the choice, its best method, the owner of linked files, and the reasons in its text.
+        // Each case: the choice, its best method, the owner of linked files, and the reasons in its
+        // text.
         let cases = [
             (staging_choice(Ok(()), true, own_files), StagingMethod::Overlays, None, ""),
             (

@@ -1,4 +1,5 @@
-//! The in-memory mirror of a staged tree: its directories, and which files are written. It holds no paths, so it stays valid when a directory or a file is moved to another layer.
+//! The in-memory mirror of a staged tree: its directories, and which files are written. It holds no
+//! paths, so it stays valid when a directory or a file is moved to another layer.
 
 use std::sync::{
     Arc, Mutex, OnceLock,

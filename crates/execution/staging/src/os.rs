@@ -1,4 +1,5 @@
-//! Selects the OS-specific file system calls of staging: `linux`, or the `portable` fallbacks for macOS. Both modules have the same items.
+//! Selects the OS-specific file system calls of staging: `linux`, or the `portable` fallbacks for
+//! macOS. Both modules have the same items.
 
 #[cfg(target_os = "linux")]
 mod linux;

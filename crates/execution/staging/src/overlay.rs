@@ -1,4 +1,5 @@
-//! Prepares the topmost (`upper`) and the lowest (`order`) layer of an action's overlay, so that its directories have the same listing order and size as in a plain folder.
+//! Prepares the topmost (`upper`) and the lowest (`order`) layer of an action's overlay, so that
+//! its directories have the same listing order and size as in a plain folder.
 //!
 //! Overlayfs lists a merged directory in the order of its lowest layer, and gives it the size of
 //! its topmost one. Left alone, both would show in archives and to `du`, and would depend on which
@@ -56,8 +57,9 @@ impl Overlay<'_> {
         Ok(ExecRoot::Overlay { lowers: self.layers, upper, work })
     }
 
-    /// Fixes the listing order of each directory whose names differ from the base's, by repeating the names in the lowest layer. They are whiteouts
-    /// only because those are cheap: in the lowest layer, they hide nothing.
+    /// Fixes the listing order of each directory whose names differ from the base's, by repeating
+    /// the names in the lowest layer. They are whiteouts only because those are cheap: in the
+    /// lowest layer, they hide nothing.
     fn write_order(&self, order: &Path) -> io::Result<()> {
         let mut writer = TreeWriter::open(order)?;
         let changed = self.merged.iter().filter(|merged| merged.has_other_names);

@@ -1,4 +1,5 @@
-//! The first step of staging, without I/O: decides for each entry of a new layer or plain folder whether it is created, left to the base layer, or moved from an idle layer.
+//! The first step of staging, without I/O: decides for each entry of a new layer or plain folder
+//! whether it is created, left to the base layer, or moved from an idle layer.
 
 use std::{
     collections::VecDeque,
@@ -75,7 +76,8 @@ impl Plan {
             pending.extend(draft.choose_origins(take_spare));
             drafts.push(draft);
         }
-        // Drafts were queued breadth first, so in reverse order each parent finds its children at the front of `finished`.
+        // Drafts were queued breadth first, so in reverse order each parent finds its children at
+        // the front of `finished`.
         let mut finished = VecDeque::new();
         let mut directories = Vec::new();
         for draft in drafts.into_iter().rev() {

@@ -1,4 +1,6 @@
-//! [`LayerPool`]: a worker's cache of staged overlay layers, both bases (whole trees) and deltas (differences from a base). It lends them to actions, and counts them in the disk store, which evicts idle ones along with its blobs.
+//! [`LayerPool`]: a worker's cache of staged overlay layers, both bases (whole trees) and deltas
+//! (differences from a base). It lends them to actions, and counts them in the disk store, which
+//! evicts idle ones along with its blobs.
 
 mod spares;
 mod table;
@@ -37,7 +39,8 @@ const MAX_GARBAGE: usize = 256;
 pub struct LayerBudget {
     /// The disk space of all layers together.
     pub disk_bytes: u64,
-    /// The memory for the records of idle layers. The largest is not counted, so that any one tree can stay.
+    /// The memory for the records of idle layers. The largest is not counted, so that any one tree
+    /// can stay.
     pub memory_bytes: u64,
 }
 

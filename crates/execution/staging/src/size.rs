@@ -1,4 +1,5 @@
-//! [`StagingCost`]: the estimated time, disk space and memory for staging a part of a tree. Staging compares these costs to choose between a copy, a delta and a new base.
+//! [`StagingCost`]: the estimated time, disk space and memory for staging a part of a tree. Staging
+//! compares these costs to choose between a copy, a delta and a new base.
 
 use std::ops::{AddAssign, SubAssign};
 

@@ -1,4 +1,5 @@
-//! [`Staging`], the crate's entry point: chooses between a plain folder and an overlay, and runs the steps `plan`, `layout` and `fill`.
+//! [`Staging`], the crate's entry point: chooses between a plain folder and an overlay, and runs
+//! the steps `plan`, `layout` and `fill`.
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -77,7 +78,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Lets plain folders reuse the inodes of tools, through hard links in `folder` that count in `store`.
+    /// Lets plain folders reuse the inodes of tools, through hard links in `folder` that count in
+    /// `store`.
     ///
     /// # Errors
     /// If the folder exists, or cannot be created.

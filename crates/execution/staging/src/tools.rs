@@ -1,6 +1,8 @@
-//! Reuses the inodes of executable inputs across plain exec roots, because macOS scans each new inode before it runs it.
+//! Reuses the inodes of executable inputs across plain exec roots, because macOS scans each new
+//! inode before it runs it.
 //!
-//! The cache keeps a spare hard link to an input of an earlier action, never to the store's file. That action may have changed the file, so it is hashed before each use.
+//! The cache keeps a spare hard link to an input of an earlier action, never to the store's file.
+//! That action may have changed the file, so it is hashed before each use.
 
 use std::{
     collections::HashMap,
@@ -25,7 +27,8 @@ use crate::{
     inputs::{InputFile, StagedInputs},
 };
 
-/// One page on Apple silicon, which no program is below. Bazel marks all inputs as executable, and most are smaller.
+/// One page on Apple silicon, which no program is below. Bazel marks all inputs as executable, and
+/// most are smaller.
 const MIN_BYTES: u64 = 16 << 10;
 const READ_BYTES: usize = 256 << 10;
 
@@ -53,7 +56,8 @@ impl ToolInodeCache {
         Ok(Arc::new(Self { folder, store, next_name: 0.into(), spares: Mutex::default() }))
     }
 
-    /// Like [`StagedInputs::fill`], but links idle spares first, and makes spares of the tools that it had to write.
+    /// Like [`StagedInputs::fill`], but links idle spares first, and makes spares of the tools that
+    /// it had to write.
     pub(crate) async fn fill(
         self: &Arc<Self>,
         inputs: &StagedInputs,
@@ -94,7 +98,8 @@ impl ToolInodeCache {
         file.state().write_once(|| fs::hard_link(&path, staged_path(file))).ok()
     }
 
-    /// Keeps a hard link to a newly written tool. Without space, or if the link fails, the next action writes the file again.
+    /// Keeps a hard link to a newly written tool. Without space, or if the link fails, the next
+    /// action writes the file again.
     async fn add_spare(self: &Arc<Self>, file: InputFile) -> Result<(), Error> {
         let key = key_of(&file);
         let path = self.folder.join(self.next_name.fetch_add(1, Ordering::Relaxed).to_string());
@@ -157,7 +162,8 @@ fn may_be_tool(file: &InputFile) -> bool {
         && node.properties == NodeProperties::default()
 }
 
-/// Whether the file is a script, a universal binary, or a 64-bit Mach-O file other than an object (`<mach-o/loader.h>`).
+/// Whether the file is a script, a universal binary, or a 64-bit Mach-O file other than an object
+/// (`<mach-o/loader.h>`).
 fn is_tool(path: &Path) -> bool {
     const MH_OBJECT: u8 = 1;
     let mut header = [0; 13];

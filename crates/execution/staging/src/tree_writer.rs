@@ -142,7 +142,8 @@ impl TreeWriter {
         Ok(rustix::fs::renameat(old_directory, old_name, self.directory(directory)?, name)?)
     }
 
-    /// Makes a hard link to the store's file, and gives that to `owner`. Leaves nothing if it fails.
+    /// Makes a hard link to the store's file, and gives that to `owner`. Leaves nothing if it
+    /// fails.
     pub(crate) fn link(
         &mut self,
         directory: &str,
@@ -205,7 +206,8 @@ impl TreeWriter {
         Ok(rustix::fs::openat(directory, name, flags, Mode::RUSR | Mode::WUSR)?.into())
     }
 
-    /// Sets the mode and times of a finished directory. The mode may forbid opening it, so call this for children first.
+    /// Sets the mode and times of a finished directory. The mode may forbid opening it, so call
+    /// this for children first.
     pub(crate) fn set_properties(
         &mut self,
         path: &str,

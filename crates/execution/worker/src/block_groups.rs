@@ -1,4 +1,5 @@
-//! Spreads action folders over ext4 block groups, which keeps file creation fast on a worker that deletes many files.
+//! Spreads action folders over ext4 block groups, which keeps file creation fast on a worker that
+//! deletes many files.
 
 use std::path::Path;
 

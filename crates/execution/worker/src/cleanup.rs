@@ -1,18 +1,21 @@
-//! Gives `LocalExecutor` a folder for each action, and cleans it up in the background after the last
-//! reference is dropped.
+//! Gives `LocalExecutor` a folder for each action, and cleans it up in the background after the
+//! last reference is dropped.
 //!
 //! The number of folders in use or awaiting cleanup is bounded; below that bound, cleanup never
 //! delays an action. Emptied folders are reused. A separate task removes large folders, so that
 //! they do not delay the reuse of small ones.
 //!
 //! # Why a reused folder carries nothing over
-//! 1. No code of the node still uses it. Only `ActionFolder::drop` queues it, and blocking work holds a
-//!    reference.
-//! 2. No process still has it open. `run` forbids reuse before the command starts, and allows it only
-//!    after the sandbox reports the exit of a command that had neither the host network nor a shared cache.
-//! 3. The action could change only the parts mounted for it. Without namespaces the pool has size 0.
+//! 1. No code of the node still uses it. Only `ActionFolder::drop` queues it, and blocking work
+//!    holds a reference.
+//! 2. No process still has it open. `run` forbids reuse before the command starts, and allows it
+//!    only after the sandbox reports the exit of a command that had neither the host network nor a
+//!    shared cache.
+//! 3. The action could change only the parts mounted for it. Without namespaces the pool has
+//!    size 0.
 //! 4. `reset` empties or removes each part, and the folder enters the pool only if that succeeds.
-//! 5. One action gets it, because `SparePool::take` removes it from the pool. The pool starts empty.
+//! 5. One action gets it, because `SparePool::take` removes it from the pool. The pool starts
+//!    empty.
 
 use std::{
     ffi::OsStr,
@@ -106,7 +109,8 @@ pub(crate) struct ActionFolder {
     /// Prevents eviction of a kept folder until it has been moved to `kept_path`.
     kept_space: OnceLock<ExternalPin>,
     is_reusable: AtomicBool,
-    /// A place in the cleanup queue. It is reserved at creation, because `drop` cannot wait for one.
+    /// A place in the cleanup queue. It is reserved at creation, because `drop` cannot wait for
+    /// one.
     cleanup_permit: Option<mpsc::OwnedPermit<UsedFolder>>,
     /// The folder's space in the store.
     claim: Arc<SpaceClaim>,
@@ -151,7 +155,8 @@ impl Cleaner {
         Ok(Self { parent, next, queue, spare })
     }
 
-    /// Discards the spare folders if the store's `damage_count` has changed, because other programs' clean-up jobs may have deleted them for being empty.
+    /// Discards the spare folders if the store's `damage_count` has changed, because other
+    /// programs' clean-up jobs may have deleted them for being empty.
     pub(crate) fn check_spares(&self, damage_count: u64) {
         let mut spares = self.spare.folders.lock().unwrap_or_else(PoisonError::into_inner);
         if self.spare.damage_count.swap(damage_count, Ordering::Relaxed) != damage_count {
@@ -230,7 +235,8 @@ impl ActionFolder {
                 drop(fs::File::create_new(path)?);
             } else {
                 fs::create_dir(&path)?;
-                // The action sees this mode, which the node's umask must not change. Staging sets the others.
+                // The action sees this mode, which the node's umask must not change. Staging sets
+                // the others.
                 if *part == FolderPart::Temporary {
                     fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
                 }
@@ -239,7 +245,8 @@ impl ActionFolder {
         Ok(())
     }
 
-    /// Tells the scheduler that the command has ended by itself, although a fault keeps it from having a result.
+    /// Tells the scheduler that the command has ended by itself, although a fault keeps it from
+    /// having a result.
     pub(crate) fn report_command_ended(&self) {
         self.report.progress(bbb_scheduler::Progress::Uploading);
     }
@@ -267,8 +274,8 @@ impl ActionFolder {
         &self.kept_path
     }
 
-    /// Keeps the folder for debugging; `space_pin` pins its space in the store. Returns the path that
-    /// the folder is moved to on drop.
+    /// Keeps the folder for debugging; `space_pin` pins its space in the store. Returns the path
+    /// that the folder is moved to on drop.
     pub(crate) fn keep(&self, space_pin: Option<ExternalPin>) -> &Path {
         if let Some(space_pin) = space_pin {
             // An action ends once.

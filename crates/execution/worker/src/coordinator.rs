@@ -1,4 +1,7 @@
-//! [`Coordinator`]: a worker's interface to the node through which it gets leases and stores blobs, results and logs. That is the worker's own node, or the node that an external worker has dialled. The worker reports facts about an execution, and the coordinator decides where the result is cached.
+//! [`Coordinator`]: a worker's interface to the node through which it gets leases and stores blobs,
+//! results and logs. That is the worker's own node, or the node that an external worker has
+//! dialled. The worker reports facts about an execution, and the coordinator decides where the
+//! result is cached.
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
@@ -13,19 +16,24 @@ use crate::error::Error;
 /// The node through which a worker gets its leases and stores its results.
 #[async_trait]
 pub trait Coordinator: Send + Sync + fmt::Debug + 'static {
-    /// The stores in which `task` finds its inputs and puts its outputs. A worker uses only their blobs and trees.
+    /// The stores in which `task` finds its inputs and puts its outputs. A worker uses only their
+    /// blobs and trees.
     fn stores(&self, task: &Task) -> Stores;
 
-    /// The files of those blobs, if inputs may be links to them. They must be on the file system of the worker's folder.
+    /// The files of those blobs, if inputs may be links to them. They must be on the file system of
+    /// the worker's folder.
     fn local_files(&self, task: &Task) -> Option<Arc<dyn LocalFiles>>;
 
-    /// The cached outcome of an earlier attempt, which spares a retry its execution. `None` is always correct.
+    /// The cached outcome of an earlier attempt, which spares a retry its execution. `None` is
+    /// always correct.
     async fn earlier_outcome(&self, task: &Task) -> Option<Outcome>;
 
-    /// Whether a result may be recorded while a few small outputs are written, to share their request to the bucket.
+    /// Whether a result may be recorded while a few small outputs are written, to share their
+    /// request to the bucket.
     fn records_with_outputs(&self) -> bool;
 
-    /// Takes the result of every execution, before the worker reports it. If only caching fails, the client still gets it.
+    /// Takes the result of every execution, before the worker reports it. If only caching fails,
+    /// the client still gets it.
     ///
     /// # Errors
     /// If the outputs are lost.
@@ -35,7 +43,8 @@ pub trait Coordinator: Send + Sync + fmt::Debug + 'static {
         outputs: UploadState,
     ) -> Result<(), Error>;
 
-    /// Whether `tool` is banned as a persistent worker for clients with `scope`, which is empty for none.
+    /// Whether `tool` is banned as a persistent worker for clients with `scope`, which is empty for
+    /// none.
     async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool;
 
     /// Lets clients read these files, stdout and stderr, while they grow.

@@ -1,6 +1,8 @@
-//! Discards the result of an action during which the disk lost writes, or another program deleted from it.
+//! Discards the result of an action during which the disk lost writes, or another program deleted
+//! from it.
 //!
-//! After a failed write-out, copied inputs, temporary files and outputs can read back as zeros without any error.
+//! After a failed write-out, copied inputs, temporary files and outputs can read back as zeros
+//! without any error.
 
 use std::sync::Arc;
 

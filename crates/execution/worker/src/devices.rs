@@ -1,8 +1,8 @@
 //! Assigns specific devices, such as GPUs, to the tasks that claim counted resources.
 //!
-//! The scheduler counts these resources, so a task normally finds its devices free. It waits here only for a
-//! task that the scheduler does not count: one that is being killed after a failover, or any under
-//! a scheduler of 0.2.0.
+//! The scheduler counts these resources, so a task normally finds its devices free. It waits here
+//! only for a task that the scheduler does not count: one that is being killed after a failover, or
+//! any under a scheduler of 0.2.0.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 

@@ -17,7 +17,8 @@ pub enum Error {
     /// Blobs that it needs are not stored: its client must upload them.
     #[error("{} required blobs are missing", .0.len())]
     Missing(Vec<Digest>),
-    /// No worker can run the action until something outside it changes, such as the registry of its image.
+    /// No worker can run the action until something outside it changes, such as the registry of its
+    /// image.
     #[error("{0}")]
     Refused(String),
     /// The client lacks a permission that the action needs on this worker.

@@ -1,4 +1,5 @@
-//! The interface between the worker loop (`slots`) and the code that runs one task: the loop calls an [`Executor`], which reports progress and waits for its slot through a [`TaskReporter`].
+//! The interface between the worker loop (`slots`) and the code that runs one task: the loop calls
+//! an [`Executor`], which reports progress and waits for its slot through a [`TaskReporter`].
 
 use std::{fmt, future, sync::Arc};
 
@@ -17,7 +18,8 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// stays alive until that is done.
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome;
 
-    /// Fetches what a task needs into this machine's caches, without running it. Failures are only logged.
+    /// Fetches what a task needs into this machine's caches, without running it. Failures are only
+    /// logged.
     async fn warm(&self, _task: Task) {}
 }
 
@@ -70,7 +72,8 @@ impl TaskReporter {
         Self { notify: Arc::new(notify), has_slot: Some(has_slot) }
     }
 
-    /// A clone that keeps the task from ending, but reports nothing. For work within a running task.
+    /// A clone that keeps the task from ending, but reports nothing. For work within a running
+    /// task.
     pub(crate) fn muted(&self) -> Self {
         let held = self.clone();
         Self::to(move |_| {
@@ -83,14 +86,15 @@ impl TaskReporter {
         (self.notify)(TaskUpdate::Progress(progress));
     }
 
-    /// Says what the task waits for before its command runs, in lowercase words for people. An empty text ends that.
-    /// Call it at most about once a second.
+    /// Says what the task waits for before its command runs, in lowercase words for people. An
+    /// empty text ends that. Call it at most about once a second.
     pub fn activity(&self, text: &str) {
         (self.notify)(TaskUpdate::Activity(text.into()));
     }
 
-    /// Reports that the task begins, or with `false` ceases, to wait for its image, so that the worker takes other tasks
-    /// meanwhile. Call it at most once with each value, before any inputs are staged.
+    /// Reports that the task begins, or with `false` ceases, to wait for its image, so that the
+    /// worker takes other tasks meanwhile. Call it at most once with each value, before any inputs
+    /// are staged.
     pub fn awaits_image(&self, is_waiting: bool) {
         (self.notify)(TaskUpdate::AwaitsImage(is_waiting));
     }

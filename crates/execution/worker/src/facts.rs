@@ -1,4 +1,5 @@
-//! Derives the [`ExecutionFacts`] of a finished command, such as whether it is cacheable and hermetic. The coordinator uses them to decide whether, and in which scope, to cache the result.
+//! Derives the [`ExecutionFacts`] of a finished command, such as whether it is cacheable and
+//! hermetic. The coordinator uses them to decide whether, and in which scope, to cache the result.
 
 use bbb_reapi::{proto::rpc, status::Code};
 use bbb_sandbox_api::Capabilities;
@@ -20,7 +21,8 @@ impl FinishedCommand {
         // An image tag can move, so it does not identify the image.
         let has_tag = options.image.as_ref().is_some_and(|image| !image.contains("@sha256:"));
         ExecutionFacts {
-            // A script can ignore that its memory limit killed a child, and another execution may not lose that child.
+            // A script can ignore that its memory limit killed a child, and another execution may
+            // not lose that child.
             is_cacheable: has_succeeded && !self.exit.out_of_memory && !loaded.action.do_not_cache,
             had_network,
             was_denied_network: settings.network && !had_network && options.network.is_none(),

@@ -1,4 +1,5 @@
-//! The top-level entries of an action's folder (exec root, overlay layers, `/tmp`, stdout and stderr), and how `cleanup` resets a used folder for reuse.
+//! The top-level entries of an action's folder (exec root, overlay layers, `/tmp`, stdout and
+//! stderr), and how `cleanup` resets a used folder for reuse.
 //!
 //! Creating files and directories is an action's main file system cost, and most actions leave most
 //! parts unchanged.

@@ -1,4 +1,5 @@
-//! Samples the free space and inodes of the worker's file system, and defines when it counts as full. `reclaim` evicts by these samples, and `scratch` kills actions by them.
+//! Samples the free space and inodes of the worker's file system, and defines when it counts as
+//! full. `reclaim` evicts by these samples, and `scratch` kills actions by them.
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -10,8 +11,8 @@ pub(crate) const RESERVE_BYTES: u64 = 16 << 20;
 /// Free inodes reserved, on file systems with an inode limit.
 pub(crate) const RESERVE_INODES: u64 = 1024;
 
-/// A file system counts as full below [`RESERVE_BYTES`] or 1/N of its size, whichever is less, because
-/// a single write may then fail.
+/// A file system counts as full below [`RESERVE_BYTES`] or 1/N of its size, whichever is less,
+/// because a single write may then fail.
 const FULL_BELOW_SHARE: u64 = 64;
 
 /// A file system with an inode limit counts as full below this many free inodes.

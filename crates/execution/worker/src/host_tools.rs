@@ -1,7 +1,8 @@
 //! A fingerprint of the programs, libraries and headers in the host's `/usr`.
 //!
-//! An action without an image uses these tools, but they are in no cache key, so the fingerprint shows when workers differ. Machines with the same packages have the
-//! same fingerprint. Computing it reads no file contents and only the listed folders, so it takes milliseconds.
+//! An action without an image uses these tools, but they are in no cache key, so the fingerprint
+//! shows when workers differ. Machines with the same packages have the same fingerprint. Computing
+//! it reads no file contents and only the listed folders, so it takes milliseconds.
 
 use std::{
     fs,
@@ -11,7 +12,8 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 
-/// Folders below `/usr`, and whether their files come from packages, which give them the same time on every machine.
+/// Folders below `/usr`, and whether their files come from packages, which give them the same time
+/// on every machine.
 const FOLDERS: [(&str, bool); 6] = [
     ("bin", true),
     ("include", true),

@@ -1,4 +1,5 @@
-//! [`StagedImage`]: the unpacked container image in which a task runs. The [`Stager`](crate::Stager) of `bbb-images` supplies it.
+//! [`StagedImage`]: the unpacked container image in which a task runs. The
+//! [`Stager`](crate::Stager) of `bbb-images` supplies it.
 
 use std::{any::Any, fmt, fs, io, path::PathBuf, sync::Arc};
 

@@ -1,7 +1,9 @@
-//! Stops the files of actions from inheriting a group or an ACL from the volume that holds the worker's folder.
+//! Stops the files of actions from inheriting a group or an ACL from the volume that holds the
+//! worker's folder.
 //!
-//! New files inherit the group and the set-group-ID bit of their folder, which Kubernetes sets for `fsGroup`, and its
-//! default ACL, which replaces the umask. Both would show in outputs such as archives.
+//! New files inherit the group and the set-group-ID bit of their folder, which Kubernetes sets for
+//! `fsGroup`, and its default ACL, which replaces the umask. Both would show in outputs such as
+//! archives.
 
 use std::{fs::File, io, path::Path};
 
@@ -9,8 +11,8 @@ use rustix::{fs::Mode, process::getegid};
 
 use crate::{cleanup::TREES, os};
 
-/// Makes files that are created below a worker's `folder` belong to the node's group and follow the umask. Call it
-/// before the sandbox starts, whose self-tests depend on it too.
+/// Makes files that are created below a worker's `folder` belong to the node's group and follow the
+/// umask. Call it before the sandbox starts, whose self-tests depend on it too.
 ///
 /// # Errors
 /// If the folder has such a setting and the node may not change it.

@@ -1,4 +1,6 @@
-//! Runs a command with an [`InputLayer`]: a FUSE file system above the staged inputs that sees every lookup (`--reuse`) and may fetch files on demand (`--lazy_inputs`). The read set becomes a [`Recording`]. `bbb-input-layer` implements the layer.
+//! Runs a command with an [`InputLayer`]: a FUSE file system above the staged inputs that sees
+//! every lookup (`--reuse`) and may fetch files on demand (`--lazy_inputs`). The read set becomes a
+//! [`Recording`]. `bbb-input-layer` implements the layer.
 
 use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
 
@@ -39,7 +41,8 @@ pub struct ObservedReads {
 }
 
 impl LoadedAction {
-    /// Adds the paths that the worker looks at outside the sandbox: the working directory, the outputs and their parents.
+    /// Adds the paths that the worker looks at outside the sandbox: the working directory, the
+    /// outputs and their parents.
     pub fn add_own_reads(&self, reads: &mut ReadSet) {
         reads.add(self.command.working_directory.segments(), AccessMarks::NONE);
         for output in self.command.outputs.iter() {
@@ -47,8 +50,8 @@ impl LoadedAction {
         }
     }
 
-    /// Whether an output is a symlink, or lies below one, after an execution that has written to `upper`. Collecting it then
-    /// looks at inputs that no declaration names. Blocks.
+    /// Whether an output is a symlink, or lies below one, after an execution that has written to
+    /// `upper`. Collecting it then looks at inputs that no declaration names. Blocks.
     fn has_linked_output(&self, upper: &Path) -> bool {
         let outputs = || self.command.outputs.iter().map(|output| &output.path);
         // Parents come first, so no symlink is followed.
@@ -96,8 +99,8 @@ pub(crate) async fn run(
 }
 
 impl FinishedCommand {
-    /// Turns a failed execution into a retryable error, so that the next attempt has no layer. A command that had the network
-    /// must not run twice, and only gets `why` in its message.
+    /// Turns a failed execution into a retryable error, so that the next attempt has no layer. A
+    /// command that had the network must not run twice, and only gets `why` in its message.
     pub(crate) fn retry_without_layer(
         &mut self,
         why: String,

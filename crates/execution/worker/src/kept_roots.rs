@@ -1,9 +1,10 @@
-//! Keeps the exec roots of finished actions on the disk for debugging, as [`Settings::keep`](crate::Settings::keep) selects.
+//! Keeps the exec roots of finished actions on the disk for debugging, as
+//! [`Settings::keep`](crate::Settings::keep) selects.
 //!
 //! Overlay layers are merged into the folder `root`, where a plain exec root is too.
 //!
-//! Each kept root is an [`ExternalEntry`]: it counts against the store's limit and is evicted in LRU order together
-//! with blobs.
+//! Each kept root is an [`ExternalEntry`]: it counts against the store's limit and is evicted in
+//! LRU order together with blobs.
 
 use std::{
     collections::HashMap,
@@ -149,7 +150,8 @@ impl FinishedCommand {
         }
         let mut space_pin = None;
         if let Some(roots) = roots {
-            // Release all that was reserved while the action ran, so that the folder does not count twice.
+            // Release all that was reserved while the action ran, so that the folder does not count
+            // twice.
             folder.claim().release_all().await;
             space_pin = roots.reserve_space(folder.path(), folder.kept_path()).await?;
             if space_pin.is_none() {

@@ -1,17 +1,18 @@
 //! Fetches an action's inputs, runs it and stores its outputs.
 //!
-//! [`Slots`] receives tasks and passes them to an [`Executor`]; [`LocalExecutor`] is the executor for this
-//! machine. Each stage of a task is a type that the next stage consumes: [`LoadedAction`] (`load`),
-//! [`PreparedAction`] (from a [`Stager`]), [`FinishedCommand`] (from a [`Runner`]) and `Outcome` (`collect`, `upload`,
-//! `outcome`). Another way to stage or run is a wrapper with the same trait; see [`LocalExecutor::wrap`].
-//! Blobs, results and logs go through a [`Coordinator`].
+//! [`Slots`] receives tasks and passes them to an [`Executor`]; [`LocalExecutor`] is the executor
+//! for this machine. Each stage of a task is a type that the next stage consumes: [`LoadedAction`]
+//! (`load`), [`PreparedAction`] (from a [`Stager`]), [`FinishedCommand`] (from a [`Runner`]) and
+//! `Outcome` (`collect`, `upload`, `outcome`). Another way to stage or run is a wrapper with the
+//! same trait; see [`LocalExecutor::wrap`]. Blobs, results and logs go through a [`Coordinator`].
 //!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
 //!   else. A persistent worker also has its own memory and scratch files from earlier actions.
 //! - Only successful results are cached, and only after their blobs are durable.
 //! - Every phase has a deadline, and an action's disk usage is bounded.
-//! - An action leaves nothing behind outside a `sandbox_cache`, unless its exec root is kept on request.
+//! - An action leaves nothing behind outside a `sandbox_cache`, unless its exec root is kept on
+//!   request.
 //!
 //! This crate knows nothing about clients, queues or other workers.
 

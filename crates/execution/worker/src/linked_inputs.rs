@@ -1,7 +1,8 @@
 //! Detects a command that has made a hard link to an input in an overlay.
 //!
 //! Without privileges, overlayfs shows the two names with different inode numbers, and reports no
-//! error. `tar`, `du` and `cp -a` then take them for two files, so the command runs again in a plain folder.
+//! error. `tar`, `du` and `cp -a` then take them for two files, so the command runs again in a
+//! plain folder.
 
 use std::{collections::HashSet, fs, os::unix::fs::MetadataExt as _, path::PathBuf, sync::Arc};
 
@@ -44,7 +45,8 @@ impl FinishedCommand {
     }
 }
 
-/// Whether an input has a second link in `upper`, to which linking copies it. Visits only directories that both have. Blocks.
+/// Whether an input has a second link in `upper`, to which linking copies it. Visits only
+/// directories that both have. Blocks.
 fn has_linked_input(upper: PathBuf, inputs: &Subtree) -> bool {
     let mut pending = vec![(upper, inputs)];
     while let Some((folder, tree)) = pending.pop() {

@@ -38,7 +38,8 @@ pub struct LoadedAction {
 }
 
 impl LoadedAction {
-    /// Whether the action gets the host's network without asking, on a worker where that is `default`.
+    /// Whether the action gets the host's network without asking, on a worker where that is
+    /// `default`.
     pub(crate) fn gets_default_network(&self, default: bool) -> bool {
         default && !self.task.submission.key.restrictions.no_network
     }
@@ -48,7 +49,8 @@ impl LoadedAction {
         self.options.network.unwrap_or(self.gets_default_network(default))
     }
 
-    /// Loads the task's action and rejects it if it is invalid. The worker has the properties `offered`.
+    /// Loads the task's action and rejects it if it is invalid. The worker has the properties
+    /// `offered`.
     pub(crate) async fn read(
         task: Task,
         stores: Stores,

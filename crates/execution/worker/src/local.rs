@@ -1,5 +1,5 @@
-//! The executor that runs tasks on this machine. It takes each task through the stages in order, and sets their
-//! deadlines; a [`Stager`] builds the exec root and a [`Runner`] runs the command.
+//! The executor that runs tasks on this machine. It takes each task through the stages in order,
+//! and sets their deadlines; a [`Stager`] builds the exec root and a [`Runner`] runs the command.
 
 use std::{fmt, io, path::Path, sync::Arc};
 
@@ -44,7 +44,8 @@ const STAGED_PERCENT: u64 = 70;
 /// Under half, so that staged trees do not evict the blobs that they are being copied from.
 const STAGED_PERCENT_OF_ONLY_STORE: u64 = 45;
 
-/// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the outputs.
+/// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the
+/// outputs.
 pub struct LocalExecutor<S = InputStager, R = PersistentRunner> {
     settings: Settings,
     coordinator: Arc<dyn Coordinator>,
@@ -151,7 +152,8 @@ impl LocalExecutor {
         Ok(self)
     }
 
-    /// Lets actions reuse the inodes of the tools among their inputs, which macOS has scanned already.
+    /// Lets actions reuse the inodes of the tools among their inputs, which macOS has scanned
+    /// already.
     ///
     /// # Errors
     /// If their folder cannot be created.
@@ -182,7 +184,8 @@ impl LocalExecutor {
 }
 
 impl<S: Stager, R: Runner> LocalExecutor<S, R> {
-    /// Runs a task unless an earlier attempt has cached its result. Ensures free disk space first, and frees more for the next attempt if that was not enough.
+    /// Runs a task unless an earlier attempt has cached its result. Ensures free disk space first,
+    /// and frees more for the next attempt if that was not enough.
     async fn attempt(&self, task: Task, report: &TaskReporter) -> Result<Outcome, Error> {
         if let Some(outcome) = self.coordinator.earlier_outcome(&task).await {
             return Ok(outcome);
@@ -238,7 +241,8 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         prepared.devices = self.take_devices(&prepared.loaded).await;
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
-        // The logs of a command that is stopped are read when they are dropped, so their files must outlive them.
+        // The logs of a command that is stopped are read when they are dropped, so their files must
+        // outlive them.
         let _folder = Arc::clone(&prepared.folder);
         // Register the logs before reporting Running, because clients may read them immediately.
         let mut live_logs = self
@@ -300,7 +304,8 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         ran
     }
 
-    /// Fails if the command failed while the disk was almost full, because a retry may then succeed.
+    /// Fails if the command failed while the disk was almost full, because a retry may then
+    /// succeed.
     fn check_space_after_failure(&self, ran: &FinishedCommand) -> Result<(), Error> {
         if ran.exit.status.code() != 0
             && ran.excess.is_none()

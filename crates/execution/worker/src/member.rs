@@ -1,4 +1,5 @@
-//! [`NodeCoordinator`]: a node in its role as coordinator. It caches the results of its own worker and of external workers, and gives them its stores and live logs.
+//! [`NodeCoordinator`]: a node in its role as coordinator. It caches the results of its own worker
+//! and of external workers, and gives them its stores and live logs.
 
 mod destination;
 mod earlier_result;
@@ -25,7 +26,8 @@ pub struct NodeCoordinator {
     pub name: String,
     /// The node's stores.
     pub instances: Arc<Instances>,
-    /// Stores whose action cache writes straight to the bucket, without checking that the outputs are there.
+    /// Stores whose action cache writes straight to the bucket, without checking that the outputs
+    /// are there.
     pub direct_results: Option<Arc<Instances>>,
     /// The files of an instance's blobs; see [`Coordinator::local_files`].
     pub files: Option<Box<FilesOf>>,
@@ -33,13 +35,15 @@ pub struct NodeCoordinator {
     pub logs: Option<Arc<LocalLogs>>,
     /// Checks the results of persistent workers.
     pub tool_checks: Option<Arc<dyn ToolChecks>>,
-    /// Writes read sets in the background. If `None`, a result waits until its read set is stored too.
+    /// Writes read sets in the background. If `None`, a result waits until its read set is stored
+    /// too.
     pub background_history: Option<BackgroundHistory>,
 }
 
 type FilesOf = dyn Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync;
 
-/// Compares the results of persistent workers with those of plain executions, and knows the tools that have given wrong ones.
+/// Compares the results of persistent workers with those of plain executions, and knows the tools
+/// that have given wrong ones.
 #[async_trait]
 pub trait ToolChecks: Send + Sync + fmt::Debug {
     /// See [`Coordinator::is_tool_banned`].

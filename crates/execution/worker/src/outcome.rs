@@ -1,10 +1,13 @@
-//! The last stage: stores the outputs, hands the result to the coordinator, and encodes the response.
+//! The last stage: stores the outputs, hands the result to the coordinator, and encodes the
+//! response.
 //!
 //! # Why the order in `finish` is safe
 //! Each step runs only if all before it have succeeded.
-//! 1. The blobs are stored first, so a log or response names only acknowledged blobs. A few small ones are written
-//!    together with the result, to share its request. Should they fail, the result is incomplete and is not served.
-//! 2. The check for lost writes follows the hashing and the upload, and precedes the log, the result and the response.
+//! 1. The blobs are stored first, so a log or response names only acknowledged blobs. A few small
+//!    ones are written together with the result, to share its request. Should they fail, the result
+//!    is incomplete and is not served.
+//! 2. The check for lost writes follows the hashing and the upload, and precedes the log, the
+//!    result and the response.
 //! 3. The size check precedes caching, so the cache gets no result that cannot be delivered.
 //! 4. Caching precedes the response, so a client that asks again finds the result if it was cached.
 //! 5. The exec root is kept last, because that removes the layer that the outputs are read from.
@@ -85,7 +88,8 @@ impl FinishedCommand {
             && loaded.stores.index().is_some()
             && upload.is_one_step()
             && facts.is_cacheable;
-        // If the store gets copies, the exec root retains its files, so no space moves to the store.
+        // If the store gets copies, the exec root retains its files, so no space moves to the
+        // store.
         let store = upload.store(&loaded.stores, (!keeps).then(|| &**ran.prepared.folder.claim()));
         if is_direct {
             ran.prepared.damage_check.check()?;

@@ -1,6 +1,11 @@
-//! Runs actions in *persistent workers*: tools that stay alive and answer one request after another, by Bazel's protocol.
+//! Runs actions in *persistent workers*: tools that stay alive and answer one request after
+//! another, by Bazel's protocol.
 //!
-//! `action` decides whether an action is eligible, and which processes may run it. `pool` holds the idle processes, and `process` talks to one in a `protocol`. Each process has its own exec `root`. On any irregularity the process is killed, and the action runs as a plain command in the exec root that was staged for it. [`ToolChecks`](crate::ToolChecks) finds tools that silently give wrong results.
+//! `action` decides whether an action is eligible, and which processes may run it. `pool` holds the
+//! idle processes, and `process` talks to one in a `protocol`. Each process has its own exec
+//! `root`. On any irregularity the process is killed, and the action runs as a plain command in the
+//! exec root that was staged for it. [`ToolChecks`](crate::ToolChecks) finds tools that silently
+//! give wrong results.
 
 mod action;
 mod arguments;
@@ -67,7 +72,8 @@ fn decline<T>(reason: impl Into<String>) -> Result<T, Declined> {
     Err(Declined::Because(reason.into()))
 }
 
-/// An action that a persistent worker has answered, or has not answered within the action's timeout.
+/// An action that a persistent worker has answered, or has not answered within the action's
+/// timeout.
 struct Served {
     exit: Exit,
     /// A note for the response's message.
@@ -119,7 +125,8 @@ impl Runner for PersistentRunner {
 }
 
 impl PersistentRunner {
-    /// Creates a runner whose idle processes are ended by a task of `tasks`, at the latest when that group stops.
+    /// Creates a runner whose idle processes are ended by a task of `tasks`, at the latest when
+    /// that group stops.
     pub(crate) fn start(
         plain: SandboxRunner,
         settings: &Settings,
@@ -136,8 +143,8 @@ impl PersistentRunner {
         PersistentWorkers(self.pool.clone())
     }
 
-    /// Gives the action to an idle process, or else to a new one. A new one is tried with each protocol that it may speak.
-    /// Also returns the process if it can take another action.
+    /// Gives the action to an idle process, or else to a new one. A new one is tried with each
+    /// protocol that it may speak. Also returns the process if it can take another action.
     async fn serve(
         &self,
         pool: &ProcessPool,
@@ -187,7 +194,8 @@ impl PersistentRunner {
         decline(reason)
     }
 
-    /// Sends the request to a process that has the action's inputs. Also returns the process if it can take another one.
+    /// Sends the request to a process that has the action's inputs. Also returns the process if it
+    /// can take another one.
     async fn call_or_kill(
         &self,
         mut process: WorkerProcess,
@@ -203,7 +211,8 @@ impl PersistentRunner {
         }
     }
 
-    /// Sends the request and moves the outputs to the action's exec root, which stays as it was staged if this declines.
+    /// Sends the request and moves the outputs to the action's exec root, which stays as it was
+    /// staged if this declines.
     async fn run_request(
         &self,
         process: &mut WorkerProcess,

@@ -1,4 +1,5 @@
-//! [`PreparedAction`]: an action with its staged exec root, image and devices, which a [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
+//! [`PreparedAction`]: an action with its staged exec root, image and devices, which a
+//! [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
 
 use std::{
     fmt,

@@ -1,10 +1,12 @@
-//! Frees disk space for actions by evicting from the cache, and refuses actions when eviction cannot help.
+//! Frees disk space for actions by evicting from the cache, and refuses actions when eviction
+//! cannot help.
 //!
-//! The store evicts by `--cache_size`. This module covers a file system that fills up before that limit is reached,
-//! because other programs use it too or the limit is too large.
+//! The store evicts by `--cache_size`. This module covers a file system that fills up before that
+//! limit is reached, because other programs use it too or the limit is too large.
 //!
-//! An action needs the *reserve* ([`RESERVE_BYTES`] and [`RESERVE_INODES`]) to be free. A [`Shortfall`] is the amount
-//! that is lacking: `shortfall(0)` for the reserve alone, and `shortfall(n)` for the reserve plus `n` bytes.
+//! An action needs the *reserve* ([`RESERVE_BYTES`] and [`RESERVE_INODES`]) to be free. A
+//! [`Shortfall`] is the amount that is lacking: `shortfall(0)` for the reserve alone, and
+//! `shortfall(n)` for the reserve plus `n` bytes.
 
 use std::{
     path::PathBuf,
@@ -19,20 +21,25 @@ use crate::{
     free_space::{ByteSize, DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
 };
 
-/// Free space that an action should find beyond the reserve, but at most 1/`HEADROOM_SHARE` of the file system.
+/// Free space that an action should find beyond the reserve, but at most 1/`HEADROOM_SHARE` of the
+/// file system.
 const HEADROOM_BYTES: u64 = 64 << 20;
 const HEADROOM_SHARE: u64 = 8;
 
-/// How much more space the second attempt of an action gets; four times as much for each further attempt.
+/// How much more space the second attempt of an action gets; four times as much for each further
+/// attempt.
 const RETRY_STEP_BYTES: u64 = 256 << 20;
 
-/// The most recently used part of the cache is not evicted here: it holds the commands of queued actions.
+/// The most recently used part of the cache is not evicted here: it holds the commands of queued
+/// actions.
 const RECENT_BYTES: u64 = 8 << 20;
 
-/// Evicted files may have other links, so one round of eviction does not always free what it counts.
+/// Evicted files may have other links, so one round of eviction does not always free what it
+/// counts.
 const MAX_ROUNDS: usize = 8;
 
-/// How long actions wait after the disk became full. The folders of finished actions may still be being removed.
+/// How long actions wait after the disk became full. The folders of finished actions may still be
+/// being removed.
 const GRACE: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
@@ -40,7 +47,8 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct Reclaimer {
     folder: PathBuf,
-    /// The disk store, through its interface for components that keep their own files in its folder.
+    /// The disk store, through its interface for components that keep their own files in its
+    /// folder.
     store: OnceLock<Arc<dyn ExternalEntries>>,
     /// Keeps concurrent actions from each evicting for the same shortage.
     evicting: tokio::sync::Mutex<()>,
@@ -85,7 +93,8 @@ impl Reclaimer {
         }
     }
 
-    /// Evicts so that the next attempt of an action finds more space than this one found `at_start`.
+    /// Evicts so that the next attempt of an action finds more space than this one found
+    /// `at_start`.
     pub(crate) async fn prepare_retry(
         &self,
         at_start: DiskSample,
@@ -98,7 +107,8 @@ impl Reclaimer {
         self.reclaim(disk, wanted_bytes).await.map(drop)
     }
 
-    /// Evicts until the reserve is free and, as far as the cache can spare it, `extra_bytes` more. Returns the new state.
+    /// Evicts until the reserve is free and, as far as the cache can spare it, `extra_bytes` more.
+    /// Returns the new state.
     pub(crate) async fn reclaim(
         &self,
         disk: DiskSample,
@@ -121,7 +131,8 @@ impl Reclaimer {
                 "Evicting to free disk space for actions"
             );
             store.evict(bytes).await.map_err(|error| Error::storage("free disk space", error))?;
-            // Only the first round evicts for the extra space. Otherwise each round could take half of the cache again.
+            // Only the first round evicts for the extra space. Otherwise each round could take half
+            // of the cache again.
             extra_bytes = 0;
         }
         DiskSample::of(&self.folder)
@@ -151,8 +162,9 @@ impl Reclaimer {
     }
 }
 
-/// How many bytes to evict: all that the reserve lacks (`needed`), or more up to `wanted_bytes`, as long as that is
-/// at most half of the cache. Returns 0 if even the whole cache would not restore the reserve.
+/// How many bytes to evict: all that the reserve lacks (`needed`), or more up to `wanted_bytes`, as
+/// long as that is at most half of the cache. Returns 0 if even the whole cache would not restore
+/// the reserve.
 fn bytes_to_evict(needed: Shortfall, wanted_bytes: u64, stored_bytes: u64) -> u64 {
     let evictable_bytes = stored_bytes.saturating_sub(RECENT_BYTES);
     if evictable_bytes < needed.bytes {
@@ -169,7 +181,8 @@ mod tests {
 
     #[test]
     fn evicts_what_helps_and_spares_recent_entries() {
-        // The arguments are the bytes and inodes that the reserve lacks, and the wanted bytes. 800 bytes are evictable.
+        // The arguments are the bytes and inodes that the reserve lacks, and the wanted bytes. 800
+        // bytes are evictable.
         let evicted = |bytes, files, wanted_bytes| {
             bytes_to_evict(Shortfall { bytes, files }, wanted_bytes, RECENT_BYTES + 800)
         };

@@ -42,12 +42,12 @@ pub(crate) const SANDBOX_GRACE: Duration = Duration::from_secs(60);
 pub trait Runner: Send + Sync + 'static {
     /// Runs the command of `prepared` while the task has a slot, and enforces the action's timeout.
     ///
-    /// On success the outputs are in [`PreparedAction::root`], and no process can still write there. Dropping the future
-    /// stops the command.
+    /// On success the outputs are in [`PreparedAction::root`], and no process can still write
+    /// there. Dropping the future stops the command.
     ///
     /// # Errors
-    /// If the command could not be run, or a fault of the machine may have changed its result. A command that fails
-    /// is no error.
+    /// If the command could not be run, or a fault of the machine may have changed its result. A
+    /// command that fails is no error.
     async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error>;
 }
 
@@ -60,8 +60,8 @@ pub struct FinishedCommand {
     pub(crate) exit: Exit,
     /// Set if the command wrote more than the available space.
     pub(crate) excess: Option<DiskExcess>,
-    /// Set if the machine ran out of memory on the last attempt. The client then gets this error together with the
-    /// command's output, which shows what was killed.
+    /// Set if the machine ran out of memory on the last attempt. The client then gets this error
+    /// together with the command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
     /// Set if a persistent worker ran the command.
     pub(crate) warm: Option<PersistentExecution>,
@@ -70,7 +70,8 @@ pub struct FinishedCommand {
 }
 
 impl FinishedCommand {
-    /// The result of a command that saw its exec root at `mount_point`, and that the worker did not have to kill.
+    /// The result of a command that saw its exec root at `mount_point`, and that the worker did not
+    /// have to kill.
     pub fn new(prepared: PreparedAction, mount_point: PathBuf, exit: Exit) -> Self {
         Self {
             prepared,
@@ -88,7 +89,8 @@ impl FinishedCommand {
         self.prepared.notes.extend(notes);
     }
 
-    /// Whether its exec root is to be kept. That of an action that was killed for writing too much is not.
+    /// Whether its exec root is to be kept. That of an action that was killed for writing too much
+    /// is not.
     pub(crate) fn is_kept(&self, settings: &Settings) -> bool {
         let has_succeeded = self.exit.status.code() == 0 && !self.exit.timed_out;
         settings.keep.keeps(has_succeeded) && self.excess.is_none()
@@ -139,7 +141,8 @@ impl Runner for SandboxRunner {
         let mut sandbox_config = self.sandbox_config(&prepared)?;
         prepared.notes.extend(sandbox_config.fall_back_from_bridge(&**sandbox).await);
         let mount_point = sandbox_config.mount_point.clone();
-        // Through a Unix socket on the host's network or in a shared cache, the action could pass open files to other processes.
+        // Through a Unix socket on the host's network or in a shared cache, the action could pass
+        // open files to other processes.
         let is_isolated = sandbox_config.network != Network::Host
             && sandbox_config.caches.is_empty()
             && own_sandbox.is_none();
@@ -187,7 +190,8 @@ impl Runner for SandboxRunner {
                 })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
-                // A command that has survived the kill of some process may have had all its effects.
+                // A command that has survived the kill of some process may have had all its
+                // effects.
                 let runs_once = prepared.loaded.task.submission.runs_once;
                 if matches!(exit.status, Status::Exited(code) if code == 0 || runs_once) {
                     prepared.folder.report_command_ended();
@@ -296,7 +300,8 @@ struct ExecutionGuard {
 /// Returns what a command wrote if its own writing made it fail.
 ///
 /// # Errors
-/// If the disk was full while the command ran. The exit code does not matter: scripts often ignore a failed write.
+/// If the disk was full while the command ran. The exit code does not matter: scripts often ignore
+/// a failed write.
 async fn check_disk_usage(
     exit: &Exit,
     monitored: &MonitoredAction,

@@ -1,8 +1,8 @@
 //! The folders of `--sandbox_cache`, in which tools keep files from one action to the next.
 //!
-//! Actions share a folder, also while they run, if they have the same [`SharingKey`]. Each folder is an
-//! entry of the store, which evicts it whole while no action has it. None outlives the process,
-//! because a crash may leave a tool's files half written.
+//! Actions share a folder, also while they run, if they have the same [`SharingKey`]. Each folder
+//! is an entry of the store, which evicts it whole while no action has it. None outlives the
+//! process, because a crash may leave a tool's files half written.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -44,7 +44,8 @@ pub(crate) struct SandboxCaches {
     /// Where commands see the subfolders.
     points: Vec<PathBuf>,
     parent: PathBuf,
-    /// Numbers the folders. It starts at the current time, because the folders of the last process may still await their removal.
+    /// Numbers the folders. It starts at the current time, because the folders of the last process
+    /// may still await their removal.
     next_number: AtomicU64,
     store: Arc<dyn ExternalEntries>,
     /// The folders that new actions get.
@@ -85,7 +86,8 @@ pub(crate) struct CacheGuard {
 }
 
 impl SandboxCaches {
-    /// Keeps the folders in `parent`, which its owner empties at each start, and measures them in `tasks`.
+    /// Keeps the folders in `parent`, which its owner empties at each start, and measures them in
+    /// `tasks`.
     pub(crate) fn start(
         points: Vec<PathBuf>,
         parent: PathBuf,
@@ -106,7 +108,8 @@ impl SandboxCaches {
         caches
     }
 
-    /// The folder for `task`. Rechecks and probes get an empty one, so that they depend on no earlier action.
+    /// The folder for `task`. Rechecks and probes get an empty one, so that they depend on no
+    /// earlier action.
     pub(crate) async fn open(self: &Arc<Self>, task: &Task) -> Result<Arc<CacheGuard>, Error> {
         let key = &task.submission.key;
         let is_shared = !key.restrictions.is_check();

@@ -1,4 +1,6 @@
-//! Derives an action's sandbox configuration (mount point, resource limits, network and cache mounts) from its platform properties and the worker's settings. Refuses actions whose needs the sandbox cannot meet.
+//! Derives an action's sandbox configuration (mount point, resource limits, network and cache
+//! mounts) from its platform properties and the worker's settings. Refuses actions whose needs the
+//! sandbox cannot meet.
 
 use std::{
     io,
@@ -23,7 +25,8 @@ pub(crate) struct SandboxConfig {
 }
 
 impl SandboxConfig {
-    /// Replaces a bridge that `sandbox` cannot give by the host's network, and returns a note on that.
+    /// Replaces a bridge that `sandbox` cannot give by the host's network, and returns a note on
+    /// that.
     pub(crate) async fn fall_back_from_bridge(&mut self, sandbox: &dyn Sandbox) -> Option<String> {
         if self.network != Network::Bridge {
             return None;
@@ -102,7 +105,8 @@ fn network(
     }
 }
 
-/// The exec root's mount point: the action's choice, or else the worker's, or else that of the cache.
+/// The exec root's mount point: the action's choice, or else the worker's, or else that of the
+/// cache.
 pub(crate) fn mount_point(
     PreparedAction { loaded, image, .. }: &PreparedAction,
     default: Option<&Path>,

@@ -1,9 +1,9 @@
 //! Counts the writes of running actions against the store's limit, and bounds them.
 //!
-//! A [`DiskMonitor`] samples the file system while actions run, and measures the folders of long-running
-//! ones. Their usage is reserved in the store, which evicts blobs in LRU order. If the reservation
-//! fails or the file system fills up, the action that wrote most is killed, so that the node and
-//! other actions can continue.
+//! A [`DiskMonitor`] samples the file system while actions run, and measures the folders of
+//! long-running ones. Their usage is reserved in the store, which evicts blobs in LRU order. If the
+//! reservation fails or the file system fills up, the action that wrote most is killed, so that the
+//! node and other actions can continue.
 //!
 //! An action shorter than a second costs one table entry. Measuring uses constant memory and at
 //! most 5% of a core, or 20% while the file system is filling up. Space is released once the folder

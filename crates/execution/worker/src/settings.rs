@@ -1,4 +1,5 @@
-//! The settings of [`crate::LocalExecutor`] and its stages, with their defaults. The node fills them from its flags.
+//! The settings of [`crate::LocalExecutor`] and its stages, with their defaults. The node fills
+//! them from its flags.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -27,14 +28,16 @@ pub struct Settings {
     pub staged_bytes: u64,
     /// Whether the worker can fetch an evicted blob again.
     pub can_refetch: bool,
-    /// Whether inputs may be read-only hard links, instead of copies, where there are neither overlays nor reflinks.
+    /// Whether inputs may be read-only hard links, instead of copies, where there are neither
+    /// overlays nor reflinks.
     pub hard_link_inputs: bool,
     /// How many emptied folders are pooled for reuse. Requires namespaces.
     pub spare_folders: usize,
     /// Resource limits per action. The memory and CPUs that an action requests are limits too,
     /// where cgroups can enforce them.
     pub limits: Limits,
-    /// Whether all actions see the host's network; else those with the platform property `network=on`.
+    /// Whether all actions see the host's network; else those with the platform property
+    /// `network=on`.
     pub network: bool,
     /// The mount point of the input root for actions without the platform property
     /// `InputRootAbsolutePath`. Requires namespaces.
@@ -50,7 +53,8 @@ pub struct Settings {
     pub default_image: Option<String>,
     /// How many persistent workers may run; 0 for none.
     pub persistent_workers: usize,
-    /// The memory that the worker offers. Idle persistent workers get what running actions have not reserved of it.
+    /// The memory that the worker offers. Idle persistent workers get what running actions have not
+    /// reserved of it.
     pub memory_bytes: u64,
     /// Which exec roots are kept for debugging.
     pub keep: KeepExecRoots,

@@ -73,7 +73,8 @@ impl Slots {
         Self::through(offer, Arc::new(dispatch), executor)
     }
 
-    /// Like [`Self::new`], for an external worker, which has only [`Attach`] and no full [`Dispatch`].
+    /// Like [`Self::new`], for an external worker, which has only [`Attach`] and no full
+    /// [`Dispatch`].
     pub fn through(
         offer: WorkerOffer,
         dispatch: Arc<dyn Attach>,

@@ -30,9 +30,11 @@ use crate::{
 /// Builds exec roots, either directly or by wrapping another stager to add to its work.
 #[async_trait]
 pub trait Stager: Send + Sync + 'static {
-    /// Builds the exec root of `loaded`. Runs before the task has a slot. Each stager sets a deadline for its own work.
+    /// Builds the exec root of `loaded`. Runs before the task has a slot. Each stager sets a
+    /// deadline for its own work.
     ///
-    /// Dropping the future cancels the staging. Work that outlives the future must hold a clone of `report`.
+    /// Dropping the future cancels the staging. Work that outlives the future must hold a clone of
+    /// `report`.
     ///
     /// # Errors
     /// The variant decides whether the client gets the error or the task is retried.
@@ -105,7 +107,8 @@ impl InputStager {
     /// Whether the action may run below an [`InputLayer`](crate::InputLayer).
     pub fn allows_layer(&self, loaded: &LoadedAction) -> bool {
         let point = loaded.options.input_root.as_deref().map(Path::new);
-        // The sandbox's own mounts depend on a tree at `/`, and a persistent worker does not use the staged tree.
+        // The sandbox's own mounts depend on a tree at `/`, and a persistent worker does not use
+        // the staged tree.
         let needs_whole_tree = point.or(self.input_root.as_deref()) == Some(Path::new("/"))
             || self.has_persistent_workers && loaded.inputs.totals().has_tools;
         let submission = &loaded.task.submission;

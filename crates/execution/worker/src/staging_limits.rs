@@ -1,6 +1,8 @@
-//! Recognizes a command that has failed because its inputs were staged as an overlay, as hard links or below the FUSE layer, and adds a hint or causes a retry.
+//! Recognizes a command that has failed because its inputs were staged as an overlay, as hard links
+//! or below the FUSE layer, and adds a hint or causes a retry.
 //!
-//! The kernel reports errors such as `EXDEV` only to the command, so this searches the command's stdout and stderr.
+//! The kernel reports errors such as `EXDEV` only to the command, so this searches the command's
+//! stdout and stderr.
 
 use std::{
     fs::File,

@@ -252,8 +252,9 @@ pub(crate) fn assemble(
     result
 }
 
-/// Lists a symlink in the API 2.0 field for its kind and, for `output_paths`, also in `output_symlinks`. The Go SDK
-/// (reclient, Please) sends `output_paths` but reads only the 2.0 fields. A target of unknown kind counts as a file.
+/// Lists a symlink in the API 2.0 field for its kind and, for `output_paths`, also in
+/// `output_symlinks`. The Go SDK (reclient, Please) sends `output_paths` but reads only the 2.0
+/// fields. A target of unknown kind counts as a file.
 #[allow(deprecated)]
 fn add_symlink(
     result: &mut reapi::ActionResult,

@@ -8,11 +8,12 @@ use bbb_scheduler::Measurement;
 use prost::Message as _;
 use prost_types::{Struct, Value, value::Kind};
 
-/// The well-known type that carries names and numbers: unlike a type of our own, every client and tool can
-/// decode and print it.
+/// The well-known type that carries names and numbers: unlike a type of our own, every client and
+/// tool can decode and print it.
 const STRUCT: &str = "type.googleapis.com/google.protobuf.Struct";
 
-/// The measurement from which the scheduler estimates later executions. The peak of a cgroup is left out, because it counts cached files.
+/// The measurement from which the scheduler estimates later executions. The peak of a cgroup is
+/// left out, because it counts cached files.
 pub(crate) fn measurement(exit: &Exit) -> Measurement {
     let Usage { wall, user, system, max_rss_bytes, .. } = exit.usage;
     Measurement {
@@ -24,16 +25,18 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 }
 
 /// The `auxiliary_metadata` of a result: a `google.protobuf.Struct` with the numbers `user_cpu_ms`,
-/// `system_cpu_ms`, `max_rss_bytes` (of the largest process), `peak_memory_bytes` (of all together, where
-/// cgroups measure it), `read_bytes` and `written_bytes` (block devices).
+/// `system_cpu_ms`, `max_rss_bytes` (of the largest process), `peak_memory_bytes` (of all together,
+/// where cgroups measure it), `read_bytes` and `written_bytes` (block devices).
 ///
 /// The `texts` that have a value are added:
-/// - `source` is the file that the command compiled: a cache lookup reads no command, and has no other way to learn it.
-/// - `image` is the reference by digest of the image that it ran in; without one, `host_tools` is the fingerprint of
-///   the worker's tools.
+/// - `source` is the file that the command compiled: a cache lookup reads no command, and has no
+///   other way to learn it.
+/// - `image` is the reference by digest of the image that it ran in; without one, `host_tools` is
+///   the fingerprint of the worker's tools.
 /// - `persistent_worker` says whether one ran an action with a marked tool, and why not.
 /// - `input_layer` is `used` if it ran below the layer of `--reuse` or `--lazy_inputs`.
-/// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck or a probe there.
+/// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck or a probe
+///   there.
 pub(crate) fn to_any(usage: &Usage, texts: &[(&str, Option<&str>)]) -> Any {
     let number = |name: &str, number: f64| {
         (name.to_owned(), Value { kind: Some(Kind::NumberValue(number)) })

@@ -1,4 +1,5 @@
-//! Checks an action whose input root is mounted at `/`. Its inputs then share `tmp`, `sys`, `proc` and `dev` with the sandbox's own mounts, and no mount may silently hide an input or an output.
+//! Checks an action whose input root is mounted at `/`. Its inputs then share `tmp`, `sys`, `proc`
+//! and `dev` with the sandbox's own mounts, and no mount may silently hide an input or an output.
 
 use bbb_platform::names::INPUT_ROOT;
 use bbb_reads::SubtreeEntry;
@@ -7,7 +8,8 @@ use bbb_sandbox_api::SkippedMounts;
 use bbb_staging::InputTree;
 use bbb_store::Subtree;
 
-/// Root file system images carry these names in `dev` as symlinks, empty files or empty directories.
+/// Root file system images carry these names in `dev` as symlinks, empty files or empty
+/// directories.
 const DEVICE_PLACEHOLDERS: &[&str] = &[
     "console", "core", "fd", "full", "mqueue", "null", "ptmx", "pts", "random", "shm", "stderr",
     "stdin", "stdout", "tty", "urandom", "zero",
@@ -16,7 +18,8 @@ const DEVICE_PLACEHOLDERS: &[&str] = &[
 /// The directories that the action uses, and that the sandbox must therefore not mount over.
 ///
 /// # Errors
-/// If the action uses `proc` or `dev`, which are always mounted, or if a mount point is not a directory.
+/// If the action uses `proc` or `dev`, which are always mounted, or if a mount point is not a
+/// directory.
 pub(crate) fn plan(inputs: &InputTree, command: &Command) -> Result<SkippedMounts, Invalid> {
     for name in ["proc", "dev", "tmp"] {
         if let Some(SubtreeEntry::File(_) | SubtreeEntry::Symlink(_)) =

@@ -1,4 +1,5 @@
-//! Loads an action and its command from the CAS with secrets masked, for display in the web UI and by `replay`.
+//! Loads an action and its command from the CAS with secrets masked, for display in the web UI and
+//! by `replay`.
 
 use std::sync::Arc;
 

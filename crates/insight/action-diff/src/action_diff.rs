@@ -1,4 +1,5 @@
-//! Lists everything that differs between two actions, with values and lines, for the page of an action and for `why`.
+//! Lists everything that differs between two actions, with values and lines, for the page of an
+//! action and for `why`.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ use crate::tree_diff::{TreeDiff, diff_trees};
 /// The most changed variables, and the most changed properties, that are listed.
 const MAX_VALUES: usize = 100;
 
-/// Everything that differs between two actions. A changed secret is listed, with both values masked.
+/// Everything that differs between two actions. A changed secret is listed, with both values
+/// masked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ActionDiff {
     /// The earlier action.
@@ -134,7 +136,8 @@ impl ActionSide {
     }
 }
 
-/// The names whose values differ between the two `sides`, before and after. `mask` gives the text to show of a value.
+/// The names whose values differ between the two `sides`, before and after. `mask` gives the text
+/// to show of a value.
 pub(crate) fn changed(
     sides: [Vec<(String, String)>; 2],
     mask: impl Fn(&str, &str) -> String,

@@ -1,4 +1,5 @@
-//! Names what differs between two actions, without the values and lines that a [diff](crate::diff_actions) shows.
+//! Names what differs between two actions, without the values and lines that a
+//! [diff](crate::diff_actions) shows.
 //!
 //! `bbb-misses` runs this for each action of a build, and stores the names as causes.
 
@@ -77,7 +78,8 @@ fn outputs(side: &ActionSide) -> impl Iterator<Item = (&str, &str)> {
     paths.map(|path| around_configuration(path).unwrap_or((path, "")))
 }
 
-/// The configuration of `new`, if both have one and they differ. The first declared output tells it.
+/// The configuration of `new`, if both have one and they differ. The first declared output tells
+/// it.
 fn new_configuration<'a>(old: &'a ActionSide, new: &'a ActionSide) -> Option<&'a str> {
     let [old, new] =
         [old, new].map(|side| configuration(&side.command.outputs.iter().next()?.declared));

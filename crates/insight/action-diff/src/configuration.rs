@@ -1,4 +1,5 @@
-//! Finds the build configuration in an output path: `k8-opt` in `bazel-out/k8-opt/bin/a.o`, or a hash for Buck2. With that segment removed, an action can be recognised across configurations.
+//! Finds the build configuration in an output path: `k8-opt` in `bazel-out/k8-opt/bin/a.o`, or a
+//! hash for Buck2. With that segment removed, an action can be recognised across configurations.
 
 /// The parts of a path before and after its configuration.
 pub fn around_configuration(path: &str) -> Option<(&str, &str)> {

@@ -1,7 +1,9 @@
-//! Reads the inputs of actions from Bazel's compact execution log, for clients that do not upload their inputs.
+//! Reads the inputs of actions from Bazel's compact execution log, for clients that do not upload
+//! their inputs.
 //!
-//! The log is a zstd stream of length-delimited `ExecLogEntry` messages (Bazel's `spawn.proto`). Each entry refers to
-//! earlier ones by id. Arguments and variables are skipped, so no secret is held in memory.
+//! The log is a zstd stream of length-delimited `ExecLogEntry` messages (Bazel's `spawn.proto`).
+//! Each entry refers to earlier ones by id. Arguments and variables are skipped, so no secret is
+//! held in memory.
 
 mod proto;
 #[cfg(test)]
@@ -41,7 +43,8 @@ struct InputEntry {
 }
 
 impl ExecutionLog {
-    /// Reads a log whose digests use `function`, up to its end, its first damage or `max_memory_bytes`. This blocks.
+    /// Reads a log whose digests use `function`, up to its end, its first damage or
+    /// `max_memory_bytes`. This blocks.
     pub fn read(compressed: &[u8], function: Function, max_memory_bytes: usize) -> Self {
         let mut log = Self::default();
         // The entries before a fault are whole, because none refers to a later one.
@@ -54,8 +57,9 @@ impl ExecutionLog {
         self.memory_bytes
     }
 
-    /// How the inputs of `after` in this log differ from those of `before` in an earlier one. `None` if a log lacks
-    /// its action, or no path differs: the log does not say which files are executable.
+    /// How the inputs of `after` in this log differ from those of `before` in an earlier one.
+    /// `None` if a log lacks its action, or no path differs: the log does not say which files are
+    /// executable.
     pub fn diff_inputs(&self, after: Digest, earlier: &Self, before: Digest) -> Option<TreeDiff> {
         let mut paths = BTreeMap::<&str, [Option<&TreeNode>; 2]>::new();
         let (old, new) = (earlier.inputs(before)?, self.inputs(after)?);
@@ -105,7 +109,8 @@ impl ExecutionLog {
         Ok(())
     }
 
-    /// `None` for an invalid digest, and for a directory whose paths alone would take more than `max_bytes` bytes.
+    /// `None` for an invalid digest, and for a directory whose paths alone would take more than
+    /// `max_bytes` bytes.
     fn add(
         &mut self,
         entry: proto::ExecLogEntry,
@@ -169,8 +174,8 @@ impl InputEntry {
     }
 }
 
-/// Reads the next length-delimited message into `message`. prost decodes only from memory, so the bytes of the length
-/// are read one by one until they decode.
+/// Reads the next length-delimited message into `message`. prost decodes only from memory, so the
+/// bytes of the length are read one by one until they decode.
 fn read_delimited(stream: &mut impl Read, message: &mut Vec<u8>) -> io::Result<()> {
     let mut prefix = [0; MAX_LENGTH_PREFIX_BYTES];
     for end in 1..=prefix.len() {

@@ -1,5 +1,5 @@
-//! The answer to "why was this action not cached?": one sentence that sums up a diff, and the diff. The web UI and `why`
-//! show it.
+//! The answer to "why was this action not cached?": one sentence that sums up a diff, and the diff.
+//! The web UI and `why` show it.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::configuration::configuration;
 use crate::load::Error;
 use crate::text_diff::LineKind;
 
-/// Why an action was not cached, and the diff that shows it. `Display` gives the form for a terminal.
+/// Why an action was not cached, and the diff that shows it. `Display` gives the form for a
+/// terminal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Explanation {
     /// The main cause. `Unknown` for a cache hit, and if nothing could be compared.

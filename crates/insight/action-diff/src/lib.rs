@@ -1,8 +1,10 @@
-//! Compares two given actions in the CAS: arguments, variables, properties and input files, down to the changed
-//! lines. It also reads one action for display. `bbb-misses` chooses which actions to compare.
+//! Compares two given actions in the CAS: arguments, variables, properties and input files, down to
+//! the changed lines. It also reads one action for display. `bbb-misses` chooses which actions to
+//! compare.
 //!
-//! The results are plain data for pages, JSON and terminals. Secret values are masked in all of them, and each
-//! comparison reads a bounded amount. The crate does not know where earlier actions are recorded.
+//! The results are plain data for pages, JSON and terminals. Secret values are masked in all of
+//! them, and each comparison reads a bounded amount. The crate does not know where earlier actions
+//! are recorded.
 
 mod action;
 mod action_diff;

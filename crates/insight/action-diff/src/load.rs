@@ -1,5 +1,5 @@
-//! Reads the `Action`, `Command` and `Directory` messages of an action from the CAS and validates them, for this
-//! crate and for pages.
+//! Reads the `Action`, `Command` and `Directory` messages of an action from the CAS and validates
+//! them, for this crate and for pages.
 
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{Action, Command, Directory, Invalid};

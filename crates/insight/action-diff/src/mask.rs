@@ -1,5 +1,5 @@
-//! Hides values that look like secrets in the actions and diffs that this crate returns. This guards against showing
-//! them by accident: the CAS has them in clear.
+//! Hides values that look like secrets in the actions and diffs that this crate returns. This
+//! guards against showing them by accident: the CAS has them in clear.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Lists the outputs of an `ActionResult`, and diffs the outputs of two executions of a nondeterministic action (a [`ConflictRow`]) for the web UI.
+//! Lists the outputs of an `ActionResult`, and diffs the outputs of two executions of a
+//! nondeterministic action (a [`ConflictRow`]) for the web UI.
 
 use bbb_digest::Function;
 use bbb_reapi::proto::reapi;
@@ -37,7 +38,8 @@ pub fn outputs(function: Function, result: &ActionResult) -> Vec<TreeEntry> {
     all
 }
 
-/// Compares the outputs that a conflict names. There, a path that ends in `/` has the digest of a `Tree`.
+/// Compares the outputs that a conflict names. There, a path that ends in `/` has the digest of a
+/// `Tree`.
 ///
 /// # Errors
 /// [`Error::Unavailable`] if the store fails.

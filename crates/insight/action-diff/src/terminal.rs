@@ -1,5 +1,5 @@
-//! Explanations and diffs as text for a terminal, as `why` prints them. Control characters are escaped, so that a
-//! file cannot send commands to the terminal.
+//! Explanations and diffs as text for a terminal, as `why` prints them. Control characters are
+//! escaped, so that a file cannot send commands to the terminal.
 
 use std::fmt::{self, Display, Formatter, Write as _};
 

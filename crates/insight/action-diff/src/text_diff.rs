@@ -1,4 +1,5 @@
-//! Line diffs of bounded size, for the changed files, arguments and declared outputs of two actions.
+//! Line diffs of bounded size, for the changed files, arguments and declared outputs of two
+//! actions.
 
 use std::time::{Duration, Instant};
 
@@ -59,7 +60,8 @@ pub enum LineKind {
     Added,
 }
 
-/// Compares two blobs as text. If they differ only invisibly, the second value says how: `lost its final newline`.
+/// Compares two blobs as text. If they differ only invisibly, the second value says how:
+/// `lost its final newline`.
 pub(crate) async fn diff_blobs(
     cas: &dyn Cas,
     before: Digest,

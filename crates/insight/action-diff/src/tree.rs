@@ -1,5 +1,5 @@
-//! One type for the entries of input directories and the outputs of results, so that pages and diffs treat both
-//! alike.
+//! One type for the entries of input directories and the outputs of results, so that pages and
+//! diffs treat both alike.
 
 use bbb_digest::Digest;
 use bbb_reapi::Directory;

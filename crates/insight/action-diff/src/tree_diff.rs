@@ -1,4 +1,5 @@
-//! Finds the changed files between two Merkle trees of inputs or outputs, to explain a cache miss or nondeterminism. It descends only where digests differ, and stops at fixed limits.
+//! Finds the changed files between two Merkle trees of inputs or outputs, to explain a cache miss
+//! or nondeterminism. It descends only where digests differ, and stops at fixed limits.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -70,8 +71,8 @@ impl TreeDiff {
     }
 }
 
-/// A path that was added, removed or changed. It is a directory only if no differing entry can be named: the
-/// directory is empty or not in the cache, or only modes and times differ.
+/// A path that was added, removed or changed. It is a directory only if no differing entry can be
+/// named: the directory is empty or not in the cache, or only modes and times differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FileChange {
     /// The path from the root; `.` for the root.
@@ -183,7 +184,8 @@ async fn walk(
             changes.push(change);
         }
         pending.append(&mut below);
-        // Without a filter, each pending path gives at least one change, so the others can never be shown.
+        // Without a filter, each pending path gives at least one change, so the others can never be
+        // shown.
         is_cut |= pending.len() > MAX_CHANGES;
         pending.drain(..pending.len().saturating_sub(MAX_CHANGES + 1));
     }
@@ -226,7 +228,8 @@ struct DirectoryReader<'a> {
 }
 
 impl DirectoryReader<'_> {
-    /// The entries below a node; `None` if it is no directory or cannot be read. An absent node has no entries.
+    /// The entries below a node; `None` if it is no directory or cannot be read. An absent node has
+    /// no entries.
     async fn list(&mut self, node: Option<&TreeNode>) -> Result<Option<Vec<TreeEntry>>, Error> {
         let Some(node) = node else { return Ok(Some(Vec::new())) };
         let (TreeNode::Directory { digest } | TreeNode::Tree { digest }) = *node else {

@@ -1,4 +1,5 @@
-//! Describes differences that a reader cannot see in a diff: line endings, trailing whitespace and byte order marks.
+//! Describes differences that a reader cannot see in a diff: line endings, trailing whitespace and
+//! byte order marks.
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 

@@ -1,4 +1,6 @@
-//! [`Builds`] loads the stored events of a build and folds them into a [`Build`], for the web UI and for maintenance. It caches the result and reads only new chunks afterwards, so any node can follow a running build cheaply.
+//! [`Builds`] loads the stored events of a build and folds them into a [`Build`], for the web UI
+//! and for maintenance. It caches the result and reads only new chunks afterwards, so any node can
+//! follow a running build cheaply.
 
 mod attempts;
 
@@ -81,7 +83,8 @@ struct Model {
     fold: Fold,
     /// How many events the fold has skipped, because no listed object had them.
     unlisted_events: u64,
-    /// When the model was last compared with the bucket. `None` while it is empty or loaded only in part.
+    /// When the model was last compared with the bucket. `None` while it is empty or loaded only in
+    /// part.
     checked: Option<Instant>,
 }
 
@@ -114,8 +117,8 @@ impl Builds {
         }
     }
 
-    /// The build with this [`InvocationAttemptId`], whichever node receives its events. A repeated call reads
-    /// only the new events.
+    /// The build with this [`InvocationAttemptId`], whichever node receives its events. A repeated
+    /// call reads only the new events.
     ///
     /// # Errors
     /// If the store is unavailable and the build is not cached.
@@ -154,7 +157,8 @@ impl Builds {
         Ok(parts.boxed())
     }
 
-    /// Deletes the events of all attempts of an invocation. Other nodes stop showing it within a second.
+    /// Deletes the events of all attempts of an invocation. Other nodes stop showing it within a
+    /// second.
     ///
     /// # Errors
     /// If the store is unavailable. The call can be repeated.
@@ -228,7 +232,8 @@ impl Builds {
         Model { stream: stream.clone(), fold, unlisted_events: 0, checked: None }
     }
 
-    /// Brings the model up to date with the store. `None` if the store has no events of the attempt.
+    /// Brings the model up to date with the store. `None` if the store has no events of the
+    /// attempt.
     async fn refresh(
         &self,
         key: &AttemptKey,
@@ -314,7 +319,8 @@ struct LogCursor {
     objects: BoxStream<'static, Result<Bytes, Error>>,
     /// The unread part of the current object.
     object: Bytes,
-    /// The highest sequence number read so far. Chunks can overlap, and output up to here is not repeated.
+    /// The highest sequence number read so far. Chunks can overlap, and output up to here is not
+    /// repeated.
     last_event: u64,
 }
 

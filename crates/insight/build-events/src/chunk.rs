@@ -1,7 +1,8 @@
 //! The stored form of events. An object is a series of zstd frames with one `Chunk` in each, so
 //! objects are merged by concatenation.
 //!
-//! A `Chunk` holds consecutive events of one build. Ingestion redacts and encodes them here, and readers decode them.
+//! A `Chunk` holds consecutive events of one build. Ingestion redacts and encodes them here, and
+//! readers decode them.
 
 use std::io::{self, Read as _};
 
@@ -56,7 +57,8 @@ pub(crate) fn decode_next(object: &mut &[u8]) -> Option<Chunk> {
     Chunk::decode(&*bytes).ok()
 }
 
-/// Decodes a stored event, and the text in it that Bazel has encoded twice. Console output is not among that.
+/// Decodes a stored event, and the text in it that Bazel has encoded twice. Console output is not
+/// among that.
 pub(crate) fn decode_event(bytes: &[u8]) -> Option<StoredEvent> {
     if !bytes.windows(3).any(starts_twice_encoded_character) {
         return StoredEvent::decode(bytes).ok();
@@ -70,8 +72,9 @@ pub(crate) fn decode_event(bytes: &[u8]) -> Option<StoredEvent> {
     StoredEvent::decode(&*filter.finish().bytes).ok()
 }
 
-/// Bazel can take each byte of UTF-8 for a Latin-1 character and encode it again. A leading byte (`c2` to `f4`) then
-/// becomes `c3 82` to `c3 b4`, and the continuation byte after it begins with `c2`.
+/// Bazel can take each byte of UTF-8 for a Latin-1 character and encode it again. A leading byte
+/// (`c2` to `f4`) then becomes `c3 82` to `c3 b4`, and the continuation byte after it begins with
+/// `c2`.
 fn starts_twice_encoded_character(bytes: &[u8]) -> bool {
     matches!(bytes, [0xc3, 0x82..=0xb4, 0xc2])
 }

@@ -4,8 +4,9 @@
 //! message of any size in bounded memory. Whatever the input, its output decodes, and the decoded
 //! form is bounded too.
 //!
-//! It therefore reads the wire format itself: prost decodes only a message that is in memory as a whole. Redaction
-//! also uses the filter, to visit every string of an event without naming the fields.
+//! It therefore reads the wire format itself: prost decodes only a message that is in memory as a
+//! whole. Redaction also uses the filter, to visit every string of an event without naming the
+//! fields.
 
 mod schema;
 
@@ -198,7 +199,8 @@ impl<'a> Filter<'a> {
         Some(field)
     }
 
-    /// Makes the next `left` bytes a value, of which the first `keep` are copied. With none left, a key follows.
+    /// Makes the next `left` bytes a value, of which the first `keep` are copied. With none left, a
+    /// key follows.
     fn expect_bytes(&mut self, left: u64, keep: usize) {
         let end = self.open.last().map_or(u64::MAX, |open| open.input_end);
         self.output.malformed |= left > end - self.position;

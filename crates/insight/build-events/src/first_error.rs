@@ -1,5 +1,5 @@
-//! Finds the line that explains a failure in the output of a compiler, linker or test, so that the web UI can show an
-//! excerpt.
+//! Finds the line that explains a failure in the output of a compiler, linker or test, so that the
+//! web UI can show an excerpt.
 //!
 //! Output also has errors that did no harm, such as an exception that a passing case logs. So the
 //! kinds of evidence are ranked, and a later line of a better kind wins over an earlier one.
@@ -16,8 +16,8 @@ const MAX_MESSAGE_DISTANCE: usize = 1000;
 /// The most lines before an error that are taken to introduce it.
 const MAX_INTRODUCTION_LINES: usize = 4;
 
-/// A kind of evidence. Each rule has the pattern of the *heading*, the line that begins an error, and that of a
-/// later line with its message, or `HERE` if the heading has the message.
+/// A kind of evidence. Each rule has the pattern of the *heading*, the line that begins an error,
+/// and that of a later line with its message, or `HERE` if the heading has the message.
 struct EvidenceKind {
     rules: &'static [(&'static str, &'static str)],
     /// Whether the last match counts, because a program survived the earlier ones.

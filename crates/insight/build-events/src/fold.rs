@@ -1,4 +1,5 @@
-//! Applies a build's stored events, in order, to the [`Build`] that the web UI shows. `Builds` keeps one [`Fold`] for each cached build, and continues it as events arrive.
+//! Applies a build's stored events, in order, to the [`Build`] that the web UI shows. `Builds`
+//! keeps one [`Fold`] for each cached build, and continues it as events arrive.
 //!
 //! The fold is pure. Its result depends on the events and their numbers, not on how they were
 //! divided into chunks or how often they were sent.
@@ -70,8 +71,8 @@ impl Fold {
         }
         for (sequence, bytes) in (chunk.first_sequence..u64::MAX).zip(&chunk.events) {
             if sequence > self.build.last_event {
-                // This time dates the build's rows. The end of the stream follows Bazel's last event, and must not
-                // change it.
+                // This time dates the build's rows. The end of the stream follows Bazel's last
+                // event, and must not change it.
                 if !self.build.complete {
                     self.received_ms = chunk.received_ms;
                 }

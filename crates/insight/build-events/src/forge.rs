@@ -1,4 +1,5 @@
-//! Builds the URL of a commit on GitHub, GitLab or another forge, so that a build's page can link to it. Clients supply repository and hash, so both are validated.
+//! Builds the URL of a commit on GitHub, GitLab or another forge, so that a build's page can link
+//! to it. Clients supply repository and hash, so both are validated.
 
 use serde::Serialize;
 
@@ -18,8 +19,8 @@ const GITHUB: Forge = ("GitHub", "commit");
 const GITLAB: Forge = ("GitLab", "-/commit");
 
 impl CommitLink {
-    /// The link for a repository in its [usual spelling](bbb_rows::spelling::repository), if its forge is known from
-    /// the name of its host or from the CI variables that `variable` returns.
+    /// The link for a repository in its [usual spelling](bbb_rows::spelling::repository), if its
+    /// forge is known from the name of its host or from the CI variables that `variable` returns.
     pub fn new<'a>(
         repo: &str,
         commit: &str,

@@ -1,4 +1,5 @@
-//! Receives the event streams of the Build Event Service, and stores them in chunks. The gRPC service calls [`Ingest::receive`].
+//! Receives the event streams of the Build Event Service, and stores them in chunks. The gRPC
+//! service calls [`Ingest::receive`].
 //!
 //! Bazel sends again what was not acknowledged, to whichever node it reaches. So an event is
 //! acknowledged once it is durable, and a node needs to know nothing of a stream's past.
@@ -44,8 +45,8 @@ pub struct Ingest {
 }
 
 impl Ingest {
-    /// Stores events among the builds of `maintenance`. Busy streams share `memory_bytes`. Streams run in
-    /// `tasks`, and end with [`StreamError::Stopping`] when that group stops.
+    /// Stores events among the builds of `maintenance`. Busy streams share `memory_bytes`. Streams
+    /// run in `tasks`, and end with [`StreamError::Stopping`] when that group stops.
     pub fn new(
         maintenance: BuildMaintenance,
         redaction: Arc<Redaction>,
@@ -60,7 +61,8 @@ impl Ingest {
     }
 
     /// Serves one `PublishBuildToolEventStream` call. Every event is acknowledged, in order, unless
-    /// the response stream ends with an error. With a `sender`, the build of another sender is refused.
+    /// the response stream ends with an error. With a `sender`, the build of another sender is
+    /// refused.
     pub fn receive(
         &self,
         sender: Option<Sender>,
@@ -108,7 +110,8 @@ impl Ingest {
             if let Some(stored) = stored {
                 stop.until_requested(acks.send(Ok(stored))).await;
             }
-            // `Ok(false)` means that more events can follow. Anything else is the end of the stream or an error.
+            // `Ok(false)` means that more events can follow. Anything else is the end of the stream
+            // or an error.
             if ended != Ok(false) {
                 writer.close();
                 return ended.map(drop);

@@ -1,4 +1,5 @@
-//! The object keys of stored build events, and the parsing of a bucket listing into each invocation attempt's chunks.
+//! The object keys of stored build events, and the parsing of a bucket listing into each invocation
+//! attempt's chunks.
 //!
 //! | key | content |
 //! |---|---|
@@ -63,8 +64,8 @@ impl BuildKey {
     }
 }
 
-/// Tells apart the attempts that were given the same `--invocation_id`: a hash of the build id, followed by `rN` if `N`
-/// attempts came before.
+/// Tells apart the attempts that were given the same `--invocation_id`: a hash of the build id,
+/// followed by `rN` if `N` attempts came before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct StreamTag {
     /// Earlier releases leave this 0 for every attempt.
@@ -175,7 +176,8 @@ impl StreamListing {
     fn new((stream, mut chunks): (StreamTag, Vec<ChunkObject>)) -> Self {
         let times = chunks.iter().map(|chunk| written(&chunk.meta));
         let written = times.fold(SystemTime::UNIX_EPOCH, SystemTime::max);
-        // Of chunks with the same first event the longest comes first. Those that another one contains are dropped.
+        // Of chunks with the same first event the longest comes first. Those that another one
+        // contains are dropped.
         chunks.sort_by_key(|chunk| (chunk.first, u64::MAX - chunk.last));
         chunks.dedup_by(|later, earlier| later.last <= earlier.last);
         Self { stream, chunks, written }

@@ -1,15 +1,16 @@
-//! Bazel's Build Event Protocol: receives the event stream of a build, stores it redacted in the bucket, and folds it
-//! into the model that build pages show. When the build ends, it makes the rows of `invocations`, `targets` and
-//! `tests`.
+//! Bazel's Build Event Protocol: receives the event stream of a build, stores it redacted in the
+//! bucket, and folds it into the model that build pages show. When the build ends, it makes the
+//! rows of `invocations`, `targets` and `tests`.
 //!
 //! 1. [`Ingest`] takes a stream of the Build Event Service. It keeps the fields of
 //!    `proto/events.proto`, redacts them, stores them in chunks, and only then acknowledges them.
 //! 2. [`Builds`] lists a build's chunks and folds them into a [`Build`]. Nodes share nothing but
 //!    the object store, so any node can continue or show any build.
-//! 3. [`BuildMaintenance`] records the rows of ended builds, renews the blobs they name and deletes old ones.
+//! 3. [`BuildMaintenance`] records the rows of ended builds, renews the blobs they name and deletes
+//!    old ones.
 //!
-//! [`Profile`], [`TestReport`] and [`FirstError`] read files that a build names. This crate does not know gRPC or
-//! where blobs are stored.
+//! [`Profile`], [`TestReport`] and [`FirstError`] read files that a build names. This crate does
+//! not know gRPC or where blobs are stored.
 
 mod builds;
 mod chunk;

@@ -1,6 +1,8 @@
 //! Schedules the background maintenance of stored builds.
 //!
-//! The node that saw a stream end finalizes its build: it records the rows and merges the chunks. One node of the cluster also sweeps: it finalizes the builds of dead nodes, deletes old builds and renews the blobs of the others. Every step is idempotent.
+//! The node that saw a stream end finalizes its build: it records the rows and merges the chunks.
+//! One node of the cluster also sweeps: it finalizes the builds of dead nodes, deletes old builds
+//! and renews the blobs of the others. Every step is idempotent.
 
 mod finalize;
 mod host;
@@ -127,7 +129,8 @@ impl MaintenanceState {
     }
 
     async fn run_job(&self, job: MaintenanceJob, key: BuildKey) {
-        // While events wait on this node's disk for the bucket, the bucket may lack some of this build.
+        // While events wait on this node's disk for the bucket, the bucket may lack some of this
+        // build.
         if self.finalizer.builds.backlog().spooled_bytes > 0 {
             return self.schedule(job, key, RETRY_AFTER);
         }

@@ -26,8 +26,9 @@ pub use self::{
 /// fingerprint that shows whether an environment variable differs between builds.
 pub const REDACTED: &str = "<redacted";
 
-/// Whether the words after the options of a Bazel command are stored. Those of other commands are target patterns,
-/// which an event of their own has, or the arguments of a program, which may be secret.
+/// Whether the words after the options of a Bazel command are stored. Those of other commands are
+/// target patterns, which an event of their own has, or the arguments of a program, which may be
+/// secret.
 pub fn takes_arguments(command: &str) -> bool {
     ["query", "cquery", "aquery", "mod", "info"].contains(&command)
 }
@@ -70,7 +71,8 @@ pub struct Build {
     pub command: String,
     /// The target patterns of the command, such as `//...`.
     pub patterns: Vec<String>,
-    /// The words after the options of a command that [takes arguments](takes_arguments), such as a query's expression.
+    /// The words after the options of a command that [takes arguments](takes_arguments), such as a
+    /// query's expression.
     pub arguments: Vec<String>,
     /// The workspace directory on the client.
     pub workspace: String,

@@ -1,4 +1,6 @@
-//! Derives a build's user, host, repository, branch and commit from its metadata, workspace status and CI variables. The web UI and the rows show them, so redaction leaves these variables visible.
+//! Derives a build's user, host, repository, branch and commit from its metadata, workspace status
+//! and CI variables. The web UI and the rows show them, so redaction leaves these variables
+//! visible.
 
 use bbb_rows::spelling;
 

@@ -1,5 +1,5 @@
-//! Removes secrets from events before they are stored, and from all other text before a page shows it.
-//! `docs/reference/redaction.md` states the rules.
+//! Removes secrets from events before they are stored, and from all other text before a page shows
+//! it. `docs/reference/redaction.md` states the rules.
 //!
 //! [`Redactor::structure`] handles options and metadata, where names and values are known.
 //! [`Redactor::text`] then sees every piece of text, so a new field is redacted by default.
@@ -140,7 +140,8 @@ impl Redactor {
         redactor
     }
 
-    /// A redactor that also removes the secret values of these environment variables, wherever they stand.
+    /// A redactor that also removes the secret values of these environment variables, wherever they
+    /// stand.
     pub fn with_environment<'a>(
         rules: &Arc<Redaction>,
         variables: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -190,7 +191,8 @@ impl Redactor {
         }
     }
 
-    /// Returns the text of an event's `field` without its secrets, or `None` if it has none. Other text has no field.
+    /// Returns the text of an event's `field` without its secrets, or `None` if it has none. Other
+    /// text has no field.
     pub fn text(&self, field: &str, text: &str) -> Option<String> {
         let mut text = Cow::Borrowed(text);
         let is_identifier = IDENTIFIERS.contains(&field);
@@ -232,7 +234,8 @@ impl Redactor {
         for section in line.sections.iter_mut().filter(|it| !is_kept || it.label != "residual") {
             section.words = None;
         }
-        // Bazel sends the command line in several forms. Only the one with the options in effect is kept.
+        // Bazel sends the command line in several forms. Only the one with the options in effect is
+        // kept.
         if line.label != "canonical" {
             line.sections.clear();
         }
@@ -274,7 +277,8 @@ impl Redactor {
         option.replace_range(option.len() - assignment.rest.len().., &mask);
     }
 
-    /// Where the values of secret assignments are in `text`, ascending. Those that are already masked are left out.
+    /// Where the values of secret assignments are in `text`, ascending. Those that are already
+    /// masked are left out.
     fn secret_values(&self, text: &str) -> Vec<Range<usize>> {
         let mut ranges = Vec::new();
         let mut end = 0;
@@ -316,7 +320,8 @@ impl Redactor {
             || self.rules.keep_env.iter().any(matches)
     }
 
-    /// Remembers a secret, within the limits on number and length, so that `text` removes it from other text too.
+    /// Remembers a secret, within the limits on number and length, so that `text` removes it from
+    /// other text too.
     fn remember_secret(&mut self, secret: &str) {
         let secret = secret.trim_start_matches("Bearer ").trim_start_matches("Basic ");
         if KNOWN_SECRET_BYTES.contains(&secret.len())

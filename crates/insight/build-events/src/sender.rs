@@ -1,4 +1,6 @@
-//! The authenticated client of a build event stream. Each stored chunk names its [`Sender`], so that no client can add to another's build, or file a build under an instance for which it lacks permission.
+//! The authenticated client of a build event stream. Each stored chunk names its [`Sender`], so
+//! that no client can add to another's build, or file a build under an instance for which it lacks
+//! permission.
 
 use bbb_rows::InstanceSet;
 
@@ -11,7 +13,8 @@ pub struct Sender {
     pub identity: String,
     /// The scope of its credential; empty for none.
     pub scope: String,
-    /// Where it may send build events. A build that claims another instance is filed under one of these.
+    /// Where it may send build events. A build that claims another instance is filed under one of
+    /// these.
     pub instances: InstanceSet,
     /// Whether it may add to the builds of others.
     pub is_admin: bool,

@@ -1,4 +1,5 @@
-//! All bucket access for build events, with deadlines and retries. While the bucket is unreachable, writes go to a local [`Spool`] and are uploaded later, so that an outage does not fail builds.
+//! All bucket access for build events, with deadlines and retries. While the bucket is unreachable,
+//! writes go to a local [`Spool`] and are uploaded later, so that an outage does not fail builds.
 
 mod clock;
 
@@ -143,8 +144,8 @@ impl EventStore {
         retried(|| read(&*self.bucket, path)).await
     }
 
-    /// Lists both stores. While the bucket is unreachable, spooled events alone will do. A spooled heartbeat
-    /// will not: the build would seem to have no events.
+    /// Lists both stores. While the bucket is unreachable, spooled events alone will do. A spooled
+    /// heartbeat will not: the build would seem to have no events.
     pub(crate) async fn list(&self, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
         let mut objects = Vec::new();
         if let Some(spool) = self.spool_in_use() {

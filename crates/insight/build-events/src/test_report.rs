@@ -87,7 +87,8 @@ impl TestReport {
         Self { error, ..parser.report }
     }
 
-    /// The only case of a report that Bazel wrote for a test without one. Its message has the exit code.
+    /// The only case of a report that Bazel wrote for a test without one. Its message has the exit
+    /// code.
     pub fn placeholder(&self) -> Option<&TestCase> {
         let [case] = &self.cases[..] else { return None };
         (case.name == case.suite && case.details.is_empty()).then_some(case)

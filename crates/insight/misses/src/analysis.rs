@@ -1,6 +1,9 @@
-//! Gives each cache miss of a build its reason and root causes, for the `Explainer` and the table `misses`.
+//! Gives each cache miss of a build its reason and root causes, for the `Explainer` and the table
+//! `misses`.
 //!
-//! The node that recorded a request guessed the reason from its own memory (`Request::miss_reason`). This module revises the guess with the rows of all nodes. A `MissRow` has both: `first_reason` and `reason`.
+//! The node that recorded a request guessed the reason from its own memory
+//! (`Request::miss_reason`). This module revises the guess with the rows of all nodes. A `MissRow`
+//! has both: `first_reason` and `reason`.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -48,7 +51,8 @@ async fn of_build(sources: &Sources, build: &Build) -> Result<Vec<MissRow>> {
     let mut rows = explain(sources, &earlier, &all, &misses).await?;
     let is_new = |reason| reason == MissReason::New;
     if rows.iter().any(|row| is_new(row.first_reason) && !is_new(row.reason)) {
-        // The recording node lacked history, so its reason `new` is unreliable for the other misses too.
+        // The recording node lacked history, so its reason `new` is unreliable for the other misses
+        // too.
         let doubtful = all.misses().skip(MAX_COMPARED).filter(|miss| is_new(miss.miss_reason));
         rows.extend(doubtful.map(|miss| miss.miss_row(MissReason::Unknown)));
     }
@@ -79,7 +83,8 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
     let all = Requests::new(requests.chain([alone.clone()]).collect());
     let mut misses: Vec<_> = all.misses().collect();
-    // `Requests` keeps no lookup that missed the cache, so one that is to be explained is added as if its action had run.
+    // `Requests` keeps no lookup that missed the cache, so one that is to be explained is added as
+    // if its action had run.
     misses.extend((!alone.outcome.ran()).then_some(&alone));
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
@@ -125,15 +130,17 @@ async fn explain(
     Ok(rows)
 }
 
-/// The reason, if it is not a difference from an earlier version. `same` is the last result of the same action.
+/// The reason, if it is not a difference from an earlier version. `same` is the last result of the
+/// same action.
 fn reason_if_unchanged(miss: &Request, same: Option<&Request>) -> Option<MissReason> {
     use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
-    // `Execute` can look an action up without leaving a row, but Bazel always calls `GetActionResult` first.
+    // `Execute` can look an action up without leaving a row, but Bazel always calls
+    // `GetActionResult` first.
     let always_looks_up = miss.outcome == Outcome::Uploaded || &*miss.tool == "bazel";
     let was_skipped = !miss.was_looked_up && (always_looks_up || miss.miss_reason == Skipped);
     match (miss.miss_reason, same) {
-        // The recording node saw the first three causes itself. The other two say that it knew an earlier result, and
-        // stand if the rows have none to check them against.
+        // The recording node saw the first three causes itself. The other two say that it knew an
+        // earlier result, and stand if the rows have none to check them against.
         (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
             Some(miss.miss_reason)
         }
@@ -145,7 +152,8 @@ fn reason_if_unchanged(miss: &Request, same: Option<&Request>) -> Option<MissRea
     }
 }
 
-/// The reason of a miss that has no earlier version. `is_partial` says that the search did not reach the oldest rows.
+/// The reason of a miss that has no earlier version. `is_partial` says that the search did not
+/// reach the oldest rows.
 fn reason_without_history(miss: &Request, is_partial: bool) -> MissReason {
     match miss.miss_reason {
         // The node guesses `Skipped` if it saw no lookup, but another node may have served one.
@@ -185,7 +193,8 @@ async fn compare(
     Ok(rows)
 }
 
-/// The closest earlier version of `miss`, and the outputs of both. `None` if no version can be compared with it.
+/// The closest earlier version of `miss`, and the outputs of both. `None` if no version can be
+/// compared with it.
 async fn read_closest_version<'a>(
     comparer: &Comparer<'_>,
     earlier: &'a EarlierRequests,

@@ -1,4 +1,5 @@
-//! Diffs an action that missed the cache against its earlier versions, and picks the closest one. Input trees come from the CAS, or from Bazel's execution logs if the client did not upload them.
+//! Diffs an action that missed the cache against its earlier versions, and picks the closest one.
+//! Input trees come from the CAS, or from Bazel's execution logs if the client did not upload them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -86,7 +87,8 @@ impl<'a> Comparer<'a> {
         Ok(Some(changes))
     }
 
-    /// The changed inputs in the command's read set, if they prevented the reuse of a result for `after`.
+    /// The changed inputs in the command's read set, if they prevented the reuse of a result for
+    /// `after`.
     pub(crate) async fn changes_in_read_set(
         &self,
         before: &Request,
@@ -175,8 +177,9 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(work())).await?)
 }
 
-/// Whether `changes` has fewer changes than `other` to sources and command or to the environment, and more to neither.
-/// So a version of another person wins only if it does not add that person's edits or settings.
+/// Whether `changes` has fewer changes than `other` to sources and command or to the environment,
+/// and more to neither. So a version of another person wins only if it does not add that person's
+/// edits or settings.
 fn is_closer(changes: &ChangeSummary, other: &ChangeSummary) -> bool {
     let is_known = |inputs: &TreeDiff| !inputs.is_opaque() && !inputs.truncated;
     let (own_code, own_environment) = differences(changes);

@@ -1,4 +1,5 @@
-//! Explains why one action missed the cache, with a line-by-line diff against its earlier version, for the action page and the `why` command.
+//! Explains why one action missed the cache, with a line-by-line diff against its earlier version,
+//! for the action page and the `why` command.
 
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
-//! Searches the row index for the baselines of a build's cache misses: earlier requests for the same action digest, and earlier versions of the action ([`ActionIdentity`]).
+//! Searches the row index for the baselines of a build's cache misses: earlier requests for the
+//! same action digest, and earlier versions of the action ([`ActionIdentity`]).
 //!
-//! Builds of the same user and branch are preferred, so that a diff shows the user's own edits and not someone else's.
+//! Builds of the same user and branch are preferred, so that a diff shows the user's own edits and
+//! not someone else's.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -61,7 +63,8 @@ impl EarlierRequests {
             let builds = earlier.related_ids(|related| related.baseline == baseline);
             earlier.find_versions(&search, misses, Some(builds), ConfigurationMatch::Exact).await?;
         }
-        // Another configuration of one's own sources is a better baseline than the same configuration of another user's.
+        // Another configuration of one's own sources is a better baseline than the same
+        // configuration of another user's.
         for builds in [Some(earlier.related_ids(|_| true)), None] {
             let lacking =
                 misses.iter().copied().filter(|miss| earlier.of_other_builds(miss).is_empty());
@@ -213,7 +216,8 @@ impl EarlierRequests {
             let Some(found) = found.get(&matching.group(identity)) else { continue };
             let is_exact =
                 |it: &&Request| it.identity.is_some_and(|other| other.exact == identity.exact);
-            // Versions of another configuration count only if none of the same configuration was found.
+            // Versions of another configuration count only if none of the same configuration was
+            // found.
             let has_exact = found.iter().any(|it| is_exact(&it));
             let best = found.iter().filter(|it| !has_exact || is_exact(it)).cloned();
             self.versions.entry(identity.exact).or_default().extend(best);

@@ -1,4 +1,5 @@
-//! [`Explainer`] analyses the cache misses of builds for the web UI. It works in the background and caches the results, so that each page decides how long it waits.
+//! [`Explainer`] analyses the cache misses of builds for the web UI. It works in the background and
+//! caches the results, so that each page decides how long it waits.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -77,8 +78,8 @@ impl Explainer {
         explainer
     }
 
-    /// Why the actions of a build ran. `None` if the build is not known, a source is unavailable, or the analysis takes
-    /// longer than `max_wait`; it is then ready for a later call.
+    /// Why the actions of a build ran. `None` if the build is not known, a source is unavailable,
+    /// or the analysis takes longer than `max_wait`; it is then ready for a later call.
     pub async fn of_build(&self, id: &str, max_wait: Duration) -> Option<Arc<Misses>> {
         let misses = async {
             self.analyze(AnalysisRequest { build: self.build(id).await?, against: None }).await
@@ -160,7 +161,8 @@ impl AnalysisRequest {
         hash((&self.build.row.invocation, self.against.as_ref().map(|it| &it.row.invocation)))
     }
 
-    /// A hash that changes whenever the analysis may be outdated: with the builds' rows, and once the rows of other builds have surely arrived.
+    /// A hash that changes whenever the analysis may be outdated: with the builds' rows, and once
+    /// the rows of other builds have surely arrived.
     fn version(&self, days_to_load: usize) -> u64 {
         let state = |build: &Build| {
             let age = Duration::from_micros(Timestamp::now().micros_since(build.row.ts));

@@ -1,4 +1,5 @@
-//! Words the most common causes of a build's cache misses for its page, as in "12 actions ran because a.c changed."
+//! Words the most common causes of a build's cache misses for its page, as in "12 actions ran
+//! because a.c changed."
 
 use std::fmt::{self, Display};
 
@@ -15,7 +16,8 @@ const MAX_NAMED: usize = 3;
 /// One sentence about a group. `Display` gives its plain text.
 #[derive(Clone, Debug)]
 pub struct MissSentence<'a> {
-    /// The group; `None` for the last sentence, which counts the groups that have none of their own.
+    /// The group; `None` for the last sentence, which counts the groups that have none of their
+    /// own.
     pub group: Option<&'a MissGroup>,
     /// The sentence, split so that a page can style names differently.
     pub pieces: Vec<SentencePiece>,
@@ -40,7 +42,8 @@ pub enum ComparedWith {
 }
 
 impl Misses {
-    /// The answer to "why did actions run?" in a few sentences. It says nothing about misses without a known reason.
+    /// The answer to "why did actions run?" in a few sentences. It says nothing about misses
+    /// without a known reason.
     pub fn findings(&self, wording: ComparedWith) -> Vec<MissSentence<'_>> {
         let mut findings: Vec<_> = Vec::new();
         let mut left_out = 0;
@@ -144,7 +147,8 @@ fn other_causes(group: &MissGroup) -> String {
     }
 }
 
-/// The clause for a reason that needs no root cause, about one action or several. `None` for other reasons.
+/// The clause for a reason that needs no root cause, about one action or several. `None` for other
+/// reasons.
 fn reason_clause(reason: MissReason, is_one: bool) -> Option<&'static str> {
     let (one, many) = match reason {
         MissReason::New => {

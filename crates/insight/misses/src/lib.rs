@@ -1,9 +1,10 @@
-//! Finds out why the actions of a whole build missed the cache. It picks the earlier version of each action from the
-//! row index, compares the two with `bbb-action-diff`, and follows generated inputs back to the changed source,
-//! option or variable.
+//! Finds out why the actions of a whole build missed the cache. It picks the earlier version of
+//! each action from the row index, compares the two with `bbb-action-diff`, and follows generated
+//! inputs back to the changed source, option or variable.
 //!
-//! A result depends only on what all nodes share: recorded rows, build events and the cache. It is worked out in the
-//! background, and stored as rows of `misses` once the build has ended. No action waits for it.
+//! A result depends only on what all nodes share: recorded rows, build events and the cache. It is
+//! worked out in the background, and stored as rows of `misses` once the build has ended. No action
+//! waits for it.
 
 mod analysis;
 mod comparer;

@@ -1,4 +1,5 @@
-//! The result of analysing a build: one row for each cache miss, and the misses grouped by root cause, so that the web UI can say which change made how many actions run.
+//! The result of analysing a build: one row for each cache miss, and the misses grouped by root
+//! cause, so that the web UI can say which change made how many actions run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +15,8 @@ pub struct Misses {
     groups: Vec<MissGroup>,
 }
 
-/// The actions that ran for the same root causes, or without one for the same reason. An action with several causes
-/// can be in several groups.
+/// The actions that ran for the same root causes, or without one for the same reason. An action
+/// with several causes can be in several groups.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct MissGroup {
     /// The causes that exactly these actions have.
@@ -38,7 +39,8 @@ pub struct MissGroup {
 }
 
 impl Misses {
-    /// Sums up `rows`. `is_partial` says whether misses were left out because the build has too many.
+    /// Sums up `rows`. `is_partial` says whether misses were left out because the build has too
+    /// many.
     pub(crate) fn new(mut rows: Vec<MissRow>, is_partial: bool) -> Self {
         rows.sort_by(|a, b| (a.ts, &a.action).cmp(&(b.ts, &b.action)));
         rows.dedup_by(|a, b| (a.ts, &a.action) == (b.ts, &b.action));

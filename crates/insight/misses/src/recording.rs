@@ -1,6 +1,8 @@
-//! The background task that analyses each build once it has ended, and stores the rows of `misses` for the analytics pages.
+//! The background task that analyses each build once it has ended, and stores the rows of `misses`
+//! for the analytics pages.
 //!
-//! Each node stores the rows of the requests that it recorded, so a cluster needs no coordination to store them once.
+//! Each node stores the rows of the requests that it recorded, so a cluster needs no coordination
+//! to store them once.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,13 +18,16 @@ use crate::explainer::Explainer;
 use crate::{Result, Sources};
 
 const TICK: Duration = Duration::from_secs(1);
-/// The most builds that wait. For further ones, the totals keep the reasons that the recording nodes gave.
+/// The most builds that wait. For further ones, the totals keep the reasons that the recording
+/// nodes gave.
 const MAX_WAITING: usize = 10_000;
-/// How long after its last miss a build is given up, if it still runs or its sources are unavailable.
+/// How long after its last miss a build is given up, if it still runs or its sources are
+/// unavailable.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(6 * 3600);
 
 impl Explainer {
-    /// Stores the reasons of the misses that the node `node` recorded. `active` returns the invocations with new misses.
+    /// Stores the reasons of the misses that the node `node` recorded. `active` returns the
+    /// invocations with new misses.
     pub fn spawn_recording(
         &self,
         node: String,
@@ -82,7 +87,8 @@ impl MissRecorder {
         }
     }
 
-    /// Returns `false` if it is too early: execution logs arrive with the last event, and history takes time to load.
+    /// Returns `false` if it is too early: execution logs arrive with the last event, and history
+    /// takes time to load.
     pub(crate) async fn record(&self, id: &str) -> Result<bool> {
         let index = &self.sources.index;
         // Rows that are still queued would be missed, or stored twice.

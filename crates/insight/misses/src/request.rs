@@ -1,4 +1,5 @@
-//! A compact form of a build's action rows, so that the miss analysis can keep hundreds of thousands in memory, and the keys that match them with earlier requests.
+//! A compact form of a build's action rows, so that the miss analysis can keep hundreds of
+//! thousands in memory, and the keys that match them with earlier requests.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -40,7 +41,8 @@ pub(crate) struct Request {
     pub(crate) output: Box<str>,
 }
 
-/// Identifies an action across its *versions*, which have the same target and outputs but other inputs or another command.
+/// Identifies an action across its *versions*, which have the same target and outputs but other
+/// inputs or another command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActionIdentity {
     pub(crate) in_any_configuration: MatchKey,
@@ -84,7 +86,8 @@ impl ActionIdentity {
                 exact,
             });
         }
-        // A test writes only some of the outputs that it declares, and a cache hit shows only those.
+        // A test writes only some of the outputs that it declares, and a cache hit shows only
+        // those.
         let test = hash((&row.instance, &row.target, writes_report(&row.output)));
         let folder = row.output.rsplit_once("/test.").map_or("", |(folder, _)| folder);
         Some(Self {

@@ -1,7 +1,9 @@
-//! Follows changed generated inputs back to the sources, options and variables that changed them. A link action that missed the cache is thus blamed on the edited `a.c`, not on `a.o`.
+//! Follows changed generated inputs back to the sources, options and variables that changed them. A
+//! link action that missed the cache is thus blamed on the edited `a.c`, not on `a.o`.
 //!
-//! A step is taken only with proof: one version of the generating action wrote the earlier content of the input, and
-//! another wrote the later content. Without that proof the generated file itself is the cause.
+//! A step is taken only with proof: one version of the generating action wrote the earlier content
+//! of the input, and another wrote the later content. Without that proof the generated file itself
+//! is the cause.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -19,7 +21,8 @@ use crate::request::{Interner, Request, Requests};
 
 /// The most causes of one action.
 const MAX_CAUSES: usize = 20;
-/// The most inputs for which one analysis searches the history, and the longest chain of such searches.
+/// The most inputs for which one analysis searches the history, and the longest chain of such
+/// searches.
 const MAX_SEARCHES: usize = 200;
 const MAX_DEPTH: usize = 16;
 /// How many rows one such search reads, and how many actions it tries.
@@ -56,13 +59,15 @@ pub(crate) struct Outputs {
     pub(crate) after: Vec<TreeEntry>,
 }
 
-/// Tracks which action of a build wrote which file. It must see the misses in the order of their start.
+/// Tracks which action of a build wrote which file. It must see the misses in the order of their
+/// start.
 pub(crate) struct CauseTracer<'a> {
     comparer: &'a Comparer<'a>,
     earlier: &'a EarlierRequests,
     /// The misses by the content of their output files.
     writers: HashMap<Digest, Vec<&'a Request>>,
-    /// The root causes of each change of a file from one content to another; `None` if they are ambiguous or were not found.
+    /// The root causes of each change of a file from one content to another; `None` if they are
+    /// ambiguous or were not found.
     changed_files: HashMap<(Digest, Digest), Option<RootCauses>>,
     /// For each changed output directory, the build that it was compared with, and its roots.
     changed_directories: HashMap<String, (&'a str, RootCauses)>,
@@ -133,7 +138,8 @@ impl<'a> CauseTracer<'a> {
         Ok(roots)
     }
 
-    /// Two actions can make the same change to their outputs. It is then not known whose output an input is.
+    /// Two actions can make the same change to their outputs. It is then not known whose output an
+    /// input is.
     fn record_file_change(&mut self, before: Digest, after: Digest, roots: &RootCauses) {
         if before != after {
             let known = self.changed_files.entry((before, after));
@@ -169,7 +175,8 @@ impl<'a> CauseTracer<'a> {
         roots.boxed()
     }
 
-    /// The root causes of an input that an action of this build generated. `None` if the input itself counts as the cause.
+    /// The root causes of an input that an action of this build generated. `None` if the input
+    /// itself counts as the cause.
     async fn follow(
         &mut self,
         before: &Request,
@@ -177,7 +184,8 @@ impl<'a> CauseTracer<'a> {
         input: &FileChange,
         depth: usize,
     ) -> Result<Option<RootCauses>> {
-        // A source may have a copy among the outputs. Where outputs have a folder of their own, the path shows which it is.
+        // A source may have a copy among the outputs. Where outputs have a folder of their own, the
+        // path shows which it is.
         if is_generated(&after.output) && !is_generated(&input.path) {
             return Ok(None);
         }
@@ -201,8 +209,8 @@ impl<'a> CauseTracer<'a> {
         Ok(roots)
     }
 
-    /// Finds the two versions of the action that wrote an input, if its last comparison was not between those:
-    /// it was a cache hit, or ran again since `reader` did.
+    /// Finds the two versions of the action that wrote an input, if its last comparison was not
+    /// between those: it was a cache hit, or ran again since `reader` did.
     async fn search(
         &mut self,
         reader: &Request,
@@ -230,7 +238,8 @@ impl<'a> CauseTracer<'a> {
         Ok(Some(self.roots(version, writer, &changes, depth + 1).await?))
     }
 
-    /// Guesses which actions wrote the file. The row of a cache hit has only its first output and the total output size, so hits are matched by folder and by size.
+    /// Guesses which actions wrote the file. The row of a cache hit has only its first output and
+    /// the total output size, so hits are matched by folder and by size.
     fn possible_writers(&self, path: &str, content: Digest) -> Vec<&'a Request> {
         let mut neighbours = self.hits_by_folder.get(folder(path)).cloned().unwrap_or_default();
         neighbours.sort_by_cached_key(|hit| {

@@ -106,7 +106,8 @@ async fn stores_each_reason_once_and_corrects_the_totals() {
     let id = cluster.build(&mut checkout).await;
     let explainer = cluster.node().await;
     let sources = explainer.sources();
-    // `Cluster` spreads the rows over the nodes `n0` and `n1`. The second turn of `n0` must add nothing.
+    // `Cluster` spreads the rows over the nodes `n0` and `n1`. The second turn of `n0` must add
+    // nothing.
     for node in ["n0", "n1", "n0"] {
         let recording = MissRecorder {
             sources: sources.clone(),
@@ -125,6 +126,7 @@ async fn stores_each_reason_once_and_corrects_the_totals() {
     });
     let (lost_hits, usage) = read.await.unwrap();
     let reasons: Vec<_> = usage.reasons().map(|(reason, ran)| (reason, ran.count)).collect();
-    // The 10 steps were new in CI's build. In the last build they were recorded as new too, and corrected.
+    // The 10 steps were new in CI's build. In the last build they were recorded as new too, and
+    // corrected.
     assert_eq!((lost_hits, reasons), (10, vec![(MissReason::New, 10), (MissReason::Env, 10)]));
 }

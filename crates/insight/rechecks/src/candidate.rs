@@ -39,7 +39,8 @@ impl Candidate {
         // A scope's own result can harm nobody else.
         let is_own_scope = restrictions.scope.as_deref() == Some(&writer.scope)
             || writer.reused.as_ref().is_some_and(|reused| !reused.scope.is_empty());
-        // The policy may keep the actions of a scope away from members, until a client without a scope has the same.
+        // The policy may keep the actions of a scope away from members, until a client without a
+        // scope has the same.
         let is_between_scopes = restrictions.scope.is_some() && !writer.scope.is_empty();
         if is_own_scope
             || is_between_scopes && !writer.worker_identity.is_empty()
@@ -100,7 +101,8 @@ impl Candidate {
         (self.key.instance.clone(), self.key.action)
     }
 
-    /// Whether the result was reused or came from a persistent worker. Such a shortcut keeps giving wrong results until it is banned.
+    /// Whether the result was reused or came from a persistent worker. Such a shortcut keeps giving
+    /// wrong results until it is banned.
     pub(crate) fn is_urgent(&self) -> bool {
         !self.writer.persistent_tool.is_empty() || self.writer.reused.is_some()
     }

@@ -1,8 +1,12 @@
-//! Finds wrong results by executing a sample of actions again, as plain commands, and comparing the outputs (`--recheck_every`). The sample is drawn from cache hits, reused results and the results of persistent workers.
+//! Finds wrong results by executing a sample of actions again, as plain commands, and comparing the
+//! outputs (`--recheck_every`). The sample is drawn from cache hits, reused results and the results
+//! of persistent workers.
 //!
-//! A recheck replaces no cached result, and skips actions that use the network, a device or a counted resource.
+//! A recheck replaces no cached result, and skips actions that use the network, a device or a
+//! counted resource.
 //!
-//! `queue` samples the results, `rerun` executes their actions, `verdict` decides what is to blame for a difference, and `rows` records it.
+//! `queue` samples the results, `rerun` executes their actions, `verdict` decides what is to blame
+//! for a difference, and `rows` records it.
 
 mod candidate;
 mod queue;

@@ -1,6 +1,7 @@
 //! Samples results into two bounded queues, and rechecks one result of each queue at a time.
 //!
-//! Cache hits wait for idle slots. Reused results and those of persistent workers are urgent: they are also rechecked on a busy cluster.
+//! Cache hits wait for idle slots. Reused results and those of persistent workers are urgent: they
+//! are also rechecked on a busy cluster.
 
 use std::{
     collections::VecDeque,
@@ -29,7 +30,8 @@ use crate::{
     warm::{WarmCounts, WarmResult},
 };
 
-/// The most hits, and the most urgent results, that wait for a check. A further hit replaces the oldest.
+/// The most hits, and the most urgent results, that wait for a check. A further hit replaces the
+/// oldest.
 const MAX_WAITING: usize = 64;
 /// How many checked actions are remembered, and not checked again.
 const MAX_CHECKED: usize = 4096;
@@ -102,7 +104,9 @@ impl CacheObserver for Rechecks {
 }
 
 impl Rechecks {
-    /// Starts to recheck one in `every` results, or none if that is 0. `withdraw` gets the provenance of each warm or reused result that proves wrong. Stop `tasks` after the services, and before the scheduler and the row writer.
+    /// Starts to recheck one in `every` results, or none if that is 0. `withdraw` gets the
+    /// provenance of each warm or reused result that proves wrong. Stop `tasks` after the services,
+    /// and before the scheduler and the row writer.
     pub fn spawn(
         self: &Arc<Self>,
         every: usize,

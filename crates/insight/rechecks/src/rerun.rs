@@ -1,4 +1,6 @@
-//! Executes the action of a recheck without delaying builds: it waits for a free slot, submits at the lowest priority, and cancels when other actions queue. Only an overdue urgent recheck competes with builds.
+//! Executes the action of a recheck without delaying builds: it waits for a free slot, submits at
+//! the lowest priority, and cancels when other actions queue. Only an overdue urgent recheck
+//! competes with builds.
 
 use std::time::Duration;
 
@@ -14,16 +16,19 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::candidate::Candidate;
 
-/// After this time a hit is not checked any more, so that checks keep no idle cluster from shrinking.
+/// After this time a hit is not checked any more, so that checks keep no idle cluster from
+/// shrinking.
 const MAX_WAIT: Duration = Duration::from_mins(10);
-/// After this time the check of an urgent result queues like any action. A wrong tool does most harm on a busy cluster.
+/// After this time the check of an urgent result queues like any action. A wrong tool does most
+/// harm on a busy cluster.
 const MAX_URGENT_WAIT: Duration = Duration::from_secs(30);
 /// How often the scheduler's load is read, before and during a run.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the submission of an action that has run before.
 pub trait Rerun: Send + Sync + 'static {
-    /// `None` if the action is invalid, asks for the network or a device, or if a part of it is not stored.
+    /// `None` if the action is invalid, asks for the network or a device, or if a part of it is not
+    /// stored.
     fn submission(&self, key: ActionKey) -> impl Future<Output = Option<Submission>> + Send;
 
     /// Opens the action to the workers that the policy gives to clients without a scope.
@@ -31,8 +36,8 @@ pub trait Rerun: Send + Sync + 'static {
 }
 
 impl Candidate {
-    /// Runs the action plainly, or with [`LayerUse::Always`] the original of a reused result. `None`
-    /// if it cannot start within [`MAX_WAIT`] of `since`.
+    /// Runs the action plainly, or with [`LayerUse::Always`] the original of a reused result.
+    /// `None` if it cannot start within [`MAX_WAIT`] of `since`.
     pub(crate) async fn run_again(
         &self,
         layer_use: LayerUse,
@@ -101,7 +106,8 @@ impl Candidate {
     }
 }
 
-/// The slots that no action has or waits for; negative if actions wait. `None` if no scheduler answers or no worker exists.
+/// The slots that no action has or waits for; negative if actions wait. `None` if no scheduler
+/// answers or no worker exists.
 async fn free_slots(dispatch: &dyn Dispatch) -> Option<i64> {
     let snapshot = dispatch.snapshot().await.ok()?;
     let workers = snapshot.workers.iter().filter(|worker| !worker.draining);

@@ -1,4 +1,5 @@
-//! Decides whether reuse itself is to blame when a reused result differs from plain executions of the action. That verdict bans reuse for the command, so chance must be ruled out.
+//! Decides whether reuse itself is to blame when a reused result differs from plain executions of
+//! the action. That verdict bans reuse for the command, so chance must be ruled out.
 
 use bbb_rows::Verdict;
 use bbb_scheduler::LayerUse;
@@ -8,9 +9,12 @@ use bbb_tracker::ResultSummary;
 /// by chance, as a flaky test has, gets that far at most once in 4 to the power of this.
 const ROUNDS: usize = 8;
 
-/// The verdict on a reused result that differs from two equal plain executions, one of which is `plain`.
+/// The verdict on a reused result that differs from two equal plain executions, one of which is
+/// `plain`.
 ///
-/// Two executions on one day also agree on an output that contains the date, and a flaky test can fail twice. So `execute` alternates between the original action on the input layer and the plain action. Reuse is wrong only if they always differ, whether its rule or the layer is the cause.
+/// Two executions on one day also agree on an output that contains the date, and a flaky test can
+/// fail twice. So `execute` alternates between the original action on the input layer and the plain
+/// action. Reuse is wrong only if they always differ, whether its rule or the layer is the cause.
 pub(crate) async fn verdict<F>(
     plain: &ResultSummary,
     mut execute: impl FnMut(LayerUse) -> F,

@@ -1,4 +1,5 @@
-//! Records a recheck that found a difference in the table `rechecks`, and a nondeterministic action also in `conflicts`. The web UI reads both.
+//! Records a recheck that found a difference in the table `rechecks`, and a nondeterministic action
+//! also in `conflicts`. The web UI reads both.
 
 use bbb_rows::{ActionRow, RecheckRow, Recorder, Timestamp, Verdict};
 use bbb_tracker::{ResultSummary, conflict_row, digest_text};

@@ -81,7 +81,8 @@ fn the_odd_one_of_three_results_is_suspected() {
 #[tokio::test]
 async fn reuse_is_wrong_only_if_the_difference_repeats_every_time() {
     use Verdict::{Inconclusive, Nondeterministic, WrongReuse};
-    // The outputs of the original below the layer and of the plain run, in turn. Plain runs gave `p`.
+    // The outputs of the original below the layer and of the plain run, in turn. Plain runs gave
+    // `p`.
     for (outputs, expected) in [
         ("cp".repeat(8), WrongReuse),
         ("1p2p3p4p5p6p7p8p".into(), WrongReuse),

@@ -1,4 +1,6 @@
-//! Performs one recheck. If the new execution differs from the cached result, a second execution, on another worker if possible, shows which of the two is wrong, or that the action is nondeterministic.
+//! Performs one recheck. If the new execution differs from the cached result, a second execution,
+//! on another worker if possible, shows which of the two is wrong, or that the action is
+//! nondeterministic.
 
 use bbb_rows::{RecheckRow, Recorder, Verdict};
 use bbb_scheduler::{Dispatch, LayerUse};
@@ -28,7 +30,8 @@ pub(crate) enum RecheckOutcome {
 }
 
 impl Candidate {
-    /// Rechecks the result, and records a row if it differs. `None` if an execution did not take place.
+    /// Rechecks the result, and records a row if it differs. `None` if an execution did not take
+    /// place.
     pub(crate) async fn check(
         &self,
         reruns: &impl Rerun,
@@ -37,7 +40,8 @@ impl Candidate {
         withdraw: &(impl Fn(&Provenance, &RecheckRow) + Sync),
     ) -> Option<RecheckOutcome> {
         let mut avoids = Vec::new();
-        // A cache hit avoids the worker that produced it. An urgent result is best compared on its own worker, where only the shortcut differs.
+        // A cache hit avoids the worker that produced it. An urgent result is best compared on its
+        // own worker, where only the shortcut differs.
         if !self.writer.is_uploaded && !self.is_urgent() {
             avoids.push(self.cached.worker.clone());
         }

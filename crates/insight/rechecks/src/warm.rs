@@ -22,8 +22,8 @@ pub struct WarmResult<'a> {
     pub follows_edit: bool,
 }
 
-/// Tools go wrong in different ways in each of these, so each is counted by itself. Otherwise a first build would use up
-/// the early checks before the first edit.
+/// Tools go wrong in different ways in each of these, so each is counted by itself. Otherwise a
+/// first build would use up the early checks before the first edit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Situation {
     NewProcess,

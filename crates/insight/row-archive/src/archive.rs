@@ -1,5 +1,5 @@
-//! [`RowArchive`], the folder of the object store that holds the rows. All requests of this crate go through it, and
-//! get timeouts and retries here.
+//! [`RowArchive`], the folder of the object store that holds the rows. All requests of this crate
+//! go through it, and get timeouts and retries here.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -15,14 +15,16 @@ use crate::error::{Error, Result};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pauses between the attempts of one request. Callers retry longer outages on their own schedule.
+/// The pauses between the attempts of one request. Callers retry longer outages on their own
+/// schedule.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 const RETRIES: u32 = 3;
 
 /// The size of each part of a large upload. Some servers require equal parts.
 const PART_BYTES: usize = 8 << 20;
 
-/// The objects below `insight/v1` in the bucket, or in a local folder without one. Clones share one client.
+/// The objects below `insight/v1` in the bucket, or in a local folder without one. Clones share one
+/// client.
 #[derive(Clone, Debug)]
 pub struct RowArchive(Arc<dyn ObjectStore>);
 
@@ -132,8 +134,8 @@ impl Replacement {
         Ok(())
     }
 
-    /// Publishes the object unless another writer has replaced the old version. The check and the write are two
-    /// requests, so of two writers that commit at the same moment either may win.
+    /// Publishes the object unless another writer has replaced the old version. The check and the
+    /// write are two requests, so of two writers that commit at the same moment either may win.
     pub(crate) async fn commit(&mut self) -> Result<()> {
         let Self { archive, key, old, buffer, parts } = self;
         let rest = Bytes::from(std::mem::take(buffer));
@@ -163,7 +165,8 @@ pub(crate) fn version_of(meta: &ObjectMeta) -> String {
     format!("{}/{}", meta.e_tag.as_deref().unwrap_or_default().trim_matches('"'), meta.size)
 }
 
-/// `None` for an absent object, which the conversion from the object store's error reports as `Error::Changed`.
+/// `None` for an absent object, which the conversion from the object store's error reports as
+/// `Error::Changed`.
 fn if_present<T>(response: Result<T>) -> Result<Option<T>> {
     match response {
         Err(Error::Changed(_)) => Ok(None),

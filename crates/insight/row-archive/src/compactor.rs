@@ -1,9 +1,11 @@
-//! Compacts journal [`Segment`]s into Parquet [`DayFile`]s, deletes expired days, and rewrites objects to erase the subjects of [`Tombstone`]s. Every node that records rows runs it periodically.
+//! Compacts journal [`Segment`]s into Parquet [`DayFile`]s, deletes expired days, and rewrites
+//! objects to erase the subjects of [`Tombstone`]s. Every node that records rows runs it
+//! periodically.
 //!
 //! Any number of compactors may run, and each may stop at any request:
 //! - A new version of a file contains all segments of the version that it was made from.
-//! - It is written only if that version was still current one request earlier. Two writers can both pass this check,
-//!   and the later one then undoes the additions of the other.
+//! - It is written only if that version was still current one request earlier. Two writers can both
+//!   pass this check, and the later one then undoes the additions of the other.
 //! - So a segment is deleted only after the files that contain it have stayed unchanged for
 //!   [`CompactionSchedule::delete_segments_after`], when no such write can be under way.
 
@@ -36,7 +38,8 @@ const MARKER: &str = "compactor";
 
 const CONCURRENT_REQUESTS: usize = 8;
 
-/// S3 dates a multipart upload by its start, so writing a file must take much less than [`CompactionSchedule::delete_segments_after`].
+/// S3 dates a multipart upload by its start, so writing a file must take much less than
+/// [`CompactionSchedule::delete_segments_after`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// How long passes check that a tombstone was applied, in case its request failed or lost a race.
@@ -102,7 +105,8 @@ impl<S: RowSummary> Compactor<S> {
         tasks.spawn_until_stop("compactor", passes);
     }
 
-    /// Does all that is due at `now`, a time of the object store's clock. A day that fails does not hold up the others.
+    /// Does all that is due at `now`, a time of the object store's clock. A day that fails does not
+    /// hold up the others.
     pub async fn pass(&self, schedule: CompactionSchedule, now: Timestamp) -> Result<()> {
         let tombstones = Arc::new(Tombstones::list(&self.archive).await?);
         let segments = Segment::list(&self.archive, None).await?;
@@ -116,7 +120,8 @@ impl<S: RowSummary> Compactor<S> {
             {
                 continue;
             }
-            // Compacting a segment of a newer release would lose the columns that this one does not know.
+            // Compacting a segment of a newer release would lose the columns that this one does not
+            // know.
             let can_compact =
                 |segment: &Segment| segment.day == day && segment.schema <= schema_version();
             let segments = segments.iter().copied().filter(can_compact).collect();
@@ -127,7 +132,8 @@ impl<S: RowSummary> Compactor<S> {
             .and(self.scrub_files(&files, &tombstones, before(now, RECHECK_TOMBSTONES_FOR)).await)
     }
 
-    /// Stores a tombstone and removes its subject from the segments and the day files. It can be repeated after an error.
+    /// Stores a tombstone and removes its subject from the segments and the day files. It can be
+    /// repeated after an error.
     pub async fn forget(&self, tombstone: &Tombstone) -> Result<()> {
         self.archive.put(&tombstone.key(), Bytes::new()).await?;
         let tombstones = Arc::new(Tombstones::list(&self.archive).await?);
@@ -220,7 +226,8 @@ impl<S: RowSummary> Compactor<S> {
         self.delete(keys).await
     }
 
-    /// Deletes the segments that the unchanged `files` contain, and adds the others if one was written before `due`.
+    /// Deletes the segments that the unchanged `files` contain, and adds the others if one was
+    /// written before `due`.
     async fn compact_day(
         &self,
         day: Day,

@@ -1,4 +1,5 @@
-//! zstd for journal segments and for the index blocks of day files, with a checksum and a size limit so that a damaged object gives an error.
+//! zstd for journal segments and for the index blocks of day files, with a checksum and a size
+//! limit so that a damaged object gives an error.
 
 use std::io::{self, Read as _};
 

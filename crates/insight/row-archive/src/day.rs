@@ -1,4 +1,5 @@
-//! The UTC day: the unit in which the row archive stores and expires rows, and in which the row index loads them.
+//! The UTC day: the unit in which the row archive stores and expires rows, and in which the row
+//! index loads them.
 
 use std::fmt;
 
@@ -18,7 +19,8 @@ const LAST_DAY: i64 = 2_932_896;
 pub struct Day(pub i64);
 
 impl Day {
-    /// The day of a time. Clients supply some times, so the result is clamped to the years 1970 to 9999.
+    /// The day of a time. Clients supply some times, so the result is clamped to the years 1970
+    /// to 9999.
     pub fn of(time: Timestamp) -> Self {
         Self((time.0 / (DAY_SECONDS * 1_000_000)).clamp(0, LAST_DAY))
     }

@@ -1,7 +1,8 @@
 //! Day files: the rows of one table and day, as Parquet.
 //!
-//! Between the row groups lie [blocks](IndexBlock) with all that an index needs, which other Parquet readers never visit.
-//! The footer lists the blocks and the compacted segments. One write thus replaces rows, totals and that list together.
+//! Between the row groups lie [blocks](IndexBlock) with all that an index needs, which other
+//! Parquet readers never visit. The footer lists the blocks and the compacted segments. One write
+//! thus replaces rows, totals and that list together.
 //!
 //! The compactor writes day files, and `bbb-row-index` reads them.
 

@@ -1,4 +1,5 @@
-//! The errors of the row archive, and [`blocking`], which turns the panic of a decoder into one of them.
+//! The errors of the row archive, and [`blocking`], which turns the panic of a decoder into one of
+//! them.
 
 use std::fmt::Display;
 

@@ -1,4 +1,5 @@
-//! The keys by which rows are looked up, and the Bloom filters that let a query skip row batches without the key. A batch is a Parquet row group, or one table's rows in a journal segment.
+//! The keys by which rows are looked up, and the Bloom filters that let a query skip row batches
+//! without the key. A batch is a Parquet row group, or one table's rows in a journal segment.
 //!
 //! The compactor and `bbb-row-index` build the filters, and the index tests them.
 
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 
-/// A filter is a sequence of *pages*: Bloom filters of at most this size. A lookup reads one page for each batch.
+/// A filter is a sequence of *pages*: Bloom filters of at most this size. A lookup reads one page
+/// for each batch.
 pub const FILTER_PAGE_BYTES: usize = 960;
 
 /// Gives about one false match in 700 batches.
@@ -39,8 +41,8 @@ impl LookupKey {
         crc32fast::hash(&self.bytes())
     }
 
-    /// Whether a batch may hold the key, judged by the page that `page_selector` selects. Not for invocations, which are
-    /// listed in `BatchKeys::invocations` instead.
+    /// Whether a batch may hold the key, judged by the page that `page_selector` selects. Not for
+    /// invocations, which are listed in `BatchKeys::invocations` instead.
     pub fn may_be_in(&self, page: &[u8]) -> bool {
         page.len() >= FILTER_BLOCK_BYTES && Sbbf::new(page).check(&self.bytes())
     }

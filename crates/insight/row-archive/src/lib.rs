@@ -1,5 +1,6 @@
-//! Stores the rows of all nodes durably in the bucket: first as small JSON *segments*, then compacted into one
-//! Parquet *day file* for each table and day. It answers no queries; `bbb-row-index` does.
+//! Stores the rows of all nodes durably in the bucket: first as small JSON *segments*, then
+//! compacted into one Parquet *day file* for each table and day. It answers no queries;
+//! `bbb-row-index` does.
 //!
 //! ```text
 //! journal/<segment>.jsonl.zst                  segments: new rows, written by every node
@@ -8,8 +9,9 @@
 //! compactor                                    rewritten at the start of each compaction
 //! ```
 //!
-//! A day file lists the segments that it contains. So the rows of a table are those of its day files, plus those of
-//! the segments that the files do not list, at every moment. ADR 34 has the reasons.
+//! A day file lists the segments that it contains. So the rows of a table are those of its day
+//! files, plus those of the segments that the files do not list, at every moment. ADR 34 has the
+//! reasons.
 
 mod archive;
 mod compactor;

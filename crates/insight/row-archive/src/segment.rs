@@ -1,4 +1,5 @@
-//! Names, lists, encodes and decodes the segments of the journal, in which new rows wait for compaction. The writer makes them; the compactor and `bbb-row-index` read them.
+//! Names, lists, encodes and decodes the segments of the journal, in which new rows wait for
+//! compaction. The writer makes them; the compactor and `bbb-row-index` read them.
 
 use std::fmt;
 
@@ -23,7 +24,8 @@ pub fn schema_version() -> u32 {
     columns.map(|column| 1 + column.words.len() as u32).sum()
 }
 
-/// The name of an object with some of one node's rows of one day, as JSON lines compressed with zstd. The name tells readers whether they need the object, and sorts by time.
+/// The name of an object with some of one node's rows of one day, as JSON lines compressed with
+/// zstd. The name tells readers whether they need the object, and sorts by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
     /// When the segment was closed.
@@ -98,14 +100,16 @@ pub fn encode_rows(rows: &[AnyRow]) -> Result<Bytes> {
     compress(&lines).map_err(Error::damaged)
 }
 
-/// The rows of one table in a segment, or those of them that match `key`. Unknown columns are skipped.
+/// The rows of one table in a segment, or those of them that match `key`. Unknown columns are
+/// skipped.
 pub fn decode_rows(
     content: &[u8],
     table: RowTable,
     key: Option<&LookupKey>,
 ) -> Result<Vec<AnyRow>> {
     let lines = String::from_utf8(decompress(content)?).map_err(Error::damaged)?;
-    // Each line is `{"TABLE":{COLUMNS}}`. These two text searches spare parsing the lines that cannot match.
+    // Each line is `{"TABLE":{COLUMNS}}`. These two text searches spare parsing the lines that
+    // cannot match.
     let start = format!("{{\"{}\":", table.name());
     let needle = key.map(LookupKey::json_fragment).unwrap_or_default();
     let mut rows = Vec::new();

@@ -1,4 +1,5 @@
-//! A set of journal [`Segment`]s, stored as ranges so that it stays small. Day files and the row index use it to list the segments that they contain, so that no row is counted twice.
+//! A set of journal [`Segment`]s, stored as ranges so that it stays small. Day files and the row
+//! index use it to list the segments that they contain, so that no row is counted twice.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Tests of names, of the schedule of compaction and of retention. Those with crashes and an index are in `bbb-row-index`.
+//! Tests of names, of the schedule of compaction and of retention. Those with crashes and an index
+//! are in `bbb-row-index`.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,5 +1,5 @@
-//! Tombstones: stored requests to forget a build or a user's name (`buildbuildbuild forget`). The compactor and every
-//! row index apply them, so rows that arrive late are forgotten too.
+//! Tombstones: stored requests to forget a build or a user's name (`buildbuildbuild forget`). The
+//! compactor and every row index apply them, so rows that arrive late are forgotten too.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -163,7 +163,8 @@ impl Tombstones {
                 .filter_map(|name| self.latest.get(&ForgetSubject::user(name)))
                 .any(|&requested_at| started <= requested_at)
         };
-        // A name is recognised as a whole value, or as a component of a path such as the branch `dev1/fix`.
+        // A name is recognised as a whole value, or as a component of a path such as the branch
+        // `dev1/fix`.
         let names = texts.iter().flat_map(|text| text.split('/').chain([text.as_str()]));
         let names: BTreeSet<_> =
             names.filter(|name| is_forgotten(name)).map(str::to_owned).collect();

@@ -1,8 +1,8 @@
 //! Batches a node's recorded rows into journal [`Segment`]s, and uploads them to the row archive.
 //!
-//! A node cannot know that a build has ended on another node, so it closes a segment when an invocation goes quiet.
-//! Closed segments wait in a bounded queue while the object store is unavailable; rows that do not fit are counted as
-//! dropped.
+//! A node cannot know that a build has ended on another node, so it closes a segment when an
+//! invocation goes quiet. Closed segments wait in a bounded queue while the object store is
+//! unavailable; rows that do not fit are counted as dropped.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -84,7 +84,8 @@ struct QueuedSegment {
 }
 
 impl RowWriter {
-    /// A writer that queues at most `max_queued_bytes` of compressed rows, and counts drops in `recorder`.
+    /// A writer that queues at most `max_queued_bytes` of compressed rows, and counts drops in
+    /// `recorder`.
     pub fn new(archive: RowArchive, recorder: Recorder, max_queued_bytes: usize) -> Self {
         Self(Arc::new(WriterState {
             archive,

@@ -1,4 +1,5 @@
-//! Finds the latest earlier rows of many actions in one pass over the row batches, so that no batch is read twice. `bbb-misses` uses it to find the baselines of a build's cache misses.
+//! Finds the latest earlier rows of many actions in one pass over the row batches, so that no batch
+//! is read twice. `bbb-misses` uses it to find the baselines of a build's cache misses.
 
 use std::{
     cmp::Reverse,
@@ -50,7 +51,8 @@ pub struct FoundActions {
 }
 
 impl RowIndex {
-    /// Reads batches, latest first, until each group is full or no further batch can hold one of its rows.
+    /// Reads batches, latest first, until each group is full or no further batch can hold one of
+    /// its rows.
     pub async fn search_actions(&self, search: ActionSearch) -> Result<FoundActions> {
         if search.keys.is_empty() || search.builds.as_ref().is_some_and(Vec::is_empty) {
             return Ok(FoundActions::default());
@@ -113,7 +115,8 @@ impl BatchScan {
         db: &Connection,
     ) -> rusqlite::Result<Option<(RowBatch, Option<LookupKey>)>> {
         while let Some((batch, pages)) = self.batches.next() {
-            // A group is done once it is full and no row of this batch, or of an older one, can displace its oldest.
+            // A group is done once it is full and no row of this batch, or of an older one, can
+            // displace its oldest.
             let last_wanted = self.search.per_group.saturating_sub(1);
             self.search.keys.retain(|group, _| {
                 let oldest = self.found.groups.get(group).and_then(|rows| rows.get(last_wanted));

@@ -1,4 +1,5 @@
-//! Finds the other attempts of a build, to which its page links: invocations that were given the same id, and Bazel's automatic retries after a cache eviction.
+//! Finds the other attempts of a build, to which its page links: invocations that were given the
+//! same id, and Bazel's automatic retries after a cache eviction.
 
 use bbb_row_archive::LookupKey;
 use bbb_rows::{AnyRow, InvocationAttemptId, MAX_INVOCATION_ATTEMPTS, RowTable};
@@ -19,13 +20,14 @@ const MAX_ATTEMPTS: usize = 2 * MAX_INVOCATION_ATTEMPTS;
 pub struct Attempts {
     /// The earliest first. Nearly every command has one.
     pub builds: Vec<Build>,
-    /// If several attempts have the invocation id that was asked for, the sums of the action rows of all of them.
-    /// [`RowIndex::action_totals`] has those of one.
+    /// If several attempts have the invocation id that was asked for, the sums of the action rows
+    /// of all of them. [`RowIndex::action_totals`] has those of one.
     pub shared_totals: Option<ActionTotals>,
 }
 
 impl RowIndex {
-    /// All attempts of the invocation in this [`InvocationAttemptId`], with the builds that repeat them or that they repeat.
+    /// All attempts of the invocation in this [`InvocationAttemptId`], with the builds that repeat
+    /// them or that they repeat.
     pub async fn attempts(&self, id: &str) -> Result<Attempts> {
         let invocation = InvocationAttemptId::parse(id.trim()).invocation.to_owned();
         self.read(move |db| match attempts(db, &invocation)? {

@@ -1,4 +1,6 @@
-//! The SQLite catalog of [`RowBatch`]es: where each is stored, and a Bloom filter of its keys. Queries use it to read only the batches that may hold their rows. The SQL tables call a batch a `part`.
+//! The SQLite catalog of [`RowBatch`]es: where each is stored, and a Bloom filter of its keys.
+//! Queries use it to read only the batches that may hold their rows. The SQL tables call a batch a
+//! `part`.
 
 use bbb_row_archive::{
     BatchKeys, Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, RowArchive, blocking,
@@ -63,7 +65,8 @@ pub(crate) fn find(
     key: Option<&LookupKey>,
     before: Option<Timestamp>,
 ) -> rusqlite::Result<Vec<RowBatch>> {
-    // `source` begins with the third column: the filter page to test, or `NULL` if there is none to test.
+    // `source` begins with the third column: the filter page to test, or `NULL` if there is none to
+    // test.
     let (source, argument): (_, rusqlite::types::Value) = match key {
         None => ("NULL FROM parts WHERE ?3", 1.into()),
         Some(LookupKey::Invocation(id)) => (

@@ -1,6 +1,8 @@
 //! Maintains the SQLite tables behind the build list, from invocation rows and action rows.
 //!
-//! `build_days` has a summary for each invocation id and day, so that days load and unload independently. `builds` is derived from it, with a row for each invocation attempt. A client that sends no build events gets a row that is synthesised from its actions.
+//! `build_days` has a summary for each invocation id and day, so that days load and unload
+//! independently. `builds` is derived from it, with a row for each invocation attempt. A client
+//! that sends no build events gets a row that is synthesised from its actions.
 
 mod invocation_summary;
 pub(crate) mod repeated_ids;
@@ -33,7 +35,8 @@ pub(crate) const TOTALS: [&str; 13] = [
     "reused",
 ];
 
-/// The instances of the attempts whose invocation id has rows in several. `NULL` stands for those that are not listed.
+/// The instances of the attempts whose invocation id has rows in several. `NULL` stands for those
+/// that are not listed.
 const MIXED_SCHEMA: &str = "
     CREATE TABLE mixed_builds (run TEXT, instance TEXT);
     CREATE INDEX mixed_builds_by_run ON mixed_builds (run);";
@@ -46,9 +49,11 @@ const CANCELLED: u64 = 1;
 pub struct Build {
     /// The last row from its build events, or one made from its action rows.
     pub row: InvocationRow,
-    /// Whether no build events are known. The status is then `Failed` if an action failed, otherwise `Unknown`.
+    /// Whether no build events are known. The status is then `Failed` if an action failed,
+    /// otherwise `Unknown`.
     pub synthesised: bool,
-    /// The sums of its action rows. If other attempts have the same invocation id, the counts that the client reported.
+    /// The sums of its action rows. If other attempts have the same invocation id, the counts that
+    /// the client reported.
     pub totals: ActionTotals,
 }
 
@@ -235,7 +240,8 @@ fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
         retries::remove(db, id)?;
     }
     for Build { row, synthesised, mut totals } in builds {
-        // The columns of `builds` (see `database.rs`): `day`, `synthesised`, the totals, then those of the row.
+        // The columns of `builds` (see `database.rs`): `day`, `synthesised`, the totals, then those
+        // of the row.
         let first = [Value::Int(Day::of(row.ts).0), Value::Bool(synthesised)];
         let totals = totals.fields().map(|sum| *sum);
         let values = first.into_iter().chain(totals.iter().map(Cell::to_value));

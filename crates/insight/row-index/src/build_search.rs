@@ -1,4 +1,5 @@
-//! Finds one build by id, or a page of the builds that match a filter, for the web UI and `bbb-misses`.
+//! Finds one build by id, or a page of the builds that match a filter, for the web UI and
+//! `bbb-misses`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -17,11 +18,13 @@ use crate::{
 
 const MAX_PAGE_BUILDS: usize = 1000;
 
-/// How many builds and batches one page of a search by target examines. The cursor continues from there.
+/// How many builds and batches one page of a search by target examines. The cursor continues from
+/// there.
 const MAX_CANDIDATES: usize = 5000;
 const MAX_BATCHES_READ: usize = 64;
 
-/// Which builds to list. Values are trimmed, empty ones are ignored, and only `target` is case-sensitive.
+/// Which builds to list. Values are trimmed, empty ones are ignored, and only `target` is
+/// case-sensitive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BuildFilter {
     /// The whole user name.
@@ -101,7 +104,8 @@ impl RowIndex {
     }
 }
 
-/// Bloom filters only tell which batches may have the target, so the batches of each candidate are read to confirm it.
+/// Bloom filters only tell which batches may have the target, so the batches of each candidate are
+/// read to confirm it.
 async fn with_target(
     snapshot: Snapshot,
     mut conditions: WhereClause,
@@ -118,8 +122,8 @@ async fn with_target(
                     .map(|batch| (batch.id, batch)),
             );
         }
-        // An earlier attempt of a reused invocation id is listed as `ID~START_MS`: 14 characters more than its rows have.
-        // The `+` keeps SQLite from searching by `part`.
+        // An earlier attempt of a reused invocation id is listed as `ID~START_MS`: 14 characters
+        // more than its rows have. The `+` keeps SQLite from searching by `part`.
         conditions.add(
             "EXISTS (SELECT 1 FROM part_builds p WHERE p.invocation IN
                 (builds.invocation, substr(builds.invocation, 1, length(builds.invocation) - 14))

@@ -1,5 +1,5 @@
-//! The SQLite file of the index: its schema, and how it is opened and replaced. The updater has the only writing
-//! connection; each query opens a reading one.
+//! The SQLite file of the index: its schema, and how it is opened and replaced. The updater has the
+//! only writing connection; each query opens a reading one.
 
 use std::{
     fs, io,
@@ -41,7 +41,8 @@ impl Database {
     /// Opens the file, or a new one if it is absent, damaged or from another release.
     pub(crate) fn writer(&self) -> Result<Connection> {
         let schema = schema();
-        // Stored as SQLite's `user_version`. It changes with the tables, the daily sums and the columns of rows.
+        // Stored as SQLite's `user_version`. It changes with the tables, the daily sums and the
+        // columns of rows.
         let identity =
             format!("{schema} {} {}", rollup::VERSION, bbb_row_archive::schema_version());
         let identity = crc32fast::hash(identity.as_bytes()).cast_signed();

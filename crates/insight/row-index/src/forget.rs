@@ -1,4 +1,5 @@
-//! Erases a build or a user's name from the row archive, for `buildbuildbuild forget`. The index finds the affected days, and the compactor stores a [`Tombstone`] and rewrites them.
+//! Erases a build or a user's name from the row archive, for `buildbuildbuild forget`. The index
+//! finds the affected days, and the compactor stores a [`Tombstone`] and rewrites them.
 
 use bbb_row_archive::{Day, ForgetSubject, Tombstone, Tombstones};
 use bbb_rows::{InvocationAttemptId, Timestamp};
@@ -15,7 +16,8 @@ use crate::{
 const MAX_CLOCK_LEAD_US: i64 = 86_400_000_000;
 
 impl RowIndex {
-    /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days that the index lacks.
+    /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days
+    /// that the index lacks.
     pub async fn builds_of(&self, subject: ForgetSubject) -> Result<Vec<String>> {
         let synced = self.sync().await;
         // Both statements select the id of a build, then the text to compare with the subject.
@@ -38,7 +40,8 @@ impl RowIndex {
             ids.filter_map(Result::transpose).collect()
         });
         let ids: Vec<_> = ids.await?;
-        // A build that was found needs no complete index. An empty result, or the builds of a user, do.
+        // A build that was found needs no complete index. An empty result, or the builds of a user,
+        // do.
         if ids.is_empty() || matches!(subject, ForgetSubject::User(_)) {
             synced?;
             // Older days were left out for lack of space.
@@ -49,15 +52,17 @@ impl RowIndex {
         Ok(ids)
     }
 
-    /// Removes `subject` from the row archive and this index; other indexes follow. `builds` is the result
-    /// of [`RowIndex::builds_of`]. Returns `false` if the subject is neither known nor forgotten already.
+    /// Removes `subject` from the row archive and this index; other indexes follow. `builds` is the
+    /// result of [`RowIndex::builds_of`]. Returns `false` if the subject is neither known nor
+    /// forgotten already.
     pub async fn forget(&self, subject: ForgetSubject, builds: Vec<String>) -> Result<bool> {
         let now = Timestamp::now().0;
         let ids = to_json(&builds)?;
         let sql = "SELECT coalesce(max(started), 0) FROM builds WHERE invocation IN (SELECT value FROM json_each(?))";
         let last_start: i64 =
             self.read(move |db| db.query_row(sql, [ids], |row| row.get(0))).await?;
-        // A user's tombstone covers the builds that started up to `written`, by their clients' clocks.
+        // A user's tombstone covers the builds that started up to `written`, by their clients'
+        // clocks.
         let written = Timestamp(last_start.clamp(now, now + MAX_CLOCK_LEAD_US));
         let spans =
             self.read(move |db| builds.iter().map(|id| batches::days_of_build(db, id)).collect());
@@ -73,7 +78,8 @@ impl RowIndex {
                 ForgetSubject::User(_) => Day::default()..=last.max(Day::of(written)),
             },
         });
-        // The index hides what an earlier request has forgotten, but that request may have failed halfway.
+        // The index hides what an earlier request has forgotten, but that request may have failed
+        // halfway.
         let tombstones: Vec<_> =
             Tombstones::list(&self.archive).await?.of(subject).cloned().chain(new).collect();
         for tombstone in &tombstones {

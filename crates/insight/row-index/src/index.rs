@@ -1,6 +1,9 @@
-//! [`RowIndex`], the handle through which the web UI queries rows, and the snapshots (read transactions) on which queries run.
+//! [`RowIndex`], the handle through which the web UI queries rows, and the snapshots (read
+//! transactions) on which queries run.
 //!
-//! The [`Updater`] loads the row archive into SQLite in the background. A query first requests an update and waits for it briefly, so that results are fresh without constant polling of the bucket.
+//! The [`Updater`] loads the row archive into SQLite in the background. A query first requests an
+//! update and waits for it briefly, so that results are fresh without constant polling of the
+//! bucket.
 
 use std::{
     path::{Path, PathBuf},
@@ -33,7 +36,8 @@ use crate::{
 /// A query sees all that the row archive held this long before it.
 const MAX_STALENESS: Duration = Duration::from_millis(500);
 
-/// How long a round of the updater may hold up queries. They are then answered from what the index has.
+/// How long a round of the updater may hold up queries. They are then answered from what the index
+/// has.
 const MAX_UPDATE_WAIT: Duration = Duration::from_secs(5);
 
 const MAX_CONCURRENT_QUERIES: usize = 8;
@@ -84,7 +88,8 @@ pub(crate) struct Snapshot {
 }
 
 impl RowIndex {
-    /// Starts the index. It touches neither disk nor bucket before the first query, unless its file exists already.
+    /// Starts the index. It touches neither disk nor bucket before the first query, unless its file
+    /// exists already.
     pub fn start(archive: RowArchive, settings: &IndexSettings, tasks: &TaskGroup) -> Self {
         let database = Database::in_folder(&settings.folder);
         let control = Arc::default();
@@ -108,8 +113,8 @@ impl RowIndex {
         }
     }
 
-    /// The same index for a reader who may see only `instances`. Its answers have nothing of other instances, or of
-    /// the cluster's nodes and bucket.
+    /// The same index for a reader who may see only `instances`. Its answers have nothing of other
+    /// instances, or of the cluster's nodes and bucket.
     #[must_use]
     pub fn restricted_to(&self, instances: InstanceSet) -> Self {
         Self { instances: Some(Arc::new(instances)), ..self.clone() }
@@ -189,7 +194,8 @@ impl RowIndex {
         .await
     }
 
-    /// Runs a query that reads from the row archive, and once more if that fails: a day file may have been replaced.
+    /// Runs a query that reads from the row archive, and once more if that fails: a day file may
+    /// have been replaced.
     pub(crate) async fn with_snapshot<T, F: Future<Output = Result<T>>>(
         &self,
         query: impl Fn(Snapshot) -> F,
@@ -226,7 +232,8 @@ impl RowIndex {
         let database = self.database.clone();
         let instances = self.instances.clone();
         blocking(move || {
-            // A reader would recreate a deleted write-ahead log, and hide its loss from the updater.
+            // A reader would recreate a deleted write-ahead log, and hide its loss from the
+            // updater.
             if !database.is_whole() {
                 return Err(Error::Unavailable("the local index could not be created".into()));
             }
@@ -281,8 +288,8 @@ impl RowIndex {
 }
 
 impl Snapshot {
-    /// The rows of a batch, or those that match `key`. The `invocation` of each is a `RunId`, which tells apart builds
-    /// that were given the same id.
+    /// The rows of a batch, or those that match `key`. The `invocation` of each is a `RunId`, which
+    /// tells apart builds that were given the same id.
     pub(crate) async fn rows(
         &self,
         batch: RowBatch,

@@ -1,4 +1,5 @@
-//! Loads one day of the row archive into the index, for the updater: first the summaries in its Parquet files, then the journal segments that are not compacted yet.
+//! Loads one day of the row archive into the index, for the updater: first the summaries in its
+//! Parquet files, then the journal segments that are not compacted yet.
 //!
 //! The rows and the list of their sources change in one transaction, so each row is counted once.
 
@@ -145,7 +146,8 @@ impl DayLoad<'_> {
         self.session.run(commit).await
     }
 
-    /// Loads the precomputed blocks of a file, or its rows if the blocks have another version or predate a tombstone.
+    /// Loads the precomputed blocks of a file, or its rows if the blocks have another version or
+    /// predate a tombstone.
     async fn add_file(
         &self,
         mut pending: PendingSummary,
@@ -182,7 +184,8 @@ impl DayLoad<'_> {
     }
 }
 
-/// Sums up the rows of many batches, because applying a summary costs the same for few rows as for many.
+/// Sums up the rows of many batches, because applying a summary costs the same for few rows as for
+/// many.
 struct PendingSummary {
     day: Day,
     tombstones: Arc<Tombstones>,
@@ -205,7 +208,8 @@ impl PendingSummary {
                     continue;
                 }
             };
-            // A segment of only one table (one bit set), with nothing to forget, is stored as it came.
+            // A segment of only one table (one bit set), with nothing to forget, is stored as it
+            // came.
             let is_whole = !self.tombstones.scrub(&mut rows) && segment.tables.is_power_of_two();
             let content = if is_whole { content.clone() } else { encode_rows(&rows)? };
             self = self.add_rows(db, table, &rows, &BatchSource::Segment(content))?;

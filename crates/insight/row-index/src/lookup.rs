@@ -1,4 +1,5 @@
-//! The typed queries by which the web UI reads rows: by invocation, digest or target. Those with a `limit` return the latest rows from before the time `before`, latest first.
+//! The typed queries by which the web UI reads rows: by invocation, digest or target. Those with a
+//! `limit` return the latest rows from before the time `before`, latest first.
 
 use std::{
     cmp::Reverse,
@@ -20,7 +21,8 @@ use crate::{
     index::{RowIndex, Snapshot},
 };
 
-/// The most rows of one table that are returned for a build. A larger build loses its earliest rows.
+/// The most rows of one table that are returned for a build. A larger build loses its earliest
+/// rows.
 pub const MAX_ROWS_OF_BUILD: usize = 250_000;
 
 const CONCURRENT_BATCHES: usize = 4;
@@ -60,8 +62,9 @@ impl RowIndex {
         self.of_build(id).await
     }
 
-    /// What `map` keeps of all action rows of an invocation, in any order. Only a few batches are in memory at once.
-    /// After a failed read, `map` sees the rows again and its earlier results are dropped.
+    /// What `map` keeps of all action rows of an invocation, in any order. Only a few batches are
+    /// in memory at once. After a failed read, `map` sees the rows again and its earlier results
+    /// are dropped.
     pub async fn map_actions_of<T: Send + 'static>(
         &self,
         id: &str,
@@ -90,7 +93,8 @@ impl RowIndex {
         self.of_build(id).await
     }
 
-    /// The requests for an action, given as `hash` or `hash/size`, in all instances, with the miss reasons that `bbb-misses` has found.
+    /// The requests for an action, given as `hash` or `hash/size`, in all instances, with the miss
+    /// reasons that `bbb-misses` has found.
     pub async fn action_requests(
         &self,
         digest: &str,

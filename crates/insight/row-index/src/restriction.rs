@@ -1,8 +1,9 @@
 //! Restricts queries to some instances, for readers who may see only those.
 //!
-//! The restriction lies below the queries, so that none can forget it. Temporary views take the names of the tables
-//! that queries read, and rows from the row archive are filtered as they are decoded. What describes the whole cluster,
-//! such as its nodes and its bucket, belongs to no instance and is left out.
+//! The restriction lies below the queries, so that none can forget it. Temporary views take the
+//! names of the tables that queries read, and rows from the row archive are filtered as they are
+//! decoded. What describes the whole cluster, such as its nodes and its bucket, belongs to no
+//! instance and is left out.
 
 use bbb_rows::{AnyRow, InstanceSet, Peer, RowTable, Value};
 use rusqlite::Connection;
@@ -13,7 +14,8 @@ use crate::{literal::sql_literal, rollup};
 pub(crate) fn restrict(db: &Connection, instances: &InstanceSet) -> rusqlite::Result<()> {
     let is_visible = condition(instances);
     let series = rollup::BY_INSTANCE.map(sql_literal).join(", ");
-    // Clients choose invocation ids. A build with rows in a hidden instance is hidden, because its sums include them.
+    // Clients choose invocation ids. A build with rows in a hidden instance is hidden, because its
+    // sums include them.
     db.execute_batch(&format!(
         "PRAGMA temp_store = memory;
          CREATE TEMP VIEW builds AS SELECT * FROM main.builds WHERE {is_visible} AND NOT EXISTS (
@@ -36,7 +38,8 @@ pub fn is_by_instance(table: RowTable) -> bool {
     }
 }
 
-/// Whether a row belongs to one of `instances`. Rows about the cluster have the empty name of the default instance.
+/// Whether a row belongs to one of `instances`. Rows about the cluster have the empty name of the
+/// default instance.
 pub(crate) fn is_visible(row: &AnyRow, instances: &InstanceSet) -> bool {
     let instance = row.table().column("instance").map(|column| row.get(column));
     let is_between_servers = matches!(row, AnyRow::Transfer(row) if row.peer != Peer::Client);

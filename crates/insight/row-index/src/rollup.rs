@@ -1,9 +1,10 @@
-//! Rollups: sums of one day's rows, from which `bbb-trends` computes the analytics pages. A [`Series`] is one kind of
-//! sum, stored by day and name. The number in each `Series::new` is how many shards (SQLite rows) hold one day.
+//! Rollups: sums of one day's rows, from which `bbb-trends` computes the analytics pages. A
+//! [`Series`] is one kind of sum, stored by day and name. The number in each `Series::new` is how
+//! many shards (SQLite rows) hold one day.
 //!
 //! The sums do not depend on the order of the rows, or on how they are split among [`Rollup`]s.
-//! They hold no user names: what belongs to a user is keyed by invocation. Each instance has its own sums, and a query
-//! adds up those that it sees.
+//! They hold no user names: what belongs to a user is keyed by invocation. Each instance has its
+//! own sums, and a query adds up those that it sees.
 
 mod arrivals;
 mod causes;
@@ -74,7 +75,8 @@ pub const ARRIVALS: Series<Arrivals> = Series::new("arrivals", 1024);
 pub const TESTS: Series<TestTotals> = Series::new("tests", 64);
 /// Differing outputs by target.
 pub const CONFLICTS: Series<Conflicts> = Series::new("conflicts", 16);
-/// Misses by root cause. The name is the line of [`Cause::any_change`](bbb_rows::Cause::any_change).
+/// Misses by root cause. The name is the line of
+/// [`Cause::any_change`](bbb_rows::Cause::any_change).
 pub const CAUSES: Series<CauseUsage> = Series::new("causes", 16);
 /// Removed entries by tier.
 pub const EVICTIONS: Series<Evictions> = Series::new("evictions", 1);

@@ -1,10 +1,11 @@
-//! Runs one `SELECT` that a user typed into the query box of the data page, bounded in time and memory.
+//! Runs one `SELECT` that a user typed into the query box of the data page, bounded in time and
+//! memory.
 //!
-//! The index's own table `builds` is read in full. Of each recorded table that the statement reads, the latest rows
-//! are first copied into a temporary table.
+//! The index's own table `builds` is read in full. Of each recorded table that the statement reads,
+//! the latest rows are first copied into a temporary table.
 //!
-//! A statement can name any table of its database. For a restricted index it therefore runs in an empty database, into
-//! which the visible builds are copied too.
+//! A statement can name any table of its database. For a restricted index it therefore runs in an
+//! empty database, into which the visible builds are copied too.
 
 use std::{
     collections::BTreeSet,
@@ -39,7 +40,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(5);
 /// SQLite has one limit for all connections of a process. The others need a few MiB each.
 const HEAP_LIMIT_BYTES: i64 = 128 << 20;
 
-/// How much of the recorded tables one statement gets, by [`AnyRow::memory_bytes`]. SQLite needs about half of that.
+/// How much of the recorded tables one statement gets, by [`AnyRow::memory_bytes`]. SQLite needs
+/// about half of that.
 const MAX_COPIED_BYTES: usize = 64 << 20;
 
 const MAX_STATEMENT_BYTES: usize = 16 << 10;
@@ -125,7 +127,8 @@ fn empty_database() -> rusqlite::Result<AsyncConnection> {
     Ok(AsyncConnection::new(db))
 }
 
-/// Creates the temporary tables and compiles the statement. Returns the temporary tables that it reads.
+/// Creates the temporary tables and compiles the statement. Returns the temporary tables that it
+/// reads.
 fn prepare_tables(db: &mut Connection, text: &str) -> Result<BTreeSet<RowTable>> {
     db.pragma_update(None, "hard_heap_limit", HEAP_LIMIT_BYTES)?;
     db.pragma_update(None, "temp_store", "memory")?;

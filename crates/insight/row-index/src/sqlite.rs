@@ -1,5 +1,5 @@
-//! Access to SQLite for the other modules of the index: a connection for async code, and conversions between rows, JSON
-//! and SQL values. It knows no table of the index.
+//! Access to SQLite for the other modules of the index: a connection for async code, and
+//! conversions between rows, JSON and SQL values. It knows no table of the index.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,5 +1,5 @@
-//! Suggestions for the search and filter fields of the web UI: the values of recent builds, and the labels that contain
-//! some text.
+//! Suggestions for the search and filter fields of the web UI: the values of recent builds, and the
+//! labels that contain some text.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -18,12 +18,14 @@ const SEARCHED_DAYS: usize = 30;
 /// No further day is searched after this many labels.
 const MAX_EXAMINED_LABELS: usize = 300_000;
 
-/// The values that recent builds have for the fields of a [`BuildFilter`](crate::BuildFilter), the commonest first.
+/// The values that recent builds have for the fields of a [`BuildFilter`](crate::BuildFilter), the
+/// commonest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FilterValues(BTreeMap<&'static str, Vec<String>>);
 
 impl FilterValues {
-    /// The values of `user`, `branch`, `repo`, `command`, `tool`, `pattern` or `target`. Other fields have none.
+    /// The values of `user`, `branch`, `repo`, `command`, `tool`, `pattern` or `target`. Other
+    /// fields have none.
     pub fn of(&self, field: &str) -> &[String] {
         self.0.get(field).map_or(&[], Vec::as_slice)
     }
@@ -32,7 +34,8 @@ impl FilterValues {
 /// The labels that contain some text, ignoring case, in alphabetical order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelMatches {
-    /// The labels that end in the text after a `:` or `/`, as `//tests:cart_test` ends in `cart_test`.
+    /// The labels that end in the text after a `:` or `/`, as `//tests:cart_test` ends in
+    /// `cart_test`.
     pub named: BTreeSet<String>,
     /// Those that contain the text anywhere else.
     pub partial: BTreeSet<String>,

@@ -1,4 +1,5 @@
-//! The aggregates that the index derives from rows: daily sums and build summaries. The compactor stores them in each Parquet file, so that an index loads a day without reading its rows.
+//! The aggregates that the index derives from rows: daily sums and build summaries. The compactor
+//! stores them in each Parquet file, so that an index loads a day without reading its rows.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Tests of the row archive's writer and compactor and of the index together, on an object store in memory.
+//! Tests of the row archive's writer and compactor and of the index together, on an object store in
+//! memory.
 //!
 //! The clock is paused, so no timeout depends on the load of the machine.
 

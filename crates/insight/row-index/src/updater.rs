@@ -1,4 +1,6 @@
-//! The background task that keeps the SQLite index in sync with the row archive. Each round lists the archive, loads the days that have changed, and drops the oldest days if the index is too large. Queries request rounds and wait for them.
+//! The background task that keeps the SQLite index in sync with the row archive. Each round lists
+//! the archive, loads the days that have changed, and drops the oldest days if the index is too
+//! large. Queries request rounds and wait for them.
 
 use std::{
     collections::BTreeMap,
@@ -31,11 +33,13 @@ const IDLE_ROUND_EVERY: Duration = Duration::from_secs(5 * 60);
 /// A round starts on no further day after this long, so that queries are answered during a rebuild.
 const ROUND_BUDGET: Duration = Duration::from_secs(1);
 
-/// How long a full listing is reused, for each page that it had. Rounds in between list only the *tail*: new segments.
+/// How long a full listing is reused, for each page that it had. Rounds in between list only the
+/// *tail*: new segments.
 const REUSE_LISTING_PER_PAGE: Duration = Duration::from_secs(5);
 const KEYS_PER_PAGE: usize = 1000;
 
-/// How far back such a round looks, for slow writes and clocks. Segments that are later still wait for a full listing.
+/// How far back such a round looks, for slow writes and clocks. Segments that are later still wait
+/// for a full listing.
 const TAIL_OVERLAP_US: i64 = 30_000_000;
 
 /// How often days that did not fit are tried again. Compaction makes the index smaller.
@@ -211,7 +215,8 @@ impl Updater {
 
     async fn list_all(&mut self) -> Result<()> {
         let now = Timestamp::now();
-        // Segments are listed first: one that is already deleted is in the files that are listed afterwards.
+        // Segments are listed first: one that is already deleted is in the files that are listed
+        // afterwards.
         let (segments, tombstones) =
             tokio::try_join!(Segment::list(&self.archive, None), Tombstones::list(&self.archive))?;
         let files = DayFile::list(&self.archive).await?;
@@ -302,7 +307,8 @@ impl Updater {
     }
 }
 
-/// Whether the index has left out exactly the tombstones with this checksum. A new index adopts them.
+/// Whether the index has left out exactly the tombstones with this checksum. A new index adopts
+/// them.
 fn is_built_with(db: &Connection, checksum: u32) -> rusqlite::Result<bool> {
     match db
         .query_row("SELECT checksum FROM tombstones", [], |row| row.get::<_, u32>(0))

@@ -1,4 +1,6 @@
-//! The schema of the tables `actions` (one row for each request) and `conflicts` (nondeterministic outputs). `bbb-tracker` fills both, and `bbb-rechecks` adds conflicts. The doc comments are also the manual's text.
+//! The schema of the tables `actions` (one row for each request) and `conflicts` (nondeterministic
+//! outputs). `bbb-tracker` fills both, and `bbb-rechecks` adds conflicts. The doc comments are also
+//! the manual's text.
 //!
 //! A fingerprint is a hash of 53 bits, so that JSON readers keep it exact; 0 means not known.
 
@@ -6,8 +8,8 @@ use crate::column::Timestamp;
 use crate::declare::{table, text_enum};
 
 table! {
-    /// One cache lookup, uploaded result or execution. An action that is looked up in vain and then runs has two rows:
-    /// `miss`, and `executed`, `merged` or `uploaded`.
+    /// One cache lookup, uploaded result or execution. An action that is looked up in vain and then
+    /// runs has two rows: `miss`, and `executed`, `merged` or `uploaded`.
     ActionRow = "actions" {
         /// When the request ended. It began `total_us` earlier.
         ts,
@@ -27,7 +29,8 @@ table! {
         config: String,
         /// The first output path. It names the action when there is no target.
         output: String,
-        /// A fingerprint of instance, target, mnemonic and output paths without their configuration. 0 for `miss`.
+        /// A fingerprint of instance, target, mnemonic and output paths without their
+        /// configuration. 0 for `miss`.
         shape: u64,
         /// The digest function in lower case, such as `sha256`.
         digest_function: String,
@@ -35,7 +38,8 @@ table! {
         action: String,
         /// How the request was answered.
         outcome: Outcome,
-        /// Why an action that ran was not cached, judged by what the recording node had seen. `misses` has the final reason.
+        /// Why an action that ran was not cached, judged by what the recording node had seen.
+        /// `misses` has the final reason.
         miss_reason: MissReason,
         /// The digest of the earlier action that `miss_reason` refers to, if that is another one.
         previous: String,
@@ -89,9 +93,11 @@ table! {
         stderr_bytes: u64,
         /// For `executed`, when the command started, by the worker's clock.
         exec_started: Timestamp,
-        /// The one source file that the command compiles, if the action ran on this cluster and its arguments name the file.
+        /// The one source file that the command compiles, if the action ran on this cluster and its
+        /// arguments name the file.
         source: String,
-        /// For a failed execution, what the cluster told the client about it, such as that no worker matches; secrets are removed.
+        /// For a failed execution, what the cluster told the client about it, such as that no
+        /// worker matches; secrets are removed.
         message: String,
         /// The verified identity of the client; empty without `--policy`.
         identity: String,
@@ -105,15 +111,18 @@ table! {
         writer_node: String,
         /// For `hit`, the invocation that made the result.
         writer_invocation: String,
-        /// For an execution, the runs from which the scheduler estimated it: `action`, `target` or `mnemonic`; empty for none.
+        /// For an execution, the runs from which the scheduler estimated it: `action`, `target` or
+        /// `mnemonic`; empty for none.
         estimate_basis: String,
         /// The run time that the scheduler expected.
         estimated_us: u64,
-        /// The run time of the longest known chain of actions that begins with this one. A longer one starts sooner.
+        /// The run time of the longest known chain of actions that begins with this one. A longer
+        /// one starts sooner.
         estimated_path_us: u64,
         /// The peak of memory that the scheduler expected.
         estimated_memory_bytes: u64,
-        /// With `--reuse`, set if an earlier run of the command had read nothing that differs in this action.
+        /// With `--reuse`, set if an earlier run of the command had read nothing that differs in
+        /// this action.
         reuse: Reuse,
         /// The digest of that run's action, as `hash/size`.
         reused_from: String,
@@ -132,7 +141,8 @@ impl ActionRow {
         Timestamp(self.ts.0.saturating_sub_unsigned(self.total_us))
     }
 
-    /// With `--reuse`: sentences that name the run that suits the action and the changes, or say why none does.
+    /// With `--reuse`: sentences that name the run that suits the action and the changes, or say
+    /// why none does.
     pub fn reuse_sentence(&self) -> Option<String> {
         let original = &self.reused_from;
         let start = match self.reuse {
@@ -163,10 +173,11 @@ impl ActionRow {
     }
 }
 
-/// The number of cache misses among some rows, from the count of `miss` rows and the count of rows that [ran](Outcome::ran).
+/// The number of cache misses among some rows, from the count of `miss` rows and the count of rows
+/// that [ran](Outcome::ran).
 ///
-/// Most clients cause both rows for one miss. Some execute without a lookup, and some never upload. Subtract the
-/// [reuses](Reuse::Served) from `miss_rows`, because each follows a lookup in vain.
+/// Most clients cause both rows for one miss. Some execute without a lookup, and some never upload.
+/// Subtract the [reuses](Reuse::Served) from `miss_rows`, because each follows a lookup in vain.
 pub fn misses(miss_rows: u64, ran_rows: u64) -> u64 {
     miss_rows.max(ran_rows)
 }
@@ -188,7 +199,8 @@ text_enum! {
 }
 
 impl Outcome {
-    /// Whether the client waited for the action to run, here or on its own machine. These rows have a miss reason.
+    /// Whether the client waited for the action to run, here or on its own machine. These rows have
+    /// a miss reason.
     pub fn ran(self) -> bool {
         matches!(self, Self::Executed | Self::Merged | Self::Uploaded)
     }
@@ -197,11 +209,13 @@ impl Outcome {
 text_enum! {
     /// Why no earlier run of its command suited an action.
     NotReused {
-        /// The action has `reuse=off`, `do_not_cache`, Docker or secrets, or its client skipped the cache.
+        /// The action has `reuse=off`, `do_not_cache`, Docker or secrets, or its client skipped the
+        /// cache.
         NotWanted = "not_wanted",
         /// No run with the same command, environment and platform properties is recorded.
         NoRecord = "no_record",
-        /// The latest recorded run had the network, a device, a counted resource, an image that is named by a tag, or an output behind a symlink.
+        /// The latest recorded run had the network, a device, a counted resource, an image that is
+        /// named by a tag, or an output behind a symlink.
         NotHermetic = "not_hermetic",
         /// Each recorded run of the command has looked at an input that differs.
         ReadsChanged = "reads_changed",
@@ -209,9 +223,11 @@ text_enum! {
         ReadsAll = "reads_all",
         /// An earlier run suits the action, but its result is missing from the client's cache.
         ResultGone = "result_gone",
-        /// An earlier run suits the action, but no attached worker has the programs that it ran with.
+        /// An earlier run suits the action, but no attached worker has the programs that it ran
+        /// with.
         OtherTools = "other_tools",
-        /// Reuse has given a wrong result for this command, or the list of such commands cannot be read.
+        /// Reuse has given a wrong result for this command, or the list of such commands cannot be
+        /// read.
         Stopped = "stopped",
         /// The recorded reads have expired, or could not be fetched in time.
         Unavailable = "unavailable",
@@ -223,7 +239,8 @@ text_enum! {
     Reuse {
         /// The client got it, as a `hit`.
         Served = "served",
-        /// The action ran, and gave the same outputs. For a test, only passing or failing is compared.
+        /// The action ran, and gave the same outputs. For a test, only passing or failing is
+        /// compared.
         Same = "same",
         /// The action ran, and gave other outputs. The table `rechecks` says why.
         Differed = "differed",
@@ -301,7 +318,8 @@ table! {
         differing: u64,
         /// The paths of the first 20 of them, one on each line. The path of a `Tree` ends in `/`.
         paths: String,
-        /// Their digests in the first result, line by line; an empty line for an absent output or a symlink.
+        /// Their digests in the first result, line by line; an empty line for an absent output or a
+        /// symlink.
         first_digests: String,
         /// Their digests in the second result, likewise.
         second_digests: String,

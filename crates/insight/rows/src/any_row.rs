@@ -1,5 +1,5 @@
-//! [`AnyRow`], a row of any table, and [`RowTable`], the list of tables. The recorder, the row archive and the row
-//! index handle all tables through these two.
+//! [`AnyRow`], a row of any table, and [`RowTable`], the list of tables. The recorder, the row
+//! archive and the row index handle all tables through these two.
 
 use serde::{Deserialize, Serialize};
 

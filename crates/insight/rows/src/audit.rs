@@ -17,7 +17,8 @@ table! {
         address: String,
         /// What it happened to, or why the request was refused.
         detail: String,
-        /// For `refused`, how many refusals of the same client were not recorded since its last row.
+        /// For `refused`, how many refusals of the same client were not recorded since its last
+        /// row.
         left_out: u64,
     }
 }

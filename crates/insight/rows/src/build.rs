@@ -1,11 +1,12 @@
-//! The tables `invocations`, `targets` and `tests`, which `bbb-build-events` fills from a client's build events. The
-//! doc comments are also the manual's text.
+//! The tables `invocations`, `targets` and `tests`, which `bbb-build-events` fills from a client's
+//! build events. The doc comments are also the manual's text.
 
 use crate::column::Timestamp;
 use crate::declare::{table, text_enum};
 
 table! {
-    /// One finished run of a build tool. Join `actions` and `transfers` on `invocation` for its work in the cluster.
+    /// One finished run of a build tool. Join `actions` and `transfers` on `invocation` for its
+    /// work in the cluster.
     InvocationRow = "invocations" {
         /// When the invocation ended.
         ts,
@@ -77,9 +78,11 @@ table! {
         truncated: bool,
         /// How many of `tests_failed` could not be built.
         tests_failed_to_build: u64,
-        /// How many of `tests` have no result, because they are incompatible or the build ended first.
+        /// How many of `tests` have no result, because they are incompatible or the build ended
+        /// first.
         tests_skipped: u64,
-        /// The verified identity of the client; empty without `--policy`. `user_name` is only what the client claims.
+        /// The verified identity of the client; empty without `--policy`. `user_name` is only what
+        /// the client claims.
         identity: String,
         /// The scope that the client's credential set; empty for none.
         scope: String,
@@ -99,7 +102,8 @@ text_enum! {
         Cancelled = "cancelled",
         /// The client stopped sending events before the end.
         Disconnected = "disconnected",
-        /// The cache lost a file, and Bazel repeated the build. Stored rows say `failed`, with the exit code 39.
+        /// The cache lost a file, and Bazel repeated the build. Stored rows say `failed`, with the
+        /// exit code 39.
         Retried = "retried",
     }
 }

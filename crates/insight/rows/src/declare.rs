@@ -1,4 +1,5 @@
-//! The macros that declare a table and an enumeration column. One declaration gives the Rust type, its JSON form and its column metadata, so that storage, SQL and the manual cannot disagree.
+//! The macros that declare a table and an enumeration column. One declaration gives the Rust type,
+//! its JSON form and its column metadata, so that storage, SQL and the manual cannot disagree.
 
 /// Declares a row struct with the columns that all tables share, and implements `Row` for it.
 macro_rules! table {

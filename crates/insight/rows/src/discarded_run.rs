@@ -1,9 +1,11 @@
-//! The schema of the table `discarded_runs`: attempts whose result the scheduler did not give to the client. `bbb-tracker` fills it. The doc comments are also the manual's text.
+//! The schema of the table `discarded_runs`: attempts whose result the scheduler did not give to
+//! the client. `bbb-tracker` fills it. The doc comments are also the manual's text.
 
 use crate::declare::{table, text_enum};
 
 table! {
-    /// A run of a command whose outcome the client did not get. The request itself has a row in `actions`.
+    /// A run of a command whose outcome the client did not get. The request itself has a row in
+    /// `actions`.
     DiscardedRunRow = "discarded_runs" {
         /// When the scheduler gave the run up.
         ts,

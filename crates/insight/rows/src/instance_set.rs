@@ -1,8 +1,10 @@
-//! [`InstanceSet`]: the REAPI instances for which a caller has a permission. The row index filters queries by it and build events store it, without depending on the policy file.
+//! [`InstanceSet`]: the REAPI instances for which a caller has a permission. The row index filters
+//! queries by it and build events store it, without depending on the policy file.
 
 use serde::{Deserialize, Serialize};
 
-/// Patterns of instance names, each of which includes or excludes. The first that matches a name decides.
+/// Patterns of instance names, each of which includes or excludes. The first that matches a name
+/// decides.
 ///
 /// A pattern is a whole name, or the start of names followed by `*`. The default is the empty set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

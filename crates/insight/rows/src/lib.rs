@@ -1,12 +1,12 @@
-//! The schema of the build history: one Rust type for each table's rows, and the [`Recorder`] that buffers them in
-//! memory. This crate makes no rows and stores none.
+//! The schema of the build history: one Rust type for each table's rows, and the [`Recorder`] that
+//! buffers them in memory. This crate makes no rows and stores none.
 //!
-//! `bbb-tracker` makes rows from REAPI calls and `bbb-build-events` from Bazel's event stream. `bbb-row-archive`
-//! stores them in the bucket, and `bbb-row-index` queries them.
+//! `bbb-tracker` makes rows from REAPI calls and `bbb-build-events` from Bazel's event stream.
+//! `bbb-row-archive` stores them in the bucket, and `bbb-row-index` queries them.
 //!
-//! Each table is declared once. The declaration gives the struct, its JSON form, and through [`Row`] the
-//! columns for Parquet, SQL and the manual. Columns and enumeration variants are only ever added: a reader skips columns
-//! that it does not know, and takes an absent one as empty. No
+//! Each table is declared once. The declaration gives the struct, its JSON form, and through
+//! [`Row`] the columns for Parquet, SQL and the manual. Columns and enumeration variants are only
+//! ever added: a reader skips columns that it does not know, and takes an absent one as empty. No
 //! row holds the value of an option or variable of an action.
 
 mod action;

@@ -1,4 +1,6 @@
-//! The schema of the table `misses`, in which `bbb-misses` says why each action missed the cache, and the stored and displayed forms of a root [`Cause`]. The doc comments of the table are also the manual's text.
+//! The schema of the table `misses`, in which `bbb-misses` says why each action missed the cache,
+//! and the stored and displayed forms of a root [`Cause`]. The doc comments of the table are also
+//! the manual's text.
 
 use std::fmt;
 
@@ -7,8 +9,8 @@ use crate::column::Timestamp;
 use crate::declare::{table, text_enum};
 
 table! {
-    /// Why an action ran, judged by the rows of all nodes. It is written about 15 seconds after the build.
-    /// Join `actions` on `invocation`, `action` and `ts`.
+    /// Why an action ran, judged by the rows of all nodes. It is written about 15 seconds after the
+    /// build. Join `actions` on `invocation`, `action` and `ts`.
     MissRow = "misses" {
         /// The `ts` of the action's row.
         ts,
@@ -28,7 +30,8 @@ table! {
         reason: MissReason,
         /// The `miss_reason` of the action's row, which `reason` replaces in all totals.
         first_reason: MissReason,
-        /// The root causes, one on each line as `KIND CHANGE NAME`, such as `variable changed PATH`.
+        /// The root causes, one on each line as `KIND CHANGE NAME`, such as
+        /// `variable changed PATH`.
         causes: String,
         /// Whether there are more causes than those listed.
         more_causes: bool,
@@ -49,7 +52,8 @@ impl MissRow {
 }
 
 text_enum! {
-    /// How an earlier build is related to a later one, the closest first. `Unknown` without build events.
+    /// How an earlier build is related to a later one, the closest first. `Unknown` without build
+    /// events.
     Baseline {
         /// The same user built the same branch.
         Own = "own",
@@ -118,7 +122,8 @@ impl Change {
     }
 }
 
-/// A difference between two actions that no other action of the build caused. `Display` gives its stored line.
+/// A difference between two actions that no other action of the build caused. `Display` gives its
+/// stored line.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 pub struct Cause {
     /// Whether `name` is a file, a variable, an option or something else.

@@ -1,10 +1,11 @@
-//! The tables `transfers`, `evictions`, `nodes` and `pools`: the traffic, storage and load that each node records.
-//! The doc comments are also the manual's text.
+//! The tables `transfers`, `evictions`, `nodes` and `pools`: the traffic, storage and load that
+//! each node records. The doc comments are also the manual's text.
 
 use crate::declare::{table, text_enum};
 
 table! {
-    /// The requests of one kind that a node served or made during a period: at most a minute, unless it is idle.
+    /// The requests of one kind that a node served or made during a period: at most a minute,
+    /// unless it is idle.
     TransferRow = "transfers" {
         /// The end of the period.
         ts,
@@ -12,9 +13,10 @@ table! {
         invocation: String,
         /// The other side.
         peer: Peer,
-        /// For clients `read`, `write`, or the answer to an existence check: `present` or `missing`.
-        /// For the bucket `get`, `put`, `head`, `list`, `copy`, `delete`, or `fault` in a row that only counts errors.
-        /// For nodes `other_zone`: only the bytes that cross zones are recorded.
+        /// For clients `read`, `write`, or the answer to an existence check: `present` or
+        /// `missing`. For the bucket `get`, `put`, `head`, `list`, `copy`, `delete`, or `fault` in
+        /// a row that only counts errors. For nodes `other_zone`: only the bytes that cross zones
+        /// are recorded.
         op: String,
         /// The number of requests to the bucket; for clients, the number of blobs.
         requests: u64,
@@ -38,7 +40,8 @@ text_enum! {
 }
 
 table! {
-    /// Entries that were removed from a store. Large entries have a row each; the rest is summed up in rows without a digest.
+    /// Entries that were removed from a store. Large entries have a row each; the rest is summed up
+    /// in rows without a digest.
     EvictionRow = "evictions" {
         /// When the removal was recorded.
         ts,
@@ -92,7 +95,8 @@ text_enum! {
 }
 
 table! {
-    /// The load of a node during a period: a minute while it is in use, up to an hour while it is idle.
+    /// The load of a node during a period: a minute while it is in use, up to an hour while it is
+    /// idle.
     NodeRow = "nodes" {
         /// The end of the period.
         ts,
@@ -120,7 +124,8 @@ table! {
 }
 
 table! {
-    /// The load of a pool during a period, sampled by the scheduling node. Periods are as in `nodes`.
+    /// The load of a pool during a period, sampled by the scheduling node. Periods are as in
+    /// `nodes`.
     PoolRow = "pools" {
         /// The end of the period.
         ts,

@@ -1,9 +1,11 @@
-//! The schema of the table `rechecks`: results that `bbb-rechecks` could not reproduce, and what is to blame. The doc comments are also the manual's text.
+//! The schema of the table `rechecks`: results that `bbb-rechecks` could not reproduce, and what is
+//! to blame. The doc comments are also the manual's text.
 
 use crate::declare::{table, text_enum};
 
 table! {
-    /// A cached or reused result, or one of a persistent worker, that a new run of its action did not reproduce; see `--recheck_every`.
+    /// A cached or reused result, or one of a persistent worker, that a new run of its action did
+    /// not reproduce; see `--recheck_every`.
     RecheckRow = "rechecks" {
         /// When the second new run ended.
         ts,
@@ -27,7 +29,8 @@ table! {
         first_worker: String,
         /// The worker of the second new run.
         second_worker: String,
-        /// The first 20 outputs in which the first new run differs, one on each line; empty if its command failed.
+        /// The first 20 outputs in which the first new run differs, one on each line; empty if its
+        /// command failed.
         paths: String,
         /// If the result was reused, or would have been, the digest of the action that made it.
         reused_from: String,
@@ -43,11 +46,14 @@ text_enum! {
         SuspectWriter = "suspect_writer",
         /// The second run, on another worker, agrees with the cached result.
         SuspectWorker = "suspect_worker",
-        /// Both new runs agree with each other, and a persistent worker gave the result. Its tool goes cold.
+        /// Both new runs agree with each other, and a persistent worker gave the result. Its tool
+        /// goes cold.
         SuspectTool = "suspect_tool",
-        /// The result is that of another action, and further runs of the two differ every time. Its command is not reused any more.
+        /// The result is that of another action, and further runs of the two differ every time. Its
+        /// command is not reused any more.
         WrongReuse = "wrong_reuse",
-        /// The result is that of another action and both new runs agree, but too few further runs were possible to rule out chance.
+        /// The result is that of another action and both new runs agree, but too few further runs
+        /// were possible to rule out chance.
         Inconclusive = "inconclusive",
     }
 }

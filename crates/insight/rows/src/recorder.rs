@@ -1,5 +1,5 @@
-//! A bounded buffer between the code that makes rows and the writer of the row archive. Recording never waits for the
-//! receiver, and wakes it once per batch, not once per row.
+//! A bounded buffer between the code that makes rows and the writer of the row archive. Recording
+//! never waits for the receiver, and wakes it once per batch, not once per row.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,7 +9,8 @@ use tokio::sync::Notify;
 use crate::any_row::{AnyRow, RowTable};
 use crate::column::Timestamp;
 
-/// Rows are handed over at this size at the latest. The rest of the buffer is for times when the receiver is slow.
+/// Rows are handed over at this size at the latest. The rest of the buffer is for times when the
+/// receiver is slow.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 
 /// The sending end. Clones share one buffer. The default records nothing.
@@ -61,7 +62,8 @@ impl Recorder {
         self.0.is_some()
     }
 
-    /// Adds a row, or counts it as dropped if the buffer is full. Fills in `ts` and `node` if they are empty.
+    /// Adds a row, or counts it as dropped if the buffer is full. Fills in `ts` and `node` if they
+    /// are empty.
     pub fn record(&self, row: impl Into<AnyRow>) {
         if let Some(shared) = &self.0 {
             shared.push(row.into());

@@ -1,18 +1,23 @@
-//! Identifies the invocation attempts that share an invocation id, as when CI repeats a step with the same `--invocation_id`. The row index, the stored build events and the web UI's URLs use these ids.
+//! Identifies the invocation attempts that share an invocation id, as when CI repeats a step with
+//! the same `--invocation_id`. The row index, the stored build events and the web UI's URLs use
+//! these ids.
 
 use std::fmt;
 
 /// The most attempts of one invocation id that are told apart. Older ones have no page.
 pub const MAX_INVOCATION_ATTEMPTS: usize = 20;
 
-/// One start of a build tool. Its text is `INVOCATION` for the latest attempt, and `INVOCATION~START_MS` for any attempt.
+/// One start of a build tool. Its text is `INVOCATION` for the latest attempt, and
+/// `INVOCATION~START_MS` for any attempt.
 ///
-/// Stored rows hold only the invocation id, because a node that records an action cannot know of other attempts.
+/// Stored rows hold only the invocation id, because a node that records an action cannot know of
+/// other attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvocationAttemptId<'a> {
     /// The id that the client sent.
     pub invocation: &'a str,
-    /// When the attempt began, in Unix milliseconds by the client's clock. `None` means the latest attempt.
+    /// When the attempt began, in Unix milliseconds by the client's clock. `None` means the latest
+    /// attempt.
     pub start_ms: Option<u64>,
 }
 

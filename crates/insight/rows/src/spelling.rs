@@ -1,4 +1,5 @@
-//! Normalises user names, labels, repository URLs and branches, so that filters and groupings match however a client wrote them.
+//! Normalises user names, labels, repository URLs and branches, so that filters and groupings match
+//! however a client wrote them.
 //!
 //! The functions are applied when a row is made, and again when one of an earlier release is read.
 
@@ -13,9 +14,11 @@ const PUBLIC_HOSTS: [&str; 4] = ["github.com", "gitlab.com", "bitbucket.org", "c
 const BRANCH_PREFIXES: [&str; 4] =
     ["refs/heads/", "refs/remotes/origin/", "remotes/origin/", "origin/"];
 
-/// The text that was typed, if `text` is its UTF-8 read as Latin-1. Bazel sends labels, options and metadata that way.
+/// The text that was typed, if `text` is its UTF-8 read as Latin-1. Bazel sends labels, options and
+/// metadata that way.
 ///
-/// Text that arrives correctly stays, because accented letters are no valid UTF-8 when taken as bytes.
+/// Text that arrives correctly stays, because accented letters are no valid UTF-8 when taken as
+/// bytes.
 pub fn decode_twice_encoded(text: &str) -> Option<String> {
     if text.is_ascii() {
         return None;
@@ -31,13 +34,15 @@ pub fn repair_encoding(text: &mut String) {
     }
 }
 
-/// `main` for `refs/heads/main` and `origin/main`. Empty for `HEAD`, which Git prints when no branch is checked out.
+/// `main` for `refs/heads/main` and `origin/main`. Empty for `HEAD`, which Git prints when no
+/// branch is checked out.
 pub fn branch(text: &str) -> &str {
     let name = BRANCH_PREFIXES.iter().find_map(|prefix| text.strip_prefix(prefix)).unwrap_or(text);
     if name == "HEAD" { "" } else { name }
 }
 
-/// `https://HOST/PATH` for the HTTPS, SSH and Git addresses of a repository. Other text stays as it is.
+/// `https://HOST/PATH` for the HTTPS, SSH and Git addresses of a repository. Other text stays as it
+/// is.
 pub fn repository(text: &str) -> Cow<'_, str> {
     web_address(text).map_or(Cow::Borrowed(text), Cow::Owned)
 }

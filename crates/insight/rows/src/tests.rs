@@ -1,4 +1,5 @@
-//! Tests that every column survives JSON and access by index, and that a full recorder counts the rows that it drops.
+//! Tests that every column survives JSON and access by index, and that a full recorder counts the
+//! rows that it drops.
 
 use std::time::Duration;
 

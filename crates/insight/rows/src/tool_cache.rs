@@ -1,4 +1,5 @@
-//! The table `tool_caches`, which `bbb-tool-caches` fills. The doc comments are also the manual's text.
+//! The table `tool_caches`, which `bbb-tool-caches` fills. The doc comments are also the manual's
+//! text.
 
 use crate::declare::table;
 

@@ -15,7 +15,8 @@ pub struct Client {
     pub certificate_fingerprint: Option<[u8; 32]>,
     /// The span that the request continues.
     pub trace_parent: Option<TraceParent>,
-    /// The connection of a client that may be the build tool Please, whose requests have no invocation id.
+    /// The connection of a client that may be the build tool Please, whose requests have no
+    /// invocation id.
     pub connection: Option<Connection>,
 }
 
@@ -72,8 +73,9 @@ pub struct TraceParent {
 }
 
 impl TraceParent {
-    /// Parses the value of the header. The standard has receivers ignore a malformed one. One without the
-    /// sampled flag is ignored too, because nobody records the other spans of its trace.
+    /// Parses the value of the header. The standard has receivers ignore a malformed one. One
+    /// without the sampled flag is ignored too, because nobody records the other spans of its
+    /// trace.
     pub fn parse(header: &str) -> Option<Self> {
         let mut fields = header.split('-');
         let mut hex = |digits: usize| {

@@ -1,8 +1,8 @@
-//! Reports each action to an operator's own monitoring: a log line, Prometheus metrics and, if configured, an
-//! OpenTelemetry trace. It stores nothing; `bbb-tracker` calls it.
+//! Reports each action to an operator's own monitoring: a log line, Prometheus metrics and, if
+//! configured, an OpenTelemetry trace. It stores nothing; `bbb-tracker` calls it.
 //!
-//! All three are made from the action's [`ActionRow`], so they agree with each other and with the web UI. The node
-//! that accepted the request reports it. A report never waits for the network.
+//! All three are made from the action's [`ActionRow`], so they agree with each other and with the
+//! web UI. The node that accepted the request reports it. A report never waits for the network.
 
 mod client;
 mod metrics;

@@ -1,4 +1,5 @@
-//! Prometheus metrics of actions by outcome, pool and client. The node's `/metrics` and status read them.
+//! Prometheus metrics of actions by outcome, pool and client. The node's `/metrics` and status read
+//! them.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -67,7 +68,8 @@ impl ActionMetrics {
         self.hits.load(Relaxed)
     }
 
-    /// How many actions were not cached. Some clients look an action up before they execute it, and some do not.
+    /// How many actions were not cached. Some clients look an action up before they execute it, and
+    /// some do not.
     pub fn misses(&self) -> u64 {
         bbb_rows::misses(self.failed_lookups.load(Relaxed), self.uncached.load(Relaxed))
     }

@@ -1,7 +1,9 @@
-//! Sends the spans of the actions that `Telemetry` reports to an OpenTelemetry collector, by OTLP/HTTP.
+//! Sends the spans of the actions that `Telemetry` reports to an OpenTelemetry collector, by
+//! OTLP/HTTP.
 //!
-//! Traces are best effort. A batch is repeated a few times if the collector is busy or unreachable. If that fails, the
-//! collector rejects spans or the queue is full, the actions are counted as dropped.
+//! Traces are best effort. A batch is repeated a few times if the collector is busy or unreachable.
+//! If that fails, the collector rejects spans or the queue is full, the actions are counted as
+//! dropped.
 
 use std::{
     sync::{
@@ -160,7 +162,8 @@ impl BatchSender {
         }
     }
 
-    /// The collector does not say which spans it rejected, so this counts the fewest actions that have as many.
+    /// The collector does not say which spans it rejected, so this counts the fewest actions that
+    /// have as many.
     fn count_rejected(&self, partial: &PartialSuccess, sent_actions: usize) {
         let actions = partial.rejected_spans.div_ceil(spans::MAX_SPANS_PER_ACTION);
         self.dropped.fetch_add(actions.min(sent_actions as u64), Relaxed);
@@ -189,8 +192,8 @@ mod tests {
 
     const OK: &str = "200 OK\r\n\r\n{}";
 
-    /// Sends `responses` in this order and then `OK`, and closes the connection for an empty one. Collects the bodies
-    /// of the requests.
+    /// Sends `responses` in this order and then `OK`, and closes the connection for an empty one.
+    /// Collects the bodies of the requests.
     async fn collect(listener: TcpListener, responses: &[&str], bodies: &mut Vec<Vec<u8>>) {
         for response in responses.iter().chain([OK].iter().cycle()) {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();

@@ -1,5 +1,5 @@
-//! Interprets a collector's response to an export request, as the OTLP/HTTP specification says. The trace exporter
-//! retries or drops its batch accordingly.
+//! Interprets a collector's response to an export request, as the OTLP/HTTP specification says. The
+//! trace exporter retries or drops its batch accordingly.
 
 use std::time::{Duration, SystemTime};
 

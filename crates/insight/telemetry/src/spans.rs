@@ -1,8 +1,8 @@
 //! Turns the row of an action into spans, in the JSON encoding of OTLP.
 //!
-//! The trace id is the invocation id, so one build is one trace, whichever nodes accepted its actions. Each action is
-//! a span with a child for each phase. The phases are laid end to end on the accepting node's clock, so that a worker's
-//! clock cannot move them outside their parent.
+//! The trace id is the invocation id, so one build is one trace, whichever nodes accepted its
+//! actions. Each action is a span with a child for each phase. The phases are laid end to end on
+//! the accepting node's clock, so that a worker's clock cannot move them outside their parent.
 
 use bbb_rows::{ActionRow, Outcome};
 use serde_json::{Value, json};
@@ -135,7 +135,8 @@ mod tests {
         }
     }
 
-    /// The start and end of each span, in microseconds from the start of `row()`, which is at 1,000.
+    /// The start and end of each span, in microseconds from the start of `row()`, which is at
+    /// 1,000.
     fn times(spans: &[Value]) -> Vec<[u64; 2]> {
         let us = |time: &Value| time.as_str().unwrap().parse::<u64>().unwrap() / 1000 - 1000;
         spans.iter().map(|it| [us(&it["startTimeUnixNano"]), us(&it["endTimeUnixNano"])]).collect()

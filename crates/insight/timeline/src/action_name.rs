@@ -1,6 +1,8 @@
-//! Derives a short name for an action, such as `main.c`, for the web UI. REAPI gives an action no name of its own.
+//! Derives a short name for an action, such as `main.c`, for the web UI. REAPI gives an action no
+//! name of its own.
 
-/// Endings of the files that `rules_java` writes beside `NAME.jar`. They sort before it, and so are the first output.
+/// Endings of the files that `rules_java` writes beside `NAME.jar`. They sort before it, and so are
+/// the first output.
 const BESIDE_JAR: [&str; 2] = ["-gensrc.jar", "-native-header.jar"];
 /// Outputs that every Bazel test has. The first is declared, and the others may be written.
 const TEST_OUTPUTS: [&str; 4] =
@@ -8,7 +10,8 @@ const TEST_OUTPUTS: [&str; 4] =
 
 /// Names an action after its `source` file, or else after its first `output`. Either may be empty.
 ///
-/// The name of an object file does not tell the ending of its source, so `main.pic.d` alone gives `main`.
+/// The name of an object file does not tell the ending of its source, so `main.pic.d` alone gives
+/// `main`.
 pub fn action_name(source: &str, output: &str) -> String {
     if !source.is_empty() {
         return file_name(source).to_owned();

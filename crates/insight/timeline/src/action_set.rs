@@ -1,4 +1,5 @@
-//! The action rows of one build, in a form small enough to keep hundreds of thousands in memory. The web UI's action list and timeline are made from it.
+//! The action rows of one build, in a form small enough to keep hundreds of thousands in memory.
+//! The web UI's action list and timeline are made from it.
 //!
 //! A cache miss and the execution that follows it are two rows, and are listed as one [`Action`].
 
@@ -100,7 +101,8 @@ impl Action {
         self.digest.hex().as_str()[..12].to_owned()
     }
 
-    /// The length of the action's bar: the run time, or the total of a local execution that reports none.
+    /// The length of the action's bar: the run time, or the total of a local execution that reports
+    /// none.
     pub fn busy_us(&self) -> u64 {
         if self.outcome == Outcome::Uploaded && self.exec_us == 0 {
             self.total_us
@@ -142,7 +144,8 @@ impl ActionConverter {
         let digest = |text: &str| bbb_action_diff::parse_digest(function.name(), text);
         let logs = [("stdout", &row.stdout), ("stderr", &row.stderr)].into_iter();
         let logs = logs.filter_map(|(name, text)| Some((name, digest(text)?)));
-        // The request for an uploaded result follows the execution, which the client also waited for.
+        // The request for an uploaded result follows the execution, which the client also waited
+        // for.
         let uploaded = row.outcome == Outcome::Uploaded;
         let total_us = if uploaded { row.total_us.max(row.exec_us) } else { row.total_us };
         // `row.ts` is the end of the request, and an `exec_started` of 0 is unknown.
@@ -213,8 +216,8 @@ impl ActionSet {
         Self { all, rows }
     }
 
-    /// The recorded actions, followed by `unfinished`: executions under way, which have no row yet. A failed lookup is
-    /// left out if its action is among the latter.
+    /// The recorded actions, followed by `unfinished`: executions under way, which have no row yet.
+    /// A failed lookup is left out if its action is among the latter.
     pub fn and_unfinished<'a>(
         &'a self,
         unfinished: &'a [Action],
@@ -233,7 +236,8 @@ impl ActionSet {
         Self { all, rows: self.rows }
     }
 
-    /// A copy in which each execution has the miss reason that `reason` gives for its end and hash, if any.
+    /// A copy in which each execution has the miss reason that `reason` gives for its end and hash,
+    /// if any.
     pub fn with_reasons(&self, reason: impl Fn(Timestamp, &str) -> Option<MissReason>) -> Self {
         let mut all = self.all.clone();
         for action in all.iter_mut().filter(|action| action.outcome.ran()) {

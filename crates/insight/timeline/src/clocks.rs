@@ -1,7 +1,8 @@
-//! Converts the times of a build's two sources into *build time*: microseconds since the build began.
+//! Converts the times of a build's two sources into *build time*: microseconds since the build
+//! began.
 //!
-//! - The cluster records actions in Unix time, by its own clock. The client's clock, which dates the start of the
-//!   build, may differ from it. That difference is the *skew*.
+//! - The cluster records actions in Unix time, by its own clock. The client's clock, which dates
+//!   the start of the build, may differ from it. That difference is the *skew*.
 //! - Bazel's profile counts from the start of the profile, which is not the start of the build.
 
 use bbb_build_events::Profile;
@@ -47,7 +48,8 @@ impl Clocks {
     }
 }
 
-/// The smallest shift after which all requests lie within the build, or 0 if that shift does not prove a skew.
+/// The smallest shift after which all requests lie within the build, or 0 if that shift does not
+/// prove a skew.
 fn skew_to_correct_us(build: &BuildSummary, actions: &ActionSet) -> i64 {
     let build_start_us = build.start_ms.saturating_mul(1000);
     let build_end_us = build.end_ms().saturating_mul(1000);

@@ -1,6 +1,8 @@
-//! The critical path of a build: the chain of steps, each waiting for the one before, that determined its duration.
+//! The critical path of a build: the chain of steps, each waiting for the one before, that
+//! determined its duration.
 //!
-//! Bazel's profile has that chain. For a build without a profile, it is estimated from the order of the requests.
+//! Bazel's profile has that chain. For a build without a profile, it is estimated from the order of
+//! the requests.
 
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,9 @@
-//! Analyses one build for the pages of `bbb-web`: its summary, its actions, its timeline with the critical path, and
-//! where its time went.
+//! Analyses one build for the pages of `bbb-web`: its summary, its actions, its timeline with the
+//! critical path, and where its time went.
 //!
-//! The inputs are the rows that the cluster recorded, one for each request for an action, and Bazel's profile.
-//! [`ActionConverter`] turns rows into an [`ActionSet`], and [`Timeline::new`] computes the rest from that set.
-//! This crate does no I/O and knows nothing of HTTP.
+//! The inputs are the rows that the cluster recorded, one for each request for an action, and
+//! Bazel's profile. [`ActionConverter`] turns rows into an [`ActionSet`], and [`Timeline::new`]
+//! computes the rest from that set. This crate does no I/O and knows nothing of HTTP.
 
 mod action_name;
 mod action_set;

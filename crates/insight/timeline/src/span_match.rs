@@ -1,6 +1,8 @@
-//! Matches a span of Bazel's profile with the action that the cluster recorded for it, so that the critical path can link to action pages.
+//! Matches a span of Bazel's profile with the action that the cluster recorded for it, so that the
+//! critical path can link to action pages.
 //!
-//! A span has a description, such as `Compiling a/b.cc`, and times, but no action digest. The match is therefore a heuristic.
+//! A span has a description, such as `Compiling a/b.cc`, and times, but no action digest. The match
+//! is therefore a heuristic.
 
 use std::cmp::Reverse;
 

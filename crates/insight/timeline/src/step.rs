@@ -1,4 +1,5 @@
-//! A named interval of a build, made from a span of Bazel's profile or from an action that the cluster recorded. It puts both sources on one clock, for the phases and the critical path.
+//! A named interval of a build, made from a span of Bazel's profile or from an action that the
+//! cluster recorded. It puts both sources on one clock, for the phases and the critical path.
 
 use bbb_build_events::Span;
 use serde::Serialize;
@@ -10,7 +11,8 @@ use crate::span_match::action_of_span;
 /// One of Bazel's phases, or the time in which the client waited for one action.
 #[derive(Clone, Debug, Serialize)]
 pub struct TimelineStep {
-    /// Bazel's description, such as `Compiling a/b.cc`, or else the action's [`title`](Action::title).
+    /// Bazel's description, such as `Compiling a/b.cc`, or else the action's
+    /// [`title`](Action::title).
     pub name: String,
     /// Microseconds since the start of the build; negative for a step that began before it.
     pub start_us: i64,

@@ -1,5 +1,5 @@
-//! The basic facts of a build, which head each of its pages. They come from its stored build events, or else from
-//! its row in the row index.
+//! The basic facts of a build, which head each of its pages. They come from its stored build
+//! events, or else from its row in the row index.
 
 use bbb_build_events::{Build, Origin, Outcome};
 use bbb_html::format;
@@ -7,8 +7,8 @@ use bbb_row_index::ActionTotals;
 use bbb_rows::BuildStatus;
 use serde::Serialize;
 
-/// The heading of a build, and the key `build` of its JSON pages. The fields mean what the columns of
-/// [`InvocationRow`](bbb_rows::InvocationRow) mean.
+/// The heading of a build, and the key `build` of its JSON pages. The fields mean what the columns
+/// of [`InvocationRow`](bbb_rows::InvocationRow) mean.
 #[derive(Clone, Debug, Default, Serialize)]
 #[expect(missing_docs, reason = "the columns are documented")]
 pub struct BuildSummary {
@@ -77,7 +77,8 @@ impl BuildSummary {
                 branch: row.branch,
                 commit: row.commit_sha,
                 role: row.role,
-                // A synthesised row is made from action rows, for a client that sent no build events.
+                // A synthesised row is made from action rows, for a client that sent no build
+                // events.
                 group: if build.synthesised { row.build_id } else { row.build_group },
             },
             start_ms: row.started.0 / 1000,

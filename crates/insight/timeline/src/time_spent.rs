@@ -1,8 +1,8 @@
 //! Finds the main cause of a finished build's duration. The web UI puts it into a sentence.
 //!
-//! A cause is named only if it accounts for more than half of the elapsed time. Sums over parallel actions prove
-//! nothing about elapsed time, so they only choose or rule out a candidate; the time of a cause is the length of a set
-//! of intervals.
+//! A cause is named only if it accounts for more than half of the elapsed time. Sums over parallel
+//! actions prove nothing about elapsed time, so they only choose or rule out a candidate; the time
+//! of a cause is the length of a set of intervals.
 
 mod intervals;
 #[cfg(test)]
@@ -23,7 +23,8 @@ use crate::critical_path::CriticalPath;
 use crate::step::TimelineStep;
 use crate::summary::BuildSummary;
 
-/// A long step is a cause only if it was the only one in progress for at least a tenth of the build.
+/// A long step is a cause only if it was the only one in progress for at least a tenth of the
+/// build.
 const MIN_ALONE_DIVISOR: u64 = 10;
 
 /// The category of the spans in which Bazel runs an action, or waits for the cluster to run it.
@@ -56,7 +57,8 @@ pub enum TimeCause {
     Analysis,
     /// Startup, fetching repositories and analysis together.
     Preparation,
-    /// One step. Also has its main delay with the microseconds of that, if it took a third of the step or more.
+    /// One step. Also has its main delay with the microseconds of that, if it took a third of the
+    /// step or more.
     Step(TimelineStep, Option<(Delay, u64)>),
     /// Several long steps at the same time. Has their number and the longest.
     Parallel(usize, TimelineStep),
@@ -86,7 +88,8 @@ pub enum Delay {
 }
 
 impl TimeSpent {
-    /// `None` while the build or one of its actions runs, and if nothing is known about how the time passed.
+    /// `None` while the build or one of its actions runs, and if nothing is known about how the
+    /// time passed.
     pub(crate) fn find(
         build: &BuildSummary,
         actions: &ActionSet,
@@ -191,15 +194,16 @@ impl<'a> FinishedBuild<'a> {
         let longest_us = self.length_us(activity);
         let own_delay = self.main_delay_of(&longest);
         let common_delay = self.common_delay();
-        // A step that waited behind the build's own actions, as many did, is not the cause of that queue.
+        // A step that waited behind the build's own actions, as many did, is not the cause of that
+        // queue.
         let is_one_of_many = common_delay.is_some()
             && matches!(own_delay, Some((Delay::Queue(QueueCause::OwnActions), _)));
         let others = activities[..index].iter().chain(&activities[index + 1..]);
         if self.is_over_half(longest_us) && !is_one_of_many && self.ran_alone(&[activity], others) {
             return Some((TimeCause::Step(longest, own_delay), longest_us));
         }
-        // Parallel actions come first: one of them is always on the critical path, and so would pass for a chain.
-        // They are no cause if they are long because of a delay that they share.
+        // Parallel actions come first: one of them is always on the critical path, and so would
+        // pass for a chain. They are no cause if they are long because of a delay that they share.
         let parallel = self.parallel(activities, &longest).filter(|_| common_delay.is_none());
         let found = parallel.or_else(|| self.chain()).or(common_delay);
         let found = found.or_else(|| self.serial(activities, &longest));
@@ -250,7 +254,8 @@ impl<'a> FinishedBuild<'a> {
         Some((TimeCause::Chain(steps.len(), longest.clone()), path_us))
     }
 
-    /// A delay that took a third of all requests' time, and that some request was in for most of the build.
+    /// A delay that took a third of all requests' time, and that some request was in for most of
+    /// the build.
     fn common_delay(&self) -> Option<CauseAndTime> {
         let executed = || self.actions.all.iter().filter(|it| it.outcome == Outcome::Executed);
         let delays = [Delay::Queue(self.main_queue_cause()), Delay::Fetch, Delay::Upload];

@@ -1,7 +1,8 @@
 //! Computes what the timing page shows about one build: a Gantt chart, and the tables below it.
 //!
-//! There are two sources, and either may be empty: the actions that the cluster recorded, and Bazel's profile
-//! (`--profile`). This file only assembles the result; each part is computed in a module of its own.
+//! There are two sources, and either may be empty: the actions that the cluster recorded, and
+//! Bazel's profile (`--profile`). This file only assembles the result; each part is computed in a
+//! module of its own.
 
 mod chart;
 mod drawing;
@@ -37,7 +38,8 @@ pub struct Timeline {
     pub workers: Vec<WorkerTotals>,
     /// What ran of each mnemonic, the longest run time first.
     pub mnemonics: Vec<ExecutionTotals>,
-    /// The main cause of the build's duration. `None` while the build runs, or if too little is known.
+    /// The main cause of the build's duration. `None` while the build runs, or if too little is
+    /// known.
     pub time_spent: Option<TimeSpent>,
     /// Sentences that tell the reader what the chart lacks or has corrected.
     pub notes: Vec<String>,
@@ -46,8 +48,8 @@ pub struct Timeline {
 impl Timeline {
     /// Computes the timeline of `build`. For a build without a profile, pass `Profile::default()`.
     ///
-    /// `analysis_ms` is the length of the analysis phase by Bazel's metrics, or 0 if that is not known.
-    /// Fails only if the chart cannot be compressed.
+    /// `analysis_ms` is the length of the analysis phase by Bazel's metrics, or 0 if that is not
+    /// known. Fails only if the chart cannot be compressed.
     pub fn new(
         build: &BuildSummary,
         actions: &ActionSet,
@@ -93,7 +95,8 @@ impl Timeline {
     }
 }
 
-/// The sentences of [`Timeline::notes`]. `omitted_bars` are the bars that did not fit into the chart.
+/// The sentences of [`Timeline::notes`]. `omitted_bars` are the bars that did not fit into the
+/// chart.
 fn notes(clocks: Clocks, profile: &Profile, omitted_bars: u64) -> Vec<String> {
     let mut notes = Vec::new();
     if clocks.skew_us != 0 {

@@ -1,4 +1,5 @@
-//! Counts the actions of a build that ran and sums their run times, for the tables of the timing page.
+//! Counts the actions of a build that ran and sums their run times, for the tables of the timing
+//! page.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,6 +1,9 @@
-//! Completes action rows with a miss reason, and passes them to the recorder and to telemetry. `Tracker` calls it for lookups and uploads, and `execution.rs` for executions.
+//! Completes action rows with a miss reason, and passes them to the recorder and to telemetry.
+//! `Tracker` calls it for lookups and uploads, and `execution.rs` for executions.
 //!
-//! The reason comes from the in-memory [`ActionHistory`]. If that has only the digest of the action's previous version, the row waits until a background task has read both versions from the CAS.
+//! The reason comes from the in-memory [`ActionHistory`]. If that has only the digest of the
+//! action's previous version, the row waits until a background task has read both versions from the
+//! CAS.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -41,12 +44,14 @@ pub(crate) struct ActionRows {
     telemetry: Arc<Telemetry>,
     /// `None` if rows are not recorded.
     history: Option<Mutex<ActionHistory>>,
-    /// The rows that wait for a comparison, each with its action and the previous action of its shape.
+    /// The rows that wait for a comparison, each with its action and the previous action of its
+    /// shape.
     unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
     /// Actions that skipped the cache, and whose earlier result this node has not seen.
     results_to_read: Mutex<Vec<ActionKey>>,
     has_results_to_read: Notify,
-    /// Shapes whose client does not upload its actions. Each attempt to read one would cost a bucket request.
+    /// Shapes whose client does not upload its actions. Each attempt to read one would cost a
+    /// bucket request.
     unreadable_shapes: Cache<u64, ()>,
     /// The invocations with new cache misses, which `bbb-misses` has yet to explain.
     pub(crate) active: Mutex<HashSet<String>>,
@@ -127,7 +132,8 @@ impl ActionRows {
     ) -> PendingUpload {
         let (key, mut row, client) = request.into_row(Outcome::Uploaded);
         let outputs = fill(&key, &mut row, result);
-        // An upload has no `ActionFieldHashes`, because its action is not read, and is no lookup itself.
+        // An upload has no `ActionFieldHashes`, because its action is not read, and is no lookup
+        // itself.
         let cause = self.cause(&key, &row, None, /* was_looked_up */ false);
         PendingUpload { rows: Arc::clone(self), key, row, client, outputs, cause }
     }
@@ -161,8 +167,9 @@ impl ActionRows {
         }
     }
 
-    /// Queues a background read of an action's cached result, so that the execution that is about to replace it can be
-    /// compared with it. Another node, or an earlier process, may have stored it.
+    /// Queues a background read of an action's cached result, so that the execution that is about
+    /// to replace it can be compared with it. Another node, or an earlier process, may have stored
+    /// it.
     pub(crate) fn queue_replaced_result(&self, key: &ActionKey) {
         if self.history().is_some_and(|history| !history.knows(key)) {
             let mut results_to_read = lock(&self.results_to_read);
@@ -173,8 +180,8 @@ impl ActionRows {
         }
     }
 
-    /// Reads the results for [`Self::queue_replaced_result`]. Never returns. A read that comes too late finds the new result,
-    /// and only misses a conflict.
+    /// Reads the results for [`Self::queue_replaced_result`]. Never returns. A read that comes too
+    /// late finds the new result, and only misses a conflict.
     pub(crate) async fn read_replaced_results(&self, instances: &Instances) {
         let read = |key: ActionKey| async move {
             let results = instances.get(&key.instance).action_cache;
@@ -203,7 +210,8 @@ impl ActionRows {
         self.mark_active(&row.invocation);
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
-        // A client that names neither itself nor a target seldom uploads the action with its result.
+        // A client that names neither itself nor a target seldom uploads the action with its
+        // result.
         let is_readable =
             row.outcome == Outcome::Executed || !row.tool.is_empty() || !row.target.is_empty();
         if let (MissReason::Unknown, Some(previous)) = (cause.reason, cause.previous)

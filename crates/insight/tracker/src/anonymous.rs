@@ -1,10 +1,13 @@
-//! Makes up invocation ids for build tools that send none, such as moon and Please, so that their builds appear in the web UI.
+//! Makes up invocation ids for build tools that send none, such as moon and Please, so that their
+//! builds appear in the web UI.
 //!
-//! The requests of one address and tool belong together until they pause. Please sends no metadata when it reads the cache,
-//! and names its build only when it executes. Its requests belong together while one of their connections is open.
+//! The requests of one address and tool belong together until they pause. Please sends no metadata
+//! when it reads the cache, and names its build only when it executes. Its requests belong together
+//! while one of their connections is open.
 //!
-//! recc runs once for each compilation, and sends `HOST:PARENT_PID` as its id. Under `make` and Ninja that parent is
-//! often a shell for the one command, so the id is replaced too. Its processes may each reach another node.
+//! recc runs once for each compilation, and sends `HOST:PARENT_PID` as its id. Under `make` and
+//! Ninja that parent is often a shell for the one command, so the id is replaced too. Its processes
+//! may each reach another node.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Mutex;
@@ -17,12 +20,15 @@ use quick_cache::unsync::Cache;
 
 use crate::shape::{Fingerprint, hash};
 
-/// A request after a pause of this length begins a new invocation, unless the client has named its build.
+/// A request after a pause of this length begins a new invocation, unless the client has named its
+/// build.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// Traffic without pauses is cut into invocations of this length. A named build may pause for this long.
+/// Traffic without pauses is cut into invocations of this length. A named build may pause for this
+/// long.
 const MAX_LENGTH: Duration = Duration::from_secs(3600);
 const MAX_CLIENTS: usize = 1024;
-/// The most invocations of one client at a time, and the most connections of each. Please opens ten.
+/// The most invocations of one client at a time, and the most connections of each. Please opens
+/// ten.
 const MAX_CONCURRENT: usize = 16;
 const MAX_CONNECTIONS: usize = 64;
 
@@ -56,7 +62,8 @@ pub(crate) fn host_of_recc(metadata: &RequestMetadata) -> Option<&str> {
 }
 
 impl AnonymousInvocations {
-    /// Fills in the invocation of a request that names no build. From Please it also takes the label.
+    /// Fills in the invocation of a request that names no build. From Please it also takes the
+    /// label.
     pub(crate) fn complete(
         &self,
         instance: &str,
@@ -75,8 +82,9 @@ impl AnonymousInvocations {
         metadata.invocation = format!("{id:016x}-auto");
     }
 
-    /// The id is computed, so that nodes agree on it: always if the user has set `RECC_CORRELATED_INVOCATIONS_ID`, and
-    /// otherwise if their first requests of the build arrive in the same minute.
+    /// The id is computed, so that nodes agree on it: always if the user has set
+    /// `RECC_CORRELATED_INVOCATIONS_ID`, and otherwise if their first requests of the build arrive
+    /// in the same minute.
     fn of_recc(
         &self,
         names @ [_, _, build_id]: [&str; 3],
@@ -107,7 +115,8 @@ impl AnonymousInvocations {
         if is_please && metadata.target.is_empty() {
             metadata.target.clone_from(&metadata.action_id);
         }
-        // A request without a tool name may be one of Please's cache reads, and is grouped with Please's requests.
+        // A request without a tool name may be one of Please's cache reads, and is grouped with
+        // Please's requests.
         let connection =
             client.connection.as_ref().filter(|_| is_please || metadata.tool.is_empty());
         let build_id = Some(&*metadata.correlated_invocations).filter(|_| is_please);
@@ -126,7 +135,8 @@ impl AnonymousInvocations {
     }
 }
 
-/// Adds a request to one of the `current` invocations or to a new one with `new_id`, and returns its id.
+/// Adds a request to one of the `current` invocations or to a new one with `new_id`, and returns
+/// its id.
 fn join(
     current: &mut Vec<AnonymousInvocation>,
     connection: Option<&Connection>,
@@ -138,8 +148,8 @@ fn join(
     let uses =
         |it: &AnonymousInvocation| connection.is_some_and(|own| it.connections.contains(own));
     let is_named = |it: &AnonymousInvocation| it.build_id.as_deref() == build_id;
-    // A request that names its build joins that build, or else the newest without a name. Any other joins the newest
-    // invocation that uses its connection, or else the newest of all.
+    // A request that names its build joins that build, or else the newest without a name. Any other
+    // joins the newest invocation that uses its connection, or else the newest of all.
     let found = match build_id {
         Some(_) => (current.iter().rposition(is_named))
             .or_else(|| current.iter().rposition(|it| it.build_id.is_none())),

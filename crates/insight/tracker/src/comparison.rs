@@ -1,5 +1,5 @@
-//! Names the kind of change between two actions, for the column `miss_reason`. `bbb-action-diff` finds the details
-//! when a user asks for them.
+//! Names the kind of change between two actions, for the column `miss_reason`. `bbb-action-diff`
+//! finds the details when a user asks for them.
 
 use bbb_action_diff::{Error, read_action, read_command};
 use bbb_digest::Digest;

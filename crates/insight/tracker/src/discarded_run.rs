@@ -1,4 +1,5 @@
-//! Makes a row of `discarded_runs` for each attempt whose result the scheduler did not give to the client, so that its logs can be found and retries hide no flaky test.
+//! Makes a row of `discarded_runs` for each attempt whose result the scheduler did not give to the
+//! client, so that its logs can be found and retries hide no flaky test.
 
 use std::sync::Arc;
 

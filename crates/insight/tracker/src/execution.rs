@@ -1,7 +1,9 @@
-//! Follows each `Execute` request to the end of its operation, and records one row for it, and one for each discarded attempt.
+//! Follows each `Execute` request to the end of its operation, and records one row for it, and one
+//! for each discarded attempt.
 //!
-//! The response stream reports the states. If the client leaves, the execution is *detached* and its operation is polled instead, because a watch
-//! would keep the scheduler from cancelling it. `WaitExecution` therefore records nothing, on any node.
+//! The response stream reports the states. If the client leaves, the execution is *detached* and
+//! its operation is polled instead, because a watch would keep the scheduler from cancelling it.
+//! `WaitExecution` therefore records nothing, on any node.
 
 mod outcome;
 
@@ -37,7 +39,8 @@ use crate::shape::{hash, shape};
 /// The most executions that are followed without a client. Further ones are recorded as cancelled.
 const MAX_DETACHED: usize = 10_000;
 const POLLS_PER_ROUND: usize = 200;
-/// How long the scheduler may not know an operation, as after a failover, before it is recorded as cancelled.
+/// How long the scheduler may not know an operation, as after a failover, before it is recorded as
+/// cancelled.
 const MAX_TIME_UNKNOWN: Duration = Duration::from_secs(30);
 
 /// What `Execute` has learned about an action that it is about to submit.
@@ -53,7 +56,8 @@ pub struct AdmittedAction<'a> {
     pub inputs: Totals,
     /// Whether the request skipped the cache.
     pub skip_cache_lookup: bool,
-    /// The result that reuse would have given for this submission, to be compared with that of the run; or why there is none.
+    /// The result that reuse would have given for this submission, to be compared with that of the
+    /// run; or why there is none.
     pub reusable: Result<(&'a Submission, &'a ReusableResult), NotReused>,
 }
 
@@ -64,7 +68,8 @@ pub struct PendingExecution {
     execution: Box<Execution>,
 }
 
-/// A submitted execution. If this is dropped before the end, the tracker follows the operation by itself.
+/// A submitted execution. If this is dropped before the end, the tracker follows the operation by
+/// itself.
 pub struct TrackedExecution {
     executions: Arc<Executions>,
     id: RequestId,
@@ -244,7 +249,8 @@ impl Executions {
     pub(crate) async fn poll_detached(&self, dispatch: &dyn Dispatch) {
         for id in self.next_to_poll() {
             let OperationId(operation) = id.operation;
-            // A page of one, after the preceding id, holds this operation if the scheduler knows it.
+            // A page of one, after the preceding id, holds this operation if the scheduler knows
+            // it.
             let page = Page { after: operation.checked_sub(1).map(OperationId), size: 1 };
             let Ok(listing) =
                 dispatch.list(OperationFilter { instance: None, stage: None }, page).await
@@ -262,8 +268,8 @@ impl Executions {
         }
     }
 
-    /// Records the executions whose end this node will not see. They get no status and no exit code,
-    /// because their clients may resume them at other nodes.
+    /// Records the executions whose end this node will not see. They get no status and no exit
+    /// code, because their clients may resume them at other nodes.
     pub(crate) fn abandon_detached(&self) {
         let detached = std::mem::take(&mut lock(&self.unfinished).detached);
         for (id, (_, execution)) in detached {
@@ -284,7 +290,8 @@ impl Executions {
         next
     }
 
-    /// Handles the answer to a poll. `state` is `None` if the scheduler does not know the operation.
+    /// Handles the answer to a poll. `state` is `None` if the scheduler does not know the
+    /// operation.
     fn handle_poll(&self, id: RequestId, state: Option<&OperationState>) {
         let mut unfinished = lock(&self.unfinished);
         // The client may have come back meanwhile.
@@ -373,7 +380,8 @@ impl Executions {
         row.queue_cause = queue.cause(row.queue_us, row.attempts, overlapping);
         if let Some(outputs) = outputs.filter(|_| hashes.is_some()) {
             if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
-                // A cache hit shows only the outputs that were written. Tests declare more than those.
+                // A cache hit shows only the outputs that were written. Tests declare more than
+                // those.
                 let written = shape(&row, outputs.iter().map(|output| output.name.as_str()));
                 let output = bounded(&first.name);
                 let history = self.rows.history();
@@ -414,7 +422,8 @@ impl UnfinishedExecutions {
 }
 
 impl Execution {
-    /// Fills in whether reuse would have served the result that the execution produced, and notifies the observer if not.
+    /// Fills in whether reuse would have served the result that the execution produced, and
+    /// notifies the observer if not.
     fn compare_with_reuse(&mut self, ending: &OperationOutcome, observer: &dyn CacheObserver) {
         let has_run =
             self.row.outcome == Outcome::Executed && ending.status == 0 && !ending.is_cached;

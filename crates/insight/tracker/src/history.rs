@@ -1,4 +1,6 @@
-//! A bounded in-memory cache of the actions that this node has recently served or executed. `action_rows.rs` uses it to guess the reason of a cache miss, and to detect nondeterminism: two successful executions of one action with different outputs. It is empty after a restart.
+//! A bounded in-memory cache of the actions that this node has recently served or executed.
+//! `action_rows.rs` uses it to guess the reason of a cache miss, and to detect nondeterminism: two
+//! successful executions of one action with different outputs. It is empty after a restart.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,8 @@ const MAX_CONFLICT_PATHS: usize = 20;
 pub(crate) struct ActionHistory {
     /// By action.
     results: Cache<u64, KnownResult, ResultWeight>,
-    /// The latest version of each action, under two keys: its [shape](crate::shape), and a hash of shape and first output, whose path includes the configuration.
+    /// The latest version of each action, under two keys: its [shape](crate::shape), and a hash of
+    /// shape and first output, whose path includes the configuration.
     latest: Cache<u64, PreviousAction>,
     /// By action and invocation: whether a result had been seen when the lookup failed.
     failed_lookups: Cache<u64, bool>,
@@ -36,7 +39,8 @@ struct PreviousAction {
     hashes: Option<ActionFieldHashes>,
 }
 
-/// Why an action runs. The reason is `Unknown` if the action and `previous` must be read to find it.
+/// Why an action runs. The reason is `Unknown` if the action and `previous` must be read to find
+/// it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissCause {
     pub(crate) reason: MissReason,
@@ -106,14 +110,16 @@ impl ActionHistory {
     ) -> MissCause {
         let id = hash(key);
         let lookup = self.failed_lookups.remove(&hash((id, &row.invocation)));
-        // `None` if no failed lookup is known. Otherwise, whether a known result is older than that lookup.
+        // `None` if no failed lookup is known. Otherwise, whether a known result is older than that
+        // lookup.
         let was_known = if looked_up { Some(true) } else { lookup.map(|(_, was_known)| was_known) };
         if self.incomplete.remove(&id).is_some() {
             return MissReason::Incomplete.into();
         }
         match (self.results.get(&id), was_known) {
             (Some(result), _) if result.failed => MissReason::FailedBefore.into(),
-            // A result that was known when the lookup failed has been lost. One that came later was still being made.
+            // A result that was known when the lookup failed has been lost. One that came later was
+            // still being made.
             (Some(_), Some(true)) => MissReason::Evicted.into(),
             (Some(_), Some(false)) => MissReason::Concurrent.into(),
             (Some(_), None) => MissReason::Skipped.into(),
@@ -126,7 +132,8 @@ impl ActionHistory {
         }
     }
 
-    /// How an action differs from the last one of its shape. `None` if there is none, or that is the same action.
+    /// How an action differs from the last one of its shape. `None` if there is none, or that is
+    /// the same action.
     pub(crate) fn change(
         &self,
         action: Digest,
@@ -148,7 +155,8 @@ impl ActionHistory {
         (previous.action != action).then_some(MissCause { reason, previous: Some(previous.action) })
     }
 
-    /// Stores the result of a hit or an execution. Returns a conflict if an execution gave other outputs than the known result.
+    /// Stores the result of a hit or an execution. Returns a conflict if an execution gave other
+    /// outputs than the known result.
     pub(crate) fn remember(
         &mut self,
         key: &ActionKey,
@@ -184,7 +192,8 @@ impl ActionHistory {
     }
 }
 
-/// Lists the outputs that differ between two executions of one action. `row` describes the second execution.
+/// Lists the outputs that differ between two executions of one action. `row` describes the second
+/// execution.
 pub fn conflict_row(
     row: &ActionRow,
     (first_worker, first): (&str, &[TreeEntry]),

@@ -1,9 +1,11 @@
-//! Makes rows from REAPI calls: one for each cache lookup, uploaded result and execution, and sums of transferred
-//! blobs. It hands them to the recorder of `bbb-rows` and to `bbb-telemetry`. It also lists the queued and running
-//! actions for the web UI, and notifies a [`CacheObserver`] of cache hits and reuses.
+//! Makes rows from REAPI calls: one for each cache lookup, uploaded result and execution, and sums
+//! of transferred blobs. It hands them to the recorder of `bbb-rows` and to `bbb-telemetry`. It
+//! also lists the queued and running actions for the web UI, and notifies a [`CacheObserver`] of
+//! cache hits and reuses.
 //!
-//! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background tasks do the rest.
-//! The node that accepts a request records it, so a cluster needs no coordination to record it once.
+//! The gRPC services report to a [`Tracker`]. A report does no I/O and never waits; background
+//! tasks do the rest. The node that accepts a request records it, so a cluster needs no
+//! coordination to record it once.
 
 mod action_rows;
 mod anonymous;

@@ -1,5 +1,6 @@
-//! Lists the queued and running ("live") actions of the cluster for the web UI, by asking the scheduler. Also derives the
-//! description and the log names of an action, which `Execute` uses too.
+//! Lists the queued and running ("live") actions of the cluster for the web UI, by asking the
+//! scheduler. Also derives the description and the log names of an action, which `Execute` uses
+//! too.
 
 use bbb_digest::InstanceName;
 use bbb_reapi::{Action, Channel, Command, LogHost, LogId, LogResource};

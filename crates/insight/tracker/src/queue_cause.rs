@@ -1,5 +1,5 @@
-//! Infers what an action waited for, for the column `queue_cause`. `execution.rs` shows each state of an operation to
-//! a [`QueueObserver`].
+//! Infers what an action waited for, for the column `queue_cause`. `execution.rs` shows each state
+//! of an operation to a [`QueueObserver`].
 
 use bbb_rows::{QueueCause, Timestamp};
 use bbb_scheduler::Stage;
@@ -20,7 +20,8 @@ pub(crate) struct ActionCounts {
 pub(crate) struct QueueObserver {
     /// The most other actions that the scheduler had for the same slots, from all nodes.
     competing: u64,
-    /// What the action has waited for from `since` on: `NoWorker`, `SchedulerMoved`, or else `Unknown`.
+    /// What the action has waited for from `since` on: `NoWorker`, `SchedulerMoved`, or else
+    /// `Unknown`.
     current: QueueCause,
     since: Timestamp,
     no_worker_us: u64,
@@ -38,7 +39,8 @@ impl QueueObserver {
         }
         self.since = now;
         self.current = match stage {
-            // A scheduler counts the operation itself as waiting, so 0 means that none has queued it.
+            // A scheduler counts the operation itself as waiting, so 0 means that none has queued
+            // it.
             Stage::Queued(position) if position.waiting == 0 => QueueCause::SchedulerMoved,
             Stage::Queued(position) if position.slots == 0 => QueueCause::NoWorker,
             Stage::Queued(position) => {
@@ -49,7 +51,8 @@ impl QueueObserver {
         };
     }
 
-    /// What accounts for most of `queue_us`. `overlapping` counts the other actions that were unfinished at the same time.
+    /// What accounts for most of `queue_us`. `overlapping` counts the other actions that were
+    /// unfinished at the same time.
     pub(crate) fn cause(
         &self,
         queue_us: u64,

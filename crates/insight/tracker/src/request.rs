@@ -1,4 +1,5 @@
-//! A client's request about one action, and the columns of its `ActionRow` that are known before there is a result.
+//! A client's request about one action, and the columns of its `ActionRow` that are known before
+//! there is a result.
 
 use bbb_digest::Digest;
 use bbb_reapi::RequestMetadata;
@@ -20,7 +21,8 @@ pub struct ActionRequest {
 }
 
 impl ActionRequest {
-    /// The same request from a verified `identity` with a `scope`. Either is empty if there is none.
+    /// The same request from a verified `identity` with a `scope`. Either is empty if there is
+    /// none.
     #[must_use]
     pub fn by(mut self, identity: &str, scope: &str) -> Self {
         identity.clone_into(&mut self.identity);

@@ -1,5 +1,5 @@
-//! Fills the columns of an `ActionRow` that come from an `ActionResult`: exit code, outputs, times and resource
-//! usage. Hits, uploads and executions all use it.
+//! Fills the columns of an `ActionRow` that come from an `ActionResult`: exit code, outputs, times
+//! and resource usage. Hits, uploads and executions all use it.
 
 use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Function;
@@ -54,7 +54,8 @@ pub(crate) fn fill_estimate(row: &mut ActionRow, estimate: Estimate) {
     row.estimated_memory_bytes = u64::from(estimate.memory_mib) << 20;
 }
 
-/// Whether the action is a test. The outputs of a test contain its run time, so no two runs give the same.
+/// Whether the action is a test. The outputs of a test contain its run time, so no two runs give
+/// the same.
 pub fn is_test(mnemonic: &str) -> bool {
     mnemonic == "TestRunner"
 }
@@ -131,7 +132,8 @@ fn fill_source(row: &mut ActionRow, entries: &[protobuf::Any]) {
     }
 }
 
-/// The text called `name` that `bbb-worker` has attached to a result's `auxiliary_metadata`, cut to the length of a column.
+/// The text called `name` that `bbb-worker` has attached to a result's `auxiliary_metadata`, cut to
+/// the length of a column.
 pub fn worker_text(entries: &[protobuf::Any], name: &str) -> Option<String> {
     match worker_fields(entries)?.fields.remove(name)?.kind? {
         Kind::StringValue(text) => Some(bounded(&text)),
@@ -144,7 +146,8 @@ fn worker_fields(entries: &[protobuf::Any]) -> Option<Struct> {
     Struct::decode(&*entry.value).ok()
 }
 
-/// Microseconds from `start` to `end`; 0 if a time is absent or invalid, or the span is negative or too long.
+/// Microseconds from `start` to `end`; 0 if a time is absent or invalid, or the span is negative or
+/// too long.
 fn between(start: &Option<protobuf::Timestamp>, end: &Option<protobuf::Timestamp>) -> u64 {
     let time = |time: &Option<protobuf::Timestamp>| bbb_reapi::timestamp(time.as_ref()?).ok();
     let micros = || u64::try_from(time(end)?.duration_since(time(start)?).ok()?.as_micros()).ok();

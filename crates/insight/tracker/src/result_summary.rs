@@ -1,4 +1,5 @@
-//! Reduces an `ActionResult` to the parts on which two executions of an action must agree. The column `reuse` and `bbb-rechecks` compare results by this one rule.
+//! Reduces an `ActionResult` to the parts on which two executions of an action must agree. The
+//! column `reuse` and `bbb-rechecks` compare results by this one rule.
 
 use bbb_action_diff::TreeEntry;
 use bbb_digest::Digest;
@@ -14,7 +15,8 @@ pub struct ResultSummary {
     pub worker: String,
     /// Whether the exit code is 0.
     pub has_passed: bool,
-    /// The outputs, sorted by path. Empty for failures and tests, whose outputs may differ each time.
+    /// The outputs, sorted by path. Empty for failures and tests, whose outputs may differ each
+    /// time.
     pub outputs: Vec<TreeEntry>,
 }
 

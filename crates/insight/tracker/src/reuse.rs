@@ -1,4 +1,6 @@
-//! With `--reuse`, an action can get the result of an earlier action whose command read none of the inputs that differ. This file describes such a result, for the action's row and for the message to the client.
+//! With `--reuse`, an action can get the result of an earlier action whose command read none of the
+//! inputs that differ. This file describes such a result, for the action's row and for the message
+//! to the client.
 
 use std::sync::Arc;
 
@@ -42,7 +44,8 @@ impl ReusableResult {
     }
 }
 
-/// A short hash of the input's new content, which distinguishes a new edit from one that an earlier action had already.
+/// A short hash of the input's new content, which distinguishes a new edit from one that an earlier
+/// action had already.
 fn version(change: &FileChange) -> String {
     let digest = match &change.after {
         Some(TreeNode::Symlink { target }) => Some(Digest::of(Function::Sha256, target.as_bytes())),

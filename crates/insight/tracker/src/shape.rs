@@ -1,4 +1,6 @@
-//! Computes the column `shape`: a hash of an action's instance, target, mnemonic and output paths. Unlike the action digest it survives edits to the sources, so it finds the previous version of an action that missed the cache.
+//! Computes the column `shape`: a hash of an action's instance, target, mnemonic and output paths.
+//! Unlike the action digest it survives edits to the sources, so it finds the previous version of
+//! an action that missed the cache.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 
@@ -26,7 +28,8 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// The shape of the row's action, given its sorted output paths. It is 0 if nothing identifies the action.
+/// The shape of the row's action, given its sorted output paths. It is 0 if nothing identifies the
+/// action.
 pub(crate) fn shape<'a>(row: &ActionRow, paths: impl ExactSizeIterator<Item = &'a str>) -> u64 {
     if paths.len() == 0 && row.target.is_empty() {
         return 0;

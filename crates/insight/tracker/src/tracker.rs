@@ -26,7 +26,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for the scheduler's last answers.
 const LAST_POLL_WITHIN: Duration = Duration::from_millis(200);
 
-/// Records what clients do. Clones share their state. The default records nothing and knows no scheduler.
+/// Records what clients do. Clones share their state. The default records nothing and knows no
+/// scheduler.
 #[derive(Clone, Default)]
 pub struct Tracker {
     dispatch: Option<Arc<dyn Dispatch>>,
@@ -42,8 +43,8 @@ struct TrackerState {
 }
 
 impl Tracker {
-    /// A tracker that remembers recent actions in about `memory_bytes`. It reports to `telemetry` even if `recorder`
-    /// is off. Call [`Tracker::spawn`] next.
+    /// A tracker that remembers recent actions in about `memory_bytes`. It reports to `telemetry`
+    /// even if `recorder` is off. Call [`Tracker::spawn`] next.
     pub fn new(
         recorder: Recorder,
         telemetry: Arc<Telemetry>,
@@ -64,12 +65,14 @@ impl Tracker {
         Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
     }
 
-    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and the row writer.
+    /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and
+    /// the row writer.
     pub fn spawn(&self, instances: Arc<Instances>, tasks: &TaskGroup) {
         if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
             let rows = Arc::clone(&recording.rows);
             let stores = Arc::clone(&instances);
-            // Reads the cached results that executions are about to replace, to notice if the new ones differ.
+            // Reads the cached results that executions are about to replace, to notice if the new
+            // ones differ.
             tasks.spawn_until_stop("earlier results", async move {
                 rows.read_replaced_results(&stores).await
             });
@@ -85,7 +88,8 @@ impl Tracker {
         self.recording.is_some()
     }
 
-    /// A request that arrives now. If it is recorded and names no build, it gets an invocation id that ends in `-auto`.
+    /// A request that arrives now. If it is recorded and names no build, it gets an invocation id
+    /// that ends in `-auto`.
     pub fn request(
         &self,
         instance: InstanceName,
@@ -119,7 +123,8 @@ impl Tracker {
         }
     }
 
-    /// Records that a client gets the result of another action, instead of an execution of `submission`.
+    /// Records that a client gets the result of another action, instead of an execution of
+    /// `submission`.
     pub fn reused(
         &self,
         request: ActionRequest,
@@ -174,13 +179,15 @@ impl Tracker {
         }))
     }
 
-    /// How many blobs clients have read, written or asked about since the start, and their size in bytes.
+    /// How many blobs clients have read, written or asked about since the start, and their size in
+    /// bytes.
     pub fn transferred(&self, transfer: Transfer) -> (u64, u64) {
         self.recording.as_ref().map_or((0, 0), |recording| recording.transfers.total(transfer))
     }
 
-    /// Up to `limit` actions of the whole cluster: running before queued ones, older before newer ones. With more
-    /// than a thousand in a stage they are a sample. Empty while no scheduler answers.
+    /// Up to `limit` actions of the whole cluster: running before queued ones, older before newer
+    /// ones. With more than a thousand in a stage they are a sample. Empty while no scheduler
+    /// answers.
     pub async fn live(
         &self,
         instance: Option<&InstanceName>,
@@ -195,7 +202,8 @@ impl Tracker {
 }
 
 impl TrackerState {
-    /// Records the rows that no client call completes: transfer sums, executions whose clients have left, and rows that wait for their miss reason.
+    /// Records the rows that no client call completes: transfer sums, executions whose clients have
+    /// left, and rows that wait for their miss reason.
     async fn run(
         self: Arc<Self>,
         instances: Arc<Instances>,

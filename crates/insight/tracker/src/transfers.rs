@@ -1,5 +1,6 @@
-//! Sums up the blobs that each invocation reads, writes and checks for existence, as rows of `transfers`. The CAS and
-//! ByteStream services count through a [`TransferMeter`], and the tracker's task records the sums once the invocation pauses, or after a minute.
+//! Sums up the blobs that each invocation reads, writes and checks for existence, as rows of
+//! `transfers`. The CAS and ByteStream services count through a [`TransferMeter`], and the
+//! tracker's task records the sums once the invocation pauses, or after a minute.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -14,7 +15,8 @@ use bbb_telemetry::Client;
 use crate::anonymous::AnonymousInvocations;
 use crate::shape::hash;
 
-/// The most invocations with open sums. The traffic of further ones is recorded without invocation and instance.
+/// The most invocations with open sums. The traffic of further ones is recorded without invocation
+/// and instance.
 const MAX_INVOCATIONS: usize = 4096;
 /// The sums of an invocation that never pauses are recorded after this many ticks.
 const MAX_TICKS: u32 = 60;
@@ -112,7 +114,8 @@ impl Transfers {
         lock(&self.0).totals[transfer as usize]
     }
 
-    /// Records the sums that are old or have not grown since the last tick; with `is_last`, all of them.
+    /// Records the sums that are old or have not grown since the last tick; with `is_last`, all of
+    /// them.
     pub(crate) fn tick(&self, recorder: &Recorder, is_last: bool) {
         let is_due = |_: &u64, sums: &mut TransferSums| {
             sums.ticks += 1;

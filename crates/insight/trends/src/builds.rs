@@ -1,5 +1,5 @@
-//! Scans the builds of some days in the row index, each with its usage of the cluster. The reports on build times
-//! and costs are sums over this scan.
+//! Scans the builds of some days in the row index, each with its usage of the cluster. The reports
+//! on build times and costs are sums over this scan.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -117,15 +117,16 @@ impl ScannedBuild<'_> {
         }
     }
 
-    /// A hash that is equal for builds whose times can be compared. These share repository, command, pattern and role. Failed builds are a separate kind, because they may end
-    /// early.
+    /// A hash that is equal for builds whose times can be compared. These share repository,
+    /// command, pattern and role. Failed builds are a separate kind, because they may end early.
     pub(crate) fn kind(&self) -> u64 {
         let failed = self.status == BuildStatus::Failed;
         let kind = (self.repo, self.command, self.pattern, self.get(Dimension::Role), failed);
         BuildHasherDefault::<DefaultHasher>::new().hash_one(kind)
     }
 
-    /// Actions overlap, so the time in which they were under way is divided in the ratio of their phases.
+    /// Actions overlap, so the time in which they were under way is divided in the ratio of their
+    /// phases.
     pub(crate) fn waits(&self) -> WallTimeSplit {
         let usage = &self.cluster.usage;
         let analysis_us = self.analysis_us.min(self.wall_us);
@@ -164,7 +165,8 @@ pub(crate) fn scan(
         "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {cause_columns}
          FROM builds WHERE ts >= ?1 AND ts < ?2 ORDER BY ts"
     ))?;
-    // Usage is summed by day, so a build that ran across midnight has a part in the day before its end.
+    // Usage is summed by day, so a build that ran across midnight has a part in the day before its
+    // end.
     let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
     if purpose != ScanPurpose::Cost {
         BUILDS.on_day(db, days.start - 1, |id, usage| {

@@ -1,6 +1,7 @@
 //! The report behind `/cache`: how well the action cache works, and why it misses.
 //!
-//! It sums the row index's rollups by miss reason (such as a changed input) and by root cause (the file or variable that changed).
+//! It sums the row index's rollups by miss reason (such as a changed input) and by root cause (the
+//! file or variable that changed).
 
 use std::cmp::Reverse;
 
@@ -30,7 +31,8 @@ pub struct Report {
     pub series: Vec<StepLookups>,
     /// The root causes that made the most actions run.
     pub causes: Vec<RootCause>,
-    /// The same among the variables, options and properties, by the actions that had no other cause.
+    /// The same among the variables, options and properties, by the actions that had no other
+    /// cause.
     pub settings: Vec<RootCause>,
     /// The kinds of actions whose misses took the most time.
     pub mnemonics: Vec<Lookups>,
@@ -128,7 +130,8 @@ pub struct Evictions {
     pub largest_unread: Vec<(u64, String)>,
 }
 
-/// The cache during `period`. `targets` lists only labels that contain `filter`, and none without one.
+/// The cache during `period`. `targets` lists only labels that contain `filter`, and none without
+/// one.
 pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<Report> {
     let mut total = Usage::default();
     let mut series = Vec::new();

@@ -1,6 +1,8 @@
-//! The report behind `/capacity`: how long actions waited for a slot, and how many slots would have been enough.
+//! The report behind `/capacity`: how long actions waited for a slot, and how many slots would have
+//! been enough.
 //!
-//! The slots that a worker pool needs are found by replaying its recorded executions in a queue simulation. Of a busy pool, only the busiest days are replayed.
+//! The slots that a worker pool needs are found by replaying its recorded executions in a queue
+//! simulation. Of a busy pool, only the busiest days are replayed.
 
 mod replay;
 
@@ -25,7 +27,8 @@ pub const MAX_DAYS: u32 = 92;
 /// The executions that a report replays. The busiest day of each pool is replayed in any case.
 const MAX_REPLAYED: u64 = 100_000;
 
-/// An acceptable time in the queue, in microseconds. Parsed from `30`, `30s`, `1.5 min` and the like.
+/// An acceptable time in the queue, in microseconds. Parsed from `30`, `30s`, `1.5 min` and the
+/// like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct AcceptableWait(pub u64);
 
@@ -276,7 +279,8 @@ fn used_ms(hour: &PoolHour) -> u64 {
     hour.demand_ms.iter().sum()
 }
 
-/// The slots in demand during the hour's busiest slice. `demand_ms` has the slot time of each slice of `SLICE_MS`.
+/// The slots in demand during the hour's busiest slice. `demand_ms` has the slot time of each slice
+/// of `SLICE_MS`.
 fn peak_slots(hour: &PoolHour) -> u64 {
     hour.demand_ms.iter().max().map_or(0, |peak| peak.div_ceil(SLICE_MS))
 }

@@ -1,6 +1,7 @@
 //! The report behind `/cost`: which resources builds used, by target, mnemonic, repository or user.
 //!
-//! Totals are measured. Bucket requests name no build and downloads no target, so they are divided in proportion.
+//! Totals are measured. Bucket requests name no build and downloads no target, so they are divided
+//! in proportion.
 
 use std::ops::Range;
 
@@ -163,7 +164,8 @@ impl ClusterTotals {
         Ok(Self { usage, used })
     }
 
-    /// The resources of the actions in `part`. Downloads and bucket requests are their proportional share.
+    /// The resources of the actions in `part`. Downloads and bucket requests are their proportional
+    /// share.
     pub(crate) fn share_of(&self, part: &Usage) -> Resources {
         let Self { usage, used } = self;
         let requests = |usage: &Usage| usage.hits + usage.failed_lookups + usage.ran;

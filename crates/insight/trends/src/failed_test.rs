@@ -1,7 +1,8 @@
-//! What earlier builds say about a failed test: whether it is flaky, or also fails without the user's change. A
-//! build's pages show these findings beside the failure.
+//! What earlier builds say about a failed test: whether it is flaky, or also fails without the
+//! user's change. A build's pages show these findings beside the failure.
 //!
-//! The baseline is the test's state in CI on the default branch. Each [`TestFinding`] is a recorded fact: the commit graph is not known, so none says that a change is to blame.
+//! The baseline is the test's state in CI on the default branch. Each [`TestFinding`] is a recorded
+//! fact: the commit graph is not known, so none says that a change is to blame.
 
 mod evidence;
 #[cfg(test)]
@@ -150,8 +151,8 @@ fn baseline(
     }
 }
 
-/// Whether the sources of `build` may have a failure of the default branch without its fix. `own_pass` is the
-/// latest pass among the builds that `build` continues.
+/// Whether the sources of `build` may have a failure of the default branch without its fix.
+/// `own_pass` is the latest pass among the builds that `build` continues.
 fn may_lack_fix(
     build: &BuildOrigin,
     own_pass: Option<&TestVerdict>,
@@ -188,7 +189,8 @@ fn by_config<'a>(test: &FailedTest, verdicts: &'a [TestVerdict]) -> Vec<Vec<&'a 
     chosen.into_iter().map(in_commit_order).collect()
 }
 
-/// Moves each rerun next to the first build of its commit, and the passes of a commit after its failures.
+/// Moves each rerun next to the first build of its commit, and the passes of a commit after its
+/// failures.
 fn in_commit_order(mut verdicts: Vec<&TestVerdict>) -> Vec<&TestVerdict> {
     let mut first_built: HashMap<&str, Timestamp> = HashMap::new();
     for verdict in verdicts.iter().filter(|verdict| !verdict.build.commit.is_empty()) {

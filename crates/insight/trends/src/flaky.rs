@@ -1,7 +1,8 @@
 //! The report behind `/tests/flaky`: tests that both failed and passed on the same inputs.
 //!
-//! A *flake* is such a failed run. The row index finds flakes, with three kinds of proof that the inputs were equal
-//! ([`SameInputs`]). A flake *broke* its build if no retry followed it and the build did not pass.
+//! A *flake* is such a failed run. The row index finds flakes, with three kinds of proof that the
+//! inputs were equal ([`SameInputs`]). A flake *broke* its build if no retry followed it and the
+//! build did not pass.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -119,7 +120,8 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     })
 }
 
-/// The test with this label and the builds in which it flaked. `None` if it did not flake during `period`.
+/// The test with this label and the builds in which it flaked. `None` if it did not flake during
+/// `period`.
 pub fn flakes(db: &Connection, period: Period, label: &str) -> Result<Option<FlakyTestDetail>> {
     let (mut by_test, _) = gather(db, period, |target| target == label)?;
     let Some(builds) = by_test.remove(label) else { return Ok(None) };
@@ -201,7 +203,8 @@ struct BuildFlakes {
     example: FlakeExample,
 }
 
-/// The report shows the greatest example: the latest of those whose passing run has a log, if any has.
+/// The report shows the greatest example: the latest of those whose passing run has a log, if any
+/// has.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct FlakeExample {
     has_pass_log: bool,
@@ -231,7 +234,8 @@ impl BuildFlakes {
         self.failures.into_iter().max_by_key(|tally| tally.count).unwrap_or_default()
     }
 
-    /// Whether some run or shard had no attempt after its flake. Passes of other runs do not make up for it.
+    /// Whether some run or shard had no attempt after its flake. Passes of other runs do not make
+    /// up for it.
     fn ends_in_a_flake(&self) -> bool {
         let is_left =
             |same: SameInputs| self.failures[same as usize].count > self.retries[same as usize];

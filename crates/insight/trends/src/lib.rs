@@ -1,8 +1,9 @@
-//! Reports about weeks of builds, for the analytics pages of `bbb-web`: build times, tests, cache, cost and
-//! capacity.
+//! Reports about weeks of builds, for the analytics pages of `bbb-web`: build times, tests, cache,
+//! cost and capacity.
 //!
-//! Most public modules have a function `report` that returns the JSON form of a page. It reads the row index, mostly its daily sums (`bbb_row_index::rollup`). Reports
-//! block and read no clock. The manual's page on analytics explains their methods.
+//! Most public modules have a function `report` that returns the JSON form of a page. It reads the
+//! row index, mostly its daily sums (`bbb_row_index::rollup`). Reports block and read no clock. The
+//! manual's page on analytics explains their methods.
 
 mod arithmetic;
 mod builds;

@@ -1,5 +1,5 @@
-//! The days that a report covers, in UTC. A report's series has one point for each *step*: a day, or a week in a
-//! long period.
+//! The days that a report covers, in UTC. A report's series has one point for each *step*: a day,
+//! or a week in a long period.
 
 use std::fmt::{self, Display};
 use std::ops::Range;

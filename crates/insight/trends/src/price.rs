@@ -1,4 +1,5 @@
-//! The resources that builds use, and their prices from the flag `--price`, for the reports on costs and savings.
+//! The resources that builds use, and their prices from the flag `--price`, for the reports on
+//! costs and savings.
 
 use std::str::FromStr;
 

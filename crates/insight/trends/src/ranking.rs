@@ -1,5 +1,5 @@
-//! Top-N lists and groupings by name, both in bounded memory, and the filter by name. Reports use them because
-//! clients choose the names, and there may be millions.
+//! Top-N lists and groupings by name, both in bounded memory, and the filter by name. Reports use
+//! them because clients choose the names, and there may be millions.
 
 use std::collections::HashMap;
 

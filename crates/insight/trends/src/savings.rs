@@ -1,4 +1,5 @@
-//! The report behind `/cost/savings`: the changes to builds or to the cluster that would have saved the most.
+//! The report behind `/cost/savings`: the changes to builds or to the cluster that would have saved
+//! the most.
 //!
 //! Each kind of change has its own estimate. Estimates can overlap, so they are never added up.
 
@@ -105,8 +106,8 @@ pub fn report(db: &Connection, period: Period, prices: Option<&Prices>) -> Resul
     Ok(merge(period, prices, parts))
 }
 
-/// The savings from avoidable cache misses of single targets. This is one half of a [`report`]; the halves take
-/// about the same time, and can be read in parallel.
+/// The savings from avoidable cache misses of single targets. This is one half of a [`report`]; the
+/// halves take about the same time, and can be read in parallel.
 pub fn of_targets(db: &Connection, period: Period, prices: Option<&Prices>) -> Result<Vec<Saving>> {
     let mut ranking = SavingsRanking { prices, top: TopN::new(MAX_SAVINGS) };
     rollup::TARGETS.by_name(db, period.range(), |target, usage| ranking.target(&target, &usage))?;
@@ -176,7 +177,8 @@ impl SavingsRanking<'_> {
         period: Period,
         cluster: &ClusterTotals,
     ) -> Result<()> {
-        // Reading the flags of all builds is not worth it if clients fetch less than half of the outputs.
+        // Reading the flags of all builds is not worth it if clients fetch less than half of the
+        // outputs.
         let downloaded_bytes = cluster.used.downloaded_bytes;
         if (downloaded_bytes as f64) < GIB || downloaded_bytes <= cluster.usage.output_bytes / 2 {
             return Ok(());
@@ -197,7 +199,8 @@ impl SavingsRanking<'_> {
     }
 
     fn tests(&mut self, db: &Connection, period: Period) -> Result<()> {
-        // A failure that no build event reported is not in `rollup::TESTS`, so a flaky test can look stable there.
+        // A failure that no build event reported is not in `rollup::TESTS`, so a flaky test can
+        // look stable there.
         let mut flaky = Vec::new();
         for test in flaky::report(db, period, "")?.tests {
             flaky.push(test.target.clone());
@@ -224,7 +227,8 @@ impl SavingsRanking<'_> {
     }
 
     fn workers(&mut self, db: &Connection, period: Period) -> Result<()> {
-        // Earlier days would hide a worker that has just become slow, and accuse one that was repaired.
+        // Earlier days would hide a worker that has just become slow, and accuse one that was
+        // repaired.
         for worker in slowdown::slow_workers(db, period.last(7).range())? {
             let [usual, own] = worker.work_us.map(|sum| Tally { count: worker.actions, sum });
             self.offer("slow_worker", &worker.name, slot_time(own.sum - usual.sum), || {

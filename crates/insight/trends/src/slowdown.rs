@@ -1,7 +1,10 @@
-//! Finds when builds became slower, whether they still are, and what else changed then, for `/trends` and
-//! `/summary`.
+//! Finds when builds became slower, whether they still are, and what else changed then, for
+//! `/trends` and `/summary`.
 //!
-//! `fit` reduces the daily build times to a few levels and slopes. `detect` finds the regressions among them, sudden or gradual. `evidence` reads the builds before and after a regression, and `cluster`, `inputs` and `commit` look for causes in those. Causes are correlations, ordered by how specific their evidence is.
+//! `fit` reduces the daily build times to a few levels and slopes. `detect` finds the regressions
+//! among them, sudden or gradual. `evidence` reads the builds before and after a regression, and
+//! `cluster`, `inputs` and `commit` look for causes in those. Causes are correlations, ordered by
+//! how specific their evidence is.
 
 mod cause;
 mod cluster;
@@ -46,7 +49,8 @@ const MAX_SUDDEN_DAYS: i64 = 5;
 pub struct TimeChange {
     /// The first day after a step, or of a gradual change.
     pub day: Day,
-    /// The first and last day on which a step may have happened, as far as the noise lets one tell. Else `day` twice.
+    /// The first and last day on which a step may have happened, as far as the noise lets one tell.
+    /// Else `day` twice.
     pub possible_days: [Day; 2],
     /// How the times changed.
     pub shape: ChangeShape,
@@ -64,7 +68,8 @@ pub struct TimeChange {
     pub builds: [u64; 2],
     /// Their median wall time.
     pub p50_us: [u64; 2],
-    /// What else changed, the most likely cause first. Of the slowdowns that ended, only a report's first has any.
+    /// What else changed, the most likely cause first. Of the slowdowns that ended, only a report's
+    /// first has any.
     pub causes: Vec<Cause>,
 }
 
@@ -86,7 +91,8 @@ pub(crate) fn days_to_examine(period: Period) -> Range<i64> {
     days.start.min(days.end - MIN_EXAMINED_DAYS)..days.end
 }
 
-/// The slowdowns from `earliest` on: those that last by size, then those that ended, the latest first.
+/// The slowdowns from `earliest` on: those that last by size, then those that ended, the latest
+/// first.
 pub(crate) fn since(
     db: &Connection,
     selection: &BuildSelection,

@@ -1,5 +1,5 @@
-//! The report behind `/summary`: the totals of one week beside those of the week before, and the first entries of
-//! the reports on flaky tests, savings and capacity.
+//! The report behind `/summary`: the totals of one week beside those of the week before, and the
+//! first entries of the reports on flaky tests, savings and capacity.
 
 mod movement;
 

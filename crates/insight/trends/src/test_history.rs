@@ -1,4 +1,5 @@
-//! The report behind `/tests`: test results by day, slow tests, tests near their timeout, and tests that never fail.
+//! The report behind `/tests`: test results by day, slow tests, tests near their timeout, and tests
+//! that never fail.
 
 use bbb_row_index::rollup::{Merge, TESTS, TestTotals};
 use rusqlite::{Connection, Result};

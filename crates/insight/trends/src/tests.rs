@@ -1,5 +1,5 @@
-//! Tests of the reports. `reports` uses a few rows that each test lists; `slowdowns` and `accuracy` use simulated
-//! weeks of builds.
+//! Tests of the reports. `reports` uses a few rows that each test lists; `slowdowns` and `accuracy`
+//! use simulated weeks of builds.
 
 mod accuracy;
 mod ground_truth;

@@ -1,4 +1,5 @@
-//! The report behind `/trends`: how long builds take, what they wait for, and when they became slower.
+//! The report behind `/trends`: how long builds take, what they wait for, and when they became
+//! slower.
 
 use bbb_row_index::rollup::Histogram;
 use bbb_rows::BuildStatus;
@@ -23,7 +24,8 @@ pub struct Report {
     pub by: Dimension,
     /// The groups whose builds took the most time in all.
     pub groups: Vec<GroupTimes>,
-    /// What changed on the day that was asked for, or else the first slowdown: the largest that lasts, or the latest.
+    /// What changed on the day that was asked for, or else the first slowdown: the largest that
+    /// lasts, or the latest.
     pub change: Option<TimeChange>,
     /// Further slowdowns, those that last first.
     pub other_changes: Vec<TimeChange>,

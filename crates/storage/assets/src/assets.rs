@@ -1,6 +1,7 @@
 //! The entry point for the Remote Asset gRPC services: looks up, fetches and pushes assets.
 //!
-//! A fetch first looks for a cached [`AssetRecord`], which is served only while all its content is in the CAS. On a miss it tries the URIs in order.
+//! A fetch first looks for a cached [`AssetRecord`], which is served only while all its content is
+//! in the CAS. On a miss it tries the URIs in order.
 
 use std::{fmt, io, sync::Arc, time::SystemTime};
 
@@ -64,9 +65,9 @@ impl fmt::Debug for Assets {
 }
 
 impl Assets {
-    /// Creates a service that stores content and records in `instances`. Fetches run
-    /// in `tasks`, use the scratch directory of `disk` and are limited to `limit_bytes`. The records of
-    /// writers that `trust` distrusts are misses.
+    /// Creates a service that stores content and records in `instances`. Fetches run in `tasks`,
+    /// use the scratch directory of `disk` and are limited to `limit_bytes`. The records of writers
+    /// that `trust` distrusts are misses.
     pub fn new(
         instances: Arc<Instances>,
         disk: Arc<Disk>,
@@ -218,7 +219,8 @@ impl AssetsState {
         let mut stale = Vec::new();
         for (index, stored) in known.into_iter().enumerate() {
             let Some(record) = self.decode_if_trusted(fetch, stored) else { continue };
-            // Client headers without a checksum make a fetch private, so only a pushed record serves it.
+            // Client headers without a checksum make a fetch private, so only a pushed record
+            // serves it.
             let may_be_served =
                 record.origin == AssetSource::Pushed || fetch.qualifiers.may_be_shared();
             match usability(&record, fetch, now) {
@@ -274,7 +276,8 @@ impl AssetsState {
         Err(failures.into_error())
     }
 
-    /// Fetches the URI at `index` and records the result. `known` is its stale record, if it has one.
+    /// Fetches the URI at `index` and records the result. `known` is its stale record, if it has
+    /// one.
     async fn fetch_one(
         &self,
         fetch: &AssetFetch,

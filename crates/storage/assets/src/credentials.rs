@@ -1,4 +1,5 @@
-//! The HTTP headers that a client supplies for a fetch, through qualifiers or a URL's userinfo. Most are credentials, so their values are never displayed, logged or stored.
+//! The HTTP headers that a client supplies for a fetch, through qualifiers or a URL's userinfo.
+//! Most are credentials, so their values are never displayed, logged or stored.
 
 use std::fmt;
 

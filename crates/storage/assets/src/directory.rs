@@ -87,8 +87,8 @@ impl TreeWriter {
     /// Runs `fill` on a blocking thread, stores the tree that it produces, and returns the digest
     /// of the subdirectory `subdirectory`.
     ///
-    /// Files outside `subdirectory` are stored too, because hard links may refer to them. Nothing retains
-    /// those that stay unreferenced.
+    /// Files outside `subdirectory` are stored too, because hard links may refer to them. Nothing
+    /// retains those that stay unreferenced.
     pub(crate) async fn store(
         &self,
         subdirectory: EntryPath,
@@ -237,8 +237,8 @@ impl Sink for TreeSink {
 }
 
 impl TreeSink {
-    /// Queues the directories of subtree `subdirectory` and returns its digest, or `None` if it does not
-    /// exist.
+    /// Queues the directories of subtree `subdirectory` and returns its digest, or `None` if it
+    /// does not exist.
     fn finish(mut self, subdirectory: &EntryPath) -> Result<Option<Digest>, UnpackError> {
         let mut folder = std::mem::take(&mut self.root);
         for name in subdirectory.names() {
@@ -415,7 +415,8 @@ mod tests {
 
     #[tokio::test]
     async fn store_failure_stops_unpacking() {
-        // The store fails after 20 writes. The cases: small files, large files, and duplicates after the failure.
+        // The store fails after 20 writes. The cases: small files, large files, and duplicates
+        // after the failure.
         for (file_bytes, differ) in
             [(0, u64::MAX), (2 * SMALL_FILE_BYTES as u64, u64::MAX), (0, 30)]
         {

@@ -1,5 +1,5 @@
-//! Downloads one URL into a scratch file: follows redirects, resumes interrupted transfers, revalidates
-//! cached copies, and enforces the size limit and checksum.
+//! Downloads one URL into a scratch file: follows redirects, resumes interrupted transfers,
+//! revalidates cached copies, and enforces the size limit and checksum.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -34,7 +34,8 @@ pub(crate) struct DownloadRequest<'a> {
     pub(crate) limit_bytes: u64,
     /// The deadline for retries and for waiting on a slow origin.
     pub(crate) retry_deadline: Instant,
-    /// Whether the received bytes are kept after an error status. If not, the range is suspected of causing it.
+    /// Whether the received bytes are kept after an error status. If not, the range is suspected of
+    /// causing it.
     pub(crate) resumes_after_errors: bool,
     /// Called with the number of bytes received so far.
     pub(crate) on_progress: &'a (dyn Fn(u64) + Sync),
@@ -48,7 +49,8 @@ pub(crate) enum Downloaded {
     Unchanged(Validators),
 }
 
-/// The bytes that a failed download has received, so that a later download of the same content can resume.
+/// The bytes that a failed download has received, so that a later download of the same content can
+/// resume.
 #[derive(Default)]
 pub struct PartialDownload(Option<(ScratchWriter, Option<ResumeKey>)>);
 
@@ -59,7 +61,8 @@ impl PartialDownload {
     }
 }
 
-/// Downloads a URL, retrying transient failures. The caller checks the content with [`verify_checksum`].
+/// Downloads a URL, retrying transient failures. The caller checks the content with
+/// [`verify_checksum`].
 pub(crate) async fn download(
     origins: &OriginClient,
     disk: &Arc<Disk>,

@@ -1,4 +1,5 @@
-//! SSRF protection: decides which hosts and addresses a node may fetch from. It does no I/O: `OriginClient` resolves names and checks each address here before connecting.
+//! SSRF protection: decides which hosts and addresses a node may fetch from. It does no I/O:
+//! `OriginClient` resolves names and checks each address here before connecting.
 
 use std::{
     fmt,

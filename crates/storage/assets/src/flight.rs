@@ -29,14 +29,16 @@ const MAX_UNANSWERED: usize = 4 * MAX_IN_FLIGHT;
 pub(crate) struct InFlightFetches<T> {
     /// The newest unfinished fetch of each key, even if it still waits for a permit.
     running: Arc<Mutex<HashMap<Digest, InFlightFetch<T>>>>,
-    /// The fetch that each request waited for, until the request is answered or the fetch's deadline passes.
+    /// The fetch that each request waited for, until the request is answered or the fetch's
+    /// deadline passes.
     unanswered: Mutex<HashMap<RequestId, InFlightFetch<T>>>,
     permits: Arc<Semaphore>,
     tasks: TaskGroup,
 }
 
-/// A key and an `oldest_content_accepted` in the future, which no record can satisfy. Bazel computes that time once
-/// per download and repeats it in each retry, so the pair identifies a retry.
+/// A key and an `oldest_content_accepted` in the future, which no record can satisfy. Bazel
+/// computes that time once per download and repeats it in each retry, so the pair identifies a
+/// retry.
 type RequestId = (Digest, SystemTime);
 
 #[derive(Clone)]
@@ -66,11 +68,12 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
         Self { running: Arc::default(), unanswered: Mutex::default(), permits, tasks }
     }
 
-    /// Returns the outcome of the fetch named `key`. A retry gets that of the fetch that its earlier attempt waited
-    /// for. Other requests join a running fetch that satisfies `oldest`, or else call `start`.
+    /// Returns the outcome of the fetch named `key`. A retry gets that of the fetch that its
+    /// earlier attempt waited for. Other requests join a running fetch that satisfies `oldest`, or
+    /// else call `start`.
     ///
-    /// `oldest` is the request's `oldest_content_accepted`. If a joined fetch runs out of time before `deadline`,
-    /// another one is started.
+    /// `oldest` is the request's `oldest_content_accepted`. If a joined fetch runs out of time
+    /// before `deadline`, another one is started.
     pub(crate) async fn join<F>(
         &self,
         key: Digest,

@@ -94,8 +94,8 @@ fn stall_timeout(retry_deadline: Instant) -> (String, String) {
     ("http.lowSpeedTime".to_owned(), seconds.to_string())
 }
 
-/// Fetches a revision into the local repository. Only a server with git's protocol version 2 (`is_v2`) is asked for
-/// single commits.
+/// Fetches a revision into the local repository. Only a server with git's protocol version 2
+/// (`is_v2`) is asked for single commits.
 fn fetch_revision(git: &Git, remote: &Remote, revision: &Revision) -> Result<(), GitError> {
     let Revision::Commit { hash, branch } = revision else {
         return git_fetch(git, &remote.arguments(revision), revision);
@@ -143,7 +143,8 @@ fn git_fetch(git: &Git, arguments: &[String], revision: &Revision) -> Result<(),
 
 /// Whether `hash` is `other` or one of its ancestors. False for an unknown commit.
 fn is_ancestor(git: &Git, hash: &str, other: &str) -> Result<bool, GitError> {
-    // For "no", git exits with 1 and prints nothing. `Git::finish` then gives the exit status in place of stderr.
+    // For "no", git exits with 1 and prints nothing. `Git::finish` then gives the exit status in
+    // place of stderr.
     let is_not_ancestor =
         |stderr: &str| stderr == "exit status: 1" || stderr.contains("Not a valid ");
     match git.run("merge-base", &["--is-ancestor", hash, other]) {
@@ -214,7 +215,8 @@ async fn watch_disk_usage(
     }
 }
 
-/// How git reports ENOSPC and EDQUOT under `LC_ALL=C`. Its exit code does not tell them from other failures.
+/// How git reports ENOSPC and EDQUOT under `LC_ALL=C`. Its exit code does not tell them from other
+/// failures.
 const DISK_FULL: [&str; 3] = ["No space left on device", "Out of diskspace", "Disk quota exceeded"];
 
 impl From<GitError> for UriFetchError {

@@ -76,8 +76,8 @@ impl Host {
 }
 
 impl HostPattern {
-    /// Whether a connection matches this pattern's port and its name or network. `address` is what `host` resolved
-    /// to, or `None` if a proxy resolves it.
+    /// Whether a connection matches this pattern's port and its name or network. `address` is what
+    /// `host` resolved to, or `None` if a proxy resolves it.
     pub(crate) fn matches(&self, host: &str, port: u16, address: Option<IpAddr>) -> bool {
         if self.port.is_some_and(|own| own != port) {
             return false;

@@ -1,8 +1,8 @@
 //! Sends requests to origins, the servers that asset URLs name. Downloads and git fetches use it.
 //!
-//! For each request, [`OriginClient`] resolves the name, checks the addresses against the fetch policy, and
-//! gives `reqwest` one permitted address at a time. A hop is one such request: `redirects.rs` follows
-//! redirects, so that every hop is checked.
+//! For each request, [`OriginClient`] resolves the name, checks the addresses against the fetch
+//! policy, and gives `reqwest` one permitted address at a time. A hop is one such request:
+//! `redirects.rs` follows redirects, so that every hop is checked.
 
 mod client;
 mod error;
@@ -189,7 +189,8 @@ impl OriginClient {
         }
     }
 
-    /// Chooses the proxy or the permitted addresses for `url`. Fails if the fetch policy refuses it.
+    /// Chooses the proxy or the permitted addresses for `url`. Fails if the fetch policy refuses
+    /// it.
     pub(crate) async fn route(&self, url: &Url) -> Result<Route, HopError> {
         let invalid = |what: &str| HopError::Permanent(what.to_owned());
         let host = url.host_str().ok_or_else(|| invalid("the URL has no host"))?;

@@ -1,6 +1,7 @@
 //! Records map an asset to its content digest and cache metadata. `Assets` reads and writes them.
 //!
-//! Each is stored as a named record that references the asset's blobs, and is served only while they all exist.
+//! Each is stored as a named record that references the asset's blobs, and is served only while
+//! they all exist.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

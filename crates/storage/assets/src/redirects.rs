@@ -1,5 +1,5 @@
-//! Follows redirects for downloads and git fetches. Each request, or hop, goes through `OriginClient`,
-//! which checks its address.
+//! Follows redirects for downloads and git fetches. Each request, or hop, goes through
+//! `OriginClient`, which checks its address.
 
 use http::{HeaderMap, Method, StatusCode, header};
 use tokio::time::{self, Instant};
@@ -19,8 +19,8 @@ const MAX_REDIRECTS: usize = 10;
 /// Requests `from`, follows redirects, and returns the final URL and response. `headers` supplies
 /// each hop's headers.
 ///
-/// A redirect from https to http requires `has_checksum` (the content will be verified). Gives up on
-/// a silent origin at `deadline`, to leave time for other URLs.
+/// A redirect from https to http requires `has_checksum` (the content will be verified). Gives up
+/// on a silent origin at `deadline`, to leave time for other URLs.
 pub(crate) async fn follow(
     origins: &OriginClient,
     method: &Method,

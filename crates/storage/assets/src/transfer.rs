@@ -1,6 +1,7 @@
 //! An HTTP client interface for other crates, such as `bbb-registry`.
 //!
-//! Its requests get the fetch policy, proxies, redirects, retries and timeouts of asset downloads, but are not cached as assets.
+//! Its requests get the fetch policy, proxies, redirects, retries and timeouts of asset downloads,
+//! but are not cached as assets.
 
 use std::{
     fmt,
@@ -28,7 +29,8 @@ pub struct Transfer<'a> {
     pub origins: &'a OriginClient,
     /// The URL.
     pub url: &'a Url,
-    /// The `Authorization` header. After a redirect it is sent only to the scheme, host and port of `url`.
+    /// The `Authorization` header. After a redirect it is sent only to the scheme, host and port of
+    /// `url`.
     pub authorization: Option<HeaderValue>,
     /// No attempt starts after this time.
     pub deadline: Instant,
@@ -52,7 +54,8 @@ pub enum TransferError {
     /// The fetch policy forbids an address or a redirect, or the proxy does.
     #[error("{0}")]
     Forbidden(String),
-    /// The server is down, slow or limits the rate, even after retries. Also holds the delay that it asks for, or zero.
+    /// The server is down, slow or limits the rate, even after retries. Also holds the delay that
+    /// it asks for, or zero.
     #[error("{0}")]
     Unavailable(String, Duration),
     /// The server or proxy is set up wrongly, for example with an untrusted certificate.
@@ -70,8 +73,8 @@ pub enum TransferError {
 }
 
 impl Transfer<'_> {
-    /// Sends a GET or HEAD that accepts the media types `accept`, and reads a body of up to `limit_bytes` by the
-    /// deadline.
+    /// Sends a GET or HEAD that accepts the media types `accept`, and reads a body of up to
+    /// `limit_bytes` by the deadline.
     ///
     /// # Errors
     /// See [`TransferError`].
@@ -93,9 +96,9 @@ impl Transfer<'_> {
         }
     }
 
-    /// Downloads the blob with the SHA-256 digest `expected` into the scratch directory of `disk`, and resumes if the
-    /// connection breaks. Calls `on_progress` with the number of bytes received so far. After a failure, `partial`
-    /// holds them for the next call.
+    /// Downloads the blob with the SHA-256 digest `expected` into the scratch directory of `disk`,
+    /// and resumes if the connection breaks. Calls `on_progress` with the number of bytes received
+    /// so far. After a failure, `partial` holds them for the next call.
     ///
     /// # Errors
     /// See [`TransferError`].

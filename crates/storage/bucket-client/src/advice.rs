@@ -1,4 +1,5 @@
-//! Turns a request that failed while opening a bucket into a [`BucketError`] that tells the operator which flag, variable or permission to check.
+//! Turns a request that failed while opening a bucket into a [`BucketError`] that tells the
+//! operator which flag, variable or permission to check.
 
 use crate::{
     BucketError, BucketLocation, BucketSettings, aws::AwsEnvironment, cloud::CloudEnvironment,
@@ -28,7 +29,8 @@ impl BucketError {
         if lacks_keys { self.without_configured_keys() } else { self }
     }
 
-    /// A refusal is about the machine's role. A timeout most likely means that there is no metadata service.
+    /// A refusal is about the machine's role. A timeout most likely means that there is no metadata
+    /// service.
     fn without_configured_keys(self) -> Self {
         match self {
             Self::Refused { location, step, what } => Self::RoleRefused { location, step, what },

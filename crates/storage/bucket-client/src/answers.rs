@@ -1,7 +1,9 @@
-//! Parses the error responses of object stores (S3, Google, Azure, Ceph, MinIO and others), and classifies them in one table: missing, full, refused, or worth a retry. Does no I/O.
+//! Parses the error responses of object stores (S3, Google, Azure, Ceph, MinIO and others), and
+//! classifies them in one table: missing, full, refused, or worth a retry. Does no I/O.
 //!
-//! A node deletes or forgets data after [`ErrorClass::Missing`] and [`ErrorClass::Full`]. Both therefore need the store's own
-//! error code, because a proxy in front of the store can send any status.
+//! A node deletes or forgets data after [`ErrorClass::Missing`] and [`ErrorClass::Full`]. Both
+//! therefore need the store's own error code, because a proxy in front of the store can send any
+//! status.
 
 /// The class of an object store error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,10 +41,12 @@ impl ServerFault {
     pub(crate) fn parse(status: u16, body: &[u8]) -> Self {
         let text = String::from_utf8_lossy(body);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        // Only a description marks the error of a token service. A proxy's JSON has no code to classify by.
+        // Only a description marks the error of a token service. A proxy's JSON has no code to
+        // classify by.
         let description = json["error_description"].as_str();
         let code = element(&text, "Code").or(description.and(json["error"].as_str()));
-        // Azure's further lines are IDs and times. Google names the missing permission in `Details`.
+        // Azure's further lines are IDs and times. Google names the missing permission in
+        // `Details`.
         let parts = [element(&text, "Message").or(description), element(&text, "Details")];
         let lines: Vec<_> = parts.into_iter().filter_map(|part| part?.lines().next()).collect();
         Self {
@@ -57,7 +61,8 @@ impl ServerFault {
     pub(crate) fn class(&self) -> ErrorClass {
         let says = |text| self.message.contains(text);
         match (self.status, self.code.as_str()) {
-            // A rate limit, even if its code mentions a quota. A response to a HEAD has no body for a code.
+            // A rate limit, even if its code mentions a quota. A response to a HEAD has no body for
+            // a code.
             (429, _) | (503, "") => ErrorClass::Throttled,
             // Traefik answers 404 while the store's container restarts.
             (200..=299 | 404 | 507, "") => ErrorClass::Fault,
@@ -72,9 +77,11 @@ impl ServerFault {
 
             // Ceph (`rgw_common.cc`), and any store that explains a 507.
             (_, "QuotaExceeded") | (507, _) => ErrorClass::Full,
-            // MinIO (`api-errors.go`): its drives, with 500 in old releases, and its quota, with 400.
+            // MinIO (`api-errors.go`): its drives, with 500 in old releases, and its quota,
+            // with 400.
             (_, "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded") => ErrorClass::Full,
-            // Garage has no code for its quotas of bytes and objects, nor has Backblaze B2 for its cap.
+            // Garage has no code for its quotas of bytes and objects, nor has Backblaze B2 for its
+            // cap.
             (403, "AccessDenied") if says("quota is reached") || says("storage cap exceeded") => {
                 ErrorClass::Full
             }

@@ -1,4 +1,5 @@
-//! Records the outcome and latency of every request to the bucket, including retries. That feeds the metrics, the health check, and the detection of a full bucket.
+//! Records the outcome and latency of every request to the bucket, including retries. That feeds
+//! the metrics, the health check, and the detection of a full bucket.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -12,9 +13,11 @@ const RECENT_ATTEMPTS: u32 = 20;
 /// How long a bucket counts as full after it has refused a write, although it takes smaller ones.
 const FULL_FOR: Duration = Duration::from_secs(30);
 
-/// Writes count as failing once all of them have failed for this long, which is longer than a usual burst of errors.
+/// Writes count as failing once all of them have failed for this long, which is longer than a usual
+/// burst of errors.
 const WRITES_FAIL_AFTER: Duration = Duration::from_secs(3);
-/// How long they count as failing after the last failure. It is longer than the pause between two attempts.
+/// How long they count as failing after the last failure. It is longer than the pause between two
+/// attempts.
 const WRITES_FAIL_FOR: Duration = Duration::from_secs(10);
 
 /// How an attempt ended.
@@ -62,7 +65,8 @@ pub struct Attempts {
     by_code: Counters,
     seconds: Histograms,
     recent: Mutex<RecentAttempts>,
-    /// The size of the largest write that was refused for lack of space since [`Self::forget_refusals`].
+    /// The size of the largest write that was refused for lack of space since
+    /// [`Self::forget_refusals`].
     refused_bytes: watch::Sender<Option<u64>>,
 }
 

@@ -1,6 +1,8 @@
-//! Resolves the S3 region, endpoint and credentials from environment variables and profiles, as the AWS CLI does.
+//! Resolves the S3 region, endpoint and credentials from environment variables and profiles, as the
+//! AWS CLI does.
 //!
-//! Flags take precedence over variables, and variables over the profile. `docs/reference/aws.md` has the full order. `connect.rs` builds the S3 clients from the result.
+//! Flags take precedence over variables, and variables over the profile. `docs/reference/aws.md`
+//! has the full order. `connect.rs` builds the S3 clients from the result.
 
 mod chain;
 mod container;
@@ -36,12 +38,14 @@ use ini::ProfileFile;
 use profile::{Profile, ProfileProvider};
 use services::{AwsService, AwsServices};
 
-/// The region that `AWS_REGION`, `AWS_DEFAULT_REGION` or the AWS profile names. Reads the profile's files.
+/// The region that `AWS_REGION`, `AWS_DEFAULT_REGION` or the AWS profile names. Reads the profile's
+/// files.
 pub fn aws_region() -> Option<String> {
     AwsEnvironment::of_process().region()
 }
 
-/// The S3 server that `AWS_ENDPOINT_URL`, a similar variable or the AWS profile names. Reads the profile's files.
+/// The S3 server that `AWS_ENDPOINT_URL`, a similar variable or the AWS profile names. Reads the
+/// profile's files.
 pub fn aws_endpoint() -> Option<String> {
     AwsEnvironment::of_process().endpoint()
 }
@@ -66,7 +70,8 @@ enum CredentialSource {
     },
     /// A container's URL for credentials, without a token file.
     Container(String),
-    /// The agent of ECS, or that of EKS with a token file. `object_store` reads their variables itself.
+    /// The agent of ECS, or that of EKS with a token file. `object_store` reads their variables
+    /// itself.
     ContainerAgent,
     /// Nothing is configured, so `object_store` asks the machine's metadata service.
     MetadataService,
@@ -102,8 +107,8 @@ impl AwsEnvironment {
         Self { variables: trimmed.filter(|(_, value)| !value.is_empty()).collect() }
     }
 
-    /// A builder with the credentials and the other `AWS_` variables, but without an endpoint. Roles are
-    /// assumed in `region`. Sends no request and starts no program.
+    /// A builder with the credentials and the other `AWS_` variables, but without an endpoint.
+    /// Roles are assumed in `region`. Sends no request and starts no program.
     pub(crate) fn builder(&self, region: &str) -> Result<AmazonS3Builder, BucketError> {
         let mut builder = AmazonS3Builder::new();
         for (name, value) in self.variables.iter().filter(|(name, _)| name.starts_with("AWS_")) {
@@ -293,7 +298,8 @@ impl AwsEnvironment {
 
     /// The first of `variables` that is set, or else the profile's setting `in_profile`.
     ///
-    /// An unreadable profile counts as absent here; [`Self::builder`] reports it if the keys depend on it.
+    /// An unreadable profile counts as absent here; [`Self::builder`] reports it if the keys depend
+    /// on it.
     fn setting(&self, variables: &[&str], in_profile: &str) -> Option<String> {
         self.first(variables).or_else(|| self.profile().read().ok()?.get(in_profile))
     }

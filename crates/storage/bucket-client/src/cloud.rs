@@ -1,7 +1,8 @@
 //! Connects to Google Cloud Storage and Azure Blob Storage, through their own APIs.
 //!
-//! This module lists the environment variables that a node reads for them, and adapts error messages to them. `google` and `azure`
-//! build the clients. `docs/reference/google-and-azure.md` has the order of credentials.
+//! This module lists the environment variables that a node reads for them, and adapts error
+//! messages to them. `google` and `azure` build the clients. `docs/reference/google-and-azure.md`
+//! has the order of credentials.
 
 mod azure;
 mod google;

@@ -1,4 +1,6 @@
-//! An `ObjectStore` wrapper that keeps a proxy's 404 from counting as a missing object. If a HEAD gets a 404 of unknown origin, the wrapper repeats it as a GET, whose response has a body with the store's error code.
+//! An `ObjectStore` wrapper that keeps a proxy's 404 from counting as a missing object. If a HEAD
+//! gets a 404 of unknown origin, the wrapper repeats it as a GET, whose response has a body with
+//! the store's error code.
 
 use std::{fmt, sync::Arc};
 

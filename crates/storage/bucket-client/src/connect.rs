@@ -60,7 +60,8 @@ pub fn s3(
         .with_virtual_hosted_style_request(settings.virtual_hosted_style)
         .with_http_connector(connector.clone());
     if settings.endpoint.is_some() || environment.endpoint().is_some() {
-        // In this mode `object_store` adds nothing to the URL, which has the bucket's name in either style.
+        // In this mode `object_store` adds nothing to the URL, which has the bucket's name in
+        // either style.
         builder = builder
             .with_virtual_hosted_style_request(true)
             .with_endpoint(&bucket_url)

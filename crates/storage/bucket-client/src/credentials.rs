@@ -1,6 +1,8 @@
 //! Caches the temporary credentials or tokens of any cloud, and renews them before they expire.
 //!
-//! A request shortly before the expiry starts a fetch in the background, and requests keep using the old credentials meanwhile. `aws` has sources of its own, and `library` adapts those of `object_store`.
+//! A request shortly before the expiry starts a fetch in the background, and requests keep using
+//! the old credentials meanwhile. `aws` has sources of its own, and `library` adapts those of
+//! `object_store`.
 
 pub(crate) mod library;
 
@@ -25,12 +27,12 @@ pub(crate) const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
 /// The least time between two fetches while the credentials are valid.
 pub(crate) const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long the outcome of a fetch is reused while there are no valid credentials, so that a burst of
-/// requests does not start one process or call each.
+/// How long the outcome of a fetch is reused while there are no valid credentials, so that a burst
+/// of requests does not start one process or call each.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Credentials with less time than this may have expired by the server's clock, so a request waits up to
-/// [`LAST_MINUTE_WAIT`] for a renewal that is in flight.
+/// Credentials with less time than this may have expired by the server's clock, so a request waits
+/// up to [`LAST_MINUTE_WAIT`] for a renewal that is in flight.
 const LAST_MINUTE: Duration = Duration::from_secs(60);
 const LAST_MINUTE_WAIT: Duration = Duration::from_secs(1);
 
@@ -91,7 +93,8 @@ pub(crate) trait FetchCredentials<C = AwsCredential>: Send + Sync {
 pub(crate) struct RenewingProvider<C = AwsCredential> {
     cache: Arc<CredentialCache<C>>,
     in_flight: SingleFlight<(), FetchOutcome<C>>,
-    /// Has at most one task. It is never shut down, because the last writes of a stopping node need credentials too.
+    /// Has at most one task. It is never shut down, because the last writes of a stopping node need
+    /// credentials too.
     tasks: TaskGroup,
 }
 
@@ -106,7 +109,8 @@ struct CredentialCache<C> {
 
 type FetchOutcome<C> = Result<Arc<C>, SharedError>;
 
-/// A [`CredentialsError`] for several requests. The types in its chain decide whether they are retried.
+/// A [`CredentialsError`] for several requests. The types in its chain decide whether they are
+/// retried.
 #[derive(Clone, Debug)]
 struct SharedError(Arc<dyn Error + Send + Sync>);
 
@@ -256,7 +260,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_request_waits_for_the_renewal_of_valid_keys() {
-        // 240 seconds are within `RENEW_BEFORE`, so the first credentials are due for renewal at once.
+        // 240 seconds are within `RENEW_BEFORE`, so the first credentials are due for renewal at
+        // once.
         let provider = provider(&[Some(240), None, Some(3600)]);
         assert_eq!(key_ids(&provider).await, ["0"; 3]);
         let at_once = || key_ids(&provider).now_or_never().unwrap();

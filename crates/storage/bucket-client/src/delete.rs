@@ -1,4 +1,5 @@
-//! Deletes many objects, as garbage collection does: in bulk where the server allows it, otherwise one by one.
+//! Deletes many objects, as garbage collection does: in bulk where the server allows it, otherwise
+//! one by one.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -31,7 +32,8 @@ pub struct Deleted {
 }
 
 impl BucketClient {
-    /// Deletes objects without retries: a repeated delete could hit an object that was written meanwhile.
+    /// Deletes objects without retries: a repeated delete could hit an object that was written
+    /// meanwhile.
     pub async fn delete_all(&self, keys: &[Path]) -> Deleted {
         let mut deleted = Deleted::default();
         for page in keys.chunks(LIST_PAGE) {
@@ -82,7 +84,8 @@ impl BucketClient {
     }
 
     fn record_failure(&self, error: object_store::Error, deleted: &mut Deleted) {
-        // Only a timeout, a broken connection or a proxy's error leaves open whether a server still deletes.
+        // Only a timeout, a broken connection or a proxy's error leaves open whether a server still
+        // deletes.
         deleted.is_unconfirmed |= match cause::<ServerFault>(&error) {
             Some(fault) => fault.may_still_run(),
             None if matches!(self.objects.backend, Backend::Files) => false,

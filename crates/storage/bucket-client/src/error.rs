@@ -55,7 +55,8 @@ pub enum BucketError {
         /// Which variable is wrong, and how.
         what: String,
     },
-    /// A request to Google or Azure failed: [`Self::NoBucket`], [`Self::Refused`] or [`Self::Unreachable`] in their terms.
+    /// A request to Google or Azure failed: [`Self::NoBucket`], [`Self::Refused`] or
+    /// [`Self::Unreachable`] in their terms.
     #[error("--bucket={location}: {problem}: {what}")]
     CloudRequest {
         /// Which bucket.

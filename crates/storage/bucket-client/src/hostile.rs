@@ -1,4 +1,5 @@
-//! Checks of the parsers against arbitrary input, for the fuzz target `object` and for property tests.
+//! Checks of the parsers against arbitrary input, for the fuzz target `object` and for property
+//! tests.
 
 use crate::{
     answers::{ErrorClass, ServerFault},

@@ -1,4 +1,5 @@
-//! The timeouts, connection pool and user agent of the HTTP clients for S3, Google and Azure. The retries of `object_store` are turned off here.
+//! The timeouts, connection pool and user agent of the HTTP clients for S3, Google and Azure. The
+//! retries of `object_store` are turned off here.
 
 use object_store::{
     ClientConfigKey, ClientOptions, RetryConfig,

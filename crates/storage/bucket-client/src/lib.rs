@@ -1,7 +1,9 @@
-//! Access to a bucket of S3, Google or Azure, or to a shared folder: locations, credentials, connections and retries.
+//! Access to a bucket of S3, Google or Azure, or to a shared folder: locations, credentials,
+//! connections and retries.
 //!
-//! [`connect::connect`] builds the clients, and a [`store::BucketClient`] sends requests with them. Each request ends within
-//! its deadline, and a fault is never reported as a missing object. The crate does not know what objects contain.
+//! [`connect::connect`] builds the clients, and a [`store::BucketClient`] sends requests with them.
+//! Each request ends within its deadline, and a fault is never reported as a missing object. The
+//! crate does not know what objects contain.
 
 mod advice;
 pub mod answers;

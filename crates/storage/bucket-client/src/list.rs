@@ -1,4 +1,5 @@
-//! Lists objects page by page, with retries. An interrupted listing resumes after its last key, but only if it was sorted so far, because not every server sorts.
+//! Lists objects page by page, with retries. An interrupted listing resumes after its last key, but
+//! only if it was sorted so far, because not every server sorts.
 
 use std::{
     future::ready,

@@ -1,4 +1,5 @@
-//! Parses the value of `--bucket` into an S3, Google or Azure bucket with a key prefix, or a folder.
+//! Parses the value of `--bucket` into an S3, Google or Azure bucket with a key prefix, or a
+//! folder.
 
 use std::{fmt, path::PathBuf, str::FromStr};
 

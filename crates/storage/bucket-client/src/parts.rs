@@ -1,4 +1,5 @@
-//! Multipart uploads, by which format 1 writes big blobs and rewrites them to delay their expiry. The object is invisible until the upload completes, and a dropped upload is aborted.
+//! Multipart uploads, by which format 1 writes big blobs and rewrites them to delay their expiry.
+//! The object is invisible until the upload completes, and a dropped upload is aborted.
 
 use std::{mem, sync::Arc};
 
@@ -18,7 +19,8 @@ use super::{
     store::BucketClient,
 };
 
-/// A part in flight. It yields the part's number, from 0, and its id if the upload is `UploadState::Retryable`.
+/// A part in flight. It yields the part's number, from 0, and its id if the upload is
+/// `UploadState::Retryable`.
 pub type PartInFlight = BoxFuture<'static, Result<(usize, Option<PartId>), Failure>>;
 
 /// A multipart upload.

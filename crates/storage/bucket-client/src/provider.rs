@@ -1,4 +1,5 @@
-//! [`Cloud`], the choice between Google Cloud Storage and Azure Blob Storage, with each one's URL scheme, and the names of its role, permissions and credential variable for error messages.
+//! [`Cloud`], the choice between Google Cloud Storage and Azure Blob Storage, with each one's URL
+//! scheme, and the names of its role, permissions and credential variable for error messages.
 
 use std::fmt;
 

@@ -23,7 +23,8 @@ use super::{
 /// The timeout of one attempt, excluding the time for its body.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The transfer rate assumed for timeouts. It is low, because all transfers may share a slow network.
+/// The transfer rate assumed for timeouts. It is low, because all transfers may share a slow
+/// network.
 const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
 
 /// The pause after a fault.
@@ -38,7 +39,8 @@ pub enum Failure {
     /// There is no such object.
     #[error("there is no such object")]
     Missing,
-    /// The precondition failed: the object exists or has changed, or a maintenance job conflicts with another node's.
+    /// The precondition failed: the object exists or has changed, or a maintenance job conflicts
+    /// with another node's.
     #[error("the object already exists, or has changed")]
     Conflict,
     /// The bucket is full.
@@ -95,8 +97,8 @@ impl Failure {
         }
     }
 
-    /// Converts to a storage error; callers handle a missing blob first. A refusal has a source of the kind
-    /// [`io::ErrorKind::PermissionDenied`], by which write-back tells it from an outage.
+    /// Converts to a storage error; callers handle a missing blob first. A refusal has a source of
+    /// the kind [`io::ErrorKind::PermissionDenied`], by which write-back tells it from an outage.
     pub fn into_error(self, what: &str, digest: Digest) -> Error {
         match self {
             Self::Full(what) => Error::Full { size_bytes: digest.size_bytes(), what },

@@ -1,4 +1,6 @@
-//! Reads an S3 bucket's lifecycle rules and versioning state, so that a node can warn about settings that harm the cache. `object_store` lacks both requests (GetBucketLifecycleConfiguration and GetBucketVersioning).
+//! Reads an S3 bucket's lifecycle rules and versioning state, so that a node can warn about
+//! settings that harm the cache. `object_store` lacks both requests
+//! (GetBucketLifecycleConfiguration and GetBucketVersioning).
 
 use std::time::Duration;
 
@@ -44,7 +46,8 @@ pub enum SettingReadError {
 impl SettingsClient {
     /// The XML of a setting, such as `lifecycle`. It is empty if the bucket has no such setting.
     pub async fn get(&self, setting: &str) -> Result<String, SettingReadError> {
-        // A refusal here is no fault of the bucket, so it stays out of the bucket's counters and health.
+        // A refusal here is no fault of the bucket, so it stays out of the bucket's counters and
+        // health.
         let counters = Counters::default();
         match retry::run(
             DEADLINE,

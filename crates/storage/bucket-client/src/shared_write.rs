@@ -1,4 +1,6 @@
-//! Writes a key that several nodes may write at once. Cloudflare R2 and Google Cloud Storage allow one write a second per key, so a throttled write counts as done once another node's write has landed.
+//! Writes a key that several nodes may write at once. Cloudflare R2 and Google Cloud Storage allow
+//! one write a second per key, so a throttled write counts as done once another node's write has
+//! landed.
 
 use std::sync::OnceLock;
 
@@ -14,7 +16,8 @@ use crate::{
 impl BucketClient {
     /// Writes an object that other nodes may be writing too, with equivalent content.
     ///
-    /// After each 429, a HEAD reads the object's modification time. If the time has advanced since the first HEAD, the object is as new as this write would have made it.
+    /// After each 429, a HEAD reads the object's modification time. If the time has advanced since
+    /// the first HEAD, the object is as new as this write would have made it.
     pub async fn put_shared(&self, key: &Path, object: PutPayload) -> Result<(), Failure> {
         let objects = &self.objects.store;
         let first_modified = OnceLock::new();

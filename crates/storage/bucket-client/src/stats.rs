@@ -1,4 +1,5 @@
-//! Counts a node's requests to the bucket, their bytes and faults, and its garbage collection work, for metrics and logs.
+//! Counts a node's requests to the bucket, their bytes and faults, and its garbage collection work,
+//! for metrics and logs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

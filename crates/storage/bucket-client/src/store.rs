@@ -1,4 +1,6 @@
-//! [`BucketClient`], through which both bucket formats send their requests. It wraps `object_store` with retries, a deadline, counters and a concurrency limit, and does not interpret the contents of objects.
+//! [`BucketClient`], through which both bucket formats send their requests. It wraps `object_store`
+//! with retries, a deadline, counters and a concurrency limit, and does not interpret the contents
+//! of objects.
 
 use std::{
     fmt,

@@ -1,4 +1,5 @@
-//! Sends the HTTP requests to the bucket, through the environment's proxy or directly as [`NoProxy`] says. An `http://` endpoint works even on a machine without CA certificates.
+//! Sends the HTTP requests to the bucket, through the environment's proxy or directly as
+//! [`NoProxy`] says. An `http://` endpoint works even on a machine without CA certificates.
 
 use std::sync::Arc;
 

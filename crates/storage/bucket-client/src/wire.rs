@@ -1,4 +1,5 @@
-//! An HTTP middleware below `object_store` that turns error responses into typed errors, by the table in `answers.rs`.
+//! An HTTP middleware below `object_store` that turns error responses into typed errors, by the
+//! table in `answers.rs`.
 //!
 //! `object_store` classifies errors by HTTP status alone and does not always expose even that. But
 //! a proxy's 404 must not look like a missing object, nor a full bucket like a server fault.
@@ -41,7 +42,8 @@ const BUCKET_REGION: &str = "x-amz-bucket-region";
 /// The longest text that counts as the name of a region.
 const MAX_REGION_BYTES: usize = 64;
 
-/// An S3 server's answer to a request that is signed for, or sent to, another region than the bucket's.
+/// An S3 server's answer to a request that is signed for, or sent to, another region than the
+/// bucket's.
 #[derive(Debug, thiserror::Error)]
 #[error("{advice}")]
 pub(crate) struct WrongRegion {
@@ -50,7 +52,8 @@ pub(crate) struct WrongRegion {
 }
 
 impl WrongRegion {
-    /// Recognizes such an answer. `authorization` is the request's header; `headers` and `body` are the answer's.
+    /// Recognizes such an answer. `authorization` is the request's header; `headers` and `body` are
+    /// the answer's.
     fn of(
         fault: &ServerFault,
         authorization: Option<&HeaderValue>,
@@ -67,7 +70,8 @@ impl WrongRegion {
         };
         let named = headers.get(BUCKET_REGION).and_then(|name| name.to_str().ok());
         let named = named.or_else(|| element(&body, "Region")).filter(is_plain);
-        // Some servers name the region in every error, so the code must be about it too. A HEAD gets no code.
+        // Some servers name the region in every error, so the code must be about it too. A HEAD
+        // gets no code.
         let advice = match (fault.status, fault.code.as_str(), named) {
             (301, _, Some(region))
             | (
@@ -117,8 +121,9 @@ struct ClassifyingService(Transport);
 #[async_trait]
 impl HttpService for ClassifyingService {
     async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        // The HTTP client leaves out the length of an empty body, as in a copy. Google Cloud Storage then answers 411.
-        // Not `is_empty`: `object_store` 0.14 has it inverted for the body of an upload.
+        // The HTTP client leaves out the length of an empty body, as in a copy. Google Cloud
+        // Storage then answers 411. Not `is_empty`: `object_store` 0.14 has it inverted for the
+        // body of an upload.
         if matches!(*request.method(), Method::PUT | Method::POST)
             && request.body().content_length() == 0
         {
@@ -143,7 +148,8 @@ impl HttpService for ClassifyingService {
         let error = &body[find(&body, ERROR_TAG).unwrap_or(0)..];
         let error = &error[..error.len().min(MAX_ERROR_BYTES)];
         let fault = with_headers(ServerFault::parse(status, error), &parts.headers, is_head);
-        // For these two, the library makes the errors that its callers match on, except in a multipart upload.
+        // For these two, the library makes the errors that its callers match on, except in a
+        // multipart upload.
         if matches!(fault.class(), ErrorClass::Missing | ErrorClass::Conflict)
             && fault.code != "NoSuchUpload"
         {
@@ -165,7 +171,8 @@ fn body_check(request: &HttpRequest) -> Option<fn(&[u8]) -> bool> {
     } else if request.method() == Method::POST
         || request.headers().contains_key("x-amz-copy-source")
     {
-        // Copies, bulk deletes and completions of multipart uploads can report errors under status 200.
+        // Copies, bulk deletes and completions of multipart uploads can report errors under
+        // status 200.
         Some(|body| find(body, ERROR_TAG).is_none())
     } else {
         None

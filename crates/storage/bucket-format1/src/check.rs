@@ -1,4 +1,5 @@
-//! Format 1's part of two commands: `bucket check` reads and verifies every object, and `bucket upgrade` waits for the garbage collector's deletes in flight.
+//! Format 1's part of two commands: `bucket check` reads and verifies every object, and
+//! `bucket upgrade` waits for the garbage collector's deletes in flight.
 
 use std::{future::ready, sync::Arc};
 

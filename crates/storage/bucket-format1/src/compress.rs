@@ -309,7 +309,8 @@ mod tests {
         for len in [10_000, SMALL_BYTES as usize - 1, SMALL_BYTES as usize] {
             let bytes = Bytes::from(conformance::data(len));
             let digest = Digest::of(Function::Sha256, &bytes);
-            // A skippable zstd frame of half the blob's size: its magic number, its length, then zeros.
+            // A skippable zstd frame of half the blob's size: its magic number, its length, then
+            // zeros.
             let skippable = [&[0x50, 0x2a, 0x4d, 0x18][..], &(len as u32 / 2).to_le_bytes()];
             let padding = [&skippable.concat()[..], &vec![0; len / 2]].concat();
             let frames = [&codec::encode_bytes(&bytes).unwrap()[..], &padding].concat();

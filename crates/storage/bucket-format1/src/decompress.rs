@@ -1,4 +1,5 @@
-//! Decodes and verifies a big blob of format 1 as it is downloaded, chunk by chunk (`object.rs` has the format).
+//! Decodes and verifies a big blob of format 1 as it is downloaded, chunk by chunk (`object.rs` has
+//! the format).
 //!
 //! No byte is returned before its chunk's hash is verified. When the whole blob is read, the last
 //! piece is held back until the digest matches. CPU work only; `read.rs` runs it on a blocking
@@ -70,9 +71,9 @@ struct UnverifiedFrames {
 }
 
 impl ObjectDecoder {
-    /// Decodes the range from `at` to `end`. Both must be chunk boundaries or the end of
-    /// the blob. Feed the body from the offset given by [`ObjectIndex::segment_before`]. If `output_encoding` is
-    /// zstd, which requires the whole blob, the stored frames are returned unchanged.
+    /// Decodes the range from `at` to `end`. Both must be chunk boundaries or the end of the blob.
+    /// Feed the body from the offset given by [`ObjectIndex::segment_before`]. If `output_encoding`
+    /// is zstd, which requires the whole blob, the stored frames are returned unchanged.
     pub(super) fn new(
         digest: Digest,
         index: Arc<ObjectIndex>,
@@ -115,7 +116,8 @@ impl ObjectDecoder {
         self.has_digest_mismatch
     }
 
-    /// Continues the hash of the whole blob where `earlier` stopped. Returns `false` if this decoder begins elsewhere.
+    /// Continues the hash of the whole blob where `earlier` stopped. Returns `false` if this
+    /// decoder begins elsewhere.
     pub(super) fn continue_hash(&mut self, earlier: &mut Self) -> bool {
         self.blob_hasher = earlier.blob_hasher.take();
         self.blob_hasher.as_ref().is_none_or(|blob_hasher| blob_hasher.size_bytes() == self.at)

@@ -1,4 +1,6 @@
-//! Existence checks (`FindMissingBlobs`) for bucket format 1: one HEAD request per blob, plus a renewal if the blob is close to expiry (see `lifetime`). `existence_cache` saves most of these requests.
+//! Existence checks (`FindMissingBlobs`) for bucket format 1: one HEAD request per blob, plus a
+//! renewal if the blob is close to expiry (see `lifetime`). `existence_cache` saves most of these
+//! requests.
 
 use std::{collections::HashSet, sync::Arc};
 

@@ -7,13 +7,14 @@
 //!
 //! # Why the order of forgetting is safe
 //! 1. Forgetting early costs one request, so only an entry that stays too long can do harm.
-//! 2. Only `record_seen` and `record_written` set an expiry. A move between generations keeps it, so use does not
-//!    prolong an entry. `record_missing` clears both generations under one lock, so no old copy resurfaces.
-//! 3. `bar_damaged` bars first and forgets second, and `record_seen` holds the lock of the bars while it
-//!    inserts. An earlier `record_seen` is therefore forgotten and a later one is ignored.
+//! 2. Only `record_seen` and `record_written` set an expiry. A move between generations keeps it,
+//!    so use does not prolong an entry. `record_missing` clears both generations under one lock, so
+//!    no old copy resurfaces.
+//! 3. `bar_damaged` bars first and forgets second, and `record_seen` holds the lock of the bars
+//!    while it inserts. An earlier `record_seen` is therefore forgotten and a later one is ignored.
 //!
-//! If something else deletes an object, its entry stays until it expires or a read misses. A delayed
-//! `record_seen` can restore the entry after that, and the next read removes it again.
+//! If something else deletes an object, its entry stays until it expires or a read misses. A
+//! delayed `record_seen` can restore the entry after that, and the next read removes it again.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -83,7 +84,8 @@ pub(super) struct ExistenceCache {
 }
 
 /// A shard has two generations. When the young one is full it replaces the old one, which evicts
-/// the entries that were not used since the last rotation. Both map an object to its entry's expiry.
+/// the entries that were not used since the last rotation. Both map an object to its entry's
+/// expiry.
 #[derive(Debug, Default)]
 struct Shard {
     young: HashMap<ObjectId, Instant>,

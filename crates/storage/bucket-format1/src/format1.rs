@@ -1,4 +1,6 @@
-//! [`Format1`], one node's handle on a bucket that stores each blob or record as one object. It holds the client, the existence cache and the expiry tasks. The other modules add its operations.
+//! [`Format1`], one node's handle on a bucket that stores each blob or record as one object. It
+//! holds the client, the existence cache and the expiry tasks. The other modules add its
+//! operations.
 
 use std::sync::{Arc, OnceLock};
 
@@ -65,7 +67,8 @@ impl Format1 {
         });
     }
 
-    /// Waits until the server's clock and the pending deletions have been read, if expiry needs them.
+    /// Waits until the server's clock and the pending deletions have been read, if expiry needs
+    /// them.
     pub async fn ready(&self) -> Result<(), Failure> {
         let Some(lifetime) = self.lifetime.get() else { return Ok(()) };
         lifetime.ready().await

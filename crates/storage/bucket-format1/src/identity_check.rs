@@ -1,4 +1,6 @@
-//! Keeps an unmounted folder or a deleted bucket from looking like an empty cache. A miss is reported only if the object `meta/version` was seen recently; otherwise the call fails as unavailable. In format 1, only a starting node rewrites that object.
+//! Keeps an unmounted folder or a deleted bucket from looking like an empty cache. A miss is
+//! reported only if the object `meta/version` was seen recently; otherwise the call fails as
+//! unavailable. In format 1, only a starting node rewrites that object.
 
 use std::io;
 
@@ -8,7 +10,8 @@ use bbb_store::{Error, Result};
 use crate::format1::Format1;
 
 impl Format1 {
-    /// Call before reporting a miss. After an upgrade, the caller has to restore a lost version object.
+    /// Call before reporting a miss. After an upgrade, the caller has to restore a lost version
+    /// object.
     pub(crate) async fn confirm_miss(&self) -> Result<()> {
         if self.format.has_version().await? || self.format.known() == Format::Two {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Expiry and renewal of the objects of format 1, with `--expire_after` = E. The bucket's reads, writes and
-//! existence checks call [`Lifetime`].
+//! Expiry and renewal of the objects of format 1, with `--expire_after` = E. The bucket's reads,
+//! writes and existence checks call [`Lifetime`].
 //!
 //! The only record of an object's last use is its `Last-Modified`, by the server's clock. Its age
 //! determines its stage (`policy.rs` in `bbb-bucket-layout`):
@@ -21,24 +21,24 @@
 //! most E/4. A blob is therefore at most 3E/4 old in any answer, and dies at 3E/2. That leaves E/2
 //! for the guarantee and E/4 for the error of two clocks and the latency of the answer.
 //!
-//! A result is served only if its blobs are reported present with it. When a result is written or renewed,
-//! its blobs are younger than 3E/4 and live for at least another 3E/4. Results die at E, blobs at
-//! 3E/2, and each use of a result also renews its blobs. So results normally expire first, and a
-//! result that outlives a blob is a cache miss.
+//! A result is served only if its blobs are reported present with it. When a result is written or
+//! renewed, its blobs are younger than 3E/4 and live for at least another 3E/4. Results die at E,
+//! blobs at 3E/2, and each use of a result also renews its blobs. So results normally expire first,
+//! and a result that outlives a blob is a cache miss.
 //!
 //! # Deletes that race with writes
 //! Most S3 servers cannot delete an object on the condition that it is unchanged, so a write or
 //! renewal could land between the collector's last check and its delete. A collector therefore
 //! announces its keys, checks them only during a short window, and keeps them listed until the
 //! server has answered the delete ([`deletions`]). For a listed key, nodes delay acknowledgements
-//! and existence checks until the delete has ended, then check the object. This holds for any number of
-//! collectors; the lease only saves requests.
+//! and existence checks until the delete has ended, then check the object. This holds for any
+//! number of collectors; the lease only saves requests.
 //!
 //! # Nodes with different values of E
 //! Each node renews by its own E, and objects die by the longest E in the [`ExpiryRegistry`].
 //!
-//! Each file imports only files before it: `window`, `deletions`, `context`, `renewal`, `lease`, `collector`, this one.
-//! None knows the contents of objects.
+//! Each file imports only files before it: `window`, `deletions`, `context`, `renewal`, `lease`,
+//! `collector`, this one. None knows the contents of objects.
 
 mod collector;
 mod context;
@@ -103,7 +103,8 @@ pub(crate) struct PendingWrite {
 }
 
 impl Lifetime {
-    /// Starts the background tasks. The collector's lease uses conditional writes if the bucket honours them.
+    /// Starts the background tasks. The collector's lease uses conditional writes if the bucket
+    /// honours them.
     pub(crate) fn start(
         store: &Arc<BucketClient>,
         keys: &ObjectKeys,
@@ -157,7 +158,8 @@ impl Lifetime {
         self.context.stage(kind, meta) == Stage::Aging
     }
 
-    /// Makes an object that was just seen safe to report as present. Returns `false` if it counts as missing.
+    /// Makes an object that was just seen safe to report as present. Returns `false` if it counts
+    /// as missing.
     ///
     /// # Errors
     /// If the bucket fails, or this takes longer than `timeout`.
@@ -202,7 +204,8 @@ impl Lifetime {
         }
     }
 
-    /// Notes that an object is being read. A read guarantees no lifetime, so renewal happens in the background.
+    /// Notes that an object is being read. A read guarantees no lifetime, so renewal happens in the
+    /// background.
     pub(crate) async fn record_read(&self, kind: ObjectKind, meta: &ObjectMeta) -> ReadVerdict {
         match time::timeout(READ_CHECK_TIMEOUT, self.context.checked_stage(kind, meta)).await {
             Ok(Ok(Stage::Fresh)) if !self.context.deletions.may_delete(meta) => ReadVerdict::Alive,
@@ -222,7 +225,8 @@ impl Lifetime {
         PendingWrite { schedule: self.context.deletions.schedule() }
     }
 
-    /// Ends a write that the bucket acknowledged. Returns `false` if the object must be written again.
+    /// Ends a write that the bucket acknowledged. Returns `false` if the object must be written
+    /// again.
     ///
     /// # Errors
     /// If the bucket fails, or a delete of the key is still unanswered at the deadline.

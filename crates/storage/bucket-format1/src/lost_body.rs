@@ -1,7 +1,7 @@
 //! Finds blobs whose object answers HEAD but has lost its body, and quarantines them.
 //!
-//! Ceph 19.2.1 leaves a large object in that state after a copy onto itself. Existence checks would report the blob
-//! present for ever, and uploads of it would be skipped.
+//! Ceph 19.2.1 leaves a large object in that state after a copy onto itself. Existence checks would
+//! report the blob present for ever, and uploads of it would be skipped.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ use object_store::{GetOptions, GetRange, ObjectMeta};
 
 use super::read::BlobObject;
 
-/// How long an upload waits to learn whether the stored object is readable. After that it trusts the HEAD.
+/// How long an upload waits to learn whether the stored object is readable. After that it trusts
+/// the HEAD.
 const END_CHECK_DEADLINE: Duration = Duration::from_secs(1);
 
 impl BlobObject {
@@ -40,8 +41,8 @@ impl BlobObject {
         fetched
     }
 
-    /// Call after a GET has missed an object that existed as `before`. If the same version still exists, it was there
-    /// throughout and its body is lost.
+    /// Call after a GET has missed an object that existed as `before`. If the same version still
+    /// exists, it was there throughout and its body is lost.
     pub(super) async fn quarantine_if_unchanged(&self, before: &ObjectMeta) {
         if let Ok(now) = self.bucket.store.head(&self.key).await
             && (&now.e_tag, now.last_modified) == (&before.e_tag, before.last_modified)

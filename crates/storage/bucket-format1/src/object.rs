@@ -1,4 +1,5 @@
-//! The byte layout of blobs and results in bucket format 1. It is self-describing, because servers may drop object metadata.
+//! The byte layout of blobs and results in bucket format 1. It is self-describing, because servers
+//! may drop object metadata.
 //!
 //! ```text
 //! blob   = head body [index]

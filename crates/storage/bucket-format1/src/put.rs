@@ -1,4 +1,6 @@
-//! Writes an object of format 1 so that garbage collection cannot undo the write. A delete of an expired object under the same key may be in flight (see `lifetime`), so the write is confirmed afterwards, and repeated if needed.
+//! Writes an object of format 1 so that garbage collection cannot undo the write. A delete of an
+//! expired object under the same key may be in flight (see `lifetime`), so the write is confirmed
+//! afterwards, and repeated if needed.
 
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::keys::ObjectKind;
@@ -48,7 +50,8 @@ impl Format1 {
         // A collector does not delete the new object again once its deletion window is over.
         for _ in 0..MAX_WRITES {
             let put = async {
-                // All objects of a blob are equivalent, so another node's write may stand for this one.
+                // All objects of a blob are equivalent, so another node's write may stand for this
+                // one.
                 match kind {
                     ObjectKind::Blob => self.store.put_shared(key, object.clone()).await,
                     ObjectKind::Result | ObjectKind::Log | ObjectKind::Asset => {

@@ -1,4 +1,5 @@
-//! Moves a damaged object to `meta/quarantine` for inspection. Later reads report a miss, so that clients upload it again.
+//! Moves a damaged object to `meta/quarantine` for inspection. Later reads report a miss, so that
+//! clients upload it again.
 
 use std::sync::Arc;
 
@@ -37,7 +38,8 @@ impl Format1 {
         if let Err(error) = self.store.copy(key, &quarantine_key).await {
             tracing::warn!(%key, %error, "Failed to copy a damaged object to quarantine; deleting it anyway");
         }
-        // Every attempt checks the object first. After a lost answer, a client may have uploaded it again.
+        // Every attempt checks the object first. After a lost answer, a client may have uploaded it
+        // again.
         let objects = &self.store.objects.store;
         let delete_if_unchanged = || async {
             let now = objects.head(key).await?;

@@ -1,4 +1,5 @@
-//! Reads, writes and deletes the records (action results, log pages, asset records) of one instance in format 1, where each is one checksummed object.
+//! Reads, writes and deletes the records (action results, log pages, asset records) of one instance
+//! in format 1, where each is one checksummed object.
 
 use std::{io, sync::Arc};
 

@@ -1,7 +1,9 @@
-//! Coalesces concurrent writes to one key, because Cloudflare R2 and Google Cloud Storage allow only one a second.
+//! Coalesces concurrent writes to one key, because Cloudflare R2 and Google Cloud Storage allow
+//! only one a second.
 //!
-//! Within a node, [`MergedWrites`] sends one write of a key at a time, for all callers that wait. Between nodes,
-//! `BucketClient::put_shared` lets another node's write stand for a write that the server turned away.
+//! Within a node, [`MergedWrites`] sends one write of a key at a time, for all callers that wait.
+//! Between nodes, `BucketClient::put_shared` lets another node's write stand for a write that the
+//! server turned away.
 
 use std::{
     collections::HashMap,
@@ -48,8 +50,9 @@ struct QueuedWrite<'a> {
 impl MergedWrites {
     /// Has `send` write `object`, unless another call makes that unnecessary.
     ///
-    /// All objects of a blob are equal, so any write that succeeds serves all waiting callers. Of the results that
-    /// wait, only the last is sent. No reader can tell that from sending them one after the other.
+    /// All objects of a blob are equal, so any write that succeeds serves all waiting callers. Of
+    /// the results that wait, only the last is sent. No reader can tell that from sending them one
+    /// after the other.
     pub(super) async fn write<F: Future<Output = Result<(), Failure>>>(
         &self,
         kind: ObjectKind,

@@ -59,8 +59,8 @@ impl ServerClock {
         Self { store, keys: keys.clone(), reading: Mutex::default(), measuring: Semaphore::new(1) }
     }
 
-    /// The server's time: within [`CLOCK_ERROR`](crate::policy::CLOCK_ERROR) after [`Self::check`], otherwise
-    /// behind by the duration of any suspend.
+    /// The server's time: within [`CLOCK_ERROR`](crate::policy::CLOCK_ERROR) after [`Self::check`],
+    /// otherwise behind by the duration of any suspend.
     pub fn now(&self) -> SystemTime {
         self.reading()
             .map_or_else(bbb_sync::wall_clock, |reading| reading.server + reading.taken.elapsed())
@@ -92,8 +92,8 @@ impl ServerClock {
 
     /// Reads the server's clock. Fails if the bucket fails, or is too slow for a precise reading.
     pub async fn measure(&self) -> Result<(), Failure> {
-        // All nodes write `meta/clock`, and some servers take one write a second to a key. So a slow reading is
-        // repeated with random keys.
+        // All nodes write `meta/clock`, and some servers take one write a second to a key. So a
+        // slow reading is repeated with random keys.
         if let Ok(is_precise) =
             time::timeout(MAX_ROUND_TRIP, self.read(&self.keys.meta("clock"))).await
             && is_precise?
@@ -125,7 +125,8 @@ impl ServerClock {
         Ok(is_precise)
     }
 
-    /// A full server states its time in its refusal. A full folder does not, so the machine's clock has to do.
+    /// A full server states its time in its refusal. A full folder does not, so the machine's clock
+    /// has to do.
     async fn server_time(&self, key: &Path) -> Result<SystemTime, Failure> {
         let refused_at = OnceLock::new();
         let put = || async {

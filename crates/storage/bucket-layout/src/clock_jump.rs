@@ -1,7 +1,8 @@
 //! Detects that the machine was suspended or that its wall clock was set.
 //!
-//! The monotonic clock stops during a suspend or a paused VM, and the wall clock can be set to anything. When the
-//! two disagree, neither says how much time has passed, so callers discard what they cached and ask the bucket.
+//! The monotonic clock stops during a suspend or a paused VM, and the wall clock can be set to
+//! anything. When the two disagree, neither says how much time has passed, so callers discard what
+//! they cached and ask the bucket.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,5 @@
-//! Decides whether a blob is stored compressed in the bucket. A sample is tried first, so that incompressible data costs little CPU.
+//! Decides whether a blob is stored compressed in the bucket. A sample is tried first, so that
+//! incompressible data costs little CPU.
 
 use std::io;
 

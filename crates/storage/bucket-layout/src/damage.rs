@@ -1,4 +1,6 @@
-//! Distinguishes a damaged object in the bucket from corruption in transit, so that a network fault never gets a good object removed. Only the same wrong bytes in two reads in a row count as damage.
+//! Distinguishes a damaged object in the bucket from corruption in transit, so that a network fault
+//! never gets a good object removed. Only the same wrong bytes in two reads in a row count as
+//! damage.
 
 use bbb_bucket_client::retry::Failure;
 use bytes::Bytes;
@@ -63,7 +65,8 @@ impl DamageHistory {
 /// The outcome of reading an object that may be damaged.
 pub type Verified<T> = Result<T, Damage>;
 
-/// Reads until `parse` accepts the bytes. The same wrong bytes twice in a row are damage, and not a fault in transit.
+/// Reads until `parse` accepts the bytes. The same wrong bytes twice in a row are damage, and not a
+/// fault in transit.
 pub async fn read_verified<T, F>(
     read: impl Fn() -> F,
     parse: impl Fn(&Bytes) -> Verified<T>,

@@ -1,7 +1,9 @@
-//! The format of a bucket, which the object `meta/version` states, and how running nodes notice an upgrade.
+//! The format of a bucket, which the object `meta/version` states, and how running nodes notice an
+//! upgrade.
 //!
-//! A node reads the object before it reports a miss and after it writes, unless it has done so within [`LEASE`]. During
-//! an upgrade it reads it every time, so that all nodes change to format 2 at once.
+//! A node reads the object before it reports a miss and after it writes, unless it has done so
+//! within [`LEASE`]. During an upgrade it reads it every time, so that all nodes change to format 2
+//! at once.
 
 use std::{
     io,

@@ -1,4 +1,5 @@
-//! Deletes old temporary objects below `meta`: probes, deletion lists, temporary copies, quarantined objects and log journals. The garbage collection of both formats calls it.
+//! Deletes old temporary objects below `meta`: probes, deletion lists, temporary copies,
+//! quarantined objects and log journals. The garbage collection of both formats calls it.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -18,7 +19,8 @@ const MAX_DROPPED: usize = 32 * LIST_PAGE;
 /// The age at which a temporary object counts as abandoned.
 const TEMPORARY_TTL: Duration = Duration::from_secs(3600);
 
-/// Without `--expire_after`, the age at which the log journals of dead nodes and stopped commands are deleted. No size limit counts them.
+/// Without `--expire_after`, the age at which the log journals of dead nodes and stopped commands
+/// are deleted. No size limit counts them.
 const JOURNAL_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Deletes the objects that are older than their folder's TTL. Failures are left to the next call.

@@ -1,5 +1,5 @@
-//! What both formats of a bucket agree on: the keys below `v1`, the version object, when things expire, the server's
-//! clock, and when bytes count as damaged.
+//! What both formats of a bucket agree on: the keys below `v1`, the version object, when things
+//! expire, the server's clock, and when bytes count as damaged.
 //!
 //! The crate does not know how either format stores a blob or a record.
 

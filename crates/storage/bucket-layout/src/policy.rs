@@ -1,6 +1,8 @@
-//! Derives from `--expire_after` the ages at which an object needs renewal, counts as missing, and may be deleted. Reads no clock and sends no request.
+//! Derives from `--expire_after` the ages at which an object needs renewal, counts as missing, and
+//! may be deleted. Reads no clock and sends no request.
 //!
-//! An object that is reported present must stay readable for a guaranteed lifetime. `lifetime.rs` in `bbb-bucket-format1` and `ages.rs` in `bbb-bucket-packs` show why these ages ensure that.
+//! An object that is reported present must stay readable for a guaranteed lifetime. `lifetime.rs`
+//! in `bbb-bucket-format1` and `ages.rs` in `bbb-bucket-packs` show why these ages ensure that.
 
 use std::time::Duration;
 
@@ -14,7 +16,8 @@ pub const MIN_EXPIRE_AFTER: Duration = Duration::from_secs(60);
 /// of `Last-Modified`, the round trip of a measurement and the drift until the next one.
 pub const CLOCK_ERROR: Duration = Duration::from_secs(4);
 
-// A quarter of the lifetime must cover the error of two clocks and the time for which trees reuse an answer.
+// A quarter of the lifetime must cover the error of two clocks and the time for which trees reuse
+// an answer.
 const _: () = assert!(
     bbb_store::PRESENCE_TTL.as_secs() + 2 * CLOCK_ERROR.as_secs() < MIN_EXPIRE_AFTER.as_secs() / 4,
     "the guaranteed lifetime must cover cached existence answers"
@@ -28,7 +31,8 @@ const MIN_MARGIN: Duration = Duration::from_secs(5 * 60);
 /// was deleted by hand or quarantined.
 const MAX_EXISTENCE_TTL: Duration = Duration::from_secs(3600);
 
-/// The lifetime of a node without `--expire_after`: longer than any age, and safe to calculate with.
+/// The lifetime of a node without `--expire_after`: longer than any age, and safe to calculate
+/// with.
 pub(super) const NEVER: Duration = Duration::from_secs(1 << 40);
 
 /// How long an unanswered delete is assumed to be able to take effect.
@@ -161,7 +165,8 @@ mod tests {
     fn stages_and_intervals_for_a_one_week_lifetime() {
         let day = 24 * HOUR;
         let policy = ExpiryPolicy::new(7 * day).unwrap();
-        // With 168 hours, objects age from 84. Results die at 168 and blobs at 252, and are deletable 21 hours later.
+        // With 168 hours, objects age from 84. Results die at 168 and blobs at 252, and are
+        // deletable 21 hours later.
         let stages = |kind| {
             [0, 83, 84, 167, 168, 188, 189, 251, 252, 272, 273]
                 .map(|hours| policy.stage(kind, hours * HOUR))
@@ -187,7 +192,8 @@ mod tests {
         #[test]
         fn promise_ends_before_the_blob_expires(secs in 60_u64..100_000_000, part in 0.0..1.0_f64) {
             let policy = ExpiryPolicy::new(Duration::from_secs(secs)).unwrap();
-            // The oldest fresh blob, seen by a clock that is behind, answered from memory at the last moment.
+            // The oldest fresh blob, seen by a clock that is behind, answered from memory at the
+            // last moment.
             let seen = policy.aging() + CLOCK_ERROR;
             let answered = seen + policy.existence_ttl();
             let at_end = answered + policy.guaranteed_lifetime();

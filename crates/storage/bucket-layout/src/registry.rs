@@ -1,8 +1,10 @@
-//! Registers each node's `--expire_after` in the bucket, so that a node with a short value does not delete objects that a node with a longer value relies on.
+//! Registers each node's `--expire_after` in the bucket, so that a node with a short value does not
+//! delete objects that a node with a longer value relies on.
 //!
-//! Each value is one object, `meta/expiry/SECONDS` or `meta/expiry/never`, which every node with that value
-//! rewrites as a heartbeat. Objects expire by the longest value that still counts. A value keeps counting after its
-//! last node has gone, because running builds rely on that node's answers.
+//! Each value is one object, `meta/expiry/SECONDS` or `meta/expiry/never`, which every node with
+//! that value rewrites as a heartbeat. Objects expire by the longest value that still counts. A
+//! value keeps counting after its last node has gone, because running builds rely on that node's
+//! answers.
 
 use std::{
     sync::{
@@ -36,7 +38,8 @@ pub struct ExpiryRegistry {
     folder: Path,
     own_key: Path,
     policy: Mutex<ExpiryPolicy>,
-    /// One listing runs at a time. Listings are numbered, so that callers who waited can share the next one.
+    /// One listing runs at a time. Listings are numbered, so that callers who waited can share the
+    /// next one.
     listing: Semaphore,
     last_begun: AtomicU64,
     last_succeeded: AtomicU64,
@@ -68,8 +71,8 @@ impl ExpiryRegistry {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers this node's value. Returns whether nodes with another value may have deletes in flight; all later
-    /// deletes respect the registration.
+    /// Registers this node's value. Returns whether nodes with another value may have deletes in
+    /// flight; all later deletes respect the registration.
     pub async fn register(&self) -> Result<bool, Failure> {
         unless_full(self.heartbeat().await)?;
         let others = self.others().await?;
@@ -116,7 +119,8 @@ impl ExpiryRegistry {
         Ok(policy)
     }
 
-    /// The value that was registered last, or zero. `bucket check` and `bucket upgrade` use it, because they have no value of their own.
+    /// The value that was registered last, or zero. `bucket check` and `bucket upgrade` use it,
+    /// because they have no value of their own.
     pub async fn latest(&self) -> Result<Duration, Failure> {
         let listed: Vec<_> = self.store.list(self.folder.clone()).try_collect().await?;
         let latest = listed.iter().max_by_key(|meta| meta.last_modified);

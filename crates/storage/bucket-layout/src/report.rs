@@ -1,4 +1,5 @@
-//! The progress updates and the final report that both bucket formats produce for the commands `bucket check` and `bucket upgrade`.
+//! The progress updates and the final report that both bucket formats produce for the commands
+//! `bucket check` and `bucket upgrade`.
 
 /// The most problems that a report lists.
 const MAX_PROBLEMS: usize = 1000;

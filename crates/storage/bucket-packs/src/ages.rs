@@ -1,10 +1,18 @@
-//! The expiry rules of format 2. From the last recorded use of an index entry, they decide whether a lookup serves the entry, whether it must record a new use, and whether garbage collection may drop the entry. Does no I/O.
+//! The expiry rules of format 2. From the last recorded use of an index entry, they decide whether
+//! a lookup serves the entry, whether it must record a new use, and whether garbage collection may
+//! drop the entry. Does no I/O.
 //!
-//! With E for `--expire_after`, a blob expires 3E/2 after its last recorded use, and a record after E, as in format 1. A blob that is reported present must stay readable for E/2, its guaranteed lifetime.
+//! With E for `--expire_after`, a blob expires 3E/2 after its last recorded use, and a record after
+//! E, as in format 1. A blob that is reported present must stay readable for E/2, its guaranteed
+//! lifetime.
 //!
-//! A blob younger than 3E/4 lives that long even if this use is never recorded, so the use can wait for a batch. For an older blob the use must be in the bucket before the response. The remaining E/4 covers clock error.
+//! A blob younger than 3E/4 lives that long even if this use is never recorded, so the use can wait
+//! for a batch. For an older blob the use must be in the bucket before the response. The remaining
+//! E/4 covers clock error.
 //!
-//! Eviction for `--bucket_size` works the same way. The manifest names a last-use threshold, and a later time at which the entries below the threshold expire. Until then their uses are recorded at once, and by then every guarantee from before that manifest has run out.
+//! Eviction for `--bucket_size` works the same way. The manifest names a last-use threshold, and a
+//! later time at which the entries below the threshold expire. Until then their uses are recorded
+//! at once, and by then every guarantee from before that manifest has run out.
 
 use std::time::Duration;
 
@@ -22,7 +30,8 @@ use super::{
 /// A use is recorded only if the last one is older than this, or than E/4.
 const LAST_USE_PRECISION: Duration = Duration::from_secs(3600);
 
-/// The longest guaranteed lifetime in a bucket with a size limit. Bazel's `--experimental_remote_cache_ttl` has this default.
+/// The longest guaranteed lifetime in a bucket with a size limit. Bazel's
+/// `--experimental_remote_cache_ttl` has this default.
 pub const GUARANTEED_LIFETIME_WITH_LIMIT: Duration = Duration::from_secs(3 * 3600);
 
 /// Eviction groups last-use times into steps of this many seconds.
@@ -54,11 +63,13 @@ pub(super) struct ExpiryRules {
     evicted_before: u32,
     evicted_share: u32,
     evicted_at: u32,
-    /// Recording the use of a large blob checks its chunks. That is urgent if the last use was before this time.
+    /// Recording the use of a large blob checks its chunks. That is urgent if the last use was
+    /// before this time.
     pub(super) verify_before: u32,
 }
 
-/// The oldest last-use times that honour the guaranteed lifetime, for entries whose recorded uses are unknown.
+/// The oldest last-use times that honour the guaranteed lifetime, for entries whose recorded uses
+/// are unknown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct UseFloor {
     blobs: u32,
@@ -95,7 +106,8 @@ impl ExpiryRules {
         }
     }
 
-    /// Whether a compaction keeps an entry. A deletion stays until the older versions in other packs have expired.
+    /// Whether a compaction keeps an entry. A deletion stays until the older versions in other
+    /// packs have expired.
     pub(super) fn keeps(&self, entry: &Entry) -> bool {
         match entry.value {
             Value::Use => false,
@@ -104,7 +116,8 @@ impl ExpiryRules {
         }
     }
 
-    /// Whether an entry is marked for eviction. A chunk list ranks first in its step, so that it never outlives one of its chunks.
+    /// Whether an entry is marked for eviction. A chunk list ranks first in its step, so that it
+    /// never outlives one of its chunks.
     pub(super) fn is_marked_for_eviction(&self, entry: &Entry) -> bool {
         let rank = || {
             if matches!(entry.value, Value::Chunked(_)) { 0 } else { entry.key.page(SHARE_BITS) }
@@ -127,7 +140,8 @@ impl ExpiryRules {
         UseFloor { blobs: floor(7), records: floor(3) }
     }
 
-    /// Whether an earlier eviction by size still has entries that cannot be dropped, because a use may be in flight.
+    /// Whether an earlier eviction by size still has entries that cannot be dropped, because a use
+    /// may be in flight.
     pub(super) const fn is_evicting(&self) -> bool {
         self.now < self.evicted_at.saturating_add(TTL_S)
     }

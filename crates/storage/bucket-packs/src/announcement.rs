@@ -1,11 +1,14 @@
-//! The message by which a node notifies its peers of each pack that it writes, so that they can update their index without polling the bucket. `bbb-node-rpc` implements the transport, [`Announcer`].
+//! The message by which a node notifies its peers of each pack that it writes, so that they can
+//! update their index without polling the bucket. `bbb-node-rpc` implements the transport,
+//! [`Announcer`].
 
 use std::fmt;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// How far a node has written: the packs of `series` that have a number below `end` are in the bucket.
+/// How far a node has written: the packs of `series` that have a number below `end` are in the
+/// bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeriesPosition {
     /// The random name of the node's current series of packs.
@@ -26,9 +29,11 @@ pub struct Announcement {
 /// Sends a node's announcements to the other members of its cluster.
 #[async_trait]
 pub trait Announcer: Send + Sync + fmt::Debug + 'static {
-    /// Returns `true` once all members have received the announcement, or `false` after a short timeout.
+    /// Returns `true` once all members have received the announcement, or `false` after a short
+    /// timeout.
     async fn announce(&self, announcement: Announcement) -> bool;
 
-    /// Asks the writer of `series` how many pack uploads it has started. `None` if the writer does not respond at once.
+    /// Asks the writer of `series` how many pack uploads it has started. `None` if the writer does
+    /// not respond at once.
     async fn begun(&self, series: u64) -> Option<u32>;
 }

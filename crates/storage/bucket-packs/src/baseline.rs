@@ -1,6 +1,10 @@
-//! Remembers how many bytes were in use when the bucket became full. `space.rs` evicts down to percentages of this baseline, so all nodes need the same number, or their evictions would add up.
+//! Remembers how many bytes were in use when the bucket became full. `space.rs` evicts down to
+//! percentages of this baseline, so all nodes need the same number, or their evictions would add
+//! up.
 //!
-//! If the bucket refuses all writes, its index does not change, and every node derives the same baseline from the index. If it accepts small writes, deleted packs leave the index, but then the baseline can be stored too: in `upkeep/baseline`, as decimal digits.
+//! If the bucket refuses all writes, its index does not change, and every node derives the same
+//! baseline from the index. If it accepts small writes, deleted packs leave the index, but then the
+//! baseline can be stored too: in `upkeep/baseline`, as decimal digits.
 
 use bbb_bucket_client::{
     retry::{Failure, unless_full},
@@ -19,7 +23,8 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
-    /// Returns the most bytes that any node has found in use, and stores that number if the bucket allows.
+    /// Returns the most bytes that any node has found in use, and stores that number if the bucket
+    /// allows.
     pub(super) async fn update(
         &mut self,
         context: &Context,

@@ -1,4 +1,6 @@
-//! The CAS operations of one instance on top of the index: existence checks, write deduplication, and reads and writes of blobs that fit into one pack item. `chunked.rs` reads larger blobs, and `upload.rs` writes them.
+//! The CAS operations of one instance on top of the index: existence checks, write deduplication,
+//! and reads and writes of blobs that fit into one pack item. `chunked.rs` reads larger blobs, and
+//! `upload.rs` writes them.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -46,7 +48,8 @@ impl InstanceBlobs {
         }
     }
 
-    /// Looks up index entries. Only if a blob is missing or expired, syncs the index to `on_miss` and looks again.
+    /// Looks up index entries. Only if a blob is missing or expired, syncs the index to `on_miss`
+    /// and looks again.
     pub(super) async fn look_up(
         &self,
         digests: &[Digest],
@@ -177,7 +180,8 @@ impl InstanceBlobs {
         })
     }
 
-    /// Writes a verified blob as one item, in place of the entry `known`. `memory` is held until the item is written.
+    /// Writes a verified blob as one item, in place of the entry `known`. `memory` is held until
+    /// the item is written.
     pub(super) async fn write_small(
         &self,
         digest: Digest,
@@ -214,7 +218,8 @@ pub(super) enum WritePlan {
     Write(Option<Entry>),
 }
 
-/// The entry and its expiry stage, unless it is deleted or expired, or its size differs from the digest's.
+/// The entry and its expiry stage, unless it is deleted or expired, or its size differs from the
+/// digest's.
 pub(super) fn live_entry(
     digest: Digest,
     entry: Option<Entry>,

@@ -1,4 +1,6 @@
-//! Implements `bucket check` for format 2: verifies the checksums in every pack, and that every index entry points to intact data. With `--repair`, it then rebuilds the index. Nodes may keep running.
+//! Implements `bucket check` for format 2: verifies the checksums in every pack, and that every
+//! index entry points to intact data. With `--repair`, it then rebuilds the index. Nodes may keep
+//! running.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -180,7 +182,8 @@ impl<'a> Check<'a> {
         Ok(self.lacks_chunk(entry).await?.then(|| format!("{description} lacks a chunk")))
     }
 
-    /// The nodes' expiry rules. An expired entry may lack its pack: a repair can withdraw the retirement of packs that a concurrent sweep then deletes.
+    /// The nodes' expiry rules. An expired entry may lack its pack: a repair can withdraw the
+    /// retirement of packs that a concurrent sweep then deletes.
     async fn expiry(&self) -> Result<ExpiryRules, Failure> {
         let read = || async {
             let (expire_after, state) =
@@ -196,7 +199,8 @@ impl<'a> Check<'a> {
         self.expiry.get_or_try_init(read).await.copied()
     }
 
-    /// Whether `entry` is a large blob that lacks a whole chunk, and that nodes would report as present.
+    /// Whether `entry` is a large blob that lacks a whole chunk, and that nodes would report as
+    /// present.
     async fn lacks_chunk(&self, entry: Entry) -> Result<bool, Failure> {
         let Value::Chunked(location) = entry.value else { return Ok(false) };
         let key = self.context.names.pack(location.pack);

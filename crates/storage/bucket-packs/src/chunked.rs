@@ -1,4 +1,5 @@
-//! Streams a large blob from its chunks, with read-ahead. Adjacent chunks in a pack share one range request, and each chunk is verified against its own digest.
+//! Streams a large blob from its chunks, with read-ahead. Adjacent chunks in a pack share one range
+//! request, and each chunk is verified against its own digest.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -53,7 +54,8 @@ impl ChunkGroup {
         u64::from(self.location.len) + compressed.map(|it| it.entry.size_bytes).sum::<u64>()
     }
 
-    /// Adds a chunk that starts inside the group's range or shortly after it. Returns whether it was added.
+    /// Adds a chunk that starts inside the group's range or shortly after it. Returns whether it
+    /// was added.
     fn try_add(&mut self, chunk: &WantedChunk, max_bytes: u64) -> bool {
         let own = self.location.range();
         let added = chunk.location.range();
@@ -195,8 +197,8 @@ impl ChunkedReader {
         Ok(self.pieces.pop_front())
     }
 
-    /// Starts more requests as memory allows. Only the group that is needed next waits for memory, so that readers
-    /// cannot deadlock.
+    /// Starts more requests as memory allows. Only the group that is needed next waits for memory,
+    /// so that readers cannot deadlock.
     async fn read_ahead(&mut self) -> Result<()> {
         let context = &self.blobs.items.context;
         while self.requested.len() < MAX_READ_AHEAD_GROUPS
@@ -222,7 +224,8 @@ impl ChunkedReader {
         Ok(())
     }
 
-    /// The error of a failed read. A blob that has lost a chunk leaves the index, so that clients upload it again.
+    /// The error of a failed read. A blob that has lost a chunk leaves the index, so that clients
+    /// upload it again.
     async fn fail(&self, failure: Failure) -> bbb_store::Error {
         if matches!(failure, Failure::Missing | Failure::Broken(_))
             && matches!(self.blobs.items.has_all_chunks(self.entry).await, Ok(false))

@@ -1,11 +1,15 @@
-//! Commits a new manifest, the root object of the bucket's index. The protocol is safe among any number of nodes and needs no conditional writes, which some object stores lack.
+//! Commits a new manifest, the root object of the bucket's index. The protocol is safe among any
+//! number of nodes and needs no conditional writes, which some object stores lack.
 //!
-//! A node writes a claim with a ballot above all that it has seen, lists the state, edits the newest manifest, writes
-//! the result under its ballot, and lists again. If it then sees no higher ballot, its manifest is *chosen*: a node
-//! with a higher claim lists after that, so it and all later manifests build on this one. This is one round of Paxos,
-//! with the bucket as the only acceptor.
+//! A node writes a claim with a ballot above all that it has seen, lists the state, edits the
+//! newest manifest, writes the result under its ballot, and lists again. If it then sees no higher
+//! ballot, its manifest is *chosen*: a node with a higher claim lists after that, so it and all
+//! later manifests build on this one. This is one round of Paxos, with the bucket as the only
+//! acceptor.
 //!
-//! Readers use the newest manifest, chosen or not, since each is a correct checkpoint. Objects that a manifest no longer needs may be deleted only once it is chosen. Names are never reused, so a delayed delete does no harm.
+//! Readers use the newest manifest, chosen or not, since each is a correct checkpoint. Objects that
+//! a manifest no longer needs may be deleted only once it is chosen. Names are never reused, so a
+//! delayed delete does no harm.
 
 use bbb_bucket_client::retry::Failure;
 use bbb_sync::Backoff;
@@ -63,7 +67,8 @@ impl<'a> Claim<'a> {
         Ok(CommitOutcome::Chosen(manifest))
     }
 
-    /// Deletes the state objects that a chosen manifest makes obsolete. The next commit repeats any delete that fails.
+    /// Deletes the state objects that a chosen manifest makes obsolete. The next commit repeats any
+    /// delete that fails.
     async fn delete_outdated(&self, listing: &StateListing, manifest: &Manifest) {
         let outdated = listing.objects.iter().filter(|object| match object {
             StateObject::Claim(ballot) | StateObject::Manifest(ballot) => *ballot < self.ballot,
@@ -78,7 +83,8 @@ impl<'a> Claim<'a> {
     }
 }
 
-/// Applies `edit` to the newest manifest and commits the result. `edit` declines by returning `None`.
+/// Applies `edit` to the newest manifest and commits the result. `edit` declines by returning
+/// `None`.
 pub(super) async fn commit(
     index: &Index,
     edit: impl FnOnce(&Manifest) -> Option<Manifest>,

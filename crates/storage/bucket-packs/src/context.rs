@@ -1,4 +1,5 @@
-//! The state that all modules of this crate share (bucket client, settings, server clock, item caches), and their helpers for reading and writing packs and index objects.
+//! The state that all modules of this crate share (bucket client, settings, server clock, item
+//! caches), and their helpers for reading and writing packs and index objects.
 
 use std::{
     fmt,
@@ -125,7 +126,8 @@ impl Context {
         self.now().as_secs() as u32
     }
 
-    /// Measures the server's clock if expiry or eviction needs it. Otherwise skips the measurement, which fails on a slow bucket.
+    /// Measures the server's clock if expiry or eviction needs it. Otherwise skips the measurement,
+    /// which fails on a slow bucket.
     pub(super) async fn check_clock(&self) -> Result<(), Failure> {
         if self.registry.policy() == ExpiryPolicy::KEEP_ALL && self.settings.limit_bytes.is_none() {
             return Ok(());
@@ -173,7 +175,8 @@ impl Context {
         }
     }
 
-    /// Rewrites the version object if it is missing, and returns whether it was. Fails if the bucket itself is gone.
+    /// Rewrites the version object if it is missing, and returns whether it was. Fails if the
+    /// bucket itself is gone.
     pub(super) async fn restore_version(&self) -> Result<bool, Failure> {
         let key = self.keys.meta(VERSION_NAME);
         let is_lost = Version::read(&self.store, &key).await? == Version::Absent;

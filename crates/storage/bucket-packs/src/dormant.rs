@@ -1,12 +1,16 @@
-//! Stops lookups from polling for the packs of a crashed node. Each node writes a numbered series of packs. Until the crashed node's registration lapses, every lookup on the other nodes would cost a request for the next pack of its series.
+//! Stops lookups from polling for the packs of a crashed node. Each node writes a numbered series
+//! of packs. Until the crashed node's registration lapses, every lookup on the other nodes would
+//! cost a request for the next pack of its series.
 //!
 //! A node cannot know that a writer is dead, so the protocol is also safe for a live writer:
 //!
-//! 1. A node marks the series as *suspect*, publishes that change, waits for a [`LEASE`], and marks it as *dormant*.
+//! 1. A node marks the series as *suspect*, publishes that change, waits for a [`LEASE`], and marks
+//!    it as *dormant*.
 //! 2. Lookups read a dormant series only after each change of the state.
-//! 3. Between the write of a pack and its acknowledgement, a writer checks that it has a lease. If its series is not
-//!    suspect then, the pack was in the bucket before the series became dormant.
-//! 4. Otherwise it publishes a change, and waits until all leases from before that are over. Later packs go to a new series.
+//! 3. Between the write of a pack and its acknowledgement, a writer checks that it has a lease. If
+//!    its series is not suspect then, the pack was in the bucket before the series became dormant.
+//! 4. Otherwise it publishes a change, and waits until all leases from before that are over. Later
+//!    packs go to a new series.
 
 use std::sync::Arc;
 
@@ -50,7 +54,8 @@ pub(super) async fn make_dormant(context: &Context, id: SeriesId) -> Result<(), 
     context.publish(StateObject::Dormant(id)).await
 }
 
-/// Returns when the lookups of all nodes will read the packs that this node has written to its series `id`.
+/// Returns when the lookups of all nodes will read the packs that this node has written to its
+/// series `id`.
 pub(super) async fn wake_readers(index: &Arc<Index>, id: SeriesId) -> Result<(), Failure> {
     index.catch_up(Freshness::State).await?;
     if index.local().status(id) == Some(SeriesStatus::Dormant) {

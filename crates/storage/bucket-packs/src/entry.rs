@@ -1,7 +1,8 @@
-//! The entries of the bucket's index, and their fixed-size encoding. An entry maps the key of a blob or record to its location in a pack, its version and its last use. Does no I/O.
+//! The entries of the bucket's index, and their fixed-size encoding. An entry maps the key of a
+//! blob or record to its location in a pack, its version and its last use. Does no I/O.
 //!
-//! Entries of one key [merge](Entry::merge) to the same result in any order, and however often. So packs and runs can be
-//! read in any order, and no writer has to see the others' writes first.
+//! Entries of one key [merge](Entry::merge) to the same result in any order, and however often. So
+//! packs and runs can be read in any order, and no writer has to see the others' writes first.
 
 use bbb_bucket_layout::keys::{ObjectKind, instance_segment};
 use bbb_digest::{Digest, Function, InstanceName};
@@ -10,7 +11,8 @@ use bytes::{Buf as _, BufMut as _};
 /// The length of an encoded entry.
 pub(super) const ENTRY_BYTES: usize = 60;
 
-/// Names a blob or a record of an instance: 16 bytes of a BLAKE3 hash, so keys are evenly distributed.
+/// Names a blob or a record of an instance: 16 bytes of a BLAKE3 hash, so keys are evenly
+/// distributed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key(pub(super) [u8; 16]);
 
@@ -25,7 +27,8 @@ impl Key {
 #[derive(Clone, Debug)]
 pub(super) struct KeySpace {
     pub(super) kind: ObjectKind,
-    /// The instance's name as format 1 spells it, so that the key of a loose object follows from its name.
+    /// The instance's name as format 1 spells it, so that the key of a loose object follows from
+    /// its name.
     pub(super) instance: String,
 }
 
@@ -89,7 +92,8 @@ pub(super) enum Value {
     Packed(Location),
     /// The content is a large blob, and the item is its chunk list.
     Chunked(Location),
-    /// A later release wrote the entry, with this kind code and value code. The entry and its pack are kept unchanged.
+    /// A later release wrote the entry, with this kind code and value code. The entry and its pack
+    /// are kept unchanged.
     Unknown([u8; 2], Location),
 }
 
@@ -117,7 +121,8 @@ impl Value {
 pub(super) struct Entry {
     pub(super) key: Key,
     pub(super) kind: ObjectKind,
-    /// Orders the writes of a key: microseconds by the server's clock, and above every version that the writer knew.
+    /// Orders the writes of a key: microseconds by the server's clock, and above every version that
+    /// the writer knew.
     pub(super) version: u64,
     /// How often this version was copied to another pack or found damaged.
     pub(super) moves: u16,
@@ -129,7 +134,8 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Records a use, and says nothing else. It therefore cannot bring back an entry that was dropped.
+    /// Records a use, and says nothing else. It therefore cannot bring back an entry that was
+    /// dropped.
     pub(super) const fn of_use(key: Key, kind: ObjectKind, last_used: u32) -> Self {
         Self { key, kind, version: 0, moves: 0, value: Value::Use, size_bytes: 0, last_used }
     }

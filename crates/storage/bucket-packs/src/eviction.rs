@@ -1,4 +1,6 @@
-//! Plans LRU eviction for `--bucket_size`. At the end of a garbage collection, it picks the last-use threshold below which entries must go, and puts it in the index manifest. `ages.rs` applies the threshold.
+//! Plans LRU eviction for `--bucket_size`. At the end of a garbage collection, it picks the
+//! last-use threshold below which entries must go, and puts it in the index manifest. `ages.rs`
+//! applies the threshold.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +9,8 @@ use super::{
     manifest::Manifest,
 };
 
-/// Eviction begins at this share of the limit, in percent. The rest allows for the garbage that stays in packs.
+/// Eviction begins at this share of the limit, in percent. The rest allows for the garbage that
+/// stays in packs.
 const EVICT_AT_PERCENT: u64 = 80;
 
 /// An eviction of more than this share of the cache gets a warning, in percent.
@@ -18,7 +21,8 @@ const WARN_ABOVE_PERCENT: u64 = 25;
 pub(super) struct Eviction {
     /// All entries last used before this Unix time are evicted.
     before: u32,
-    /// So is this fraction of the entries in the next [`USE_STEP_S`], in units of `1 / (1 << SHARE_BITS)`.
+    /// So is this fraction of the entries in the next [`USE_STEP_S`], in units of
+    /// `1 / (1 << SHARE_BITS)`.
     share: u32,
     limit_bytes: u64,
     evicted_bytes: u64,
@@ -26,7 +30,8 @@ pub(super) struct Eviction {
 }
 
 impl Eviction {
-    /// `bytes_by_last_use` is a histogram in steps of [`USE_STEP_S`]. Entries used at or after `spare_from` are never evicted. Returns `None` if nothing is to be evicted.
+    /// `bytes_by_last_use` is a histogram in steps of [`USE_STEP_S`]. Entries used at or after
+    /// `spare_from` are never evicted. Returns `None` if nothing is to be evicted.
     pub(super) fn plan(
         bytes_by_last_use: &BTreeMap<u32, u64>,
         limit_bytes: u64,

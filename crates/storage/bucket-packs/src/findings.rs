@@ -1,4 +1,5 @@
-//! The health findings for a bucket of format 2: it is full, it has lost objects, or garbage collection is overdue. They come from the node's memory and cost no request.
+//! The health findings for a bucket of format 2: it is full, it has lost objects, or garbage
+//! collection is overdue. They come from the node's memory and cost no request.
 
 use super::{index::Index, times::TTL, upkeep::sweep_interval};
 
@@ -10,7 +11,8 @@ const OVERDUE_INTERVALS: u64 = 4;
 pub struct BucketFindings {
     /// The bucket refuses writes for lack of space.
     pub full: Option<String>,
-    /// This node has found objects missing in the last ten minutes, or has not recovered from that yet.
+    /// This node has found objects missing in the last ten minutes, or has not recovered from that
+    /// yet.
     pub damaged: Option<String>,
     /// Nodes have run, and none has finished a sweep.
     pub overdue: Option<String>,
@@ -32,7 +34,8 @@ impl BucketFindings {
         });
         let swept_at = u64::from(local.manifest.swept_at);
         let overdue_at = swept_at + OVERDUE_INTERVALS * sweep_interval(context).as_secs();
-        // After downtime, the first node gets some minutes to sweep, unless a series closed in that period shows that other nodes ran.
+        // After downtime, the first node gets some minutes to sweep, unless a series closed in that
+        // period shows that other nodes ran.
         let before_start = overdue_at..now.saturating_sub((uptime + TTL).as_secs());
         let had_time = uptime > TTL
             || local.manifest.series.values().any(|it| before_start.contains(&it.closed_at.into()));

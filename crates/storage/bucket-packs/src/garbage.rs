@@ -1,4 +1,5 @@
-//! The part of garbage collection that picks the packs to delete or repack, from the live bytes that `usage_scan.rs` has counted. It also deletes orphaned index pages.
+//! The part of garbage collection that picks the packs to delete or repack, from the live bytes
+//! that `usage_scan.rs` has counted. It also deletes orphaned index pages.
 
 use std::{future::ready, sync::Arc};
 
@@ -48,7 +49,8 @@ pub(super) struct Garbage {
     pub(super) unused: Vec<PackId>,
     /// In descending order, so that items that were written together stay together.
     pub(super) sparse: Vec<SparsePack>,
-    /// The size of the packs during repacking: all that are not `unused`, plus the copies from the sparse ones.
+    /// The size of the packs during repacking: all that are not `unused`, plus the copies from the
+    /// sparse ones.
     pub(super) peak_bytes: u64,
 }
 
@@ -88,7 +90,8 @@ pub(super) async fn delete_packs(context: &Context, packs: &[PackId]) -> Result<
 pub(super) async fn delete_orphans(index: &Arc<Index>, rules: &SweepRules) -> Result<(), Failure> {
     let context = &index.context;
     let Context { store, names, keys, clock, registry, .. } = &**context;
-    // Read the merge's progress before the manifest, so that a merge that ends meanwhile appears in one of the two.
+    // Read the merge's progress before the manifest, so that a merge that ends meanwhile appears in
+    // one of the two.
     let (_, merge) = SavedProgress::load::<MergePlan>(context, MaintenanceJob::Merge).await?;
     index.force_sync().await?;
     let mut needed = index.local().manifest.runs.clone();

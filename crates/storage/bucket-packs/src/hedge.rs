@@ -1,4 +1,5 @@
-//! Hedged requests: cuts tail latency by sending a second request to the bucket when the first is slow. Packs and index pages are immutable, so either response will do.
+//! Hedged requests: cuts tail latency by sending a second request to the bucket when the first is
+//! slow. Packs and index pages are immutable, so either response will do.
 
 use std::{pin::pin, sync::Mutex, time::Duration};
 
@@ -15,7 +16,8 @@ const BYTES_PER_MS: u64 = 20_000;
 /// Requests with larger bodies do not count for the median.
 const MAX_SAMPLE_BYTES: u64 = 256 << 10;
 
-/// Each request earns one credit, and a second request costs this many. That bounds the extra load on a slow bucket.
+/// Each request earns one credit, and a second request costs this many. That bounds the extra load
+/// on a slow bucket.
 const HEDGE_COST: u32 = 10;
 const MAX_CREDITS: u32 = 10 * HEDGE_COST;
 

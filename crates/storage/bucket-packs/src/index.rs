@@ -1,14 +1,20 @@
-//! Keeps a node's copy of the bucket's index in sync, so that lookups see the writes of other nodes. One sync round reads the change marker (the object `changed`), lists `state/` if the marker differs, and polls each writer's series for new packs. Callers state the [`Freshness`] that they need, and share rounds.
+//! Keeps a node's copy of the bucket's index in sync, so that lookups see the writes of other
+//! nodes. One sync round reads the change marker (the object `changed`), lists `state/` if the
+//! marker differs, and polls each writer's series for new packs. Callers state the [`Freshness`]
+//! that they need, and share rounds.
 //!
 //! # Why a lookup sees every write that another node has acknowledged
 //! 1. A series is read in order until a pack is absent, and its writer acknowledges packs in order.
-//! 2. A writer registers its series, rewrites the object `changed`, and acknowledges nothing for a [`LEASE`] if other
-//!    nodes run. A node that read `changed` within the lease therefore knows every series.
-//! 3. A pack is deleted only at an age of twice the [`TTL`], and after `changed` has announced a manifest that covers it. So an
-//!    absent pack is the end of its series if the last round was recent, or if `changed` stays the same around the read.
+//! 2. A writer registers its series, rewrites the object `changed`, and acknowledges nothing for a
+//!    [`LEASE`] if other nodes run. A node that read `changed` within the lease therefore knows
+//!    every series.
+//! 3. A pack is deleted only at an age of twice the [`TTL`], and after `changed` has announced a
+//!    manifest that covers it. So an absent pack is the end of its series if the last round was
+//!    recent, or if `changed` stays the same around the read.
 //!
-//! Members of a cluster announce their packs before they acknowledge them, so [`Freshness::Announced`] sends no request
-//! there. An announcement that is lost makes such a lookup stale until the writer reaches this node again, or leaves its cluster.
+//! Members of a cluster announce their packs before they acknowledge them, so
+//! [`Freshness::Announced`] sends no request there. An announcement that is lost makes such a
+//! lookup stale until the writer reaches this node again, or leaves its cluster.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, OnceLock},
@@ -50,18 +56,21 @@ type ChangeMarker = Option<(Bytes, std::time::SystemTime)>;
 /// The results of past sync rounds, from which a lookup decides whether it needs another.
 #[derive(Debug, Default)]
 struct SyncState {
-    /// The version of `changed` from before the last listing of `state/`. `None` forces a new listing.
+    /// The version of `changed` from before the last listing of `state/`. `None` forces a new
+    /// listing.
     marker: Option<ChangeMarker>,
     /// The last round that ended, and when it began.
     last_round: Option<(u64, ClockPair)>,
     /// When the last round began that read all series which are not announced.
     last_complete_round: Option<ClockPair>,
-    /// When this node began its last registration that succeeded. The lease holds only for a registered node.
+    /// When this node began its last registration that succeeded. The lease holds only for a
+    /// registered node.
     registered: Option<ClockPair>,
     last_lookup: Option<Instant>,
 }
 
-/// One node's handle on the bucket's index. `state.rs`, `poll.rs`, `lookup.rs` and `losses.rs` add methods.
+/// One node's handle on the bucket's index. `state.rs`, `poll.rs`, `lookup.rs` and `losses.rs` add
+/// methods.
 #[derive(Debug)]
 pub(super) struct Index {
     pub(super) context: Arc<Context>,
@@ -125,7 +134,8 @@ impl Index {
         expiry
     }
 
-    /// Looks up `keys` in the in-memory tail only. `None` if the local index is too stale to report a blob as present, or awaits a recovery.
+    /// Looks up `keys` in the in-memory tail only. `None` if the local index is too stale to report
+    /// a blob as present, or awaits a recovery.
     pub(super) fn peek(&self, keys: &[Key]) -> Option<(Vec<Option<Entry>>, ExpiryRules)> {
         let local = self.local();
         let found =
@@ -138,7 +148,8 @@ impl Index {
         lock(&self.sync_state).is_recent()
     }
 
-    /// Makes the local index as current as `freshness` requires. Concurrent calls share their requests.
+    /// Makes the local index as current as `freshness` requires. Concurrent calls share their
+    /// requests.
     pub(super) async fn catch_up(self: &Arc<Self>, freshness: Freshness) -> Result<(), Failure> {
         let after = self.local().round;
         if freshness >= Freshness::Announced {
@@ -151,7 +162,8 @@ impl Index {
         Box::pin(self.run_rounds(freshness, after, LEASE)).await
     }
 
-    /// Makes the local index complete without relying on the lease, so that it also has the newest manifest.
+    /// Makes the local index complete without relying on the lease, so that it also has the newest
+    /// manifest.
     pub(super) async fn force_sync(self: &Arc<Self>) -> Result<(), Failure> {
         let after = self.local().round;
         Box::pin(self.run_rounds(Freshness::Complete, after, Duration::ZERO)).await
@@ -185,7 +197,8 @@ impl Index {
         self.round(Freshness::Announced, must_list).await
     }
 
-    /// Notes that this node began a registration of its series at `began`, or that it has no series.
+    /// Notes that this node began a registration of its series at `began`, or that it has no
+    /// series.
     pub(super) fn set_registered(&self, began: Option<ClockPair>) {
         lock(&self.sync_state).registered = began;
     }
@@ -218,7 +231,8 @@ impl Index {
         }
     }
 
-    /// The kind of round that a caller still needs, if any. `after` is the last round that began before the call.
+    /// The kind of round that a caller still needs, if any. `after` is the last round that began
+    /// before the call.
     fn needed_round(&self, freshness: Freshness, after: u64, lease: Duration) -> Option<Freshness> {
         let local = self.local();
         let sync_state = lock(&self.sync_state);

@@ -1,4 +1,5 @@
-//! Test hooks for `bbb-bucket`: they trigger checkpoints, merges and garbage collection on demand, and expose the state of a node's index.
+//! Test hooks for `bbb-bucket`: they trigger checkpoints, merges and garbage collection on demand,
+//! and expose the state of a node's index.
 
 use std::{sync::Arc, time::Duration};
 

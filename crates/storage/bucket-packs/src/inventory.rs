@@ -1,4 +1,5 @@
-//! Lists all packs in the bucket. Garbage collection, recovery and `bucket check` compare the listing with the index, to find unreferenced and lost packs.
+//! Lists all packs in the bucket. Garbage collection, recovery and `bucket check` compare the
+//! listing with the index, to find unreferenced and lost packs.
 
 use std::{collections::BTreeMap, future::ready};
 
@@ -27,7 +28,8 @@ pub(super) struct ListedPack {
 }
 
 impl ListedPack {
-    /// Whether the pack is so old that every node in sync has had time to read it, and no earlier pack of its series is in flight.
+    /// Whether the pack is so old that every node in sync has had time to read it, and no earlier
+    /// pack of its series is in flight.
     pub(super) const fn is_past_min_age(self, now: u32) -> bool {
         self.written.saturating_add(2 * TTL_S) < now
     }
@@ -83,7 +85,8 @@ impl PackInventory {
     }
 }
 
-/// Sends a HEAD for one pack of each range that is not `known` to be absent, so that a faulty listing retires nothing.
+/// Sends a HEAD for one pack of each range that is not `known` to be absent, so that a faulty
+/// listing retires nothing.
 pub(super) async fn confirm_absent(
     context: &Context,
     absent: &PackSet,

@@ -1,4 +1,5 @@
-//! Encodes, compresses and verifies the items inside a pack. An item is one small blob, one record such as an action result, or the chunk list of a large blob. Does no I/O.
+//! Encodes, compresses and verifies the items inside a pack. An item is one small blob, one record
+//! such as an action result, or the chunk list of a large blob. Does no I/O.
 //!
 //! ```text
 //! item = checksum (16 bytes of BLAKE3 over the key and the rest), encoding ('i' or 'z'), content (as it is, or as zstd)
@@ -81,7 +82,8 @@ fn decode(item: &Bytes, size_bytes: u64) -> Result<DecodedBlob, Damage> {
     }
 }
 
-/// Verifies and decodes a record or a list of chunks. `size_bytes` is its length if it is compressed.
+/// Verifies and decodes a record or a list of chunks. `size_bytes` is its length if it is
+/// compressed.
 pub(super) fn decode_message<M: Message + Default>(
     key: Key,
     item: &Bytes,
@@ -118,7 +120,8 @@ impl StoredRecord {
     }
 }
 
-/// The content of a large blob's item, which is never compressed. The chunks are blobs of the same instance.
+/// The content of a large blob's item, which is never compressed. The chunks are blobs of the same
+/// instance.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ChunkList {
     #[prost(string, tag = "1")]

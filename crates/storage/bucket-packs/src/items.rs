@@ -1,4 +1,6 @@
-//! Reads the pack item that an index entry points to; `blobs.rs` and `records.rs` build on this. A read retries after corruption in transit, follows an item that was repacked, and removes a damaged item from the index so that clients upload it again.
+//! Reads the pack item that an index entry points to; `blobs.rs` and `records.rs` build on this. A
+//! read retries after corruption in transit, follows an item that was repacked, and removes a
+//! damaged item from the index so that clients upload it again.
 
 use std::sync::Arc;
 
@@ -24,7 +26,8 @@ use super::{
     writer::PackWriter,
 };
 
-/// Content up to this size is encoded and verified on the async thread, which takes at most half a millisecond.
+/// Content up to this size is encoded and verified on the async thread, which takes at most half a
+/// millisecond.
 const MAX_INLINE_BYTES: u64 = 64 << 10;
 
 /// How many packs of a large blob are checked at once.
@@ -70,7 +73,8 @@ impl ItemStore {
     /// Reads the item of `entry` and has `decode` verify it.
     ///
     /// # Errors
-    /// [`Failure::Missing`] if the key has no item any more. [`Failure::Broken`] if it is damaged; the next read misses.
+    /// [`Failure::Missing`] if the key has no item any more. [`Failure::Broken`] if it is damaged;
+    /// the next read misses.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         mut entry: Entry,
@@ -165,10 +169,12 @@ impl ItemStore {
         Ok(None)
     }
 
-    /// Reads a record or a list of chunks, through the cache. These reads do not wait behind those of blobs.
+    /// Reads a record or a list of chunks, through the cache. These reads do not wait behind those
+    /// of blobs.
     async fn read_message(&self, location: Location) -> Result<Bytes, Failure> {
         let Context { items, names, .. } = &*self.context;
-        // The head has the records that were written together, and the same build will ask for those.
+        // The head has the records that were written together, and the same build will ask for
+        // those.
         if location.range().end <= HEAD_GUESS_BYTES && !items.contains_key(&location) {
             let _damage = self.context.read_head(location.pack).await?;
         }
@@ -180,7 +186,8 @@ impl ItemStore {
         Ok(item)
     }
 
-    /// Looks a key up again after its pack was not found. If the entry still points there, the pack is lost and a recovery starts.
+    /// Looks a key up again after its pack was not found. If the entry still points there, the pack
+    /// is lost and a recovery starts.
     async fn relocate(
         &self,
         entry: Entry,
@@ -230,7 +237,8 @@ impl ItemStore {
     }
 }
 
-/// Runs CPU-bound `work` on `size_bytes` of data: inline if that is small, otherwise on a blocking thread.
+/// Runs CPU-bound `work` on `size_bytes` of data: inline if that is small, otherwise on a blocking
+/// thread.
 pub(super) async fn run_cpu_bound<T: Send + 'static>(
     size_bytes: u64,
     work: impl FnOnce() -> T + Send + 'static,

@@ -1,6 +1,10 @@
-//! An advisory lock and saved progress for long maintenance jobs (index merge, garbage collection, recovery). Both are objects in the bucket, so one node at a time runs a job, and another can resume it after a crash.
+//! An advisory lock and saved progress for long maintenance jobs (index merge, garbage collection,
+//! recovery). Both are objects in the bucket, so one node at a time runs a job, and another can
+//! resume it after a crash.
 //!
-//! Correctness depends on neither. Two nodes that run a job at once only waste requests, and any saved progress is a correct place to resume. So a job continues when these writes fail, as they do in a full bucket.
+//! Correctness depends on neither. Two nodes that run a job at once only waste requests, and any
+//! saved progress is a correct place to resume. So a job continues when these writes fail, as they
+//! do in a full bucket.
 
 use std::{pin::pin, time::Duration};
 
@@ -43,7 +47,8 @@ impl MaintenanceJob {
         context.names.folder("upkeep").join(format!("{}-{suffix}", self.name()))
     }
 
-    /// Runs `work` under the job's lock. Fails with [`Failure::Conflict`] if another node holds the lock or takes it over.
+    /// Runs `work` under the job's lock. Fails with [`Failure::Conflict`] if another node holds the
+    /// lock or takes it over.
     pub(super) async fn run<T>(
         self,
         context: &Context,

@@ -1,4 +1,7 @@
-//! Bucket format 2: many blobs and records share one object, which saves requests, and an index in the style of an LSM tree locates them. `docs/internals/packs.md` explains the design. [`Packs`] is the whole interface, and `bbb-bucket` its only caller. The crate knows the keys of format 1, but reads none of its objects.
+//! Bucket format 2: many blobs and records share one object, which saves requests, and an index in
+//! the style of an LSM tree locates them. `docs/internals/packs.md` explains the design. [`Packs`]
+//! is the whole interface, and `bbb-bucket` its only caller. The crate knows the keys of format 1,
+//! but reads none of its objects.
 //!
 //! | term | meaning |
 //! |---|---|
@@ -152,7 +155,8 @@ impl Packs {
         Self { uses: UseRecorder::new(&items), items, writes: Arc::default(), started: Once::new() }
     }
 
-    /// Writes an empty index. Any other manifest takes precedence over this one, so a second call does no harm.
+    /// Writes an empty index. Any other manifest takes precedence over this one, so a second call
+    /// does no harm.
     pub async fn create(store: &BucketClient, settings: &BucketSettings) -> Result<(), Failure> {
         let names = ObjectNames::new(&settings.location.prefix());
         let key = names.state(StateObject::Manifest(Ballot::default()));
@@ -184,7 +188,8 @@ impl Packs {
         Ok(false)
     }
 
-    /// Starts the background tasks, once. Until `bucket_format` returns [`Format::Two`], they delete no packs and do not restore the version object.
+    /// Starts the background tasks, once. Until `bucket_format` returns [`Format::Two`], they
+    /// delete no packs and do not restore the version object.
     pub fn start(&self, bucket_format: impl Fn() -> Format + Send + Sync + 'static) {
         let has_format_2 = move || bucket_format() == Format::Two;
         self.started.call_once(|| {
@@ -198,7 +203,8 @@ impl Packs {
                 let writer_group = TaskGroup::new("pack writer");
                 let writer_stop = writer_group.stop();
                 let background = async {
-                    // Code that needs the server's time checks the clock again, and reports a failure.
+                    // Code that needs the server's time checks the clock again, and reports a
+                    // failure.
                     let _unread = context.clock.check().await;
                     futures::join!(
                         index.renew_lease(),
@@ -224,7 +230,8 @@ impl Packs {
         });
     }
 
-    /// Waits until this node has read the index and the clock, and is registered unless the bucket is full.
+    /// Waits until this node has read the index and the clock, and is registered unless the bucket
+    /// is full.
     pub async fn ready(&self) -> Result<(), Failure> {
         let context = &self.items.context;
         if context.registry.policy() != ExpiryPolicy::KEEP_ALL {
@@ -394,7 +401,8 @@ impl Packs {
         self.items.writer.append(vec![entry.into()]).await
     }
 
-    /// Removes the index entry of a missing object of format 1, and requests a rebuild, which finds any others.
+    /// Removes the index entry of a missing object of format 1, and requests a rebuild, which finds
+    /// any others.
     pub async fn discard(&self, LooseEntry(entry): LooseEntry) {
         self.items.discard(entry, "is a missing object of format 1").await;
         let index = &self.items.index;
@@ -404,7 +412,8 @@ impl Packs {
         }
     }
 
-    /// Rewrites the version object if it is missing, and then starts a recovery, because other objects may be lost too.
+    /// Rewrites the version object if it is missing, and then starts a recovery, because other
+    /// objects may be lost too.
     pub async fn restore_version(&self) -> Result<(), Failure> {
         if unless_full(self.items.context.restore_version().await)? == Some(true) {
             self.items.index.on_loss("meta/version is missing".to_owned());

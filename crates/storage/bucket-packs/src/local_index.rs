@@ -1,6 +1,9 @@
-//! A node's in-memory copy of the bucket's index: the manifest, and the *tail*, the entries of recent packs that are in no sorted run yet (like the memtable of an LSM tree). It also tracks how far each writer's series of packs has been read.
+//! A node's in-memory copy of the bucket's index: the manifest, and the *tail*, the entries of
+//! recent packs that are in no sorted run yet (like the memtable of an LSM tree). It also tracks
+//! how far each writer's series of packs has been read.
 //!
-//! Does no I/O. `index.rs` updates it in sync rounds, which are numbered so that a caller can tell whether a round began after its call did.
+//! Does no I/O. `index.rs` updates it in sync rounds, which are numbered so that a caller can tell
+//! whether a round began after its call did.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -77,7 +80,8 @@ struct SeriesTail {
     /// All packs below this number are known to have been written.
     known_end: u32,
     status: SeriesStatus,
-    /// The object with the writer's pack count, by the last listing, and the version of it that was last read.
+    /// The object with the writer's pack count, by the last listing, and the version of it that was
+    /// last read.
     count: Option<CountObject>,
     count_read: Option<CountObject>,
     /// The current round when the series became known.
@@ -139,7 +143,8 @@ impl LocalIndex {
         self.series.values().map(|series| series.tables.len()).sum()
     }
 
-    /// Adds the table of a pack. If earlier packs of its series are missing, only notes that it exists.
+    /// Adds the table of a pack. If earlier packs of its series are missing, only notes that it
+    /// exists.
     pub(super) fn add(&mut self, id: PackId, entries: Vec<Entry>) {
         let Some(series) = self.track_series(id.series) else { return };
         series.known_end = series.known_end.max(id.number.saturating_add(1));
@@ -204,9 +209,11 @@ impl LocalIndex {
         }))
     }
 
-    /// Applies a listing of `state/` from the current round, and its newest manifest. Returns a series that has lost its registration, or was closed before its end.
+    /// Applies a listing of `state/` from the current round, and its newest manifest. Returns a
+    /// series that has lost its registration, or was closed before its end.
     ///
-    /// Unless this local index `is_recent`, a series that only it knows may have been closed and forgotten since.
+    /// Unless this local index `is_recent`, a series that only it knows may have been closed and
+    /// forgotten since.
     pub(super) fn adopt(
         &mut self,
         listing: &StateListing,
@@ -257,7 +264,8 @@ impl LocalIndex {
         for (id, series) in &mut self.series {
             let first = self.manifest.end(*id);
             series.known_end = series.known_end.max(series.end());
-            // A manifest may cover less than the one before it. The packs between are then read again.
+            // A manifest may cover less than the one before it. The packs between are then read
+            // again.
             let covered = first.checked_sub(series.first).map_or(usize::MAX, |it| it as usize);
             series.tables.drain(..covered.min(series.tables.len()));
             series.first = first;
@@ -270,8 +278,8 @@ impl LocalIndex {
         }
     }
 
-    /// The series that may have acknowledged packs which this local index lacks, given that it must have `freshness` after
-    /// the round `after`.
+    /// The series that may have acknowledged packs which this local index lacks, given that it must
+    /// have `freshness` after the round `after`.
     pub(super) fn series_to_poll(
         &self,
         freshness: Freshness,
@@ -292,7 +300,8 @@ impl LocalIndex {
         self.series.iter().filter(move |(id, series)| is_behind(**id, series)).map(|(id, _)| *id)
     }
 
-    /// The first pack of a series that this local index lacks, and how many from it on are known to exist.
+    /// The first pack of a series that this local index lacks, and how many from it on are known to
+    /// exist.
     pub(super) fn next_pack(&self, id: SeriesId) -> Option<(PackId, u32)> {
         let series = self.series.get(&id)?;
         let next = PackId { series: id, number: series.end() };

@@ -1,4 +1,6 @@
-//! The read path of the bucket's index: point lookups and ordered scans. Both merge the in-memory entries of recent packs with the sorted runs in the bucket, and retry if a compaction replaces a run meanwhile.
+//! The read path of the bucket's index: point lookups and ordered scans. Both merge the in-memory
+//! entries of recent packs with the sorted runs in the bucket, and retry if a compaction replaces a
+//! run meanwhile.
 
 use std::{ops::Range, sync::Arc};
 
@@ -18,7 +20,8 @@ use super::{
 const MAX_LOOKUPS: usize = 6;
 
 impl Index {
-    /// The current entry of each key. Entries in retired packs appear as deleted. While an index page is lost, stored keys may be missed.
+    /// The current entry of each key. Entries in retired packs appear as deleted. While an index
+    /// page is lost, stored keys may be missed.
     pub(super) async fn look_up(
         self: &Arc<Self>,
         keys: &[Key],
@@ -49,7 +52,8 @@ impl Index {
         Ok(self.look_up(&[key], freshness).await?.pop().flatten())
     }
 
-    /// The merged entry of each key, retired or not. For garbage collection, which must not take a lost page for unreferenced data.
+    /// The merged entry of each key, retired or not. For garbage collection, which must not take a
+    /// lost page for unreferenced data.
     ///
     /// # Errors
     /// [`Failure::Missing`] if a page is lost.
@@ -69,7 +73,8 @@ impl Index {
         }
     }
 
-    /// Whether the newest manifest names all of these missing pages. If not, their run was replaced.
+    /// Whether the newest manifest names all of these missing pages. If not, their run was
+    /// replaced.
     pub(super) async fn are_lost(self: &Arc<Self>, missing: &[PageId]) -> Result<bool, Failure> {
         self.force_sync().await?;
         let describe =
@@ -91,7 +96,8 @@ impl Index {
         Ok((found, missing))
     }
 
-    /// Waits briefly for a recovery. Returns `false` if the manifest has changed, so that the lookup should be repeated.
+    /// Waits briefly for a recovery. Returns `false` if the manifest has changed, so that the
+    /// lookup should be repeated.
     async fn is_final(self: &Arc<Self>, missing: &[PageId]) -> Result<bool, Failure> {
         if !missing.is_empty() && !self.are_lost(missing).await? {
             return Ok(false);
@@ -101,7 +107,8 @@ impl Index {
         Ok(self.local().ballot == before)
     }
 
-    /// Hides the records that come from sorted runs, because a lost page may have held a newer version.
+    /// Hides the records that come from sorted runs, because a lost page may have held a newer
+    /// version.
     fn hide_outdated_records(&self, found: &mut [Option<Entry>]) {
         let local = self.local();
         for entry in found.iter_mut().flatten().filter(|entry| entry.kind != ObjectKind::Blob) {
@@ -112,7 +119,8 @@ impl Index {
     }
 }
 
-/// Iterates over the merged entries, retired or not, by key range. If a merge replaces the sorted runs, the scan continues in the new ones.
+/// Iterates over the merged entries, retired or not, by key range. If a merge replaces the sorted
+/// runs, the scan continues in the new ones.
 pub(super) struct IndexScan {
     index: Arc<Index>,
     /// The key space is divided into `1 << bits` ranges.

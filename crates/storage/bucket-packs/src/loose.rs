@@ -1,4 +1,6 @@
-//! Lists and garbage-collects the *loose* objects: those of format 1 that remain after `bucket upgrade`. The upgrade indexes them in place instead of copying them into packs, and they are deleted once the index no longer refers to them.
+//! Lists and garbage-collects the *loose* objects: those of format 1 that remain after
+//! `bucket upgrade`. The upgrade indexes them in place instead of copying them into packs, and they
+//! are deleted once the index no longer refers to them.
 
 use std::{
     future::ready,
@@ -23,7 +25,8 @@ const BATCH: usize = 8192;
 /// A younger object may belong to a node that is about to add it to the index.
 const MIN_AGE: Duration = Duration::from_secs(3600);
 
-/// Lists the loose objects in batches, each with an entry that counts as used when it was written or renewed.
+/// Lists the loose objects in batches, each with an entry that counts as used when it was written
+/// or renewed.
 pub(super) fn list(
     context: &Arc<Context>,
 ) -> impl Stream<Item = Result<Vec<(Entry, ObjectMeta)>, Failure>> + Send + use<> {
@@ -32,7 +35,8 @@ pub(super) fn list(
         let (kind, instance, digest) = keys.parse_with_instance(&meta.location)?;
         let key = KeySpace { kind, instance: instance.to_owned() }.key(digest);
         let written = SystemTime::from(meta.last_modified).duration_since(SystemTime::UNIX_EPOCH);
-        // In seconds, not microseconds, so that any write that a node has indexed has a higher version, despite clock error.
+        // In seconds, not microseconds, so that any write that a node has indexed has a higher
+        // version, despite clock error.
         let version = written.unwrap_or_default().as_secs();
         let size_bytes = digest.size_bytes();
         Some((

@@ -1,4 +1,6 @@
-//! Records that packs or index objects have vanished from the bucket, for example through a lifecycle rule. It logs the loss, requests a recovery (`recovery.rs`), and makes lookups wait briefly for that recovery.
+//! Records that packs or index objects have vanished from the bucket, for example through a
+//! lifecycle rule. It logs the loss, requests a recovery (`recovery.rs`), and makes lookups wait
+//! briefly for that recovery.
 
 use std::time::Duration;
 
@@ -22,7 +24,8 @@ impl Index {
         self.changed.notify_waiters();
     }
 
-    /// Logs a loss and requests a recovery, because whatever has deleted one object has probably deleted more.
+    /// Logs a loss and requests a recovery, because whatever has deleted one object has probably
+    /// deleted more.
     pub(super) fn on_loss(&self, what: String) {
         let now = Instant::now();
         self.request_recovery();
@@ -41,14 +44,16 @@ impl Index {
         self.local().losses.last = Some((Instant::now(), what));
     }
 
-    /// Makes the entries in `packs` count as deleted: on this node at once, and on the others after the recovery.
+    /// Makes the entries in `packs` count as deleted: on this node at once, and on the others after
+    /// the recovery.
     pub(super) fn on_lost_packs(&self, packs: PackSet, what: String) {
         let notice = self.notice_of_lost(packs);
         self.on_loss(what);
         self.local().retired.add_unpublished(&notice);
     }
 
-    /// The retirement notice for lost packs that were in use. It makes nodes verify the chunks of every large blob again.
+    /// The retirement notice for lost packs that were in use. It makes nodes verify the chunks of
+    /// every large blob again.
     pub(super) fn notice_of_lost(&self, packs: PackSet) -> RetirementNotice {
         RetirementNotice {
             packs,

@@ -1,4 +1,5 @@
-//! The stored formats of the bucket's index. As in an LSM tree, a manifest lists immutable sorted runs, and each run consists of pages of entries. Does no I/O.
+//! The stored formats of the bucket's index. As in an LSM tree, a manifest lists immutable sorted
+//! runs, and each run consists of pages of entries. Does no I/O.
 //!
 //! ```text
 //! manifest = protobuf message, checksum (32 bytes of BLAKE3); notices and saved progress have the same form
@@ -19,23 +20,27 @@ use super::{
 /// A run has at most `1 << MAX_BITS` pages, which hold 68 billion entries.
 pub(super) const MAX_BITS: u32 = 24;
 
-/// The root of the index. Its sorted runs, plus the packs from each series' `end` on, hold all entries.
+/// The root of the index. Its sorted runs, plus the packs from each series' `end` on, hold all
+/// entries.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Manifest {
     #[prost(message, repeated, tag = "1")]
     pub(super) runs: Vec<SortedRun>,
     #[prost(btree_map = "fixed64, message", tag = "2")]
     pub(super) series: BTreeMap<SeriesId, SeriesCoverage>,
-    /// When the last sweep finished, or the bucket was created. Times are Unix seconds by the server's clock.
+    /// When the last sweep finished, or the bucket was created. Times are Unix seconds by the
+    /// server's clock.
     #[prost(uint32, tag = "3")]
     pub(super) swept_at: u32,
-    /// To keep the bucket within its size limit, entries last used before this time expire at `evicted_at`.
+    /// To keep the bucket within its size limit, entries last used before this time expire at
+    /// `evicted_at`.
     #[prost(uint32, tag = "4")]
     pub(super) evicted_before: u32,
     #[prost(uint32, tag = "5")]
     pub(super) evicted_at: u32,
-    /// So does this share of the entries in the next step of time (see `ages.rs`). Earlier releases drop this field and
-    /// the following ones when they commit, which only makes nodes evict less or repeat work.
+    /// So does this share of the entries in the next step of time (see `ages.rs`). Earlier releases
+    /// drop this field and the following ones when they commit, which only makes nodes evict less
+    /// or repeat work.
     #[prost(uint32, tag = "6")]
     pub(super) evicted_share: u32,
     /// The size limit of that eviction.
@@ -44,7 +49,8 @@ pub(super) struct Manifest {
     /// The start time of the last sweep that compacted the index.
     #[prost(uint32, tag = "8")]
     pub(super) compacted_at: u32,
-    /// The ID of the last sorted run that was built by reading pack tables again. Such a run can bring entries back, so a change invalidates running sweeps.
+    /// The ID of the last sorted run that was built by reading pack tables again. Such a run can
+    /// bring entries back, so a change invalidates running sweeps.
     #[prost(fixed64, tag = "9")]
     pub(super) rebuild: u64,
 }
@@ -101,12 +107,14 @@ impl Manifest {
         self.series.get(&series).map_or(0, |covered| covered.end)
     }
 
-    /// Whether the sorted runs include the entries of a pack that was written at the time `written`.
+    /// Whether the sorted runs include the entries of a pack that was written at the time
+    /// `written`.
     pub(super) fn covers(&self, id: PackId, written: u32) -> bool {
         self.series.get(&id.series).map_or(self.may_forget(written), |it| id.number < it.end)
     }
 
-    /// Whether a series that was closed at this time may be left out, because a sweep has looked for its stray packs.
+    /// Whether a series that was closed at this time may be left out, because a sweep has looked
+    /// for its stray packs.
     pub(super) const fn may_forget(&self, closed_at: u32) -> bool {
         closed_at.saturating_add(GRACE_S) < self.swept_at
     }

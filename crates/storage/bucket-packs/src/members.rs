@@ -1,4 +1,5 @@
-//! The methods of [`Packs`] that `bbb-node-rpc` drives to exchange pack announcements. While a peer announces its new packs to this node, lookups need not poll the bucket for them.
+//! The methods of [`Packs`] that `bbb-node-rpc` drives to exchange pack announcements. While a peer
+//! announces its new packs to this node, lookups need not poll the bucket for them.
 
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ impl Packs {
         });
     }
 
-    /// Adds an announced pack to the local index. Without a usable head, only records that the pack exists.
+    /// Adds an announced pack to the local index. Without a usable head, only records that the pack
+    /// exists.
     pub fn receive(&self, Announcement { position, head }: &Announcement) {
         let ItemStore { context, index, .. } = &*self.items;
         let id = PackId { series: position.series, number: position.end.saturating_sub(1) };

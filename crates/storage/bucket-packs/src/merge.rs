@@ -1,6 +1,9 @@
-//! Checkpoints and compacts the bucket's index, as in an LSM tree. A checkpoint flushes the in-memory entries of recent packs (the tail) to a sorted run. A merge combines sorted runs, so that lookups read fewer pages. Both write a new run, and then commit a manifest that names it.
+//! Checkpoints and compacts the bucket's index, as in an LSM tree. A checkpoint flushes the
+//! in-memory entries of recent packs (the tail) to a sorted run. A merge combines sorted runs, so
+//! that lookups read fewer pages. Both write a new run, and then commit a manifest that names it.
 //!
-//! A large merge proceeds by key range and saves its progress, so any node can resume it. Its pages depend only on its [`MergePlan`], so two nodes that work on it write the same bytes.
+//! A large merge proceeds by key range and saves its progress, so any node can resume it. Its pages
+//! depend only on its [`MergePlan`], so two nodes that work on it write the same bytes.
 
 use std::{future::ready, sync::Arc};
 
@@ -44,7 +47,8 @@ pub(super) struct MergePlan {
     retired: RetirementNotice,
 }
 
-/// Adds the tail to the manifest as a run. The manifest then covers every write that was acknowledged before the call.
+/// Adds the tail to the manifest as a run. The manifest then covers every write that was
+/// acknowledged before the call.
 pub(super) async fn checkpoint(index: &Arc<Index>) -> Result<Manifest, Failure> {
     let began = ClockPair::now();
     index.force_sync().await?;
@@ -66,7 +70,8 @@ pub(super) async fn merge_runs(index: &Arc<Index>) -> Result<(), Failure> {
     if plan.old.is_empty() { Ok(()) } else { plan.run(index, &mut saved).await }
 }
 
-/// Merges all runs into one, dropping the entries that have expired by `rules` or are `retired`. Skips that if this sweep has already compacted.
+/// Merges all runs into one, dropping the entries that have expired by `rules` or are `retired`.
+/// Skips that if this sweep has already compacted.
 pub(super) async fn compact(
     index: &Arc<Index>,
     rules: &SweepRules,
@@ -230,7 +235,9 @@ impl MergePlan {
     }
 }
 
-/// Commits a manifest edit whose new runs were begun at `began`, and returns the chosen manifest. On success, deletes the runs that the edit removes. If the commit is declined, deletes the new runs in `own`.
+/// Commits a manifest edit whose new runs were begun at `began`, and returns the chosen manifest.
+/// On success, deletes the runs that the edit removes. If the commit is declined, deletes the new
+/// runs in `own`.
 ///
 /// # Errors
 /// [`Failure::Conflict`] if `edit` declines, or the commit conflicts with another node's.

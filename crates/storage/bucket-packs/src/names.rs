@@ -1,4 +1,6 @@
-//! Builds and parses the object keys of format 2, which `docs/internals/packs.md` lists. It also interprets a listing of the folder `state/`, whose keys and times show the newest manifest and which nodes may still write packs. Does no I/O.
+//! Builds and parses the object keys of format 2, which `docs/internals/packs.md` lists. It also
+//! interprets a listing of the folder `state/`, whose keys and times show the newest manifest and
+//! which nodes may still write packs. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +29,8 @@ pub(super) enum StateObject {
     /// The two steps by which others stop reading a series; see `dormant.rs`.
     Suspect(SeriesId),
     Dormant(SeriesId),
-    /// Says that no further pack of a series will be acknowledged. It holds the number of its packs.
+    /// Says that no further pack of a series will be acknowledged. It holds the number of its
+    /// packs.
     Ended(SeriesId),
     /// A notice of retired packs.
     Retired(u64),
@@ -49,7 +52,8 @@ impl ObjectNames {
         self.root.clone().join(name)
     }
 
-    /// The change marker, which is rewritten after each change in `state/`. Reading it is cheaper than a listing.
+    /// The change marker, which is rewritten after each change in `state/`. Reading it is cheaper
+    /// than a listing.
     pub(super) fn changed(&self) -> Path {
         self.folder("changed")
     }
@@ -196,8 +200,9 @@ impl StateListing {
         Self { objects: dated.into_iter().map(|(object, _)| object).collect(), series, newest }
     }
 
-    /// A lower bound of the server's time. The newest object gives one, unless the server's clock was ahead when it was
-    /// written. So the reader's `own` registration limits it, or else the reader's `estimate`.
+    /// A lower bound of the server's time. The newest object gives one, unless the server's clock
+    /// was ahead when it was written. So the reader's `own` registration limits it, or else the
+    /// reader's `estimate`.
     pub(super) fn now(&self, own: Option<SeriesId>, estimate: u32) -> u32 {
         let own = own.and_then(|id| self.series.get(&id));
         self.newest.min(own.map_or(estimate, |own| own.renewed + RENEW_EVERY.as_secs() as u32))

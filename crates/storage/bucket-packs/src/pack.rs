@@ -1,4 +1,5 @@
-//! The byte format of a pack: one immutable bucket object with many small blobs and records, and the table of their index entries. Does no I/O.
+//! The byte format of a pack: one immutable bucket object with many small blobs and records, and
+//! the table of their index entries. Does no I/O.
 //!
 //! ```text
 //! pack   = header, table, small records and lists of chunks, other items
@@ -6,7 +7,8 @@
 //! table  = entries (see `entry.rs`)
 //! ```
 //!
-//! The *head* is everything before the other items. Nodes announce it to each other, or read it from the bucket, to update their index. Numbers are little-endian.
+//! The *head* is everything before the other items. Nodes announce it to each other, or read it
+//! from the bucket, to update their index. Numbers are little-endian.
 
 use bbb_bucket_layout::{damage::Damage, keys::ObjectKind};
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -24,13 +26,14 @@ const MAX_HEAD_ITEMS_BYTES: usize = 256 << 10;
 /// The largest pack that is read: a full one, with the largest record at its end.
 pub(super) const MAX_PACK_BYTES: u64 = 96 << 20;
 
-/// An entry to write, and its item if its value has a location. [`Pack::assemble`] sets that location.
+/// An entry to write, and its item if its value has a location. [`Pack::assemble`] sets that
+/// location.
 #[derive(Clone, Debug)]
 pub(super) struct PackInput {
     pub(super) entry: Entry,
     pub(super) item: Bytes,
-    /// For a chunk: the key of its blob, and where it begins there. A pack has the chunks of one blob side by side, so
-    /// that one request reads them.
+    /// For a chunk: the key of its blob, and where it begins there. A pack has the chunks of one
+    /// blob side by side, so that one request reads them.
     pub(super) chunk_of: Option<(Key, u64)>,
 }
 

@@ -1,4 +1,5 @@
-//! A compact set of pack IDs, stored as number ranges within each writer's series. Nodes use it to publish which packs are deleted or lost (`retired.rs`).
+//! A compact set of pack IDs, stored as number ranges within each writer's series. Nodes use it to
+//! publish which packs are deleted or lost (`retired.rs`).
 
 use prost::Message;
 

@@ -1,4 +1,6 @@
-//! Polls the bucket for the packs that other nodes have written, and adds their entries to the local index. Each writer numbers its packs consecutively (a series), so a poll reads pack heads until one is absent. `index.rs` calls this in each sync round.
+//! Polls the bucket for the packs that other nodes have written, and adds their entries to the
+//! local index. Each writer numbers its packs consecutively (a series), so a poll reads pack heads
+//! until one is absent. `index.rs` calls this in each sync round.
 
 use bbb_bucket_client::{retry::Failure, stats::add};
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -16,7 +18,8 @@ const CONCURRENT_SERIES: usize = 32;
 const MAX_PACKS_AT_ONCE: u32 = 32;
 
 impl Index {
-    /// Reads the series that may be behind. Returns the packs that are absent although they were written.
+    /// Reads the series that may be behind. Returns the packs that are absent although they were
+    /// written.
     pub(super) async fn poll(
         &self,
         freshness: Freshness,
@@ -28,7 +31,8 @@ impl Index {
         Ok(lost.into_iter().flatten().collect())
     }
 
-    /// Retires the `lost` packs and the absent ones after them, so that the rest of their series can be read.
+    /// Retires the `lost` packs and the absent ones after them, so that the rest of their series
+    /// can be read.
     pub(super) async fn retire_gaps(&self, lost: &[PackId]) -> Result<(), Failure> {
         let Some(first) = lost.first() else { return Ok(()) };
         let ends: Vec<_> = lost.iter().map(|id| self.local().known_end(id.series)).collect();
@@ -85,7 +89,8 @@ impl Index {
         }
     }
 
-    /// Whether the writer confirms that it has started no pack that the local index lacks. That saves the request to the bucket.
+    /// Whether the writer confirms that it has started no pack that the local index lacks. That
+    /// saves the request to the bucket.
     async fn writer_has_no_more(&self, series: SeriesId) -> bool {
         let Some(announcer) = self.announcer.get() else { return false };
         if !self.local().is_followed(series) {

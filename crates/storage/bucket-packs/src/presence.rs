@@ -1,4 +1,6 @@
-//! Checks by HEAD requests that packs still exist: before an upload is skipped as a duplicate, and for a random sample of lookups. Otherwise only a read or garbage collection would notice a deleted pack, and with warm disk caches the bucket may see no read for days.
+//! Checks by HEAD requests that packs still exist: before an upload is skipped as a duplicate, and
+//! for a random sample of lookups. Otherwise only a read or garbage collection would notice a
+//! deleted pack, and with warm disk caches the bucket may see no read for days.
 
 use std::{
     sync::{

@@ -1,6 +1,9 @@
-//! Reads small blobs from packs, and coalesces concurrent reads of one pack into few range requests.
+//! Reads small blobs from packs, and coalesces concurrent reads of one pack into few range
+//! requests.
 //!
-//! The first read of a pack lingers briefly for others. Reads that arrive during a request are sent together after it. A request for many items also reads ahead, because the next reads will probably want the following bytes.
+//! The first read of a pack lingers briefly for others. Reads that arrive during a request are sent
+//! together after it. A request for many items also reads ahead, because the next reads will
+//! probably want the following bytes.
 
 use std::{
     collections::{HashMap, hash_map},
@@ -28,8 +31,8 @@ use super::{
 const LINGER_DIVISOR: u32 = 16;
 const MAX_LINGER: Duration = Duration::from_millis(2);
 
-/// Two items share a request if at most this lies between them. With more, a worker that reads a few files of a large tree
-/// fetches mostly gaps.
+/// Two items share a request if at most this lies between them. With more, a worker that reads a
+/// few files of a large tree fetches mostly gaps.
 const MAX_GAP_BYTES: u64 = 128 << 10;
 
 /// A request has at most this size, or half of the memory for reads.
@@ -38,7 +41,8 @@ const MAX_RANGE_BYTES: u64 = 8 << 20;
 /// Larger items gain little from sharing a request, and do not wait for one.
 const MAX_SHARED_BYTES: u32 = 256 << 10;
 
-/// A request for this many items reads ahead, to this size, and is kept for this long after its last use.
+/// A request for this many items reads ahead, to this size, and is kept for this long after its
+/// last use.
 const READ_AHEAD_AT: usize = 16;
 const READ_AHEAD_BYTES: u64 = 2 << 20;
 const READ_AHEAD_KEPT: Duration = Duration::from_millis(100);

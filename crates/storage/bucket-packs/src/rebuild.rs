@@ -1,4 +1,6 @@
-//! Rebuilds the bucket's index from the entry tables in the packs: after index pages were lost, or for `bucket check --repair`. It also indexes stray packs, which polling would never find. Both only add information and use the normal manifest commit, so they are safe beside any other work.
+//! Rebuilds the bucket's index from the entry tables in the packs: after index pages were lost, or
+//! for `bucket check --repair`. It also indexes stray packs, which polling would never find. Both
+//! only add information and use the normal manifest commit, so they are safe beside any other work.
 
 use std::{collections::HashSet, mem, sync::Arc};
 
@@ -48,9 +50,12 @@ struct Rebuild {
     next_number: u32,
 }
 
-/// Replaces all sorted runs by their merge with the tables of all packs and with the loose objects. Resumes an interrupted rebuild, except for a `repair`, which starts afresh and drops the damaged items.
+/// Replaces all sorted runs by their merge with the tables of all packs and with the loose objects.
+/// Resumes an interrupted rebuild, except for a `repair`, which starts afresh and drops the damaged
+/// items.
 ///
-/// No entry is lost: the new run includes the pages of the old runs or of their successors, and the entries of a lost page come from packs that were written before any of the rebuild's listings.
+/// No entry is lost: the new run includes the pages of the old runs or of their successors, and the
+/// entries of a lost page come from packs that were written before any of the rebuild's listings.
 pub(super) async fn rebuild(
     index: &Arc<Index>,
     repair: Option<&DamagedItems>,
@@ -60,7 +65,8 @@ pub(super) async fn rebuild(
         SavedProgress::load::<Rebuild>(context, MaintenanceJob::Recovery).await?;
     let base = Manifest::clone(&index.local().manifest);
     let now = context.now_s();
-    // This limit, plus the time limit of a commit, keeps the tables younger than the tombstones that the index retains.
+    // This limit, plus the time limit of a commit, keeps the tables younger than the tombstones
+    // that the index retains.
     let is_current = |interrupted: &Rebuild| {
         interrupted.base.rebuild == base.rebuild && now.abs_diff(interrupted.began_at) < GRACE_S / 4
     };
@@ -145,7 +151,8 @@ async fn combine(
     Ok(SortedRun { entries: written?, ..new })
 }
 
-/// Commits a rebuilt run. Retries after a conflict, unless the other node's manifest already includes the run.
+/// Commits a rebuilt run. Retries after a conflict, unless the other node's manifest already
+/// includes the run.
 async fn commit(
     index: &Arc<Index>,
     began: ClockPair,
@@ -167,8 +174,8 @@ async fn commit(
     Err(Failure::Conflict)
 }
 
-/// Adds the listed packs that no reader would find, because their series has lost an earlier pack or its registration.
-/// Returns whether there were any.
+/// Adds the listed packs that no reader would find, because their series has lost an earlier pack
+/// or its registration. Returns whether there were any.
 pub(super) async fn index_stray_packs(
     index: &Arc<Index>,
     inventory: &PackInventory,
@@ -190,7 +197,8 @@ pub(super) async fn index_stray_packs(
     if strays(index, inventory).is_empty() {
         return Ok(has_gaps);
     }
-    // After the lease, the writers of these series acknowledge no more packs in them, unless they register again.
+    // After the lease, the writers of these series acknowledge no more packs in them, unless they
+    // register again.
     context.publish_change().await?;
     time::sleep(LEASE).await;
     let began = ClockPair::now();
@@ -225,7 +233,8 @@ fn strays(index: &Index, inventory: &PackInventory) -> Vec<PackId> {
     strays.map(|(id, _)| *id).collect()
 }
 
-/// An external sort of pack tables: entries stay in memory, and spill to temporary runs once they are too many.
+/// An external sort of pack tables: entries stay in memory, and spill to temporary runs once they
+/// are too many.
 struct TableSorter<'a> {
     index: &'a Index,
     entries: Vec<Entry>,

@@ -1,4 +1,6 @@
-//! Reads, writes and deletes the records (action results, log pages, asset records) of one instance in format 2. Unlike a blob, a record can be overwritten, so each write gets a version and the latest wins.
+//! Reads, writes and deletes the records (action results, log pages, asset records) of one instance
+//! in format 2. Unlike a blob, a record can be overwritten, so each write gets a version and the
+//! latest wins.
 
 use std::{
     sync::Arc,
@@ -21,7 +23,8 @@ use super::{
     uses::UseRecorder,
 };
 
-/// A local clock that differs more from the server's counts as wrong. The server's time is known only to a second or two.
+/// A local clock that differs more from the server's counts as wrong. The server's time is known
+/// only to a second or two.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 
 /// The records of one kind and instance.
@@ -52,7 +55,8 @@ impl InstanceRecords {
         if let Some(message) = cache.get(&location) {
             return Ok(Some(message));
         }
-        // If the item was replaced meanwhile, the newer record is cached under the old location, which is harmless.
+        // If the item was replaced meanwhile, the newer record is cached under the old location,
+        // which is harmless.
         let message = Box::pin(self.read(entry))
             .await?
             .map(|record| Arc::new(record.message.unwrap_or_default()));
@@ -68,7 +72,8 @@ impl InstanceRecords {
         }
     }
 
-    /// A result's version is its write time, so one that was accepted earlier loses even if it arrives later.
+    /// A result's version is its write time, so one that was accepted earlier loses even if it
+    /// arrives later.
     pub(super) async fn put(&self, name: Digest, message: ActionResult) -> Result<()> {
         let failed = |failure: Failure| failure.into_error("writing the result of", name);
         let known = self.current(name).await.map_err(failed)?;

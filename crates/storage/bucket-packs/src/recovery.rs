@@ -1,6 +1,9 @@
-//! Makes the index agree with the packs again after the bucket has lost objects. It deletes no pack.
+//! Makes the index agree with the packs again after the bucket has lost objects. It deletes no
+//! pack.
 //!
-//! The steps are the same for every loss, and for `bucket check --repair`: rewrite the change marker, publish the absent packs as retired, make a checkpoint, rebuild the index if it is damaged, and index the packs that it lacks.
+//! The steps are the same for every loss, and for `bucket check --repair`: rewrite the change
+//! marker, publish the absent packs as retired, make a checkpoint, rebuild the index if it is
+//! damaged, and index the packs that it lacks.
 
 use std::sync::Arc;
 
@@ -18,7 +21,8 @@ use super::{
     usage_scan::{SweepRules, UsageScan},
 };
 
-/// Runs the recovery that this node has requested, unless another node has completed one that began after the request.
+/// Runs the recovery that this node has requested, unless another node has completed one that began
+/// after the request.
 pub(super) async fn recover_if_needed(index: &Arc<Index>) -> Result<(), Failure> {
     index.force_sync().await?;
     let error_s = 2 * CLOCK_ERROR.as_secs() as u32;
@@ -46,7 +50,8 @@ pub(super) async fn recover_if_needed(index: &Arc<Index>) -> Result<(), Failure>
     Ok(())
 }
 
-/// Runs one recovery. With `repair`, it always rebuilds the index, drops the damaged items, and reinstates retired packs that exist again.
+/// Runs one recovery. With `repair`, it always rebuilds the index, drops the damaged items, and
+/// reinstates retired packs that exist again.
 pub(super) async fn recover(
     index: &Arc<Index>,
     repair: Option<&DamagedItems>,
@@ -58,7 +63,8 @@ pub(super) async fn recover(
     index.reload().await?;
     let base = Arc::unwrap_or_clone(Arc::clone(&index.local().manifest));
     let mut usage = UsageScan::new(SweepRules::new(now, context.registry.policy(), base));
-    // Keys are evenly distributed, so the first ranges of a large index already reveal most of what is lost.
+    // Keys are evenly distributed, so the first ranges of a large index already reveal most of what
+    // is lost.
     usage.step(index).await?;
     let mut inventory = retire_absent(index, &usage).await?;
     if !usage.is_done() {
@@ -77,7 +83,8 @@ pub(super) async fn recover(
     amend_notices(index, |notice| notice.recovered_at = now).await
 }
 
-/// The absent packs that index entries point into. `inventory` must be newer than the scan. Logs the packs that were in use.
+/// The absent packs that index entries point into. `inventory` must be newer than the scan. Logs
+/// the packs that were in use.
 pub(super) async fn find_absent(
     index: &Index,
     usage: &UsageScan,
@@ -127,7 +134,8 @@ async fn amend_notices(
     amend: impl FnOnce(&mut RetirementNotice),
 ) -> Result<(), Failure> {
     let PublishedNotices { union: mut notice, ids: replaced } = published_notices(index);
-    // Until then, a node that has not read this notice may record the use of a blob that lacks a chunk.
+    // Until then, a node that has not read this notice may record the use of a blob that lacks a
+    // chunk.
     notice.verify_before = index.context.now_s() + TTL_S;
     amend(&mut notice);
     index.publish_notice(&notice, &replaced).await

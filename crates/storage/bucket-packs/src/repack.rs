@@ -1,7 +1,9 @@
-//! The step of garbage collection that copies the live items out of sparse or small packs, at a limited rate, so that those packs can be deleted.
+//! The step of garbage collection that copies the live items out of sparse or small packs, at a
+//! limited rate, so that those packs can be deleted.
 //!
-//! The copies are ordinary writes of this node. Each replaces exactly the entry that it was made from, so it loses to
-//! any newer write. A reader that finds the old pack gone catches up and reads the copy.
+//! The copies are ordinary writes of this node. Each replaces exactly the entry that it was made
+//! from, so it loses to any newer write. A reader that finds the old pack gone catches up and reads
+//! the copy.
 
 use std::{sync::Mutex, time::Duration};
 
@@ -34,7 +36,8 @@ const CONCURRENT_READS: usize = 16;
 /// The most packs in one batch.
 const MAX_BATCH: usize = 1024;
 
-/// Repacks one batch from the end of `packs`, and removes it from that list. Deletes the old packs at once if the bucket `lacks_space`.
+/// Repacks one batch from the end of `packs`, and removes it from that list. Deletes the old packs
+/// at once if the bucket `lacks_space`.
 pub(super) async fn repack_next(
     items: &ItemStore,
     packs: &mut Vec<SparsePack>,
@@ -101,7 +104,8 @@ async fn copy(
 /// An entry of a pack's table that has an item, and the item unless it is damaged.
 pub(super) type StoredItem = (Entry, Option<Bytes>);
 
-/// Reads a pack. Returns `None` if another node has deleted it, or its table is damaged or has unknown entries.
+/// Reads a pack. Returns `None` if another node has deleted it, or its table is damaged or has
+/// unknown entries.
 async fn read(
     items: &ItemStore,
     id: PackId,
@@ -120,7 +124,8 @@ async fn read(
     }
 }
 
-/// Reads all entries of a pack and verifies their items. A pack with a bad item is read again, to rule out the network.
+/// Reads all entries of a pack and verifies their items. A pack with a bad item is read again, to
+/// rule out the network.
 pub(super) async fn read_pack(
     context: &Context,
     id: PackId,

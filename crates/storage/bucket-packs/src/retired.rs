@@ -1,6 +1,9 @@
-//! Tracks *retired* packs: those that are lost, deleted or about to be deleted. An index entry that points into one counts as deleted, so a pack can go without a rewrite of the index. Does no I/O.
+//! Tracks *retired* packs: those that are lost, deleted or about to be deleted. An index entry that
+//! points into one counts as deleted, so a pack can go without a rewrite of the index. Does no I/O.
 //!
-//! Nodes publish retired packs as [`RetirementNotice`] objects in `state/`. The union of all notices applies, so they need no commit. A lost notice can be derived again from a listing of the packs.
+//! Nodes publish retired packs as [`RetirementNotice`] objects in `state/`. The union of all
+//! notices applies, so they need no commit. A lost notice can be derived again from a listing of
+//! the packs.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,7 +19,8 @@ use super::{
 pub(super) struct RetirementNotice {
     #[prost(message, required, tag = "1")]
     pub(super) packs: PackSet,
-    /// A large blob that was last used before this time may lack a chunk. A later use has found all of them.
+    /// A large blob that was last used before this time may lack a chunk. A later use has found all
+    /// of them.
     #[prost(uint32, tag = "2")]
     pub(super) verify_before: u32,
     /// The start time of the last completed recovery.
@@ -33,7 +37,8 @@ impl RetirementNotice {
         }
     }
 
-    /// Turns an entry in a retired pack into a tombstone. The tombstone still hides older versions, and loses to a repacked copy of the item.
+    /// Turns an entry in a retired pack into a tombstone. The tombstone still hides older versions,
+    /// and loses to a repacked copy of the item.
     pub(super) fn apply(&self, entry: Entry) -> Entry {
         let is_retired = entry.value.location().is_some_and(|at| self.packs.contains(at.pack));
         if is_retired { Entry { value: Value::Deleted, ..entry } } else { entry }
@@ -65,7 +70,8 @@ impl RetiredPacks {
         self.combine();
     }
 
-    /// Replaces the published notices by those of a new listing. Returns `false` if all have vanished. That is a loss, because nodes delete a notice only after writing its successor.
+    /// Replaces the published notices by those of a new listing. Returns `false` if all have
+    /// vanished. That is a loss, because nodes delete a notice only after writing its successor.
     pub(super) fn adopt(&mut self, listed: RetirementNotices) -> bool {
         if listed.keys().eq(self.published.keys()) {
             return true;

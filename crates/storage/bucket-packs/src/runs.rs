@@ -1,4 +1,6 @@
-//! Reads, merges and writes the sorted runs of the bucket's index. A run is split by key prefix into pages, one object each, so a lookup reads one page per run. Lookups cache pages in memory, and those of large runs also on the node's disk.
+//! Reads, merges and writes the sorted runs of the bucket's index. A run is split by key prefix
+//! into pages, one object each, so a lookup reads one page per run. Lookups cache pages in memory,
+//! and those of large runs also on the node's disk.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,7 +27,8 @@ use super::{
     manifest::{MAX_BITS, Page, PageId, SortedRun},
 };
 
-/// The most entries in a page on average: 240 kB. Pages are smaller if the memory would hold fewer than [`MIN_CACHED_PAGES`].
+/// The most entries in a page on average: 240 kB. Pages are smaller if the memory would hold fewer
+/// than [`MIN_CACHED_PAGES`].
 const PAGE_ENTRIES: u64 = 4096;
 const MIN_CACHED_PAGES: u64 = 4;
 
@@ -63,7 +66,8 @@ impl MergedRange {
 pub(super) struct SortedRuns {
     context: Arc<Context>,
     memory: Cache<PageId, Page, PageWeight>,
-    /// The disk cache for pages. It shares the namespace of assets, which a node with a bucket does not otherwise use on its disk.
+    /// The disk cache for pages. It shares the namespace of assets, which a node with a bucket does
+    /// not otherwise use on its disk.
     pub(super) disk: OnceLock<Arc<dyn Records>>,
     loading: SingleFlight<PageId, Result<Page, Failure>>,
     permits: Semaphore,
@@ -93,7 +97,8 @@ impl SortedRuns {
         })
     }
 
-    /// Looks up `keys` in `runs`, and merges the entries into `found`. Reads each page at most once. Returns the pages that are deleted or damaged.
+    /// Looks up `keys` in `runs`, and merges the entries into `found`. Reads each page at most
+    /// once. Returns the pages that are deleted or damaged.
     pub(super) async fn look_up(
         self: &Arc<Self>,
         runs: &[SortedRun],
@@ -201,7 +206,8 @@ impl SortedRuns {
         next..(next + count as u32).min(1 << bits)
     }
 
-    /// Merges `runs` and `extra` for the given ranges of keys, out of `1 << bits`. Bypasses the caches.
+    /// Merges `runs` and `extra` for the given ranges of keys, out of `1 << bits`. Bypasses the
+    /// caches.
     pub(super) fn merge(
         &self,
         runs: &[SortedRun],
@@ -279,7 +285,8 @@ impl SortedRuns {
         Ok(count)
     }
 
-    /// Deletes runs that no manifest can name any more. A sweep removes any page whose delete fails.
+    /// Deletes runs that no manifest can name any more. A sweep removes any page whose delete
+    /// fails.
     pub(super) async fn delete(&self, runs: &[SortedRun]) {
         let pages = runs.iter().flat_map(|run| run.pages());
         let keys: Vec<_> = pages.map(|id| self.context.names.page(id)).collect();

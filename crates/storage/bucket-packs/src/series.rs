@@ -1,4 +1,6 @@
-//! The life cycle of this node's series, the consecutively numbered packs that it writes. It registers the series in the bucket so that other nodes poll it, renews the registration, uploads and announces each pack, and marks the end. `writer.rs` decides what goes into the packs.
+//! The life cycle of this node's series, the consecutively numbered packs that it writes. It
+//! registers the series in the bucket so that other nodes poll it, renews the registration, uploads
+//! and announces each pack, and marks the end. `writer.rs` decides what goes into the packs.
 
 use std::sync::{
     Arc,
@@ -26,7 +28,8 @@ use super::{
 /// Larger heads are not sent to other nodes, which read them from the bucket.
 const MAX_ANNOUNCED_BYTES: usize = 512 << 10;
 
-/// Items below this size are copied into one buffer, because each buffer costs the HTTP client a write.
+/// Items below this size are copied into one buffer, because each buffer costs the HTTP client a
+/// write.
 const MIN_SEPARATE_BYTES: usize = 64 << 10;
 
 /// A registered series.
@@ -117,7 +120,8 @@ impl OwnSeries {
         written.map(|()| head)
     }
 
-    /// Makes a written pack visible to the lookups of all nodes, after which its writes may be acknowledged. Call it for one pack at a time, in order.
+    /// Makes a written pack visible to the lookups of all nodes, after which its writes may be
+    /// acknowledged. Call it for one pack at a time, in order.
     pub(super) async fn publish(&self, head: PackHead) -> Result<(), Failure> {
         if self.opened.elapsed() < LEASE && self.index.local().has_unannounced() {
             time::sleep_until(self.opened + LEASE).await;
@@ -144,7 +148,8 @@ impl OwnSeries {
         Ok(())
     }
 
-    /// Ends the series, so that other nodes stop polling it. If that fails, the registration lapses.
+    /// Ends the series, so that other nodes stop polling it. If that fails, the registration
+    /// lapses.
     pub(super) async fn end(&self) {
         self.index.set_registered(None);
         self.index.local().own = None;
@@ -153,7 +158,8 @@ impl OwnSeries {
         if !self.has_failed.load(Relaxed) {
             return mark_ended(&context, self.id, count).await;
         }
-        // Nodes read an ended series only once. If a pack arrived after that, some would serve its blobs and others not.
+        // Nodes read an ended series only once. If a pack arrived after that, some would serve its
+        // blobs and others not.
         let id = self.id;
         self.index.context.group.spawn_until_stop("end of a series", async move {
             time::sleep(MAX_WRITE_DELAY).await;

@@ -1,8 +1,12 @@
-//! Emergency eviction for a bucket that refuses writes because it is full. Unlike normal garbage collection, it needs no successful write.
+//! Emergency eviction for a bucket that refuses writes because it is full. Unlike normal garbage
+//! collection, it needs no successful write.
 //!
-//! A node deletes packs in steps until the bucket accepts an object as large as the one that it refused: first the unused packs, then the least recently used ones. The rest of the protocol treats them as lost packs.
+//! A node deletes packs in steps until the bucket accepts an object as large as the one that it
+//! refused: first the unused packs, then the least recently used ones. The rest of the protocol
+//! treats them as lost packs.
 //!
-//! The choice depends only on the index and the [`Baseline`]. So all nodes choose the same packs, and a step that several nodes take counts once.
+//! The choice depends only on the index and the [`Baseline`]. So all nodes choose the same packs,
+//! and a step that several nodes take counts once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,8 +39,9 @@ struct EvictionStep {
 
 /// The steps, of which the last repeats.
 ///
-/// The first pauses spare a bucket that is full for a moment. The later ones wait for servers that count their bytes
-/// with a delay. If the bucket is still full after the last step, other data fills it, and deleting more would not help.
+/// The first pauses spare a bucket that is full for a moment. The later ones wait for servers that
+/// count their bytes with a delay. If the bucket is still full after the last step, other data
+/// fills it, and deleting more would not help.
 const STEPS: [EvictionStep; 5] = [
     EvictionStep { pause_before: Duration::ZERO, keep_percent: 100 },
     EvictionStep { pause_before: Duration::from_secs(20), keep_percent: 80 },
@@ -53,7 +58,8 @@ pub(super) async fn evict_when_full(items: &ItemStore, has_format_2: &(dyn Fn() 
         if has_format_2() {
             items.writer.set_paused(true);
             let gone = delete_until_writable(items).await;
-            // Publish before writes resume, so that clients find the same blobs missing on all nodes.
+            // Publish before writes resume, so that clients find the same blobs missing on all
+            // nodes.
             publish_deleted(&items.index, gone).await;
             items.writer.set_paused(false);
         }
@@ -112,7 +118,8 @@ async fn try_refused_write(context: &Context) -> Result<(), Failure> {
     context.store.delete(&key).await
 }
 
-/// Deletes the unused packs, and the least recently used ones beyond `keep_percent`. Adds all absent packs to `gone`.
+/// Deletes the unused packs, and the least recently used ones beyond `keep_percent`. Adds all
+/// absent packs to `gone`.
 async fn take_step(
     index: &Arc<Index>,
     keep_percent: u64,
@@ -176,8 +183,8 @@ struct EvictionOrder {
 }
 
 impl EvictionOrder {
-    /// Absent packs still count until a notice has `retired` them, so that a step which another node has just taken
-    /// deletes nothing more.
+    /// Absent packs still count until a notice has `retired` them, so that a step which another
+    /// node has just taken deletes nothing more.
     fn new(usage: &UsageScan, inventory: &PackInventory, retired: &PackSet) -> Self {
         let SweepRules { now, base, .. } = &usage.rules;
         let in_use = usage.packs().filter(|(id, bytes)| *bytes > 0 && !retired.contains(*id));

@@ -1,4 +1,6 @@
-//! Loads the bucket's folder `state/` into the local index: the newest manifest, the writers' registrations and the notices of retired packs. If the manifest is lost, it builds a substitute from the remaining index pages. It also publishes notices.
+//! Loads the bucket's folder `state/` into the local index: the newest manifest, the writers'
+//! registrations and the notices of retired packs. If the manifest is lost, it builds a substitute
+//! from the remaining index pages. It also publishes notices.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
@@ -14,7 +16,8 @@ use super::{
 };
 
 impl Index {
-    /// Lists `state/` and applies it to the local index. If there is neither a manifest nor a substitute, applies nothing and returns the listing.
+    /// Lists `state/` and applies it to the local index. If there is neither a manifest nor a
+    /// substitute, applies nothing and returns the listing.
     pub(super) async fn load_state(&self) -> Result<Option<StateListing>, Failure> {
         let listing = self.context.list_state().await?;
         let Some((ballot, manifest)) = self.manifest(listing.newest_manifest()).await? else {
@@ -46,7 +49,9 @@ impl Index {
         }
     }
 
-    /// Installs a substitute for a lost manifest. It names the runs that still have pages, to keep their last-use times, and one run that does not exist. So any node that builds on it treats the index as damaged, and deletes nothing before a rebuild.
+    /// Installs a substitute for a lost manifest. It names the runs that still have pages, to keep
+    /// their last-use times, and one run that does not exist. So any node that builds on it treats
+    /// the index as damaged, and deletes nothing before a rebuild.
     pub(super) async fn substitute_manifest(&self, listing: &StateListing) -> Result<(), Failure> {
         let mut manifest = Manifest::clone(&self.local().manifest);
         for (id, series) in &listing.series {
@@ -124,7 +129,8 @@ impl Index {
             let notice = match known {
                 Some(notice) => notice,
                 None => match read.await {
-                    // Either the notice was replaced, and the sync round lists again, or it is damaged, and the next sweep replaces it.
+                    // Either the notice was replaced, and the sync round lists again, or it is
+                    // damaged, and the next sweep replaces it.
                     Err(Failure::Missing) => Arc::clone(&self.local().retired.all),
                     notice => Arc::new(notice?),
                 },

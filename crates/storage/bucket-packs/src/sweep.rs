@@ -1,9 +1,11 @@
-//! Garbage collection for format 2. One pass, a *sweep*, frees the space of expired and replaced items. It saves its progress in the bucket, so any node can resume it.
+//! Garbage collection for format 2. One pass, a *sweep*, frees the space of expired and replaced
+//! items. It saves its progress in the bucket, so any node can resume it.
 //!
 //! 1. Count the live bytes in each pack from the index, and list the packs.
 //! 2. Publish the unused packs as retired, and delete them.
 //! 3. Compact the index, if enough of its entries are outdated.
-//! 4. Copy the live items out of sparse and small packs. Those packs stay until the next sweep, so a backup that takes less than the sweep interval has each item in one place or the other.
+//! 4. Copy the live items out of sparse and small packs. Those packs stay until the next sweep, so
+//!    a backup that takes less than the sweep interval has each item in one place or the other.
 //! 5. Commit a manifest with the end time of the sweep, and the next eviction for `--bucket_size`.
 
 use std::sync::Arc;
@@ -80,7 +82,8 @@ impl Sweep {
     async fn begin(index: &Arc<Index>) -> Result<Self, Failure> {
         let context = &index.context;
         let policy = context.registry.refresh().await?;
-        // Taken before the checkpoint, which therefore has every use that was recorded by this time.
+        // Taken before the checkpoint, which therefore has every use that was recorded by this
+        // time.
         let now = context.now_s();
         let mut base = checkpoint(index).await?;
         let limit_bytes = context.settings.limit_bytes.unwrap_or(u64::MAX);

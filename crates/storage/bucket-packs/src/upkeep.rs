@@ -1,6 +1,9 @@
-//! The background loops that schedule maintenance of the bucket: index sync, checkpoints, merges of sorted runs, garbage collection (sweeps) and recovery.
+//! The background loops that schedule maintenance of the bucket: index sync, checkpoints, merges of
+//! sorted runs, garbage collection (sweeps) and recovery.
 //!
-//! There is no leader. Every node watches for due work and waits in proportion to its rank among the live nodes, so normally the first node does it. Two nodes that do it at once only waste requests.
+//! There is no leader. Every node watches for due work and waits in proportion to its rank among
+//! the live nodes, so normally the first node does it. Two nodes that do it at once only waste
+//! requests.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,6 @@
-//! The upload path of a blob in format 2: skips duplicates, verifies the bytes, and hands them to the pack writer. A large blob is cut into chunks, of which only the new ones are written. Its chunk list is written last, once the whole blob has matched its digest.
+//! The upload path of a blob in format 2: skips duplicates, verifies the bytes, and hands them to
+//! the pack writer. A large blob is cut into chunks, of which only the new ones are written. Its
+//! chunk list is written last, once the whole blob has matched its digest.
 
 use std::{
     convert::identity,
@@ -78,7 +80,8 @@ impl InstanceBlobs {
                 let memory =
                     context.budget.writes.take(chunk.size_bytes() + OVERHEAD_BYTES).await?;
                 Ok(async move {
-                    // Large blobs are read from packs only, so a loose copy of a chunk does not count.
+                    // Large blobs are read from packs only, so a loose copy of a chunk does not
+                    // count.
                     let known = match self.plan_write(chunk).await.map_err(failed)? {
                         WritePlan::Skip(entry) if entry.value != Value::Loose => return Ok(chunk),
                         WritePlan::Skip(entry) => Some(entry),
@@ -146,7 +149,8 @@ async fn pieces(digest: Digest, source: Source) -> Result<Pieces> {
     Ok(pieces.boxed())
 }
 
-/// Decodes a blob. The stream fails before its last piece if the digest differs, unless the caller checks that.
+/// Decodes a blob. The stream fails before its last piece if the digest differs, unless the caller
+/// checks that.
 fn decoded(digest: Digest, encoding: Encoding, pieces: Pieces, hashing: Hashing) -> Pieces {
     match (encoding, hashing) {
         (Encoding::Identity, Hashing::Skipped) => pieces,

@@ -1,8 +1,11 @@
-//! The mark phase of garbage collection: scans the index by key range, and counts the live bytes in each pack. Recovery and emergency eviction use it too. The scan writes nothing, and its state is a protobuf message so that another node can resume it.
+//! The mark phase of garbage collection: scans the index by key range, and counts the live bytes in
+//! each pack. Recovery and emergency eviction use it too. The scan writes nothing, and its state is
+//! a protobuf message so that another node can resume it.
 //!
 //! # Why a pack without live bytes is safe to delete
-//! Only a pack's own table has entries that point into the pack. Once a chosen manifest covers the pack, those entries
-//! can only be replaced or expire. A rebuild or a change of the rules could bring them back, so either voids the usage scan.
+//! Only a pack's own table has entries that point into the pack. Once a chosen manifest covers the
+//! pack, those entries can only be replaced or expire. A rebuild or a change of the rules could
+//! bring them back, so either voids the usage scan.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -49,14 +52,16 @@ impl SweepRules {
         )
     }
 
-    /// Whether every entry that has expired by these rules has also expired under `manifest`, and no sweep has finished since.
+    /// Whether every entry that has expired by these rules has also expired under `manifest`, and
+    /// no sweep has finished since.
     pub(super) fn are_valid_for(&self, manifest: &Manifest) -> bool {
         let eviction = |it: &Manifest| (it.evicted_before, it.evicted_share, it.evicted_at);
         (self.base.swept_at, self.base.rebuild) == (manifest.swept_at, manifest.rebuild)
             && (self.base.evicted_at == 0 || eviction(&self.base) == eviction(manifest))
     }
 
-    /// Like [`Self::are_valid_for`] with the newest manifest. Also checks the current flags and time.
+    /// Like [`Self::are_valid_for`] with the newest manifest. Also checks the current flags and
+    /// time.
     pub(super) async fn are_valid(&self, index: &Arc<Index>) -> Result<bool, Failure> {
         let context = &index.context;
         let (policy, ()) = futures::try_join!(context.registry.refresh(), index.force_sync())?;

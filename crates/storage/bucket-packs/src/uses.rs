@@ -1,8 +1,10 @@
-//! Writes last-use times to the bucket's index, so that blobs and records in use do not expire. Uses are batched, unless an entry is close to expiry (`ages.rs`).
+//! Writes last-use times to the bucket's index, so that blobs and records in use do not expire.
+//! Uses are batched, unless an entry is close to expiry (`ages.rs`).
 //!
 //! While the bucket is full, lookups still succeed and their uses stay queued.
 //!
-//! The use of a large blob is also a use of its chunks, so no chunk expires before a blob that has it.
+//! The use of a large blob is also a use of its chunks, so no chunk expires before a blob that has
+//! it.
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +35,8 @@ use super::{
 /// How long uses are gathered for a batch, or an eighth of `--expire_after`.
 const BATCH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A batch is written early at this size. At twice the size, further uses are dropped; the entry's next use is recorded instead.
+/// A batch is written early at this size. At twice the size, further uses are dropped; the entry's
+/// next use is recorded instead.
 const BATCH: usize = 8192;
 
 /// How many lists of chunks are read at once.

@@ -1,8 +1,9 @@
 //! Group commit: batches the concurrent writes of a node into packs, each of which is one PUT.
 //!
-//! One pack is in flight at a time while the next one fills, so the number of requests does not grow with the number of
-//! writes. Only large packs are written side by side. Packs are acknowledged in order. After a failure the series ends,
-//! because the pack may or may not be in the bucket, and the next write opens a new one.
+//! One pack is in flight at a time while the next one fills, so the number of requests does not
+//! grow with the number of writes. Only large packs are written side by side. Packs are
+//! acknowledged in order. After a failure the series ends, because the pack may or may not be in
+//! the bucket, and the next write opens a new one.
 
 use std::{
     collections::VecDeque,
@@ -33,7 +34,8 @@ const PACK_BYTES: u64 = 8 << 20;
 
 const MAX_PACKS_IN_FLIGHT: usize = 8;
 
-/// A second upload starts once sending the queued bytes at this rate would take as long as a median PUT, but not below [`MIN_SECOND_PACK_BYTES`].
+/// A second upload starts once sending the queued bytes at this rate would take as long as a median
+/// PUT, but not below [`MIN_SECOND_PACK_BYTES`].
 const BYTES_PER_MS: u64 = 100_000;
 const MIN_SECOND_PACK_BYTES: u64 = 1 << 20;
 
@@ -81,13 +83,14 @@ impl PackWriter {
         }
     }
 
-    /// Pauses or resumes new writes while `space.rs` evicts from a full bucket. A write waits at most for the request deadline.
+    /// Pauses or resumes new writes while `space.rs` evicts from a full bucket. A write waits at
+    /// most for the request deadline.
     pub(super) fn set_paused(&self, is_paused: bool) {
         self.is_paused.send_replace(is_paused);
     }
 
-    /// Writes additions, all or none. On return they are in the bucket, and in the local index of every node that could be
-    /// reached. Without additions, waits until this node has a series.
+    /// Writes additions, all or none. On return they are in the bucket, and in the local index of
+    /// every node that could be reached. Without additions, waits until this node has a series.
     ///
     /// # Errors
     /// If the bucket fails. The additions may have been written.
@@ -135,7 +138,8 @@ impl PackWriter {
         }
     }
 
-    /// Writes packs until `stop` is requested and the queue is empty, or [`STOP_TIMEOUT`] has passed.
+    /// Writes packs until `stop` is requested and the queue is empty, or [`STOP_TIMEOUT`] has
+    /// passed.
     pub(super) async fn run(&self, stop: &Stop) {
         tokio::select! {
             biased;
@@ -248,7 +252,8 @@ impl PackWriter {
     }
 }
 
-/// Assembles writes into the pack `next`. The future uploads it, waits for the `previous` pack, acknowledges the writes, and returns whether they succeeded.
+/// Assembles writes into the pack `next`. The future uploads it, waits for the `previous` pack,
+/// acknowledges the writes, and returns whether they succeeded.
 fn send<'a>(
     series: &'a OwnSeries,
     next: &mut PackId,

@@ -1,4 +1,5 @@
-//! Measures the index of bucket format 2: stores many tiny blobs in a folder, and then looks them up as a new node.
+//! Measures the index of bucket format 2: stores many tiny blobs in a folder, and then looks them
+//! up as a new node.
 //!
 //! `cargo run --release -p bbb-bucket --example many_blobs FOLDER COUNT`
 

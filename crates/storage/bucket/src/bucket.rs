@@ -1,4 +1,5 @@
-//! [`Bucket`], a node's handle on its object store, with accessors for statistics and guarantees. The other modules of this crate add its operations.
+//! [`Bucket`], a node's handle on its object store, with accessors for statistics and guarantees.
+//! The other modules of this crate add its operations.
 
 use std::{
     fmt,
@@ -22,7 +23,8 @@ pub struct Bucket {
     pub(super) settings: BucketSettings,
     pub(super) keys: ObjectKeys,
     pub(super) store: Arc<BucketClient>,
-    /// The latest findings about the bucket's lifecycle rules and versioning; `None` before the first check.
+    /// The latest findings about the bucket's lifecycle rules and versioning; `None` before the
+    /// first check.
     pub(super) retention: Mutex<Option<Vec<RetentionFinding>>>,
     pub(super) budget: Arc<BufferBudget>,
     pub(super) honours_conditions: bool,
@@ -32,7 +34,8 @@ pub struct Bucket {
     pub(super) format1: Arc<Format1>,
     /// Format 2. It is started when it is first used.
     pub(super) packs: Packs,
-    /// Wakes the task that restores this node's marker object, when a peer is about to look for the marker.
+    /// Wakes the task that restores this node's marker object, when a peer is about to look for the
+    /// marker.
     pub(super) mark_wanted: tokio::sync::Notify,
     pub(super) group: TaskGroup,
 }

@@ -1,6 +1,7 @@
 //! Implements `Cas` and `Existence` for one instance, in whichever format the bucket has.
 //!
-//! A node may not have noticed an upgrade yet. So it checks the format after a miss and after a write in format 1.
+//! A node may not have noticed an upgrade yet. So it checks the format after a miss and after a
+//! write in format 1.
 
 use std::{fmt, io, sync::Arc};
 

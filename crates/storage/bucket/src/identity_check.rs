@@ -3,7 +3,8 @@
 //! An unmounted folder looks like an empty bucket, and so does a deleted bucket in the answer to a
 //! HEAD. Clients would rebuild and upload everything. Reads and existence checks therefore report a
 //! miss only if the version object was seen recently: `meta/version`, which a starting node writes
-//! if it is missing. In format 2 a running node does so too: a bucket that takes the write exists, and has been emptied.
+//! if it is missing. In format 2 a running node does so too: a bucket that takes the write exists,
+//! and has been emptied.
 
 use std::{io, time::Duration};
 
@@ -18,8 +19,8 @@ use object_store::ObjectStoreExt as _;
 use super::Bucket;
 
 impl Bucket {
-    /// Checks that the bucket answers within `deadline`, with retries, and is still the one that was opened.
-    /// Returns the problem otherwise.
+    /// Checks that the bucket answers within `deadline`, with retries, and is still the one that
+    /// was opened. Returns the problem otherwise.
     pub async fn problem(&self, deadline: Duration) -> Option<String> {
         let key = self.keys.meta(VERSION_NAME);
         // This bypasses the limit on concurrent requests: a busy bucket is not a failing one.

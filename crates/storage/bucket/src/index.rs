@@ -1,4 +1,6 @@
-//! The methods of [`Bucket`] that concern the index of format 2. They forward lookups and pack announcements to [`Packs`], and switch a running node from format 1 to format 2 when the bucket is upgraded.
+//! The methods of [`Bucket`] that concern the index of format 2. They forward lookups and pack
+//! announcements to [`Packs`], and switch a running node from format 1 to format 2 when the bucket
+//! is upgraded.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -37,7 +39,8 @@ impl Bucket {
         self.packs.position()
     }
 
-    /// Like [`Self::position`], including uploads that have only started. The bucket has no later pack of this node's series.
+    /// Like [`Self::position`], including uploads that have only started. The bucket has no later
+    /// pack of this node's series.
     pub fn started_position(&self) -> Option<SeriesPosition> {
         self.packs.begun()
     }
@@ -47,7 +50,8 @@ impl Bucket {
         self.packs.findings()
     }
 
-    /// Notes how far another node has written, and that it announces its packs to this one until `until`.
+    /// Notes how far another node has written, and that it announces its packs to this one until
+    /// `until`.
     pub fn follow(&self, position: SeriesPosition, until: Instant) {
         self.packs.follow(position, until);
     }
@@ -62,7 +66,8 @@ impl Bucket {
         self.packs.receive(announcement);
     }
 
-    /// Notes how far another node has written, so that the next lookup reads the packs that this node lacks.
+    /// Notes how far another node has written, so that the next lookup reads the packs that this
+    /// node lacks.
     pub fn record_position(&self, position: SeriesPosition) {
         self.packs.record_position(position);
     }
@@ -78,7 +83,8 @@ impl Bucket {
         &self.packs
     }
 
-    /// Notices an upgrade. Unlike [`Self::confirm_miss`], accepts a bucket that has lost its version object.
+    /// Notices an upgrade. Unlike [`Self::confirm_miss`], accepts a bucket that has lost its
+    /// version object.
     pub(crate) async fn confirm_format(&self) -> Result<()> {
         if self.format() != Format::Two {
             self.format.confirm().await.map_err(unavailable)?;
@@ -86,7 +92,8 @@ impl Bucket {
         Ok(())
     }
 
-    /// Call after writing or deleting an object of format 1. If an upgrade has begun, records the change in the index.
+    /// Call after writing or deleting an object of format 1. If an upgrade has begun, records the
+    /// change in the index.
     pub(crate) async fn index_loose_object(
         &self,
         kind: ObjectKind,

@@ -1,7 +1,8 @@
 //! Tries each kind of request on a bucket and measures it, for `buildbuildbuild doctor`.
 //!
-//! Unlike [`Bucket::open`](super::Bucket::open), an inspection goes on after a refusal, and registers nothing. It
-//! writes two objects below `meta/probe` and deletes them; without the permission to delete, it leaves them to garbage collection.
+//! Unlike [`Bucket::open`](super::Bucket::open), an inspection goes on after a refusal, and
+//! registers nothing. It writes two objects below `meta/probe` and deletes them; without the
+//! permission to delete, it leaves them to garbage collection.
 
 use std::{
     sync::Arc,

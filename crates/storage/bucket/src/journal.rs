@@ -1,10 +1,12 @@
-//! Implements `JournalStore`: saves the output of running actions in the bucket, so that their logs survive the crash of a node.
+//! Implements `JournalStore`: saves the output of running actions in the bucket, so that their logs
+//! survive the crash of a node.
 //!
 //! ```text
 //! <prefix>/v1/meta/journal/<node>/<moment>-<life>-<filter>     see `EntryName`
 //! ```
 //!
-//! A node writes at most one entry a second and deletes it when it is no longer needed. Garbage collection deletes the entries of nodes that are gone.
+//! A node writes at most one entry a second and deletes it when it is no longer needed. Garbage
+//! collection deletes the entries of nodes that are gone.
 
 use std::{io, sync::Arc};
 

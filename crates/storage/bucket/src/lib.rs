@@ -8,9 +8,10 @@
 //! - All buffers count against one memory budget.
 //! - An operation ends within its deadline.
 //!
-//! This crate opens a bucket, passes each call to the format that the bucket has (`cas.rs`, `records.rs`), and upgrades
-//! it (`maintenance.rs`). The formats are `bbb-bucket-format1` and `bbb-bucket-packs`, and `bbb-bucket-client` sends
-//! their requests. Other crates import all that they need from here.
+//! This crate opens a bucket, passes each call to the format that the bucket has (`cas.rs`,
+//! `records.rs`), and upgrades it (`maintenance.rs`). The formats are `bbb-bucket-format1` and
+//! `bbb-bucket-packs`, and `bbb-bucket-client` sends their requests. Other crates import all that
+//! they need from here.
 
 mod bucket;
 mod cas;

@@ -1,9 +1,10 @@
-//! The commands `bucket check` and `bucket upgrade`. They use the bucket directly, while nodes may run, and register no
-//! `--expire_after`.
+//! The commands `bucket check` and `bucket upgrade`. They use the bucket directly, while nodes may
+//! run, and register no `--expire_after`.
 //!
 //! # Why an upgrade loses nothing
-//! It first makes the format [`Format::Upgrading`], in which nodes add each of their writes to the index, and waits until
-//! all have noticed. Only then does it list the objects. When those are in the index too, it makes the format 2.
+//! It first makes the format [`Format::Upgrading`], in which nodes add each of their writes to the
+//! index, and waits until all have noticed. Only then does it list the objects. When those are in
+//! the index too, it makes the format 2.
 
 use std::{sync::Arc, time::Duration};
 
@@ -98,8 +99,8 @@ impl Maintenance {
         self.bucket.format()
     }
 
-    /// Verifies every blob and record, and the index. With `repair`, rebuilds the index from the data. A damaged object
-    /// of format 1 is quarantined, as by any reader.
+    /// Verifies every blob and record, and the index. With `repair`, rebuilds the index from the
+    /// data. A damaged object of format 1 is quarantined, as by any reader.
     ///
     /// # Errors
     /// If requests fail. Damage is no error.
@@ -116,8 +117,8 @@ impl Maintenance {
         Ok(report)
     }
 
-    /// Changes the bucket to format 2, or finishes an upgrade that was interrupted. Returns how many objects it has added
-    /// to the index.
+    /// Changes the bucket to format 2, or finishes an upgrade that was interrupted. Returns how
+    /// many objects it has added to the index.
     ///
     /// # Errors
     /// If old nodes are members and `force` is not set, or if requests fail.

@@ -177,7 +177,8 @@ impl Bucket {
     }
 }
 
-/// How many members of a cluster run a release that reads only format 1. One that crashed counts for about an hour.
+/// How many members of a cluster run a release that reads only format 1. One that crashed counts
+/// for about an hour.
 pub(crate) async fn count_format1_members(
     store: &Arc<BucketClient>,
     keys: &ObjectKeys,

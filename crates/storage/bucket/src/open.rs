@@ -86,7 +86,8 @@ impl Bucket {
         Arc::new(bucket)
     }
 
-    /// Creates a tier from existing clients, for a bucket that [`Self::create_packs`] has set up. Sends no request.
+    /// Creates a tier from existing clients, for a bucket that [`Self::create_packs`] has set up.
+    /// Sends no request.
     pub fn over_packs(
         objects: ObjectClients,
         settings: BucketSettings,
@@ -112,7 +113,8 @@ impl Bucket {
             && store.put(&version, Format::Two.text().into()).await.is_ok()
     }
 
-    /// Registers this node's `expire_after`. Then loads the index, or in format 1 starts tracking ages and deletions if any node may delete objects.
+    /// Registers this node's `expire_after`. Then loads the index, or in format 1 starts tracking
+    /// ages and deletions if any node may delete objects.
     async fn start_format(&self) -> Result<(), Failure> {
         let may_others_delete = self.registry.register().await?;
         self.start_heartbeat();

@@ -1,4 +1,6 @@
-//! The startup check of `Bucket::open`: tests permissions and conditional writes, detects the bucket's format, and initialises a new bucket. A node that cannot use its bucket exits with a one-line error.
+//! The startup check of `Bucket::open`: tests permissions and conditional writes, detects the
+//! bucket's format, and initialises a new bucket. A node that cannot use its bucket exits with a
+//! one-line error.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -157,7 +159,8 @@ impl Probe<'_> {
         self.write(&key, format.text().into()).await.map(|()| format)
     }
 
-    /// Whether a bucket without a version object is in use with format 1, by its objects or by old members.
+    /// Whether a bucket without a version object is in use with format 1, by its objects or by old
+    /// members.
     async fn has_format_1(&self) -> Result<bool, Failure> {
         if Packs::exists(&self.store, self.settings).await? {
             return Ok(false);

@@ -1,6 +1,8 @@
-//! Implements `Records` (action results, log pages, asset records) for one instance, in whichever format the bucket has.
+//! Implements `Records` (action results, log pages, asset records) for one instance, in whichever
+//! format the bucket has.
 //!
-//! A node may not have noticed an upgrade yet. So it checks the format after each read and write in format 1.
+//! A node may not have noticed an upgrade yet. So it checks the format after each read and write in
+//! format 1.
 
 use std::{fmt, sync::Arc};
 

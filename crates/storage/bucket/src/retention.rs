@@ -1,8 +1,8 @@
-//! Checks whether the bucket's own settings work against the cache: lifecycle rules that delete or archive its objects,
-//! and versioning that keeps what it deletes.
+//! Checks whether the bucket's own settings work against the cache: lifecycle rules that delete or
+//! archive its objects, and versioning that keeps what it deletes.
 //!
-//! `settings_client` reads the two settings, and `rules` judges them. A server that hides a setting gives a finding of
-//! its own, never a clean result.
+//! `settings_client` reads the two settings, and `rules` judges them. A server that hides a setting
+//! gives a finding of its own, never a clean result.
 
 mod rules;
 
@@ -19,7 +19,8 @@ use crate::{Bucket, RetentionFinding, RetentionKind};
 /// How often a node checks. Servers apply lifecycle rules about once a day.
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
 
-/// How often a node checks while there is a hazard or the server does not answer, so that a remedy shows soon.
+/// How often a node checks while there is a hazard or the server does not answer, so that a remedy
+/// shows soon.
 const RECHECK_EVERY: Duration = Duration::from_secs(5 * 60);
 
 /// The result of one check.
@@ -29,7 +30,8 @@ pub(crate) struct RetentionCheck {
     is_answered: bool,
 }
 
-/// Reads and judges the settings, with two requests. Returns `None` for a folder, which has no such settings.
+/// Reads and judges the settings, with two requests. Returns `None` for a folder, which has no such
+/// settings.
 pub(crate) async fn check(
     objects: &ObjectClients,
     settings: &BucketSettings,
@@ -61,8 +63,8 @@ fn unchecked(cloud: Cloud) -> RetentionFinding {
 }
 
 impl Bucket {
-    /// The findings of the latest check of the bucket's lifecycle rules and versioning, hazards first. `None` until the
-    /// first check has ended, and for a folder. Sends no request.
+    /// The findings of the latest check of the bucket's lifecycle rules and versioning, hazards
+    /// first. `None` until the first check has ended, and for a folder. Sends no request.
     pub fn retention_findings(&self) -> Option<Vec<RetentionFinding>> {
         lock(&self.retention).clone()
     }

@@ -1,4 +1,5 @@
-//! The warnings about a bucket's lifecycle rules and versioning, which `retention.rs` produces for the node's health report and for `doctor`.
+//! The warnings about a bucket's lifecycle rules and versioning, which `retention.rs` produces for
+//! the node's health report and for `doctor`.
 
 /// The class of a [`RetentionFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! Small values that all nodes of a bucket share, stored as `<prefix>/v1/meta/<name>`. They never expire.
+//! Small values that all nodes of a bucket share, stored as `<prefix>/v1/meta/<name>`. They never
+//! expire.
 
 use std::io;
 
@@ -12,7 +13,8 @@ use super::Bucket;
 const MAX_VALUE_BYTES: u64 = 4096;
 
 impl Bucket {
-    /// Reads a shared setting, or returns `None` if there is none. `name` consists of letters, digits and `-`.
+    /// Reads a shared setting, or returns `None` if there is none. `name` consists of letters,
+    /// digits and `-`.
     ///
     /// # Errors
     /// [`Error::Unavailable`] on any fault.

@@ -1,4 +1,5 @@
-//! Exposes a [`Bucket`] through the storage traits of `bbb-store` (CAS, action cache, records, log journals), so that callers need not know its format.
+//! Exposes a [`Bucket`] through the storage traits of `bbb-store` (CAS, action cache, records, log
+//! journals), so that callers need not know its format.
 
 use std::sync::Arc;
 

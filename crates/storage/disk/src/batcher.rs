@@ -1,6 +1,8 @@
-//! A work queue that runs blocking jobs in batches on a few threads, for small writes (`writers`) and for SIMD hashing (`hashing`).
+//! A work queue that runs blocking jobs in batches on a few threads, for small writes (`writers`)
+//! and for SIMD hashing (`hashing`).
 //!
-//! Waking a thread costs about as much as writing a small file. A thread therefore keeps running while jobs are queued, and another starts only when a whole batch is waiting.
+//! Waking a thread costs about as much as writing a small file. A thread therefore keeps running
+//! while jobs are queued, and another starts only when a whole batch is waiting.
 
 use std::{
     collections::VecDeque,
@@ -92,7 +94,8 @@ impl<J> JobReceiver<J> {
         jobs
     }
 
-    /// Checks for jobs and deregisters the thread under one lock, so that no job is left without a thread.
+    /// Checks for jobs and deregisters the thread under one lock, so that no job is left without a
+    /// thread.
     fn exit_if_empty(&mut self) -> bool {
         let mut queue = lock(&self.queue);
         self.has_exited = queue.waiting.is_empty();
@@ -102,7 +105,8 @@ impl<J> JobReceiver<J> {
 }
 
 impl<J> Drop for JobReceiver<J> {
-    /// If the last thread panicked or never started, drops the waiting jobs so that their callers fail.
+    /// If the last thread panicked or never started, drops the waiting jobs so that their callers
+    /// fail.
     fn drop(&mut self) {
         if self.has_exited {
             return;

@@ -1,6 +1,7 @@
 //! Implements `Cas` and `LocalCache` for one instance on the local disk.
 //!
-//! A file that this process did not write is verified before its blob is first served or reported as present: by size and modification time, and by hash if those are unexpected.
+//! A file that this process did not write is verified before its blob is first served or reported
+//! as present: by size and modification time, and by hash if those are unexpected.
 
 use std::{
     fmt,

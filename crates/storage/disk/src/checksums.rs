@@ -1,7 +1,8 @@
 //! In-memory checksums of a file that the kernel may not have written to the device yet.
 //!
-//! When write-out fails, the kernel marks the pages clean and later drops them. A read then succeeds and returns
-//! zeros or stale blocks. A CRC per page detects that for any range, at a fraction of the cost of the blob's hash.
+//! When write-out fails, the kernel marks the pages clean and later drops them. A read then
+//! succeeds and returns zeros or stale blocks. A CRC per page detects that for any range, at a
+//! fraction of the cost of the blob's hash.
 
 use std::{
     fs::File,
@@ -10,7 +11,8 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// Bytes per checksum. No larger than a page, so the rest of a partly read block is in the page cache too.
+/// Bytes per checksum. No larger than a page, so the rest of a partly read block is in the page
+/// cache too.
 const BLOCK_LEN: usize = 4096;
 
 /// Bytes read at a time by [`Checksums::of_file`].

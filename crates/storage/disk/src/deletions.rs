@@ -1,6 +1,10 @@
-//! Detects when another program, such as a tmp cleaner, deletes from staged input trees, so that no action result comes from a partial tree.
+//! Detects when another program, such as a tmp cleaner, deletes from staged input trees, so that no
+//! action result comes from a partial tree.
 //!
-//! The kernel queues an inotify event before the deleting call returns, so [`DeletionDetector::count`] is always current for a watched folder. Folders beyond the watch budget and those of running actions have no watch. Two sentinels cover them: an old file and an empty folder, which a cleaner deletes along with the rest.
+//! The kernel queues an inotify event before the deleting call returns, so
+//! [`DeletionDetector::count`] is always current for a watched folder. Folders beyond the watch
+//! budget and those of running actions have no watch. Two sentinels cover them: an old file and an
+//! empty folder, which a cleaner deletes along with the rest.
 
 use std::{
     fs, io,
@@ -15,15 +19,18 @@ use bbb_sync::lock;
 
 use crate::os::Watcher;
 
-/// Removing a watch queues an inotify event. The queue is drained after this many removals, long before it overflows.
+/// Removing a watch queues an inotify event. The queue is drained after this many removals, long
+/// before it overflows.
 const UNWATCH_BATCH: usize = 512;
-/// The store uses at most `max_user_watches` divided by this. Persistent workers and editors need watches too.
+/// The store uses at most `max_user_watches` divided by this. Persistent workers and editors need
+/// watches too.
 const WATCH_LIMIT_DIVISOR: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct DeletionDetector {
     watcher: Watcher,
-    /// Locked while events are read, so that no caller returns before the events that another caller has read are counted.
+    /// Locked while events are read, so that no caller returns before the events that another
+    /// caller has read are counted.
     count: Mutex<u64>,
     spare_watches: AtomicUsize,
 }

@@ -1,4 +1,5 @@
-//! Summarises recent evictions in constant memory, for `Disk::take_evictions`. The largest entries are listed by digest, and the rest are summed.
+//! Summarises recent evictions in constant memory, for `Disk::take_evictions`. The largest entries
+//! are listed by digest, and the rest are summed.
 
 use std::cmp::Reverse;
 

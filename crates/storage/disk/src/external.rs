@@ -38,14 +38,16 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// [`Error::Full`](bbb_store::Error::Full) if there is no space and all entries are in use.
     async fn reserve(&self, bytes: u64) -> Result<Reservation>;
 
-    /// Reports that `bytes` did not fit on the file system despite eviction. The store's health is then "full"
-    /// until that much is free.
+    /// Reports that `bytes` did not fit on the file system despite eviction. The store's health is
+    /// then "full" until that much is free.
     fn report_full(&self, bytes: u64);
 
-    /// A counter that increases when the file system reports lost writes, or another program deletes from the folder. Files written before the last increase may be corrupt or gone.
+    /// A counter that increases when the file system reports lost writes, or another program
+    /// deletes from the folder. Files written before the last increase may be corrupt or gone.
     fn damage_count(&self) -> u64;
 
-    /// [`Self::damage_count`] plus the number of stored files found damaged. Earlier copies of such a file may be corrupt too.
+    /// [`Self::damage_count`] plus the number of stored files found damaged. Earlier copies of such
+    /// a file may be corrupt too.
     fn incident_count(&self) -> u64;
 
     /// Makes deletions from one folder count as damage, wherever it is moved. Blocks.
@@ -57,7 +59,8 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// If the tree cannot be listed.
     fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch>;
 
-    /// Evicts about `bytes` in LRU order even below the limit; less if the remaining entries are pinned.
+    /// Evicts about `bytes` in LRU order even below the limit; less if the remaining entries are
+    /// pinned.
     ///
     /// # Errors
     /// [`Error::Unavailable`](bbb_store::Error::Unavailable) if the store is stopping.
@@ -155,7 +158,8 @@ impl ExternalEntry {
         Ok(())
     }
 
-    /// Pins the entry until the returned guard is dropped, which counts as a use. `None` if it was evicted.
+    /// Pins the entry until the returned guard is dropped, which counts as a use. `None` if it was
+    /// evicted.
     pub fn pin(&self) -> Option<ExternalPin> {
         let is_pinned = self.disk.index().pin_external(self.id);
         is_pinned.then(|| ExternalPin { disk: Arc::clone(&self.disk), id: self.id })
@@ -170,8 +174,8 @@ impl Drop for ExternalEntry {
     }
 }
 
-/// Protects an [`ExternalEntry`] from eviction. Its space stays occupied even if the `ExternalEntry` is dropped
-/// first.
+/// Protects an [`ExternalEntry`] from eviction. Its space stays occupied even if the
+/// `ExternalEntry` is dropped first.
 pub struct ExternalPin {
     disk: Arc<Disk>,
     id: ExternalId,

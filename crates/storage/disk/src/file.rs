@@ -1,4 +1,6 @@
-//! Low-level file operations of the store: atomic creation, copying and hashing. A file is written under a temporary name or with `O_TMPFILE`, marked as verified by [`seal`], and then renamed or linked into place.
+//! Low-level file operations of the store: atomic creation, copying and hashing. A file is written
+//! under a temporary name or with `O_TMPFILE`, marked as verified by [`seal`], and then renamed or
+//! linked into place.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -53,7 +55,8 @@ impl TempFile {
         Ok((file, Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: None }))
     }
 
-    /// Writes and seals a whole blob. If possible it gets no temporary name, which saves two changes to a folder.
+    /// Writes and seals a whole blob. If possible it gets no temporary name, which saves two
+    /// changes to a folder.
     pub(super) fn of_blob(disk: &Disk, pieces: &[Bytes]) -> io::Result<Self> {
         let write = |mut file: &File| {
             pieces.iter().try_for_each(|piece| file.write_all(piece))?;
@@ -103,8 +106,8 @@ impl TempFile {
     }
 }
 
-/// Whether this process can write a file without a name and link it later. That needs `O_TMPFILE`, and either
-/// Linux 6.10 or root.
+/// Whether this process can write a file without a name and link it later. That needs `O_TMPFILE`,
+/// and either Linux 6.10 or root.
 pub(super) fn can_link_unnamed(layout: &Layout) -> bool {
     let path = layout.temporary();
     create_unnamed(&path)
@@ -114,7 +117,8 @@ pub(super) fn can_link_unnamed(layout: &Layout) -> bool {
 }
 
 impl Disk {
-    /// Runs `create` for a temporary `path`. Recreates a deleted parent folder, so that the write need not wait for `repair.rs`.
+    /// Runs `create` for a temporary `path`. Recreates a deleted parent folder, so that the write
+    /// need not wait for `repair.rs`.
     pub(super) fn create_with_parents<T>(
         &self,
         path: &Path,
@@ -167,7 +171,8 @@ impl FileKind {
     }
 }
 
-/// Marks a file as verified by making it read-only and giving it the store's fixed modification time. Any later write changes that time, which reveals the change.
+/// Marks a file as verified by making it read-only and giving it the store's fixed modification
+/// time. Any later write changes that time, which reveals the change.
 pub(super) fn seal(file: &File, kind: FileKind, mtime: i64) -> io::Result<()> {
     let time = Timespec { tv_sec: mtime, tv_nsec: 0 };
     rustix::fs::fchmod(file, kind.mode())?;
@@ -198,8 +203,9 @@ pub(super) fn copy(mut from: File, to: &mut File) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a failed read means that the file is damaged: a bad sector (`EIO`), corrupt metadata (`EUCLEAN`), a
-/// checksum error of the file system (`EBADMSG`) or our own, or truncation. Errors such as `EMFILE` do not.
+/// Whether a failed read means that the file is damaged: a bad sector (`EIO`), corrupt metadata
+/// (`EUCLEAN`), a checksum error of the file system (`EBADMSG`) or our own, or truncation. Errors
+/// such as `EMFILE` do not.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     let damages = [Errno::IO, os::CORRUPT_METADATA, Errno::BADMSG];
     Errno::from_io_error(error).is_some_and(|errno| damages.contains(&errno))

@@ -1,4 +1,5 @@
-//! Queries the file system's free bytes and inodes, and deletes entries at startup if it is too full for the node to start.
+//! Queries the file system's free bytes and inodes, and deletes entries at startup if it is too
+//! full for the node to start.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -13,7 +14,8 @@ const START_BYTES: u64 = 1 << 20;
 /// The number of inodes that the store keeps free, capped at a quarter of the file system's inodes.
 const SPARE_INODES: u64 = 256;
 
-/// Whether fewer than [`SPARE_INODES`] are free. Some file systems have no limit, and report none at all.
+/// Whether fewer than [`SPARE_INODES`] are free. Some file systems have no limit, and report none
+/// at all.
 pub(super) fn lacks_inodes(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_favail < SPARE_INODES.min(stat.f_files / 4))
 }
@@ -46,7 +48,8 @@ pub(super) fn free_space_for_start(layout: &Layout) {
     }
 }
 
-/// Removes about `wanted_bytes` of files, and more while inodes are short. Returns how much that freed.
+/// Removes about `wanted_bytes` of files, and more while inodes are short. Returns how much that
+/// freed.
 fn remove_files(folder: &Path, wanted_bytes: u64) -> u64 {
     let mut freed_bytes = 0;
     for entry in fs::read_dir(folder).into_iter().flatten().map_while(Result::ok) {

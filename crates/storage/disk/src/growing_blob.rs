@@ -1,5 +1,5 @@
-//! Writes a blob to a temporary file that readers already have open. The tiers use it to serve a large blob while it
-//! is still arriving from the bucket.
+//! Writes a blob to a temporary file that readers already have open. The tiers use it to serve a
+//! large blob while it is still arriving from the bucket.
 
 use std::{fs::File, sync::Arc};
 

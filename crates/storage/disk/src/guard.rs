@@ -1,6 +1,8 @@
-//! Implements `FileGuard`, which pins a file that the store has returned and checks the reads from it.
+//! Implements `FileGuard`, which pins a file that the store has returned and checks the reads from
+//! it.
 //!
-//! Until a `syncfs` has confirmed a blob (`write_out.rs`), the kernel could lose its pages unnoticed, so reads are compared with checksums kept in memory.
+//! Until a `syncfs` has confirmed a blob (`write_out.rs`), the kernel could lose its pages
+//! unnoticed, so reads are compared with checksums kept in memory.
 
 use std::{fmt, fs::File, io, ops::Range, path::PathBuf, sync::Arc};
 

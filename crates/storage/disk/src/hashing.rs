@@ -1,6 +1,9 @@
-//! Multi-buffer hashing: hashes concurrent uploads in the SIMD lanes of one core, on processors where that is faster.
+//! Multi-buffer hashing: hashes concurrent uploads in the SIMD lanes of one core, on processors
+//! where that is faster.
 //!
-//! An upload that starts while few others are open is hashed by its own writer. The others queue their pieces for a hashing thread, which assigns one upload to each lane. That thread never waits for more uploads to fill a lane.
+//! An upload that starts while few others are open is hashed by its own writer. The others queue
+//! their pieces for a hashing thread, which assigns one upload to each lane. That thread never
+//! waits for more uploads to fill a lane.
 
 use std::{io, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! Tracks from failed writes whether the store's file system is full or failing. `problems.rs` turns that state into health findings.
+//! Tracks from failed writes whether the store's file system is full or failing. `problems.rs`
+//! turns that state into health findings.
 
 use std::{
     io,
@@ -66,7 +67,8 @@ impl Disk {
         DiskHealth::Healthy
     }
 
-    /// Records that `size_bytes` did not fit despite eviction, and returns the error for the caller.
+    /// Records that `size_bytes` did not fit despite eviction, and returns the error for the
+    /// caller.
     pub(super) fn report_full(&self, size_bytes: u64) -> Error {
         self.problems().needed_bytes = Some(size_bytes.clamp(1, USABLE_BYTES));
         Error::Full { size_bytes, what: self.describe_full() }

@@ -484,7 +484,8 @@ impl fmt::Debug for VictimKind {
 }
 
 fn hash_of(hasher: &DefaultHashBuilder, key: &Key) -> u64 {
-    // Blobs are also found without their size. Clients choose the keys of results, and could make them collide.
+    // Blobs are also found without their size. Clients choose the keys of results, and could make
+    // them collide.
     let size_bytes = if key.kind == FileKind::Blob { 0 } else { key.digest.size_bytes() };
     hasher.hash_one((key.instance.0, key.kind as u8, key.digest.hash(), size_bytes))
 }

@@ -1,7 +1,8 @@
 //! Normalises the metadata of a stored file that is hard-linked into an input root.
 //!
-//! An action sees the mode, time and extended attributes of the store's own inode, so these must be the same on every
-//! worker. They are set when a file is first linked, which also covers files stored by earlier versions.
+//! An action sees the mode, time and extended attributes of the store's own inode, so these must be
+//! the same on every worker. They are set when a file is first linked, which also covers files
+//! stored by earlier versions.
 
 use std::{
     fs::{File, Metadata, Permissions},
@@ -19,7 +20,8 @@ use rustix::{
 
 use super::{Disk, file, index::Key, layout::FileKind, os};
 
-/// 2000-01-01T00:00:00Z. Zip archives cannot hold times before 1980, and some tools read 0 as "missing".
+/// 2000-01-01T00:00:00Z. Zip archives cannot hold times before 1980, and some tools read 0 as
+/// "missing".
 pub(super) const INPUT_MTIME_SECONDS: i64 = 946_684_800;
 
 /// The only group that a sandbox maps. On a set-group-ID volume, new files get another.
@@ -46,11 +48,13 @@ impl Disk {
             return Ok(());
         }
         let file = file::open(link)?;
-        // Removing attributes changes the mode for a moment, which must not happen after another thread has finished.
+        // Removing attributes changes the mode for a moment, which must not happen after another
+        // thread has finished.
         let _path_lock = self.path_lock(key.digest);
         remove_attributes(&file)?;
         if metadata.gid() != *OWN_GROUP {
-            // On failure, the file system has one group for all files or the file is another user's.
+            // On failure, the file system has one group for all files or the file is another
+            // user's.
             let _ = std::os::unix::fs::fchown(&file, None, Some(*OWN_GROUP));
         }
         set_input_metadata(&file, key.kind)
@@ -58,8 +62,8 @@ impl Disk {
 
     /// Whether a file was prepared as an input and not written since. Locks the index.
     ///
-    /// The constant time does not show whether the file predates a machine crash, so it counts only for entries that
-    /// this process has already checked.
+    /// The constant time does not show whether the file predates a machine crash, so it counts only
+    /// for entries that this process has already checked.
     pub(super) fn is_intact_input(&self, key: &Key, metadata: &Metadata) -> bool {
         file::is_sealed(metadata, key.digest.size_bytes(), INPUT_MTIME_SECONDS)
             && self.index().find(key).is_some_and(|known| known.is_verified)
@@ -73,7 +77,8 @@ pub(super) fn set_input_metadata(file: &File, kind: FileKind) -> io::Result<()> 
     file.set_permissions(Permissions::from_mode(input_mode(kind == FileKind::Executable)))
 }
 
-/// Removes the extended attributes that an action may have set. The caller sets the mode afterwards.
+/// Removes the extended attributes that an action may have set. The caller sets the mode
+/// afterwards.
 pub(super) fn remove_attributes(file: &File) -> io::Result<()> {
     let mut names = match rustix::fs::flistxattr_query(file) {
         Ok(0) | Err(Errno::NOTSUP) => return Ok(()),

@@ -1,4 +1,5 @@
-//! Maps an instance name to its folder and index keys, and looks up its entries, for `blobs`, `records` and `links`. An instance gets no folder or ID before its first write.
+//! Maps an instance name to its folder and index keys, and looks up its entries, for `blobs`,
+//! `records` and `links`. An instance gets no folder or ID before its first write.
 
 use std::{
     collections::HashMap,
@@ -105,8 +106,8 @@ impl DiskInstance {
         Key { instance: id, kind, digest }
     }
 
-    /// Finds an intact entry and marks it as used. Checks the file if the entry is unverified. While
-    /// the index is incomplete, an index miss is checked on disk.
+    /// Finds an intact entry and marks it as used. Checks the file if the entry is unverified.
+    /// While the index is incomplete, an index miss is checked on disk.
     pub(super) async fn find(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
         self.look_up(kind, digest, /* is_read */ false).await
     }

@@ -1,4 +1,5 @@
-//! Spools a stream whose digest is known only at its end, such as a download or a file from an archive, to a scratch file that can then move into the CAS.
+//! Spools a stream whose digest is known only at its end, such as a download or a file from an
+//! archive, to a scratch file that can then move into the CAS.
 //!
 //! Data is hashed as it is written. Disk cache space is reserved as data arrives, so a false length
 //! claim costs nothing.
@@ -27,12 +28,14 @@ const BATCH_BYTES: usize = 1 << 20;
 const MIN_STEP_BYTES: u64 = 256 << 10;
 const RESERVATION_STEP_BYTES: u64 = 8 << 20;
 
-/// How often a write is retried on a full file system: others may take the space that eviction frees.
+/// How often a write is retried on a full file system: others may take the space that eviction
+/// frees.
 const MAX_EVICTIONS: usize = 8;
 
 /// A stream that is being written to a scratch file. Dropping it deletes the file.
 ///
-/// Methods fail with [`Error::Full`] if there is no space, and with [`Error::Unavailable`] on any fault.
+/// Methods fail with [`Error::Full`] if there is no space, and with [`Error::Unavailable`] on any
+/// fault.
 pub struct ScratchWriter {
     disk: Arc<Disk>,
     writer: Option<Writer>,
@@ -92,7 +95,8 @@ pub struct ScratchBlob {
 }
 
 impl ScratchWriter {
-    /// Begins a blob whose digest uses `function`. `checksum_function` computes a second hash in the same pass.
+    /// Begins a blob whose digest uses `function`. `checksum_function` computes a second hash in
+    /// the same pass.
     pub async fn begin(
         disk: &Arc<Disk>,
         function: Function,
@@ -234,7 +238,8 @@ impl ScratchBlob {
         self.checksum
     }
 
-    /// The data for [`Cas::put`](bbb_store::Cas::put), which need not copy it. Keep `self` until the call returns.
+    /// The data for [`Cas::put`](bbb_store::Cas::put), which need not copy it. Keep `self` until
+    /// the call returns.
     pub fn source(&self) -> Source {
         self.file.clone().into()
     }
@@ -263,7 +268,8 @@ impl Hashers {
     }
 }
 
-/// The error for a failed write of `size_bytes` in [`Disk::scratch`]. Tells a full file system from other faults.
+/// The error for a failed write of `size_bytes` in [`Disk::scratch`]. Tells a full file system from
+/// other faults.
 pub fn scratch_error(what: &str, size_bytes: u64, error: io::Error) -> Error {
     if !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
         return Error::unavailable(what, error);

@@ -13,7 +13,9 @@
 //! queue/                                            pending write-backs
 //! ```
 //!
-//! `STATE` records how the previous process ended. The modification time of `SYNCED` is the time up to which files are known to be on the device. `SENTINEL` detects tmp cleaners, and `snapshot` is the saved index. `<xx>` is the first byte of the hash.
+//! `STATE` records how the previous process ended. The modification time of `SYNCED` is the time up
+//! to which files are known to be on the device. `SENTINEL` detects tmp cleaners, and `snapshot` is
+//! the saved index. `<xx>` is the first byte of the hash.
 
 use std::{
     fmt::Write as _,
@@ -128,7 +130,8 @@ impl Layout {
         self.root.join("SENTINEL")
     }
 
-    /// The paths that a tmp cleaner is sure to delete: a file as old as any in the store, and a folder that is empty while the store runs.
+    /// The paths that a tmp cleaner is sure to delete: a file as old as any in the store, and a
+    /// folder that is empty while the store runs.
     pub(super) fn sentinels(&self) -> [PathBuf; 2] {
         [self.sentinel(), self.trash()]
     }

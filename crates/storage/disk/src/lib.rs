@@ -6,7 +6,8 @@
 //! - After a machine crash, or if its size or modification time is unexpected, a blob is hashed
 //!   again before it is served or reported as present.
 //! - The folder stays within its limit, including temporary files and reservations.
-//! - An entry that another program deletes becomes a miss, and the store keeps working (`repair`, `deletions`).
+//! - An entry that another program deletes becomes a miss, and the store keeps working (`repair`,
+//!   `deletions`).
 //! - Eviction follows LRU order and skips entries that are in use.
 //!
 //! To detect changes, the store *seals* each verified file: it gives them all the same modification
@@ -16,9 +17,9 @@
 //!
 //! `layout` makes every path, `index` tracks entries and space, `state` opens the folder, `space`
 //! evicts, `writers` and `hashing` batch the work of concurrent writes, and `write_out` detects
-//! writes that never reached the device. `blobs`, `records` and `links` implement the storage traits for one
-//! instance, and `queue` keeps the pending write-backs; `external` accounts for files that other components keep in the folder. See
-//! `docs/concepts/durability.md`.
+//! writes that never reached the device. `blobs`, `records` and `links` implement the storage
+//! traits for one instance, and `queue` keeps the pending write-backs; `external` accounts for
+//! files that other components keep in the folder. See `docs/concepts/durability.md`.
 
 mod batcher;
 mod blobs;
@@ -300,13 +301,14 @@ impl Disk {
         Arc::new(blobs::DiskCas { instance: DiskInstance::new(self, instance) })
     }
 
-    /// The results of an instance. Wrap them in [`Complete`](bbb_store::Complete) to check that their
-    /// blobs exist.
+    /// The results of an instance. Wrap them in [`Complete`](bbb_store::Complete) to check that
+    /// their blobs exist.
     pub fn action_cache(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
         Arc::new(ResultRecords(records::DiskRecords::new(self, instance)))
     }
 
-    /// The digest of the blob that has the function and hash of `hash`, whose size is ignored. Records no use.
+    /// The digest of the blob that has the function and hash of `hash`, whose size is ignored.
+    /// Records no use.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the blob is not known while the index is still loading.

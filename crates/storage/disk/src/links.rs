@@ -76,7 +76,8 @@ impl DiskLocalFiles {
         Err(Error::Missing(digest))
     }
 
-    /// Verifies a file that no `syncfs` has confirmed yet, because reads through a link bypass the store.
+    /// Verifies a file that no `syncfs` has confirmed yet, because reads through a link bypass the
+    /// store.
     async fn is_intact(&self, key: Key, checksums: Option<Arc<Checksums>>) -> Result<bool> {
         let disk = &self.instance.disk;
         let file = match disk.open_entry(key, checksums.clone()).await? {
@@ -122,7 +123,8 @@ impl DiskLocalFiles {
 }
 
 impl Disk {
-    /// Stores a copy of the entry `from` as `to`. Returns false if the source file is gone, changed or damaged.
+    /// Stores a copy of the entry `from` as `to`. Returns false if the source file is gone, changed
+    /// or damaged.
     fn copy_blocking(&self, from: &Key, to: &Key, reservation: Reservation) -> io::Result<bool> {
         let failures = self.write_out.failures();
         let known = self.write_out.checksums(from);
@@ -194,7 +196,8 @@ impl PinnedBlob for Linkable {
 }
 
 impl Linkable {
-    /// Creates a hard link that no action sees; blocks. The file keeps its time, which saves hashing it after a restart.
+    /// Creates a hard link that no action sees; blocks. The file keeps its time, which saves
+    /// hashing it after a restart.
     pub(super) fn link_as_stored(&self, to: &Path) -> Result<()> {
         let disk = self.pin.disk();
         let key = &self.pin.key()?;

@@ -1,4 +1,6 @@
-//! Loads the index snapshot of the previous process in the background, so that startup time does not depend on the cache size. Meanwhile the store serves requests and checks index misses on disk.
+//! Loads the index snapshot of the previous process in the background, so that startup time does
+//! not depend on the cache size. Meanwhile the store serves requests and checks index misses on
+//! disk.
 //!
 //! The snapshot's total size counts against the limit from the start. An entry that is written or
 //! read before the loader reaches it keeps its newer state, and counts twice until then. That can

@@ -1,4 +1,5 @@
-//! Selects the platform's file system calls: those of Linux, or POSIX fallbacks for macOS. Both modules export the same items.
+//! Selects the platform's file system calls: those of Linux, or POSIX fallbacks for macOS. Both
+//! modules export the same items.
 
 #[cfg(target_os = "linux")]
 mod linux;

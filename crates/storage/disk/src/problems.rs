@@ -1,4 +1,5 @@
-//! Derives the disk's health findings, which nodes and external workers report: failed writes, low free space even while nothing is written, and deletions by other programs.
+//! Derives the disk's health findings, which nodes and external workers report: failed writes, low
+//! free space even while nothing is written, and deletions by other programs.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -10,7 +11,8 @@ use crate::{Disk, DiskHealth, DiskStats};
 const EXHAUSTED_BYTES: u64 = 1 << 20;
 /// A file system is full if even an empty store would leave fewer bytes free.
 const USABLE_BYTES: u64 = 16 << 20;
-/// A file system is nearly full below `--cache_size` divided by this, or below [`MAX_MARGIN_BYTES`] if that is less.
+/// A file system is nearly full below `--cache_size` divided by this, or below [`MAX_MARGIN_BYTES`]
+/// if that is less.
 const MARGIN_DIVISOR: u64 = 50;
 const MAX_MARGIN_BYTES: u64 = 1 << 30;
 
@@ -77,8 +79,8 @@ impl FreeSpace {
     }
 }
 
-/// A store that can evict still takes writes on a file system without free space. It must stay in service, because
-/// a `--cache_size` that is too large fills the disks of all nodes alike.
+/// A store that can evict still takes writes on a file system without free space. It must stay in
+/// service, because a `--cache_size` that is too large fills the disks of all nodes alike.
 fn problem(
     state: DiskHealth,
     space: Option<FreeSpace>,

@@ -1,7 +1,7 @@
 //! Implements `QueueStore`: keeps the pending write-backs of `--write_back`.
 //!
-//! A pending blob is a pinned blob of the store with a second hard link in the queue's folder, so it takes no more
-//! space. A pending result is a file there, with a reservation.
+//! A pending blob is a pinned blob of the store with a second hard link in the queue's folder, so
+//! it takes no more space. A pending result is a file there, with a reservation.
 
 mod folder;
 
@@ -51,7 +51,8 @@ impl DiskQueue {
             .await
     }
 
-    /// Retains the space of an entry from the previous process. Restores a blob that was evicted meanwhile.
+    /// Retains the space of an entry from the previous process. Restores a blob that was evicted
+    /// meanwhile.
     async fn retain(&self, entry: &QueueEntry) -> Result<RetainedSpace> {
         let QueueEntry { instance, digest, .. } = entry;
         if entry.kind == EntryKind::Blob {
@@ -82,7 +83,8 @@ impl DiskQueue {
         }
     }
 
-    /// Numbers an entry, has `write` create its file, and passes it to `added`, all in one blocking call.
+    /// Numbers an entry, has `write` create its file, and passes it to `added`, all in one blocking
+    /// call.
     async fn add(
         &self,
         (instance, kind, digest): (&InstanceName, EntryKind, Digest),

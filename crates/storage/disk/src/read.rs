@@ -76,7 +76,8 @@ impl Disk {
         Some(Pin { disk: Arc::clone(self), slot })
     }
 
-    /// Opens an entry's file. A small one is read, and verified if it has `checksums`. Drops a damaged file.
+    /// Opens an entry's file. A small one is read, and verified if it has `checksums`. Drops a
+    /// damaged file.
     pub(super) async fn open_entry(
         self: &Arc<Self>,
         key: Key,

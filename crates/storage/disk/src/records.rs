@@ -1,4 +1,5 @@
-//! Implements `Records` for one instance on the local disk. Each record is a file of the kind `Result`.
+//! Implements `Records` for one instance on the local disk. Each record is a file of the kind
+//! `Result`.
 //!
 //! A file holds a magic line, a checksum and the encoded `ActionResult`. The checksum also covers
 //! the instance and the action digest, and is verified whenever the file is read.

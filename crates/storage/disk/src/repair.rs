@@ -1,6 +1,10 @@
-//! The background task that repairs the store's folder after another program has deleted from it. The task also evicts entries to keep some inodes free.
+//! The background task that repairs the store's folder after another program has deleted from it.
+//! The task also evicts entries to keep some inodes free.
 //!
-//! Each second it recreates missing folders and control files, and checks that the files of a few random entries exist. After any sign of a deletion it checks all entries, and drops those without a file. The other program may still be running, so for [`REPORT_FOR`] every lookup also checks that its file exists.
+//! Each second it recreates missing folders and control files, and checks that the files of a few
+//! random entries exist. After any sign of a deletion it checks all entries, and drops those
+//! without a file. The other program may still be running, so for [`REPORT_FOR`] every lookup also
+//! checks that its file exists.
 
 use std::{
     fs::{self, File, Permissions},
@@ -88,7 +92,8 @@ impl RepairState {
 }
 
 impl Disk {
-    /// Registers a subfolder of the store to be recreated, with its current mode, whenever it is deleted.
+    /// Registers a subfolder of the store to be recreated, with its current mode, whenever it is
+    /// deleted.
     ///
     /// # Errors
     /// If it does not exist now.
@@ -98,7 +103,8 @@ impl Disk {
         Ok(())
     }
 
-    /// The number of blobs and results lost, if another program has recently deleted from the folder.
+    /// The number of blobs and results lost, if another program has recently deleted from the
+    /// folder.
     pub fn recent_deletion(&self) -> Option<u64> {
         lock(&self.repair.last).map(|deletion| deletion.lost_entries)
     }
@@ -116,7 +122,8 @@ impl Disk {
         }
     }
 
-    /// One round. Takes the count of deletions that the last round has handled, and returns the new one. Blocks.
+    /// One round. Takes the count of deletions that the last round has handled, and returns the new
+    /// one. Blocks.
     fn repair(&self, handled: u64, stop: &Stop) -> u64 {
         self.repair.forget_old_deletion();
         let has_lost_sentinel = self.layout.sentinels().iter().any(|path| is_gone(path));
@@ -178,7 +185,8 @@ impl Disk {
         Ok(true)
     }
 
-    /// Locks the `LOCK` file again if it was deleted, because a lock on a deleted file excludes no other node.
+    /// Locks the `LOCK` file again if it was deleted, because a lock on a deleted file excludes no
+    /// other node.
     fn lock_again(&self) -> io::Result<()> {
         let mut held = lock(&self.lock);
         let file = File::create(self.layout.lock())?;
@@ -216,7 +224,8 @@ impl Disk {
         }
     }
 
-    /// Evicts while inodes are short, because some components create files in the store's folder and cannot evict.
+    /// Evicts while inodes are short, because some components create files in the store's folder
+    /// and cannot evict.
     async fn keep_inodes_free(self: &Arc<Self>) {
         loop {
             let disk = Arc::clone(self);

@@ -1,4 +1,6 @@
-//! Reconciles the index with the store's folder at startup, because the index snapshot may be stale or missing. The scan adds files that the snapshot lacks, checks the metadata of the others, and removes entries whose files are gone. The store serves requests meanwhile.
+//! Reconciles the index with the store's folder at startup, because the index snapshot may be stale
+//! or missing. The scan adds files that the snapshot lacks, checks the metadata of the others, and
+//! removes entries whose files are gone. The store serves requests meanwhile.
 
 use std::{fs, io, path::Path, path::PathBuf, sync::Arc};
 

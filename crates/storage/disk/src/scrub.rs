@@ -1,6 +1,8 @@
-//! The scrubber: a background task that rehashes all blobs at a limited rate and drops damaged ones.
+//! The scrubber: a background task that rehashes all blobs at a limited rate and drops damaged
+//! ones.
 //!
-//! Each round makes two passes over the index: a fast one for the entries that this process has not verified yet, then a slow one for the verified entries.
+//! Each round makes two passes over the index: a fast one for the entries that this process has not
+//! verified yet, then a slow one for the verified entries.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
 //! An in-memory cache of small blobs, which saves opening and reading their files.
 //!
-//! Most uploads are never read from memory, so blobs that were only written get a small cache of their own.
-//! Otherwise one large upload would fill all the memory that is meant for popular blobs.
+//! Most uploads are never read from memory, so blobs that were only written get a small cache of
+//! their own. Otherwise one large upload would fill all the memory that is meant for popular blobs.
 
 use bbb_digest::Digest;
 use bytes::Bytes;
@@ -12,8 +12,8 @@ use quick_cache::{
 
 use super::index::InstanceId;
 
-/// A written blob up to this size stays in memory. These are mostly actions, commands and directories, which
-/// are read next. Larger ones are kept once they have been read.
+/// A written blob up to this size stays in memory. These are mostly actions, commands and
+/// directories, which are read next. Larger ones are kept once they have been read.
 const MAX_WRITTEN_BLOB_BYTES: usize = 16 << 10;
 
 /// Written blobs get one part in this many of the memory, up to [`MAX_WRITTEN_BYTES`].

@@ -63,7 +63,8 @@ pub(super) struct Snapshot {
     body_len: u64,
     /// The entry count from the footer; not yet verified.
     pub(super) entries: u64,
-    /// The total size of the entries, each rounded up to whole blocks. From the footer; not yet verified.
+    /// The total size of the entries, each rounded up to whole blocks. From the footer; not yet
+    /// verified.
     pub(super) charged_bytes: u64,
 }
 
@@ -147,7 +148,8 @@ impl Snapshot {
 pub(super) struct Entries<'a> {
     body: io::Take<BufReader<File>>,
     instance_folders: &'a InstanceFolders,
-    /// An instance gets its number with its first entry, so that the names of unused instances are forgotten.
+    /// An instance gets its number with its first entry, so that the names of unused instances are
+    /// forgotten.
     instances: Vec<(String, Option<InstanceId>)>,
 }
 

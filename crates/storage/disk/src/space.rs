@@ -305,7 +305,8 @@ impl Disk {
         }
     }
 
-    /// The usage at which `1/divisor` of the limit is free, with the free space capped for large stores.
+    /// The usage at which `1/divisor` of the limit is free, with the free space capped for large
+    /// stores.
     fn usage_with_headroom(&self, divisor: u64) -> u64 {
         let limit = self.settings.limit_bytes;
         // The cap is `MAX_HEADROOM_BYTES` where eviction stops, and half of that where it starts.

@@ -1,5 +1,5 @@
-//! Temporary files that are read while they grow and never become blobs. The tiers keep the zstd frames of a blob that
-//! they fetch in one, for readers that want it compressed.
+//! Temporary files that are read while they grow and never become blobs. The tiers keep the zstd
+//! frames of a blob that they fetch in one, for readers that want it compressed.
 
 use std::{
     fmt,
@@ -28,7 +28,8 @@ pub(super) struct SpoolWriter {
     reader: PinnedFile,
 }
 
-/// The state that the writer shares with the readers. Dropping it deletes the file and frees its space.
+/// The state that the writer shares with the readers. Dropping it deletes the file and frees its
+/// space.
 struct SpoolFile {
     reservation: Mutex<Reservation>,
     checksums: Checksums,

@@ -1,6 +1,11 @@
-//! Opens the store's folder for `Disk::open`: checks its version, locks it against other processes, and determines how the previous process ended.
+//! Opens the store's folder for `Disk::open`: checks its version, locks it against other processes,
+//! and determines how the previous process ended.
 //!
-//! The store gives every verified file one fixed modification time, `mtime`, and trusts such a file without hashing it. The file `STATE` records that time, the kernel's boot ID and whether the process stopped cleanly. The next process keeps the time after a clean stop, or within the same boot, where the page cache still has every write. Otherwise the machine may have crashed and lost data, so the process picks a new time and every older file is hashed before its next use.
+//! The store gives every verified file one fixed modification time, `mtime`, and trusts such a file
+//! without hashing it. The file `STATE` records that time, the kernel's boot ID and whether the
+//! process stopped cleanly. The next process keeps the time after a clean stop, or within the same
+//! boot, where the page cache still has every write. Otherwise the machine may have crashed and
+//! lost data, so the process picks a new time and every older file is hashed before its next use.
 
 use std::{
     fs::{self, File},
@@ -70,8 +75,8 @@ pub(super) struct Folder {
 }
 
 impl Folder {
-    /// Opens or creates the folder, locks it, and moves the previous process's temporary files to the
-    /// trash.
+    /// Opens or creates the folder, locks it, and moves the previous process's temporary files to
+    /// the trash.
     pub(super) fn open(dir: &Path) -> Result<Self, OpenError> {
         let io_error = |what, path: &Path| {
             let path = path.to_owned();
@@ -122,7 +127,8 @@ pub(super) fn restore(layout: &Layout, mtime: i64) -> io::Result<()> {
     if is_gone(&layout.version()) {
         write_durably(&layout.version(), VERSION.as_bytes())?;
     }
-    // This process keeps updating the deleted `SYNCED`. The new one is dated 1970, so that the next process treats no file as synced.
+    // This process keeps updating the deleted `SYNCED`. The new one is dated 1970, so that the next
+    // process treats no file as synced.
     create_old_file(&layout.synced())?;
     if is_gone(&layout.state()) {
         State { mtime, boot: boot_id(), clean: false, whole: false }.write(&layout.state())?;
@@ -177,8 +183,8 @@ fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
             // `VERSION.new` remains if the first start was killed or ran out of space while writing
             // the version.
             let ours = ["lost+found", "LOCK", "VERSION.new"];
-            // No name of the store is hidden. In the image and the package, the folder is also the user's home,
-            // with `.aws` and the like.
+            // No name of the store is hidden. In the image and the package, the folder is also the
+            // user's home, with `.aws` and the like.
             let is_harmless = |name: &std::ffi::OsStr| {
                 ours.iter().any(|ours| name == *ours) || name.as_encoded_bytes().starts_with(b".")
             };

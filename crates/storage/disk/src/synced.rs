@@ -1,4 +1,5 @@
-//! Implements `--sync_writes`: a storage layer that acknowledges a write only after `syncfs`, so that the write survives a power loss.
+//! Implements `--sync_writes`: a storage layer that acknowledges a write only after `syncfs`, so
+//! that the write survives a power loss.
 
 use std::{fmt, sync::Arc};
 
@@ -10,7 +11,8 @@ use super::{Disk, instance::DiskInstance, layout::FileKind};
 
 /// Syncs the disk's file system after each write.
 ///
-/// Wraps a [`Cas`] or [`ActionCache`] that writes below the disk's folder: the disk's own, or tiers with write-back.
+/// Wraps a [`Cas`] or [`ActionCache`] that writes below the disk's folder: the disk's own, or tiers
+/// with write-back.
 #[derive(Debug)]
 pub struct Synced<S: ?Sized> {
     store: Arc<S>,

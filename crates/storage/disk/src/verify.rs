@@ -2,7 +2,8 @@
 //! size and modification time first, hashes the file if those are not conclusive, and drops damaged
 //! entries.
 //!
-//! A file that may not have reached the device, because of a failed or missing sync, is hashed whatever its metadata says.
+//! A file that may not have reached the device, because of a failed or missing sync, is hashed
+//! whatever its metadata says.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, sync::Arc, sync::atomic::Ordering};
 
@@ -154,7 +155,8 @@ impl Disk {
         Ok(true)
     }
 
-    /// Seals a file whose hash is right. The error is wrapped, because it does not mean that the file is damaged.
+    /// Seals a file whose hash is right. The error is wrapped, because it does not mean that the
+    /// file is damaged.
     pub(super) fn seal_again(&self, file: &fs::File, key: &Key) -> io::Result<()> {
         file::seal(file, key.kind, self.mtime).map_err(io::Error::other)
     }
@@ -206,13 +208,15 @@ impl Disk {
             }
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "Failed to delete a damaged file; check the disk and the permissions of --cache_dir");
-                // The file looks intact from outside, so neither this process nor the next may go by its metadata.
+                // The file looks intact from outside, so neither this process nor the next may go
+                // by its metadata.
                 self.write_out_failed(&error);
             }
         }
     }
 
-    /// Notes that an entry's file was found changed or gone, so that it is checked before its next use.
+    /// Notes that an entry's file was found changed or gone, so that it is checked before its next
+    /// use.
     pub(super) fn mark_unverified(&self, key: &Key) {
         let mut index = self.index();
         if let Some(known) = index.find(key) {

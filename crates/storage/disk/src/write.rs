@@ -126,8 +126,8 @@ impl Disk {
         )
     }
 
-    /// Renames a temporary file into place and adds it to the index. `after_insert` runs under the path
-    /// lock. `unconfirmed` is `None` for results, which carry their own checksum.
+    /// Renames a temporary file into place and adds it to the index. `after_insert` runs under the
+    /// path lock. `unconfirmed` is `None` for results, which carry their own checksum.
     pub(super) fn commit(
         &self,
         key: &Key,

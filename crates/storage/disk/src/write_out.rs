@@ -1,11 +1,13 @@
-//! Confirms with `syncfs` that the kernel wrote stored files to the device. A failed write-out of dirty pages would otherwise corrupt blobs silently.
+//! Confirms with `syncfs` that the kernel wrote stored files to the device. A failed write-out of
+//! dirty pages would otherwise corrupt blobs silently.
 //!
-//! A blob is *unconfirmed* from its commit until a `syncfs` that started later has succeeded. Reads of an
-//! unconfirmed blob are verified against its [`Checksums`]. When `syncfs` fails, every unconfirmed blob becomes
-//! *suspect*: it is read from the device and hashed before its next use.
+//! A blob is *unconfirmed* from its commit until a `syncfs` that started later has succeeded. Reads
+//! of an unconfirmed blob are verified against its [`Checksums`]. When `syncfs` fails, every
+//! unconfirmed blob becomes *suspect*: it is read from the device and hashed before its next use.
 //!
-//! The modification time of the file `SYNCED` carries this over a restart: files changed after that time are suspect
-//! in the next process. The time stops advancing at the first failure, and a clean stop removes the file.
+//! The modification time of the file `SYNCED` carries this over a restart: files changed after that
+//! time are suspect in the next process. The time stops advancing at the first failure, and a clean
+//! stop removes the file.
 
 use std::{
     collections::HashMap,
@@ -25,23 +27,27 @@ use super::{Disk, checksums::Checksums, index::Key, layout::Layout, os};
 /// How long after a write the next `syncfs` starts.
 const SYNC_DELAY: Duration = Duration::from_secs(5);
 
-/// The most unconfirmed blobs, at about 200 bytes of memory each. A writer that finds more waits for a `syncfs`.
+/// The most unconfirmed blobs, at about 200 bytes of memory each. A writer that finds more waits
+/// for a `syncfs`.
 const MAX_UNCONFIRMED: usize = 100_000;
 
-/// Margin for the coarse clock of file times, and for the time between a file's rename and its registration.
+/// Margin for the coarse clock of file times, and for the time between a file's rename and its
+/// registration.
 const CLOCK_MARGIN_SECONDS: i64 = 2;
 
 /// Tracks which blobs have reached the device. Its `syncfs` rounds are numbered from 1.
 #[derive(Debug)]
 pub(super) struct WriteOut {
-    /// `SYNCED`, open since the start: `syncfs` reports each error once per open file, even if another process
-    /// has seen the error already (Linux 5.8).
+    /// `SYNCED`, open since the start: `syncfs` reports each error once per open file, even if
+    /// another process has seen the error already (Linux 5.8).
     synced_file: File,
     /// Locked before the index where both are needed.
     state: Mutex<SyncState>,
-    /// The last finished round. Locked during `syncfs`, so that no round misses an error that another consumed.
+    /// The last finished round. Locked during `syncfs`, so that no round misses an error that
+    /// another consumed.
     finished: Mutex<u64>,
-    /// A copy of `finished` on which async callers queue, so that they occupy only one blocking thread.
+    /// A copy of `finished` on which async callers queue, so that they occupy only one blocking
+    /// thread.
     queue: tokio::sync::Mutex<u64>,
     /// Wakes the task that syncs after writes.
     written: Notify,
@@ -106,8 +112,8 @@ impl WriteOut {
         state.unconfirmed.insert(*key, (round, checksums));
     }
 
-    /// The checksums of a blob while it is unconfirmed. Call this before pinning the blob: a failure in between
-    /// then makes the pin fail.
+    /// The checksums of a blob while it is unconfirmed. Call this before pinning the blob: a
+    /// failure in between then makes the pin fail.
     pub(super) fn checksums(&self, key: &Key) -> Option<Arc<Checksums>> {
         self.state().unconfirmed.get(key).map(|(_, checksums)| Arc::clone(checksums))
     }
@@ -118,7 +124,8 @@ impl WriteOut {
         !state.has_synced || state.unconfirmed.contains_key(key)
     }
 
-    /// Whether the file of an unverified entry must be hashed even if its size and time are as expected.
+    /// Whether the file of an unverified entry must be hashed even if its size and time are as
+    /// expected.
     pub(super) fn is_suspect(&self, metadata: &fs::Metadata) -> bool {
         let state = self.state();
         state.failures > 0 || state.inherited_since.is_some_and(|since| metadata.ctime() >= since)
@@ -135,8 +142,8 @@ impl WriteOut {
 }
 
 impl Disk {
-    /// Waits for a `syncfs` that starts after this call. Concurrent callers share one. The outcome shows in
-    /// [`WriteOut::failures`].
+    /// Waits for a `syncfs` that starts after this call. Concurrent callers share one. The outcome
+    /// shows in [`WriteOut::failures`].
     pub(super) async fn sync(self: &Arc<Self>) -> Result<()> {
         let needed = self.write_out.state().started + 1;
         let mut finished = self.write_out.queue.lock().await;
@@ -198,8 +205,8 @@ impl Disk {
     /// The last sync of this process; blocks.
     ///
     /// # Errors
-    /// If any write-out failed since the store was opened. Metadata may have been lost too, which shows only
-    /// after the file system is mounted again.
+    /// If any write-out failed since the store was opened. Metadata may have been lost too, which
+    /// shows only after the file system is mounted again.
     pub(super) fn sync_for_close(&self) -> io::Result<()> {
         // No finished round has this number, so a new one always runs.
         self.sync_round(u64::MAX);

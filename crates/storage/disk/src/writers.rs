@@ -1,4 +1,5 @@
-//! Runs whole-file writes on blocking threads. Small files are written in batches, to save thread wake-ups.
+//! Runs whole-file writes on blocking threads. Small files are written in batches, to save thread
+//! wake-ups.
 //!
 //! A write first goes through a [`Batcher`], where it neither evicts nor retries. If it finds no
 //! space there, it runs again alone, under a permit. Until it has ended, later writes also skip the
@@ -74,7 +75,8 @@ impl Disk {
         write: impl Fn(&Self, Reservation) -> WriteResult + Send + Sync + 'static,
     ) -> Result<()> {
         let write: WriteFn = Arc::new(write);
-        // The rare paths are boxed, or they would make the future of every write several times larger.
+        // The rare paths are boxed, or they would make the future of every write several times
+        // larger.
         if size_bytes > BATCH_BYTES {
             return Box::pin(self.write_alone(digest, size_bytes, write)).await;
         }

@@ -1,4 +1,5 @@
-//! The shared state of a log whose file on this node can still grow, because an action prints to it or a client appends to it.
+//! The shared state of a log whose file on this node can still grow, because an action prints to it
+//! or a client appends to it.
 //!
 //! `LocalLogs` has one [`LiveLog`] for each. Readers (`tail.rs`) and the journal read the file
 //! directly, and watch the [`LogStatus`] to learn where the log ends.
@@ -20,8 +21,8 @@ pub(super) enum LogStatus {
     Live,
     /// The log is complete and has this many bytes.
     Ended(u64),
-    /// The log stopped after this many bytes and does not become a blob, for example because its action was
-    /// cancelled. Readers get `LogError::Truncated` after the last byte.
+    /// The log stopped after this many bytes and does not become a blob, for example because its
+    /// action was cancelled. Readers get `LogError::Truncated` after the last byte.
     Interrupted(u64),
 }
 

@@ -1,4 +1,5 @@
-//! Tracks this node's logs, and runs the background tasks that index finished logs (`pages`) and back up live ones (`journal`).
+//! Tracks this node's logs, and runs the background tasks that index finished logs (`pages`) and
+//! back up live ones (`journal`).
 //!
 //! The worker registers action output here. A read is served from the live file, else from the
 //! finished blob, else from the journal.
@@ -361,8 +362,8 @@ impl Logs for LocalLogs {
     }
 }
 
-/// The logs of a running action. Dropping this without calling `end` marks them as interrupted, and reads
-/// their files for the journal.
+/// The logs of a running action. Dropping this without calling `end` marks them as interrupted, and
+/// reads their files for the journal.
 pub struct ActionLogs {
     logs: Arc<LocalLogs>,
     open: Option<[(LogResource, Arc<LiveLog>); 2]>,

@@ -1,11 +1,12 @@
-//! The index from log IDs to the CAS digests of finished logs, which lets any node serve them. It is stored in small records called pages.
+//! The index from log IDs to the CAS digests of finished logs, which lets any node serve them. It
+//! is stored in small records called pages.
 //!
 //! Logs are grouped by instance, node and start second. Each flush writes one page per group, so
 //! many short actions share one request. A group's pages are numbered, and readers scan them in
 //! order.
 //!
-//! A page is a named record with one labelled blob per log, under a name derived from the group. Like
-//! every record, it expires before the blobs it references.
+//! A page is a named record with one labelled blob per log, under a name derived from the group.
+//! Like every record, it expires before the blobs it references.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,5 @@
-//! Hosts the live stdout and stderr of an action on an external worker. The worker relays the start of each log to this node, and readers get the rest from the finished blob.
+//! Hosts the live stdout and stderr of an action on an external worker. The worker relays the start
+//! of each log to this node, and readers get the rest from the finished blob.
 //!
 //! These logs are not journaled, because their IDs name the worker as host.
 
@@ -20,7 +21,8 @@ use super::{
     ActionLogs, LocalLogs, LogBytes, LogError, client_logs::RESERVATION_BYTES, live_log::LiveLog,
 };
 
-/// The stdout and stderr of one attempt. Dropping this without calling `end` marks them as interrupted.
+/// The stdout and stderr of one attempt. Dropping this without calling `end` marks them as
+/// interrupted.
 pub struct RelayedLogs {
     node: Arc<LocalLogs>,
     // Dropped before the files, which it reads.
@@ -102,7 +104,8 @@ impl Drop for RelayedFile {
     }
 }
 
-/// Follows `tail`, which starts at `offset`. If the file is shorter than the finished log, goes on with the blob.
+/// Follows `tail`, which starts at `offset`. If the file is shorter than the finished log, goes on
+/// with the blob.
 pub(super) fn with_stored_rest(
     tail: LogBytes,
     offset: u64,

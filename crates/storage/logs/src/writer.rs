@@ -1,4 +1,5 @@
-//! The write side of a log that a client creates through the LogStream API: its file, its write token, and the quota that all such logs share.
+//! The write side of a log that a client creates through the LogStream API: its file, its write
+//! token, and the quota that all such logs share.
 
 use std::{
     fs::{self, File, OpenOptions},

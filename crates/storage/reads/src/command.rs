@@ -1,4 +1,5 @@
-//! The key under which read sets are recorded: a hash of an `Action` without its input root. Actions with the same key are candidates for reusing each other's results.
+//! The key under which read sets are recorded: a hash of an `Action` without its input root.
+//! Actions with the same key are candidates for reusing each other's results.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -14,7 +15,8 @@ impl CommandKey {
     /// How every [`Self::id`] begins.
     pub const ID_PREFIX: &str = "reuse_";
 
-    /// The key of an encoded `Action` whose digest has `function`. Keys are stored, so the derivation must not change.
+    /// The key of an encoded `Action` whose digest has `function`. Keys are stored, so the
+    /// derivation must not change.
     ///
     /// The message is not decoded, so that fields which this version does not know count too.
     pub fn of(instance: &InstanceName, function: Function, mut action: &[u8]) -> Self {

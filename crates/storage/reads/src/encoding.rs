@@ -1,7 +1,8 @@
 //! Serialises a [`ReadSet`], which is stored as a CAS blob.
 //!
-//! The byte 1 is followed by all paths, each before its children, and siblings in the order of their names. A path has
-//! its depth in two bytes (little-endian), its marks in one, the length of its last segment in one, and that segment.
+//! The byte 1 is followed by all paths, each before its children, and siblings in the order of
+//! their names. A path has its depth in two bytes (little-endian), its marks in one, the length of
+//! its last segment in one, and that segment.
 
 use crate::{AccessMarks, PathId, ReadSet};
 
@@ -42,7 +43,8 @@ impl ReadSet {
     }
 }
 
-/// Rejects unknown bits, because a later version's mark may stand for a fact that this version cannot check.
+/// Rejects unknown bits, because a later version's mark may stand for a fact that this version
+/// cannot check.
 fn marks(bits: u8) -> Option<AccessMarks> {
     AccessMarks::ALL.has(AccessMarks(bits)).then_some(AccessMarks(bits))
 }

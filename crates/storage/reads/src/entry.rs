@@ -1,4 +1,5 @@
-//! Presents the files, symlinks and subdirectories of a REAPI `Directory` as one list, for lookups by name or by position.
+//! Presents the files, symlinks and subdirectories of a REAPI `Directory` as one list, for lookups
+//! by name or by position.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! Decides whether a result can be reused for another input tree. Evaluating a [`ReadSet`] against a tree yields [`Fact`]s: everything that the command could observe at those paths. If two trees give the same fingerprint of these facts, the command cannot tell them apart.
+//! Decides whether a result can be reused for another input tree. Evaluating a [`ReadSet`] against
+//! a tree yields [`Fact`]s: everything that the command could observe at those paths. If two trees
+//! give the same fingerprint of these facts, the command cannot tell them apart.
 
 use std::{collections::HashMap, sync::Arc, time::UNIX_EPOCH};
 
@@ -13,7 +15,8 @@ use crate::{AccessMarks, CommandKey, PathId, ReadSet, SubtreeEntry};
 pub enum Fact<'a> {
     /// The path does not exist.
     Absent,
-    /// A file with this content, executable bit and properties. Even a lookup depends on the content, because it reveals the size.
+    /// A file with this content, executable bit and properties. Even a lookup depends on the
+    /// content, because it reveals the size.
     File(Digest, bool, NodeProperties),
     /// A symlink with this target and properties.
     Symlink(&'a str, NodeProperties),
@@ -52,7 +55,9 @@ impl ReadSet {
         facts
     }
 
-    /// A hash of these paths, their facts in `tree`, the command and the `tools` that it runs with. Executions with equal fingerprints observe the same inputs. Fingerprints are stored, so any change to the derivation needs a new version in the prefix.
+    /// A hash of these paths, their facts in `tree`, the command and the `tools` that it runs with.
+    /// Executions with equal fingerprints observe the same inputs. Fingerprints are stored, so any
+    /// change to the derivation needs a new version in the prefix.
     pub fn fingerprint(&self, tree: &Arc<Subtree>, command: CommandKey, tools: &str) -> Vec<u8> {
         let mut input = FingerprintInput(b"bbb facts 1\n".to_vec());
         input.bytes(command.0.hash());
@@ -65,7 +70,8 @@ impl ReadSet {
         Digest::of(Function::Sha256, &input.0).hash().to_vec()
     }
 
-    /// Whether this set covers all files of `tree`, apart from Bazel's external repositories. Those hold toolchains, which no command reads completely and which seldom change.
+    /// Whether this set covers all files of `tree`, apart from Bazel's external repositories. Those
+    /// hold toolchains, which no command reads completely and which seldom change.
     pub fn has_all_sources(&self, tree: &Subtree) -> bool {
         let mut pending = vec![(PathId::ROOT, tree)];
         while let Some((path, tree)) = pending.pop() {
@@ -151,7 +157,8 @@ impl<'a> Fact<'a> {
     }
 }
 
-/// The hash input of a fingerprint. Every value has a length or a tag, so different facts give different bytes.
+/// The hash input of a fingerprint. Every value has a length or a tag, so different facts give
+/// different bytes.
 struct FingerprintInput(Vec<u8>);
 
 impl FingerprintInput {

@@ -1,6 +1,10 @@
-//! Stores the read sets of each command's latest executions, so that a later action can reuse a result or prefetch only the inputs that it needs.
+//! Stores the read sets of each command's latest executions, so that a later action can reuse a
+//! result or prefetch only the inputs that it needs.
 //!
-//! A command has one record for each scope, which lists its executions. Each [`ReadSet`] is a CAS blob. The records are only hints: each execution points to an action, whose cached result has the authoritative fingerprint. It is therefore harmless that concurrent writers may overwrite each other's updates.
+//! A command has one record for each scope, which lists its executions. Each [`ReadSet`] is a CAS
+//! blob. The records are only hints: each execution points to an action, whose cached result has
+//! the authoritative fingerprint. It is therefore harmless that concurrent writers may overwrite
+//! each other's updates.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{ToProto as _, proto::reapi};
@@ -12,7 +16,8 @@ use prost::Message as _;
 
 use crate::{CommandKey, ReadSet, set::MAX_ENCODED_BYTES};
 
-/// The limits on executions in a record, and on distinct read sets among them. A lookup loads each read set.
+/// The limits on executions in a record, and on distinct read sets among them. A lookup loads each
+/// read set.
 const MAX_EXECUTIONS: usize = 32;
 const MAX_READ_SETS: usize = 8;
 
@@ -38,9 +43,11 @@ pub struct Recording {
     pub input_root: Digest,
     /// The encoded [`ReadSet`].
     pub reads: Bytes,
-    /// The tools that the command ran with, as the worker advertises them. Empty for an image that the action pins by digest.
+    /// The tools that the command ran with, as the worker advertises them. Empty for an image that
+    /// the action pins by digest.
     pub tools: String,
-    /// See [`ReadSet::fingerprint`]. Empty if the result may depend on more than the read set, which then serves only for prefetching.
+    /// See [`ReadSet::fingerprint`]. Empty if the result may depend on more than the read set,
+    /// which then serves only for prefetching.
     pub fingerprint: Vec<u8>,
     /// See [`ReadSet::has_all_sources`].
     pub saw_all_sources: bool,
@@ -84,7 +91,9 @@ struct StoredExecution {
     saw_all_sources: bool,
 }
 
-/// The read set of `action`, or else that of its command's latest execution. Searches `scope` unless it is empty, then the shared history. `None` if nothing is recorded or the action has expired.
+/// The read set of `action`, or else that of its command's latest execution. Searches `scope`
+/// unless it is empty, then the shared history. `None` if nothing is recorded or the action has
+/// expired.
 ///
 /// # Errors
 /// If the store fails.
@@ -135,7 +144,8 @@ impl ReadSetHistory<'_> {
         Ok(bounded(self.stored_executions().await?).into_iter().filter_map(parse).collect())
     }
 
-    /// Loads an execution's read set. `None` if it has expired, or if a later version has written it.
+    /// Loads an execution's read set. `None` if it has expired, or if a later version has written
+    /// it.
     ///
     /// # Errors
     /// If the store fails.

@@ -1,4 +1,6 @@
-//! [`ReadSet`]: a trie of the input paths that a command has accessed. It decides which input changes matter for reuse, and which inputs a worker prefetches. It holds only paths; `facts.rs` adds their content.
+//! [`ReadSet`]: a trie of the input paths that a command has accessed. It decides which input
+//! changes matter for reuse, and which inputs a worker prefetches. It holds only paths; `facts.rs`
+//! adds their content.
 
 use std::{collections::BTreeMap, ops::BitOr};
 
@@ -9,7 +11,8 @@ const MAX_NAME_BYTES: usize = 4 << 20;
 /// The most bytes of [`ReadSet::encode`].
 pub(crate) const MAX_ENCODED_BYTES: u64 = (1 + 4 * MAX_PATHS + MAX_NAME_BYTES) as u64;
 
-/// Paths below the input root that were looked up. A path's parents are always among them, and so is the root.
+/// Paths below the input root that were looked up. A path's parents are always among them, and so
+/// is the root.
 #[derive(Clone, Debug)]
 pub struct ReadSet {
     /// By [`PathId`].
@@ -55,7 +58,8 @@ impl AccessMarks {
     pub const LISTED: Self = Self(1);
     /// The path is a declared output, so the result depends on all inputs at and below it.
     pub const OUTPUT: Self = Self(2);
-    /// The file's content is known not to have been read. This affects prefetching, but not the fingerprint.
+    /// The file's content is known not to have been read. This affects prefetching, but not the
+    /// fingerprint.
     pub const UNREAD: Self = Self(4);
     /// The modes of all files in the directory may have been seen.
     pub const MODES: Self = Self(8);
@@ -83,8 +87,8 @@ impl Default for ReadSet {
 }
 
 impl ReadSet {
-    /// Adds `name` below `parent`; `marks` are set only if it is new. `None` if the set has overflowed, or if the name
-    /// is too long for any input.
+    /// Adds `name` below `parent`; `marks` are set only if it is new. `None` if the set has
+    /// overflowed, or if the name is too long for any input.
     pub fn look_up(&mut self, parent: PathId, name: &str, marks: AccessMarks) -> Option<PathId> {
         if let Some(known) = self.child(parent, name) {
             return Some(known);

@@ -1,4 +1,5 @@
-//! Parses the `WWW-Authenticate` header (RFC 9110, section 11.6.1), with which a registry tells a client how to authenticate.
+//! Parses the `WWW-Authenticate` header (RFC 9110, section 11.6.1), with which a registry tells a
+//! client how to authenticate.
 
 /// An authentication scheme that a registry offers.
 #[derive(Clone, Debug, PartialEq, Eq)]

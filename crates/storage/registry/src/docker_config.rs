@@ -1,4 +1,5 @@
-//! Reads the operator's registry credentials (`--registry_config`) from Docker's `config.json` or Podman's `auth.json`. Only `auths` is used; credential helpers are not run.
+//! Reads the operator's registry credentials (`--registry_config`) from Docker's `config.json` or
+//! Podman's `auth.json`. Only `auths` is used; credential helpers are not run.
 
 use std::{
     fmt,
@@ -19,7 +20,8 @@ use crate::{
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// A credentials file. It is read again before each use, because tokens such as ECR's last only hours. Cheap to clone.
+/// A credentials file. It is read again before each use, because tokens such as ECR's last only
+/// hours. Cheap to clone.
 #[derive(Clone)]
 pub struct DockerConfig(Arc<ConfigFile>);
 

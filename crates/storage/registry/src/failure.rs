@@ -1,4 +1,5 @@
-//! The errors of requests to a registry or mirror. The variant decides whether the request is retried, another server is tried, or a stale tag may be used.
+//! The errors of requests to a registry or mirror. The variant decides whether the request is
+//! retried, another server is tried, or a stale tag may be used.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::{ManifestError, PullError, Reference};
 /// A failure of a request to a registry or mirror. The messages do not name the image.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegistryError {
-    /// The server is down, slow or limits the rate. A stale tag may be used. Also holds the delay that it asks for, or zero.
+    /// The server is down, slow or limits the rate. A stale tag may be used. Also holds the delay
+    /// that it asks for, or zero.
     #[error("{0}")]
     Unavailable(String, Duration),
     /// The server's answer is wrong, and would be wrong again. A stale tag may be used.
@@ -47,7 +49,8 @@ impl RegistryError {
         }
     }
 
-    /// Whether the server is at fault, so that the failure says nothing about the image or the permission to pull it.
+    /// Whether the server is at fault, so that the failure says nothing about the image or the
+    /// permission to pull it.
     pub(crate) fn is_outage(&self) -> bool {
         matches!(self, Self::Unavailable(..) | Self::Faulty(_))
     }

@@ -1,4 +1,5 @@
-//! Downloads the layers of a container image that the CAS lacks. Concurrent pulls share the download of a layer, which continues while any of them waits.
+//! Downloads the layers of a container image that the CAS lacks. Concurrent pulls share the
+//! download of a layer, which continues while any of them waits.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -51,7 +52,8 @@ pub(crate) struct LayerFetcher {
     pub(crate) pulled_bytes: AtomicU64,
 }
 
-/// Pulls share a download across repositories and credentials, but not across registries, so that a slow registry delays no other.
+/// Pulls share a download across repositories and credentials, but not across registries, so that a
+/// slow registry delays no other.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct DownloadKey {
     instance: InstanceName,

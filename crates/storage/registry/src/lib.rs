@@ -1,12 +1,16 @@
 //! Pulls container images from registries into the CAS.
 //!
-//! [`Registries`] is the [`ImageSource`] of one node. It resolves a reference from memory, else from a record in the
-//! store, else at the registry's mirrors and the registry. Layers stay packed, each as one blob.
+//! [`Registries`] is the [`ImageSource`] of one node. It resolves a reference from memory, else
+//! from a record in the store, else at the registry's mirrors and the registry. Layers stay packed,
+//! each as one blob.
 //!
 //! Guarantees:
-//! - Every manifest, configuration and layer is bounded in size, and checked against its digest if one is known.
-//! - Every connection goes through the fetch policy of `bbb-assets`, also those to token servers and after redirects.
-//! - Credentials are sent only to their registry and its token server. They are never logged or stored.
+//! - Every manifest, configuration and layer is bounded in size, and checked against its digest if
+//!   one is known.
+//! - Every connection goes through the fetch policy of `bbb-assets`, also those to token servers
+//!   and after redirects.
+//! - Credentials are sent only to their registry and its token server. They are never logged or
+//!   stored.
 //! - An image that was resolved with a client's credentials is cached only for those credentials.
 //!
 //! This crate knows nothing about unpacking, actions or other nodes.

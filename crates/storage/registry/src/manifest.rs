@@ -1,4 +1,5 @@
-//! Parses image indexes, manifests and configurations, in OCI's format and Docker's schema 2, and rejects images that an action cannot run in. It does no I/O.
+//! Parses image indexes, manifests and configurations, in OCI's format and Docker's schema 2, and
+//! rejects images that an action cannot run in. It does no I/O.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -13,7 +14,8 @@ pub(crate) const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json
     application/vnd.docker.distribution.manifest.list.v2+json, \
     application/vnd.docker.distribution.manifest.v2+json";
 
-/// The limit for an index, a manifest or a configuration. The distribution specification suggests it for manifests.
+/// The limit for an index, a manifest or a configuration. The distribution specification suggests
+/// it for manifests.
 pub(crate) const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
 /// Docker itself stops at about 125.
@@ -134,7 +136,8 @@ struct ProcessJson {
 }
 
 impl Manifest {
-    /// Parses an index or a manifest. The fields decide which it is, because `mediaType` is optional.
+    /// Parses an index or a manifest. The fields decide which it is, because `mediaType` is
+    /// optional.
     ///
     /// # Errors
     /// If it is malformed, or not that of an image whose layers can be unpacked.
@@ -222,8 +225,8 @@ pub fn parse_environment(
     Ok(pairs)
 }
 
-/// Returns the `Entrypoint` of an image's configuration. `None` if it is malformed or too long, which
-/// matters only to actions that ask for it.
+/// Returns the `Entrypoint` of an image's configuration. `None` if it is malformed or too long,
+/// which matters only to actions that ask for it.
 pub fn parse_entrypoint(body: &[u8]) -> Option<Vec<String>> {
     let json: ConfigJson = from_json("configuration", body).ok()?;
     let arguments = match json.config.map(|process| process.entrypoint).unwrap_or_default() {

@@ -1,4 +1,5 @@
-//! An in-memory cache of resolved image references, because every action with an image resolves one. It also caches failures briefly, and lets concurrent requests share one lookup.
+//! An in-memory cache of resolved image references, because every action with an image resolves
+//! one. It also caches failures briefly, and lets concurrent requests share one lookup.
 
 use std::{
     fmt,
@@ -42,14 +43,16 @@ struct CachedResolution {
 }
 
 impl RecentImages {
-    /// Creates an empty cache that keeps a registry's refusal or outage for `failure_remembered_for`.
+    /// Creates an empty cache that keeps a registry's refusal or outage for
+    /// `failure_remembered_for`.
     pub fn new(failure_remembered_for: Duration) -> Self {
         let cache = Cache::with_weighter(EXPECTED_ENTRIES, CAPACITY_BYTES, ResolutionWeighter);
         let cache = Arc::new(Mutex::new(cache));
         Self { cache, lookups: SingleFlight::default(), failure_remembered_for }
     }
 
-    /// Returns the remembered answer, or joins the lookup in flight, or runs the future that `look_up` makes.
+    /// Returns the remembered answer, or joins the lookup in flight, or runs the future that
+    /// `look_up` makes.
     ///
     /// # Errors
     /// Those of the lookup.

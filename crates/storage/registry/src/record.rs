@@ -1,6 +1,10 @@
-//! The stored records that cache which image a reference resolved to, so that all nodes share one registry lookup. A record's name depends on the credentials, which keeps private images from other clients.
+//! The stored records that cache which image a reference resolved to, so that all nodes share one
+//! registry lookup. A record's name depends on the credentials, which keeps private images from
+//! other clients.
 //!
-//! The records are stored with the remote assets, under names that the Remote Asset API cannot reach. A record references no blob: it is written before the layers arrive, and lists the layers to fetch again after their eviction.
+//! The records are stored with the remote assets, under names that the Remote Asset API cannot
+//! reach. A record references no blob: it is written before the layers arrive, and lists the layers
+//! to fetch again after their eviction.
 
 use std::{
     io,
@@ -20,7 +24,8 @@ use tokio::sync::Semaphore;
 
 use crate::{Image, ImageRequest, PullCredentials, Reference, repository::CredentialsSource};
 
-/// The cost of guessing a password from the name of a record: OWASP's figure for PBKDF2 with SHA-512.
+/// The cost of guessing a password from the name of a record: OWASP's figure for PBKDF2 with
+/// SHA-512.
 const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(210_000).unwrap();
 
 /// How many hashed passwords are kept, and how many are computed at once.
@@ -126,7 +131,8 @@ impl ImageRecord {
     }
 }
 
-/// Identifies the credentials with which a record was resolved: none, the operator's, or a hash of a client's. It is part of record names, so its form must not change.
+/// Identifies the credentials with which a record was resolved: none, the operator's, or a hash of
+/// a client's. It is part of record names, so its form must not change.
 #[derive(Clone, Debug)]
 pub(crate) struct CredentialsId(String);
 
@@ -156,11 +162,13 @@ impl CredentialsIds {
     ) -> Result<CredentialsId, Error> {
         let credentials = match credentials {
             CredentialsSource::Anonymous => return Ok(CredentialsId("anonymous".to_owned())),
-            // Every client may use the operator's credentials, so the ID omits the password. The records then survive its rotation.
+            // Every client may use the operator's credentials, so the ID omits the password. The
+            // records then survive its rotation.
             CredentialsSource::Operator(_) => return Ok(CredentialsId("operator".to_owned())),
             CredentialsSource::Client(credentials) => credentials,
         };
-        // The salt cannot be random, because every node must find the record from the credentials alone.
+        // The salt cannot be random, because every node must find the record from the credentials
+        // alone.
         let salt = format!("{}\0{}\0{}", pull.instance, reference.registry(), credentials.username);
         let key = (salt, credentials.clone());
         if let Some(credentials_id) = lock(&self.hashed).get(&key) {

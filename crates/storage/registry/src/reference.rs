@@ -15,10 +15,11 @@ const MAX_HOST_BYTES: usize = 255;
 const MAX_REPOSITORY_BYTES: usize = 255;
 const MAX_TAG_BYTES: usize = 128;
 
-/// The name of an image: `docker://[HOST/]REPOSITORY[:TAG][@sha256:HEX]`. `Display` gives the full form.
+/// The name of an image: `docker://[HOST/]REPOSITORY[:TAG][@sha256:HEX]`. `Display` gives the full
+/// form.
 ///
-/// Without a host the registry is Docker Hub, where a repository of one component lies in `library`. The default tag is
-/// `latest`. A digest takes precedence over a tag.
+/// Without a host the registry is Docker Hub, where a repository of one component lies in
+/// `library`. The default tag is `latest`. A digest takes precedence over a tag.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Reference {
     registry: RegistryHost,

@@ -1,4 +1,5 @@
-//! A node's entry point for pulling container images. It enforces the operator's policy (allowed images, required digests, size limit), then delegates to `resolver` and `layers`.
+//! A node's entry point for pulling container images. It enforces the operator's policy (allowed
+//! images, required digests, size limit), then delegates to `resolver` and `layers`.
 
 use std::{
     fmt,
@@ -18,7 +19,8 @@ use crate::{
     resolver::Resolver,
 };
 
-/// The limit for a user name and password together. Cloud providers' tokens and keys have a few KiB.
+/// The limit for a user name and password together. Cloud providers' tokens and keys have a few
+/// KiB.
 const MAX_LOGIN_BYTES: usize = 16 << 10;
 
 /// Pulls images from their registries. Cheap to clone.
@@ -33,10 +35,12 @@ struct RegistriesState {
 }
 
 impl Registries {
-    /// Creates a source that keeps layers and records in `instances`, and downloads into the scratch directory of
-    /// `disk`. Stale tags are confirmed in `tasks`; stop that group before the stores.
+    /// Creates a source that keeps layers and records in `instances`, and downloads into the
+    /// scratch directory of `disk`. Stale tags are confirmed in `tasks`; stop that group before the
+    /// stores.
     ///
-    /// The servers that `settings` names as mirrors or allowed registries are added to the fetch policy of `origins`.
+    /// The servers that `settings` names as mirrors or allowed registries are added to the fetch
+    /// policy of `origins`.
     pub fn new(
         instances: Arc<Instances>,
         disk: Arc<Disk>,
@@ -147,7 +151,8 @@ impl Registries {
         self.0.recent.get(pull, look_up).await
     }
 
-    /// Resolves a reference at the registry, however fresh its record is, and even if actions may not use tags.
+    /// Resolves a reference at the registry, however fresh its record is, and even if actions may
+    /// not use tags.
     ///
     /// # Errors
     /// See [`PullError`].

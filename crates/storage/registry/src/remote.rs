@@ -1,4 +1,5 @@
-//! Mirror fallback: chooses the servers and credentials for an image reference, and tries the mirrors first, then the registry. A mirror that was recently unavailable is tried last.
+//! Mirror fallback: chooses the servers and credentials for an image reference, and tries the
+//! mirrors first, then the registry. A mirror that was recently unavailable is tried last.
 
 use std::{
     collections::HashMap,
@@ -59,7 +60,8 @@ impl RegistryClient {
         }
     }
 
-    /// The servers for `reference`. The client's `credentials` are for the registry, so no mirror gets them.
+    /// The servers for `reference`. The client's `credentials` are for the registry, so no mirror
+    /// gets them.
     pub(crate) async fn servers(
         &self,
         reference: &Reference,

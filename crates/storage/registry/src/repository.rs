@@ -1,4 +1,5 @@
-//! Requests to one repository on one server, by the OCI distribution API, with Basic or Bearer authentication.
+//! Requests to one repository on one server, by the OCI distribution API, with Basic or Bearer
+//! authentication.
 
 use std::{
     sync::{Arc, Mutex},
@@ -25,12 +26,14 @@ use crate::{
 /// The time for one round of attempts at a manifest, configuration or token.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long one round of attempts at a layer may start new ones. One that makes progress may take longer.
+/// How long one round of attempts at a layer may start new ones. One that makes progress may take
+/// longer.
 const LAYER_RETRIED_FOR: Duration = Duration::from_secs(60 * 60);
 
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
-/// The lifetime of a token that states none (Docker's token specification), and the cap on a stated lifetime.
+/// The lifetime of a token that states none (Docker's token specification), and the cap on a stated
+/// lifetime.
 const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
@@ -97,7 +100,8 @@ impl Repository {
         self.read(Method::GET, &format!("blobs/{name}"), "*/*", &what).await
     }
 
-    /// Downloads and verifies a layer. Resumes from `partial`, and leaves the received bytes there after a failure.
+    /// Downloads and verifies a layer. Resumes from `partial`, and leaves the received bytes there
+    /// after a failure.
     pub(crate) async fn layer(
         &self,
         disk: &Arc<Disk>,
@@ -115,7 +119,8 @@ impl Repository {
         loop {
             let before = partial.lock().await.size_bytes();
             match self.request(&path, &what, &send).await {
-                // The download made progress before the denial, so its token has expired. Retry with a new one.
+                // The download made progress before the denial, so its token has expired. Retry
+                // with a new one.
                 Err(RegistryError::Denied(_)) if partial.lock().await.size_bytes() > before => {}
                 outcome => return outcome,
             }
@@ -137,8 +142,8 @@ impl Repository {
         .await
     }
 
-    /// Calls `send` with the URL of `path` and the `Authorization` header. Repeats that once after a challenge, and
-    /// once if the server wants TLS.
+    /// Calls `send` with the URL of `path` and the `Authorization` header. Repeats that once after
+    /// a challenge, and once if the server wants TLS.
     async fn request<T, F: Future<Output = Result<T, TransferError>>>(
         &self,
         path: &str,

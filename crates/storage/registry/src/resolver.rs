@@ -1,4 +1,6 @@
-//! Resolves an image reference to its manifest and layers: from the stored record while that is fresh, otherwise at the registry. A stale tag is revalidated, and is still used if the registry is slow or down, so that builds survive a registry outage.
+//! Resolves an image reference to its manifest and layers: from the stored record while that is
+//! fresh, otherwise at the registry. A stale tag is revalidated, and is still used if the registry
+//! is slow or down, so that builds survive a registry outage.
 
 use std::{
     pin::pin,
@@ -114,7 +116,8 @@ impl Resolver {
         };
         let fresh_for = |record: &ImageRecord| match reference.version() {
             Version::Tag(_) => tag_fresh_for.saturating_sub(age(record.confirmed)),
-            // A digest never goes stale, but its record must be read now and then so that it does not expire.
+            // A digest never goes stale, but its record must be read now and then so that it does
+            // not expire.
             Version::Digest(_) => tag_fresh_for.max(UNCONFIRMED_FOR),
         };
         let current = match known {
@@ -189,7 +192,8 @@ impl Resolver {
         }
     }
 
-    /// Refreshes a stale tag in the background. Waits for that briefly, and not at all during an outage.
+    /// Refreshes a stale tag in the background. Waits for that briefly, and not at all during an
+    /// outage.
     async fn revalidate(self: &Arc<Self>, lookup: Lookup, stale: ImageRecord) -> Refreshed {
         let outage = lock(&self.outages).get(&lookup.key).cloned();
         let outage = outage.filter(|(since, _)| since.elapsed() < OUTAGE_REMEMBERED_FOR);
@@ -213,7 +217,8 @@ impl Resolver {
         Err(Arc::new(RegistryError::Unavailable(why, Duration::ZERO)))
     }
 
-    /// Starts or joins the call that asks the registry and updates the record. The flag is true for a joined call.
+    /// Starts or joins the call that asks the registry and updates the record. The flag is true for
+    /// a joined call.
     fn refresh(
         self: &Arc<Self>,
         lookup: Lookup,
@@ -352,7 +357,8 @@ impl Lookup {
         })
     }
 
-    /// Writes the record. That of a tag is also written for its digest, so that pinning the tag needs no registry.
+    /// Writes the record. That of a tag is also written for its digest, so that pinning the tag
+    /// needs no registry.
     async fn store(
         &self,
         record: &ImageRecord,
@@ -422,7 +428,8 @@ fn sha256(digest: Digest) -> [u8; 32] {
     digest.hash().try_into().unwrap_or_default()
 }
 
-/// A time in the future, from a node whose clock is ahead, is as uncertain as one equally far in the past.
+/// A time in the future, from a node whose clock is ahead, is as uncertain as one equally far in
+/// the past.
 fn age(time: SystemTime) -> Duration {
     wall_clock().duration_since(time).unwrap_or_else(|ahead| ahead.duration())
 }

@@ -1,4 +1,5 @@
-//! Retries a registry request during an outage. The timeout restarts whenever a download makes progress, so that a large layer can complete over an unreliable connection.
+//! Retries a registry request during an outage. The timeout restarts whenever a download makes
+//! progress, so that a large layer can complete over an unreliable connection.
 
 use std::time::Duration;
 
@@ -10,9 +11,11 @@ use crate::failure::RegistryError;
 /// The pause between rounds is the timeout divided by this. Each round also has retries of its own.
 const PAUSE_DIVISOR: u32 = 30;
 
-/// Calls `round` until it returns anything but [`RegistryError::Unavailable`], or has made no progress for `timeout`.
+/// Calls `round` until it returns anything but [`RegistryError::Unavailable`], or has made no
+/// progress for `timeout`.
 ///
-/// `received` returns the number of bytes so far. Progress means [`Timeouts::BODY_STEP_BYTES`] more than at the last progress, so the retries end for a bounded download.
+/// `received` returns the number of bytes so far. Progress means [`Timeouts::BODY_STEP_BYTES`] more
+/// than at the last progress, so the retries end for a bounded download.
 pub(crate) async fn retry_during_outage<T, F: Future<Output = Result<T, RegistryError>>>(
     timeout: Duration,
     received: impl Fn() -> u64,
@@ -43,8 +46,8 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(30);
 
-    /// Asks a server that fails for `down_for` seconds, sends `bytes` in each round, and asks for a delay of `retry_after`
-    /// seconds. Returns whether that succeeded, and after how many seconds.
+    /// Asks a server that fails for `down_for` seconds, sends `bytes` in each round, and asks for a
+    /// delay of `retry_after` seconds. Returns whether that succeeded, and after how many seconds.
     async fn ask(down_for: u64, bytes: u64, retry_after: u64) -> (bool, u64) {
         let started = Instant::now();
         let received = Cell::new(0);

@@ -1,4 +1,5 @@
-//! The operator's settings for pulling container images, and the parsers of `--registry_mirror` and `--allowed_images`.
+//! The operator's settings for pulling container images, and the parsers of `--registry_mirror` and
+//! `--allowed_images`.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -27,7 +28,8 @@ pub struct Settings {
     pub tag_fresh_for: Duration,
     /// How much longer a tag is used while its registry fails.
     pub tag_stale_for: Duration,
-    /// How long a pull waits for the registry to confirm a stale tag, before it uses that tag unconfirmed.
+    /// How long a pull waits for the registry to confirm a stale tag, before it uses that tag
+    /// unconfirmed.
     pub confirm_within: Duration,
     /// How long a pull is retried without progress while its registry is down.
     pub outage_timeout: Duration,
@@ -76,7 +78,8 @@ pub struct SettingError(&'static str);
 
 /// A server that has the images of a registry: `HOST=URL`, as in `docker.io=https://mirror.corp`.
 ///
-/// A path in the URL is put before the repository's name. A path that contains `v2` is the root of the API itself.
+/// A path in the URL is put before the repository's name. A path that contains `v2` is the root of
+/// the API itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mirror {
     pub(crate) of: RegistryHost,
@@ -125,7 +128,8 @@ impl fmt::Display for Mirror {
     }
 }
 
-/// All images of a registry, or those in and below one repository: `ghcr.io`, `ghcr.io/acme`, `docker.io/library`.
+/// All images of a registry, or those in and below one repository: `ghcr.io`, `ghcr.io/acme`,
+/// `docker.io/library`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllowedImages {
     registry: RegistryHost,

@@ -1,4 +1,5 @@
-//! The trait through which workers get container images, with its request and result types. It hides whether this node or another one contacts the registry.
+//! The trait through which workers get container images, with its request and result types. It
+//! hides whether this node or another one contacts the registry.
 
 use std::{fmt, sync::Arc};
 
@@ -10,7 +11,8 @@ use tokio::sync::watch;
 /// Resolves references to images and brings their layers into the CAS.
 #[async_trait]
 pub trait ImageSource: Send + Sync + 'static {
-    /// The image that a reference names. Called for every action, so a recent answer comes from memory.
+    /// The image that a reference names. Called for every action, so a recent answer comes from
+    /// memory.
     ///
     /// # Errors
     /// See [`PullError`].
@@ -61,13 +63,15 @@ impl fmt::Debug for PullCredentials {
 pub struct Image {
     /// The SHA-256 digest of the manifest for the architecture.
     pub manifest: Digest,
-    /// A reference by digest to what was asked for, which may be an index: `docker://HOST/NAME@sha256:HEX`.
+    /// A reference by digest to what was asked for, which may be an index:
+    /// `docker://HOST/NAME@sha256:HEX`.
     pub pinned: String,
     /// The SHA-256 digests of the packed layers, the lowest first.
     pub layers: Vec<Digest>,
     /// The configuration's `Env`.
     pub environment: Vec<(String, String)>,
-    /// Its `Entrypoint`. `None` if that is unusable, or if only a node of 0.2.0 has read the configuration.
+    /// Its `Entrypoint`. `None` if that is unusable, or if only a node of 0.2.0 has read the
+    /// configuration.
     pub entrypoint: Option<Vec<String>>,
     /// Any indexes, the manifest and the configuration, in this order and as the registry has sent
     /// them. Empty if they are too large, or if only a node of 0.2.0 has read them.
@@ -98,7 +102,8 @@ pub enum PullError {
     /// The reference is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// Another attempt would fail too: the image is absent, broken, too large, forbidden or for another architecture, or the credentials were refused.
+    /// Another attempt would fail too: the image is absent, broken, too large, forbidden or for
+    /// another architecture, or the credentials were refused.
     #[error("{0}")]
     Refused(String),
     /// The registry did not answer, even after retries.

@@ -1,4 +1,5 @@
-//! The trait that every action cache layer implements, and its implementation over a store of records.
+//! The trait that every action cache layer implements, and its implementation over a store of
+//! records.
 
 use std::{fmt, sync::Arc};
 

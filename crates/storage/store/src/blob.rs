@@ -59,8 +59,8 @@ impl PinnedFile {
 /// Streams a range of a blob, decoded.
 type Fallback = dyn Fn(Range<u64>) -> BoxStream<'static, Result<Bytes>> + Send + Sync;
 
-/// The store's side of a [`PinnedFile`]: it prevents eviction until it is dropped, and checks reads. `Display` names
-/// the file in errors.
+/// The store's side of a [`PinnedFile`]: it prevents eviction until it is dropped, and checks
+/// reads. `Display` names the file in errors.
 pub trait FileGuard: Send + Sync + fmt::Display {
     /// Copies the whole blob into the empty file `to`, without checks; blocks.
     ///
@@ -68,7 +68,8 @@ pub trait FileGuard: Send + Sync + fmt::Display {
     /// If the blob cannot be read or `to` cannot be written.
     fn copy_to(&self, to: &mut File) -> io::Result<()>;
 
-    /// Whether the file's bytes are known to have reached the storage device, so that reads need no verification.
+    /// Whether the file's bytes are known to have reached the storage device, so that reads need no
+    /// verification.
     fn is_confirmed(&self) -> bool;
 
     /// Checks `bytes`, which were just read from `file` at `offset`.
@@ -77,7 +78,8 @@ pub trait FileGuard: Send + Sync + fmt::Display {
     /// If they are not the bytes that were stored.
     fn verify(&self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Reports a failed read; blocks. Returns [`Error::Missing`] if the store has dropped the blob as damaged.
+    /// Reports a failed read; blocks. Returns [`Error::Missing`] if the store has dropped the blob
+    /// as damaged.
     fn read_failed(&self, file: &File, error: &io::Error) -> Option<Error>;
 }
 

@@ -32,8 +32,9 @@ pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// write leaves no partial or unverified blob.
     async fn put(&self, digest: Digest, source: Source) -> Result<()>;
 
-    /// Like [`Self::put`], for uncompressed bytes that the caller hashes, so that the store need only count them. The
-    /// stream must reach the blob's size only if it matches `digest`, as one from [`verify`](crate::checked::verify) does.
+    /// Like [`Self::put`], for uncompressed bytes that the caller hashes, so that the store need
+    /// only count them. The stream must reach the blob's size only if it matches `digest`, as one
+    /// from [`verify`](crate::checked::verify) does.
     ///
     /// # Errors
     /// As for [`Self::put`].
@@ -48,8 +49,8 @@ pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// [`Error::Unavailable`] on any fault.
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>>;
 
-    /// Whether the read of a whole blob delivers its last byte only if the blob matches its digest. A cache in front
-    /// of such a store need not hash the blob again.
+    /// Whether the read of a whole blob delivers its last byte only if the blob matches its digest.
+    /// A cache in front of such a store need not hash the blob again.
     fn verifies_reads(&self) -> bool {
         false
     }

@@ -78,8 +78,9 @@ pub fn check_hash(expected: Digest, hasher: Hasher) -> Result<()> {
     }
 }
 
-/// Verifies a blob from a read that wants all of it: at once if it is in memory, otherwise at the end of its stream.
-/// A range cannot be verified, and is returned as it is. The blob must be uncompressed.
+/// Verifies a blob from a read that wants all of it: at once if it is in memory, otherwise at the
+/// end of its stream. A range cannot be verified, and is returned as it is. The blob must be
+/// uncompressed.
 ///
 /// # Errors
 /// [`Error::Mismatch`] if a blob in memory does not match.
@@ -96,8 +97,8 @@ pub async fn verify_read(blob: Blob, digest: Digest, wanted: ReadOptions) -> Res
     Ok(Blob { content, ..blob })
 }
 
-/// Passes on the stream of a whole blob, but withholds its last piece unless the digest matches. It then ends with
-/// [`Error::Mismatch`], converted by `convert`.
+/// Passes on the stream of a whole blob, but withholds its last piece unless the digest matches. It
+/// then ends with [`Error::Mismatch`], converted by `convert`.
 pub fn verify<E: Send + 'static>(
     digest: Digest,
     input: BoxStream<'static, Result<Bytes, E>>,

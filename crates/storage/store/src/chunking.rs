@@ -1,7 +1,8 @@
-//! Content-defined chunking, for `SplitBlob` and for large blobs in the bucket. Equal regions of different blobs yield
-//! equal chunks.
+//! Content-defined chunking, for `SplitBlob` and for large blobs in the bucket. Equal regions of
+//! different blobs yield equal chunks.
 //!
-//! The parameters follow `FastCdc2020Params` in REAPI, whose test vectors come from the crate `fastcdc`.
+//! The parameters follow `FastCdc2020Params` in REAPI, whose test vectors come from the crate
+//! `fastcdc`.
 
 use bbb_digest::{Digest, Function};
 use bytes::{Bytes, BytesMut};
@@ -22,7 +23,8 @@ pub const MIN_CHUNK_BYTES: usize = AVERAGE_CHUNK_BYTES / 4;
 /// The size of the largest chunk, in bytes.
 pub const MAX_CHUNK_BYTES: usize = AVERAGE_CHUNK_BYTES * 4;
 
-/// The length of the first chunk of `data`, which must have [`MAX_CHUNK_BYTES`] or end with the blob.
+/// The length of the first chunk of `data`, which must have [`MAX_CHUNK_BYTES`] or end with the
+/// blob.
 fn first_chunk_len(data: &[u8]) -> usize {
     let level = Normalization::Level2;
     let mut chunks =
@@ -45,7 +47,8 @@ pub fn cut(
             return Ok(None);
         }
         blocking("splitting a blob", move || {
-            // A copy, because a slice would keep the whole buffer allocated while the chunk is stored.
+            // A copy, because a slice would keep the whole buffer allocated while the chunk is
+            // stored.
             let chunk = Bytes::copy_from_slice(&buffer.split_to(first_chunk_len(&buffer)));
             Ok(Some(((Digest::of(function, &chunk), chunk), (pieces, buffer))))
         })

@@ -1,4 +1,5 @@
-//! A stub that denies all access to action results and records, for [`Stores`](crate::Stores) whose user may access only blobs.
+//! A stub that denies all access to action results and records, for [`Stores`](crate::Stores) whose
+//! user may access only blobs.
 
 use std::{fmt, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! Completeness checking: a layer that serves an action result or record only while all its blobs exist. A client would otherwise get a cache hit whose outputs it cannot download.
+//! Completeness checking: a layer that serves an action result or record only while all its blobs
+//! exist. A client would otherwise get a cache hit whose outputs it cannot download.
 
 use std::{fmt, sync::Arc};
 
@@ -9,8 +10,8 @@ use crate::{
     ActionCache, ActionResult, Cas, Error, Records, Result, Section, Trees, trees::TreeError,
 };
 
-/// Wraps an [`ActionCache`] or [`Records`]. It stores and serves an entry only if all the blobs that the entry
-/// references are in the CAS. Serving an entry counts as a use of those blobs.
+/// Wraps an [`ActionCache`] or [`Records`]. It stores and serves an entry only if all the blobs
+/// that the entry references are in the CAS. Serving an entry counts as a use of those blobs.
 ///
 /// References must have the digest function of the entry's key.
 pub struct Complete<T: ?Sized = dyn ActionCache> {
@@ -67,13 +68,16 @@ impl<T: ?Sized> Complete<T> {
 
     /// Returns the blobs of an entry that is about to be written, or [`Error::Incomplete`].
     ///
-    /// The caller touches the blobs again after the write, so that an LRU store evicts the entry before them. A read detects any blob that was lost in between.
+    /// The caller touches the blobs again after the write, so that an LRU store evicts the entry
+    /// before them. A read detects any blob that was lost in between.
     async fn require_complete(&self, key: Digest, entry: &ActionResult) -> Result<Vec<Digest>> {
         let References { all, missing } = self.current_references(key, entry).await?;
         if missing.is_empty() { Ok(all) } else { Err(Error::Incomplete(missing)) }
     }
 
-    /// Like [`Self::references`], but refreshes the bucket index before reporting a blob as missing. The entry's writer may have found the blob in a pack that a crashed node wrote but never announced.
+    /// Like [`Self::references`], but refreshes the bucket index before reporting a blob as
+    /// missing. The entry's writer may have found the blob in a pack that a crashed node wrote but
+    /// never announced.
     async fn current_references(&self, key: Digest, entry: &ActionResult) -> Result<References> {
         let references = self.references(key, entry).await?;
         match self.trees.index().filter(|_| !references.missing.is_empty()) {

@@ -97,7 +97,8 @@ pub async fn isolation(
 
 /// Returns incompressible pseudo-random bytes, seeded differently for each call and process.
 ///
-/// A blob of a few bytes may still equal an earlier one, so a check must not expect a store to lack it.
+/// A blob of a few bytes may still equal an earlier one, so a check must not expect a store to lack
+/// it.
 pub fn data(len: usize) -> Vec<u8> {
     static CALLS: AtomicU64 = AtomicU64::new(0);
     let call = CALLS.fetch_add(1, Ordering::Relaxed);

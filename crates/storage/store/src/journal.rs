@@ -1,6 +1,8 @@
 //! The trait for stores of log journals, and the names of journal entries.
 //!
-//! A node journals its live logs, so that they outlive the node. Each entry has the bytes that these logs gained since the previous entry. `bbb-logs` writes and reads journals; the bucket or a local folder stores them.
+//! A node journals its live logs, so that they outlive the node. Each entry has the bytes that
+//! these logs gained since the previous entry. `bbb-logs` writes and reads journals; the bucket or
+//! a local folder stores them.
 
 use std::fmt;
 
@@ -19,7 +21,8 @@ pub trait JournalStore: Send + Sync + fmt::Debug + 'static {
     /// Writes an entry. When this returns, it survives this process.
     ///
     /// # Errors
-    /// [`Error::Full`](crate::Error::Full), or [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
+    /// [`Error::Full`](crate::Error::Full), or [`Error::Unavailable`](crate::Error::Unavailable) on
+    /// any fault.
     async fn write(&self, entry: &EntryName, bytes: Bytes) -> Result<()>;
 
     /// Lists a node's entries from `since_ms` on, oldest first. A very long list is truncated.
@@ -93,8 +96,8 @@ impl fmt::Display for EntryName {
 pub struct LogBloomFilter([u64; 4]);
 
 impl LogBloomFilter {
-    /// The positions of a log's two bits, from the random part of its number. The channel is mixed in, because an
-    /// action's stdout and stderr share a number.
+    /// The positions of a log's two bits, from the random part of its number. The channel is mixed
+    /// in, because an action's stdout and stderr share a number.
     fn bits(log: LogId) -> [u8; 2] {
         let number = log.number as u16;
         [number as u8 ^ log.channel as u8, (number >> 8) as u8]

@@ -1,8 +1,11 @@
 //! The storage traits, the blob types that they exchange, and directory trees read through them.
 //!
-//! [`Cas`] stores blobs, [`ActionCache`] action results, and [`Records`] both results and named values. A node's disk implements [`LocalStore`] and [`QueueStore`]; the bucket implements [`BackingStores`] and [`Existence`].
+//! [`Cas`] stores blobs, [`ActionCache`] action results, and [`Records`] both results and named
+//! values. A node's disk implements [`LocalStore`] and [`QueueStore`]; the bucket implements
+//! [`BackingStores`] and [`Existence`].
 //!
-//! Every implementation serves only bytes whose hash was checked on the way in, never reports a fault as a miss, and bounds every buffer. [`conformance`] tests these guarantees.
+//! Every implementation serves only bytes whose hash was checked on the way in, never reports a
+//! fault as a miss, and bounds every buffer. [`conformance`] tests these guarantees.
 //!
 //! The stores themselves are in `bbb-disk` and `bbb-bucket`; `bbb-tiers` combines them.
 

@@ -1,7 +1,8 @@
 //! An action cache layer for clients whose actions are not permitted to use the network.
 //!
-//! The actions of these clients run without the network, even on a worker that gives it to all other actions. They may
-//! then give another result, so it is stored under a separate key, which only these clients look up.
+//! The actions of these clients run without the network, even on a worker that gives it to all
+//! other actions. They may then give another result, so it is stored under a separate key, which
+//! only these clients look up.
 
 use std::{fmt, sync::Arc};
 
@@ -15,7 +16,8 @@ use crate::{ActionCache, ActionResult, Result, Scoped};
 pub struct WithOffline(pub Arc<dyn ActionCache>);
 
 impl WithOffline {
-    /// The cache key for the result of `action` without network access. Keys are stored, so the derivation must not change.
+    /// The cache key for the result of `action` without network access. Keys are stored, so the
+    /// derivation must not change.
     pub fn key(action: Digest) -> Digest {
         // No policy can give a client this scope, because of the control character.
         Scoped::key("\toffline", action)

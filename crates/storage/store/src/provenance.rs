@@ -1,5 +1,6 @@
-//! [`Provenance`]: who wrote an action result or an asset. It travels inside the stored result, like the write time of
-//! [`Trusted`](crate::Trusted), and is removed before a client gets the result.
+//! [`Provenance`]: who wrote an action result or an asset. It travels inside the stored result,
+//! like the write time of [`Trusted`](crate::Trusted), and is removed before a client gets the
+//! result.
 
 use std::time::UNIX_EPOCH;
 
@@ -11,8 +12,8 @@ use prost::Message as _;
 
 use crate::ActionResult;
 
-/// Marks the entry of `auxiliary_metadata`. Every message decodes as `Empty`, so clients can decode the entry if a node
-/// of an earlier release passes it on.
+/// Marks the entry of `auxiliary_metadata`. Every message decodes as `Empty`, so clients can decode
+/// the entry if a node of an earlier release passes it on.
 const TYPE_URL: &str = "buildbuildbuild/provenance/google.protobuf.Empty";
 
 /// What the cluster knows about the writer of a result. This message is a stored format.
@@ -30,7 +31,8 @@ pub struct Provenance {
     /// The invocation, as the client named it.
     #[prost(string, tag = "4")]
     pub invocation: String,
-    /// When the result was written, in Unix milliseconds. [`Self::attach`] sets it, unless the result is reused.
+    /// When the result was written, in Unix milliseconds. [`Self::attach`] sets it, unless the
+    /// result is reused.
     #[prost(uint64, tag = "5")]
     pub written_ms: u64,
     /// Whether a client uploaded the result. Otherwise a worker ran the action.
@@ -45,10 +47,12 @@ pub struct Provenance {
     /// The verified identity of the external worker that ran the action; otherwise empty.
     #[prost(string, tag = "9")]
     pub worker_identity: String,
-    /// The fingerprint of the execution's read set, if other actions may reuse the result; otherwise empty.
+    /// The fingerprint of the execution's read set, if other actions may reuse the result;
+    /// otherwise empty.
     #[prost(bytes = "vec", tag = "10")]
     pub read_facts: Vec<u8>,
-    /// Set if the result is that of another action. All other fields are then those of the original.
+    /// Set if the result is that of another action. All other fields are then those of the
+    /// original.
     #[prost(message, optional, tag = "11")]
     pub reused: Option<Reused>,
     /// Whether a worker ran the action for a cache whose exec root is not `/build`.
@@ -77,7 +81,8 @@ impl Provenance {
         Self::decode(&*entries.iter().find(|entry| entry.type_url == TYPE_URL)?.value).ok()
     }
 
-    /// Whether a worker ran the action. False for the tombstone of a removed result, which names no node.
+    /// Whether a worker ran the action. False for the tombstone of a removed result, which names no
+    /// node.
     pub fn is_executed(&self) -> bool {
         !self.is_uploaded && !self.node.is_empty()
     }

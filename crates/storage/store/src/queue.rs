@@ -1,4 +1,5 @@
-//! The trait through which write-back persists its queue on the node's disk, so that pending uploads survive a restart.
+//! The trait through which write-back persists its queue on the node's disk, so that pending
+//! uploads survive a restart.
 
 use std::{any::Any, io};
 
@@ -8,18 +9,19 @@ use futures::future::BoxFuture;
 
 use crate::{ActionResult, Result, Source};
 
-/// Stores the blobs and results that were acknowledged and are not uploaded yet. It never evicts them, and keeps the
-/// blobs readable through the store's [`LocalCache`](crate::LocalCache).
+/// Stores the blobs and results that were acknowledged and are not uploaded yet. It never evicts
+/// them, and keeps the blobs readable through the store's [`LocalCache`](crate::LocalCache).
 ///
 /// Writes fail with [`Error::Full`](crate::Error::Full) if there is no space, and with
-/// [`Error::Unavailable`](crate::Error::Unavailable) on any fault. An [`io::ErrorKind::NotFound`] of a read means that
-/// the entry is gone.
+/// [`Error::Unavailable`](crate::Error::Unavailable) on any fault. An [`io::ErrorKind::NotFound`]
+/// of a read means that the entry is gone.
 #[async_trait]
 pub trait QueueStore: Send + Sync + 'static {
     /// The size limit of the whole store.
     fn limit_bytes(&self) -> u64;
 
-    /// Returns the entries that the previous process left, oldest first. Call it once, before any write.
+    /// Returns the entries that the previous process left, oldest first. Call it once, before any
+    /// write.
     async fn resume(&self) -> Result<Vec<(QueueEntry, RetainedSpace)>>;
 
     /// Whether a blob of this size fits now, after eviction.
@@ -76,9 +78,10 @@ pub enum EntryKind {
     Result,
 }
 
-/// Retains an entry's space in the store until it is dropped. `None` if there was no space at startup.
+/// Retains an entry's space in the store until it is dropped. `None` if there was no space at
+/// startup.
 pub type RetainedSpace = Option<Box<dyn Any + Send + Sync>>;
 
-/// Receives an entry once it is stored, even if the call that added it was cancelled. If it returns `false`, the store
-/// removes the entry again.
+/// Receives an entry once it is stored, even if the call that added it was cancelled. If it returns
+/// `false`, the store removes the entry again.
 pub type OnAdded = Box<dyn FnOnce(QueueEntry, RetainedSpace) -> bool + Send>;

@@ -71,12 +71,12 @@ fn file_stream(file: PinnedFile) -> BoxStream<'static, Result<Bytes>> {
 }
 
 impl PinnedFile {
-    /// Reads a part of the file, given in bytes from its beginning: inline from the page cache, otherwise on a
-    /// blocking thread. A part is best no larger than [`READ_CHUNK_BYTES`].
+    /// Reads a part of the file, given in bytes from its beginning: inline from the page cache,
+    /// otherwise on a blocking thread. A part is best no larger than [`READ_CHUNK_BYTES`].
     ///
     /// # Errors
-    /// Those of the fallback, if there is one. Otherwise [`Error::Missing`] if the file was damaged and has been
-    /// dropped, and [`Error::Unavailable`] on any other fault.
+    /// Those of the fallback, if there is one. Otherwise [`Error::Missing`] if the file was damaged
+    /// and has been dropped, and [`Error::Unavailable`] on any other fault.
     pub async fn read(&self, part: Range<u64>) -> Result<Bytes> {
         match self.read_local(part.clone()).await {
             Ok(bytes) => Ok(bytes),
@@ -84,7 +84,8 @@ impl PinnedFile {
         }
     }
 
-    /// The open file, if `part` may be sent with zero copy: the file needs no verification, and the last byte of `part` is in the page cache, so that the rest very probably is too.
+    /// The open file, if `part` may be sent with zero copy: the file needs no verification, and the
+    /// last byte of `part` is in the page cache, so that the rest very probably is too.
     pub fn cached_file(&self, part: &Range<u64>) -> Option<&Arc<File>> {
         let last = part.end.checked_sub(1)?;
         (self.guard.is_confirmed() && read_from_page_cache(&self.file, &mut [0], last) == 1)
@@ -104,8 +105,9 @@ impl PinnedFile {
         }
     }
 
-    /// Fills the empty file `to` with the whole blob, as a reflink where the file system has them; blocks. The store
-    /// drops a blob that turns out to be damaged, so that the next read fetches it anew.
+    /// Fills the empty file `to` with the whole blob, as a reflink where the file system has them;
+    /// blocks. The store drops a blob that turns out to be damaged, so that the next read fetches
+    /// it anew.
     ///
     /// # Errors
     /// If the copy fails, or has wrong bytes.
@@ -116,7 +118,8 @@ impl PinnedFile {
         copied.and(checked.map_err(io::Error::other))
     }
 
-    /// Lets `clone` make a new file with the blocks of the whole blob; blocks. Returns false if `clone` fails.
+    /// Lets `clone` make a new file with the blocks of the whole blob; blocks. Returns false if
+    /// `clone` fails.
     ///
     /// # Errors
     /// If the clone has wrong bytes.
@@ -127,8 +130,8 @@ impl PinnedFile {
         self.verify_blocking().map(|()| true).map_err(io::Error::other)
     }
 
-    /// Checks that a reader which bypasses the store gets the right bytes; blocks. Reads nothing if the
-    /// store knows that the file is on the device.
+    /// Checks that a reader which bypasses the store gets the right bytes; blocks. Reads nothing if
+    /// the store knows that the file is on the device.
     ///
     /// # Errors
     /// [`Error::Missing`] if the file was dropped, [`Error::Unavailable`] on any other fault.
@@ -158,7 +161,8 @@ impl PinnedFile {
         rest.await.map_err(|error| Error::unavailable("reading a blob", io::Error::other(error)))?
     }
 
-    /// Completes and verifies a buffer that begins at `offset` of the file and has its first `read` bytes.
+    /// Completes and verifies a buffer that begins at `offset` of the file and has its first `read`
+    /// bytes.
     fn fill(&self, mut buffer: Buffer, read: usize, offset: u64) -> Result<Bytes> {
         let filled = self.file.read_exact_at(&mut buffer[read..], offset + read as u64);
         match filled.and_then(|()| self.guard.verify(&self.file, offset, &buffer)) {
@@ -191,7 +195,8 @@ fn read_from_page_cache(file: &File, buffer: &mut [u8], offset: u64) -> usize {
     rustix::io::preadv2(file, buffers, offset, rustix::io::ReadWriteFlags::NOWAIT).unwrap_or(0)
 }
 
-/// Only Linux has a read that never waits for the disk. Elsewhere the blocking read does all the work.
+/// Only Linux has a read that never waits for the disk. Elsewhere the blocking read does all the
+/// work.
 #[cfg(not(target_os = "linux"))]
 fn read_from_page_cache(_: &File, _: &mut [u8], _: u64) -> usize {
     0

@@ -1,6 +1,7 @@
 //! The trait of the stores that keep action results and [named records](crate::Record).
 //!
-//! Every stored format keeps both as `ActionResult` messages under digests, so a store does not tell them apart.
+//! Every stored format keeps both as `ActionResult` messages under digests, so a store does not
+//! tell them apart.
 
 use std::{fmt, sync::Arc};
 
@@ -12,12 +13,12 @@ use crate::Result;
 
 /// The results and records of one instance. They expire when unused, and before their blobs.
 ///
-/// Stores and their layers implement these methods. Everyone else calls `get`, `put` and `delete` on `dyn Records`, or
-/// uses an [`ActionCache`](crate::ActionCache).
+/// Stores and their layers implement these methods. Everyone else calls `get`, `put` and `delete`
+/// on `dyn Records`, or uses an [`ActionCache`](crate::ActionCache).
 ///
-/// A store does not check that the blobs exist; [`Complete`](crate::Complete) does. Every method fails with
-/// [`Error::Unavailable`](crate::Error::Unavailable) on a fault, and a write with [`Error::Full`](crate::Error::Full)
-/// if there is no space. A change is durable on return.
+/// A store does not check that the blobs exist; [`Complete`](crate::Complete) does. Every method
+/// fails with [`Error::Unavailable`](crate::Error::Unavailable) on a fault, and a write with
+/// [`Error::Full`](crate::Error::Full) if there is no space. A change is durable on return.
 #[async_trait]
 pub trait Records: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// Reads a message. Counts as a use of it.

@@ -1,7 +1,9 @@
-//! Named records: small mutable values that refer to blobs, such as remote assets and the index of logs.
+//! Named records: small mutable values that refer to blobs, such as remote assets and the index of
+//! logs.
 //!
-//! Only this module knows how a record is stored. It becomes an `ActionResult` message: the value is `stdout_raw`, a
-//! text name is `stderr_raw`, the blobs are output files with their labels as paths, and the trees are output directories.
+//! Only this module knows how a record is stored. It becomes an `ActionResult` message: the value
+//! is `stdout_raw`, a text name is `stderr_raw`, the blobs are output files with their labels as
+//! paths, and the trees are output directories.
 
 use std::{fmt, sync::Arc};
 
@@ -15,8 +17,9 @@ use crate::{Records, Result, Section};
 
 /// A value, and the blobs and directory trees that it refers to.
 ///
-/// The references must have the digest function of the record's [key](RecordName::key). A stored digest does not say its
-/// function, so the only exception is a blob whose label ends in `/FUNCTION`.
+/// The references must have the digest function of the record's [key](RecordName::key). A stored
+/// digest does not say its function, so the only exception is a blob whose label ends in
+/// `/FUNCTION`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// Bytes that only the writer interprets.
@@ -123,7 +126,8 @@ impl Record {
         }
     }
 
-    /// Decodes a message whose key has the digest `function`. Returns `None` if a reference is malformed.
+    /// Decodes a message whose key has the digest `function`. Returns `None` if a reference is
+    /// malformed.
     pub fn from_message(message: &ActionResult, function: Function) -> Option<Self> {
         let blob = |file: &OutputFile| {
             let named = file.path.rsplit_once('/').and_then(|(_, name)| Function::from_name(name));

@@ -1,6 +1,8 @@
-//! An action cache layer that confines a client's results to its scope, such as a pull request, while the client still reads the shared results.
+//! An action cache layer that confines a client's results to its scope, such as a pull request,
+//! while the client still reads the shared results.
 //!
-//! A scoped result is stored in the shared action cache, under a derived key that no action has. Tiers, peers and expiry therefore need not know scopes, and a scope costs one more lookup.
+//! A scoped result is stored in the shared action cache, under a derived key that no action has.
+//! Tiers, peers and expiry therefore need not know scopes, and a scope costs one more lookup.
 
 use std::{
     fmt,
@@ -22,15 +24,18 @@ pub struct Scoped {
 }
 
 impl Scoped {
-    /// The scope of rechecks, which execute cached actions again. No policy can give it to a client, because of the control character.
+    /// The scope of rechecks, which execute cached actions again. No policy can give it to a
+    /// client, because of the control character.
     pub const RECHECK: &str = "\trecheck";
 
-    /// Wraps `shared`. The scope's own results are misses once their [`Provenance`] is older than `lifetime`.
+    /// Wraps `shared`. The scope's own results are misses once their [`Provenance`] is older than
+    /// `lifetime`.
     pub fn new(shared: Arc<dyn ActionCache>, scope: Arc<str>, lifetime: Duration) -> Self {
         Self { shared, scope, lifetime }
     }
 
-    /// The key of the result of `action` in `scope`. Keys are stored, so the derivation must not change.
+    /// The key of the result of `action` in `scope`. Keys are stored, so the derivation must not
+    /// change.
     pub fn key(scope: &str, action: Digest) -> Digest {
         // No protobuf message begins with 0, so no action has this digest.
         let size = action.size_bytes().to_le_bytes();

@@ -1,6 +1,9 @@
-//! Plans the order and concurrency in which a worker downloads an action's inputs or uploads its outputs.
+//! Plans the order and concurrency in which a worker downloads an action's inputs or uploads its
+//! outputs.
 //!
-//! `--download_concurrency` bounds concurrent transfers. With a bucket index it applies only to large blobs. Small blobs share bucket requests, so they are transferred in large groups, and inputs in the bucket's storage order.
+//! `--download_concurrency` bounds concurrent transfers. With a bucket index it applies only to
+//! large blobs. Small blobs share bucket requests, so they are transferred in large groups, and
+//! inputs in the bucket's storage order.
 
 use std::time::Duration;
 
@@ -18,7 +21,8 @@ const GROUP_BLOBS: usize = 512;
 
 const CONCURRENT_GROUPS: usize = 2;
 
-/// The timeout for looking up the storage order. It is short, because all inputs may be cached locally.
+/// The timeout for looking up the storage order. It is short, because all inputs may be cached
+/// locally.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A transfer schedule. It names each blob by its position in the caller's list of digests.

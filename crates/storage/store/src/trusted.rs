@@ -1,6 +1,8 @@
-//! An action cache layer that turns results written before a cutoff time into misses, so that an operator can invalidate bad results without deleting them.
+//! An action cache layer that turns results written before a cutoff time into misses, so that an
+//! operator can invalidate bad results without deleting them.
 //!
-//! The layer adds a [`write_time`] to each result on write and strips it on read, so clients get their results back unchanged.
+//! The layer adds a [`write_time`] to each result on write and strips it on read, so clients get
+//! their results back unchanged.
 
 use std::{
     fmt,
@@ -17,7 +19,8 @@ use crate::{ActionCache, ActionResult, Provenance, Result, write_time};
 /// The source of the time before which results are not trusted.
 #[async_trait]
 pub trait TrustCutoff: Send + Sync + fmt::Debug {
-    /// The cutoff in force; [`UNIX_EPOCH`] trusts every result. Called for each result that is found.
+    /// The cutoff in force; [`UNIX_EPOCH`] trusts every result. Called for each result that is
+    /// found.
     async fn current(&self) -> SystemTime;
 
     /// A further cutoff for what `writer` has written.
@@ -31,7 +34,8 @@ pub trait TrustCutoff: Send + Sync + fmt::Debug {
     }
 }
 
-/// Records when each result is written, and serves only those written at or after a cutoff. Deletes nothing.
+/// Records when each result is written, and serves only those written at or after a cutoff. Deletes
+/// nothing.
 #[derive(Debug)]
 pub struct Trusted {
     results: Arc<dyn ActionCache>,
@@ -77,8 +81,8 @@ impl fmt::Display for Trusted {
     }
 }
 
-/// The recorded write time. For a result stored without one, the time at which its worker completed it, unless that
-/// is in the future.
+/// The recorded write time. For a result stored without one, the time at which its worker completed
+/// it, unless that is in the future.
 fn written_at(result: &ActionResult) -> Option<SystemTime> {
     write_time::of(result).or_else(|| {
         let completed = result.execution_metadata.as_ref()?.worker_completed_timestamp.as_ref()?;

@@ -1,7 +1,8 @@
-//! Stamps an action result with the time at which a node accepted it, by that node's clock. The stamp decides which of two results is newer, and whether a cutoff applies.
+//! Stamps an action result with the time at which a node accepted it, by that node's clock. The
+//! stamp decides which of two results is newer, and whether a cutoff applies.
 //!
-//! The time travels inside the stored result, as an entry of `auxiliary_metadata`. It therefore survives every tier,
-//! write-back and renewal of a bucket object.
+//! The time travels inside the stored result, as an entry of `auxiliary_metadata`. It therefore
+//! survives every tier, write-back and renewal of a bucket object.
 
 use std::time::SystemTime;
 
@@ -16,7 +17,8 @@ use prost::Message as _;
 
 use crate::ActionResult;
 
-/// Marks the entry. The last segment is a well-known type, so clients can decode the entry if a node passes it on.
+/// Marks the entry. The last segment is a well-known type, so clients can decode the entry if a
+/// node passes it on.
 const TYPE_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp";
 
 /// The write time in a stored result. The first release stored none.
@@ -28,7 +30,8 @@ pub fn of(result: &ActionResult) -> Option<SystemTime> {
 
 /// Whether `other` was accepted after `result`; `None` if either has no time.
 ///
-/// A time in the future comes from a wrong clock. It does not count, or nothing could replace its result.
+/// A time in the future comes from a wrong clock. It does not count, or nothing could replace its
+/// result.
 pub fn is_replaced_by(result: &ActionResult, other: &ActionResult) -> Option<bool> {
     let other = of(other)?;
     Some(of(result)? < other && other <= bbb_sync::wall_clock())

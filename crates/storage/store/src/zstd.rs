@@ -20,7 +20,8 @@ const PIECE_BYTES: usize = 128 << 10;
 /// A byte stream with the caller's error type.
 pub type ByteStream<E> = BoxStream<'static, Result<Bytes, E>>;
 
-/// Decodes a stream of zstd frames. Invalid or truncated input yields an error converted by `map_error`.
+/// Decodes a stream of zstd frames. Invalid or truncated input yields an error converted by
+/// `map_error`.
 pub fn decode<E: Send + 'static>(
     input: ByteStream<E>,
     map_error: fn(io::Error) -> E,

@@ -1,4 +1,5 @@
-//! A thin wrapper around an `ObjectStore` for the entries of a synced list and their disk copies. It gives each request a timeout, treats "not found" as absence, and does not retry.
+//! A thin wrapper around an `ObjectStore` for the entries of a synced list and their disk copies.
+//! It gives each request a timeout, treats "not found" as absence, and does not retry.
 
 use std::{
     collections::BTreeSet,

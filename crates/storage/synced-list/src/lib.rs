@@ -1,6 +1,10 @@
-//! A list of small records that all nodes share through the bucket, such as tokens and shortcut bans.
+//! A list of small records that all nodes share through the bucket, such as tokens and shortcut
+//! bans.
 //!
-//! Each entry is a separate immutable JSON object, so concurrent changes need no conditional writes and cannot undo each other. While the store fails, the known entries stay in force. A node keeps copies of some entries on its disk, so that it can detect and restore entries that were deleted from the bucket while no node ran.
+//! Each entry is a separate immutable JSON object, so concurrent changes need no conditional writes
+//! and cannot undo each other. While the store fails, the known entries stay in force. A node keeps
+//! copies of some entries on its disk, so that it can detect and restore entries that were deleted
+//! from the bucket while no node ran.
 //!
 //! The crate does not know what entries mean, or when to synchronize them.
 
@@ -22,7 +26,8 @@ const CONCURRENT_REQUESTS: usize = 32;
 /// Entries by the names of their objects.
 pub type Entries<R> = BTreeMap<String, <R as ListRules>::Entry>;
 
-/// The entry type and policies of one list. By default, every object is an entry that is copied to disk and restored if deleted.
+/// The entry type and policies of one list. By default, every object is an entry that is copied to
+/// disk and restored if deleted.
 pub trait ListRules: Send + Sync {
     /// The content of an object.
     type Entry: Clone + Serialize + Send + Sync;
@@ -95,12 +100,14 @@ impl<R: ListRules> SyncedList<R> {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// The entries whose objects the last [`Self::pull`] has found deleted, even if it failed afterwards.
+    /// The entries whose objects the last [`Self::pull`] has found deleted, even if it failed
+    /// afterwards.
     pub const fn gone(&self) -> &Entries<R> {
         &self.gone
     }
 
-    /// Lists the store, drops deleted entries unless [`ListRules::survives_deletion`] holds, and reads the new ones.
+    /// Lists the store, drops deleted entries unless [`ListRules::survives_deletion`] holds, and
+    /// reads the new ones.
     pub async fn pull(&mut self) -> Result<(), Error> {
         self.gone.clear();
         if let Some(disk) = self.disk.clone().filter(|_| !self.has_read_copies) {
@@ -121,7 +128,8 @@ impl<R: ListRules> SyncedList<R> {
         Ok(())
     }
 
-    /// Writes the [deleted](Self::gone) entries that are still in force back to the store. Returns whether there were any.
+    /// Writes the [deleted](Self::gone) entries that are still in force back to the store. Returns
+    /// whether there were any.
     pub async fn restore(&self) -> Result<bool, Error> {
         let mut has_written = false;
         for (name, entry) in &self.gone {
@@ -153,7 +161,8 @@ impl<R: ListRules> SyncedList<R> {
         Ok(())
     }
 
-    /// Brings the disk copies up to date. A failure is only logged, because a failing disk has its own health finding and must not block the list.
+    /// Brings the disk copies up to date. A failure is only logged, because a failing disk has its
+    /// own health finding and must not block the list.
     pub async fn update_copies(&self) {
         if let Some(disk) = &self.disk
             && self.has_read_copies
@@ -184,7 +193,8 @@ impl<R: ListRules> SyncedList<R> {
             .collect())
     }
 
-    /// Adds all of `objects` or none, because one entry may cancel another. Returns the unreadable ones.
+    /// Adds all of `objects` or none, because one entry may cancel another. Returns the unreadable
+    /// ones.
     async fn read(
         &mut self,
         folder: &ObjectFolder,

@@ -43,7 +43,8 @@ pub(crate) struct State {
 }
 
 impl TestBucket {
-    /// A client of `objects`, which keep their own times. `seed` determines the draws for [`Faults`].
+    /// A client of `objects`, which keep their own times. `seed` determines the draws for
+    /// [`Faults`].
     pub fn new(objects: Arc<impl ObjectStore>, seed: u64) -> Arc<Self> {
         Self::of(Server::new(objects, None), seed)
     }
@@ -90,7 +91,8 @@ impl TestBucket {
         lock(&self.server.quirks)
     }
 
-    /// Makes every GET that touches `bytes` of this version of an object miss it. HEAD still finds it.
+    /// Makes every GET that touches `bytes` of this version of an object miss it. HEAD still finds
+    /// it.
     pub fn lose(&self, object: &ObjectMeta, bytes: Range<u64>) {
         self.state().lost.insert(object.e_tag.clone(), bytes);
     }

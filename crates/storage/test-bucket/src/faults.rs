@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::request::{Op, Request};
 
-/// The faults to inject. Numbers are probabilities per request, between 0 and 1. Deletes only hang, and listings only
-/// hang or have an outage.
+/// The faults to inject. Numbers are probabilities per request, between 0 and 1. Deletes only hang,
+/// and listings only hang or have an outage.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// The server answers with an error, and has done nothing.

@@ -1,9 +1,11 @@
 //! The object store of tests: [`TestBucket`] has a clock, counts requests, and can be slow or fail.
 //!
-//! A request crosses the network ([`Conditions`]), meets the test's own [`Script`] and the [`Faults`], and is executed
-//! with the server's [`Quirks`]. All of these are off until a test sets them.
+//! A request crosses the network ([`Conditions`]), meets the test's own [`Script`] and the
+//! [`Faults`], and is executed with the server's [`Quirks`]. All of these are off until a test sets
+//! them.
 //!
-//! Simulations repeat a seed only while the random draws keep their order, here and in `faults` and `network`.
+//! Simulations repeat a seed only while the random draws keep their order, here and in `faults` and
+//! `network`.
 
 mod bucket;
 mod faults;

@@ -1,4 +1,5 @@
-//! One client's connection to the server. A request that was sent is executed even if the client gives up on it.
+//! One client's connection to the server. A request that was sent is executed even if the client
+//! gives up on it.
 
 use std::{future::pending, sync::Mutex, time::Duration};
 

@@ -12,15 +12,16 @@ use bbb_store::{
     ReadOptions, Result, Source, SourceStream,
 };
 
-/// A cluster in which each digest has an owner, so that only one node fetches a blob from the bucket.
+/// A cluster in which each digest has an owner, so that only one node fetches a blob from the
+/// bucket.
 ///
 /// As [`BackingStores`] it serves the digests that this node owns, and the requests of peers.
 pub trait Owners: BackingStores {
     /// Whether this node owns a digest, as it sees the cluster now.
     fn is_own(&self, digest: &Digest) -> bool;
 
-    /// The backing store for the digests that other nodes own. It may delegate to `own`, the stores that this node
-    /// serves to peers.
+    /// The backing store for the digests that other nodes own. It may delegate to `own`, the stores
+    /// that this node serves to peers.
     fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore;
 }
 

@@ -1,4 +1,5 @@
-//! Helpers for `read_through`, `read_once` and `reuse_chunks` that read a blob from the local cache or directly from the backing store, without filling the cache.
+//! Helpers for `read_through`, `read_once` and `reuse_chunks` that read a blob from the local cache
+//! or directly from the backing store, without filling the cache.
 
 use std::{io, sync::Arc};
 
@@ -23,7 +24,8 @@ pub(crate) async fn read_local(
     }
 }
 
-/// Makes a read of a local file continue from the backing store if the file turns out to be unreadable.
+/// Makes a read of a local file continue from the backing store if the file turns out to be
+/// unreadable.
 pub(crate) fn with_fallback(mut blob: Blob, backing: &Arc<dyn Cas>, digest: Digest) -> Blob {
     if let Content::File(file) = &mut blob.content {
         let backing = Arc::clone(backing);
@@ -60,7 +62,8 @@ pub(crate) async fn read_direct(
     Ok(Blob { content, ..blob })
 }
 
-/// Converts a digest mismatch to `Unavailable`, because in a read it is the backing store's fault and not the client's.
+/// Converts a digest mismatch to `Unavailable`, because in a read it is the backing store's fault
+/// and not the client's.
 pub(crate) fn mismatch_as_damage(error: Error, backing: &dyn Cas) -> Error {
     let Error::Mismatch { expected: digest, found } = error else { return error };
     tracing::warn!(%digest, found, %backing, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE");

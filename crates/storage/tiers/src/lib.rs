@@ -1,5 +1,5 @@
-//! Combines a node's local cache with a backing store that all nodes share. The node serves clients, workers and peers
-//! from the result.
+//! Combines a node's local cache with a backing store that all nodes share. The node serves
+//! clients, workers and peers from the result.
 //!
 //! Guarantees:
 //! - A write is acknowledged, and a blob is reported as present, only if it is durable in the
@@ -18,8 +18,8 @@
 //! backing store still has the blob. Pending write-backs are the exception to this and to the first
 //! guarantee; see `write_back`.
 //!
-//! Each policy is a layer that implements `Cas` or `ActionCache` and wraps another. [`Tiers`] stacks them, outermost
-//! first:
+//! Each policy is a layer that implements `Cas` or `ActionCache` and wraps another. [`Tiers`]
+//! stacks them, outermost first:
 //!
 //! | layer | its one job |
 //! |---|---|

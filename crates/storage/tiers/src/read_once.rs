@@ -1,6 +1,9 @@
-//! A cache admission policy: a small blob that another node owns stays in memory after its first read, and is written to the local disk only at its second read, or when a worker needs it as a file.
+//! A cache admission policy: a small blob that another node owns stays in memory after its first
+//! read, and is written to the local disk only at its second read, or when a worker needs it as a
+//! file.
 //!
-//! Creating the file is a third of the cost of a first read, and is wasted if no other read follows.
+//! Creating the file is a third of the cost of a first read, and is wasted if no other read
+//! follows.
 
 use std::{
     fmt,
@@ -76,7 +79,8 @@ impl ReadOnce {
     async fn fetch(&self, key: &Key) -> FetchResult {
         let (fetch, has_joined) = self.join_or_begin(key.clone());
         match fetch.await {
-            // A joined fetch may have missed a write that preceded this read. The next one starts later.
+            // A joined fetch may have missed a write that preceded this read. The next one starts
+            // later.
             Err(error) if has_joined && matches!(*error, Error::Missing(_)) => {
                 let (retry, _) = self.join_or_begin(key.clone());
                 retry.await
@@ -101,13 +105,15 @@ impl ReadOnce {
         })
     }
 
-    /// Moves a blob to the local cache, unless another reader does. It stays in memory if that fails.
+    /// Moves a blob to the local cache, unless another reader does. It stays in memory if that
+    /// fails.
     async fn move_to_local(&self, key: &Key, entry: &FirstRead) {
         if entry.is_read_again.swap(true, Ordering::Relaxed) {
             return;
         }
         let (_, digest) = key;
-        // A write or a worker may have stored the blob meanwhile. `put_verified` then leaves its file alone.
+        // A write or a worker may have stored the blob meanwhile. `put_verified` then leaves its
+        // file alone.
         let bytes = stream::iter([Ok(entry.bytes.clone())]).boxed();
         if self.local.put_verified(*digest, bytes).await.is_ok() {
             self.local.mark_read(*digest);

@@ -1,12 +1,14 @@
-//! The layer that reads from the local cache, and fills it from the backing store on a miss. It decides whether a read
-//! starts a fetch, joins one or goes directly to the backing store. Writes and existence checks go to the backing store.
+//! The layer that reads from the local cache, and fills it from the backing store on a miss. It
+//! decides whether a read starts a fetch, joins one or goes directly to the backing store. Writes
+//! and existence checks go to the backing store.
 //!
-//! A *fetch* downloads a whole blob into the local cache, once for all its readers. A *direct* read caches nothing.
-//! `fetch` fills the cache, `reader` serves running fetches, and `files` fetches for workers.
+//! A *fetch* downloads a whole blob into the local cache, once for all its readers. A *direct* read
+//! caches nothing. `fetch` fills the cache, `reader` serves running fetches, and `files` fetches
+//! for workers.
 //!
 //! # Why a read finds every blob that the backing store acknowledged before it
-//! A local miss or error is never the answer, so `Missing` comes from the backing store. It is valid
-//! if that request began after the read did:
+//! A local miss or error is never the answer, so `Missing` comes from the backing store. It is
+//! valid if that request began after the read did:
 //! 1. That holds for a direct read, and for a fetch that the read starts.
 //! 2. A joined fetch may be older, so its miss is retried once. A fetch leaves the table before it
 //!    publishes a failure. The retry thus gets a fetch that entered the table after the first join.
@@ -49,7 +51,8 @@ pub(crate) struct ReadThrough {
 impl ReadThrough {
     /// Reads a blob that missed the local cache. Returns `None` if it may have been cached since.
     ///
-    /// `completed` is the count of completed fetches from before that miss. Without it, the result is never `None`.
+    /// `completed` is the count of completed fetches from before that miss. Without it, the result
+    /// is never `None`.
     async fn get_uncached(
         &self,
         digest: Digest,
@@ -80,8 +83,8 @@ impl ReadThrough {
         }
     }
 
-    /// Joins or starts the blob's fetch. Returns `None` if `completed` is given and outdated, because the blob may be
-    /// cached by now.
+    /// Joins or starts the blob's fetch. Returns `None` if `completed` is given and outdated,
+    /// because the blob may be cached by now.
     fn join_or_begin_fetch(
         &self,
         digest: Digest,
@@ -155,7 +158,8 @@ impl Cas for ReadThrough {
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let missing = self.backing_store.find_missing(digests).await?;
-        // The common case. `touch` delays the eviction of the local copies of blobs that are in use.
+        // The common case. `touch` delays the eviction of the local copies of blobs that are in
+        // use.
         if missing.is_empty() {
             self.local.touch(digests);
             return Ok(missing);

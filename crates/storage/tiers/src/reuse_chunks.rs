@@ -1,6 +1,9 @@
-//! The layer that assembles a large blob from the chunks that it shares with blobs in the local cache, so that only the changed chunks are downloaded. It sits between the local cache and the backing store.
+//! The layer that assembles a large blob from the chunks that it shares with blobs in the local
+//! cache, so that only the changed chunks are downloaded. It sits between the local cache and the
+//! backing store.
 //!
-//! [`ChunkOrigins`] records the chunk offsets in the large blobs that this process has fetched or written. External workers use it too.
+//! [`ChunkOrigins`] records the chunk offsets in the large blobs that this process has fetched or
+//! written. External workers use it too.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -34,14 +37,16 @@ type Origin = (Digest, u64);
 /// The remote store that lists and serves the chunks of large blobs.
 #[async_trait]
 pub trait ChunkSource: Send + Sync + 'static {
-    /// The chunks of `blob`. `None` also on a fault, which the read of the whole blob then reports or avoids.
+    /// The chunks of `blob`. `None` also on a fault, which the read of the whole blob then reports
+    /// or avoids.
     async fn chunks(&self, blob: Digest) -> Option<Vec<Digest>>;
 
     /// Reads `chunk`, which lies at `offset` in `blob`.
     async fn read(&self, chunk: Digest, blob: Digest, offset: u64) -> Result<Bytes>;
 }
 
-/// Maps each chunk to the blob in which it was last seen. Instances share the map, but that blob is read only from the reader's own instance.
+/// Maps each chunk to the blob in which it was last seen. Instances share the map, but that blob is
+/// read only from the reader's own instance.
 #[derive(Debug)]
 pub struct ChunkOrigins(Cache<Digest, Origin>);
 
@@ -51,7 +56,9 @@ impl ChunkOrigins {
         Self(Cache::new((limit_bytes / ENTRY_BYTES).max(1) as usize))
     }
 
-    /// Assembles `blob` if `local` has at least half of its bytes in other blobs. The whole blob's digest is not verified. Records `blob` as the origin of its chunks either way, so the caller should then store it in `local`.
+    /// Assembles `blob` if `local` has at least half of its bytes in other blobs. The whole blob's
+    /// digest is not verified. Records `blob` as the origin of its chunks either way, so the caller
+    /// should then store it in `local`.
     pub async fn assemble(
         &self,
         blob: Digest,

@@ -1,6 +1,8 @@
-//! Builds each instance's stack of storage layers, and owns the caches and budgets that all instances share.
+//! Builds each instance's stack of storage layers, and owns the caches and budgets that all
+//! instances share.
 //!
-//! A node has one [`Route`] for the digests that it owns, and in a cluster a second one for the digests that other nodes own.
+//! A node has one [`Route`] for the digests that it owns, and in a cluster a second one for the
+//! digests that other nodes own.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -29,7 +31,8 @@ const WRITE_BACK_TREE_BYTES: u64 = 4 << 20;
 /// The settings of [`Tiers`].
 #[derive(Clone, Debug)]
 pub struct TiersSettings {
-    /// The memory for all running fetches of digests that this node owns; outside a cluster, of all digests.
+    /// The memory for all running fetches of digests that this node owns; outside a cluster, of all
+    /// digests.
     pub buffer_bytes: u64,
     /// The memory for all running fetches from other owners.
     pub peer_buffer_bytes: u64,
@@ -80,12 +83,13 @@ pub struct Tiers {
     write_back_trees: Arc<TreeCache>,
 }
 
-/// The state of the route for digests that other nodes own. It caches no results, because their owners do.
+/// The state of the route for digests that other nodes own. It caches no results, because their
+/// owners do.
 #[derive(Clone)]
 struct RemoteOwned {
     owners: Arc<dyn Owners>,
-    /// These fetches may wait for a fetch on any node's own route, never the reverse. A table and a memory budget of
-    /// their own rule out deadlock.
+    /// These fetches may wait for a fetch on any node's own route, never the reverse. A table and a
+    /// memory budget of their own rule out deadlock.
     fetches: Arc<Fetches>,
     first_reads: Arc<FirstReads>,
 }
@@ -99,9 +103,11 @@ struct Route {
 }
 
 impl Tiers {
-    /// Puts the cache `local` in front of `upstream`. With a `queue`, the local store acknowledges writes.
+    /// Puts the cache `local` in front of `upstream`. With a `queue`, the local store acknowledges
+    /// writes.
     ///
-    /// Background tasks run in `group`. Stop it after all readers and writers, and before the two stores.
+    /// Background tasks run in `group`. Stop it after all readers and writers, and before the two
+    /// stores.
     pub fn start(
         settings: &TiersSettings,
         local: Arc<dyn LocalStore>,
@@ -183,8 +189,9 @@ impl Tiers {
         Arc::new(ByOwner::new(&remote.owners, files(owned), others))
     }
 
-    /// The stores that answer peers. They always use this node's own route, so that requests cannot loop. They do not
-    /// look into the write-back queue; peers find that through [`Self::pending_entries`].
+    /// The stores that answer peers. They always use this node's own route, so that requests cannot
+    /// loop. They do not look into the write-back queue; peers find that through
+    /// [`Self::pending_entries`].
     pub fn for_peers(&self, instance: &InstanceName) -> BackingStore {
         self.owned_route(instance).cached
     }
@@ -248,7 +255,8 @@ impl Tiers {
         Route { backing_store, read_through, cached }
     }
 
-    /// Picks a store from each route with `select`, and dispatches between the two by digest ownership.
+    /// Picks a store from each route with `select`, and dispatches between the two by digest
+    /// ownership.
     fn by_owner(&self, instance: &InstanceName, select: fn(Route) -> BackingStore) -> BackingStore {
         let owned = self.owned_route(instance);
         let Some(remote) = &self.remote_owned else { return select(owned) };

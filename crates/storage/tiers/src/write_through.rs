@@ -1,5 +1,5 @@
-//! The layer that writes a blob to the local cache and the backing store as its bytes arrive. The backing store's answer
-//! decides the outcome.
+//! The layer that writes a blob to the local cache and the backing store as its bytes arrive. The
+//! backing store's answer decides the outcome.
 //!
 //! If the backing store stalls, the rest of the stream goes to the local cache and is uploaded from
 //! there. Otherwise the unread bytes would fill the connection's flow-control window and block the
@@ -11,9 +11,10 @@
 //! otherwise exhaust it.
 //!
 //! # Why an acknowledged blob is whole and stored
-//! 1. `write` returns `Ok` only as the result of the backing store's `put`. Uncompressed input
-//!    is hashed here, once for both tiers, and its last piece enters the pipes only if it matches. Each
-//!    tier checks the size, and hashes compressed input, so a pipe that closes early stores nothing.
+//! 1. `write` returns `Ok` only as the result of the backing store's `put`. Uncompressed input is
+//!    hashed here, once for both tiers, and its last piece enters the pipes only if it matches.
+//!    Each tier checks the size, and hashes compressed input, so a pipe that closes early stores
+//!    nothing.
 //! 2. After a stall, `sent_bytes` is exactly what entered the upload's pipe, and the rest is read
 //!    back and verified once the local write has succeeded. Compressed uploads start again instead.
 //! 3. `write_both` owns the first upload, so that upload is dropped before the second starts.
@@ -141,8 +142,8 @@ impl WriteThrough {
         }
     }
 
-    /// Runs the local write, the upload and `forward`, which feeds both through pipes, until the upload ends or has to
-    /// restart from the local copy.
+    /// Runs the local write, the upload and `forward`, which feeds both through pipes, until the
+    /// upload ends or has to restart from the local copy.
     async fn write_both(
         &self,
         digest: Digest,
@@ -231,7 +232,8 @@ impl WriteThrough {
                     is_stalled = true;
                     continue;
                 }
-                // Without a local copy to continue from, the write has to wait for the backing store.
+                // Without a local copy to continue from, the write has to wait for the backing
+                // store.
                 Err(_) => backing_store.send(piece).await.is_ok(),
             };
             if !is_sent {

@@ -64,7 +64,8 @@ impl Client {
     /// Connects to `authority` (`HOST:PORT`).
     ///
     /// # Errors
-    /// [`Failure::Connection`] when the address cannot be resolved, refuses or does not speak HTTP/2.
+    /// [`Failure::Connection`] when the address cannot be resolved, refuses or does not speak
+    /// HTTP/2.
     pub(crate) async fn connect(
         authority: &str,
         settings: ConnectionSettings,

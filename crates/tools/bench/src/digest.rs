@@ -1,4 +1,5 @@
-//! Digest helpers for the load generator: hashes data to protobuf digests, and names the digest function in requests and ByteStream resource names.
+//! Digest helpers for the load generator: hashes data to protobuf digests, and names the digest
+//! function in requests and ByteStream resource names.
 
 use bbb_digest::{Function, Hasher};
 use bbb_reapi::{ToProto as _, function_code, proto::reapi};

@@ -1,6 +1,7 @@
 //! The closed-loop load driver: each caller starts its next call when the previous one returns.
 //!
-//! It measures one workload on one server, after a warm-up, and reads CPU times from `/proc` only before and after the measurement.
+//! It measures one workload on one server, after a warm-up, and reads CPU times from `/proc` only
+//! before and after the measurement.
 
 use std::ops::Add;
 use std::sync::Arc;
@@ -112,7 +113,8 @@ impl CpuReadings {
     }
 }
 
-/// Prepares a workload and measures it once. A failed preparation is counted as a failure in the result.
+/// Prepares a workload and measures it once. A failed preparation is counted as a failure in the
+/// result.
 ///
 /// # Errors
 /// If `/proc` cannot be read, for example because the server exited.
@@ -174,8 +176,8 @@ struct CallTotals {
     failures: FailureCounts,
 }
 
-/// Runs `limits.concurrency` callers until the calls or the time of `limits` are used up. `next` is the index of the
-/// next call.
+/// Runs `limits.concurrency` callers until the calls or the time of `limits` are used up. `next` is
+/// the index of the next call.
 async fn run_callers(
     target: &Arc<Target>,
     calls: &Arc<dyn PreparedWorkload>,

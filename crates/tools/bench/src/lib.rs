@@ -1,6 +1,8 @@
 //! A load generator for any Remote Execution API server.
 //!
-//! Each workload is a closed loop of verified calls. It reports throughput, latency, errors and, given a PID, server CPU time per call. Measurements alternate between servers to even out machine noise. The crate uses only the protocol, never a server's internals.
+//! Each workload is a closed loop of verified calls. It reports throughput, latency, errors and,
+//! given a PID, server CPU time per call. Measurements alternate between servers to even out
+//! machine noise. The crate uses only the protocol, never a server's internals.
 //!
 //! Every failed or wrong response is counted and shown, and makes the benchmark fail.
 
@@ -37,7 +39,8 @@ use workloads::WorkloadSpec;
 /// HTTP/2 frames are of 16 KiB to 16 MiB less one byte (RFC 9113, section 4.2).
 const FRAME_BYTES: std::ops::Range<usize> = (16 << 10)..(16 << 20);
 
-/// Runs the benchmark and prints the results to stdout. `tls` is for the servers with a `grpcs://` address.
+/// Runs the benchmark and prints the results to stdout. `tls` is for the servers with a `grpcs://`
+/// address.
 ///
 /// # Errors
 /// If the options are invalid, a server is unreachable or any call fails.

@@ -6,7 +6,8 @@ mod procfs;
 pub(crate) use histogram::Histogram;
 pub(crate) use procfs::{CpuTimes, CpuUsed, Memory, machine_busy, own_cpu};
 
-/// The median of `values`: the mean of the middle two when their number is even, `None` when there are none.
+/// The median of `values`: the mean of the middle two when their number is even, `None` when there
+/// are none.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);

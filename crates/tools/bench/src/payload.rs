@@ -1,6 +1,9 @@
-//! Generates unique blobs at a small constant cost each, so that the server cannot deduplicate uploads and the load generator spends little CPU on hashing.
+//! Generates unique blobs at a small constant cost each, so that the server cannot deduplicate
+//! uploads and the load generator spends little CPU on hashing.
 //!
-//! A blob is a shared body plus a unique tail. The body is hashed once, so each blob hashes only its tail. Likewise a zstd frame is the body, compressed once, plus the tail as a raw block (RFC 8878, section 3.1.1.2).
+//! A blob is a shared body plus a unique tail. The body is hashed once, so each blob hashes only
+//! its tail. Likewise a zstd frame is the body, compressed once, plus the tail as a raw block (RFC
+//! 8878, section 3.1.1.2).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -80,7 +83,8 @@ pub(crate) struct BlobSource {
     /// Random, so that a server has seen none of the blobs in an earlier benchmark.
     session: u64,
     next_tail: AtomicU64,
-    /// The buffers from which bodies are sliced, for `Compressibility::Random` and `Compressibility::Half`, in that order.
+    /// The buffers from which bodies are sliced, for `Compressibility::Random` and
+    /// `Compressibility::Half`, in that order.
     buffers: Mutex<[Bytes; 2]>,
     function: Function,
 }

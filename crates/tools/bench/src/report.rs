@@ -30,7 +30,8 @@ pub(crate) struct Metrics {
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p95_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
-    /// CPU milliseconds per call of the server with its children, and of the server's process alone.
+    /// CPU milliseconds per call of the server with its children, and of the server's process
+    /// alone.
     pub(crate) cpu_ms: Option<f64>,
     pub(crate) own_cpu_ms: Option<f64>,
     /// CPU milliseconds per call of the `--through` node, of the `--also_pid` processes, and of
@@ -232,7 +233,8 @@ pub(crate) fn header() -> String {
     )
 }
 
-/// The measurements of two servers are compared in pairs. If the servers are equal, the chance that this many pairs all favour the same one is 1 in 16.
+/// The measurements of two servers are compared in pairs. If the servers are equal, the chance that
+/// this many pairs all favour the same one is 1 in 16.
 const MIN_PAIRS: usize = 5;
 
 /// Median and range of the run-by-run ratio `first / second`. A star marks a difference that every
@@ -263,7 +265,8 @@ pub(crate) fn ratios(first: &Series, second: &Series) -> Option<String> {
     known.then_some(line)
 }
 
-/// The geometric mean of the median CPU ratios of the first two servers, over all lines that have one.
+/// The geometric mean of the median CPU ratios of the first two servers, over all lines that have
+/// one.
 pub(crate) fn mean_ratio(all: &[Series]) -> Option<String> {
     let lines = all.chunk_by(|a, b| a.name == b.name && a.concurrency == b.concurrency);
     let logarithms: Vec<f64> = lines

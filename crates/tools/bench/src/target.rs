@@ -1,4 +1,5 @@
-//! [`Target`]: a server that the benchmark measures, with its connections, its capabilities, and the CAS and ByteStream calls that workloads share.
+//! [`Target`]: a server that the benchmark measures, with its connections, its capabilities, and
+//! the CAS and ByteStream calls that workloads share.
 
 use std::collections::HashSet;
 
@@ -234,7 +235,8 @@ impl Target {
         let sent: i64 = parts.iter().map(|part| part.len() as i64).sum();
         let reply: WriteResponse =
             decode(self.client.call(WRITE, body).await?.only_message().await?)?;
-        // For a blob that is there already servers may answer early: with the whole size, or -1 when compressed.
+        // For a blob that is there already servers may answer early: with the whole size, or -1
+        // when compressed.
         let identity = kind == "blobs";
         if reply.committed_size == sent || (!identity && reply.committed_size == -1) {
             return Ok(());

@@ -2,7 +2,8 @@
 //!
 //! Follows the gRPC over HTTP/2 protocol (length-prefixed messages) and the protobuf encoding. The
 //! only service it knows is ByteStream, whose data field it handles directly: with prost, the load
-//! generator needs a fifth to a half more CPU time for blobs of 1 MiB, and takes that from the server.
+//! generator needs a fifth to a half more CPU time for blobs of 1 MiB, and takes that from the
+//! server.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -50,8 +51,8 @@ impl RequestBody {
         Ok(Self(VecDeque::from([prefix, message.clone()])))
     }
 
-    /// The `WriteRequest`s that carry `parts`, one after another, to `resource_name`, in messages of at most
-    /// `message_bytes` of data.
+    /// The `WriteRequest`s that carry `parts`, one after another, to `resource_name`, in messages
+    /// of at most `message_bytes` of data.
     pub(crate) fn write(
         resource_name: String,
         parts: &[Bytes],

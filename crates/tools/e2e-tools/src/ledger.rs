@@ -55,7 +55,8 @@ pub struct Options {
     /// Concurrent calls.
     #[arg(long, default_value_t = 8)]
     pub concurrency: usize,
-    /// Retries of a call that fails with UNAVAILABLE, and of a write for which the node lacks memory.
+    /// Retries of a call that fails with UNAVAILABLE, and of a write for which the node lacks
+    /// memory.
     #[arg(long, default_value_t = 0)]
     pub retries: u32,
     /// Varies the results: each edition gives the same actions different results.
@@ -316,8 +317,9 @@ pub async fn verify(options: &Options) -> anyhow::Result<Totals> {
     Ok(totals)
 }
 
-/// Checks the keys in the tables of a bucket's packs, one per line in hexadecimal: each ledger result
-/// among them must have all its blobs. The totals count the ledger's entries that are listed.
+/// Checks the keys in the tables of a bucket's packs, one per line in hexadecimal: each ledger
+/// result among them must have all its blobs. The totals count the ledger's entries that are
+/// listed.
 ///
 /// # Errors
 /// If a file cannot be read. Missing blobs are counted and printed to stderr.
@@ -400,8 +402,8 @@ async fn verify_blob(
 ) -> Result<(), String> {
     let (digest, want) = content(step, index);
     let size = digest.size_bytes();
-    // Steps take turns among the read modes. The last third is read before the whole, while the blob may still be
-    // uncached.
+    // Steps take turns among the read modes. The last third is read before the whole, while the
+    // blob may still be uncached.
     let read_modes = match entry.step % 3 {
         0 if size <= MAX_BATCH_READ_BYTES => vec![ReadMode::Batch],
         0 | 1 => vec![ReadMode::From(size / 3 * 2), ReadMode::From(0)],

@@ -117,7 +117,8 @@ async fn accept(
     }
 }
 
-/// The count's name for a request that nodes make for their own upkeep, and not for a blob or result.
+/// The count's name for a request that nodes make for their own upkeep, and not for a blob or
+/// result.
 fn background_name(uri: &Uri) -> Option<&'static str> {
     // A listing has its prefix in the query, percent-encoded.
     let uri = uri.to_string().replace("%2F", "/");

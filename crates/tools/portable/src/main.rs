@@ -1,5 +1,5 @@
-//! The binary `bbb`: the client commands of `buildbuildbuild` and an external worker, without the node. It compiles for
-//! macOS too.
+//! The binary `bbb`: the client commands of `buildbuildbuild` and an external worker, without the
+//! node. It compiles for macOS too.
 
 mod worker;
 

@@ -1,4 +1,5 @@
-//! `bbb worker`: an external worker for machines without the Linux sandbox, such as Macs. It connects to a node, and runs its actions as plain processes.
+//! `bbb worker`: an external worker for machines without the Linux sandbox, such as Macs. It
+//! connects to a node, and runs its actions as plain processes.
 
 mod flags;
 mod machine;
@@ -47,7 +48,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(&args.loglevel).context("--loglevel")?)
         .with_writer(io::stderr)
-        // Internal errors are reported with `eprintln!`, which panics when the log cannot be written.
+        // Internal errors are reported with `eprintln!`, which panics when the log cannot be
+        // written.
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal())
         .init();
@@ -112,7 +114,8 @@ async fn serve(
     served
 }
 
-/// Creates the folder for actions, and returns the default settings of a worker that runs them there.
+/// Creates the folder for actions, and returns the default settings of a worker that runs them
+/// there.
 fn settings(name: &str, disk: &Arc<Disk>) -> anyhow::Result<Settings> {
     let folder = disk.dir().join("actions");
     fs::create_dir_all(&folder).context(

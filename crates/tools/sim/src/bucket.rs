@@ -12,7 +12,8 @@ use crate::world::{World, note};
 /// How long a request takes without a fault.
 const HEALTHY_LATENCY: Duration = Duration::from_millis(15);
 
-/// Objects in memory, behind a server that can be slow, fail, lose responses and return corrupt data.
+/// Objects in memory, behind a server that can be slow, fail, lose responses and return corrupt
+/// data.
 #[derive(Debug)]
 pub(crate) struct ObjectServer(Arc<TestBucket>);
 

@@ -161,7 +161,8 @@ impl Clients {
         }
     }
 
-    /// Follows an operation over one connection. Sets `known` to its id, and `behaviour` to `Stays` after a cancel.
+    /// Follows an operation over one connection. Sets `known` to its id, and `behaviour` to `Stays`
+    /// after a cancel.
     async fn follow(
         self: &Arc<Self>,
         name: &str,
@@ -298,7 +299,8 @@ impl Clients {
         self.cluster.world.spawn("reader", async move { clients.read(host, outputs).await });
     }
 
-    /// Reads blobs from `host`, retrying on random nodes. The node reports a missing blob as a violation.
+    /// Reads blobs from `host`, retrying on random nodes. The node reports a missing blob as a
+    /// violation.
     pub(crate) async fn read(&self, mut host: Host, outputs: Vec<Digest>) {
         while !self.cluster.world.has_violations() {
             if let Ok(mut answer) = self.cluster.call(host, Request::Read(outputs.clone())).await

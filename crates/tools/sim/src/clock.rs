@@ -1,4 +1,5 @@
-//! Per-machine wall clocks with skew. They also give a node its seeded operation ids and random numbers.
+//! Per-machine wall clocks with skew. They also give a node its seeded operation ids and random
+//! numbers.
 
 use std::{
     sync::Mutex,

@@ -1,4 +1,5 @@
-//! Carries the gRPC calls of the cluster cache over the simulated network, to the real services of the other node.
+//! Carries the gRPC calls of the cluster cache over the simulated network, to the real services of
+//! the other node.
 
 use std::{io, sync::Arc};
 

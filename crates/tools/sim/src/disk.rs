@@ -1,7 +1,8 @@
 //! A machine's simulated disk store: maps behind the traits that the real tiers use.
 //!
-//! It keeps the promises of `bbb-disk`: it never serves wrong bytes, and never evicts a pending write-back. It can be
-//! slow, fail, and find blobs damaged. It takes only small blobs of one instance, which is all that clients write here.
+//! It keeps the promises of `bbb-disk`: it never serves wrong bytes, and never evicts a pending
+//! write-back. It can be slow, fail, and find blobs damaged. It takes only small blobs of one
+//! instance, which is all that clients write here.
 
 use std::{
     collections::BTreeMap,

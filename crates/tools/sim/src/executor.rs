@@ -1,4 +1,5 @@
-//! The executor of a simulated worker: it reads a job's inputs, takes time, sometimes fails, and stores the outputs.
+//! The executor of a simulated worker: it reads a job's inputs, takes time, sometimes fails, and
+//! stores the outputs.
 
 use std::{fmt, sync::Arc};
 

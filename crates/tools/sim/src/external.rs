@@ -1,6 +1,8 @@
-//! The link of a simulated external worker, which reaches the scheduler through a node on any machine.
+//! The link of a simulated external worker, which reaches the scheduler through a node on any
+//! machine.
 //!
-//! The node's side is the relay of `bbb-worker-gateway` without its checks. The worker reads its own machine's store.
+//! The node's side is the relay of `bbb-worker-gateway` without its checks. The worker reads its
+//! own machine's store.
 
 use std::sync::Arc;
 
@@ -15,7 +17,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{net::Host, node::Cluster};
 
-/// In a seed with this bit, every second machine has an external worker. Other seeds keep their histories.
+/// In a seed with this bit, every second machine has an external worker. Other seeds keep their
+/// histories.
 pub const EXTERNAL_WORKERS: u64 = 1 << 63;
 
 /// Dials a random machine, as a load balancer does.

@@ -39,7 +39,8 @@ pub(crate) const ALL_FAULTS: &[Fault] =
 /// The faults that the judge does not count against any host, so that its checks stay on.
 pub(crate) const BUCKET_AND_CLOCK_FAULTS: &[Fault] = &[ClockJump, BadBucket];
 
-/// Injects one of `kinds` about every `every_ms` for the time `lasts`. Returns when all faults have ended.
+/// Injects one of `kinds` about every `every_ms` for the time `lasts`. Returns when all faults have
+/// ended.
 pub(crate) async fn run(cluster: &Arc<Cluster>, kinds: &[Fault], lasts: Duration, every_ms: u64) {
     let world = &cluster.world;
     let ends = world.now() + lasts;

@@ -69,7 +69,8 @@ impl Job {
         (outcome == self.outcome()).then_some(output_blobs)
     }
 
-    /// What the worker reports in place of an `ExecuteResponse`: the output digests, one on each line.
+    /// What the worker reports in place of an `ExecuteResponse`: the output digests, one on each
+    /// line.
     pub(crate) fn outcome(&self) -> Bytes {
         let lines: Vec<String> =
             self.output_blobs().iter().map(|(digest, _)| digest.to_string()).collect();

@@ -71,7 +71,8 @@ pub struct Tally {
     pub forgotten: u64,
     /// How often the nodes reached agreement on a scheduler.
     pub terms: u64,
-    /// Kills, pauses, network faults and faults of disks with write-back, counted once per affected host.
+    /// Kills, pauses, network faults and faults of disks with write-back, counted once per affected
+    /// host.
     pub faults: u64,
 }
 
@@ -200,7 +201,8 @@ impl Judge {
             let began = commands.iter().map(|command| command.since).max().unwrap_or_default();
             let hosts = commands.iter().map(|command| command.host).chain([scheduler]);
             let stable = hosts.map(|host| state.stable_since(host));
-            // The later of the agreement and the end of these hosts' last fault. `None` while one has a fault.
+            // The later of the agreement and the end of these hosts' last fault. `None` while one
+            // has a fault.
             let Some(stable) = stable.into_iter().try_fold(agreed, |a, b| Some(a.max(b?))) else {
                 continue;
             };

@@ -1,14 +1,15 @@
 //! Deterministic simulation of whole clusters in one process, with fault injection.
 //!
-//! Nodes use the real scheduler, cluster dispatch, worker slots, tiers, write-back, bucket client and cluster cache.
-//! Machines, disks, the object store, the network, membership, time and clients are simulated. The seed determines cluster, workload
-//! and faults, so failures are reproducible. [`simulate`] needs a single-threaded runtime with
-//! paused time.
+//! Nodes use the real scheduler, cluster dispatch, worker slots, tiers, write-back, bucket client
+//! and cluster cache. Machines, disks, the object store, the network, membership, time and clients
+//! are simulated. The seed determines cluster, workload and faults, so failures are reproducible.
+//! [`simulate`] needs a single-threaded runtime with paused time.
 //!
 //! Checked invariants:
 //! - Every client that waits gets the expected result; nothing hangs.
 //! - No action runs twice at once in a stable cluster.
-//! - Every node serves every acknowledged blob. With write-back, that is checked only in a stable cluster.
+//! - Every node serves every acknowledged blob. With write-back, that is checked only in a stable
+//!   cluster.
 //! - No operation, command or pending write-back remains at the end.
 //!
 //! A cluster is *stable* if its nodes have had no fault for a while; `judge.rs` has the details.

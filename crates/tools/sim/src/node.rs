@@ -60,7 +60,8 @@ pub(crate) struct Machine {
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) process: Process,
-    /// The node's start time in Unix milliseconds, by which its peers tell it from an earlier process.
+    /// The node's start time in Unix milliseconds, by which its peers tell it from an earlier
+    /// process.
     pub(crate) generation: u64,
     pub(crate) view: watch::Sender<Arc<ClusterView>>,
     /// The interface for other nodes.
@@ -134,9 +135,11 @@ impl Cluster {
         }
     }
 
-    /// Reads an acknowledged blob through a node's storage, and reports a violation if it is missing.
+    /// Reads an acknowledged blob through a node's storage, and reports a violation if it is
+    /// missing.
     ///
-    /// A pending write-back exists on one machine only. It may seem missing while that machine is out of reach.
+    /// A pending write-back exists on one machine only. It may seem missing while that machine is
+    /// out of reach.
     pub(crate) async fn read(&self, storage: &NodeStorage, digest: Digest) -> Result<Bytes, Error> {
         let was_reachable = self.is_every_blob_reachable();
         let read = storage.stores.cas.get_bytes(digest, digest.size_bytes()).await;
@@ -147,8 +150,8 @@ impl Cluster {
         read
     }
 
-    /// Without write-back the bucket has every acknowledged blob. With it, all nodes must be up, free of recent faults
-    /// and introduced to each other.
+    /// Without write-back the bucket has every acknowledged blob. With it, all nodes must be up,
+    /// free of recent faults and introduced to each other.
     fn is_every_blob_reachable(&self) -> bool {
         let is_settled = |machine: &Machine| {
             self.judge.is_stable(machine.host)

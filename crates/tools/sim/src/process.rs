@@ -1,11 +1,12 @@
 //! Simulated processes, which let a test suspend, resume and kill nodes within one OS process.
 //!
-//! A task spawned through a [`TaskGroup`](bbb_lifecycle::TaskGroup) inherits the current process. A stopped
-//! or killed process runs no code, except that killing runs destructors, which close connections as
-//! the kernel would.
+//! A task spawned through a [`TaskGroup`](bbb_lifecycle::TaskGroup) inherits the current process. A
+//! stopped or killed process runs no code, except that killing runs destructors, which close
+//! connections as the kernel would.
 //!
-//! On a single-threaded runtime, [`DeterministicQueue`] makes scheduling deterministic: tasks woken together run
-//! in spawn order. Tokio alone does not, because its watch channels wake waiters in random order.
+//! On a single-threaded runtime, [`DeterministicQueue`] makes scheduling deterministic: tasks woken
+//! together run in spawn order. Tokio alone does not, because its watch channels wake waiters in
+//! random order.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! The storage of a running node, as its clients, its worker and its peers reach it. `startup/storage.rs` assembles it.
+//! The storage of a running node, as its clients, its worker and its peers reach it.
+//! `startup/storage.rs` assembles it.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +18,8 @@ pub(crate) struct NodeStorage {
     /// What clients and the worker use.
     pub(crate) stores: Stores,
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
-    /// The services for peers. Set once the node has written the object by which they check that they share its bucket.
+    /// The services for peers. Set once the node has written the object by which they check that
+    /// they share its bucket.
     pub(crate) services: OnceLock<Router>,
     /// The members to which this node has introduced itself.
     pub(crate) introduced: Mutex<BTreeSet<MemberId>>,
@@ -29,7 +31,8 @@ impl NodeStorage {
         self.services.get().cloned()
     }
 
-    /// Whether this node and each member that it sees know whether the other has pending write-backs.
+    /// Whether this node and each member that it sees know whether the other has pending
+    /// write-backs.
     pub(crate) fn has_met_all(&self) -> bool {
         let introduced = lock(&self.introduced);
         self.view.borrow().others().all(|member| introduced.contains(&member.id))

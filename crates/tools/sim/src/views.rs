@@ -2,8 +2,8 @@
 //!
 //! A node drops a member a few seconds after it becomes unreachable, directly or through a third
 //! node, and adds it shortly after it becomes reachable. The delays are random, so views disagree
-//! for seconds. As in real gossip, a dropped member returns with a new *generation*: the time at which
-//! it started or rejoined, in Unix milliseconds.
+//! for seconds. As in real gossip, a dropped member returns with a new *generation*: the time at
+//! which it started or rejoined, in Unix milliseconds.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

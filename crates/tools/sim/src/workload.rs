@@ -41,8 +41,8 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn generate(world: &World) -> Self {
         let write_back_one_in = [0, 0, 1, 2][world.below(4)];
-        // Reads of pending write-backs are checked only while no node has had a fault for a while, which is rare with
-        // all kinds of faults.
+        // Reads of pending write-backs are checked only while no node has had a fault for a while,
+        // which is rare with all kinds of faults.
         let is_stable = write_back_one_in > 0 && world.one_in(2);
         let plan = Self {
             write_back_one_in,
@@ -63,7 +63,8 @@ impl Plan {
         plan
     }
 
-    /// No worker is lost then, which would cost an attempt. The first worker can run all that the bad one can.
+    /// No worker is lost then, which would cost an attempt. The first worker can run all that the
+    /// bad one can.
     fn with_bad_worker(self) -> Self {
         Self {
             nodes: self.nodes.clamp(2, 3),
@@ -134,8 +135,8 @@ impl Plan {
             (false, 1 | 2) => (false, platform("pool", "even")),
             _ => (false, Platform::default()),
         };
-        // The job and its demand depend on the number alone, so a shared action is the same in every build. The prime
-        // scatters the run times over 0 to 9 s.
+        // The job and its demand depend on the number alone, so a shared action is the same in
+        // every build. The prime scatters the run times over 0 to 9 s.
         let job = Job {
             number,
             inputs: number as usize % 4,

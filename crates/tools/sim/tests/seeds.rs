@@ -77,7 +77,8 @@ fn a_worker_that_refuses_every_task_costs_no_attempt() {
     }
 }
 
-/// The fault that ADR 48 removes: other nodes miss a blob that one node has acknowledged and not uploaded.
+/// The fault that ADR 48 removes: other nodes miss a blob that one node has acknowledged and not
+/// uploaded.
 #[test]
 fn finds_write_backs_that_peers_cannot_see() {
     let verdicts = (0..40).map(|seed| run_with(seed, Some(Sabotage::HidePendingWriteBacks)));

@@ -1,6 +1,9 @@
 //! Chooses among several credentials in one request, on a node with a policy file.
 //!
-//! Bazel sends the headers of a `.bazelrc` in addition to the token of a CI job or a person. The order of precedence is: a token in `Authorization`, a token in another header, a shared secret such as `--required_header`, the client certificate. A value that is no token of the cluster or of its issuers takes no precedence, because proxies use `Authorization` too.
+//! Bazel sends the headers of a `.bazelrc` in addition to the token of a CI job or a person. The
+//! order of precedence is: a token in `Authorization`, a token in another header, a shared secret
+//! such as `--required_header`, the client certificate. A value that is no token of the cluster or
+//! of its issuers takes no precedence, because proxies use `Authorization` too.
 
 use bbb_telemetry::Client;
 use http::HeaderMap;
@@ -17,7 +20,8 @@ use crate::{
 const MAX_NAMED: usize = 4;
 
 impl Authenticator {
-    /// Describes, for `whoami`, the credentials of a request that were ignored in favour of the one that gave `caller`.
+    /// Describes, for `whoami`, the credentials of a request that were ignored in favour of the one
+    /// that gave `caller`.
     pub async fn unused_credentials(
         &self,
         caller: &Caller,
@@ -48,7 +52,8 @@ impl Authenticator {
     /// The header value with the token of the highest precedence, if the request has any token.
     ///
     /// # Errors
-    /// If two tokens of the same rank stand for different callers. Their order does not tell which one is meant.
+    /// If two tokens of the same rank stand for different callers. Their order does not tell which
+    /// one is meant.
     pub(super) async fn chosen_token<'a>(
         &self,
         identities: &Identities,
@@ -68,7 +73,8 @@ impl Authenticator {
         Ok(Some(first.value))
     }
 
-    /// The values that claim to be tokens of the cluster or of one of its issuers, those in `Authorization` first.
+    /// The values that claim to be tokens of the cluster or of one of its issuers, those in
+    /// `Authorization` first.
     fn tokens<'a>(
         &self,
         identities: &Identities,

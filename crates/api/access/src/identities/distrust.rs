@@ -1,4 +1,5 @@
-//! Adds and removes [`DistrustedWriters`](crate::DistrustedWriters), whose earlier results are cache misses. The route `/distrust/writer` calls it.
+//! Adds and removes [`DistrustedWriters`](crate::DistrustedWriters), whose earlier results are
+//! cache misses. The route `/distrust/writer` calls it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,7 +13,8 @@ use crate::{
 const MAX_DISTRUSTED: usize = 1000;
 
 impl Identities {
-    /// Distrusts what a writer wrote `before` a time, or with `None` trusts it again. A cutoff only moves forward.
+    /// Distrusts what a writer wrote `before` a time, or with `None` trusts it again. A cutoff only
+    /// moves forward.
     ///
     /// # Errors
     /// If there is nothing to withdraw, too many writers are distrusted, or the store fails.

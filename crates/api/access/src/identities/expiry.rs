@@ -1,4 +1,5 @@
-//! Detects that a request's token expires soon, so that operators are warned before an external worker loses access.
+//! Detects that a request's token expires soon, so that operators are warned before an external
+//! worker loses access.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const MIN_NOTICE: Duration = Duration::from_mins(10);
 const MAX_NOTICE: Duration = Duration::from_hours(14 * 24);
 
 impl Identities {
-    /// The time that is left to the cluster's token in `headers`, if it will soon expire. The tokens of an issuer do not count, because clients renew them.
+    /// The time that is left to the cluster's token in `headers`, if it will soon expire. The
+    /// tokens of an issuer do not count, because clients renew them.
     pub fn expiring_in(&self, headers: &HeaderMap) -> Option<Duration> {
         let hash = TokenHash::of(&token_headers::cluster_token(headers)?);
         let snapshot = self.registry.snapshot();

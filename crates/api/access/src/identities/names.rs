@@ -1,10 +1,12 @@
-//! Resolves what an administrator types, such as `ci/main` or a token id, to a full identity such as `token:ci/main`, for the subcommands `distrust` and `token revoke`.
+//! Resolves what an administrator types, such as `ci/main` or a token id, to a full identity such
+//! as `token:ci/main`, for the subcommands `distrust` and `token revoke`.
 
 use super::Identities;
 use crate::identity::{ANONYMOUS, BUILT_IN_KINDS, qualified_name};
 
 impl Identities {
-    /// The identity that `typed` stands for: an identity, or the name or id of a token. It may end in `*`.
+    /// The identity that `typed` stands for: an identity, or the name or id of a token. It may end
+    /// in `*`.
     pub fn full_name(&self, typed: &str) -> String {
         let typed = typed.trim();
         let snapshot = self.registry.snapshot();
@@ -23,7 +25,8 @@ impl Identities {
         }
     }
 
-    /// Whether a token, a sign-in or the record of a revoked one has an identity that `pattern` matches.
+    /// Whether a token, a sign-in or the record of a revoked one has an identity that `pattern`
+    /// matches.
     pub fn has_token_of(&self, pattern: &str) -> bool {
         let (snapshot, policy) = (self.registry.snapshot(), self.policy());
         let stored = snapshot.tokens.values().chain(snapshot.revoked.values());

@@ -7,7 +7,8 @@ use super::Identities;
 use crate::identity::Scope;
 
 impl Identities {
-    /// The properties that keep an action of `scope` on the workers that the policy allows for it. `names_pool` says whether the action sets the property `Pool` itself.
+    /// The properties that keep an action of `scope` on the workers that the policy allows for it.
+    /// `names_pool` says whether the action sets the property `Pool` itself.
     pub fn routing_properties(
         &self,
         scope: Option<&Scope>,

@@ -1,4 +1,6 @@
-//! Encrypts and authenticates (AEAD) the tickets and tasks that a node hands to an external worker. The key derives from the cluster's secret, so any node can verify a value that the worker sends back.
+//! Encrypts and authenticates (AEAD) the tickets and tasks that a node hands to an external worker.
+//! The key derives from the cluster's secret, so any node can verify a value that the worker sends
+//! back.
 
 use chacha20poly1305::{
     KeyInit as _, XChaCha20Poly1305,
@@ -10,7 +12,8 @@ use crate::identity::Identity;
 
 const NONCE_BYTES: usize = 24;
 
-/// The kind of a sealed value. It is part of the associated data, so a ticket never decrypts as a task.
+/// The kind of a sealed value. It is part of the associated data, so a ticket never decrypts as a
+/// task.
 #[derive(Clone, Copy, Debug)]
 pub enum SealedKind {
     /// A [`Ticket`](crate::Ticket).
@@ -20,8 +23,8 @@ pub enum SealedKind {
 }
 
 impl Identities {
-    /// Encrypts `plain` so that only the nodes can read it, and only when `worker` shows it. `None` while the cluster's
-    /// secret is missing.
+    /// Encrypts `plain` so that only the nodes can read it, and only when `worker` shows it. `None`
+    /// while the cluster's secret is missing.
     pub fn seal(&self, kind: SealedKind, worker: &Identity, plain: &[u8]) -> Option<Vec<u8>> {
         let cipher =
             XChaCha20Poly1305::new(&self.registry.snapshot().keys.first()?.encryption_key().into());

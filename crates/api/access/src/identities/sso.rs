@@ -1,6 +1,8 @@
-//! Single sign-on with OIDC. A person signs in to the web UI at the issuer of `[sign_in]`, and the cluster stores the claims as a session.
+//! Single sign-on with OIDC. A person signs in to the web UI at the issuer of `[sign_in]`, and the
+//! cluster stores the claims as a session.
 //!
-//! The subcommand `login` generates a token, and the person approves its hash in the browser. The token then has the person's identity.
+//! The subcommand `login` generates a token, and the person approves its hash in the browser. The
+//! token then has the person's identity.
 
 use std::time::Duration;
 
@@ -27,7 +29,8 @@ impl Identities {
         self.policy().sign_in.is_some()
     }
 
-    /// Returns the issuer's page for signing in, and a secret that the browser must bring to `redirect_url`.
+    /// Returns the issuer's page for signing in, and a secret that the browser must bring to
+    /// `redirect_url`.
     ///
     /// # Errors
     /// If there is no `[sign_in]`, or the issuer does not answer.
@@ -42,7 +45,9 @@ impl Identities {
         ))
     }
 
-    /// Returns the value of the session cookie and its lifetime, for a `visitor` who comes back from the issuer and has the `secret` of [`Self::begin_sign_in`]. `parameter` looks up the parameters that the issuer has sent.
+    /// Returns the value of the session cookie and its lifetime, for a `visitor` who comes back
+    /// from the issuer and has the `secret` of [`Self::begin_sign_in`]. `parameter` looks up the
+    /// parameters that the issuer has sent.
     ///
     /// # Errors
     /// If the sign-in is not this browser's, the issuer refuses it, or no rule is for the person.
@@ -56,7 +61,8 @@ impl Identities {
         let policy = self.policy();
         let (settings, issuer) = sign_in_settings(&policy)?;
         let attempt = SignInAttempt(secret);
-        // Anybody can write a link to this address, so the parameters are not quoted before this check.
+        // Anybody can write a link to this address, so the parameters are not quoted before this
+        // check.
         if secret.is_empty() || parameter("state") != Some(&attempt.state()) {
             return Err(Error::invalid("this browser did not begin the sign-in, or took too long"));
         }
@@ -97,12 +103,14 @@ impl Identities {
         Ok((self.start_session(visitor, identity, hash, expires).await?, settings.lifetime))
     }
 
-    /// When the sign-in of `visitor` at the issuer ends, in Unix seconds. `None` for any other credential.
+    /// When the sign-in of `visitor` at the issuer ends, in Unix seconds. `None` for any other
+    /// credential.
     pub fn signed_in_until(&self, visitor: &Caller) -> Option<u64> {
         self.session_of(visitor)?.expires
     }
 
-    /// Makes the token with this hash stand for `visitor`. It ends with the session, because the issuer is not asked again.
+    /// Makes the token with this hash stand for `visitor`. It ends with the session, because the
+    /// issuer is not asked again.
     ///
     /// # Errors
     /// If `visitor` has not signed in at the issuer, if the token exists, or the store fails.
@@ -147,7 +155,8 @@ impl Identities {
         Ok(())
     }
 
-    /// The browser session of `visitor`. A token from `login` does not count, because it could otherwise approve further tokens without the issuer.
+    /// The browser session of `visitor`. A token from `login` does not count, because it could
+    /// otherwise approve further tokens without the issuer.
     fn session_of(&self, visitor: &Caller) -> Option<StoredToken> {
         let Credential::TokenSession(hash) = visitor.credential() else { return None };
         self.registry

@@ -1,4 +1,5 @@
-//! Tests of several nodes over one store, and of the stored format. Those with issuers start real nodes.
+//! Tests of several nodes over one store, and of the stored format. Those with issuers start real
+//! nodes.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,5 @@
-//! Creates, lists, revokes and verifies the API tokens (`bbb_...`) that the cluster issues itself, and signs session cookies and share links with the cluster's secret.
+//! Creates, lists, revokes and verifies the API tokens (`bbb_...`) that the cluster issues itself,
+//! and signs session cookies and share links with the cluster's secret.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::{
     signed_token::TokenPurpose,
 };
 
-/// Every node holds all tokens in memory, and lists them after each change. Expired ones do not count.
+/// Every node holds all tokens in memory, and lists them after each change. Expired ones do not
+/// count.
 pub(super) const MAX_TOKENS: usize = 10_000;
 
 /// A stored token, without its secret. Times are in Unix milliseconds.
@@ -39,7 +41,8 @@ pub struct ListedToken {
 }
 
 impl Identities {
-    /// Makes a token with this name, and returns it. Several tokens may have one name, so that one can be rotated.
+    /// Makes a token with this name, and returns it. Several tokens may have one name, so that one
+    /// can be rotated.
     ///
     /// # Errors
     /// If the name is invalid or no rule is for it, or the store fails.
@@ -93,7 +96,8 @@ impl Identities {
         Ok(all)
     }
 
-    /// Revokes the token with the id `which`, or all tokens and sessions with that name or identity.
+    /// Revokes the token with the id `which`, or all tokens and sessions with that name or
+    /// identity.
     ///
     /// # Errors
     /// If there is none, or the store fails.
@@ -134,7 +138,8 @@ impl Identities {
         Ok(revoked)
     }
 
-    /// The value of a session cookie that lasts until `expires`, for the `visitor` who has typed a token of the cluster.
+    /// The value of a session cookie that lasts until `expires`, for the `visitor` who has typed a
+    /// token of the cluster.
     ///
     /// # Errors
     /// If the token is not valid.
@@ -175,7 +180,8 @@ impl Identities {
     pub(crate) async fn session(&self, cookie: &str, now: u64) -> Option<Caller> {
         let (hash, signed) = cookie.split_once('_')?;
         let hash = TokenHash::parse(hash)?;
-        // The lookup comes first, because it also learns the secret of a node that has just started.
+        // The lookup comes first, because it also learns the secret of a node that has just
+        // started.
         let (identity, _) = self.identify_token(hash).await.ok()?;
         let caller = Caller::new(Interface::WebUi, Credential::TokenSession(hash));
         self.accepts(signed, TokenPurpose::TokenSession(hash), now)
@@ -190,7 +196,8 @@ impl Identities {
         self.registry.snapshot().keys.iter().any(|key| key.accepts(signed, purpose, now))
     }
 
-    /// The identity of a token, and when that expires. An unknown one may have just been made on another node.
+    /// The identity of a token, and when that expires. An unknown one may have just been made on
+    /// another node.
     pub(super) async fn identify_token(&self, hash: TokenHash) -> Result<(Identity, u64), Error> {
         let policy = self.policy();
         if let Some(name) = policy.tokens.get(&hash) {

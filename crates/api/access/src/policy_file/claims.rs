@@ -1,7 +1,8 @@
 //! Matches the claims of an OIDC token against the patterns of a policy rule.
 //!
-//! An issuer can leave out a claim that the person has. A rule that needs such a claim is *undecided*: it grants
-//! nothing, and later rules grant no more than it would, because its author may have put it first to restrict somebody.
+//! An issuer can leave out a claim that the person has. A rule that needs such a claim is
+//! *undecided*: it grants nothing, and later rules grant no more than it would, because its author
+//! may have put it first to restrict somebody.
 
 use bbb_oidc::{ClaimError, Claims, claim};
 use bbb_rows::InstanceSet;
@@ -12,7 +13,8 @@ use crate::{
     rights::Rights,
 };
 
-/// Identity providers keep the case in which an email address was typed, but compare addresses without case.
+/// Identity providers keep the case in which an email address was typed, but compare addresses
+/// without case.
 const CASE_INSENSITIVE_CLAIMS: [&str; 2] = ["email", "upn"];
 /// The rights that store no result, and so do not depend on a scope.
 const SCOPE_INDEPENDENT_RIGHTS: Rights = Rights::READER.with(Rights::ADMIN);
@@ -42,7 +44,8 @@ fn matches(name: &str, patterns: &[Pattern], values: &[String]) -> bool {
 }
 
 impl PolicyFile {
-    /// Removes from the grants of `identity` the rights that an earlier, undecided rule would not give.
+    /// Removes from the grants of `identity` the rights that an earlier, undecided rule would not
+    /// give.
     pub(super) fn limit_by_undecided_rules(&self, subject: Subject<'_>, identity: &mut Identity) {
         for rule in self.rules.iter().filter(|rule| rule.is_undecided(subject)) {
             let scope = self.scope_of(rule, subject, &identity.name);

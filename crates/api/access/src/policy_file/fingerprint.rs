@@ -1,4 +1,6 @@
-//! Hashes a policy file, so that nodes can detect that their files differ. Comments, spacing, line endings and the order of keys do not change the hash. Nodes of different releases compare it too, so the encoding never changes.
+//! Hashes a policy file, so that nodes can detect that their files differ. Comments, spacing, line
+//! endings and the order of keys do not change the hash. Nodes of different releases compare it
+//! too, so the encoding never changes.
 
 use serde_json::{Value, json};
 

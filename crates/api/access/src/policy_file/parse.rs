@@ -1,4 +1,5 @@
-//! Parses and validates the TOML of a policy file. It refuses ambiguous rules that could grant more than their author meant.
+//! Parses and validates the TOML of a policy file. It refuses ambiguous rules that could grant more
+//! than their author meant.
 
 mod raw;
 mod work;

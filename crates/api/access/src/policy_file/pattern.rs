@@ -37,7 +37,8 @@ impl Pattern {
         self.0 == "*"
     }
 
-    /// Whether it matches every text that `other` matches. Only its own `*` can match that of `other`.
+    /// Whether it matches every text that `other` matches. Only its own `*` can match that of
+    /// `other`.
     pub(super) fn covers(&self, other: &Self) -> bool {
         self.matches(&other.0)
     }

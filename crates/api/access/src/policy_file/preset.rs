@@ -1,11 +1,15 @@
-//! The presets for OIDC tokens from GitHub Actions and GitLab CI. They decide whether a job builds a trusted branch and may write to the shared cache, and otherwise choose the scope that confines its results.
+//! The presets for OIDC tokens from GitHub Actions and GitLab CI. They decide whether a job builds
+//! a trusted branch and may write to the shared cache, and otherwise choose the scope that confines
+//! its results.
 //!
-//! A claim that names the branch is not enough. GitHub's events `pull_request_target`, `issue_comment` and
-//! `workflow_run` name the default branch while they may build anybody's code, and a name of a repository can be taken
-//! over. So a trusted job needs the event, the branch and the repository's id.
+//! A claim that names the branch is not enough. GitHub's events `pull_request_target`,
+//! `issue_comment` and `workflow_run` name the default branch while they may build anybody's code,
+//! and a name of a repository can be taken over. So a trusted job needs the event, the branch and
+//! the repository's id.
 //!
-//! Anyone who may push can create a branch that matches a `*`, so such a branch must be protected. The token of a child
-//! pipeline at GitLab has the ref of its parent, but does not say which event started the parent.
+//! Anyone who may push can create a branch that matches a `*`, so such a branch must be protected.
+//! The token of a child pipeline at GitLab has the ref of its parent, but does not say which event
+//! started the parent.
 
 use bbb_oidc::Claims;
 use serde::Deserialize;
@@ -19,7 +23,8 @@ pub(super) enum Preset {
     Gitlab,
 }
 
-/// The events that build the commit at the head of a branch, and take no input from the person who starts them.
+/// The events that build the commit at the head of a branch, and take no input from the person who
+/// starts them.
 const TRUSTED_EVENTS: [&str; 2] = ["push", "schedule"];
 /// The further events whose ref names the code that they build.
 const REVIEW_EVENTS: [&str; 3] = ["pull_request", "merge_group", "merge_request_event"];
@@ -94,15 +99,16 @@ impl Repository {
             Some(branch) if self.is_safe(branch, claims) => return Ok(None),
             Some(branch) => Some(format!("the branch {branch} is not protected")),
         };
-        // Jobs of other events may build different people's code under one ref, so each run has its own scope.
+        // Jobs of other events may build different people's code under one ref, so each run has its
+        // own scope.
         let ref_identifies_code = is_trusted_event || REVIEW_EVENTS.contains(&&*event);
         let last = if ref_identifies_code { reference } else { claim(run_id_claim)? };
         let scope = format!("{}/{event}/{last}", claim(self.preset.id_claim())?);
         Ok(Some(UntrustedJob { scope, may_share: ref_identifies_code || is_child, reason }))
     }
 
-    /// Whether a branch that matches `trusted_branches` counts. Not every plan of GitHub can protect branches, so there
-    /// a branch that the rule names in full needs no protection.
+    /// Whether a branch that matches `trusted_branches` counts. Not every plan of GitHub can
+    /// protect branches, so there a branch that the rule names in full needs no protection.
     fn is_safe(&self, branch: &str, claims: &Claims) -> bool {
         single_claim(claims, "ref_protected").is_ok_and(|value| value == "true")
             || self.preset == Preset::Github

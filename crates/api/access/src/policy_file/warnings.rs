@@ -1,6 +1,8 @@
-//! Lints a valid policy file for rules that are shadowed, can never match or grant too much. The node logs the warnings, and `doctor` prints them.
+//! Lints a valid policy file for rules that are shadowed, can never match or grant too much. The
+//! node logs the warnings, and `doctor` prints them.
 //!
-//! These are warnings and not errors, because some are meant, and because files of earlier releases must keep loading.
+//! These are warnings and not errors, because some are meant, and because files of earlier releases
+//! must keep loading.
 
 mod exposure;
 mod mistake;
@@ -14,7 +16,8 @@ use self::mistake::Mistake;
 use super::{PolicyFile, Rule, Selector, Subject, pattern::Pattern, preset::Preset};
 use crate::{entries::check_token_name, rights::Rights};
 
-/// Git allows none of these in the name of a branch. People write them in lists and regular expressions.
+/// Git allows none of these in the name of a branch. People write them in lists and regular
+/// expressions.
 const NOT_IN_BRANCHES: [char; 7] = [' ', '~', '^', ':', '?', '[', '\\'];
 
 /// A probable mistake in a file that is in force all the same.

@@ -1,7 +1,7 @@
 //! Garbage collection of expired tokens and sessions, and of their revocation records.
 //!
-//! A token that a backup brings back after that is refused, because it has expired. The revocation of a token without
-//! an expiry stays for ever.
+//! A token that a backup brings back after that is refused, because it has expired. The revocation
+//! of a token without an expiry stays for ever.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,10 +17,12 @@ use crate::{
     entries::{AccessEntry, TokenKind, now},
 };
 
-/// The first sweep waits as long, so that a rolling upgrade ends first: 0.2.0 reports these deletions as losses.
+/// The first sweep waits as long, so that a rolling upgrade ends first: 0.2.0 reports these
+/// deletions as losses.
 const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
-/// How long entries outlast their expiry, so that clients are told that their token has expired. Clocks differ by less.
+/// How long entries outlast their expiry, so that clients are told that their token has expired.
+/// Clocks differ by less.
 const KEEP_NAMED: Duration = Duration::from_hours(7 * 24);
 const KEEP_SIGN_IN: Duration = Duration::from_hours(1);
 

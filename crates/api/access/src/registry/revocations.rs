@@ -1,7 +1,8 @@
 //! Keeps revoked tokens revoked when a backup is restored.
 //!
-//! A backup that is copied over the store brings a token's object back, and one that replaces the store also removes
-//! the record of its revocation. So every node with a bucket keeps a copy of those records on its disk.
+//! A backup that is copied over the store brings a token's object back, and one that replaces the
+//! store also removes the record of its revocation. So every node with a bucket keeps a copy of
+//! those records on its disk.
 
 use super::{
     AccessStore,

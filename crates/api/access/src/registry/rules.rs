@@ -1,4 +1,5 @@
-//! Configures the `SyncedList` of tokens and distrusted writers: how entries are parsed, which are restored if their object is deleted, and which are backed up on each node's disk.
+//! Configures the `SyncedList` of tokens and distrusted writers: how entries are parsed, which are
+//! restored if their object is deleted, and which are backed up on each node's disk.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ pub(super) type EntryList = SyncedList<EntryRules>;
 /// The name of the object that gets new random digits after each change of the others.
 pub(super) const CHANGE_STAMP: &str = "changed";
 
-/// Begins the name of a token's copy. Without a bucket the folder is the store, and the copy must not count as a token.
+/// Begins the name of a token's copy. Without a bucket the folder is the store, and the copy must
+/// not count as a token.
 const TOKEN_COPY_PREFIX: &str = "known-";
 
 pub(super) struct EntryRules {
@@ -34,7 +36,8 @@ impl ListRules for EntryRules {
         is_distrust(name) || self.has_tokens && name != CHANGE_STAMP
     }
 
-    /// Distrusted writers and revocations stay in force without their objects, because an unmounted share looks like a deletion.
+    /// Distrusted writers and revocations stay in force without their objects, because an unmounted
+    /// share looks like a deletion.
     fn survives_deletion(name: &str, entry: &AccessEntry) -> bool {
         match entry {
             AccessEntry::Token(token) => is_revocation(name) && !token.has_expired(now()),
@@ -70,7 +73,9 @@ impl ListRules for EntryRules {
     }
 }
 
-/// Whether the token has a revocation record, even an unreadable one. A record that has just vanished counts too: `must_stay` drops it if the token has expired, but this node's clock may be wrong.
+/// Whether the token has a revocation record, even an unreadable one. A record that has just
+/// vanished counts too: `must_stay` drops it if the token has expired, but this node's clock may be
+/// wrong.
 pub(super) fn is_revoked(objects: &EntryList, hash: TokenHash) -> bool {
     let name = hash.revocation_name();
     objects.entries().contains_key(&name)

@@ -1,7 +1,9 @@
-//! Encodes the mtimes, modes and hard links that `cache save` stores and `cache restore` applies. They are a separate blob beside the directory tree, so that folders of equal content keep equal digests.
+//! Encodes the mtimes, modes and hard links that `cache save` stores and `cache restore` applies.
+//! They are a separate blob beside the directory tree, so that folders of equal content keep equal
+//! digests.
 //!
-//! The blob is a stored format. It has one item for each file, folder and link at or below the saved paths, in the
-//! order of their paths, which are compared name by name.
+//! The blob is a stored format. It has one item for each file, folder and link at or below the
+//! saved paths, in the order of their paths, which are compared name by name.
 
 use std::{
     collections::HashMap,

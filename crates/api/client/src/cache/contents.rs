@@ -1,4 +1,6 @@
-//! The first step of `cache restore`: downloads the directory trees and attributes that were saved under a key, and merges them into one list of files, folders and symlinks. `restore` then writes that list to the disk.
+//! The first step of `cache restore`: downloads the directory trees and attributes that were saved
+//! under a key, and merges them into one list of files, folders and symlinks. `restore` then writes
+//! that list to the disk.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -18,7 +20,8 @@ use crate::{
 /// A small tree can name the same directory so often that it would never end.
 const MAX_ITEMS: usize = 5_000_000;
 
-/// Everything at or below the saved paths. The parent of an item is a folder among them, or lies above those paths.
+/// Everything at or below the saved paths. The parent of an item is a folder among them, or lies
+/// above those paths.
 pub(super) type Contents = BTreeMap<PathBuf, SavedItem>;
 
 pub(super) struct SavedItem {
@@ -36,7 +39,8 @@ pub(super) enum SavedItemKind {
     Folder,
 }
 
-/// Each of `saves` replaces what the earlier ones have at its paths. Directories that `local` has are not downloaded.
+/// Each of `saves` replaces what the earlier ones have at its paths. Directories that `local` has
+/// are not downloaded.
 pub(super) async fn read(
     blobs: &CacheClient,
     saves: &[Saved],

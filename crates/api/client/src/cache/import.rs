@@ -1,6 +1,8 @@
-//! `cache import`: copies the folder or the bucket of bazel-remote through the node's HTTP cache, which checks each hash.
+//! `cache import`: copies the folder or the bucket of bazel-remote through the node's HTTP cache,
+//! which checks each hash.
 //!
-//! Blobs go first, because the node takes a result only with its blobs. A repeated import skips the blobs that are there.
+//! Blobs go first, because the node takes a result only with its blobs. A repeated import skips the
+//! blobs that are there.
 
 use std::{env, io, path::Path as FilePath, sync::Arc};
 
@@ -23,7 +25,8 @@ use crate::{
 const CONCURRENT_COPIES: usize = 64;
 const MAX_WARNINGS: u64 = 10;
 
-/// The folders of bazel-remote in the order of the import, each with its kind. `raw` has the action cache entries that bazel-remote did not validate.
+/// The folders of bazel-remote in the order of the import, each with its kind. `raw` has the action
+/// cache entries that bazel-remote did not validate.
 const FOLDERS: [(&str, &str); 6] = [
     ("cas.v2", "cas"),
     ("cas", "cas"),

@@ -1,4 +1,6 @@
-//! Validates the paths of `cache save` and `cache restore`, and resolves where a restore writes them. A cache entry is untrusted, so neither `..` nor a symlink may lead it out of `--directory` without the user's consent.
+//! Validates the paths of `cache save` and `cache restore`, and resolves where a restore writes
+//! them. A cache entry is untrusted, so neither `..` nor a symlink may lead it out of `--directory`
+//! without the user's consent.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -12,12 +14,14 @@ use serde::{Deserialize, Serialize};
 use super::RestoreConflict;
 use crate::destination::cannot_write;
 
-/// Paths in UTF-8 that are relative to `--directory`, without `.` and `..`. The empty path is that folder.
+/// Paths in UTF-8 that are relative to `--directory`, without `.` and `..`. The empty path is that
+/// folder.
 #[derive(Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(try_from = "Vec<PathBuf>")]
 pub(super) struct SavedPaths(BTreeSet<PathBuf>);
 
-/// The absolute path of each outermost path. No folder above one is a symbolic link, but some may not exist yet.
+/// The absolute path of each outermost path. No folder above one is a symbolic link, but some may
+/// not exist yet.
 pub(super) struct RestoreLocations(HashMap<PathBuf, PathBuf>);
 
 impl SavedPaths {
@@ -43,8 +47,9 @@ impl SavedPaths {
         self.iter().filter(|path| !path.parent().is_some_and(|parent| self.cover(parent)))
     }
 
-    /// Follows the symbolic links above the paths. Only a path that the user has `named` may then lie outside `base`,
-    /// because one entry could otherwise make the link through which the next one writes.
+    /// Follows the symbolic links above the paths. Only a path that the user has `named` may then
+    /// lie outside `base`, because one entry could otherwise make the link through which the next
+    /// one writes.
     ///
     /// # Errors
     /// A [`RestoreConflict`] if a path lies outside, or below something that is no folder.

@@ -1,9 +1,11 @@
-//! The last step of `cache restore`: writes a cache entry's files as tar would extract them. Only files that differ from the local ones are downloaded, and files outside the entry stay.
+//! The last step of `cache restore`: writes a cache entry's files as tar would extract them. Only
+//! files that differ from the local ones are downloaded, and files outside the entry stay.
 //!
-//! The entry is not trusted. Each of its folders is made a real one, files are renamed into place, and symbolic links
-//! come last. So nothing is written outside the saved paths.
+//! The entry is not trusted. Each of its folders is made a real one, files are renamed into place,
+//! and symbolic links come last. So nothing is written outside the saved paths.
 //!
-//! All files are downloaded before the first is replaced, so a cluster that fails halfway leaves no mixed folder.
+//! All files are downloaded before the first is replaced, so a cluster that fails halfway leaves no
+//! mixed folder.
 
 use std::{
     collections::{HashMap, HashSet, hash_map::Entry},
@@ -36,8 +38,8 @@ use crate::{
     progress::Progress,
 };
 
-/// The time of files that were saved without one: 2 January 1980. Every source is newer, so make and Cargo build again.
-/// Zip archives cannot hold a time before 1980.
+/// The time of files that were saved without one: 2 January 1980. Every source is newer, so make
+/// and Cargo build again. Zip archives cannot hold a time before 1980.
 const UNKNOWN_TIME: Duration = Duration::from_hours(3653 * 24);
 const OWNER_RWX: u32 = 0o700;
 
@@ -74,7 +76,8 @@ struct RestorePlan<'a> {
 /// Returns how many files got a new content.
 ///
 /// # Errors
-/// A [`RestoreConflict`] if a folder with files is in the place of a file or link. [`PartlyWritten`] if a file was replaced.
+/// A [`RestoreConflict`] if a folder with files is in the place of a file or link.
+/// [`PartlyWritten`] if a file was replaced.
 pub(super) async fn write(
     blobs: &CacheClient,
     contents: &Contents,
@@ -133,7 +136,8 @@ fn replace(
 }
 
 impl StagedDownloads {
-    /// Points `destination` into a temporary folder, which is in the nearest folder above it that exists and stays.
+    /// Points `destination` into a temporary folder, which is in the nearest folder above it that
+    /// exists and stays.
     fn redirect(
         &mut self,
         destination: &mut Destination,
@@ -270,7 +274,8 @@ fn hard_link(path: &Path, original: &Path) -> io::Result<()> {
     fs::rename(&temporary, path)
 }
 
-/// Never replaces a folder, so no later step can be led through the link, even where names ignore case.
+/// Never replaces a folder, so no later step can be led through the link, even where names ignore
+/// case.
 fn link(path: &Path, target: &str, modified: SystemTime) -> io::Result<()> {
     remove_file(path)?;
     symlink(target, path)?;

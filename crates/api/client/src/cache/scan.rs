@@ -1,4 +1,6 @@
-//! Hashes local files and folders into a tree of REAPI `Directory` messages. `cache save` uploads the tree, and `cache restore` uses it to skip unchanged files. Like tar, the scan follows only the symbolic links above the given paths.
+//! Hashes local files and folders into a tree of REAPI `Directory` messages. `cache save` uploads
+//! the tree, and `cache restore` uses it to skip unchanged files. Like tar, the scan follows only
+//! the symbolic links above the given paths.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -22,7 +24,8 @@ use crate::remote_cas::LocalBlob;
 pub(super) struct TreeScan {
     pub(super) root: Digest,
     pub(super) files: HashMap<PathBuf, Digest>,
-    /// The metadata of each file, folder and link at or below the paths. It is read before the content, so a file that changes meanwhile does not look newer than it is.
+    /// The metadata of each file, folder and link at or below the paths. It is read before the
+    /// content, so a file that changes meanwhile does not look newer than it is.
     pub(super) metadata: BTreeMap<PathBuf, Metadata>,
     /// The files and the `Directory` messages.
     pub(super) blobs: HashMap<Digest, LocalBlob>,
@@ -141,7 +144,8 @@ impl TreeScan {
 }
 
 impl DirectoryWalker<'_> {
-    /// `None` for a socket, a pipe, a device, and what is gone or left out. Adds all else to `found`.
+    /// `None` for a socket, a pipe, a device, and what is gone or left out. Adds all else to
+    /// `found`.
     fn list(&mut self, relative: &Path) -> anyhow::Result<Option<TreeNode>> {
         if self.left_out.contains(relative) {
             return Ok(None);

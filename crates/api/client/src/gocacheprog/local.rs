@@ -1,4 +1,6 @@
-//! The disk cache of `gocacheprog`, from which Go reads outputs: `actions/ID` describes an output, and `blobs/HASH` is its content. Several processes may share the folder, because files are renamed into place.
+//! The disk cache of `gocacheprog`, from which Go reads outputs: `actions/ID` describes an output,
+//! and `blobs/HASH` is its content. Several processes may share the folder, because files are
+//! renamed into place.
 
 use std::{
     env,
@@ -17,7 +19,8 @@ use crate::{
     destination::{Destination, cannot_write},
 };
 
-/// As in Go's own cache, a file is removed after five days without use, and that is checked once a day.
+/// As in Go's own cache, a file is removed after five days without use, and that is checked once a
+/// day.
 const MAX_UNUSED: Duration = Duration::from_hours(5 * 24);
 const TRIM_EVERY: Duration = Duration::from_hours(24);
 /// A file's time is its last use, to this precision.
@@ -28,7 +31,8 @@ const FOLDERS: [&str; 2] = ["actions", "blobs"];
 
 pub(super) struct LocalCache(PathBuf);
 
-/// A file whose time is that of a cluster's last outage. If it cannot be written, the next command waits again.
+/// A file whose time is that of a cluster's last outage. If it cannot be written, the next command
+/// waits again.
 pub(super) struct OutageMark(PathBuf);
 
 impl OutageMark {
@@ -36,7 +40,8 @@ impl OutageMark {
         age(&self.0).is_some_and(|age| age < OUTAGE_TTL)
     }
 
-    /// A failed probe does not renew the mark, or a cluster that is only slow would never be used again.
+    /// A failed probe does not renew the mark, or a cluster that is only slow would never be used
+    /// again.
     pub(super) fn set(&self) {
         if !self.is_recent() {
             let _waits_again = fs::write(&self.0, "\n");

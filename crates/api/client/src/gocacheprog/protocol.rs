@@ -1,4 +1,5 @@
-//! The messages of `GOCACHEPROG`: lines of JSON. The body of a `put` follows its request, as a string in base64.
+//! The messages of `GOCACHEPROG`: lines of JSON. The body of a `put` follows its request, as a
+//! string in base64.
 
 use std::{
     io::{BufRead, Read},

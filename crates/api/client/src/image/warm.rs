@@ -1,4 +1,5 @@
-//! `image warm`: runs one empty action in the image on each worker, which leaves the image unpacked there.
+//! `image warm`: runs one empty action in the image on each worker, which leaves the image unpacked
+//! there.
 
 use anyhow::Context as _;
 use bbb_action_diff::Printable;

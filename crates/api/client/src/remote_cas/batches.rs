@@ -1,4 +1,5 @@
-//! The batch calls of [`RemoteCas`]: `FindMissingBlobs`, `BatchReadBlobs` and `BatchUpdateBlobs`. All digests of one call must have the same digest function.
+//! The batch calls of [`RemoteCas`]: `FindMissingBlobs`, `BatchReadBlobs` and `BatchUpdateBlobs`.
+//! All digests of one call must have the same digest function.
 
 use std::collections::HashMap;
 

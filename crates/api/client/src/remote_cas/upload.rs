@@ -76,7 +76,8 @@ impl RemoteCas {
     }
 }
 
-/// The messages of one upload. The compiler cannot prove a call `Send` whose stream is made of closures.
+/// The messages of one upload. The compiler cannot prove a call `Send` whose stream is made of
+/// closures.
 struct WriteRequests {
     /// Sent in the first message only.
     resource_name: String,

@@ -1,4 +1,5 @@
-//! Finds and downloads the container image for `replay`. Running the command in the image needs the Linux sandbox, on which this crate must not depend, so the binary passes in an [`ImageRunner`].
+//! Finds and downloads the container image for `replay`. Running the command in the image needs the
+//! Linux sandbox, on which this crate must not depend, so the binary passes in an [`ImageRunner`].
 
 use std::{
     io::{self, Write as _},
@@ -21,7 +22,8 @@ use crate::{
     remote_cas::RemoteCas,
 };
 
-/// Runs a command in an image, with this process's stdout and stderr. Returns the command's exit code.
+/// Runs a command in an image, with this process's stdout and stderr. Returns the command's exit
+/// code.
 pub type ImageRunner = fn(ImageCommand) -> BoxFuture<'static, anyhow::Result<i32>>;
 
 /// A command, and all that it needs on this machine.
@@ -41,7 +43,8 @@ pub struct ImageCommand {
     pub scratch: tempfile::TempDir,
 }
 
-/// Has the node pull the image that `--image` or the action names. Warns and returns `None` if only the action names one and it cannot be pulled: workers may offer such a name for their own tools.
+/// Has the node pull the image that `--image` or the action names. Warns and returns `None` if only
+/// the action names one and it cannot be pulled: workers may offer such a name for their own tools.
 pub(super) async fn find(
     cas: &RemoteCas,
     flag: Option<&str>,

@@ -1,5 +1,6 @@
-//! `setup bazel --image`: gives a workspace a platform, a C++ toolchain and `--config=remote` for a container image
-//! (docs/adr/0103-setup-asks-the-image-for-its-compiler.md). No file changes until all checks have passed.
+//! `setup bazel --image`: gives a workspace a platform, a C++ toolchain and `--config=remote` for a
+//! container image (docs/adr/0103-setup-asks-the-image-for-its-compiler.md). No file changes until
+//! all checks have passed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,13 +24,15 @@ use crate::{bazelrc::read_bazelrc, image, server::ServerArgs, warn, workspace::r
 /// The flags of `setup` for a build in an image.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub(super) struct ImageArgs {
-    /// For bazel: pin this container image, and print a platform, a C++ toolchain and --config=remote for it
+    /// For bazel: pin this container image, and print a platform, a C++ toolchain and
+    /// --config=remote for it
     #[arg(long, value_name = "IMAGE")]
     pub(super) image: Option<String>,
     /// Write them into the workspace, and keep its other lines
     #[arg(long, requires = "image")]
     write: bool,
-    /// The image's C compiler, like clang or /opt/gcc/bin/gcc [default: its CC, or else gcc, or else clang]
+    /// The image's C compiler, like clang or /opt/gcc/bin/gcc [default: its CC, or else gcc, or
+    /// else clang]
     #[arg(long, value_name = "PROGRAM", requires = "image")]
     compiler: Option<String>,
     /// A further property of the platform, like Pool=large or Arch=arm64; repeatable
@@ -58,7 +61,8 @@ pub(super) async fn run(
     let root = root_around(&here).context(
         "no MODULE.bazel or WORKSPACE is in this folder or above it; run this in a Bazel workspace",
     )?;
-    // A pull can take minutes, so problems are reported before it. The files are read again after it.
+    // A pull can take minutes, so problems are reported before it. The files are read again after
+    // it.
     WorkspaceFiles::read(root, &args.package)?;
     let connection = server.connect().await?;
     let image = image::with_scheme(image);
@@ -110,7 +114,8 @@ impl WorkspaceFiles {
         anyhow::ensure!(folder.is_dir() || !folder.exists(), "{package} is a file; {advice}");
         let name = ["BUILD.bazel", "BUILD"].into_iter().find(|it| folder.join(it).is_file());
         let build = UserFile::read(root, &format!("{package}/{}", name.unwrap_or("BUILD.bazel")))?;
-        // A new BUILD file would also take the folder's files out of the globs of the package above.
+        // A new BUILD file would also take the folder's files out of the globs of the package
+        // above.
         let is_used = fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some());
         anyhow::ensure!(
             build.has_block() || !is_used,

@@ -1,4 +1,6 @@
-//! Edits the user's `.bazelrc`, `BUILD` and `MODULE.bazel` for `setup bazel --write`. Generated lines are appended, or replace one block between marker comments. Every other byte stays as it is.
+//! Edits the user's `.bazelrc`, `BUILD` and `MODULE.bazel` for `setup bazel --write`. Generated
+//! lines are appended, or replace one block between marker comments. Every other byte stays as it
+//! is.
 
 use std::{
     fs::{self, Permissions},

@@ -1,4 +1,6 @@
-//! Generates the BUILD file (platform and C++ toolchain) and the `.bazelrc` lines of `setup bazel --image`. Nothing in them depends on the client's machine, so they can be committed.
+//! Generates the BUILD file (platform and C++ toolchain) and the `.bazelrc` lines of
+//! `setup bazel --image`. Nothing in them depends on the client's machine, so they can be
+//! committed.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -11,7 +13,8 @@ use super::{
 
 /// The name for Bazel's `--config`.
 pub(super) const CONFIG: &str = "remote";
-/// The image's digest is in the key of each action, so all headers there may count as the compiler's own.
+/// The image's digest is in the key of each action, so all headers there may count as the
+/// compiler's own.
 const SYSTEM_FOLDERS: [&str; 2] = ["/opt", "/usr"];
 const REPRODUCIBLE_FLAGS: [&str; 4] = [
     "-Wno-builtin-macro-redefined",
@@ -42,7 +45,8 @@ impl RemoteBuildConfig<'_> {
             format!("--remote_executor={server} --remote_cache={server}"),
             format!("--bes_backend={server} --bes_results_url={origin}/i/"),
             "--incompatible_strict_action_env --jobs=200".to_owned(),
-            // The host is an execution platform too, whose actions would run remotely without the image.
+            // The host is an execution platform too, whose actions would run remotely without the
+            // image.
             format!(
                 "--platforms={platform} --host_platform={platform} --extra_execution_platforms={platform}"
             ),
@@ -87,12 +91,14 @@ impl RemoteBuildConfig<'_> {
     }
 }
 
-/// The flags follow those that Bazel gives a local compiler, so that a workspace builds in the same way with both.
+/// The flags follow those that Bazel gives a local compiler, so that a workspace builds in the same
+/// way with both.
 fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &BazelModules) -> String {
     let is_elsewhere =
         |path: &&str| !SYSTEM_FOLDERS.iter().any(|it| Path::new(path).starts_with(it));
     let includes = compiler.include_folders.iter().map(String::as_str).filter(is_elsewhere);
-    // With `--as-needed`, LLD would drop the C++ library from a test that needs it only through a shared library.
+    // With `--as-needed`, LLD would drop the C++ library from a test that needs it only through a
+    // shared library.
     let library = compiler.library.as_ref().map(|it| format!("-l{it}"));
     let libcxx = (compiler.library.as_deref() == Some("c++")).then_some("-stdlib=libc++");
     format!(

@@ -1,4 +1,5 @@
-//! Finds the `bazel_dep`s of `MODULE.bazel`, and adds `platforms` and `rules_cc` if the BUILD file that `setup bazel --image` generates needs them.
+//! Finds the `bazel_dep`s of `MODULE.bazel`, and adds `platforms` and `rules_cc` if the BUILD file
+//! that `setup bazel --image` generates needs them.
 //!
 //! It reads calls whose arguments are string literals, and evaluates nothing.
 
@@ -8,8 +9,9 @@ use super::files::{FileEdit, UserFile};
 
 pub(super) const PLATFORMS: &str = "platforms";
 pub(super) const RULES_CC: &str = "rules_cc";
-/// Bazel takes the highest version that any module asks for. An old `rules_cc` thus leaves the workspace's rules as
-/// they are. `platforms` has only constraints, so it gets the version for which Bazel 9.0 prints no warning.
+/// Bazel takes the highest version that any module asks for. An old `rules_cc` thus leaves the
+/// workspace's rules as they are. `platforms` has only constraints, so it gets the version for
+/// which Bazel 9.0 prints no warning.
 const VERSIONS: [(&str, &str); 2] = [(PLATFORMS, "1.0.0"), (RULES_CC, "0.0.9")];
 const FILE: &str = "MODULE.bazel";
 /// Bounds the work on files that include each other.
@@ -68,7 +70,8 @@ impl BazelModules {
     }
 }
 
-/// Splits Starlark into names, strings with their quotes, and single characters. Drops comments and spaces.
+/// Splits Starlark into names, strings with their quotes, and single characters. Drops comments and
+/// spaces.
 fn tokens(mut text: &str) -> Vec<&str> {
     let is_name = |it: char| it.is_alphanumeric() || it == '_' || it == '.';
     let mut all = Vec::new();

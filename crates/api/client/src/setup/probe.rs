@@ -1,4 +1,5 @@
-//! Finds a container image's architecture and C++ compiler, by running `probe.sh` in the image on a worker. `setup bazel --image` generates a toolchain from the result.
+//! Finds a container image's architecture and C++ compiler, by running `probe.sh` in the image on a
+//! worker. `setup bazel --image` generates a toolchain from the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The edits of `setup bazel --write` in real folders, and its script with this machine's shell and compiler.
-//! The end-to-end suite `setup` gives the result to Bazel.
+//! The edits of `setup bazel --write` in real folders, and its script with this machine's shell and
+//! compiler. The end-to-end suite `setup` gives the result to Bazel.
 
 use std::{
     env, fs,
@@ -212,7 +212,8 @@ fn reports_flags_that_the_user_sets_differently() {
     assert_eq!(Vec::from_iter(conflicts(&lines, written)), ["--jobs"]);
 }
 
-/// Runs the script with a PATH that has only `uname`, and this machine's C compiler under each of `names`.
+/// Runs the script with a PATH that has only `uname`, and this machine's C compiler under each of
+/// `names`.
 fn probe(names: &[&str], variable: &str, flag: &str) -> anyhow::Result<Option<PathBuf>> {
     let folder = workspace(&[]);
     let path = env::var_os("PATH").unwrap();

@@ -1,4 +1,5 @@
-//! Batches the small blobs of one lease into `BatchReadBlobs` and `BatchUpdateBlobs` calls, to save round trips. Leases share no batch, because a call carries one ticket.
+//! Batches the small blobs of one lease into `BatchReadBlobs` and `BatchUpdateBlobs` calls, to save
+//! round trips. Leases share no batch, because a call carries one ticket.
 
 use bbb_batcher::{BatchKey, BatchLimits};
 use bbb_client::RemoteCas;

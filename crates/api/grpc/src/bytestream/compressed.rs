@@ -1,7 +1,8 @@
-//! Caches the zstd form of recently read blobs, for `read`. Many machines download the same outputs,
-//! and compressing a blob costs several times as much as sending it.
+//! Caches the zstd form of recently read blobs, for `read`. Many machines download the same
+//! outputs, and compressing a blob costs several times as much as sending it.
 //!
-//! The caller first gets the blob from its store, so this cache never serves a blob that the store no longer has.
+//! The caller first gets the blob from its store, so this cache never serves a blob that the store
+//! no longer has.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ const MAX_INLINE_BYTES: usize = 64 << 10;
 /// The memory of an entry besides its bytes, without the instance's name.
 const ENTRY_BYTES: usize = 256;
 
-/// Includes the instance, because a client could forge a blob with the same SHA-1 as a blob of another instance.
+/// Includes the instance, because a client could forge a blob with the same SHA-1 as a blob of
+/// another instance.
 type BlobKey = (InstanceName, Digest);
 
 /// Compressed blobs within a memory limit. Clones share them.
@@ -42,7 +44,8 @@ impl CompressedBlobs {
         Self(Arc::new(Cache::with_weighter(entries.max(1), limit_bytes, EntryWeight)))
     }
 
-    /// The memory that [`Self::get`] needs for this blob, or `None` if the blob must be streamed instead.
+    /// The memory that [`Self::get`] needs for this blob, or `None` if the blob must be streamed
+    /// instead.
     pub(super) fn needed_bytes(blob: &Blob) -> Option<u64> {
         let is_whole = match &blob.content {
             Content::Bytes(bytes) => bytes.len() as u64 == blob.size_bytes,
@@ -54,7 +57,8 @@ impl CompressedBlobs {
         (qualifies && blob.size_bytes <= MAX_BLOB_BYTES).then_some(3 * blob.size_bytes)
     }
 
-    /// Returns a blob for which [`Self::needed_bytes`] is known as one zstd frame. Concurrent readers compress it once.
+    /// Returns a blob for which [`Self::needed_bytes`] is known as one zstd frame. Concurrent
+    /// readers compress it once.
     pub(super) async fn get(&self, key: BlobKey, blob: Blob) -> Result<Bytes> {
         self.0.get_or_insert_async(&key, compress(blob)).await
     }

@@ -1,7 +1,9 @@
-//! Decompresses the data of one `ByteStream.Write` call for the store, or passes it through unchanged.
+//! Decompresses the data of one `ByteStream.Write` call for the store, or passes it through
+//! unchanged.
 //!
-//! A client resumes a compressed upload at an offset into the *uncompressed* blob, with a new zstd frame. So each
-//! call has its own decoder, and the upload that outlives the call sees decoded bytes only.
+//! A client resumes a compressed upload at an offset into the *uncompressed* blob, with a new zstd
+//! frame. So each call has its own decoder, and the upload that outlives the call sees decoded
+//! bytes only.
 
 use std::io;
 
@@ -13,8 +15,8 @@ use zstd::stream::raw::{self, InBuffer, Operation as _, OutBuffer};
 
 use crate::status::internal;
 
-/// Compressed blobs up to this size reach the store as they came, which saves compressing them again for a bucket.
-/// An interrupted upload of such a blob restarts at offset 0.
+/// Compressed blobs up to this size reach the store as they came, which saves compressing them
+/// again for a bucket. An interrupted upload of such a blob restarts at offset 0.
 const MAX_PASSED_THROUGH_BYTES: u64 = 1 << 20;
 
 /// Bytes read and written per decoding step: well below a millisecond of work.
@@ -53,7 +55,8 @@ impl Decoder {
         Ok(Self { zstd, is_within_frame: false, has_buffered_output: false })
     }
 
-    /// Consumes some of `input` and returns its output, which may be empty. None once more input is needed.
+    /// Consumes some of `input` and returns its output, which may be empty. None once more input is
+    /// needed.
     pub(super) fn step(&mut self, input: &mut Bytes) -> io::Result<Option<Bytes>> {
         if input.is_empty() && !self.has_buffered_output {
             return Ok(None);

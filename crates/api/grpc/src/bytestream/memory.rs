@@ -1,4 +1,5 @@
-//! The memory budget for `ByteStream` uploads. While an upload streams into the store, it needs a reservation for the store's write buffer and the zstd window.
+//! The memory budget for `ByteStream` uploads. While an upload streams into the store, it needs a
+//! reservation for the store's write buffer and the zstd window.
 
 use bbb_reapi::{BlobResource, Compressor};
 
@@ -13,7 +14,8 @@ const WINDOW_BYTES: u64 = 8 << 20;
 /// A complete blob up to this size, in bytes, is stored without a reservation.
 const SMALL_BLOB_BYTES: u64 = 64 << 10;
 
-/// One of the two halves of the upload memory. They are separate, so that slow clients cannot delay a fully received upload.
+/// One of the two halves of the upload memory. They are separate, so that slow clients cannot delay
+/// a fully received upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemoryPool {
     /// For uploads whose data still arrives.

@@ -139,8 +139,9 @@ fn pieces(blob: Blob, budget: &Budget) -> BoxStream<'static, Result<Bytes, Error
     .boxed()
 }
 
-/// Takes the next piece off a file: a large one that counts against `budget` until it is sent, or a small one if
-/// memory is short. A download never waits for memory, so slow readers cannot make other downloads fail.
+/// Takes the next piece off a file: a large one that counts against `budget` until it is sent, or a
+/// small one if memory is short. A download never waits for memory, so slow readers cannot make
+/// other downloads fail.
 async fn read_piece(file: &mut PinnedFile, budget: &Budget) -> Result<Bytes, Error> {
     let start = file.range.start;
     let mut len = (file.range.end - start).min(READ_CHUNK_BYTES);
@@ -168,8 +169,8 @@ fn compressed(blob: Blob, budget: &Budget) -> BoxStream<'static, Result<Bytes, E
     }
 }
 
-/// Compresses as one frame if `budget` can spare an encoder until the client has read all. Otherwise each
-/// small piece is a frame, which needs no memory in between.
+/// Compresses as one frame if `budget` can spare an encoder until the client has read all.
+/// Otherwise each small piece is a frame, which needs no memory in between.
 fn encode(
     stored: BoxStream<'static, Result<Bytes, Error>>,
     budget: &Budget,

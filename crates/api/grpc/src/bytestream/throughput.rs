@@ -1,6 +1,8 @@
-//! Measures an upload's throughput, so that `write` can choose between streaming the upload into the store and spooling it to disk first.
+//! Measures an upload's throughput, so that `write` can choose between streaming the upload into
+//! the store and spooling it to disk first.
 //!
-//! `Cas::put` holds memory until its last byte and cannot release it halfway, so only fast uploads are streamed.
+//! `Cas::put` holds memory until its last byte and cannot release it halfway, so only fast uploads
+//! are streamed.
 
 use std::{collections::VecDeque, time::Duration};
 

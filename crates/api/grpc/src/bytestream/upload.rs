@@ -1,6 +1,9 @@
-//! The state of one resumable upload, which can span several `Write` calls: its running `Cas::put`, and the data that is spooled on disk.
+//! The state of one resumable upload, which can span several `Write` calls: its running `Cas::put`,
+//! and the data that is spooled on disk.
 //!
-//! Spools hold the data as it was sent, so a compressed upload needs no zstd window while it waits. They are dropped only when the `put` has all their data. A call may thus end at any time: the next call reads the spools again and skips the bytes that the `put` already has.
+//! Spools hold the data as it was sent, so a compressed upload needs no zstd window while it waits.
+//! They are dropped only when the `put` has all their data. A call may thus end at any time: the
+//! next call reads the spools again and skips the bytes that the `put` already has.
 
 use std::{io, sync::Arc};
 
@@ -28,7 +31,8 @@ pub(super) struct Upload {
     pub(super) committed: u64,
 }
 
-/// The spooled data of one `Write` call, as it was sent. A resumed upload can have several segments.
+/// The spooled data of one `Write` call, as it was sent. A resumed upload can have several
+/// segments.
 #[derive(Clone)]
 pub(super) struct Segment {
     /// The offset in the blob at which the call began.
@@ -106,7 +110,8 @@ impl Upload {
 }
 
 impl Segment {
-    /// Decodes the data to find the offset at which it ends. `None` if it is unreadable or too long for `blob`.
+    /// Decodes the data to find the offset at which it ends. `None` if it is unreadable or too long
+    /// for `blob`.
     pub(super) async fn decoded_end(&self, blob: &BlobResource) -> Option<u64> {
         let mut decoder = Decoder::new(blob).ok()?;
         let mut end = self.start;

@@ -1,4 +1,6 @@
-//! The table of active and interrupted uploads, by resource name. It lets a client resume a `ByteStream.Write` after asking `QueryWriteStatus` for the offset. Interrupted uploads expire, or are evicted when memory is short.
+//! The table of active and interrupted uploads, by resource name. It lets a client resume a
+//! `ByteStream.Write` after asking `QueryWriteStatus` for the offset. Interrupted uploads expire,
+//! or are evicted when memory is short.
 
 use std::{
     collections::HashMap,
@@ -30,14 +32,15 @@ const RETAINED_FOR: Duration = Duration::from_secs(30);
 /// The maximum number of retained uploads. Beyond it, the oldest is dropped.
 const MAX_RETAINED: usize = 1_000;
 
-/// How many bytes all interrupted uploads may have received. The newest is retained whatever its size.
+/// How many bytes all interrupted uploads may have received. The newest is retained whatever its
+/// size.
 const MAX_RETAINED_BYTES: u64 = 4 << 30;
 
 /// The uploads that are known by name.
 ///
-/// If a call is interrupted, its [`Upload`] is retained until another call resumes it or it expires.
-/// Meanwhile [`Uploads::drive`] polls its `put`, because a `put`
-/// that is not polled would keep the store's permits from other uploads. Without a driver nothing is retained.
+/// If a call is interrupted, its [`Upload`] is retained until another call resumes it or it
+/// expires. Meanwhile [`Uploads::drive`] polls its `put`, because a `put` that is not polled would
+/// keep the store's permits from other uploads. Without a driver nothing is retained.
 pub struct Uploads {
     table: Mutex<UploadTable>,
     /// Wakes the task that polls interrupted uploads.
@@ -94,8 +97,8 @@ impl Uploads {
         .await;
     }
 
-    /// Reserves the working memory of an upload that cannot be spooled. While the call waits, its data
-    /// occupies the connection's flow-control window.
+    /// Reserves the working memory of an upload that cannot be spooled. While the call waits, its
+    /// data occupies the connection's flow-control window.
     pub(super) async fn reserve(
         &self,
         pool: MemoryPool,
@@ -108,12 +111,14 @@ impl Uploads {
         let permit =
             requests.admit_waiter(blob.digest.size_bytes().min(STREAM_WINDOW_BYTES.into()));
         let _memory = self.memory.budget(pool).reserve(working_bytes(blob)).await?;
-        // Without a permit the request body was discarded, so the call fails even though it got the memory.
+        // Without a permit the request body was discarded, so the call fails even though it got the
+        // memory.
         permit.map(|_| UploadReservation { pool, _memory }).ok_or_else(memory_exhausted)
     }
 
-    /// Reserves the working memory of an upload whose data is all in spools. Only the call's deadline limits
-    /// the wait, because it delays nobody and a failure would waste the whole transfer.
+    /// Reserves the working memory of an upload whose data is all in spools. Only the call's
+    /// deadline limits the wait, because it delays nobody and a failure would waste the whole
+    /// transfer.
     pub(super) async fn reserve_for_spooled(&self, blob: &BlobResource) -> UploadReservation {
         let pool = MemoryPool::Storing;
         let bytes = working_bytes(blob);
@@ -149,7 +154,8 @@ impl Uploads {
         segment.decoded_end(blob).await.map_or(0, |end| end.max(progress.received))
     }
 
-    /// Offers an offset at which an unfinished upload can be resumed; none if the upload is unknown.
+    /// Offers an offset at which an unfinished upload can be resumed; none if the upload is
+    /// unknown.
     pub(super) async fn offer(&self, resource: &UploadResource) -> Option<ResumeOffer> {
         self.sweep();
         let known = |entry: &UploadEntry| (entry.generation, entry.progress.clone());
@@ -163,14 +169,15 @@ impl Uploads {
         Some(ResumeOffer { offset, is_repeated: entry.offered.replace(offset).is_some() })
     }
 
-    /// Starts an upload at offset 0, or resumes one at its end or at the offered offset. The upload may already be
-    /// past the offered offset; the caller skips the overlap.
+    /// Starts an upload at offset 0, or resumes one at its end or at the offered offset. The upload
+    /// may already be past the offered offset; the caller skips the overlap.
     ///
-    /// The previous call may still look alive on a dead connection. A restart replaces that call. A resume makes it
-    /// release the upload, and succeeds at the client's next attempt.
+    /// The previous call may still look alive on a dead connection. A restart replaces that call. A
+    /// resume makes it release the upload, and succeeds at the client's next attempt.
     ///
     /// # Errors
-    /// ABORTED, after which clients query the offset again. The upload may have started on another node.
+    /// ABORTED, after which clients query the offset again. The upload may have started on another
+    /// node.
     pub(super) fn begin(
         self: &Arc<Self>,
         resource: &UploadResource,

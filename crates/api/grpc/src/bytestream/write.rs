@@ -1,6 +1,8 @@
 //! Handles `ByteStream.Write`: validates each message and streams its data into the CAS.
 //!
-//! A fast upload streams directly into `Cas::put` if memory is free. Any other upload is spooled to disk, and its `put` starts when it is complete or has become fast. An incomplete upload waits for memory only if spooling fails.
+//! A fast upload streams directly into `Cas::put` if memory is free. Any other upload is spooled to
+//! disk, and its `put` starts when it is complete or has become fast. An incomplete upload waits
+//! for memory only if spooling fails.
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
@@ -175,7 +177,8 @@ struct WriteCall<'a> {
     /// Whether the upload's last segment is this call's.
     has_segment: bool,
     first_offset: u64,
-    /// The `write_offset` of the next message: the first offset plus the bytes sent since, compressed or not.
+    /// The `write_offset` of the next message: the first offset plus the bytes sent since,
+    /// compressed or not.
     next_offset: u64,
     /// The offset in the blob of the decoder's next output.
     position: u64,
@@ -286,7 +289,8 @@ impl WriteCall<'_> {
         finished.map(|()| AfterMessage::Finished).map_err(|error| self.invalid_zstd(&error))
     }
 
-    /// Moves a message's data to the spool, starts the `put`, or both. Returns whether it was started.
+    /// Moves a message's data to the spool, starts the `put`, or both. Returns whether it was
+    /// started.
     async fn spool_or_start(
         &mut self,
         message: &mut WriteMessage,
@@ -326,7 +330,8 @@ impl WriteCall<'_> {
         segment.spool.append(data.clone().into_pieces(0).collect()).await
     }
 
-    /// Hands all spooled data to the store, and leaves the decoder where this call's next message begins.
+    /// Hands all spooled data to the store, and leaves the decoder where this call's next message
+    /// begins.
     async fn feed_segments(&mut self) -> Result<FeedResult, Status> {
         for segment in self.active.upload.segments.clone() {
             self.decode_from(segment.start)?;

@@ -1,4 +1,5 @@
-//! Handles `BatchReadBlobs`. The response is encoded without the generated types, so that each blob is copied only once.
+//! Handles `BatchReadBlobs`. The response is encoded without the generated types, so that each blob
+//! is copied only once.
 
 use std::{io, sync::Arc};
 
@@ -139,7 +140,8 @@ async fn respond(
             .await
             .map_err(|error| internal(format!("assembling a batch: {error}")))?
     };
-    // The digests of many tiny blobs can take this above 4 MiB. Buck2 asks for such replies and accepts them.
+    // The digests of many tiny blobs can take this above 4 MiB. Buck2 asks for such replies and
+    // accepts them.
     Ok(Message::encoded(memory.holding(response)))
 }
 

@@ -1,4 +1,5 @@
-//! Handles `BatchUpdateBlobs`. The request messages are redeclared with `Bytes` fields, so that blob data reaches the store without a copy.
+//! Handles `BatchUpdateBlobs`. The request messages are redeclared with `Bytes` fields, so that
+//! blob data reaches the store without a copy.
 
 use std::sync::Arc;
 

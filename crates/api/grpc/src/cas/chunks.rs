@@ -1,7 +1,9 @@
-//! Handles the calls that transfer a large blob as chunks: `GetChunkMapping` and `RegisterChunkMapping`, and their deprecated unary forms `SplitBlob` and `SpliceBlob`.
+//! Handles the calls that transfer a large blob as chunks: `GetChunkMapping` and
+//! `RegisterChunkMapping`, and their deprecated unary forms `SplitBlob` and `SpliceBlob`.
 //!
-//! Chunk boundaries depend only on the content, so every node and every client that uses FastCDC 2020 finds the same
-//! chunks. A mapping that a client registers only serves to assemble the blob, which is verified and stored like an upload.
+//! Chunk boundaries depend only on the content, so every node and every client that uses FastCDC
+//! 2020 finds the same chunks. A mapping that a client registers only serves to assemble the blob,
+//! which is verified and stored like an upload.
 
 use std::{io, sync::Arc};
 
@@ -172,7 +174,8 @@ fn blob_digest(function: Function, wire: Option<&reapi::Digest>) -> Result<Diges
     required_digest(function, "blob_digest", wire).map_err(|error| error.into_status())
 }
 
-/// How many chunks of a blob fit into one reply, whatever their sizes: none is larger than the blob.
+/// How many chunks of a blob fit into one reply, whatever their sizes: none is larger than the
+/// blob.
 fn max_chunks_per_reply(blob: Digest) -> usize {
     // The digest with its tag and length.
     let bytes_per_chunk = blob.to_proto().encoded_len() + 3;

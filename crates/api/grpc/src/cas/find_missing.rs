@@ -50,8 +50,8 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
         .await
 }
 
-/// The instance and the digests of a `FindMissingBlobsRequest`, whose fields are 1 `instance_name`, 2 `blob_digests` and
-/// 3 `digest_function`.
+/// The instance and the digests of a `FindMissingBlobsRequest`, whose fields are 1 `instance_name`,
+/// 2 `blob_digests` and 3 `digest_function`.
 ///
 /// It takes two passes, because the digest function follows the digests that depend on it.
 fn parse(message: &Bytes) -> Result<(String, Vec<Digest>), Status> {

@@ -1,9 +1,10 @@
 //! The page tokens of `GetTree`, which stay valid while directories are evicted or uploaded.
 //!
-//! A token is a position in the breadth-first list of all directories that the tree names, stored or
-//! not. That list changes only if a directory with subdirectories becomes readable or unreadable. So
-//! a token also has a fingerprint of the list before it, and a call whose list differs there starts
-//! again at the root: a client may get a directory twice, but never misses one.
+//! A token is a position in the breadth-first list of all directories that the tree names, stored
+//! or not. That list changes only if a directory with subdirectories becomes readable or
+//! unreadable. So a token also has a fingerprint of the list before it, and a call whose list
+//! differs there starts again at the root: a client may get a directory twice, but never misses
+//! one.
 
 use std::{collections::HashSet, iter, sync::Arc};
 
@@ -57,7 +58,8 @@ pub(super) struct PageTokens {
 }
 
 impl PageTokens {
-    /// `found` has the readable directories in breadth-first order. Those in `missing` are not sent.
+    /// `found` has the readable directories in breadth-first order. Those in `missing` are not
+    /// sent.
     pub(super) fn new(
         root: Digest,
         found: &[(Digest, Arc<Directory>)],

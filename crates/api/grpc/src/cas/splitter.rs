@@ -1,7 +1,9 @@
-//! Cuts a blob into content-defined chunks and stores them in the CAS, for `SplitBlob` and `GetChunkMapping`.
+//! Cuts a blob into content-defined chunks and stores them in the CAS, for `SplitBlob` and
+//! `GetChunkMapping`.
 //!
-//! The chunk list of a blob is remembered, also if the call ended midway. A later call reads the blob only from the
-//! first chunk that is unknown or no longer stored, so retries after a deadline make progress.
+//! The chunk list of a blob is remembered, also if the call ended midway. A later call reads the
+//! blob only from the first chunk that is unknown or no longer stored, so retries after a deadline
+//! make progress.
 
 use std::{
     collections::HashSet,
@@ -32,7 +34,8 @@ const MAX_EXTRA_BYTES: u64 = 16 << 20;
 /// Memory for remembered chunk lists: enough for about 25 GB of blobs.
 const CHUNK_LIST_CACHE_BYTES: u64 = 4 << 20;
 
-/// Splits blobs for all instances. A chunk list depends on the content alone; existence is checked per call.
+/// Splits blobs for all instances. A chunk list depends on the content alone; existence is checked
+/// per call.
 pub(super) struct Splitter {
     budget: Budget,
     lists: Mutex<ChunkLists>,
@@ -51,7 +54,8 @@ impl Splitter {
     /// Returns the chunks of `blob` in order. All of them are stored and count as just used.
     ///
     /// # Errors
-    /// NOT_FOUND if the blob is missing or its chunks do not stay stored; RESOURCE_EXHAUSTED above `max_chunks`.
+    /// NOT_FOUND if the blob is missing or its chunks do not stay stored; RESOURCE_EXHAUSTED above
+    /// `max_chunks`.
     pub(super) async fn split(
         &self,
         cas: &dyn Cas,
@@ -68,7 +72,8 @@ impl Splitter {
         }
         let mut progress = SplitProgress { splitter: self, blob, chunks };
         self.store_rest(cas, &mut progress, max_chunks).await?;
-        // Bazel 8.7 to 9.2 write a corrupt file if a named chunk is missing. After NOT_FOUND they read the whole blob.
+        // Bazel 8.7 to 9.2 write a corrupt file if a named chunk is missing. After NOT_FOUND they
+        // read the whole blob.
         if stored_prefix(cas, blob, &progress.chunks).await? < progress.chunks.len() {
             let what = format!("chunks of {blob} were evicted (--cache_size): read the whole blob");
             return Err(not_found(what));
@@ -120,7 +125,8 @@ impl Splitter {
     }
 }
 
-/// The leading chunks of a blob that are stored. Remembered on drop, which includes cancelled calls.
+/// The leading chunks of a blob that are stored. Remembered on drop, which includes cancelled
+/// calls.
 struct SplitProgress<'a> {
     splitter: &'a Splitter,
     blob: Digest,

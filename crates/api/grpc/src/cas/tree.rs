@@ -1,6 +1,7 @@
 //! Handles `GetTree`: streams all directories below a root, in pages.
 //!
-//! The encoded pages of a complete tree are cached. Every call still checks that the directories exist in the CAS.
+//! The encoded pages of a complete tree are cached. Every call still checks that the directories
+//! exist in the CAS.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -32,7 +33,8 @@ const MAX_PAGE_BYTES: usize = 2 << 20;
 
 type DirectoryEntry = (Digest, Arc<Directory>);
 
-/// `GetTreeResponse` with encoded directories, because a client must get the bytes that each digest names.
+/// `GetTreeResponse` with encoded directories, because a client must get the bytes that each digest
+/// names.
 #[derive(Clone, PartialEq, prost::Message)]
 struct TreePage {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -186,8 +188,8 @@ fn page_bytes(entries: &[DirectoryEntry]) -> u64 {
     sizes().sum::<u64>().min(MAX_PAGE_BYTES as u64).max(sizes().next().unwrap_or(0))
 }
 
-/// Encodes directories until the page is full. Also returns the digests of non-canonical ones, whose stored bytes
-/// the caller must add to the page.
+/// Encodes directories until the page is full. Also returns the digests of non-canonical ones,
+/// whose stored bytes the caller must add to the page.
 fn encode_page(entries: &[DirectoryEntry]) -> (TreePage, Vec<Digest>) {
     let mut page = TreePage::default();
     let mut noncanonical = Vec::new();

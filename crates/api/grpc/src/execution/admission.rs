@@ -50,7 +50,8 @@ pub(super) enum AdmissionOutcome {
 }
 
 impl Admission<'_> {
-    /// Answers a request from the action cache or by reuse, or else builds its submission for the scheduler.
+    /// Answers a request from the action cache or by reuse, or else builds its submission for the
+    /// scheduler.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -160,7 +161,8 @@ impl Admission<'_> {
         Box::pin(reuse.find(CacheMiss { submission, loaded, stores, removals })).await
     }
 
-    /// Parses the platform headers. They are validated before the action cache lookup, because a cached result may have been produced without the properties that they request.
+    /// Parses the platform headers. They are validated before the action cache lookup, because a
+    /// cached result may have been produced without the properties that they request.
     async fn platform_headers(
         &self,
         headers: &HeaderMap,
@@ -187,7 +189,8 @@ impl Admission<'_> {
             .map_err(|invalid| invalid.into_status())
     }
 
-    /// What the worker must enforce for `caller`. Refuses an action that asks for the network without the right.
+    /// What the worker must enforce for `caller`. Refuses an action that asks for the network
+    /// without the right.
     fn restrictions(
         &self,
         caller: &Caller,
@@ -201,7 +204,8 @@ impl Admission<'_> {
             scope: scope.map(|scope| Arc::clone(&scope.name)),
             shares: scope.is_some_and(|scope| scope.shares),
             no_network: !rights.allows_any(Rights::NETWORK),
-            // The worker enforces this, because an action needs no permission on a worker that only declares the property.
+            // The worker enforces this, because an action needs no permission on a worker that only
+            // declares the property.
             may_run_containers: options.uses_docker && rights.allows_any(Rights::CONTAINERS),
         })
     }
@@ -234,7 +238,8 @@ async fn cached_outcome(
     AdmissionOutcome::Finished(Box::new(message::cached(instance, action, &result, message)))
 }
 
-/// The fair-share account that an action's slots count against: the caller's identity, or its address if it has no credential.
+/// The fair-share account that an action's slots count against: the caller's identity, or its
+/// address if it has no credential.
 fn share(
     caller: &Caller,
     client: &Client,
@@ -255,8 +260,8 @@ fn parse(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Invalid> {
     Ok((instance, required_digest(function, "action_digest", wire)?))
 }
 
-/// Names all missing blobs in the response of a finished operation. The status of the call would not do: trailers hold
-/// only a few, and Pants ignores their details.
+/// Names all missing blobs in the response of a finished operation. The status of the call would
+/// not do: trailers hold only a few, and Pants ignores their details.
 fn missing_inputs_outcome(
     instance: InstanceName,
     action: Digest,

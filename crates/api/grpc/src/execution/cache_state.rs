@@ -1,4 +1,5 @@
-//! Cluster-wide settings that every submitted action must carry: the path of the exec root, and the trust epoch. The node supplies them through a [`CacheStateSource`].
+//! Cluster-wide settings that every submitted action must carry: the path of the exec root, and the
+//! trust epoch. The node supplies them through a [`CacheStateSource`].
 
 use std::fmt;
 

@@ -1,6 +1,9 @@
-//! Infers dependencies between the actions of a build, so that the scheduler can learn its critical path.
+//! Infers dependencies between the actions of a build, so that the scheduler can learn its critical
+//! path.
 //!
-//! Clients send no action graph. But an action is submitted soon after its last dependency has finished, and has an output of that dependency among its inputs. Only this node's operations are seen.
+//! Clients send no action graph. But an action is submitted soon after its last dependency has
+//! finished, and has an output of that dependency among its inputs. Only this node's operations are
+//! seen.
 
 use std::{
     collections::VecDeque,
@@ -44,7 +47,8 @@ impl RecentOutputs {
         Self(Cache::new(MAX_BUILDS))
     }
 
-    /// Fills in [`Submission::predecessors`]. Returns the outputs to record when the action finishes.
+    /// Fills in [`Submission::predecessors`]. Returns the outputs to record when the action
+    /// finishes.
     pub(super) fn infer_dependencies(
         &self,
         submission: &mut Submission,

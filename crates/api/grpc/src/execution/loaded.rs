@@ -1,4 +1,5 @@
-//! Loads an action, its command and its input tree from the CAS, and builds the scheduler's [`Submission`]. Used by `Execute` and by rechecks of cached results.
+//! Loads an action, its command and its input tree from the CAS, and builds the scheduler's
+//! [`Submission`]. Used by `Execute` and by rechecks of cached results.
 
 use std::{sync::Arc, time::Duration};
 
@@ -122,7 +123,8 @@ impl LoadedAction {
             demand: Demand { millicpus, memory_bytes },
             inputs: with_named_part(inputs, options.image.as_deref(), IMAGE_PART_BYTES),
             blobs: self.blobs.clone(),
-            // If the scheduler repeated the action to probe a worker, its counted resources would not be accounted for.
+            // If the scheduler repeated the action to probe a worker, its counted resources would
+            // not be accounted for.
             may_repeat: !runs_once
                 && !options.has_counted_resources
                 && !options.uses_docker_or_secrets(),
@@ -131,7 +133,8 @@ impl LoadedAction {
         })
     }
 
-    /// How long the command may run. A timeout of zero counts as none, since nothing could run with it.
+    /// How long the command may run. A timeout of zero counts as none, since nothing could run with
+    /// it.
     fn timeout(
         &self,
         options: &ActionOptions,

@@ -1,4 +1,5 @@
-//! Computes an action's locality hints ([`InputPart`]): its largest input subtrees, its container image and its persistent worker. The scheduler prefers workers that already have them.
+//! Computes an action's locality hints ([`InputPart`]): its largest input subtrees, its container
+//! image and its persistent worker. The scheduler prefers workers that already have them.
 
 use std::{
     collections::{BinaryHeap, HashMap},
@@ -48,7 +49,8 @@ pub(super) fn largest_parts(instance: &InstanceName, tree: &Arc<Subtree>) -> Arc
     parts.into_iter().map(part).collect()
 }
 
-/// Prepends a part for the image or persistent worker called `name`, if any. A full list loses its smallest part.
+/// Prepends a part for the image or persistent worker called `name`, if any. A full list loses its
+/// smallest part.
 pub(super) fn with_named_part(
     parts: Arc<[InputPart]>,
     name: Option<&str>,

@@ -101,7 +101,8 @@ pub(crate) fn with_response(state: &OperationState, response: Bytes) -> Operatio
     finished(name(state), metadata(state), response)
 }
 
-/// Adds a line for each discarded attempt to the message of an encoded response. `None` if there are none.
+/// Adds a line for each discarded attempt to the message of an encoded response. `None` if there
+/// are none.
 fn with_discarded_attempts(state: &OperationState, response: &[u8]) -> Option<Vec<u8>> {
     if state.discarded_executions.is_empty() {
         return None;

@@ -1,7 +1,8 @@
-//! Parses platform properties in the headers of a request, as BuildBuddy's clients send them: `x-buildbuddy-platform.NAME: VALUE`
-//! or `x-buildbuddy-platform: NAME=VALUE`.
+//! Parses platform properties in the headers of a request, as BuildBuddy's clients send them:
+//! `x-buildbuddy-platform.NAME: VALUE` or `x-buildbuddy-platform: NAME=VALUE`.
 //!
-//! Each is obeyed, refused, or logged as ignored; [`Override`] decides. No error or log line has a value, which may be secret.
+//! Each is obeyed, refused, or logged as ignored; [`Override`] decides. No error or log line has a
+//! value, which may be secret.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +23,8 @@ use super::secret_headers::SentSecrets;
 
 const HEADER: &str = "x-buildbuddy-platform";
 
-/// The longest value. Nodes hold registry credentials until the action ends. Tokens of cloud registries have about 2 KiB.
+/// The longest value. Nodes hold registry credentials until the action ends. Tokens of cloud
+/// registries have about 2 KiB.
 const MAX_VALUE_BYTES: usize = 8 << 10;
 
 /// How much of a name an error repeats.
@@ -51,7 +53,8 @@ pub fn registry_credentials(
 }
 
 impl PlatformHeaders {
-    /// As on BuildBuddy, the last value of a name counts, and `NAME=VALUE` wins over the other form.
+    /// As on BuildBuddy, the last value of a name counts, and `NAME=VALUE` wins over the other
+    /// form.
     pub(super) fn parse(headers: &HeaderMap) -> Result<Self, Invalid> {
         let named = headers.iter().filter_map(|(header, value)| {
             Some((Some(header.as_str().strip_prefix(HEADER)?.strip_prefix('.')?), value))
@@ -84,7 +87,8 @@ impl PlatformHeaders {
         is_given.then(|| Arc::new(RegistryCredentials { username, password }))
     }
 
-    /// Whether a header's validity depends on the action's own properties, so that the action must be loaded to check it.
+    /// Whether a header's validity depends on the action's own properties, so that the action must
+    /// be loaded to check it.
     pub(super) fn may_be_refused(&self) -> bool {
         let is_credential = |name: &str| matches!(name, REGISTRY_USERNAME | REGISTRY_PASSWORD);
         self.properties.iter().any(|(name, value)| {

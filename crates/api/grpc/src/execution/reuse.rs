@@ -1,6 +1,11 @@
-//! Result reuse (`--reuse`): after a cache miss, finds an earlier execution of the same command whose read set is unchanged in the new input tree. Its result is then valid for the new action too.
+//! Result reuse (`--reuse`): after a cache miss, finds an earlier execution of the same command
+//! whose read set is unchanged in the new input tree. Its result is then valid for the new action
+//! too.
 //!
-//! The command's history only supplies candidates. The result comes from the caller's own action cache, so scopes, distrust and expiry apply as to any hit. The result's provenance, which only a cluster member's worker writes, must carry the fingerprint that the read set has in the new tree. After any fault or timeout the action is executed normally.
+//! The command's history only supplies candidates. The result comes from the caller's own action
+//! cache, so scopes, distrust and expiry apply as to any hit. The result's provenance, which only a
+//! cluster member's worker writes, must carry the fingerprint that the read set has in the new
+//! tree. After any fault or timeout the action is executed normally.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -30,8 +35,8 @@ const CONCURRENT_READ_SETS: usize = 16;
 /// How long the list of workers is cached.
 const OFFERS_TTL: Duration = Duration::from_secs(1);
 
-/// After this many executions in a row that looked at all their sources, a command is recorded only once
-/// in `RESAMPLE_EVERY` executions, to notice when that changes.
+/// After this many executions in a row that looked at all their sources, a command is recorded only
+/// once in `RESAMPLE_EVERY` executions, to notice when that changes.
 const MAX_FUTILE_EXECUTIONS: usize = 3;
 const RESAMPLE_EVERY: u8 = 16;
 
@@ -50,7 +55,8 @@ pub enum ReuseMode {
 /// The shortcut bans of commands for which reuse has given a wrong result.
 #[tonic::async_trait]
 pub trait ReuseBans: Send + Sync + fmt::Debug {
-    /// Whether reuse is banned for the command with this [id](CommandKey::id) in `scope`. An empty `scope` means no scope.
+    /// Whether reuse is banned for the command with this [id](CommandKey::id) in `scope`. An empty
+    /// `scope` means no scope.
     async fn is_banned(&self, command: &str, scope: &str) -> bool;
 }
 
@@ -98,7 +104,8 @@ impl Reuse {
         Ok(ReusableResult { changes, ..reusable })
     }
 
-    /// Caches the result under the new action's key. The submission's scope and network restriction apply, so that only clients that can see the original see the copy.
+    /// Caches the result under the new action's key. The submission's scope and network restriction
+    /// apply, so that only clients that can see the original see the copy.
     pub(super) async fn store(&self, submission: &Submission, reusable: &ReusableResult) {
         let key = &submission.key;
         let restrictions = &key.restrictions;
@@ -109,7 +116,8 @@ impl Reuse {
         with_deadline(key.action, results.put(action, (*reusable.result).clone())).await;
     }
 
-    /// Searches the command's history in the caller's scope, then the shared history. Also returns the input root of the original execution.
+    /// Searches the command's history in the caller's scope, then the shared history. Also returns
+    /// the input root of the original execution.
     async fn search(&self, miss: CacheMiss<'_>) -> Result<SearchOutcome<(Digest, ReusableResult)>> {
         let key = &miss.submission.key;
         let function = key.action.function();
@@ -164,7 +172,8 @@ impl Reuse {
         blocking("check reads", move || Ok(Some(reads.fingerprint(&tree, command, &tools)))).await
     }
 
-    /// The cached result of `execution`, whose fingerprint holds in the new tree, if the caller may have it.
+    /// The cached result of `execution`, whose fingerprint holds in the new tree, if the caller may
+    /// have it.
     async fn result_of(
         &self,
         execution: &RecordedExecution,
@@ -227,7 +236,8 @@ pub(super) fn layer_use(action: Digest, search: &SearchOutcome<ReusableResult>) 
     }
 }
 
-/// The reason to report if none of `executions` (latest first) matches the new tree. `None` if the list is empty.
+/// The reason to report if none of `executions` (latest first) matches the new tree. `None` if the
+/// list is empty.
 fn miss_reason(executions: &[RecordedExecution]) -> Option<NotReused> {
     let futile_executions =
         executions.iter().take_while(|execution| execution.saw_all_sources).count();

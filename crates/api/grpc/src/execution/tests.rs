@@ -1,4 +1,5 @@
-//! `Execution` and `Operations` over a real scheduler, with stores in memory and a worker that runs no command.
+//! `Execution` and `Operations` over a real scheduler, with stores in memory and a worker that runs
+//! no command.
 
 use std::{
     collections::HashMap,
@@ -389,7 +390,8 @@ async fn invalid_requests_name_the_field() {
     let request = rig.action(|action| action.timeout = long).await;
     assert_eq!(field(request).await, "action.timeout");
     let command = reapi::Command::default();
-    // An empty unknown field (number 99), so that the command without arguments is not the empty blob.
+    // An empty unknown field (number 99), so that the command without arguments is not the empty
+    // blob.
     let command = rig.store([command.encode_to_vec(), vec![0x9a, 0x06, 0]].concat()).await;
     let request = rig.action(|a| a.command_digest = Some(command.to_proto())).await;
     assert_eq!(field(request).await, "command.arguments");

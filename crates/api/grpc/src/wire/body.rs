@@ -44,7 +44,8 @@ impl http_body::Body for UnaryBody {
     }
 }
 
-/// The body of a response with a stream of messages, which ends at the first error or at the deadline.
+/// The body of a response with a stream of messages, which ends at the first error or at the
+/// deadline.
 pub(super) struct StreamingBody {
     messages: BoxStream<'static, Result<Message, Status>>,
     payload: Option<Bytes>,

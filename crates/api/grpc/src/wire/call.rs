@@ -40,8 +40,8 @@ impl RequestReader {
         self.one_message(request, async |bytes, _| handler(bytes).await.map(reply::unary)).await
     }
 
-    /// Handles a call with one request message. `handler` gets the message and the deadline, and may
-    /// stream its response.
+    /// Handles a call with one request message. `handler` gets the message and the deadline, and
+    /// may stream its response.
     pub async fn one_message(
         &self,
         request: Request,

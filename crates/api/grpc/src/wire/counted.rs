@@ -1,4 +1,5 @@
-//! Counts the large replies of tonic's generated services against the reply budget until they are sent.
+//! Counts the large replies of tonic's generated services against the reply budget until they are
+//! sent.
 
 use std::{
     pin::Pin,
@@ -14,8 +15,9 @@ use tonic::Status;
 use super::{Response, body::trailers, spooled};
 use crate::{Budget, limits::SMALL_REPLY_BYTES};
 
-/// Makes each large message of `response` wait for memory. If the wait times out, the call ends with
-/// RESOURCE_EXHAUSTED. tonic never splits a message over frames, so no partial message is sent.
+/// Makes each large message of `response` wait for memory. If the wait times out, the call ends
+/// with RESOURCE_EXHAUSTED. tonic never splits a message over frames, so no partial message is
+/// sent.
 pub(crate) fn counted(response: Response, budget: &Budget) -> Response {
     spooled(
         response.map(|body| CountedBody { body, budget: budget.clone(), waiting: None }),

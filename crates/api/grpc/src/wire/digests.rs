@@ -1,5 +1,5 @@
-//! Writes `Digest` messages without the string that prost needs for each hash. `FindMissingBlobs` and `BatchReadBlobs`
-//! return hundreds or thousands in one reply.
+//! Writes `Digest` messages without the string that prost needs for each hash. `FindMissingBlobs`
+//! and `BatchReadBlobs` return hundreds or thousands in one reply.
 
 use bbb_digest::Digest;
 use prost::encoding::{WireType, encoded_len_varint};
@@ -30,7 +30,8 @@ pub fn digest_field(field: u32, digest: &Digest, buffer: &mut Vec<u8>) {
     }
 }
 
-/// Like `encode_varint`, which is not inlined here: its calls were 4 % of a `FindMissingBlobs` of absent blobs.
+/// Like `encode_varint`, which is not inlined here: its calls were 4 % of a `FindMissingBlobs` of
+/// absent blobs.
 #[inline]
 fn push_varint(mut value: u64, buffer: &mut Vec<u8>) {
     while value >= 0x80 {

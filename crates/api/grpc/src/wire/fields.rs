@@ -1,4 +1,5 @@
-//! A zero-copy iterator over the fields of an encoded protobuf message. `FindMissingBlobs` uses it to avoid an allocation for each digest.
+//! A zero-copy iterator over the fields of an encoded protobuf message. `FindMissingBlobs` uses it
+//! to avoid an allocation for each digest.
 
 // Protobuf's wire types.
 const VARINT: u64 = 0;

@@ -1,7 +1,9 @@
-//! Accepts requests with `grpc-encoding: gzip`, in front of all services. Responses are never compressed.
+//! Accepts requests with `grpc-encoding: gzip`, in front of all services. Responses are never
+//! compressed.
 //!
-//! A gzip member ends with its inflated length (RFC 1952). That length is passed on as the message prefix before
-//! anything large is inflated, so each service applies its size limit and reserves memory as for a plain message.
+//! A gzip member ends with its inflated length (RFC 1952). That length is passed on as the message
+//! prefix before anything large is inflated, so each service applies its size limit and reserves
+//! memory as for a plain message.
 
 use std::io::{self, Read as _};
 
@@ -22,8 +24,9 @@ use crate::{
 /// Bytes inflated at a time.
 const PIECE_BYTES: u32 = 256 << 10;
 
-/// Returns the request with its messages inflated. Compressed messages are buffered within `budget`, which must not
-/// be the budget of the services: they reserve memory while a compressed message is still held.
+/// Returns the request with its messages inflated. Compressed messages are buffered within
+/// `budget`, which must not be the budget of the services: they reserve memory while a compressed
+/// message is still held.
 pub fn inflated(request: Request, budget: &Budget) -> Request {
     if request.headers().get("grpc-encoding").is_none_or(|encoding| encoding != "gzip") {
         return request;
@@ -107,7 +110,8 @@ impl GzipMember {
         Ok(Self { decoder: GzDecoder::new(message.reader()), left_bytes })
     }
 
-    /// Inflates the next piece. The last one is returned only if the checksum and the length are right.
+    /// Inflates the next piece. The last one is returned only if the checksum and the length are
+    /// right.
     fn read(&mut self) -> io::Result<Bytes> {
         let len = self.left_bytes.min(PIECE_BYTES);
         let mut piece = vec![0; len as usize];
@@ -146,7 +150,8 @@ mod tests {
         [&[flag][..], &(data.len() as u32).to_be_bytes(), data].concat()
     }
 
-    /// The first `count` messages as a service reads them from a body that arrives in pieces of `cut` bytes.
+    /// The first `count` messages as a service reads them from a body that arrives in pieces of
+    /// `cut` bytes.
     #[tokio::main(flavor = "current_thread")]
     async fn received(body: &[u8], cut: usize, count: usize) -> Result<Vec<Vec<u8>>, Status> {
         let pieces: Vec<_> = body.chunks(cut).map(|piece| io::Result::Ok(piece.to_vec())).collect();

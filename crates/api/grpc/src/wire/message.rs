@@ -1,11 +1,13 @@
-//! One outgoing gRPC message with its length prefix. A large payload is sent from its own buffer, without a copy.
+//! One outgoing gRPC message with its length prefix. A large payload is sent from its own buffer,
+//! without a copy.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::frames::PREFIX_BYTES;
 
-/// Messages up to this size, in bytes, go out in one piece: the copy costs less than a frame of its own.
+/// Messages up to this size, in bytes, go out in one piece: the copy costs less than a frame of its
+/// own.
 const COPIED_BYTES: usize = 4 << 10;
 
 /// Enough for the prefix, and for the key and length of one field.

@@ -1,4 +1,5 @@
-//! Builds the HTTP response of a gRPC call from one message, a stream of messages, or an error status.
+//! Builds the HTTP response of a gRPC call from one message, a stream of messages, or an error
+//! status.
 
 use futures::{Stream, StreamExt as _};
 use http::{HeaderValue, header};

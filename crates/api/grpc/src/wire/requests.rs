@@ -1,8 +1,8 @@
 //! Receives the messages of one call within a memory budget.
 //!
-//! A message that is still arriving holds memory for [`MAX_TIME_IN_MEMORY`] at most, and a large one only if
-//! the budget can spare it. Otherwise it arrives in a spool (a scratch file), and takes its memory when it is complete.
-//! So slow senders cannot use up the budget.
+//! A message that is still arriving holds memory for [`MAX_TIME_IN_MEMORY`] at most, and a large
+//! one only if the budget can spare it. Otherwise it arrives in a spool (a scratch file), and takes
+//! its memory when it is complete. So slow senders cannot use up the budget.
 
 use std::{error::Error, iter, time::Duration};
 
@@ -139,7 +139,8 @@ impl Requests {
         Ok(Some(message))
     }
 
-    /// Moves the message to a spool as it arrives, except for its last frame. Uses memory if that fails.
+    /// Moves the message to a spool as it arrives, except for its last frame. Uses memory if that
+    /// fails.
     async fn spool_rest(&mut self, len: u64) -> Result<(), Status> {
         let mut can_spool = true;
         while !self.frames.has_message() {

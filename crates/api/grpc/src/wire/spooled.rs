@@ -1,6 +1,8 @@
-//! Moves large replies to a spool (a scratch file) while the reply budget is short, so that slow readers cannot use it up.
+//! Moves large replies to a spool (a scratch file) while the reply budget is short, so that slow
+//! readers cannot use it up.
 //!
-//! A response body cannot tell whether its client is slow, so the choice is made once per frame, before it is sent.
+//! A response body cannot tell whether its client is slow, so the choice is made once per frame,
+//! before it is sent.
 
 use std::{
     io,
@@ -20,7 +22,8 @@ use crate::{
     spool::Spool,
 };
 
-/// Replies in memory leave half of the budget free, and at least enough to assemble the largest batch.
+/// Replies in memory leave half of the budget free, and at least enough to assemble the largest
+/// batch.
 const MIN_FREE_BYTES: u64 = 2 * MAX_ACCEPTED_BATCH_BYTES + (1 << 20);
 
 /// Wraps a response whose large frames hold memory of `budget` until they are dropped.
@@ -36,8 +39,8 @@ where
 struct SpooledBody<B> {
     body: B,
     budget: Budget,
-    /// The prefix of a message whose payload is the next frame. It is held back, because a connection that
-    /// cannot send the prefix would not ask for the payload.
+    /// The prefix of a message whose payload is the next frame. It is held back, because a
+    /// connection that cannot send the prefix would not ask for the payload.
     prefix: Option<Bytes>,
     /// The rest of the frame that is being sent from a spool.
     pieces: Option<BoxStream<'static, io::Result<Bytes>>>,
@@ -95,7 +98,8 @@ where
     }
 }
 
-/// Moves `data` to `spool`, and streams it after `prefix`. The data stays in memory if the spool fails.
+/// Moves `data` to `spool`, and streams it after `prefix`. The data stays in memory if the spool
+/// fails.
 async fn through_spool(
     mut spool: Spool,
     prefix: Option<Bytes>,

@@ -33,7 +33,8 @@ use crate::{
     support::{FUNCTION, MemoryStores, memory_stores, noise, settings},
 };
 
-/// Gives every caller the right that the instance is named after, and with `all-but-RIGHT` the others.
+/// Gives every caller the right that the instance is named after, and with `all-but-RIGHT` the
+/// others.
 #[derive(Debug)]
 struct ByInstanceName;
 
@@ -131,7 +132,8 @@ struct Call {
     message: Vec<u8>,
 }
 
-/// The calls of one service: for each its method, the rights that it needs, and its request with the fields to set.
+/// The calls of one service: for each its method, the rights that it needs, and its request with
+/// the fields to set.
 macro_rules! calls {
     ($service:literal: $($method:ident, $($needs:ident)|+, $request:ty { $($field:ident: $value:expr),* };)*) => {
         vec![$(Call {

@@ -356,7 +356,8 @@ async fn unknown_asset_is_fetched_by_its_owner() {
     let mut rig = Rig::with_forwarder(true, Some(Arc::clone(&owner) as _)).await;
     let uri = "http://10.0.0.1/x";
     let header = ("http_header:X-Token", "secret");
-    // If the owner does not answer, this node fetches. Its policy denies every address but 127.0.0.1.
+    // If the owner does not answer, this node fetches. Its policy denies every address but
+    // 127.0.0.1.
     assert_eq!(code(&rig.fetch(&[uri], &[header]).await.unwrap()), Code::PermissionDenied);
     let answer = FetchBlobResponse { uri: "answered".into(), ..Default::default() };
     *owner.answer.lock().unwrap() = Some(answer.clone());

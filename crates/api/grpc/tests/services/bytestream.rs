@@ -227,8 +227,8 @@ async fn upload_of_an_existing_blob_ends_early() {
     let server = Server::start().await;
     let mut client = client(&server);
     let digest = server.memory().add(noise(5000));
-    // Only the first message is sent: the answer does not wait for more. REAPI specifies the committed size -1 for a
-    // compressed upload that ends early.
+    // Only the first message is sent: the answer does not wait for more. REAPI specifies the
+    // committed size -1 for a compressed upload that ends early.
     for (name, expected) in [(upload(digest), 5000), (compressed_upload(digest), -1)] {
         let (sender, receiver) = mpsc::channel(4);
         let first =
@@ -386,7 +386,8 @@ async fn a_deadline_ends_a_call() {
 
 #[tokio::test]
 async fn uploads_waiting_for_memory_do_not_stall_the_connection() {
-    // Two uploads fit into the memory, and a little more than one into the window of their connection.
+    // Two uploads fit into the memory, and a little more than one into the window of their
+    // connection.
     let server = Server::without_spools(
         MemoryLimits { uploads: 2 << 20, ..MemoryLimits::default() },
         settings(),

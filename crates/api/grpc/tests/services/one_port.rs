@@ -56,7 +56,8 @@ struct Rig {
     of_clients: Authority,
     /// The CA for node connections.
     of_nodes: Authority,
-    /// The stores behind the three routers: for clients, for nodes, and for nodes under the path prefix `/near`.
+    /// The stores behind the three routers: for clients, for nodes, and for nodes under the path
+    /// prefix `/near`.
     for_clients: Arc<MemoryStore>,
     for_nodes: Arc<MemoryStore>,
     local_cache: Arc<MemoryStore>,
@@ -169,8 +170,8 @@ where
     Ok(Endpoint::from_static("http://node").connect_with_connector(service_fn(connect)).await?)
 }
 
-/// A service for nodes. It fails every call with `ALREADY_EXISTS` and the caller's address, which proves that the call
-/// has arrived.
+/// A service for nodes. It fails every call with `ALREADY_EXISTS` and the caller's address, which
+/// proves that the call has arrived.
 #[derive(Clone)]
 struct Echo;
 

@@ -167,7 +167,8 @@ async fn announced_window(stream: &mut TcpStream) -> u64 {
     // The smallest window needs no update. After three round trips of SETTINGS, none will come.
     let mut acknowledged = 0;
     while acknowledged < 3 {
-        // An HTTP/2 frame header: length (3 bytes), type, flags (1 is ACK), stream (4 bytes; 0 is the connection).
+        // An HTTP/2 frame header: length (3 bytes), type, flags (1 is ACK), stream (4 bytes; 0 is
+        // the connection).
         let mut head = [0; 9];
         stream.read_exact(&mut head).await.unwrap();
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];

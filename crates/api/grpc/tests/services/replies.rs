@@ -12,7 +12,8 @@ use tower::ServiceExt as _;
 
 use crate::support::{FUNCTION, in_process, noise};
 
-/// Replies get a quarter of this, 1.5 MiB: enough for one of the replies below, and too little for two.
+/// Replies get a quarter of this, 1.5 MiB: enough for one of the replies below, and too little for
+/// two.
 const REQUEST_BYTES: u64 = 6 << 20;
 
 /// Makes a call and returns the server's own buffers, as a connection holds them for a slow client.
@@ -35,8 +36,8 @@ async fn call(router: &Router, method: &str, request: &impl Message) -> Result<V
     if status.code() == Code::Ok { Ok(buffers) } else { Err(status) }
 }
 
-/// Asserts that one unsent reply makes a second call fail for lack of memory, and that a third call succeeds once that
-/// reply is dropped.
+/// Asserts that one unsent reply makes a second call fail for lack of memory, and that a third call
+/// succeeds once that reply is dropped.
 async fn assert_counted(router: &Router, method: &str, request: impl Message) {
     let unsent = call(router, method, &request).await.unwrap();
     let refused = call(router, method, &request).await.map(drop).expect_err(method);

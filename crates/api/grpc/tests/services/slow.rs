@@ -1,4 +1,5 @@
-//! Hundreds of slow clients delay no other call. Time is paused, so any wait for memory shows on the clock.
+//! Hundreds of slow clients delay no other call. Time is paused, so any wait for memory shows on
+//! the clock.
 
 use std::{convert::Infallible, io::Write as _, sync::Arc, time::Duration};
 
@@ -46,8 +47,8 @@ struct Rig {
 }
 
 impl Rig {
-    /// `request_bytes` is the memory for requests and replies. Spools (scratch files for the data of slow clients) may
-    /// take half of `cache_bytes`.
+    /// `request_bytes` is the memory for requests and replies. Spools (scratch files for the data
+    /// of slow clients) may take half of `cache_bytes`.
     fn new(request_bytes: u64, cache_bytes: u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("services");
@@ -279,8 +280,8 @@ async fn slow_readers_of_batches_delay_no_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_compressed_download_without_spare_memory_keeps_no_encoder() {
-    // Without memory for an encoder, each 64 KiB of the 5 MiB is a zstd frame of its own. The test counts frames by
-    // their magic number.
+    // Without memory for an encoder, each 64 KiB of the 5 MiB is a zstd frame of its own. The test
+    // counts frames by their magic number.
     for (request_bytes, frames) in [(1 << 20, 80), (40 << 20, 1)] {
         let rig = Rig::new(request_bytes, 1 << 30);
         let data = vec![7; 5 << 20];

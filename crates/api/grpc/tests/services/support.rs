@@ -1,6 +1,7 @@
 //! A server over stores in memory, and clients of it.
 //!
-//! A *spool* is a scratch file that takes the data of a slow call, so that the call holds no memory meanwhile.
+//! A *spool* is a scratch file that takes the data of a slow call, so that the call holds no memory
+//! meanwhile.
 
 use std::{
     collections::HashMap,
@@ -229,7 +230,8 @@ pub(crate) fn open_gate(instances: Arc<Instances>) -> Gate {
     Gate::new(AccessRules::default(), instances)
 }
 
-/// The services without a socket, for tests with paused time, and the store of the unnamed instance.
+/// The services without a socket, for tests with paused time, and the store of the unnamed
+/// instance.
 pub(crate) fn in_process(request_bytes: u64) -> (axum::Router, Arc<MemoryStore>) {
     let (memory_stores, instances) = memory_stores();
     let memory =

@@ -15,7 +15,8 @@ use crate::{Application, GrpcHealth, Health, Port, Routes};
 
 const FILE_BYTES: usize = 9_000_000;
 
-/// Answers `/START/END/STEP` with that range of a file, in frames of `STEP` bytes. Every third is from memory.
+/// Answers `/START/END/STEP` with that range of a file, in frames of `STEP` bytes. Every third is
+/// from memory.
 struct Ranges(Arc<File>);
 
 fn content() -> Bytes {

@@ -1,5 +1,6 @@
-//! Reads the fields of an X.509 certificate (RFC 5280, section 4.1) that rustls does not expose: the end of its
-//! validity and its version, because the server checks its own certificate, and the common name of its subject.
+//! Reads the fields of an X.509 certificate (RFC 5280, section 4.1) that rustls does not expose:
+//! the end of its validity and its version, because the server checks its own certificate, and the
+//! common name of its subject.
 
 use std::{
     sync::Arc,

@@ -1,4 +1,5 @@
-//! Builds actionable error messages for TLS keys and certificates that rustls rejects: unsupported curves and RSA sizes, X.509 version 1, and DER instead of PEM.
+//! Builds actionable error messages for TLS keys and certificates that rustls rejects: unsupported
+//! curves and RSA sizes, X.509 version 1, and DER instead of PEM.
 
 use x509_parser::asn1_rs::{FromDer as _, Integer, Sequence};
 
@@ -31,7 +32,8 @@ pub(super) fn ca_key(public_key: &[u8]) -> Option<String> {
     Some(format!("holds a CA on the curve {curve}, which is not supported; {SUPPORTED_KEYS}"))
 }
 
-/// Describes a certificate of X.509 version 1, which `openssl x509 -req` makes when it is given no extensions.
+/// Describes a certificate of X.509 version 1, which `openssl x509 -req` makes when it is given no
+/// extensions.
 pub(super) fn version_1(certificate: &[u8]) -> Option<String> {
     is_version_1(certificate).then(|| {
         "holds a certificate of X.509 version 1; issue one of version 3 \
@@ -76,7 +78,8 @@ fn fields_after_version(der: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    /// A DER element of under 128 bytes. Tag 0x02 is an integer, 0x04 an octet string and 0x30 a sequence.
+    /// A DER element of under 128 bytes. Tag 0x02 is an integer, 0x04 an octet string and 0x30 a
+    /// sequence.
     fn element(tag: u8, content: &[u8]) -> Vec<u8> {
         [&[tag, content.len() as u8], content].concat()
     }

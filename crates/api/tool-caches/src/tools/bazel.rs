@@ -1,6 +1,10 @@
-//! Bazel's HTTP cache, as bazel-remote serves it: `ac/HASH` is an action result, and `cas/HASH` a blob.
+//! Bazel's HTTP cache, as bazel-remote serves it: `ac/HASH` is an action result, and `cas/HASH` a
+//! blob.
 //!
-//! HTTP shares its results and blobs with gRPC, but its keys lack the digest's size. The size is looked up in the index of the disk or the bucket. That also works for an action, because Bazel uploads the `Action` as a blob before its result. A result without that blob gets a separate key, which only HTTP finds.
+//! HTTP shares its results and blobs with gRPC, but its keys lack the digest's size. The size is
+//! looked up in the index of the disk or the bucket. That also works for an action, because Bazel
+//! uploads the `Action` as a blob before its result. A result without that blob gets a separate
+//! key, which only HTTP finds.
 
 use std::{sync::Arc, time::Duration};
 

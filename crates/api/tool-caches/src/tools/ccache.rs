@@ -1,6 +1,8 @@
-//! ccache's HTTP storage: GET, HEAD, PUT and DELETE of a key. An entry may be replaced, because manifests grow.
+//! ccache's HTTP storage: GET, HEAD, PUT and DELETE of a key. An entry may be replaced, because
+//! manifests grow.
 //!
-//! The layouts `subdirs` (`ab/cdef`) and `flat` (`abcdef`) share their entries. `bazel` spells keys differently.
+//! The layouts `subdirs` (`ab/cdef`) and `flat` (`abcdef`) share their entries. `bazel` spells keys
+//! differently.
 
 use std::time::Duration;
 

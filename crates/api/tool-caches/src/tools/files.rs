@@ -1,5 +1,5 @@
-//! The node's side of the commands `cache save` and `cache restore`. A key and a set of paths name a tree, and may be
-//! saved again. The commands move the tree's blobs by gRPC.
+//! The node's side of the commands `cache save` and `cache restore`. A key and a set of paths name
+//! a tree, and may be saved again. The commands move the tree's blobs by gRPC.
 //!
 //! No store can list keys. So a save is stored under each name that a restore may ask for:
 //!
@@ -9,7 +9,8 @@
 //! | `prefix/PREFIX` | of a key with this prefix, which ends in a separator |
 //! | `paths/HASH/` and one of those | of these paths |
 //!
-//! An administrator removes `key/KEY`. A save that is older than that removal is a miss under all its names.
+//! An administrator removes `key/KEY`. A save that is older than that removal is a miss under all
+//! its names.
 
 use std::{collections::BTreeSet, iter::once, path::Path, time::Duration};
 
@@ -54,7 +55,8 @@ const MAX_NOTE_BYTES: usize = 64 << 10;
 /// The most saves of different paths under one key.
 const MAX_SAVES: usize = 64;
 
-/// A save reads and rewrites the list of its key's paths, under the lock that the key's hash selects.
+/// A save reads and rewrites the list of its key's paths, under the lock that the key's hash
+/// selects.
 static KEY_LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
 
 type Paths = BTreeSet<String>;
@@ -125,7 +127,8 @@ async fn save(context: &mut RequestContext<'_>) -> Result<Response> {
     Ok(response)
 }
 
-/// The paths of the saves under `name` that still exist, and that a save of `new` does not replace whole.
+/// The paths of the saves under `name` that still exist, and that a save of `new` does not replace
+/// whole.
 async fn remaining_paths(
     context: &mut RequestContext<'_>,
     name: &str,
@@ -232,7 +235,8 @@ fn digest(name: &WireDigest) -> Result<Digest> {
     name.digest().map_err(|error| Error::Invalid(error.to_string()))
 }
 
-/// `sed` removes the credentials from the repository's URL, where GitLab puts a new token for each job.
+/// `sed` removes the credentials from the repository's URL, where GitLab puts a new token for each
+/// job.
 fn setup(setup: &Setup) -> String {
     let token = setup.if_token("# These use BBB_TOKEN, or the token of `buildbuildbuild login`.\n");
     let flags = setup.flags();

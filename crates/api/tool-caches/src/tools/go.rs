@@ -1,5 +1,5 @@
-//! The node's side of the command `gocacheprog`: it looks up and stores batches of Go's action ids. An entry may be
-//! replaced. The command moves the outputs, which are blobs, by gRPC.
+//! The node's side of the command `gocacheprog`: it looks up and stores batches of Go's action ids.
+//! An entry may be replaced. The command moves the outputs, which are blobs, by gRPC.
 
 use std::time::Duration;
 

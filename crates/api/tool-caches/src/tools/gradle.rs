@@ -1,6 +1,8 @@
 //! Gradle's HTTP build cache: GET and PUT of a key. An entry may be replaced.
 //!
-//! After any error, Gradle warns and continues without the cache. With `Expect: 100-continue` it gets a 413 before it sends the body. Its timeouts cannot be set for the cache alone, so the setup snippet first checks that the node answers.
+//! After any error, Gradle warns and continues without the cache. With `Expect: 100-continue` it
+//! gets a 413 before it sends the body. Its timeouts cannot be set for the cache alone, so the
+//! setup snippet first checks that the node answers.
 
 use axum::response::Response;
 use http::Method;
@@ -58,7 +60,7 @@ buildCache {{
     remote(HttpBuildCache) {{
         url = '{url}/'
         enabled = providers.of(CacheAnswers) {{}}.get()
-        // Set this to false for readers: after a refused upload, Gradle builds on without the cache.
+        // Set this to false for readers: after a refused upload, Gradle stops using the cache.
         push = {push}
         useExpectContinue = true
 {plain}{token}    }}

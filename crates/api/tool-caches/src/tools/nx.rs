@@ -1,6 +1,7 @@
 //! Nx's API for self-hosted caches: GET and PUT of `v1/cache/HASH`. An entry is not replaced.
 //!
-//! Nx accepts only 200 and 404 for a download, and 200, 403 and 409 for an upload; any other status fails its run.
+//! Nx accepts only 200 and 404 for a download, and 200, 403 and 409 for an upload; any other status
+//! fails its run.
 
 use axum::response::Response;
 use bbb_access::Rights;

@@ -1,4 +1,5 @@
-//! The part of WebDAV (RFC 4918) that sccache's client, OpenDAL, sends. Every folder exists, and lists nothing.
+//! The part of WebDAV (RFC 4918) that sccache's client, OpenDAL, sends. Every folder exists, and
+//! lists nothing.
 
 use axum::response::{IntoResponse as _, Response};
 use bbb_access::Rights;
@@ -22,8 +23,8 @@ pub(super) static TOOL: Tool = Tool {
     unavailable: as_miss,
 };
 
-/// sccache reads and writes this key at its start. If the read fails or is slow, the build fails, and if the write fails,
-/// sccache only reads from then on. So the key never reaches the stores.
+/// sccache reads and writes this key at its start. If the read fails or is slow, the build fails,
+/// and if the write fails, sccache only reads from then on. So the key never reaches the stores.
 const PROBE: &str = ".sccache_check";
 
 const MARKUP: &AsciiSet = &CONTROLS.add(b'<').add(b'>').add(b'&');

@@ -1,6 +1,7 @@
 //! Turborepo's remote cache API, `v8/artifacts`. An artifact may be replaced.
 //!
-//! Each team has its own keys, but teams are not a permission boundary. The client signs and verifies artifacts, and the node only stores the signature.
+//! Each team has its own keys, but teams are not a permission boundary. The client signs and
+//! verifies artifacts, and the node only stores the signature.
 
 use std::{collections::BTreeMap, time::Duration};
 

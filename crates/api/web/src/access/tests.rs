@@ -1,4 +1,5 @@
-//! Tests of visitors and of the defences for browsers, and a visitor for the tests of other modules.
+//! Tests of visitors and of the defences for browsers, and a visitor for the tests of other
+//! modules.
 
 use std::fmt;
 

@@ -1,6 +1,7 @@
 //! Shows an action's discarded executions on its Runs tab, with their stdout and stderr.
 //!
-//! When the cluster gives up an execution, for example on a lost worker, no client gets its outcome. This list lets a user see what such an execution printed.
+//! When the cluster gives up an execution, for example on a lost worker, no client gets its
+//! outcome. This list lets a user see what such an execution printed.
 
 use bbb_html::{KeyValues, Tone, banner, format, section_with, status};
 use bbb_rows::{DiscardedRunRow, RunState, Timestamp};

@@ -1,5 +1,6 @@
-//! Reads and draws the end of an action's stdout or stderr, for the action's overview. It comes from the worker's
-//! growing log while the action runs, and from the CAS afterwards. Secrets in it are masked.
+//! Reads and draws the end of an action's stdout or stderr, for the action's overview. It comes
+//! from the worker's growing log while the action runs, and from the CAS afterwards. Secrets in it
+//! are masked.
 
 use std::time::Duration;
 
@@ -42,7 +43,8 @@ impl OutputTail {
         Self::of_log(logs, resource, secrets, END_OF_LOG_PAUSE, MAX_READ_TIME).await
     }
 
-    /// The end of a finished log. The timeouts are longer, because a lost worker's log is read in many small pieces.
+    /// The end of a finished log. The timeouts are longer, because a lost worker's log is read in
+    /// many small pieces.
     pub(super) async fn ended(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
         Self::of_log(logs, resource, secrets, MAX_READ_TIME, 5 * MAX_READ_TIME).await
     }
@@ -97,7 +99,8 @@ impl OutputTail {
         let (name, secrets) = (name.to_owned(), secrets.clone());
         blocking(move || {
             let screen = failed.then(|| secrets.screen(&bytes));
-            // The 0 is the number of lines to show if no error is recognized; such an excerpt is dropped.
+            // The 0 is the number of lines to show if no error is recognized; such an excerpt is
+            // dropped.
             let first_error = screen.map(|screen| Excerpt::of_failure(&screen, 0..screen.len(), 0));
             let first_error = first_error.filter(|excerpt| excerpt.first_error.is_some());
             let first_error = first_error.map(|excerpt| excerpt.with_source(&name, url.clone()));

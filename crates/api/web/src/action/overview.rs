@@ -1,6 +1,8 @@
-//! An action's Overview tab: its command, stdout and stderr, output files, and the time and memory that it used.
+//! An action's Overview tab: its command, stdout and stderr, output files, and the time and memory
+//! that it used.
 //!
-//! The tab combines the `Action` in the CAS, the cached result, and either the selected [`ActionRow`] or the scheduler's live state. Any of them may be missing.
+//! The tab combines the `Action` in the CAS, the cached result, and either the selected
+//! [`ActionRow`] or the scheduler's live state. Any of them may be missing.
 
 use bbb_action_diff::{ActionView, TreeEntry, TreeNode, Variable};
 use bbb_html::{
@@ -55,7 +57,8 @@ struct ResultProvenance {
 
 impl ResultProvenance {
     fn of(viewed: &ViewedAction) -> Self {
-        // If the selected execution failed, a cached result belongs to another execution. The failure's details say the same.
+        // If the selected execution failed, a cached result belongs to another execution. The
+        // failure's details say the same.
         let result =
             viewed.result.as_ref().filter(|_| !viewed.row.as_ref().is_some_and(ActionRow::failed));
         let text =

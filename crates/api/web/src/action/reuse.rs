@@ -1,6 +1,8 @@
 //! The `--reuse` banner on an action's Overview tab.
 //!
-//! Reuse answers an action with the result of an earlier execution that read none of the changed inputs. The banner says that this happened, what reuse would have returned, or why no result qualified.
+//! Reuse answers an action with the result of an earlier execution that read none of the changed
+//! inputs. The banner says that this happened, what reuse would have returned, or why no result
+//! qualified.
 
 use bbb_html::{Tone, banner};
 use bbb_rows::{ActionRow, NotReused, Reuse};

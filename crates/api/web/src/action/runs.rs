@@ -1,4 +1,5 @@
-//! An action's Runs tab: every recorded request for the action, its discarded executions, and an output diff if the action is nondeterministic.
+//! An action's Runs tab: every recorded request for the action, its discarded executions, and an
+//! output diff if the action is nondeterministic.
 
 use bbb_action_diff::TreeDiff;
 use bbb_html::{Page, empty, paging, section};

@@ -1,6 +1,7 @@
 //! Loads the action that a URL names, and draws the heading and tabs that all of its pages share.
 //!
-//! The cluster records an [`ActionRow`] for each request for an action. The query parameters `at` and `build` select the row that is shown.
+//! The cluster records an [`ActionRow`] for each request for an action. The query parameters `at`
+//! and `build` select the row that is shown.
 
 use std::sync::Arc;
 
@@ -139,7 +140,8 @@ impl ViewedAction {
     }
 }
 
-/// Among the requests that match `at` and `build`: the last that ran, or else the last hit, or else the last.
+/// Among the requests that match `at` and `build`: the last that ran, or else the last hit, or else
+/// the last.
 async fn select_row(
     request: &PageRequest,
     address: &AddressedBlob,

@@ -1,4 +1,5 @@
-//! An action's "Why not cached" tab: the reason for the cache miss, and a diff against an earlier action. `bbb-misses` and `bbb-action-diff` compute both.
+//! An action's "Why not cached" tab: the reason for the cache miss, and a diff against an earlier
+//! action. `bbb-misses` and `bbb-action-diff` compute both.
 
 use bbb_action_diff::{ActionDiff, EarlierBuild, Explanation};
 use bbb_html::{Page, Tone, banner, command, format, section};

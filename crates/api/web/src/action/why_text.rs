@@ -1,4 +1,5 @@
-//! `/why?q=`: the cache misses of a build, a target or an action as plain text, for `buildbuildbuild why`.
+//! `/why?q=`: the cache misses of a build, a target or an action as plain text, for
+//! `buildbuildbuild why`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -166,7 +167,8 @@ async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<MatchedRow
     Ok(MatchedRows { rows, is_whole_build })
 }
 
-/// One row for each action that missed, oldest first: its last execution, or the lookup if it never ran.
+/// One row for each action that missed, oldest first: its last execution, or the lookup if it never
+/// ran.
 fn misses(mut rows: Vec<ActionRow>) -> Vec<ActionRow> {
     rows.sort_by_cached_key(|row| Reverse((row.outcome.ran(), row.ts)));
     let mut seen = HashSet::new();

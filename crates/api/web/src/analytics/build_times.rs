@@ -1,5 +1,5 @@
-//! `/trends`: build times over a period, what builds waited for, and slowdowns. It draws the report of
-//! `bbb_trends::times`.
+//! `/trends`: build times over a period, what builds waited for, and slowdowns. It draws the report
+//! of `bbb_trends::times`.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{count, micros, percent, plural};
@@ -18,7 +18,8 @@ use crate::error::Error;
 use crate::headline::{Headline, Sentence};
 use crate::request::{PageRequest, PageResult};
 
-/// The build properties by which the page filters and groups. The build list accepts the same query parameters.
+/// The build properties by which the page filters and groups. The build list accepts the same query
+/// parameters.
 const DIMENSIONS: [GroupingChoice<Dimension>; 6] = [
     GroupingChoice { key: "command", heading: "Command", by: Dimension::Command },
     GroupingChoice { key: "pattern", heading: "Pattern", by: Dimension::Pattern },
@@ -139,7 +140,8 @@ fn charts(request: &PageRequest, report: &Report, builds: &Url) -> Markup {
         if daily {
             request.url.with("day", day)
         } else {
-            // The default period is shown by day. It ends a week after the selected week, whose last day is `day + 6`.
+            // The default period is shown by day. It ends a week after the selected week, whose
+            // last day is `day + 6`.
             request.url.without("days").with("to", Day(day.0 + 13).min(period.to))
         }
     };

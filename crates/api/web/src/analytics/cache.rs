@@ -1,5 +1,5 @@
-//! The four tabs of `/cache`: hit rates, targets with costly misses, nondeterministic outputs, and evictions. All
-//! draw the report of `bbb_trends::cache`.
+//! The four tabs of `/cache`: hit rates, targets with costly misses, nondeterministic outputs, and
+//! evictions. All draw the report of `bbb_trends::cache`.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{self, NONE, bytes, count, percent, plural};

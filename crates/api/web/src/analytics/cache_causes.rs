@@ -1,4 +1,6 @@
-//! The headlines and the root cause table of `/cache`. They show which changed files and settings (variables, options, platform properties) caused the most cache misses, and link to SQL queries for the affected builds.
+//! The headlines and the root cause table of `/cache`. They show which changed files and settings
+//! (variables, options, platform properties) caused the most cache misses, and link to SQL queries
+//! for the affected builds.
 
 use bbb_html::format::{count, percent, plural};
 use bbb_html::{Column, Table, Tone, Url};
@@ -18,7 +20,8 @@ const NAMED_SETTINGS: usize = 2;
 /// A setting that costs at least one in this many lookups is worth a warning.
 const WARN_AT_ONE_IN: u64 = 20;
 
-/// The hit rate, the settings that cost the most hits, and the change that made the most actions run.
+/// The hit rate, the settings that cost the most hits, and the change that made the most actions
+/// run.
 pub(super) fn headlines(report: &Report) -> Vec<Headline> {
     let lookups = report.total.hits + report.total.misses;
     if lookups == 0 {

@@ -1,4 +1,6 @@
-//! The headlines on `/cache` about `--reuse`, which answers an action with the result of an earlier execution that read none of the changed inputs. They report the time that reuse saved or would have saved, and any wrong results.
+//! The headlines on `/cache` about `--reuse`, which answers an action with the result of an earlier
+//! execution that read none of the changed inputs. They report the time that reuse saved or would
+//! have saved, and any wrong results.
 
 use bbb_html::Tone;
 use bbb_html::format::plural;

@@ -1,4 +1,6 @@
-//! `/capacity`: queue times for each worker pool, and how many slots the pool needs to meet a target wait. `bbb_trends::capacity` computes that number by replaying the recorded actions in a simulation.
+//! `/capacity`: queue times for each worker pool, and how many slots the pool needs to meet a
+//! target wait. `bbb_trends::capacity` computes that number by replaying the recorded actions in a
+//! simulation.
 
 use bbb_html::chart::{Cell, Chart, HeatMap, Mark, Shade, Unit};
 use bbb_html::format::{NONE, count, micros, percent, plural};

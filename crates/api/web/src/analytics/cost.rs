@@ -1,7 +1,8 @@
-//! `/cost` and `/cost/savings`: which targets and users used which resources, and what could be saved. They draw the
-//! reports of `bbb_trends::cost` and `bbb_trends::savings`.
+//! `/cost` and `/cost/savings`: which targets and users used which resources, and what could be
+//! saved. They draw the reports of `bbb_trends::cost` and `bbb_trends::savings`.
 //!
-//! Amounts are money if the node has `--price`. Otherwise they are slot time: how long actions occupied worker slots.
+//! Amounts are money if the node has `--price`. Otherwise they are slot time: how long actions
+//! occupied worker slots.
 
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{bytes, count, percent};

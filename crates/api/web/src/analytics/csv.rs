@@ -1,5 +1,5 @@
-//! Writes comma-separated values (RFC 4180) for the download of a query's result. A spreadsheet reads them as data,
-//! never as formulas.
+//! Writes comma-separated values (RFC 4180) for the download of a query's result. A spreadsheet
+//! reads them as data, never as formulas.
 
 /// One CSV field. The variant decides the quoting.
 pub(super) enum CsvField {

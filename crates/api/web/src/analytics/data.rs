@@ -1,5 +1,5 @@
-//! The three tabs of `/data`: a form that runs SQL on the recorded rows, the tables' columns, and how other tools
-//! read the tables' Parquet files.
+//! The three tabs of `/data`: a form that runs SQL on the recorded rows, the tables' columns, and
+//! how other tools read the tables' Parquet files.
 
 use bbb_html::format::{bytes, count, plural};
 use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, banner, command, section, section_with};

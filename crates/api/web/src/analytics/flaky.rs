@@ -1,4 +1,5 @@
-//! `/tests/flaky`: the ranking of flaky tests, and for one test the logs of a failure and a pass side by side.
+//! `/tests/flaky`: the ranking of flaky tests, and for one test the logs of a failure and a pass
+//! side by side.
 //!
 //! `bbb_trends::flaky` finds the flakes: failed test runs whose inputs also passed.
 

@@ -1,5 +1,5 @@
-//! The parts of the layout that analytics pages share: the heading with its tabs, charts over time, and the messages
-//! that replace missing data.
+//! The parts of the layout that analytics pages share: the heading with its tabs, charts over time,
+//! and the messages that replace missing data.
 
 use bbb_html::chart::{self, Chart, Unit};
 use bbb_html::{Nav, Page, Tabs, Url, empty};

@@ -1,4 +1,5 @@
-//! Links from the numbers on analytics pages to the builds, actions or rows that each number was computed from.
+//! Links from the numbers on analytics pages to the builds, actions or rows that each number was
+//! computed from.
 
 use bbb_html::Url;
 use bbb_trends::{Day, Period};
@@ -20,7 +21,8 @@ pub(super) fn number_link(url: &Url, number: impl Render) -> Markup {
     html! { a.quiet href=(url) { (number) } }
 }
 
-/// Like [`number_link`], for further numbers of a row that lead to the same page. The Tab key skips them.
+/// Like [`number_link`], for further numbers of a row that lead to the same page. The Tab key skips
+/// them.
 pub(super) fn secondary_number_link(url: &Url, number: impl Render) -> Markup {
     html! { a.quiet href=(url) tabindex="-1" { (number) } }
 }

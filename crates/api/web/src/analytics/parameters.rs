@@ -1,5 +1,5 @@
-//! Reads the query parameters that analytics pages share (`days`, `to`, `q`, `by`), and draws the controls that set
-//! them.
+//! Reads the query parameters that analytics pages share (`days`, `to`, `q`, `by`), and draws the
+//! controls that set them.
 
 use bbb_html::{Filters, Tabs, Url};
 use bbb_trends::{Day, Period};

@@ -1,6 +1,7 @@
 //! Formats the result of a visitor's SQL query on `/data`, as a table and as CSV.
 //!
-//! SQLite returns times and durations as plain numbers, so a column's name and values decide how it is shown.
+//! SQLite returns times and durations as plain numbers, so a column's name and values decide how it
+//! is shown.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! The last step of the analytics handlers: sends a `bbb-trends` report and its [`Headline`]s as JSON or as HTML.
+//! The last step of the analytics handlers: sends a `bbb-trends` report and its [`Headline`]s as
+//! JSON or as HTML.
 
 use bbb_html::{Page, Tone, Url};
 use maud::Markup;

@@ -1,6 +1,9 @@
-//! Describes a slowdown of builds and its causes, as a sentence and as a table, for `/trends` and `/summary`.
+//! Describes a slowdown of builds and its causes, as a sentence and as a table, for `/trends` and
+//! `/summary`.
 //!
-//! `bbb_trends::slowdown` finds each [`TimeChange`], whose arrays are indexed by `BEFORE` and `AFTER`. `like_for_like` means that builds of the same kind became slower; otherwise the mix of builds changed.
+//! `bbb_trends::slowdown` finds each [`TimeChange`], whose arrays are indexed by `BEFORE` and
+//! `AFTER`. `like_for_like` means that builds of the same kind became slower; otherwise the mix of
+//! builds changed.
 
 use bbb_html::format::{self, count, micros};
 use bbb_html::{Column, Table, Tone, Url, section};
@@ -27,8 +30,8 @@ enum Initial {
     Lower,
 }
 
-/// `last_day` ends the period. `is_first` marks a report's first change: of the slowdowns that ended, only that one
-/// has causes.
+/// `last_day` ends the period. `is_first` marks a report's first change: of the slowdowns that
+/// ended, only that one has causes.
 pub(super) fn headline(change: &TimeChange, last_day: Day, is_first: bool) -> Headline {
     let (kind, tone) = match change {
         TimeChange { slower: false, .. } => ("no_slowdown", Tone::Info),
@@ -135,7 +138,8 @@ fn with_causes(sentence: Sentence, change: &TimeChange) -> Sentence {
     let is = if is_over { "was" } else { "is" };
     let specific: Vec<_> =
         change.causes.iter().filter(|cause| !cause.kind.is_unspecific()).collect();
-    // The kinds before `Branch` are specific enough to be called causes. The later ones only describe the slowdown.
+    // The kinds before `Branch` are specific enough to be called causes. The later ones only
+    // describe the slowdown.
     let blamed: Vec<_> =
         specific.iter().filter(|cause| cause.kind < CauseKind::Branch).take(MAX_NAMED).collect();
     let sentence = if change.like_for_like {
@@ -162,7 +166,8 @@ fn with_causes(sentence: Sentence, change: &TimeChange) -> Sentence {
     }
 }
 
-/// Appends a noun phrase for the kinds that precede `Branch` in [`CauseKind`], and a clause for the others.
+/// Appends a noun phrase for the kinds that precede `Branch` in [`CauseKind`], and a clause for the
+/// others.
 fn describe(sentence: Sentence, cause: &Cause, case: Initial) -> Sentence {
     let name = cause.name.as_str();
     let (words, name) = match cause.kind {

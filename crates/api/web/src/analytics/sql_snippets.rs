@@ -1,5 +1,5 @@
-//! The SQL that `/data` offers for copying: example queries, and statements that define the recorded tables over
-//! their Parquet files in DuckDB, ClickHouse, Spark and Athena.
+//! The SQL that `/data` offers for copying: example queries, and statements that define the
+//! recorded tables over their Parquet files in DuckDB, ClickHouse, Spark and Athena.
 
 use std::net::IpAddr;
 
@@ -38,8 +38,8 @@ pub(super) const EXAMPLES: &[SqlSnippet<&str>] = &[
     },
 ];
 
-/// For each tool, statements that define `tables`. `root` is a folder, a `gs://` or `az://` address, or an `s3://`
-/// address on `server`.
+/// For each tool, statements that define `tables`. `root` is a folder, a `gs://` or `az://`
+/// address, or an `s3://` address on `server`.
 ///
 /// Files of different releases can have different columns, so each statement matches them by name.
 pub(super) fn definitions(
@@ -165,7 +165,8 @@ fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> S
     )
 }
 
-/// Without the filter, Spark would also read a file that is still being written beside `day.parquet`.
+/// Without the filter, Spark would also read a file that is still being written beside
+/// `day.parquet`.
 fn spark(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> String {
     let name = table.name();
     let root = escape_with_backslash(root).replacen("s3://", "s3a://", 1);

@@ -1,5 +1,5 @@
-//! `/summary`: one week compared with the week before, as a page and as plain text for a chat message. It draws the
-//! report of `bbb_trends::summary`.
+//! `/summary`: one week compared with the week before, as a page and as plain text for a chat
+//! message. It draws the report of `bbb_trends::summary`.
 
 use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Figures, Nav, Tone, Url, command, section, section_with};

@@ -1,5 +1,5 @@
-//! Four tabs of `/tests`: results by day, the slowest tests, those near their timeout, and those that never failed.
-//! All draw the report of `bbb_trends::test_history`.
+//! Four tabs of `/tests`: results by day, the slowest tests, those near their timeout, and those
+//! that never failed. All draw the report of `bbb_trends::test_history`.
 
 use bbb_html::chart::{Cell, HeatMap, Shade};
 use bbb_html::format::{count, percent, plural};

@@ -1,4 +1,5 @@
-//! `/cache/tools`: hit rates and traffic of the HTTP caches (ccache, Gradle and others), by tool and by identity, and the configuration that connects each tool.
+//! `/cache/tools`: hit rates and traffic of the HTTP caches (ccache, Gradle and others), by tool
+//! and by identity, and the configuration that connects each tool.
 
 use bbb_digest::InstanceName;
 use bbb_html::format::{self, count};

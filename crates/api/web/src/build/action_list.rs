@@ -1,5 +1,5 @@
-//! A build's Actions tab: a table that is filtered, sorted and paged in memory. It includes the actions that
-//! are still queued or running.
+//! A build's Actions tab: a table that is filtered, sorted and paged in memory. It includes the
+//! actions that are still queued or running.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,8 @@ const OUTCOMES: [(&str, &str); 8] = [
     ("merged", "Merged"),
     ("uploaded", "Ran locally"),
 ];
-/// The values of the parameter `sort`, and the headings of their columns. `table` relies on this order.
+/// The values of the parameter `sort`, and the headings of their columns. `table` relies on this
+/// order.
 const SORT_COLUMNS: [(&str, &str); 8] = [
     ("total", "Total"),
     ("name", "Action"),
@@ -131,7 +132,8 @@ fn show(
     })
 }
 
-/// Counts the outcomes of the `matching` actions, and names the longest. `total` is the count before filtering.
+/// Counts the outcomes of the `matching` actions, and names the longest. `total` is the count
+/// before filtering.
 fn outcome_headline(matching: &[&Action], total: usize) -> Option<Headline> {
     let longest = matching.iter().max_by_key(|action| action.total_us)?;
     let mut counts = BTreeMap::new();
@@ -175,7 +177,8 @@ fn filter<'a>(request: &PageRequest, actions: &[&'a Action]) -> Result<Vec<&'a A
     let equals = |wanted: Option<&str>, value| {
         wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(value))
     };
-    // The text also matches the start of a hash, unless it is short: words such as `add` are hexadecimal too.
+    // The text also matches the start of a hash, unless it is short: words such as `add` are
+    // hexadecimal too.
     let hash =
         request.url.get("q").and_then(|text| text.split('/').next()).filter(|hash| hash.len() >= 8);
     let hash = hash.map(str::to_ascii_lowercase);

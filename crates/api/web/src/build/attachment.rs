@@ -1,6 +1,9 @@
-//! Reads the files attached to a build, such as test logs, `test.xml`, the profile and the output of failed actions. The build's pages get them as bytes, as redacted excerpts or as parsed test reports.
+//! Reads the files attached to a build, such as test logs, `test.xml`, the profile and the output
+//! of failed actions. The build's pages get them as bytes, as redacted excerpts or as parsed test
+//! reports.
 //!
-//! A share link gives access to these blobs and no others, so [`requested`] finds only files that the build names.
+//! A share link gives access to these blobs and no others, so [`requested`] finds only files that
+//! the build names.
 
 use std::sync::Arc;
 
@@ -131,7 +134,8 @@ pub(super) async fn requested(request: &PageRequest, build: &Invocation) -> Resu
     Ok(file)
 }
 
-/// The secrets to mask in a command's output. They include the action's secret variables if the cluster recorded the `execution`.
+/// The secrets to mask in a command's output. They include the action's secret variables if the
+/// cluster recorded the `execution`.
 pub(super) async fn secrets(request: &PageRequest, execution: Option<&Action>) -> Secrets {
     let secrets = Secrets::of(&request.site);
     match execution.map(|execution| (request.stores(&execution.instance), execution.digest)) {

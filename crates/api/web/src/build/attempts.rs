@@ -1,5 +1,5 @@
-//! The banner that links a build to its other attempts: builds with the same invocation id, and Bazel's own retries
-//! after the cache lost a file.
+//! The banner that links a build to its other attempts: builds with the same invocation id, and
+//! Bazel's own retries after the cache lost a file.
 
 use bbb_html::{Tone, Url, banner};
 use bbb_rows::{BuildStatus, InvocationAttemptId};
@@ -19,7 +19,8 @@ pub(super) struct InvocationAttempt {
     current: bool,
 }
 
-/// The attempts among `builds`, or none if there is only one. The page shows `current`, whose status is `status`.
+/// The attempts among `builds`, or none if there is only one. The page shows `current`, whose
+/// status is `status`.
 pub(super) fn list(
     builds: &[bbb_row_index::Build],
     current: &str,

@@ -1,5 +1,5 @@
-//! Finds Bazel's `ERROR:` messages in a build's console output, and the one that is about a given failed action.
-//! `failures` uses them for what build events lack, such as a command's exit code.
+//! Finds Bazel's `ERROR:` messages in a build's console output, and the one that is about a given
+//! failed action. `failures` uses them for what build events lack, such as a command's exit code.
 
 use std::ops::Range;
 
@@ -59,7 +59,8 @@ impl<'a> BazelErrors<'a> {
         Self(errors)
     }
 
-    /// The error about `action`; `None` if the match is ambiguous. `all` lists the build's failed actions.
+    /// The error about `action`; `None` if the match is ambiguous. `all` lists the build's failed
+    /// actions.
     pub(super) fn of_action(
         &self,
         action: &FailedAction,
@@ -90,7 +91,8 @@ impl<'a> BazelErrors<'a> {
         found.first().copied().filter(|first| found.iter().all(|it| it.reason() == first.reason()))
     }
 
-    /// Bazel's errors about the failed action's outputs. They precede `failure`, with the same BUILD file location.
+    /// Bazel's errors about the failed action's outputs. They precede `failure`, with the same
+    /// BUILD file location.
     pub(super) fn about_outputs(&self, failure: &BazelError<'_>) -> Vec<&'a str> {
         let earlier = self.0.iter().rev().skip_while(|it| it.lines.start >= failure.lines.start);
         let same_rule = earlier.filter_map(BazelError::location).filter(|&(location, _)| {
@@ -141,7 +143,8 @@ impl<'a> BazelError<'a> {
         SUMMARIES.iter().any(|summary| self.text.starts_with(summary))
     }
 
-    /// Whether it is about an action that ran: how its command ended, or what is wrong with its outputs.
+    /// Whether it is about an action that ran: how its command ended, or what is wrong with its
+    /// outputs.
     fn is_of_action(&self) -> bool {
         let ran = |reason: &str| reason.starts_with('(') || reason.starts_with("not all outputs");
         self.reason().is_some_and(ran)

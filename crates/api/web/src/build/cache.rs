@@ -1,6 +1,7 @@
 //! A build's Cache tab: how well the caches served it, and why actions missed.
 //!
-//! The three hit rates (action cache, CAS, Bazel's local cache) count different things, so they are never added up. `bbb-misses` supplies each miss's reason and root causes.
+//! The three hit rates (action cache, CAS, Bazel's local cache) count different things, so they are
+//! never added up. `bbb-misses` supplies each miss's reason and root causes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! `/i/ID/vs`: lists earlier builds of the same repository, from which the visitor picks one to compare this build
-//! with.
+//! `/i/ID/vs`: lists earlier builds of the same repository, from which the visitor picks one to
+//! compare this build with.
 
 use bbb_html::{Column, Nav, Page, Table, empty, format, section};
 use bbb_row_index::BuildFilter;

@@ -1,5 +1,5 @@
-//! `/i/ID/vs/OTHER`: draws two builds side by side, with their figures, settings, results, lost cache hits and
-//! slowdowns. `differences` computes the lists.
+//! `/i/ID/vs/OTHER`: draws two builds side by side, with their figures, settings, results, lost
+//! cache hits and slowdowns. `differences` computes the lists.
 
 use bbb_html::{Column, Nav, Page, Table, Tone, format, section, section_with};
 use bbb_misses::{ComparedWith, MissGroup};

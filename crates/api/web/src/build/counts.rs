@@ -1,4 +1,5 @@
-//! Describes the results of a build's targets and tests in a few words, for its overview and its Markdown report.
+//! Describes the results of a build's targets and tests in a few words, for its overview and its
+//! Markdown report.
 
 use bbb_build_events::Counts;
 use bbb_html::format;
@@ -14,8 +15,8 @@ pub(super) fn of_targets(build: &Invocation, counts: &Counts) -> String {
     nonzero_counts(&not_passed(build, counts))
 }
 
-/// The note below the number of tests. Events do not say whether a target that failed in analysis is a test, so
-/// only a build that passed can claim that all did.
+/// The note below the number of tests. Events do not say whether a target that failed in analysis
+/// is a test, so only a build that passed can claim that all did.
 pub(super) fn of_tests(build: &Invocation, counts: &Counts) -> String {
     if counts.passed == counts.total && build.summary.status == BuildStatus::Passed {
         return "all passed".to_owned();

@@ -1,5 +1,5 @@
-//! A build's Details tab: its options, metadata and environment, and Bazel's own metrics. All come from build
-//! events.
+//! A build's Details tab: its options, metadata and environment, and Bazel's own metrics. All come
+//! from build events.
 
 use std::collections::BTreeMap;
 

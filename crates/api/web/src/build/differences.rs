@@ -1,6 +1,7 @@
 //! Finds the differences between two builds, for the comparison page.
 //!
-//! A changed action has a new digest, so actions are also paired by `shape`: a hash of the instance, target, mnemonic and output paths, or 0 if these are unknown.
+//! A changed action has a new digest, so actions are also paired by `shape`: a hash of the
+//! instance, target, mnemonic and output paths, or 0 if these are unknown.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -88,7 +89,8 @@ pub(super) fn results(before: &Invocation, after: &Invocation) -> Vec<Difference
     changes
 }
 
-/// The tests that took longer, in milliseconds, by how much. A cached result has the duration of another build's run.
+/// The tests that took longer, in milliseconds, by how much. A cached result has the duration of
+/// another build's run.
 pub(super) fn slower_tests(before: &Build, after: &Build) -> Vec<Difference<u64>> {
     let times = |build: &Build| {
         let is_cached = |attempt: &TestAttempt| attempt.cached_locally || attempt.cached_remotely;

@@ -1,7 +1,8 @@
-//! Finds what made a build fail, for its overview and its Markdown report: for each failure the reason, the first
-//! error in its output, and the command.
+//! Finds what made a build fail, for its overview and its Markdown report: for each failure the
+//! reason, the first error in its output, and the command.
 //!
-//! Three sources are combined, because each is incomplete: Bazel's build events, Bazel's console output, and the cluster's rows of the executions. `card` draws the result.
+//! Three sources are combined, because each is incomplete: Bazel's build events, Bazel's console
+//! output, and the cluster's rows of the executions. `card` draws the result.
 
 mod card;
 
@@ -166,7 +167,8 @@ impl<'a> FailureContext<'a> {
         if let Some(copy) = console_error.and_then(|message| self.console_copy(message)) {
             let is_unreadable = output.iter().all(|output| output.text.is_empty());
             let has_output = action.stdout.is_some() || action.stderr.is_some();
-            // The event stream knew secrets that no page knows, such as those of the client's environment.
+            // The event stream knew secrets that no page knows, such as those of the client's
+            // environment.
             if copy.has_redaction || is_unreadable && has_output {
                 output = vec![copy.excerpt];
             }
@@ -206,7 +208,8 @@ impl<'a> FailureContext<'a> {
         // The attempt's own row is not known, so a message is used only if all rows agree.
         let agreed_row =
             rows.first().filter(|first| rows.iter().all(|row| row.message == first.message));
-        // For a test that writes no `test.xml`, Bazel makes one with a single case, whose message has the exit code.
+        // For a test that writes no `test.xml`, Bazel makes one with a single case, whose message
+        // has the exit code.
         let placeholder = report.placeholder().filter(|_| test.status == TestStatus::Failed);
         let details = [
             agreed_row.map_or("", |row| &row.message),
@@ -361,7 +364,8 @@ fn matching_row<'a>(
     same_output.or_else(|| alike().find(explains).filter(|_| is_only_failure))
 }
 
-/// Why an action that Bazel reports failed, as a sentence. The cluster's `row` takes precedence over Bazel's words.
+/// Why an action that Bazel reports failed, as a sentence. The cluster's `row` takes precedence
+/// over Bazel's words.
 fn action_event_message(
     action: &FailedAction,
     row: Option<&Action>,

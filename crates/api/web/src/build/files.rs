@@ -1,4 +1,5 @@
-//! A build's Files tab and its download route. The tab lists the outputs and logs that the build events name, and checks which of them are in the CAS.
+//! A build's Files tab and its download route. The tab lists the outputs and logs that the build
+//! events name, and checks which of them are in the CAS.
 
 use std::collections::{BTreeMap, HashSet};
 

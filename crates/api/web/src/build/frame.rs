@@ -1,5 +1,5 @@
-//! The heading and the tabs that all pages of a build share, and the messages that replace an unknown build or an
-//! empty list.
+//! The heading and the tabs that all pages of a build share, and the messages that replace an
+//! unknown build or an empty list.
 
 use bbb_html::{Asset, Nav, Page, Tabs, Tone, asset, banner, empty, format, status};
 use http::StatusCode;
@@ -172,7 +172,8 @@ fn heading(
 fn tabs(build: &Invocation, current: Tab) -> Tabs {
     let events = build.has_events();
     let tests = build.events.tests.len() as u64;
-    // Each tab with its label, the count that it shows unless that is 0, and whether the build has it.
+    // Each tab with its label, the count that it shows unless that is 0, and whether the build has
+    // it.
     let all = [
         (Tab::Log, "Log", 0, events),
         (Tab::Targets, "Targets", build.events.targets.len() as u64, events),

@@ -1,5 +1,5 @@
-//! `/g/GROUP`: the builds of one CI job on a common time axis. Builds form a group if they report the same
-//! `BUILD_URL`.
+//! `/g/GROUP`: the builds of one CI job on a common time axis. Builds form a group if they report
+//! the same `BUILD_URL`.
 
 use bbb_html::{Column, Figures, Nav, Page, Table, format, paging};
 use bbb_row_index::BuildFilter;

@@ -1,7 +1,9 @@
-//! Loads one build for its pages, by joining its build events with the rows that the cluster recorded for it. Either
-//! source may be absent.
+//! Loads one build for its pages, by joining its build events with the rows that the cluster
+//! recorded for it. Either source may be absent.
 //!
-//! Clients choose invocation ids, so several invocation attempts can share one id. [`InvocationAttemptId`] tells them apart by start time. Bazel's own retries also count as attempts.
+//! Clients choose invocation ids, so several invocation attempts can share one id.
+//! [`InvocationAttemptId`] tells them apart by start time. Bazel's own retries also count as
+//! attempts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,10 +44,12 @@ pub(super) struct Invocation {
     pub(super) warnings: Vec<String>,
     /// The page of the commit on its forge.
     pub(super) commit_link: Option<CommitLink>,
-    /// All attempts of the command, if there are several. They are other builds, which a restricted visitor must not see.
+    /// All attempts of the command, if there are several. They are other builds, which a restricted
+    /// visitor must not see.
     #[serde(skip)]
     pub(super) attempts: Vec<InvocationAttempt>,
-    /// The id under which the row index has its rows; empty while the row index does not know the build.
+    /// The id under which the row index has its rows; empty while the row index does not know the
+    /// build.
     #[serde(skip)]
     indexed_id: String,
 }
@@ -62,8 +66,9 @@ pub(super) enum BuildSource {
 }
 
 impl Invocation {
-    /// The build `{id}` of a route. For a visitor who may see only some instances, a build with any part in another is
-    /// unknown: clients choose invocation ids, so one id can have events and actions in several.
+    /// The build `{id}` of a route. For a visitor who may see only some instances, a build with any
+    /// part in another is unknown: clients choose invocation ids, so one id can have events and
+    /// actions in several.
     pub(super) async fn load_for(request: &PageRequest) -> Result<Option<Self>> {
         let site = &request.site;
         let found = Self::load(site, request.param("id")).await?;
@@ -216,7 +221,8 @@ impl Invocation {
         self.source == BuildSource::Events
     }
 
-    /// The number of remote runs and cache hits that Bazel reports, if the cluster has recorded none under the build's id.
+    /// The number of remote runs and cache hits that Bazel reports, if the cluster has recorded
+    /// none under the build's id.
     pub(super) fn unrecorded_actions(&self) -> Option<u64> {
         let runners = self.events.metrics.iter().flat_map(|metrics| &metrics.runners);
         let remote =
@@ -229,7 +235,8 @@ impl Invocation {
         self.summary.status == BuildStatus::Running
     }
 
-    /// The version under which data derived from this build is cached. `number` must change when that data does.
+    /// The version under which data derived from this build is cached. `number` must change when
+    /// that data does.
     pub(super) fn version(&self, number: u64) -> DataVersion {
         // Another attempt may take over the id.
         let number = number ^ self.events.start_ms.rotate_left(32);
@@ -244,7 +251,8 @@ impl Invocation {
         site.explainer.of_build(&self.indexed_id, max_wait).await
     }
 
-    /// How its actions differ from those of `before`. `None` if that is not known within `max_wait`.
+    /// How its actions differ from those of `before`. `None` if that is not known within
+    /// `max_wait`.
     pub(super) async fn changes_since(
         &self,
         before: &Self,
@@ -273,7 +281,8 @@ impl Invocation {
     }
 }
 
-/// The attempt among `attempts` that has this id, or whose `events` these are. The index learns of an attempt after its events.
+/// The attempt among `attempts` that has this id, or whose `events` these are. The index learns of
+/// an attempt after its events.
 fn find_own_attempt(
     attempts: &Attempts,
     id: &str,

@@ -1,5 +1,5 @@
-//! How a build's pages name things: the status of a build, target, test or action, and the table cells and links of
-//! actions.
+//! How a build's pages name things: the status of a build, target, test or action, and the table
+//! cells and links of actions.
 
 use bbb_build_events::{TargetStatus, TestStatus};
 use bbb_html::{Tone, Url, format, status, status_icon};

@@ -1,4 +1,5 @@
-//! A build's Log tab, and the same viewer for the build's text files: paging, search and links to lines.
+//! A build's Log tab, and the same viewer for the build's text files: paging, search and links to
+//! lines.
 //!
 //! Output is first parsed into a [`Screen`], the lines that a terminal would show in the end.
 
@@ -115,7 +116,8 @@ pub(super) async fn console_screen(site: &Site, build: &Invocation) -> Result<Ar
     site.build_memos.logs.get(&format!("console {}", build.id()), version, parse).await
 }
 
-/// Whether to fetch the middle of a long log, of which `Build::log` keeps only the head and the tail.
+/// Whether to fetch the middle of a long log, of which `Build::log` keeps only the head and the
+/// tail.
 fn reads_stored_log(build: &Invocation) -> bool {
     let log = &build.events.log;
     log.omitted_bytes > 0 && log.total_bytes() <= MAX_VIEWED_BYTES && !build.is_running()

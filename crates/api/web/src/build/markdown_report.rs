@@ -1,4 +1,5 @@
-//! `/i/ID.md`: a build's overview as Markdown of at most 16 KiB, for pull requests, CI summaries and coding agents.
+//! `/i/ID.md`: a build's overview as Markdown of at most 16 KiB, for pull requests, CI summaries
+//! and coding agents.
 
 use axum::response::IntoResponse;
 use bbb_html::format;
@@ -48,8 +49,8 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     Ok((status, [(CONTENT_TYPE, content_type)], text.concat()).into_response())
 }
 
-/// Whether the report is final: the build no longer changes, or its last event has arrived and the cluster has
-/// recorded as many actions as Bazel counts.
+/// Whether the report is final: the build no longer changes, or its last event has arrived and the
+/// cluster has recorded as many actions as Bazel counts.
 fn is_final(build: &Invocation) -> bool {
     let events = &build.events;
     let runners = events.metrics.iter().flat_map(|metrics| &metrics.runners);
@@ -94,7 +95,8 @@ fn failures(failures: &[Failure], links: &Links, is_restricted: bool) -> String 
         } else {
             code(&failure.label)
         };
-        // A test's page is part of the build. An action's is not, so a restricted visitor cannot open it.
+        // A test's page is part of the build. An action's is not, so a restricted visitor cannot
+        // open it.
         let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !is_restricted);
         if !url.is_some_and(|url| document.push(&format!("### {}", links.to(&name, url)))) {
             document.push(&format!("### {name}"));

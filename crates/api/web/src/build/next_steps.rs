@@ -1,4 +1,5 @@
-//! Suggests what to do about a failed build, for its overview and its Markdown report: repeat its failed tests, or compare it with the last green build.
+//! Suggests what to do about a failed build, for its overview and its Markdown report: repeat its
+//! failed tests, or compare it with the last green build.
 
 use std::collections::BTreeSet;
 
@@ -81,8 +82,8 @@ impl NextSteps {
     }
 }
 
-/// Searches the build's branch, then the default branches; without a known branch, the user's own builds. A visitor
-/// with only a share link gets `None`.
+/// Searches the build's branch, then the default branches; without a known branch, the user's own
+/// builds. A visitor with only a share link gets `None`.
 async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBuild> {
     if request.is_restricted() || build.summary.command.is_empty() {
         return None;

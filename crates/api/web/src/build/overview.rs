@@ -1,4 +1,5 @@
-//! The first page of a build: the failures or the end of the log, the headlines and the key figures.
+//! The first page of a build: the failures or the end of the log, the headlines and the key
+//! figures.
 //!
 //! `markdown_report` shows the same [`BuildOverview`] as text.
 

@@ -1,5 +1,5 @@
-//! Searching and paging for the lists on a build's pages. These lists are in memory, and the query parameters `q`,
-//! `offset` and `limit` select a part.
+//! Searching and paging for the lists on a build's pages. These lists are in memory, and the query
+//! parameters `q`, `offset` and `limit` select a part.
 
 use bbb_html::{Url, format, paging};
 use maud::Markup;
@@ -32,7 +32,8 @@ impl PageWindow {
         Self::named(request, "offset", PAGE_ROWS)
     }
 
-    /// The window of one of several lists. `parameter` has its offset, and `rows` is its default length.
+    /// The window of one of several lists. `parameter` has its offset, and `rows` is its default
+    /// length.
     pub(super) fn named(
         request: &PageRequest,
         parameter: &'static str,
@@ -126,7 +127,8 @@ impl TextFilter {
     }
 }
 
-/// The value of a parameter that must be one of the `(value, label)` pairs. The first is the default.
+/// The value of a parameter that must be one of the `(value, label)` pairs. The first is the
+/// default.
 pub(super) fn choice(
     request: &PageRequest,
     name: &str,

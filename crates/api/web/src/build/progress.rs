@@ -1,5 +1,5 @@
-//! Describes a running build for its overview and timing page: how far it is, and which of its actions are queued or
-//! running now. The scheduler supplies those actions.
+//! Describes a running build for its overview and timing page: how far it is, and which of its
+//! actions are queued or running now. The scheduler supplies those actions.
 
 use std::sync::LazyLock;
 
@@ -25,7 +25,8 @@ const SEARCHED_LOG_BYTES: usize = 16 << 10;
 /// A client without events may wait for one action this long after its last recorded request.
 const MAX_SILENCE_MS: u64 = 6 * 3_600_000;
 
-/// The build's queued and running actions. An action that another build asked for first is not among them.
+/// The build's queued and running actions. An action that another build asked for first is not
+/// among them.
 pub(super) async fn read(site: &Site, build: &Invocation) -> LiveActions {
     search(site, build, live::MAX_SEARCHED).await
 }
@@ -47,7 +48,8 @@ async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
     live::search(site, |state| *state.invocation == *build.id(), limit).await
 }
 
-/// Converts live actions to [`Action`]s that end now, so that lists and the timeline can show both kinds.
+/// Converts live actions to [`Action`]s that end now, so that lists and the timeline can show both
+/// kinds.
 pub(super) fn as_actions(unfinished: &[LiveAction]) -> Vec<Action> {
     let now = Timestamp::now();
     let mut converter = ActionConverter::new(unfinished.len() as u64);

@@ -1,4 +1,5 @@
-//! Composes the `bazel` command line that repeats a build or some of its targets, for visitors to copy.
+//! Composes the `bazel` command line that repeats a build or some of its targets, for visitors to
+//! copy.
 
 use std::borrow::Cow;
 
@@ -75,7 +76,9 @@ impl Render for RepeatCommand {
     }
 }
 
-/// Whether the option gives the ids or the origin (such as commit and role) of one build, and must not be repeated. With the origin of a CI job, a build with local changes would count as a result of that commit.
+/// Whether the option gives the ids or the origin (such as commit and role) of one build, and must
+/// not be repeated. With the origin of a CI job, a build with local changes would count as a result
+/// of that commit.
 fn identifies_invocation(option: &str) -> bool {
     let key = option.strip_prefix("--build_metadata=").and_then(|pair| pair.split('=').next());
     key.is_some_and(|key| bbb_build_events::describes_origin(&key.to_ascii_uppercase()))

@@ -1,4 +1,5 @@
-//! The headline that helps to estimate a running build's duration: how long recent successful builds with the same command and targets took.
+//! The headline that helps to estimate a running build's duration: how long recent successful
+//! builds with the same command and targets took.
 
 use bbb_html::{Tone, format};
 use bbb_row_index::BuildFilter;

@@ -1,4 +1,5 @@
-//! `/i/ID/test?label=`: one test of a build, with its shards and attempts, and the cases, log and files of one attempt. The cases come from the attempt's `test.xml`.
+//! `/i/ID/test?label=`: one test of a build, with its shards and attempts, and the cases, log and
+//! files of one attempt. The cases come from the attempt's `test.xml`.
 
 use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
 use bbb_html::{Column, Table, copy_button, empty, format, section, section_with, status_icon};
@@ -125,8 +126,8 @@ fn requested_test<'a>(request: &PageRequest, build: &'a Invocation) -> Result<&'
     )
 }
 
-/// What to mask in the test's output, including the secret variables of its action. The action is looked for in the
-/// target's rows, because all those of the build would take much longer to read.
+/// What to mask in the test's output, including the secret variables of its action. The action is
+/// looked for in the target's rows, because all those of the build would take much longer to read.
 async fn secrets(request: &PageRequest, build: &Invocation, test: &Test) -> Secrets {
     let end_ms = build.summary.end_ms().saturating_add(CLOCK_MARGIN_MS);
     let before = Timestamp(end_ms.saturating_mul(1000));

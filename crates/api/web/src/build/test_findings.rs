@@ -1,5 +1,6 @@
-//! Answers "is it my change?" for a failed test, from its results in earlier builds. `bbb_trends::failed_test`
-//! computes the findings; this file reads the results for it, and puts each finding into a sentence.
+//! Answers "is it my change?" for a failed test, from its results in earlier builds.
+//! `bbb_trends::failed_test` computes the findings; this file reads the results for it, and puts
+//! each finding into a sentence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +25,14 @@ use crate::urls;
 const ROW_LIMITS: [usize; 2] = [60, 1000];
 /// The longest wait for the earlier results. A slow bucket must not hold back the failure itself.
 const MAX_WAIT: Duration = Duration::from_secs(2);
-/// Findings are reused for up to this long, because the page of a running build refreshes every second.
+/// Findings are reused for up to this long, because the page of a running build refreshes every
+/// second.
 const CACHE_SECONDS: u64 = 10;
 /// A build that began earlier counts if it ended at most this much later.
 const OVERLAP_MS: i64 = 15 * 60_000;
 
-/// Empty unless the test ran and failed, and for a restricted visitor, who may know nothing of other builds.
+/// Empty unless the test ran and failed, and for a restricted visitor, who may know nothing of
+/// other builds.
 pub(super) async fn headlines(
     request: &PageRequest,
     build: &Invocation,

@@ -1,5 +1,5 @@
-//! Tests of what a build's pages derive from action rows: its list of actions, and its differences from another
-//! build. The suite `tests/e2e/builds` tests the pages themselves.
+//! Tests of what a build's pages derive from action rows: its list of actions, and its differences
+//! from another build. The suite `tests/e2e/builds` tests the pages themselves.
 
 use bbb_build_events::{Build, Test, TestAttempt};
 use bbb_digest::{Digest, Function};

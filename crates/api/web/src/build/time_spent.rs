@@ -1,4 +1,6 @@
-//! The headline that says where a build's time went, on its Overview and Timing tabs. `bbb-timeline` finds the dominant cause, and this file words it. For a running build, `progress` supplies the headlines.
+//! The headline that says where a build's time went, on its Overview and Timing tabs.
+//! `bbb-timeline` finds the dominant cause, and this file words it. For a running build, `progress`
+//! supplies the headlines.
 
 use bbb_html::{Tone, Url, format};
 use bbb_rows::{Outcome, QueueCause};
@@ -11,7 +13,8 @@ use crate::headline::{Headline, Sentence};
 use crate::live;
 use crate::request::PageRequest;
 
-/// The overview computes a timeline only up to these sizes. The timing page has the answer for larger ones.
+/// The overview computes a timeline only up to these sizes. The timing page has the answer for
+/// larger ones.
 const MAX_OVERVIEW_ROWS: u64 = 20_000;
 const MAX_OVERVIEW_PROFILE_BYTES: u64 = 1 << 20;
 /// A shorter delay is no reason for a warning.
@@ -69,7 +72,8 @@ fn of_metrics(build: &Invocation) -> Option<Headline> {
     })
 }
 
-/// Whether the build has more rows than are loaded, or Bazel counts more remote executions than were recorded.
+/// Whether the build has more rows than are loaded, or Bazel counts more remote executions than
+/// were recorded.
 fn lacks_rows(build: &Invocation, max_rows: u64) -> bool {
     let runners = build.events.metrics.iter().flat_map(|metrics| &metrics.runners);
     let remote = runners.filter(|runner| runner.name == "remote").map(|runner| runner.count).max();

@@ -1,5 +1,5 @@
-//! Reads a build's actions and its Bazel profile, and computes its [`Timeline`] from them, for the timing page and
-//! the overview. The result is cached until the build's data changes.
+//! Reads a build's actions and its Bazel profile, and computes its [`Timeline`] from them, for the
+//! timing page and the overview. The result is cached until the build's data changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ pub(super) async fn load(
     ];
     let mut version = build.version(actions.rows + milestones.map(u64::from).iter().sum::<u64>());
     if !unfinished.is_empty() {
-        // The bars of unfinished actions grow. The time in microseconds exceeds every count of rows.
+        // The bars of unfinished actions grow. The time in microseconds exceeds every count of
+        // rows.
         version = DataVersion { number: Timestamp::now().0.unsigned_abs(), growing: true };
     }
     let compute = async {

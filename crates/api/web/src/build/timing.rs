@@ -1,5 +1,5 @@
-//! A build's Timing tab: the frame of the Gantt chart, which `timeline.js` draws in the browser, the chart's
-//! data, and the same content as tables.
+//! A build's Timing tab: the frame of the Gantt chart, which `timeline.js` draws in the browser,
+//! the chart's data, and the same content as tables.
 
 use std::io::Read;
 

@@ -1,7 +1,8 @@
-//! Shows why the actions of a build ran instead of coming from the cache, for its overview, its tab Cache and
-//! comparisons.
+//! Shows why the actions of a build ran instead of coming from the cache, for its overview, its tab
+//! Cache and comparisons.
 //!
-//! `bbb-misses` groups the misses by root cause, such as a changed file or variable. That analysis runs in the background, so pages wait only briefly and then refresh.
+//! `bbb-misses` groups the misses by root cause, such as a changed file or variable. That analysis
+//! runs in the background, so pages wait only briefly and then refresh.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use crate::{diff, urls};
 pub(super) const MAX_ANALYSIS_WAIT: Duration = Duration::from_secs(5);
 /// How long a browser waits. Its page then refreshes until the answer is there.
 const BROWSER_WAIT: Duration = Duration::from_millis(250);
-/// A build with more requests takes longer than that, so a browser gets only an answer that is ready.
+/// A build with more requests takes longer than that, so a browser gets only an answer that is
+/// ready.
 const MAX_AWAITED_ROWS: u64 = 5000;
 const LARGE_BUILD_BROWSER_WAIT: Duration = Duration::from_millis(10);
 /// The kind of the headline that stands in while the analysis runs.
@@ -81,7 +83,8 @@ pub(super) async fn headlines(request: &PageRequest, build: &Invocation) -> Vec<
     cause_headlines(request, misses.as_deref(), ComparedWith::Build, |_| Some(build.url("cache")))
 }
 
-/// One sentence for each of the largest groups. Causes reveal other builds, which a restricted visitor must not see.
+/// One sentence for each of the largest groups. Causes reveal other builds, which a restricted
+/// visitor must not see.
 pub(super) fn cause_headlines(
     request: &PageRequest,
     misses: Option<&Misses>,

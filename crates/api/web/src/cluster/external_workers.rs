@@ -1,4 +1,5 @@
-//! The table of external workers and the page of one such worker. External workers are not cluster members, so the data comes from the scheduler's snapshot.
+//! The table of external workers and the page of one such worker. External workers are not cluster
+//! members, so the data comes from the scheduler's snapshot.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Composes the sentence at the top of each of the cluster's pages, about the health of the nodes and the load on
-//! the slots.
+//! Composes the sentence at the top of each of the cluster's pages, about the health of the nodes
+//! and the load on the slots.
 
 use bbb_html::{Tone, format};
 
@@ -85,7 +85,8 @@ fn slot_usage(state: &ClusterState) -> Option<(Tone, String)> {
             is_or_are(busy)
         ),
     };
-    // Workers take actions ahead of a free slot, so an empty queue does not mean that nothing waits.
+    // Workers take actions ahead of a free slot, so an empty queue does not mean that nothing
+    // waits.
     let preparing = state.running.saturating_sub(busy);
     if preparing > 0 {
         text += &format!(", workers hold {}", format::plural(preparing, "more action"));

@@ -1,4 +1,5 @@
-//! `/nodes` and `/nodes/NAME`: the node list, and one node's health, load and running actions. Both routes also show external workers.
+//! `/nodes` and `/nodes/NAME`: the node list, and one node's health, load and running actions. Both
+//! routes also show external workers.
 
 use bbb_html::{
     Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status,

@@ -1,4 +1,5 @@
-//! Builds the warning banners ([`Notice`]) of the cluster's pages, from the nodes' health findings and from action queues that are slow or have no worker. Also derives each node's health label.
+//! Builds the warning banners ([`Notice`]) of the cluster's pages, from the nodes' health findings
+//! and from action queues that are slow or have no worker. Also derives each node's health label.
 
 use bbb_html::{Tone, format};
 use bbb_platform::EXTERNAL;
@@ -12,7 +13,8 @@ const LONG_WAIT_MS: u64 = 60_000;
 /// How many nodes a notice names, and how many action queues get a notice.
 const MAX_NAMED: usize = 3;
 
-/// All banners of the front page. A notice from the scheduler or from recent builds is more specific than a health finding of the same kind, and replaces that finding.
+/// All banners of the front page. A notice from the scheduler or from recent builds is more
+/// specific than a health finding of the same kind, and replaces that finding.
 pub(super) fn of_cluster(state: &ClusterState, refused: Option<Notice>) -> Vec<Notice> {
     let mut specific = of_queue(state);
     specific.extend(refused);

@@ -1,5 +1,5 @@
-//! `/`, the front page: what needs attention, what runs, the builds of the last hour, the nodes, and how to connect
-//! a first build.
+//! `/`, the front page: what needs attention, what runs, the builds of the last hour, the nodes,
+//! and how to connect a first build.
 
 use std::sync::Arc;
 

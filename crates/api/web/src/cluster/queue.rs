@@ -1,6 +1,7 @@
 //! `/queue`: the scheduler's action queues, the running and queued actions, and why they wait.
 //!
-//! The page and its JSON call the action queues "pools". The query parameter `pool` is coarser: it selects by the platform property `Pool` alone.
+//! The page and its JSON call the action queues "pools". The query parameter `pool` is coarser: it
+//! selects by the platform property `Pool` alone.
 
 use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
 use bbb_scheduler::{OperationState, Stage};

@@ -1,8 +1,8 @@
-//! Finds recent builds that requested a kind of worker which the cluster does not have, for a notice on the front
-//! page.
+//! Finds recent builds that requested a kind of worker which the cluster does not have, for a
+//! notice on the front page.
 //!
-//! The scheduler refuses such actions within seconds, so the queue rarely shows them. They are read from the
-//! recorded rows instead.
+//! The scheduler refuses such actions within seconds, so the queue rarely shows them. They are read
+//! from the recorded rows instead.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -21,7 +21,8 @@ const MAX_LISTED_BUILDS: usize = 100;
 const MAX_READ_BUILDS: usize = 5;
 const MAX_ACTIONS: u64 = 20_000;
 
-/// Caches the worker pool that a build's refused action requested, so that a page refresh does not read the same rows again. `None` means that the build has no refused action.
+/// Caches the worker pool that a build's refused action requested, so that a page refresh does not
+/// read the same rows again. `None` means that the build has no refused action.
 #[derive(Default)]
 pub(super) struct RefusalMemo(Mutex<HashMap<MemoKey, Option<String>>>);
 

@@ -1,5 +1,5 @@
-//! Reads what all of the cluster's pages show: the nodes, their health findings, and the scheduler's counts. It also
-//! draws their heading.
+//! Reads what all of the cluster's pages show: the nodes, their health findings, and the
+//! scheduler's counts. It also draws their heading.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -32,7 +32,8 @@ pub(super) struct ClusterState {
     pub(super) running: u64,
     pub(super) queued: u64,
     pub(super) pools: Vec<ActionQueueSummary>,
-    /// The workers that the scheduler has taken out, each with why. The front page's JSON lists these under `attention`.
+    /// The workers that the scheduler has taken out, each with why. The front page's JSON lists
+    /// these under `attention`.
     #[serde(skip)]
     pub(super) workers_out: Vec<(String, String)>,
 }

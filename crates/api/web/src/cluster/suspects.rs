@@ -1,6 +1,8 @@
 //! Front page warnings about possible cache poisoning.
 //!
-//! The cluster executes some cached actions again (rechecks). If the outputs differ, the recheck's row may blame the result's writer or a worker. This file turns such rows into banners, with the `distrust` command that withdraws the suspect's results.
+//! The cluster executes some cached actions again (rechecks). If the outputs differ, the recheck's
+//! row may blame the result's writer or a worker. This file turns such rows into banners, with the
+//! `distrust` command that withdraws the suspect's results.
 
 use bbb_html::{Tone, format};
 use bbb_row_index::RowIndex;

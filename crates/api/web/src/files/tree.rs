@@ -1,5 +1,5 @@
-//! `/tree/…`, and the inputs of an action: lists a directory of the CAS with as many of its descendants as fit on a
-//! page. Deeper directories are links.
+//! `/tree/…`, and the inputs of an action: lists a directory of the CAS with as many of its
+//! descendants as fit on a page. Deeper directories are links.
 
 use std::ops::Range;
 
@@ -50,7 +50,8 @@ struct ListedEntry {
     children: Option<Range<usize>>,
 }
 
-/// Where directories are read: in the CAS, or in one `Tree` message, which the query parameter `packed` names.
+/// Where directories are read: in the CAS, or in one `Tree` message, which the query parameter
+/// `packed` names.
 struct DirectorySource<'a> {
     address: &'a AddressedBlob,
     tree_message: Option<(Digest, Tree)>,

@@ -1,5 +1,5 @@
-//! The words and tones (icon and colour) with which pages show the status of a build or action, and the reason for a
-//! cache miss.
+//! The words and tones (icon and colour) with which pages show the status of a build or action, and
+//! the reason for a cache miss.
 
 use bbb_html::Tone;
 use bbb_rows::{ActionRow, BuildStatus, MissReason, Outcome};

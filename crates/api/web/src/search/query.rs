@@ -1,5 +1,5 @@
-//! Classifies the text that people paste into the search box or pass to `buildbuildbuild why`: a link, a digest, an
-//! operation's name, or other text.
+//! Classifies the text that people paste into the search box or pass to `buildbuildbuild why`: a
+//! link, a digest, an operation's name, or other text.
 
 use bbb_digest::{Digest, Function};
 use bbb_html::Url;

@@ -1,7 +1,8 @@
-//! `/t/case`: the history of one test case, from the report (`test.xml`) of each build that ran its test.
+//! `/t/case`: the history of one test case, from the report (`test.xml`) of each build that ran its
+//! test.
 //!
-//! The cluster records no rows for cases, because a large test has thousands in every run. Reports are blobs, so
-//! every node can read them until the events of their build expire.
+//! The cluster records no rows for cases, because a large test has thousands in every run. Reports
+//! are blobs, so every node can read them until the events of their build expire.
 
 use bbb_build_events::{CaseStatus, REDACTED, TestCase, TestReport};
 use bbb_html::{Column, Nav, Page, Table, chart, empty, format, paging, status};

@@ -1,4 +1,5 @@
-//! Summarises the past results of a target or a test case for its history page, as a headline and a bar chart of durations.
+//! Summarises the past results of a target or a test case for its history page, as a headline and a
+//! bar chart of durations.
 
 use bbb_html::chart::{Chart, Mark, Unit};
 use bbb_html::{Tone, Url, format, section};

@@ -1,6 +1,8 @@
-//! A target's "Unread inputs" tab: inputs whose changes caused cache misses although no action of the target reads them. They point to unnecessary dependencies.
+//! A target's "Unread inputs" tab: inputs whose changes caused cache misses although no action of
+//! the target reads them. They point to unnecessary dependencies.
 //!
-//! The candidates come from the column `unread_changes`, which `--reuse` fills. An input is dropped if it is in the read set of one of the target's actions.
+//! The candidates come from the column `unread_changes`, which `--reuse` fills. An input is dropped
+//! if it is in the read set of one of the target's actions.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -18,7 +20,8 @@ use crate::request::PageRequest;
 /// How many of the target's latest rows are counted.
 pub(super) const MAX_ROWS: usize = 2000;
 const MAX_LISTED: usize = 100;
-/// One read set is fetched for each distinct action. The read sets of this many latest rows are fetched too, because only outputs tell actions apart, and some actions have none.
+/// One read set is fetched for each distinct action. The read sets of this many latest rows are
+/// fetched too, because only outputs tell actions apart, and some actions have none.
 const LATEST_ROWS: usize = 16;
 const CONCURRENT_READS: usize = 8;
 

@@ -1,8 +1,8 @@
 //! Iterates over the raw entries of a tar stream, for unpacking the layers of container images.
 //!
-//! Paths are not checked, may repeat, and need no parents. Like Go's `archive/tar`, which container runtimes use, the
-//! reader accepts a stream that ends right after an entry's content, and ignores the size of entries that are not
-//! regular files.
+//! Paths are not checked, may repeat, and need no parents. Like Go's `archive/tar`, which container
+//! runtimes use, the reader accepts a stream that ends right after an entry's content, and ignores
+//! the size of entries that are not regular files.
 
 use std::io::{self, BufRead, Read as _, Write};
 
@@ -13,7 +13,8 @@ use super::{
 };
 use crate::error::{UnpackError, bad_entry};
 
-/// Reads an uncompressed tar stream entry by entry. Holds a few MiB at most, whatever the headers claim.
+/// Reads an uncompressed tar stream entry by entry. Holds a few MiB at most, whatever the headers
+/// claim.
 #[derive(Debug)]
 pub struct TarEntries<R> {
     stream: R,
@@ -27,7 +28,8 @@ pub struct TarEntries<R> {
 /// The header of an entry. Owners and extended attributes are left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TarEntry {
-    /// The path as written: it may be absolute or empty, contain `..`, and not be UTF-8. It has no NUL.
+    /// The path as written: it may be absolute or empty, contain `..`, and not be UTF-8. It has no
+    /// NUL.
     pub path: Vec<u8>,
     /// The type, with what belongs to it.
     pub kind: TarEntryKind,
@@ -61,8 +63,8 @@ impl<R: BufRead> TarEntries<R> {
         Self { stream, path: Vec::new(), content_bytes: 0, padding_bytes: 0 }
     }
 
-    /// Skips the rest of the current entry and reads the next header. After the last entry it reads the stream to its
-    /// end, so that a decompressor verifies its checksum, and returns `None`.
+    /// Skips the rest of the current entry and reads the next header. After the last entry it reads
+    /// the stream to its end, so that a decompressor verifies its checksum, and returns `None`.
     ///
     /// # Errors
     /// If the stream is damaged or unreadable, or the entry is sparse or of an unknown type.

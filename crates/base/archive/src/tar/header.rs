@@ -1,4 +1,5 @@
-//! Parses one header block of a tar archive (POSIX.1-2017, pax, "ustar Interchange Format"; the GNU tar manual, "Basic Tar Format").
+//! Parses one header block of a tar archive (POSIX.1-2017, pax, "ustar Interchange Format"; the GNU
+//! tar manual, "Basic Tar Format").
 
 use std::ops::Range;
 

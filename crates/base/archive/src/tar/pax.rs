@@ -1,4 +1,5 @@
-//! Parses the pax extended headers of a tar archive, which override an entry's path, link target, size or mtime (POSIX.1-2017, pax, "pax Extended Header").
+//! Parses the pax extended headers of a tar archive, which override an entry's path, link target,
+//! size or mtime (POSIX.1-2017, pax, "pax Extended Header").
 
 use super::header::Mtime;
 
@@ -48,7 +49,8 @@ fn size(value: &[u8]) -> Result<Option<u64>, &'static str> {
     digits.and_then(|digits| digits.parse().ok()).map(Some).ok_or("has an invalid size")
 }
 
-/// Parses seconds with an optional sign and fraction. After an invalid time, the header's own applies.
+/// Parses seconds with an optional sign and fraction. After an invalid time, the header's own
+/// applies.
 fn time(value: &[u8]) -> Option<Mtime> {
     let text = str::from_utf8(value).ok()?;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));

@@ -14,7 +14,8 @@ fn tree(long: &str) -> Vec<String> {
     tree
 }
 
-/// `name_bytes` is the length of the fixture's long names, and `has_link` whether it has a hard link.
+/// `name_bytes` is the length of the fixture's long names, and `has_link` whether it has a hard
+/// link.
 #[track_caller]
 fn assert_is_tree(archive: &[u8], name_bytes: usize, has_link: bool) {
     let mut recorded = unpacked(archive).unwrap();

@@ -100,7 +100,8 @@ fn files_within_files_are_refused() {
     let inner = zip(&[deflated("b", &[0; 10_000])]);
     let outer = stored("a", &inner);
     let mut archive = zip(&[outer, deflated("b", &[0; 10_000])]);
-    // Point b's directory entry at the copy inside a, which follows 30 bytes of local header and the name "a".
+    // Point b's directory entry at the copy inside a, which follows 30 bytes of local header and
+    // the name "a".
     let at = archive.windows(4).rposition(|four| four == b"PK\x01\x02").unwrap();
     archive[at + 42..at + 46].copy_from_slice(&31_u32.to_le_bytes());
     assert!(refused(&archive).contains("\"b\" overlaps another one"), "{}", refused(&archive));
@@ -119,7 +120,8 @@ fn enforces_limits() {
     let limits = UnpackLimits { entries: 1, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
     assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
-    // The end record claims entries that are absent. It has 22 bytes: the counts at 8, the directory's size at 12.
+    // The end record claims entries that are absent. It has 22 bytes: the counts at 8, the
+    // directory's size at 12.
     let mut archive = zip(&[stored("a", b"x")]);
     let end = archive.len() - 22;
     archive[end + 8..end + 12].copy_from_slice(&[0xff; 4]);

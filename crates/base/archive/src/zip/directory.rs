@@ -1,7 +1,8 @@
 //! Reads a zip archive's central directory and checks it against the local headers.
 //!
-//! Byte offsets are those of PKWARE's APPNOTE.TXT, section 4.3. The *end record* closes the archive and locates the
-//! central directory. In zip64, a *locator* before it points to a second end record with 64-bit fields.
+//! Byte offsets are those of PKWARE's APPNOTE.TXT, section 4.3. The *end record* closes the archive
+//! and locates the central directory. In zip64, a *locator* before it points to a second end record
+//! with 64-bit fields.
 
 use std::io::{BufReader, Read};
 

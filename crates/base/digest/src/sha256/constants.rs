@@ -1,4 +1,5 @@
-//! The constants of SHA-256, computed from their definitions (FIPS 180-4, sections 4.2.2 and 5.3.3).
+//! The constants of SHA-256, computed from their definitions (FIPS 180-4, sections 4.2.2 and
+//! 5.3.3).
 
 #[cfg(target_arch = "x86_64")]
 pub(super) const ROUND_CONSTANTS: [u32; 64] = prime_roots(3);

@@ -1,8 +1,10 @@
-//! The AVX2 and AVX-512 compression function of multi-buffer SHA-256 (FIPS 180-4, section 6.2.2). Each 256-bit register holds the same word of eight messages.
+//! The AVX2 and AVX-512 compression function of multi-buffer SHA-256 (FIPS 180-4, section 6.2.2).
+//! Each 256-bit register holds the same word of eight messages.
 //!
 //! Plain loops over arrays are vectorized only under some compiler settings, so this names AVX2's
-//! instructions. It is compiled a second time for AVX-512, where the compiler turns each rotation and
-//! each logical function of three words into one instruction. That needs all of it to be inlined.
+//! instructions. It is compiled a second time for AVX-512, where the compiler turns each rotation
+//! and each logical function of three words into one instruction. That needs all of it to be
+//! inlined.
 #![expect(clippy::inline_always, reason = "the caller decides which instructions may be used")]
 
 use std::arch::x86_64::__m256i as Words;
@@ -68,7 +70,8 @@ impl Lanes {
     #[inline(always)]
     fn compress(self, states: &mut [State; LANES], blocks: [&[Block]; LANES]) {
         let mut schedule = [self.0.avx._mm256_setzero_si256(); 64];
-        // Copies go by rows. A larger one would use 512-bit registers, which lower the clock of some processors.
+        // Copies go by rows. A larger one would use 512-bit registers, which lower the clock of
+        // some processors.
         let mut state = [schedule[0]; LANES];
         for (row, words) in state.iter_mut().zip(&*states) {
             *row = cast(*words);
@@ -131,11 +134,13 @@ impl Lanes {
         ]
     }
 
-    /// Runs the 64 rounds. Each waits for the one before, so the rest of the schedule is computed meanwhile.
+    /// Runs the 64 rounds. Each waits for the one before, so the rest of the schedule is computed
+    /// meanwhile.
     #[inline(always)]
     fn rounds(self, mut state: WordMatrix, schedule: &mut [Words; 64]) -> WordMatrix {
         for (first, constants) in (0..64).step_by(8).zip(ROUND_CONSTANTS.as_chunks::<8>().0) {
-            // After eight rounds each word is back in its register, so unrolling by eight saves all moves.
+            // After eight rounds each word is back in its register, so unrolling by eight saves all
+            // moves.
             macro_rules! unrolled {
                 ($($t:literal)*) => {$(
                     state = self.round(state, schedule[first + $t], constants[$t]);

@@ -1,4 +1,5 @@
-//! The result of parsing terminal output: finished lines of styled text, which pages search, cut and render as HTML.
+//! The result of parsing terminal output: finished lines of styled text, which pages search, cut
+//! and render as HTML.
 
 use maud::Render;
 

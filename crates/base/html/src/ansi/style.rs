@@ -1,4 +1,5 @@
-//! Maps the colours and text attributes of ANSI SGR sequences (`ESC [ … m`) to a fixed set of CSS classes.
+//! Maps the colours and text attributes of ANSI SGR sequences (`ESC [ … m`) to a fixed set of CSS
+//! classes.
 
 use anstyle_parse::Params;
 
@@ -60,7 +61,8 @@ impl Style {
                 49 => self.attributes &= !BACKGROUND,
                 // An extended colour for the text, the background or the underline.
                 38 | 48 | 58 => {
-                    // The colour follows as further parameters (`38;5;N`) or as subparameters (`38:5:N`).
+                    // The colour follows as further parameters (`38;5;N`) or as subparameters
+                    // (`38:5:N`).
                     let colour = match *subparams {
                         [] => extended_colour(params.by_ref().flatten().copied()),
                         [2, _colour_space, red, green, blue] => Some(hue([red, green, blue])),

@@ -1,5 +1,5 @@
-//! Parses terminal output into a [`Screen`]. It emulates the part of a terminal that build tools use: a cursor over
-//! the most recent lines.
+//! Parses terminal output into a [`Screen`]. It emulates the part of a terminal that build tools
+//! use: a cursor over the most recent lines.
 
 use std::collections::VecDeque;
 
@@ -74,7 +74,8 @@ impl Terminal {
         self.column += 1;
     }
 
-    /// Erases from the cursor, up to the cursor, or in any other mode the whole line. Unlike a terminal, this leaves no spaces in front of the cursor.
+    /// Erases from the cursor, up to the cursor, or in any other mode the whole line. Unlike a
+    /// terminal, this leaves no spaces in front of the cursor.
     fn erase_in_line(&mut self, mode: usize) {
         let cells = &mut self.rows[self.row];
         if mode == ERASE_FROM_CURSOR {

@@ -1,5 +1,5 @@
-//! Tests that terminal output becomes the text and classes that a terminal would show, and that no input yields
-//! markup.
+//! Tests that terminal output becomes the text and classes that a terminal would show, and that no
+//! input yields markup.
 
 use maud::Render;
 use proptest::prelude::*;

@@ -51,7 +51,8 @@ impl From<(Shade, String)> for Cell {
     }
 }
 
-/// Named rows of shaded cells. Each cell has its numbers as a tooltip, which screen readers announce.
+/// Named rows of shaded cells. Each cell has its numbers as a tooltip, which screen readers
+/// announce.
 #[derive(Debug)]
 pub struct HeatMap<'a> {
     heading: &'a str,

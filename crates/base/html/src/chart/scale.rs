@@ -55,8 +55,8 @@ impl<'a> Scale<'a> {
     /// An axis from zero to at least `max`.
     pub(super) fn new(unit: Unit<'a>, max: f64) -> Self {
         let times = [(HOUR_US, " h"), (6e7, " min"), (1e6, " s")];
-        // A time axis takes the largest unit that fits into `max` more than 2.5 times. The lower bounds of `max`
-        // keep a step from being smaller than 1 ms, 1 or 0.01.
+        // A time axis takes the largest unit that fits into `max` more than 2.5 times. The lower
+        // bounds of `max` keep a step from being smaller than 1 ms, 1 or 0.01.
         let ((base, symbol), max) = match unit {
             Unit::Micros | Unit::Hours => (
                 times.into_iter().find(|(unit_us, _)| max > 2.5 * unit_us).unwrap_or((1e3, " ms")),
@@ -67,7 +67,8 @@ impl<'a> Scale<'a> {
             Unit::Money(_) => ((1.0, ""), max.max(0.04)),
         };
         let max = max / base;
-        // The step is the smallest of 1, 2, 5 or 10 times a power of ten that needs at most `MAX_STEPS`.
+        // The step is the smallest of 1, 2, 5 or 10 times a power of ten that needs at most
+        // `MAX_STEPS`.
         let power = 10_f64.powf((max / MAX_STEPS).log10().floor());
         let factor = [1.0, 2.0, 5.0].into_iter().find(|factor| factor * power * MAX_STEPS >= max);
         let step = factor.unwrap_or(10.0) * power;

@@ -1,4 +1,5 @@
-//! Lists the paths that the sandbox hides from actions: the node's stores, its settings, and files with keys or cloud credentials.
+//! Lists the paths that the sandbox hides from actions: the node's stores, its settings, and files
+//! with keys or cloud credentials.
 
 use std::path::PathBuf;
 
@@ -11,7 +12,8 @@ use crate::flags::{
     subcommand::Subcommand,
 };
 
-/// Where the Debian package and `init` keep the settings. systemd reads the file, so no flag names it.
+/// Where the Debian package and `init` keep the settings. systemd reads the file, so no flag names
+/// it.
 const SERVICE_SETTINGS: &str = "/etc/default/buildbuildbuild";
 
 /// Variables that name credentials.

@@ -1,4 +1,5 @@
-//! Validates `--platform=network=off`, with which a worker denies all actions the host's network, against the sandbox flags.
+//! Validates `--platform=network=off`, with which a worker denies all actions the host's network,
+//! against the sandbox flags.
 
 use super::{SandboxChoice, Settings};
 use crate::flags::error::FlagError;

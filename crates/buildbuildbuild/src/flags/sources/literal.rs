@@ -1,4 +1,5 @@
-//! Warns about flag values with shell syntax: `$NAME`, `~` or a trailing comment. The node and systemd take these literally.
+//! Warns about flag values with shell syntax: `$NAME`, `~` or a trailing comment. The node and
+//! systemd take these literally.
 //!
 //! Such a value is not an error, because a password may contain any of these characters.
 

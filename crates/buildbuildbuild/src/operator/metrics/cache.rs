@@ -1,4 +1,5 @@
-//! The cache's part of `/metrics`: hits and misses by tier, disk usage, bucket traffic and the write-back queue.
+//! The cache's part of `/metrics`: hits and misses by tier, disk usage, bucket traffic and the
+//! write-back queue.
 
 use bbb_disk::DiskStats;
 use bbb_metrics::Scrape;

@@ -1,6 +1,8 @@
-//! The metrics of worker slots and action queues. Only the leader exports the cluster-wide ones, so sums over nodes are correct.
+//! The metrics of worker slots and action queues. Only the leader exports the cluster-wide ones, so
+//! sums over nodes are correct.
 //!
-//! The label `pool` holds an action queue's requirements in the `buildbuildbuild_pool_` metrics, and the worker pool in the `bbb_` metrics.
+//! The label `pool` holds an action queue's requirements in the `buildbuildbuild_pool_` metrics,
+//! and the worker pool in the `bbb_` metrics.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -66,7 +68,8 @@ fn queues(scrape: &mut Scrape, snapshot: &Snapshot) {
     by_name.sort_by_key(|(_, load)| Reverse(load.queued));
     let queued = by_name.iter().take(MAX_POOLS).map(|(name, load)| ([*name], load.queued as f64));
     let help = "Actions that wait for a slot, also at a worker: queued of /api/v1/scale. Scheduling node only.";
-    // Samples with equal labels are summed, so the zero only makes sure that the default pool has a series.
+    // Samples with equal labels are summed, so the zero only makes sure that the default pool has a
+    // series.
     scrape.gauges("bbb_queue_actions", help, ["pool"], queued.chain([([""], 0.0)]));
 
     let pools = longest(&snapshot.queues);

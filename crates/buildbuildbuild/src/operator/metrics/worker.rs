@@ -1,4 +1,5 @@
-//! The worker's part of `/metrics`: container images, persistent workers and the FUSE input layer. A node without a worker exports zeros.
+//! The worker's part of `/metrics`: container images, persistent workers and the FUSE input layer.
+//! A node without a worker exports zeros.
 
 use std::sync::{Arc, OnceLock, atomic::Ordering::Relaxed};
 

@@ -1,4 +1,5 @@
-//! Bazel 7 to 9: execution and caching (`RemoteExecutionService`, `GrpcCacheClient`, `ChunkedBlobDownloader`).
+//! Bazel 7 to 9: execution and caching (`RemoteExecutionService`, `GrpcCacheClient`,
+//! `ChunkedBlobDownloader`).
 
 use bbb_reapi::proto::reapi::{self, ActionResult, platform::Property};
 

@@ -18,7 +18,8 @@ use crate::rig::Node;
 
 const ALLOW_LOOPBACK: &str = "--fetch_allow=127.0.0.1";
 
-/// Fetches without a checksum from an origin that answers one request with this HTTP status and body.
+/// Fetches without a checksum from an origin that answers one request with this HTTP status and
+/// body.
 async fn fetch(bazel: &Client, status: u16, body: &[u8]) -> Result<FetchBlobResponse, Status> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let request = bazel.request(FetchBlobRequest {

@@ -15,8 +15,9 @@ use crate::rig::Node;
 /// `--remote_retries`. Bazel counts anew whenever the committed size has grown.
 const RETRIES: usize = 5;
 
-/// Uploads a blob and returns the offset of each attempt. Each call takes the next of `connections`. Each attempt is
-/// cut off after the next of `cuts` messages, as by `--remote_timeout` on a slow link.
+/// Uploads a blob and returns the offset of each attempt. Each call takes the next of
+/// `connections`. Each attempt is cut off after the next of `cuts` messages, as by
+/// `--remote_timeout` on a slow link.
 async fn upload<'a>(
     blob: &[u8],
     is_compressed: bool,
@@ -78,10 +79,10 @@ async fn an_interrupted_upload_finishes_wherever_its_calls_are_routed() {
     let bucket = tempfile::tempdir().unwrap();
     let (_first, a) = node_with_bucket(bucket.path()).await;
     let (_second, b) = node_with_bucket(bucket.path()).await;
-    // The first Write reaches `a` and is cut off after one message of 16 KiB. Each route names the node that gets the
-    // queries and the node that gets the later Writes, followed by the expected offset of each attempt.
-    // In the first route `b` refuses the offset that `a` has offered, and `a` answers Bazel's repeated query with 0.
-    // The last route also models a restart.
+    // The first Write reaches `a` and is cut off after one message of 16 KiB. Each route names the
+    // node that gets the queries and the node that gets the later Writes, followed by the expected
+    // offset of each attempt. In the first route `b` refuses the offset that `a` has offered, and
+    // `a` answers Bazel's repeated query with 0. The last route also models a restart.
     let routes = [([&a, &b], vec![0, 16 << 10, 0]), ([&b, &a], vec![0, 0]), ([&b, &b], vec![0, 0])];
     for (seed, (route, expected)) in routes.into_iter().enumerate() {
         let blob = content(seed, 40_000);

@@ -12,7 +12,8 @@ async fn batches_count_only_the_data_of_tiny_files() {
     let mut buck2 = Client::new(&node, "buck2", "");
     let batch_bytes = buck2.capabilities().await.max_batch_total_size_bytes as usize;
     buck2.max_reply_bytes = 2 * batch_bytes;
-    // Buck2 fills a batch by its data alone, so the digests of small files take the message beyond the announced size.
+    // Buck2 fills a batch by its data alone, so the digests of small files take the message beyond
+    // the announced size.
     let files: Vec<_> = (0..batch_bytes / 430).map(|seed| content(seed, 430)).collect();
     buck2.upload_batch(&files).await;
     assert!(buck2.read_batch(files.iter().map(|file| digest(file)).collect()).await == files);

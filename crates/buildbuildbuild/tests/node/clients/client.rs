@@ -172,7 +172,8 @@ impl Client {
         ExecutionClient::new(self.transport()).execute(request).await.unwrap().into_inner()
     }
 
-    /// What clients that upload in batches do for an action: a cache miss, the upload, a successful `Execute`.
+    /// What clients that upload in batches do for an action: a cache miss, the upload, a successful
+    /// `Execute`.
     pub(super) async fn build(&self, action: &ShellAction) -> ActionResult {
         assert_eq!(self.cached(action).await, None);
         self.upload_batch(&action.blobs()).await;
@@ -224,8 +225,8 @@ fn gzip(mut request: http::Request<Body>) -> http::Request<Body> {
     })
 }
 
-/// tonic puts whole messages into each piece of a body. Each has a prefix of five bytes: 1 if it is compressed, and
-/// its length.
+/// tonic puts whole messages into each piece of a body. Each has a prefix of five bytes: 1 if it is
+/// compressed, and its length.
 fn gzip_messages(mut piece: &[u8]) -> Vec<u8> {
     let mut compressed = Vec::new();
     while let Some(([_, len @ ..], rest)) = piece.split_first_chunk::<5>() {

@@ -1,4 +1,5 @@
-//! What any client may do in a large build: many calls on one connection, slow reads, oversized requests.
+//! What any client may do in a large build: many calls on one connection, slow reads, oversized
+//! requests.
 
 use bbb_reapi::proto::{
     bytestream::{ReadRequest, WriteRequest},
@@ -12,7 +13,8 @@ use super::{
 };
 use crate::rig::Node;
 
-/// The node answers after the first message and resets the stream, while the client's next messages are on their way.
+/// The node answers after the first message and resets the stream, while the client's next messages
+/// are on their way.
 #[tokio::test]
 async fn a_connection_survives_20_000_uploads_of_known_blobs() {
     let node = Node::start(&[]).await;

@@ -1,4 +1,5 @@
-//! recc (`executioncontext.cpp`, and `CASClient` of buildbox). By default it never calls `GetCapabilities`.
+//! recc (`executioncontext.cpp`, and `CASClient` of buildbox). By default it never calls
+//! `GetCapabilities`.
 
 use bbb_reapi::proto::reapi::{ActionResult, OutputFile};
 

@@ -1,4 +1,5 @@
-//! Runs every subcommand with each of its flags against a real node, and compares what ran with what the binary has.
+//! Runs every subcommand with each of its flags against a real node, and compares what ran with
+//! what the binary has.
 
 use std::{
     collections::BTreeSet,
@@ -33,8 +34,8 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Runs a line of `sh` that begins with the binary's arguments. Its output must have `expected`. `$NODE` and `$PID` are
-    /// the node's. A line that begins with `!` must fail.
+    /// Runs a line of `sh` that begins with the binary's arguments. Its output must have
+    /// `expected`. `$NODE` and `$PID` are the node's. A line that begins with `!` must fail.
     fn run(&mut self, line: &str, expected: &str) -> String {
         let arguments = line.trim_start_matches('!');
         let output = Command::new("sh")

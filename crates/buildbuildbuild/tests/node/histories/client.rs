@@ -1,4 +1,5 @@
-//! A node process of a history, and calls to it. A call may fail, but panics if it returns wrong bytes.
+//! A node process of a history, and calls to it. A call may fail, but panics if it returns wrong
+//! bytes.
 
 use std::{
     fs::{self, File},
@@ -142,7 +143,8 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Runs an action that compares its input with the input's digest. Panics if the action read other bytes.
+    /// Runs an action that compares its input with the input's digest. Panics if the action read
+    /// other bytes.
     pub(super) async fn execute(&self, input: &[u8]) -> Result<()> {
         const WRONG_INPUT: i32 = 77;
         let input = digest(input);

@@ -1,4 +1,5 @@
-//! The table of `docs/concepts/durability.md` as a model: which acknowledged writes must still be there.
+//! The table of `docs/concepts/durability.md` as a model: which acknowledged writes must still be
+//! there.
 
 /// A blob, or the result that names it, by the blob's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

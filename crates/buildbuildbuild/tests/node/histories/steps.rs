@@ -7,8 +7,8 @@ use super::volume::Fault;
 /// How many blobs a history uses.
 pub(super) const BLOBS: usize = 36;
 
-/// Blob `n` has the length `BLOB_LENS[n % 6]`. The lengths cover blobs that are held in memory, read in one chunk, and
-/// streamed.
+/// Blob `n` has the length `BLOB_LENS[n % 6]`. The lengths cover blobs that are held in memory,
+/// read in one chunk, and streamed.
 pub(super) const BLOB_LENS: [usize; 6] = [100, 5000, 60_000, 70_000, 300_000, 1_500_000];
 
 /// The flags that change from start to start.
@@ -28,7 +28,8 @@ pub(super) struct NodeFlags {
 pub(super) enum Termination {
     Sigterm,
     Sigkill,
-    /// With `after_commit`, the file system's journal commits first, so recent files keep their names but not their content.
+    /// With `after_commit`, the file system's journal commits first, so recent files keep their
+    /// names but not their content.
     PowerLoss {
         after_commit: bool,
     },

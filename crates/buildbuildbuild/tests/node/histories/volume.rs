@@ -1,7 +1,8 @@
 //! A real ext4 file system on a block device that fails on demand.
 //!
-//! The device is a partition of a loop device. Shrinking the partition makes the kernel fail all I/O beyond its new
-//! end, and growing it brings the old content back. The image is a sparse file on its own tmpfs, which can run full.
+//! The device is a partition of a loop device. Shrinking the partition makes the kernel fail all
+//! I/O beyond its new end, and growing it brings the old content back. The image is a sparse file
+//! on its own tmpfs, which can run full.
 
 use std::{
     fs::{self, File},
@@ -23,7 +24,8 @@ const METADATA_KIB: u64 = 5200;
 pub(super) enum Fault {
     /// Reads and write-out fail beyond so many KiB of the data area.
     BadBlocks(u64),
-    /// The pool below a thin volume is full: write-out to unused blocks fails, and they read back as zeros.
+    /// The pool below a thin volume is full: write-out to unused blocks fails, and they read back
+    /// as zeros.
     PoolFull,
     /// Another program takes all free space.
     Full,
@@ -40,7 +42,8 @@ pub(super) enum Fault {
 pub(super) struct Volume {
     pub(super) dir: PathBuf,
     device: String,
-    /// The kernel detaches the loop device when this is closed and the mount is gone, even after `kill -9`.
+    /// The kernel detaches the loop device when this is closed and the mount is gone, even after
+    /// `kill -9`.
     _open: File,
     thaw: Option<Child>,
     locked: Vec<File>,
@@ -114,8 +117,8 @@ impl Volume {
         }
     }
 
-    /// From now on nothing reaches the device. With `commit`, the journal commits first, so that the names of recent
-    /// files survive without their content.
+    /// From now on nothing reaches the device. With `commit`, the journal commits first, so that
+    /// the names of recent files survive without their content.
     pub(super) fn cut_power(&mut self, commit: bool) {
         self.end_freeze();
         if commit {
@@ -196,7 +199,8 @@ pub(super) fn shell(script: &str) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Mounts without per-CPU preallocation, so that files lie one after the other from the start of the data area.
+/// Mounts without per-CPU preallocation, so that files lie one after the other from the start of
+/// the data area.
 fn mount(device: &str, dir: &Path) {
     shell(&format!("mount {device}p1 '{}'", dir.display()));
     let name = device.trim_start_matches("/dev/");

@@ -1,5 +1,5 @@
-//! The nodes, volumes and bucket of one history. Applies steps to them, and checks each response against the *promises*:
-//! the acknowledged writes that must still be readable.
+//! The nodes, volumes and bucket of one history. Applies steps to them, and checks each response
+//! against the *promises*: the acknowledged writes that must still be readable.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +25,8 @@ const PROMISED_MINUTES: u64 = 30;
 /// How long a call may take while the bucket works.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// After how long a call is cancelled while the bucket is broken. A cancelled call proves nothing and fails no test.
+/// After how long a call is cancelled while the bucket is broken. A cancelled call proves nothing
+/// and fails no test.
 const BROKEN_BUCKET_DEADLINE: Duration = Duration::from_millis(400);
 
 pub(super) struct World {
@@ -148,7 +149,8 @@ impl World {
                 self.may_have_lost,
                 "node {node} served result {blob} without its blob: {codes:?}"
             );
-            // The read has revealed the loss. Write-back learns of it only when it tries the upload.
+            // The read has revealed the loss. Write-back learns of it only when it tries the
+            // upload.
             if self.bucket.is_none() {
                 let again = self.call("read result", process.read_result(bytes)).await;
                 assert_ne!(

@@ -1,4 +1,5 @@
-//! Reuse gives a client only results that it could have got as cache hits, and only those that a worker has recorded.
+//! Reuse gives a client only results that it could have got as cache hits, and only those that a
+//! worker has recorded.
 
 use tonic::Code;
 

@@ -1,5 +1,5 @@
-//! External workers on real nodes. `rights` plays a worker by hand, and `breaks` cuts its link. The suite `external_workers`
-//! has Bazel, TLS and load balancers.
+//! External workers on real nodes. `rights` plays a worker by hand, and `breaks` cuts its link. The
+//! suite `external_workers` has Bazel, TLS and load balancers.
 
 mod breaks;
 mod docker;

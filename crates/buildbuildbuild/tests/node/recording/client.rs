@@ -35,7 +35,8 @@ pub(super) struct BuildStep {
 }
 
 impl BuildStep {
-    /// The target `//:NAME` in the build `first`. It has two input files, and writes its name to the output `NAME`.
+    /// The target `//:NAME` in the build `first`. It has two input files, and writes its name to
+    /// the output `NAME`.
     pub(super) fn new(name: &str) -> Self {
         let mut step = Self::default();
         step.metadata.target_id = format!("//:{name}");
@@ -86,7 +87,8 @@ impl BuildStep {
         }
     }
 
-    /// Acts as a client that runs the action itself: gets a cache miss, and uploads a result with this output.
+    /// Acts as a client that runs the action itself: gets a cache miss, and uploads a result with
+    /// this output.
     pub(super) async fn build_locally(&self, node: &Node, output: &[u8]) {
         assert!(self.skip_cache_lookup || !self.is_cached(node).await);
         self.upload_inputs(node).await;

@@ -27,7 +27,8 @@ async fn records_lookups_runs_conflicts_transfers_and_load() {
     node.terminate();
     let node = node.restart(&[]).await;
 
-    // The action has two input files and an output of 16 bytes. SQL gives 1 for true and 0 for false.
+    // The action has two input files and an output of 16 bytes. SQL gives 1 for true and 0 for
+    // false.
     let sql = "select invocation, outcome, input_files, output_bytes, attempts, exec_us > 0, max_rss_bytes > 0, \
                saved_us > 0 from actions where target = '//:random' order by ts";
     let expected = json!([
@@ -101,7 +102,8 @@ async fn records_merged_and_resumed_executions_once_in_a_cluster() {
     merge_leave_and_resume(&other, &worker).await;
 }
 
-/// While the pool's only slot is taken, a client of `one` leaves and resumes at `other`, where a second build joins it.
+/// While the pool's only slot is taken, a client of `one` leaves and resumes at `other`, where a
+/// second build joins it.
 async fn merge_leave_and_resume(one: &Node, other: &Node) {
     let mut blocker = BuildStep::new("blocker").in_build("blocking");
     blocker.require("Pool", "main");

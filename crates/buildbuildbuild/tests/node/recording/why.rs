@@ -10,8 +10,8 @@ use crate::rig::Node;
 
 type Edit = fn(&mut BuildStep);
 
-/// Each case: the target's name, an edit before the first build, an edit before the second, the reason that `why` must
-/// give for the second build's miss, and a part of its answer.
+/// Each case: the target's name, an edit before the first build, an edit before the second, the
+/// reason that `why` must give for the second build's miss, and a part of its answer.
 const CASES: [(&str, Edit, Edit, &str, &str); 15] = [
     (
         "header",
@@ -173,7 +173,8 @@ async fn compares_with_actions_from_before_a_restart() {
     for step in &steps {
         assert_why(&node, step, "env", "+ TZ=UTC").await;
     }
-    // The node's first guess for the action that it had not seen is corrected in the stored rows too.
+    // The node's first guess for the action that it had not seen is corrected in the stored rows
+    // too.
     let sql = "select first_reason, reason, causes from misses where invocation = 'build-1'";
     assert_rows(&node, sql, json!([["new", "env", "variable added TZ"]])).await;
     let page =
@@ -209,7 +210,8 @@ async fn names_a_lost_output_and_an_evicted_result() {
     let output = vec![b'o'; 100_000];
     step.build_locally(&node, &output).await;
     let lost = step.upload(&node, output.clone()).await;
-    // Deletes the output's file behind the node's back. The download then makes the node notice the loss.
+    // Deletes the output's file behind the node's back. The download then makes the node notice the
+    // loss.
     let name = format!("*{}*", &lost.hash[8..]);
     Command::new("find")
         .arg(node.actions().parent().unwrap())

@@ -1,4 +1,5 @@
-//! `--lazy_inputs` on workers that start empty: what they fetch, and what happens when a read fails.
+//! `--lazy_inputs` on workers that start empty: what they fetch, and what happens when a read
+//! fails.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
 
@@ -57,7 +58,8 @@ impl Cluster {
         Node::start_by(&line, tempfile::tempdir().unwrap(), &flags).await
     }
 
-    /// A script that waits for [`Self::open`], and then counts the bytes of an input without noticing a failure.
+    /// A script that waits for [`Self::open`], and then counts the bytes of an input without
+    /// noticing a failure.
     fn gated_script(&self) -> String {
         format!(
             "until test -e {}/open; do sleep 0.02; done; cat data/a | wc -c",

@@ -1,5 +1,5 @@
-//! The sample of recorded reads: one action ran, and another was reused. No node is started on it, because a node would
-//! ask for a worker with the programs of the machine that wrote it.
+//! The sample of recorded reads: one action ran, and another was reused. No node is started on it,
+//! because a node would ask for a worker with the programs of the machine that wrote it.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};

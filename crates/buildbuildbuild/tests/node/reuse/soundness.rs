@@ -1,5 +1,6 @@
-//! Random commands over random trees and edits, in the real sandbox. A worker without a layer is the oracle: a layer must
-//! not change a result, and every reuse must equal a plain run. A rule that leaves out any kind of fact must be caught.
+//! Random commands over random trees and edits, in the real sandbox. A worker without a layer is
+//! the oracle: a layer must not change a result, and every reuse must equal a plain run. A rule
+//! that leaves out any kind of fact must be caught.
 //!
 //! `BBB_SEED` chooses the cases, and `BBB_REUSES` how many reuses are compared.
 

@@ -5,7 +5,8 @@
 //! and exchanges properties. An unreachable member is dropped only after [`DROP_AFTER`], because
 //! gossip still considers it alive.
 //!
-//! A node repeats about one introduction a second, whatever the number of members. Urgent changes, such as the start of a drain, are sent at once.
+//! A node repeats about one introduction a second, whatever the number of members. Urgent changes,
+//! such as the start of a drain, are sent at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -139,7 +140,8 @@ impl Admission {
         }
     }
 
-    /// Records the properties from a node's incoming introduction. A non-member becomes due immediately.
+    /// Records the properties from a node's incoming introduction. A non-member becomes due
+    /// immediately.
     pub(super) fn update_properties(
         &mut self,
         id: &MemberId,
@@ -235,7 +237,8 @@ impl LiveNode {
         now: Duration,
     ) {
         if self.failures == 0 {
-            // In a large cluster the last success can be long ago. That regular interval must not use up the grace period.
+            // In a large cluster the last success can be long ago. That regular interval must not
+            // use up the grace period.
             self.last_success = self.last_success.max(now.saturating_sub(SMALL_CLUSTER_PAUSE));
         }
         self.due = now + BACKOFF.delay(self.failures);

@@ -1,4 +1,5 @@
-//! The task that runs gossip for a [`MembershipHandle`](super::MembershipHandle). It connects the pure [`Gossip`] core to a socket, a clock and packet encryption, and publishes the live nodes.
+//! The task that runs gossip for a [`MembershipHandle`](super::MembershipHandle). It connects the
+//! pure [`Gossip`] core to a socket, a clock and packet encryption, and publishes the live nodes.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -107,8 +108,9 @@ impl<E: PacketCipher> GossipTask<E> {
 
     /// Publishes the live members if they have changed.
     ///
-    /// While a newer node has this node's name, this node publishes no others and so works alone. Otherwise the two workers
-    /// would keep replacing each other at the scheduler, and their actions would run twice.
+    /// While a newer node has this node's name, this node publishes no others and so works alone.
+    /// Otherwise the two workers would keep replacing each other at the scheduler, and their
+    /// actions would run twice.
     fn publish(&mut self) {
         if !self.gossip.take_changed() {
             return;

@@ -1,5 +1,5 @@
-//! Tests of [`ClusterStatusSource`] with real loopback sockets and clocks. Introductions (the handshake between
-//! nodes) are direct calls.
+//! Tests of [`ClusterStatusSource`] with real loopback sockets and clocks. Introductions (the
+//! handshake between nodes) are direct calls.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

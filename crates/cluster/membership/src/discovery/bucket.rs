@@ -4,7 +4,8 @@
 //! find peers, it lists the prefix and reads some unknown entries. No two nodes write the same
 //! object, so the store needs only plain PUT, GET, DELETE and LIST.
 //!
-//! Entries are encrypted and authenticated with a cluster key. Staleness is measured by the bucket's clock, not the nodes'.
+//! Entries are encrypted and authenticated with a cluster key. Staleness is measured by the
+//! bucket's clock, not the nodes'.
 //!
 //! # Requests
 //! Per node and hour: 120 PUT, and 60 LIST with peers or 360 alone (30 more in the first minute).

@@ -26,7 +26,8 @@ const MAX_ADDRESSES: usize = 64;
 /// How many names are resolved at a time.
 const MAX_RESOLVING: usize = 8;
 
-/// Hosts that may be members, by name or address. Names are resolved each time, to all their addresses.
+/// Hosts that may be members, by name or address. Names are resolved each time, to all their
+/// addresses.
 pub struct JoinList {
     hosts: Vec<HostPort>,
     bound: SocketAddr,

@@ -3,7 +3,8 @@
 //! A node announces itself every second at first, then every few seconds. A receiver that does not
 //! know the sender replies directly, so announcements need to get through in one direction only.
 //!
-//! Announcements are encrypted and authenticated with a cluster key. Other packets have no effect, and rate limits bound the cost of reading and decrypting them.
+//! Announcements are encrypted and authenticated with a cluster key. Other packets have no effect,
+//! and rate limits bound the cost of reading and decrypting them.
 
 mod limits;
 mod networks;

@@ -21,8 +21,8 @@ const PROBE_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// departure.
 const FAN_OUT: NonZero<usize> = NonZero::new(4).unwrap();
 
-/// How long a suspect has to refute. It is queried every [`ROUND_INTERVAL`], so a live node fails only if
-/// fifteen queries or replies and the gossip are all lost.
+/// How long a suspect has to refute. It is queried every [`ROUND_INTERVAL`], so a live node fails
+/// only if fifteen queries or replies and the gossip are all lost.
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(3_000);
 
 /// How often pending updates are forwarded, and to how many members.

@@ -1,6 +1,9 @@
 //! Fast failure detection: each node monitors its successors in a ring of all members.
 //!
-//! foca, the SWIM library, probes one random member per period, so a dead node can go unnoticed for a while: up to 7 s in 200 simulated deaths among ten nodes. Neighbours are therefore probed continuously. One that is silent for [`SUSPECT_AFTER`] becomes a suspect and is queried in every round. It is declared down after [`SUSPICION_TIMEOUT`] more without a reply or a refutation.
+//! foca, the SWIM library, probes one random member per period, so a dead node can go unnoticed for
+//! a while: up to 7 s in 200 simulated deaths among ten nodes. Neighbours are therefore probed
+//! continuously. One that is silent for [`SUSPECT_AFTER`] becomes a suspect and is queried in every
+//! round. It is declared down after [`SUSPICION_TIMEOUT`] more without a reply or a refutation.
 
 use std::time::Duration;
 

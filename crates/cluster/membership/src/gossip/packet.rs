@@ -1,7 +1,8 @@
 //! Gossip packets: one byte for the kind, then the body.
 //!
-//! Most packets are those of foca, the SWIM library. Two more kinds probe an address and query a suspect directly. The
-//! caller seals and unseals packets. Parsing never panics, whatever a key holder sends.
+//! Most packets are those of foca, the SWIM library. Two more kinds probe an address and query a
+//! suspect directly. The caller seals and unseals packets. Parsing never panics, whatever a key
+//! holder sends.
 
 use std::net::SocketAddr;
 

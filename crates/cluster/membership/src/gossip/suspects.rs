@@ -1,4 +1,6 @@
-//! A fallback timeout for SWIM suspicions. The node that suspects a member normally declares it down, but that update can be lost. So [`Gossip`](super::Gossip) also declares a member down that has stayed suspect for too long.
+//! A fallback timeout for SWIM suspicions. The node that suspects a member normally declares it
+//! down, but that update can be lost. So [`Gossip`](super::Gossip) also declares a member down that
+//! has stayed suspect for too long.
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 

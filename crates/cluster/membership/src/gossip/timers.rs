@@ -6,7 +6,8 @@ use foca::Timer;
 
 use super::identity::GossipId;
 
-/// Timers on a clock that excludes the time during which this node was stalled: stopped, or starved of CPU.
+/// Timers on a clock that excludes the time during which this node was stalled: stopped, or starved
+/// of CPU.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     heap: BinaryHeap<Reverse<ScheduledTimer>>,

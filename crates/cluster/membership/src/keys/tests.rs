@@ -146,7 +146,8 @@ fn several_keys_in_a_file() {
     assert!(missing.contains("cannot be read: No such file"), "{missing}");
 }
 
-/// These bytes are the protocol: if they change, nodes of two versions do not understand each other.
+/// These bytes are the protocol: if they change, nodes of two versions do not understand each
+/// other.
 #[test]
 fn derivations_stay_the_same() {
     let ring = KeyRing::new("prod", &[GOOD.parse().unwrap()]).unwrap();

@@ -1,4 +1,5 @@
-//! Replay protection for encrypted gossip and discovery packets: a sliding window over each sender's counter, as in IPsec (RFC 4303, appendix A).
+//! Replay protection for encrypted gossip and discovery packets: a sliding window over each
+//! sender's counter, as in IPsec (RFC 4303, appendix A).
 //!
 //! The table holds [`MAX_SENDERS`] senders and evicts the longest silent one. A packet from an
 //! unknown sender is admitted only if it is newer than the last packet of every evicted sender.
@@ -25,7 +26,8 @@ const WORDS: usize = WINDOW as usize / 64;
 #[derive(Default)]
 pub(super) struct ReplayFilter {
     senders: HashMap<u64, ReplayWindow>,
-    /// The newest timestamp among evicted senders. `None`, before the first eviction, is less than any timestamp.
+    /// The newest timestamp among evicted senders. `None`, before the first eviction, is less than
+    /// any timestamp.
     evicted_ms: Option<u64>,
 }
 

@@ -1,7 +1,8 @@
 //! Tests of sealing (authenticated encryption of cluster packets): keys, clock skew and replays.
 //!
-//! `ring` takes a cluster name and keys, of which the first seals and any opens. `ReplayFilter::admit`
-//! takes the sender's boot id, its packet counter and the time of sealing in milliseconds.
+//! `ring` takes a cluster name and keys, of which the first seals and any opens.
+//! `ReplayFilter::admit` takes the sender's boot id, its packet counter and the time of sealing in
+//! milliseconds.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,5 @@
-//! Derives the CA for mTLS between nodes from a cluster key. Every node computes identical bytes, so no certificate needs to be distributed.
+//! Derives the CA for mTLS between nodes from a cluster key. Every node computes identical bytes,
+//! so no certificate needs to be distributed.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,

@@ -1,4 +1,5 @@
-//! This node's leaf certificate for mTLS between nodes, issued in memory by the cluster's CA and renewed after half its lifetime.
+//! This node's leaf certificate for mTLS between nodes, issued in memory by the cluster's CA and
+//! renewed after half its lifetime.
 
 use std::{
     fmt,

@@ -240,7 +240,8 @@ async fn client_rejects_servers_without_a_node_certificate() {
     }
 }
 
-/// Each side refuses the other's certificate once it has expired, and as long as it is not valid yet.
+/// Each side refuses the other's certificate once it has expired, and as long as it is not valid
+/// yet.
 #[tokio::test]
 async fn stale_certificates_are_refused() {
     let ring = ring(&[A]);

@@ -1,4 +1,5 @@
-//! Opens a connection to a peer for `dial.rs`: TCP, then mTLS with the cluster's certificates. It also counts the connection's bytes.
+//! Opens a connection to a peer for `dial.rs`: TCP, then mTLS with the cluster's certificates. It
+//! also counts the connection's bytes.
 
 use std::{
     io,

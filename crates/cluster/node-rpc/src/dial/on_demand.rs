@@ -1,4 +1,5 @@
-//! A gRPC channel that connects on first use and disconnects when idle, so that a node in a large cluster does not keep a connection to every peer.
+//! A gRPC channel that connects on first use and disconnects when idle, so that a node in a large
+//! cluster does not keep a connection to every peer.
 
 use std::{
     sync::{Arc, Mutex, Weak},
@@ -10,8 +11,8 @@ use bbb_sync::lock;
 use tokio::time::{self, Instant};
 use tonic::transport::Channel;
 
-/// A connection on which no call has begun for this long closes when its calls have ended. Introductions keep those of
-/// a small cluster open.
+/// A connection on which no call has begun for this long closes when its calls have ended.
+/// Introductions keep those of a small cluster open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct OnDemandChannel<F> {

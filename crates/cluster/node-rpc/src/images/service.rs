@@ -1,4 +1,5 @@
-//! The `bbb.peer.v1.Images` gRPC service: resolves and pulls container images for other nodes. `images.rs` is its client.
+//! The `bbb.peer.v1.Images` gRPC service: resolves and pulls container images for other nodes.
+//! `images.rs` is its client.
 
 use bbb_registry::{ImageSource as _, PullError, PullProgress, Registries};
 use futures::{

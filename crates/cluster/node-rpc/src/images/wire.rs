@@ -1,4 +1,5 @@
-//! Converts container image pulls and resolved images between the types of `bbb-registry` and the `images.proto` messages that nodes exchange.
+//! Converts container image pulls and resolved images between the types of `bbb-registry` and the
+//! `images.proto` messages that nodes exchange.
 
 use std::fmt;
 

@@ -1,6 +1,8 @@
-//! Receives a replica of another node's pending write-back and adds it to this node's queue, so that the write survives the loss of that node.
+//! Receives a replica of another node's pending write-back and adds it to this node's queue, so
+//! that the write survives the loss of that node.
 //!
-//! A replica that does not fit into the memory budget is refused at once, so that no call waits with unread data on the connection.
+//! A replica that does not fit into the memory budget is refused at once, so that no call waits
+//! with unread data on the connection.
 
 use std::{io, time::Duration};
 

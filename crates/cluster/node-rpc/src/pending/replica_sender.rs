@@ -1,4 +1,5 @@
-//! Replicates this node's pending write-backs to one peer, so that an acknowledged write survives the loss of this node before its upload. Each blob or result is one streaming call.
+//! Replicates this node's pending write-backs to one peer, so that an acknowledged write survives
+//! the loss of this node before its upload. Each blob or result is one streaming call.
 
 use std::{
     future::ready,
@@ -30,7 +31,8 @@ const MAX_SMALL_COPIES: usize = 128;
 /// How many other replicas are in flight to one node.
 const MAX_LARGE_COPIES: usize = 8;
 
-/// The transfer rate assumed for timeouts. It is low, because all replicas may share a slow network or disk.
+/// The transfer rate assumed for timeouts. It is low, because all replicas may share a slow network
+/// or disk.
 const SLOWEST_BYTES_PER_S: u64 = 2 << 20;
 
 /// The content of a replica.
@@ -44,7 +46,8 @@ pub(crate) enum ReplicaData<'a> {
 
 /// The sending end for one node.
 pub(crate) struct ReplicaSender {
-    /// A connection of its own. On the shared one, a replica could queue behind calls that wait for the bucket.
+    /// A connection of its own. On the shared one, a replica could queue behind calls that wait for
+    /// the bucket.
     peer: Peer,
     within: Duration,
     small: Semaphore,

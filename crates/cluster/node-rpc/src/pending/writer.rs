@@ -1,4 +1,5 @@
-//! The client for one peer with `--write_back`: queries which blobs and results the peer has not uploaded to the bucket yet. One call is in flight, while the queries for the next accumulate.
+//! The client for one peer with `--write_back`: queries which blobs and results the peer has not
+//! uploaded to the bucket yet. One call is in flight, while the queries for the next accumulate.
 
 use std::{
     sync::{
@@ -20,7 +21,8 @@ use tokio::{
 use super::replica_sender::ReplicaSender;
 use crate::{Connections, Peer, proto};
 
-/// A call has fewer than twice as many keys, which is below the service's limit of 1 MiB with the longest names.
+/// A call has fewer than twice as many keys, which is below the service's limit of 1 MiB with the
+/// longest names.
 pub(super) const MAX_KEYS_PER_QUERY: usize = 1024;
 
 /// The most queries that wait for the next call. Further callers wait for a place.
@@ -45,7 +47,8 @@ pub(crate) struct WriterClient {
     pub(crate) copies: ReplicaSender,
     id: MemberId,
     queries: mpsc::Sender<PendingQuery>,
-    /// Not the peer's usual breaker, which opens after timeouts short enough to hit a node that is merely busy.
+    /// Not the peer's usual breaker, which opens after timeouts short enough to hit a node that is
+    /// merely busy.
     breaker: Arc<Breaker>,
     within: Duration,
     has_finished: Arc<AtomicBool>,
@@ -68,12 +71,14 @@ impl WriterClient {
         &self.id
     }
 
-    /// Whether the node last answered that it is no writer any more: nothing is pending there, and nothing will be.
+    /// Whether the node last answered that it is no writer any more: nothing is pending there, and
+    /// nothing will be.
     pub(super) fn has_finished(&self) -> bool {
         self.has_finished.load(Ordering::Relaxed)
     }
 
-    /// Queries by a call that starts after this one. Returns `None` if the call fails or the circuit breaker is open.
+    /// Queries by a call that starts after this one. Returns `None` if the call fails or the
+    /// circuit breaker is open.
     pub(super) async fn query(&self, keys: &Arc<[proto::PendingKey]>) -> Option<QueryResponse> {
         let permit = self.breaker.enter(Instant::now())?;
         let (reply, answered) = oneshot::channel();

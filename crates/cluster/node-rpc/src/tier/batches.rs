@@ -1,6 +1,9 @@
-//! Batches concurrent requests to the same peer: reads of small whole blobs into `BatchReadBlobs`, and blob-location queries into `Locate`.
+//! Batches concurrent requests to the same peer: reads of small whole blobs into `BatchReadBlobs`,
+//! and blob-location queries into `Locate`.
 //!
-//! A batch is as slow as its slowest blob. So an owner first gets a batch for its disk only, and just the misses share a call that may wait for the bucket. A request that a batch leaves unanswered is repeated in a call of its own.
+//! A batch is as slow as its slowest blob. So an owner first gets a batch for its disk only, and
+//! just the misses share a call that may wait for the bucket. A request that a batch leaves
+//! unanswered is repeated in a call of its own.
 
 use std::sync::Arc;
 
@@ -35,7 +38,8 @@ const BATCH_READ: &str =
 /// Larger blobs are read in calls of their own.
 const MAX_BATCHED_BYTES: u64 = 64 << 10;
 
-/// A node reads 64 blobs of a call at once, so a batch waits for the bucket no longer than a single read.
+/// A node reads 64 blobs of a call at once, so a batch waits for the bucket no longer than a single
+/// read.
 const DISK_READS: BatchLimits = BatchLimits { calls: 4, requests: 64, bytes: 256 << 10 };
 
 /// More calls, because each may wait for the bucket.
@@ -186,7 +190,8 @@ impl InstanceTier {
         })
     }
 
-    /// Asks another owner for the names of the nodes that hold a blob. Returns none if the owner fails.
+    /// Asks another owner for the names of the nodes that hold a blob. Returns none if the owner
+    /// fails.
     pub(super) async fn locate(&self, owner: &MemberId, digest: Digest) -> Vec<String> {
         let tier = &self.tier;
         let batch_key = LocateBatchKey { owner: owner.clone(), instance: self.instance.clone() };

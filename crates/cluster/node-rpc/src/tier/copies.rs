@@ -1,4 +1,6 @@
-//! Replication for this node's write-back queue. It picks a peer to store the replica of each pending write, and lets the queue check whether the replicas that it stores for other nodes are still needed.
+//! Replication for this node's write-back queue. It picks a peer to store the replica of each
+//! pending write, and lets the queue check whether the replicas that it stores for other nodes are
+//! still needed.
 
 use std::sync::Arc;
 

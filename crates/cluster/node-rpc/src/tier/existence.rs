@@ -1,4 +1,6 @@
-//! Existence checks (`FindMissingBlobs`) in a cluster. With bucket format 1, each digest goes to its owner node in batches, so that the cluster shares one existence cache. With format 2, this node's own index answers.
+//! Existence checks (`FindMissingBlobs`) in a cluster. With bucket format 1, each digest goes to
+//! its owner node in batches, so that the cluster shares one existence cache. With format 2, this
+//! node's own index answers.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -1,6 +1,8 @@
-//! Reads blobs from peers for the peer tier, whichever node owns them. An interrupted read resumes from the bucket.
+//! Reads blobs from peers for the peer tier, whichever node owns them. An interrupted read resumes
+//! from the bucket.
 //!
-//! The digest's owner may fetch the blob from the bucket for this node. Any other peer is asked only for a blob on its disk. Concurrent reads of small blobs share calls; see `batches`.
+//! The digest's owner may fetch the blob from the bucket for this node. Any other peer is asked
+//! only for a blob on its disk. Concurrent reads of small blobs share calls; see `batches`.
 
 use std::{io, ops::Range, time::Duration};
 

@@ -1,4 +1,6 @@
-//! The backing store for the digests that this node owns in the cluster's shared cache. A read tries the disks of peers that are known to cache the blob, then pending write-backs and the bucket. A write goes to the bucket.
+//! The backing store for the digests that this node owns in the cluster's shared cache. A read
+//! tries the disks of peers that are known to cache the blob, then pending write-backs and the
+//! bucket. A write goes to the bucket.
 
 use std::fmt;
 
@@ -20,7 +22,8 @@ pub(super) struct OwnedCas {
 }
 
 impl OwnedCas {
-    /// Reads a blob from the location in this node's hints, or else from locations that the digest's other owners know.
+    /// Reads a blob from the location in this node's hints, or else from locations that the
+    /// digest's other owners know.
     async fn get_from_locations(&self, digest: Digest, wanted: ReadOptions) -> Option<Blob> {
         let InstanceTier { tier, instance, .. } = &self.shared;
         let mut tried: Vec<MemberId> = Vec::new();

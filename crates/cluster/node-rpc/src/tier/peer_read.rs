@@ -1,4 +1,5 @@
-//! The outcome of reading a blob from a peer, which tells the caller where to look next, and the check of the received bytes against their digest. Single and batched reads share both.
+//! The outcome of reading a blob from a peer, which tells the caller where to look next, and the
+//! check of the received bytes against their digest. Single and batched reads share both.
 
 use bbb_digest::Digest;
 use bbb_membership::MemberId;

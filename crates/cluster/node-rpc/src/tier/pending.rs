@@ -1,8 +1,9 @@
-//! The last step of every lookup in the shared cache: first the writes that nodes with `--write_back` (writers) have not uploaded yet, then the bucket.
+//! The last step of every lookup in the shared cache: first the writes that nodes with
+//! `--write_back` (writers) have not uploaded yet, then the bucket.
 //!
-//! If a writer does not answer, a read that finds nothing fails as unavailable, which clients retry. Existence checks
-//! and results go on without the writer: a client then uploads or builds again, whereas an error would fail every build
-//! until the node is declared dead.
+//! If a writer does not answer, a read that finds nothing fails as unavailable, which clients
+//! retry. Existence checks and results go on without the writer: a client then uploads or builds
+//! again, whereas an error would fail every build until the node is declared dead.
 
 use std::{cmp::Reverse, collections::HashSet, fmt, io, sync::Arc};
 
@@ -21,11 +22,13 @@ use crate::pending::{PendingEntry, PendingLookup};
 /// How many nodes with the same pending blob or result are read before the bucket.
 const MAX_WRITERS_READ: usize = 3;
 
-/// From this size on, a PUT and a GET cost less than moving the blob between zones, at Amazon's $0.02 for a GB.
+/// From this size on, a PUT and a GET cost less than moving the blob between zones, at Amazon's
+/// $0.02 for a GB.
 const MIN_THROUGH_BUCKET_BYTES: u64 = 256 << 10;
 
 impl InstanceTier {
-    /// Reads a blob that is not on this node's disk from a node where it is pending, or else from the bucket.
+    /// Reads a blob that is not on this node's disk from a node where it is pending, or else from
+    /// the bucket.
     pub(super) async fn get_pending_or_stored(
         &self,
         digest: Digest,
@@ -64,7 +67,8 @@ impl InstanceTier {
         }
     }
 
-    /// Has a writer upload a blob, and reads it from the bucket. Returns `None` if that fails or is slow.
+    /// Has a writer upload a blob, and reads it from the bucket. Returns `None` if that fails or is
+    /// slow.
     async fn get_through_bucket(
         &self,
         writer: &MemberId,

@@ -1,4 +1,6 @@
-//! The backing store for the digests that other nodes own in the cluster's shared cache. A read goes to the owner, so that the cluster fetches each blob from the bucket once, and falls back to the bucket. A write goes to the bucket.
+//! The backing store for the digests that other nodes own in the cluster's shared cache. A read
+//! goes to the owner, so that the cluster fetches each blob from the bucket once, and falls back to
+//! the bucket. A write goes to the bucket.
 
 use std::{fmt, sync::Arc};
 
@@ -32,7 +34,8 @@ impl Cas for RemoteOwnedCas {
                     .own
                     .get(digest, ReadOptions { prefer: Encoding::Identity, ..wanted })
                     .await?;
-                // This store guarantees verified reads, and a file from the disk is not verified yet.
+                // This store guarantees verified reads, and a file from the disk is not verified
+                // yet.
                 return verify_read(blob, digest, wanted).await;
             };
             match self.shared.get_from_owner(&owner, digest, wanted).await {

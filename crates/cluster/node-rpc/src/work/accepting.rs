@@ -6,7 +6,8 @@
 //! The task supplies the clock, operation ids, watches and the scheduler's identity. It reopens a
 //! broken stream to the current scheduler; meanwhile clients see the last known states.
 //!
-//! An operation that is not in the table is looked up at the scheduler, and then at the node that accepted it.
+//! An operation that is not in the table is looked up at the scheduler, and then at the node that
+//! accepted it.
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},

@@ -1,4 +1,5 @@
-//! Carries the scheduler's message channels over gRPC streams between nodes, for `client.rs` and `server.rs`.
+//! Carries the scheduler's message channels over gRPC streams between nodes, for `client.rs` and
+//! `server.rs`.
 //!
 //! Items that are ready at the same time share one message of bounded size. Batching never waits
 //! for more items.

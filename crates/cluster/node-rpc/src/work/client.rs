@@ -1,4 +1,6 @@
-//! The gRPC client for [`Work`]: submits this node's operations and attaches its worker to the scheduler on the leader, and looks up or cancels operations on other nodes. `dispatch.rs` and `accepting.rs` use it through [`Transport`].
+//! The gRPC client for [`Work`]: submits this node's operations and attaches its worker to the
+//! scheduler on the leader, and looks up or cancels operations on other nodes. `dispatch.rs` and
+//! `accepting.rs` use it through [`Transport`].
 
 use std::{fmt, sync::Arc};
 
@@ -154,7 +156,8 @@ impl Work for WorkClient {
     }
 }
 
-/// The first messages of a worker's stream, each of bounded size: its slots and platform, and the tasks that it still has from an earlier scheduler.
+/// The first messages of a worker's stream, each of bounded size: its slots and platform, and the
+/// tasks that it still has from an earlier scheduler.
 fn attach_messages(offer: WorkerOffer, holdings: Vec<HeldTask>) -> Vec<proto::WorkerSays> {
     let mut parts = vec![proto::Attach { offer: Some(offer.into()), ..proto::Attach::default() }];
     let mut bytes = 0;

@@ -1,4 +1,6 @@
-//! The leader's end of the stream over which a node submits, watches and cancels operations. It passes each request to the scheduler, and streams state changes back. `terms.rs` spawns one task per stream.
+//! The leader's end of the stream over which a node submits, watches and cancels operations. It
+//! passes each request to the scheduler, and streams state changes back. `terms.rs` spawns one task
+//! per stream.
 //!
 //! The task holds a watch for each operation that the node watches. If the node reads slowly,
 //! intermediate states are skipped, so memory stays bounded.
@@ -41,15 +43,16 @@ struct ActiveWatch {
     /// The scheduler's id for the operation. It differs from the node's if a merged operation has
     /// too many ids.
     scheduler_id: OperationId,
-    /// Ends the watch. Dropping it does too, as when the node is gone and its clients may return elsewhere.
+    /// Ends the watch. Dropping it does too, as when the node is gone and its clients may return
+    /// elsewhere.
     end: oneshot::Sender<Absence>,
 }
 
 /// Resolves at the next change of a watched operation.
 type NextChange = Pin<Box<dyn Future<Output = Changed> + Send>>;
 
-/// The id, the watch and the new state; `None` if the watch was ended. The state is `None` if the scheduler no longer
-/// has the operation.
+/// The id, the watch and the new state; `None` if the watch was ended. The state is `None` if the
+/// scheduler no longer has the operation.
 type Changed = Option<(OperationId, Watch, Option<Arc<OperationState>>)>;
 
 enum StreamEvent {

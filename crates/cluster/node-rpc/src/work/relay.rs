@@ -1,4 +1,6 @@
-//! Relays messages between this node's worker and the scheduler on the leader, and counts the worker's busy slots from the leases that pass. `dispatch.rs` starts a relay each time the worker attaches, and a failover ends it.
+//! Relays messages between this node's worker and the scheduler on the leader, and counts the
+//! worker's busy slots from the leases that pass. `dispatch.rs` starts a relay each time the worker
+//! attaches, and a failover ends it.
 
 use std::{
     collections::HashSet,
@@ -62,8 +64,9 @@ impl Drop for BusySlots {
 /// Relays messages until either side closes. The worker's channels are sized for all messages of
 /// its leases, so neither direction blocks the other.
 ///
-/// When the worker ends its reports, the stream stays open until the scheduler has read them and closed it. Dropping both
-/// ends would reset the stream and discard the reports that are not sent yet.
+/// When the worker ends its reports, the stream stays open until the scheduler has read them and
+/// closed it. Dropping both ends would reset the stream and discard the reports that are not sent
+/// yet.
 pub(super) async fn forward(
     local_end: SchedulerEnd,
     remote_end: StreamEnds<FromWorker, ToWorker>,

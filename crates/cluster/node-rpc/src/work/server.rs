@@ -1,4 +1,5 @@
-//! The gRPC server for [`Work`]. Peers call it to submit operations and attach workers while this node is the leader, and to look up or cancel the operations that this node accepted.
+//! The gRPC server for [`Work`]. Peers call it to submit operations and attach workers while this
+//! node is the leader, and to look up or cancel the operations that this node accepted.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -147,7 +148,8 @@ impl work_server::Work for WorkService {
     }
 }
 
-/// Reads the start of a worker's stream: its slots and platform, and the tasks that it still has from an earlier scheduler.
+/// Reads the start of a worker's stream: its slots and platform, and the tasks that it still has
+/// from an earlier scheduler.
 async fn read_attachment(
     messages: &mut Streaming<proto::WorkerSays>,
 ) -> Result<(WorkerOffer, Vec<HeldTask>), Status> {

@@ -7,8 +7,9 @@
 //!
 //! The table has no clock, channel or await, and does not know which node is the scheduler.
 //!
-//! This file takes the requests of clients and keeps the indexes. `stream` exchanges messages with the scheduler,
-//! `lookup` finds operations that other nodes have accepted, and `expiry` removes entries.
+//! This file takes the requests of clients and keeps the indexes. `stream` exchanges messages with
+//! the scheduler, `lookup` finds operations that other nodes have accepted, and `expiry` removes
+//! entries.
 
 mod entry;
 mod expiry;

@@ -1,4 +1,5 @@
-//! Starts the scheduler when this node becomes the leader, and stops it when the node no longer is. Each period as leader is a term.
+//! Starts the scheduler when this node becomes the leader, and stops it when the node no longer is.
+//! Each period as leader is a term.
 //!
 //! A term starts with an empty scheduler. Its end closes all streams; nodes and workers then
 //! connect to the next scheduler and resend their state.

@@ -47,8 +47,8 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
     /// it did not respond.
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError>;
 
-    /// Attaches a worker with its holdings and opens its stream. If the caller drops only its sender, the scheduler
-    /// reads all reports and then closes the stream.
+    /// Attaches a worker with its holdings and opens its stream. If the caller drops only its
+    /// sender, the scheduler reads all reports and then closes the stream.
     ///
     /// # Errors
     /// [`WorkError::NotScheduler`] if the node is not the scheduler, [`WorkError::Full`] if it has

@@ -1,7 +1,7 @@
 //! Concurrent reads of small blobs share calls.
 //!
-//! `rig.blob_of(owners, len)` makes a new blob, as (digest, bytes), whose owners begin with these. `rig.stored` also
-//! puts it in the bucket, but on no node's disk.
+//! `rig.blob_of(owners, len)` makes a new blob, as (digest, bytes), whose owners begin with these.
+//! `rig.stored` also puts it in the bucket, but on no node's disk.
 
 use std::time::Duration;
 

@@ -127,7 +127,8 @@ async fn an_owner_that_has_lost_its_disk_finds_what_others_hold() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hints_of_concurrent_writes_are_batched() {
-    // Writes do not wait for their hints, and the first call to each owner hangs until all are queued.
+    // Writes do not wait for their hints, and the first call to each owner hangs until all are
+    // queued.
     let bounds =
         PeerTimeouts { hint_wait: Duration::ZERO, ..PeerTimeouts::default().scaled_by(200) };
     let rig = Rig::with(&["a", "b", "c"], bounds).await;

@@ -403,7 +403,8 @@ impl Node {
     }
 }
 
-/// Builds a node's store: the local disk in front of the peer tier, which reads from owners or the bucket.
+/// Builds a node's store: the local disk in front of the peer tier, which reads from owners or the
+/// bucket.
 async fn tiers(
     disk: &Arc<Disk>,
     peers: &Arc<PeerTier>,

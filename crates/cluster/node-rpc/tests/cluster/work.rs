@@ -1,4 +1,5 @@
-//! Work that is accepted on one node, scheduled by another and run by a third, over real connections.
+//! Work that is accepted on one node, scheduled by another and run by a third, over real
+//! connections.
 //!
 //! Node `a` is the scheduler at first. A task's result is the name of the worker that ran it, which
 //! `decided_by` returns. Tasks run until `may_end` is set.

@@ -38,8 +38,8 @@ async fn with_writers(writers: &[&str]) -> Rig {
     rig
 }
 
-/// Like `with_writers(&["a"])`, but "a" sees no other member until `rig.meet()`. So it makes no copies, and other nodes
-/// can find its entries nowhere else.
+/// Like `with_writers(&["a"])`, but "a" sees no other member until `rig.meet()`. So it makes no
+/// copies, and other nodes can find its entries nowhere else.
 async fn with_lone_writer() -> Rig {
     let rig = with_writers(&["a"]).await;
     rig.see("a", &[]);
@@ -96,7 +96,8 @@ async fn pending_entries_are_found_while_owners_change() {
         write(rig.node("a"), blob).await;
         rig.node("a").results().put(blob.0, result(1)).await.unwrap();
     }
-    // A new owner that has the writer's introduction, but not the writer in its view. Another owner dies unnoticed.
+    // A new owner that has the writer's introduction, but not the writer in its view. Another owner
+    // dies unnoticed.
     rig.add("d").await;
     rig.introduce("a").await;
     rig.see("d", &["b", "c"]);

@@ -1,11 +1,13 @@
-//! The on-disk layout of the image cache, with the marker that tells a complete image from one that a crash has interrupted. All functions block.
+//! The on-disk layout of the image cache, with the marker that tells a complete image from one that
+//! a crash has interrupted. All functions block.
 //!
 //! ```text
 //! <hash>-<size>-<random>/root/       the tree; the name begins with the digest of the manifest
 //! <hash>-<size>-<random>/complete    the marker, written once the tree is on the device
 //! ```
 //!
-//! Names are never reused, so an image can be unpacked again while its previous folder is being removed.
+//! Names are never reused, so an image can be unpacked again while its previous folder is being
+//! removed.
 
 use std::{
     fs::{self, File},
@@ -17,8 +19,8 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 
-/// The start of a marker, which the tree's size in bytes and its number of entries follow. Raise the number whenever the same layers would give
-/// another tree: older trees are then removed.
+/// The start of a marker, which the tree's size in bytes and its number of entries follow. Raise
+/// the number whenever the same layers would give another tree: older trees are then removed.
 const LAYOUT: &str = "image layout 2\n";
 
 const MARKER: &str = "complete";
@@ -51,7 +53,8 @@ impl ImageFolder {
         Self(folder.join(format!("{}-{}-{random:016x}", manifest.hex(), manifest.size_bytes())))
     }
 
-    /// Creates the folder and opens it. `syncfs` on the result reports every write error from now on.
+    /// Creates the folder and opens it. `syncfs` on the result reports every write error from now
+    /// on.
     pub(super) fn create(&self) -> io::Result<File> {
         fs::create_dir(&self.0)?;
         File::open(&self.0)
@@ -90,7 +93,8 @@ impl ImageFolder {
         }
     }
 
-    /// The marker leaves the device first, so that a crash cannot leave it beside a part of the tree.
+    /// The marker leaves the device first, so that a crash cannot leave it beside a part of the
+    /// tree.
     fn remove_marker(&self) -> io::Result<()> {
         use io::ErrorKind::{NotADirectory, NotFound};
         match fs::remove_file(self.0.join(MARKER)) {

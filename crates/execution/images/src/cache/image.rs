@@ -1,4 +1,5 @@
-//! The record of one unpacked image, and [`PinnedImage`], the guard that keeps it from eviction while a task uses it.
+//! The record of one unpacked image, and [`PinnedImage`], the guard that keeps it from eviction
+//! while a task uses it.
 
 use std::{
     fmt,
@@ -22,7 +23,8 @@ use crate::accounts::Accounts;
 pub struct PinnedImage(Arc<Pin>);
 
 struct Pin {
-    // Dropped before the receiver, so that a removal that waited for the pin frees the space at once.
+    // Dropped before the receiver, so that a removal that waited for the pin frees the space at
+    // once.
     _space: ExternalPin,
     _user: watch::Receiver<()>,
     unpacked: Arc<UnpackedImage>,
@@ -63,8 +65,9 @@ impl PinnedImage {
         self.0.unpacked.tree.bytes
     }
 
-    /// Resolves Docker's `USER[:GROUP]`, each a name or a number, to a user id and a group id. Without a group, the
-    /// user's primary group applies, or 0 for a number that the image does not list.
+    /// Resolves Docker's `USER[:GROUP]`, each a name or a number, to a user id and a group id.
+    /// Without a group, the user's primary group applies, or 0 for a number that the image does not
+    /// list.
     ///
     /// # Errors
     /// A message for the client, if the image lacks a name or a number is out of range.
@@ -72,7 +75,8 @@ impl PinnedImage {
         self.0.unpacked.tree.accounts.resolve(spec)
     }
 
-    /// The defaults for the variables of a command that runs as `uid`: those of the `image`, and `HOME`.
+    /// The defaults for the variables of a command that runs as `uid`: those of the `image`, and
+    /// `HOME`.
     pub(crate) fn environment(
         &self,
         uid: u32,
@@ -105,7 +109,8 @@ impl UnpackedImage {
         Some(PinnedImage(Arc::new(pin)))
     }
 
-    /// Whether the tree may have lost files or read back wrong, given the store's current count of lost writes.
+    /// Whether the tree may have lost files or read back wrong, given the store's current count of
+    /// lost writes.
     pub(super) fn is_suspect(&self, damage_count: u64) -> bool {
         self.tree.watch.is_suspect()
             || !self.tree.is_synced.load(Ordering::Relaxed)

@@ -1,4 +1,5 @@
-//! The life cycle of an unpacked image: it is counted in the disk store, synced to the device, restored after a restart, and removed when it is evicted or may be damaged.
+//! The life cycle of an unpacked image: it is counted in the disk store, synced to the device,
+//! restored after a restart, and removed when it is evicted or may be damaged.
 
 use std::{
     fs::File,
@@ -21,8 +22,8 @@ use crate::{ImageError, tree::read_accounts};
 /// The most images in the table. The store's limit alone would not bound the memory of tiny ones.
 pub(super) const MAX_IMAGES: usize = 256;
 
-/// An image may take this fraction of the store's limit. The rest is for its packed layers and for actions, and an
-/// oversized image cannot evict everything before it fails.
+/// An image may take this fraction of the store's limit. The rest is for its packed layers and for
+/// actions, and an oversized image cannot evict everything before it fails.
 const IMAGE_SHARE: u64 = 2;
 
 impl UnpackedImages {
@@ -62,7 +63,8 @@ impl UnpackedImages {
         UnpackedImage::new(tree, space).pin().ok_or_else(evicted)
     }
 
-    /// Adds a pinned image to the table, in place of the least recently used one if the table is full.
+    /// Adds a pinned image to the table, in place of the least recently used one if the table is
+    /// full.
     pub(super) fn insert(&self, table: &mut ImageTable, unpacked: Arc<UnpackedImage>) {
         let mut surplus = table.ready.get(&unpacked.tree.manifest);
         if surplus.is_none() && table.ready.len() >= MAX_IMAGES {
@@ -90,8 +92,8 @@ impl UnpackedImages {
         });
     }
 
-    /// Writes a new image to the device and then its marker, or retires it if writes were lost. `sync_fd` was opened
-    /// before the first write.
+    /// Writes a new image to the device and then its marker, or retires it if writes were lost.
+    /// `sync_fd` was opened before the first write.
     pub(super) async fn sync_and_mark(
         self: Arc<Self>,
         unpacked: Arc<UnpackedImage>,
@@ -120,7 +122,8 @@ impl UnpackedImages {
         }
     }
 
-    /// Adopts the complete images among `found`, the oldest first, and then removes the other folders.
+    /// Adopts the complete images among `found`, the oldest first, and then removes the other
+    /// folders.
     pub(super) async fn restore(self: Arc<Self>, found: Vec<ImageFolder>) {
         let mut complete = Vec::new();
         let mut leftovers = Vec::new();
@@ -164,7 +167,8 @@ pub(super) async fn remove(folder: ImageFolder) {
     }
 }
 
-/// Reads a complete image of the previous process, with the time of its marker. `None` also if it has lost files. Blocks.
+/// Reads a complete image of the previous process, with the time of its marker. `None` also if it
+/// has lost files. Blocks.
 fn read_complete(
     folder: ImageFolder,
     entries: &dyn ExternalEntries,

@@ -1,8 +1,8 @@
 //! Pulls and unpacks one image.
 //!
-//! Three things run at once: the source downloads layers into the CAS, each layer that has arrived streams from the
-//! CAS into the [`FlatTree`] on a blocking thread, and the tree asks for space as it grows. When the async side is
-//! dropped, the thread finds its channels closed and ends.
+//! Three things run at once: the source downloads layers into the CAS, each layer that has arrived
+//! streams from the CAS into the [`FlatTree`] on a blocking thread, and the tree asks for space as
+//! it grows. When the async side is dropped, the thread finds its channels closed and ends.
 
 use std::{
     convert::Infallible,
@@ -27,7 +27,8 @@ use super::{
 };
 use crate::{FlatTree, ImageError, TreeError, TreeLimits, tree::read_accounts};
 
-/// The most entries in all layers of an image. Large images for machine learning have a few hundred thousand.
+/// The most entries in all layers of an image. Large images for machine learning have a few hundred
+/// thousand.
 const MAX_ENTRIES: u64 = 2_000_000;
 
 /// A growing tree reserves this much more than it needs, or a 64th of its limit if that is less.
@@ -89,7 +90,8 @@ impl Unpacking {
         let mut space = self.images.entries.reserve(0).await?;
         let adopted = async {
             let (tree, sync_fd) = self.write_tree(&folder, &mut space).await?;
-            // The entry takes the reservation's place. Both at once could evict twice the image's size.
+            // The entry takes the reservation's place. Both at once could evict twice the image's
+            // size.
             space.release(u64::MAX);
             Ok((self.images.adopt(tree).await?, sync_fd))
         };

@@ -1,4 +1,5 @@
-//! Applies one tar entry of an image layer (folder, file, link, device or whiteout) to the unpacked tree, replacing whatever lower layers put at its path.
+//! Applies one tar entry of an image layer (folder, file, link, device or whiteout) to the unpacked
+//! tree, replacing whatever lower layers put at its path.
 
 use std::{fs::File, hash::BuildHasher as _, io::BufRead};
 
@@ -97,8 +98,8 @@ impl FlatTree {
         self.make_folder(parent, name, mode, mtime)
     }
 
-    /// Creates an empty file that will have `size_bytes`. An existing file is never opened, because it may have
-    /// other names.
+    /// Creates an empty file that will have `size_bytes`. An existing file is never opened, because
+    /// it may have other names.
     pub(super) fn put_file(
         &mut self,
         parent: &mut Folder,

@@ -1,4 +1,5 @@
-//! Completes an unpacked image with the files that a container runtime normally adds: mount points, `localhost` in `/etc/hosts`, and the default user.
+//! Completes an unpacked image with the files that a container runtime normally adds: mount points,
+//! `localhost` in `/etc/hosts`, and the default user.
 
 use std::{
     io::{Read as _, Write as _},
@@ -32,7 +33,8 @@ const MAX_ETC_FILE_BYTES: u64 = 1 << 20;
 impl FlatTree {
     /// Prepares the tree for the sandbox, after the last layer:
     ///
-    /// - `/build`, `/dev`, `/proc`, `/sys` and `/tmp` are folders, never symlinks. `/var/tmp` leads to a folder.
+    /// - `/build`, `/dev`, `/proc`, `/sys` and `/tmp` are folders, never symlinks. `/var/tmp` leads
+    ///   to a folder.
     /// - `resolv.conf` is a regular file in the folder that `/etc` leads to.
     /// - `/etc/hosts` has `localhost`. `/etc/passwd` and `/etc/group` have the ids 0 and 1000.
     ///

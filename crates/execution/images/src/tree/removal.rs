@@ -1,4 +1,5 @@
-//! Removes entries from an image that is being unpacked: those that are replaced, and those that whiteouts hide.
+//! Removes entries from an image that is being unpacked: those that are replaced, and those that
+//! whiteouts hide.
 //!
 //! The functions recurse, at most [`MAX_DEPTH`](super::MAX_DEPTH) levels.
 

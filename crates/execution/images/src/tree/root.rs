@@ -1,7 +1,7 @@
 //! Resolves paths as a process inside the image would, so that no symlink leads out of the tree.
 //!
-//! This is the only module that passes a path with a slash to the kernel. The others work with one name in an open
-//! [`Folder`], and never follow a symlink.
+//! This is the only module that passes a path with a slash to the kernel. The others work with one
+//! name in an open [`Folder`], and never follow a symlink.
 
 use std::{
     fs::File,
@@ -52,14 +52,15 @@ impl Root {
         match rustix::fs::openat2(&self.0, path, FOLDER_FLAGS, Mode::empty(), resolve) {
             Ok(fd) => Ok(Some(Folder::new(fd)?)),
             Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
-            // The kernel gives up on `..` if anything on the machine is renamed or mounted meanwhile.
+            // The kernel gives up on `..` if anything on the machine is renamed or mounted
+            // meanwhile.
             Err(Errno::AGAIN) => self.walk(path, |_, _| Ok(false)),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Resolves `path` name by name. Where a name is neither a folder nor a symlink, it calls `make` with the parent,
-    /// and returns `None` unless `make` has put a folder there.
+    /// Resolves `path` name by name. Where a name is neither a folder nor a symlink, it calls
+    /// `make` with the parent, and returns `None` unless `make` has put a folder there.
     pub(super) fn walk(
         &self,
         path: &[u8],

@@ -1,4 +1,5 @@
-//! Counts the disk space, entries and decompressed bytes of an image while it is unpacked. Its limits stop decompression bombs, and space is reserved before it is written.
+//! Counts the disk space, entries and decompressed bytes of an image while it is unpacked. Its
+//! limits stop decompression bombs, and space is reserved before it is written.
 
 use std::io;
 
@@ -12,7 +13,8 @@ const INLINE_SYMLINK_BYTES: u64 = 60;
 /// The estimated space of a name and its inode.
 const ENTRY_BYTES: u64 = 256;
 
-/// The layers may be this many times larger than the tree, because they replace and remove each other's files.
+/// The layers may be this many times larger than the tree, because they replace and remove each
+/// other's files.
 const STREAM_FACTOR: u64 = 4;
 
 /// Allowed in the layers for each entry's headers and padding.
@@ -23,7 +25,8 @@ const HEADER_BYTES: u64 = 2048;
 pub struct TreeLimits {
     /// The space on the disk, at any time.
     pub bytes: u64,
-    /// The entries of all layers together, with the parents that they omit. Each takes up to 80 bytes of memory.
+    /// The entries of all layers together, with the parents that they omit. Each takes up to 80
+    /// bytes of memory.
     pub entries: u64,
 }
 

@@ -95,7 +95,8 @@ impl Rig {
     }
 }
 
-/// An image that takes a little over `mebibytes` unpacked, and a quarter of that packed: each file takes a block.
+/// An image that takes a little over `mebibytes` unpacked, and a quarter of that packed: each file
+/// takes a block.
 fn image(name: &str, mebibytes: usize) -> Vec<u8> {
     layer((0..mebibytes * 260).map(|number| format!("{name}/{number}=x")))
 }

@@ -1,7 +1,7 @@
 //! Writes layers as plain tar streams.
 
-/// A layer from entries such as `a/` (a folder), `a=text`, `a->target` (a symlink), `a=>target` (a hard link) and
-/// `a!` (the device 0:0). All have mode 4000 and belong to the user 205001.
+/// A layer from entries such as `a/` (a folder), `a=text`, `a->target` (a symlink), `a=>target` (a
+/// hard link) and `a!` (the device 0:0). All have mode 4000 and belong to the user 205001.
 pub(crate) fn layer<S: AsRef<str>>(entries: impl IntoIterator<Item = S>) -> Vec<u8> {
     let mut tar = Vec::new();
     for entry in entries {

@@ -1,4 +1,5 @@
-//! The Linux file operations for reading and removing exec roots. `O_PATH` descriptors give race-free access to files that an action has made unreadable.
+//! The Linux file operations for reading and removing exec roots. `O_PATH` descriptors give
+//! race-free access to files that an action has made unreadable.
 
 use std::ffi::OsStr;
 use std::io;
@@ -14,7 +15,8 @@ pub(crate) fn open_path_only(parent: &OwnedFd, name: &OsStr) -> rustix::io::Resu
     rustix::fs::openat(parent, name, PATH_ONLY, Mode::empty())
 }
 
-/// A descriptor and a name that address the folder `path` in `*at` calls. Fails if `path` is a symlink or no folder.
+/// A descriptor and a name that address the folder `path` in `*at` calls. Fails if `path` is a
+/// symlink or no folder.
 pub(crate) fn folder_as_fd_and_name(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
     Ok((rustix::fs::open(path, PATH_ONLY | OFlags::DIRECTORY, Mode::empty())?, OsStr::new(".")))
 }

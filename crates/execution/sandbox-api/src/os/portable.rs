@@ -1,6 +1,9 @@
-//! The POSIX versions of the file operations in `linux.rs`, for reading and removing exec roots on macOS.
+//! The POSIX versions of the file operations in `linux.rs`, for reading and removing exec roots on
+//! macOS.
 //!
-//! Checking a path and using it are separate calls here, so a process that has outlived its action could race them. That is acceptable: without namespaces, such a process already has all of the worker's permissions.
+//! Checking a path and using it are separate calls here, so a process that has outlived its action
+//! could race them. That is acceptable: without namespaces, such a process already has all of the
+//! worker's permissions.
 
 use std::ffi::OsStr;
 use std::fs::File;

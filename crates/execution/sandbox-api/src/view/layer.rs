@@ -1,4 +1,6 @@
-//! File operations on one layer of an exec root, for [`super::ExecRootView`]: stat, open, list, and the detection of overlay whiteouts. Below the layer's root, each takes an open directory and a single name, so no symlink is followed.
+//! File operations on one layer of an exec root, for [`super::ExecRootView`]: stat, open, list, and
+//! the detection of overlay whiteouts. Below the layer's root, each takes an open directory and a
+//! single name, so no symlink is followed.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -100,7 +102,8 @@ pub(super) fn is_opaque(folder: &OwnedFd) -> io::Result<bool> {
     )
 }
 
-/// Whether `get` finds the overlay attribute `name` with the one-byte value `wanted`; `None` accepts any short value.
+/// Whether `get` finds the overlay attribute `name` with the one-byte value `wanted`; `None`
+/// accepts any short value.
 fn has_attribute(
     get: impl Fn(&str, &mut [u8]) -> rustix::io::Result<usize>,
     name: &str,
@@ -119,7 +122,8 @@ fn has_attribute(
     Ok(false)
 }
 
-/// Opens the top of a layer, which the caller made, and which an action without namespaces may have replaced.
+/// Opens the top of a layer, which the caller made, and which an action without namespaces may have
+/// replaced.
 pub(super) fn open_root(path: &Path, original_modes: &OriginalModes) -> io::Result<OwnedFd> {
     let (parent, name) = os::folder_as_fd_and_name(path)?;
     open_folder(&parent, name, original_modes)

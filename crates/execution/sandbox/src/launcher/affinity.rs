@@ -1,7 +1,7 @@
 //! Chooses the CPUs of an action that has a CPU limit.
 //!
-//! `nproc` and language runtimes size their thread pools by the affinity mask. With a quota alone they would start
-//! one thread for each CPU of the machine and then be throttled.
+//! `nproc` and language runtimes size their thread pools by the affinity mask. With a quota alone
+//! they would start one thread for each CPU of the machine and then be throttled.
 
 use rustix::thread::CpuSet;
 
@@ -14,15 +14,16 @@ pub(crate) struct Affinity {
 }
 
 impl Affinity {
-    /// Chooses `thousandths / 1000` CPUs, rounded up: those least reserved by the `running` actions.
-    /// `None` if this process cannot read its own mask.
+    /// Chooses `thousandths / 1000` CPUs, rounded up: those least reserved by the `running`
+    /// actions. `None` if this process cannot read its own mask.
     pub(crate) fn choose<'a>(
         thousandths: u32,
         running: impl Iterator<Item = &'a Self>,
     ) -> Option<Self> {
         let own = rustix::thread::sched_getaffinity(None).ok()?;
         let mut allowed: Vec<_> = (0..CpuSet::MAX_CPU).filter(|cpu| own.is_set(*cpu)).collect();
-        // Ties go to the current CPU, so that several nodes on one machine do not all start at CPU 0.
+        // Ties go to the current CPU, so that several nodes on one machine do not all start at
+        // CPU 0.
         let current = rustix::thread::sched_getcpu();
         allowed.sort_by_key(|cpu| *cpu < current);
         Some(Self::least_loaded(allowed, thousandths, running))
@@ -58,7 +59,8 @@ mod tests {
     #[test]
     fn chooses_the_least_reserved_cpus() {
         let mut running = Vec::new();
-        // Earlier choices stay reserved. Before the last step, CPUs 2, 3, 6 and 7 have 750, 750, 1000 and 400.
+        // Earlier choices stay reserved. Before the last step, CPUs 2, 3, 6 and 7 have 750, 750,
+        // 1000 and 400.
         let steps: [(u32, &[usize]); 5] =
             [(1500, &[2, 3]), (1000, &[6]), (200, &[7]), (200, &[7]), (u32::MAX, &[7, 2, 3, 6])];
         for (thousandths, expected) in steps {

@@ -1,4 +1,6 @@
-//! Sets up a bridge network inside a sandbox's init process: creates the network namespace, waits until the node has attached `slirp4netns` (see `crate::bridge`), and adapts the DNS configuration.
+//! Sets up a bridge network inside a sandbox's init process: creates the network namespace, waits
+//! until the node has attached `slirp4netns` (see `crate::bridge`), and adapts the DNS
+//! configuration.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -37,7 +39,8 @@ impl Connection {
         inner: Option<&InnerNamespaces>,
         socket: OwnedFd,
     ) -> Result<Self, SetupError> {
-        // The action gets IPv6 only if the host has it, because programs would otherwise try IPv6 first and fail.
+        // The action gets IPv6 only if the host has it, because programs would otherwise try IPv6
+        // first and fail.
         let has_ipv6 =
             has_global_ipv6(&fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
         let network = network::enter_new(inner)?;
@@ -77,7 +80,8 @@ fn has_global_ipv6(if_inet6: &str) -> bool {
     if_inet6.lines().any(|line| line.split_whitespace().nth(3) == Some("00"))
 }
 
-/// Mounts versions of the host's `resolv.conf` and `hosts` whose addresses are reachable through the bridge.
+/// Mounts versions of the host's `resolv.conf` and `hosts` whose addresses are reachable through
+/// the bridge.
 pub(super) fn mount_resolver_files() -> Result<(), SetupError> {
     mount_edited(RESOLV_CONF, with_reachable_servers)?;
     mount_edited("/etc/hosts", |hosts| format!("{hosts}\n{HOST}\thost.docker.internal\n"))

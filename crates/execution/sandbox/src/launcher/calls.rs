@@ -1,5 +1,5 @@
-//! The launcher's end of the socket from the node: buffers bytes until a [`Call`] is complete, and queues the descriptors
-//! that arrive with them.
+//! The launcher's end of the socket from the node: buffers bytes until a [`Call`] is complete, and
+//! queues the descriptors that arrive with them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,7 +29,8 @@ pub(crate) struct PassedDescriptors {
 pub(super) struct CallReader {
     socket: UnixStream,
     received: Vec<u8>,
-    /// One entry for each request with descriptors, oldest first. Some are missing if the launcher had too many open files.
+    /// One entry for each request with descriptors, oldest first. Some are missing if the launcher
+    /// had too many open files.
     descriptors: VecDeque<Vec<OwnedFd>>,
 }
 
@@ -89,7 +90,8 @@ impl CallReader {
         })
     }
 
-    /// Closes the descriptors of later requests. A new init calls this, because its copies would delay their end-of-file.
+    /// Closes the descriptors of later requests. A new init calls this, because its copies would
+    /// delay their end-of-file.
     pub(super) fn close_descriptors(&mut self) {
         self.descriptors.clear();
     }

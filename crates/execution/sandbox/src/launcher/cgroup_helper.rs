@@ -1,7 +1,10 @@
-//! The cgroup helper: a process that keeps the node's privileges, and creates and removes the actions' cgroups for the unprivileged launcher. This file also finds where cgroups may be created. `cgroups` is the client.
+//! The cgroup helper: a process that keeps the node's privileges, and creates and removes the
+//! actions' cgroups for the unprivileged launcher. This file also finds where cgroups may be
+//! created. `cgroups` is the client.
 //!
-//! The cgroups are below the one in which the node was started, so that its limits include the actions. A v2 cgroup has
-//! either processes or child cgroups, so the node moves into a leaf cgroup, and the cgroups of actions are beside that leaf.
+//! The cgroups are below the one in which the node was started, so that its limits include the
+//! actions. A v2 cgroup has either processes or child cgroups, so the node moves into a leaf
+//! cgroup, and the cgroups of actions are beside that leaf.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -66,8 +69,8 @@ impl CgroupParents {
         Some(self)
     }
 
-    /// Creates the v2 parent cgroup below the cgroup in which the node was started, or beside a shell's scope that has no limits
-    /// (ADR 108).
+    /// Creates the v2 parent cgroup below the cgroup in which the node was started, or beside a
+    /// shell's scope that has no limits (ADR 108).
     fn find_v2(proc_cgroup: &str) -> Option<Self> {
         let mut own = cgroupfs::v2_cgroup(proc_cgroup)?;
         if own.ends_with(LEAF) {
@@ -77,7 +80,8 @@ impl CgroupParents {
         if is_root(&own) {
             return CgroupParents::create_v2_below(&own);
         }
-        // Below a unit that is not delegated, an action that exceeds its memory limit makes systemd stop the whole unit.
+        // Below a unit that is not delegated, an action that exceeds its memory limit makes systemd
+        // stop the whole unit.
         match own.extension().and_then(|unit| unit.to_str()).filter(|_| !is_delegated(&own)) {
             Some("scope") if !has_limits(&own) => {
                 return CgroupParents::create_v2_below(own.parent()?);
@@ -137,12 +141,12 @@ impl CgroupParents {
         }
     }
 
-    /// The cgroup helper's main loop: creates and removes cgroups on request, and removes all when the
-    /// socket closes.
+    /// The cgroup helper's main loop: creates and removes cgroups on request, and removes all when
+    /// the socket closes.
     ///
-    /// A request of one byte creates the next cgroup. The reply passes the cgroup's control files, with
-    /// one `ControlFile` byte for each, or is the single byte 255 if there are none. A request of five
-    /// bytes removes the cgroup whose number is in the last four, and gets no reply.
+    /// A request of one byte creates the next cgroup. The reply passes the cgroup's control files,
+    /// with one `ControlFile` byte for each, or is the single byte 255 if there are none. A request
+    /// of five bytes removes the cgroup whose number is in the last four, and gets no reply.
     pub(super) fn serve(&self, launcher: &OwnedFd) {
         let mut number = 0u32;
         loop {
@@ -229,7 +233,8 @@ fn is_root(folder: &Path) -> bool {
     !folder.join("cgroup.type").exists()
 }
 
-/// Whether a v2 cgroup limits memory, processors or I/O. `pids.max` does not count, because systemd sets it by default.
+/// Whether a v2 cgroup limits memory, processors or I/O. `pids.max` does not count, because systemd
+/// sets it by default.
 fn has_limits(folder: &Path) -> bool {
     let files =
         ["memory.max", "memory.high", "memory.swap.max", "cpu.max", "cpuset.cpus", "io.max"];
@@ -237,8 +242,8 @@ fn has_limits(folder: &Path) -> bool {
     values.any(|value| value.split_whitespace().next().is_some_and(|limit| limit != "max"))
 }
 
-/// True for a container's top cgroup, a cgroup that systemd marks (`Delegate=yes`), and the topmost cgroup owned by a
-/// non-root node's user.
+/// True for a container's top cgroup, a cgroup that systemd marks (`Delegate=yes`), and the topmost
+/// cgroup owned by a non-root node's user.
 fn is_delegated(folder: &Path) -> bool {
     let has_flag = |name| {
         let mut value = [0; 8];

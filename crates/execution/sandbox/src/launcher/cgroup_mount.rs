@@ -1,6 +1,7 @@
 //! Shows an action its own cgroups in `/sys/fs/cgroup`, read-only, as a container runtime does.
 //!
-//! The JVM, Node.js, .NET and Go size their heaps and thread pools by the limits that they find there.
+//! The JVM, Node.js, .NET and Go size their heaps and thread pools by the limits that they find
+//! there.
 
 use std::ffi::CString;
 use std::fs;

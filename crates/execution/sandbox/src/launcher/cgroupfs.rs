@@ -1,4 +1,5 @@
-//! Helpers for `/sys/fs/cgroup` in cgroup v1 and v2: finds this process's cgroup, names the control files, enables controllers and reads counters.
+//! Helpers for `/sys/fs/cgroup` in cgroup v1 and v2: finds this process's cgroup, names the control
+//! files, enables controllers and reads counters.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -48,8 +49,8 @@ pub(super) const CONTROL_FILES: [ControlFile; 11] = [
 
 /// Controllers with their files; version 1 has a hierarchy for each.
 ///
-/// The command enters through `tasks` while it has one thread. Unlike `cgroup.procs`, this does not take a machine-wide
-/// lock that can cost milliseconds.
+/// The command enters through `tasks` while it has one thread. Unlike `cgroup.procs`, this does not
+/// take a machine-wide lock that can cost milliseconds.
 pub(super) const V1_FILES: [(&str, &[(ControlFile, &str)]); 3] = [
     (
         "memory",
@@ -102,7 +103,8 @@ pub(super) fn available_controllers(folder: &Path) -> Vec<&'static str> {
     CONTROLLERS.into_iter().filter(|name| listed.split_whitespace().any(|it| it == *name)).collect()
 }
 
-/// Enables the available controllers for the children of a v2 cgroup, and returns for how many that worked.
+/// Enables the available controllers for the children of a v2 cgroup, and returns for how many that
+/// worked.
 pub(super) fn enable_controllers(folder: &Path) -> usize {
     let file = folder.join("cgroup.subtree_control");
     let enable = |name: &&str| fs::write(&file, format!("+{name}")).is_ok();

@@ -1,8 +1,10 @@
-//! The launcher's pool of cgroups (v2 or v1). A cgroup limits all processes of one action together, and records their peak memory and out-of-memory kills.
+//! The launcher's pool of cgroups (v2 or v1). A cgroup limits all processes of one action together,
+//! and records their peak memory and out-of-memory kills.
 //!
-//! The `cgroup_helper` process creates and removes cgroups, because the launcher gives up the node's privileges. The launcher
-//! receives their open files and reuses each cgroup, since creating and removing one is slow. Only the command enters
-//! the cgroup: its init must survive when the memory limit is reached.
+//! The `cgroup_helper` process creates and removes cgroups, because the launcher gives up the
+//! node's privileges. The launcher receives their open files and reuses each cgroup, since creating
+//! and removing one is slow. Only the command enters the cgroup: its init must survive when the
+//! memory limit is reached.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut, Write};
@@ -29,7 +31,8 @@ const PERIOD_US: u64 = 100_000;
 /// cgroups, a cgroup is reused even if its peak cannot be reset.
 const MAX_DYING_CGROUPS: u64 = 1000;
 
-/// A v1 cgroup has reached its memory limit if its peak came this close: the kernel charges pages in batches.
+/// A v1 cgroup has reached its memory limit if its peak came this close: the kernel charges pages
+/// in batches.
 const LIMIT_SLACK_BYTES: u64 = 2 << 20;
 
 /// The limits that cgroups can enforce on this machine.
@@ -77,8 +80,8 @@ enum PeakBaseline {
 }
 
 impl CgroupPool {
-    /// Forks the cgroup helper. Must be called while this process has the node's privileges. Returns
-    /// `None` if cgroups cannot be created.
+    /// Forks the cgroup helper. Must be called while this process has the node's privileges.
+    /// Returns `None` if cgroups cannot be created.
     pub(crate) fn start(delegates: bool) -> Option<Self> {
         let parents = CgroupParents::find()?;
         let parents = if delegates { parents.with_delegation()? } else { parents };
@@ -124,7 +127,8 @@ impl CgroupPool {
         if self.is_v2 { 2 } else { 1 }
     }
 
-    /// Whether an action with `limits` needs a cgroup. With the memory controller all do, so that kills are noticed.
+    /// Whether an action with `limits` needs a cgroup. With the memory controller all do, so that
+    /// kills are noticed.
     pub(crate) fn are_needed(&self, limits: &Limits) -> bool {
         self.controllers.memory
             || (limits.processes.is_some() && self.controllers.processes)
@@ -138,7 +142,8 @@ impl CgroupPool {
 
     /// An idle cgroup, prepared for an action with `limits`.
     pub(crate) fn take(&mut self, limits: &Limits) -> Result<Cgroup, SetupError> {
-        // Cgroups of unlimited actions pile up page cache, which a memory limit would first have to evict.
+        // Cgroups of unlimited actions pile up page cache, which a memory limit would first have to
+        // evict.
         let fits = |cgroup: &Cgroup| {
             let is_limited = limits.memory_bytes.is_some();
             cgroup.limits.is_none_or(|last| last.memory_bytes.is_some() == is_limited)
@@ -155,7 +160,8 @@ impl CgroupPool {
     }
 
     fn create(&mut self) -> Result<Cgroup, SetupError> {
-        // `CgroupParents::serve` describes the requests. The helper numbers cgroups in the same order as `next_number`.
+        // `CgroupParents::serve` describes the requests. The helper numbers cgroups in the same
+        // order as `next_number`.
         rustix::net::send(&self.cgroup_helper, b"+", SendFlags::NOSIGNAL)
             .during(SetupStep::Cgroup)?;
         let (purposes, files) =
@@ -240,7 +246,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Moves this single-threaded process, and its future children, into the cgroup. The pid 0 means the writer.
+    /// Moves this single-threaded process, and its future children, into the cgroup. The pid 0
+    /// means the writer.
     pub(crate) fn enter(&self) -> Result<(), SetupError> {
         let limits = self.limits.unwrap_or_default();
         if limits.processes.is_some() {

@@ -34,8 +34,8 @@ const STACK_BYTES: usize = 256 << 10;
 /// Runs executable text files that have no `#!` line.
 const SHELL: &CStr = c"/bin/sh";
 
-/// How much of a program's name an error message shows. The message must fit into the smallest pipe (one page),
-/// because the init does not read until the child has executed or exited.
+/// How much of a program's name an error message shows. The message must fit into the smallest pipe
+/// (one page), because the init does not read until the child has executed or exited.
 const MAX_NAME_BYTES: usize = 2048;
 
 /// A command that is ready to spawn.
@@ -196,7 +196,8 @@ impl Command {
         sys::exit(code)
     }
 
-    /// Executes `program`, through the shell if it is text without `#!`, as `execvp(3)` does. Returns only on failure.
+    /// Executes `program`, through the shell if it is text without `#!`, as `execvp(3)` does.
+    /// Returns only on failure.
     fn execute(&self, program: &CStr) -> io::Error {
         let error = sys::execve(program, &self.arguments.pointers, &self.environment.pointers);
         if error.raw_os_error() != Some(libc::ENOEXEC) || !is_text(program) {
@@ -217,7 +218,8 @@ impl Command {
     fn apply_policy(&self) -> Result<(), SetupError> {
         // Only the mask needs clearing: the launcher reset all signal dispositions at startup.
         sys::block_signals(&[])?;
-        // The init leads the session: in a session leader, the program's own `setpgid(2)` would fail.
+        // The init leads the session: in a session leader, the program's own `setpgid(2)` would
+        // fail.
         rustix::process::setpgid(None, None).during(SetupStep::Spawn)?;
         rustix::stdio::dup2_stdin(self.stdin.as_fd()).during(SetupStep::Spawn)?;
         rustix::stdio::dup2_stdout(self.stdout.as_fd()).during(SetupStep::Spawn)?;

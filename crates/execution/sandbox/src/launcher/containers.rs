@@ -1,4 +1,5 @@
-//! The extra namespaces and mounts that let a sandboxed command run a container engine such as Docker (ADR 110).
+//! The extra namespaces and mounts that let a sandboxed command run a container engine such as
+//! Docker (ADR 110).
 //!
 //! The command is root of an inner user namespace with 65,536 ids. That namespace owns the
 //! command's network, so a container engine can create bridges. It does not own the init's mounts,

@@ -1,4 +1,6 @@
-//! The init's end of the socket behind [`crate::Control`]. At the node's request it suspends or resumes a spawned command, such as a persistent worker, or reads its resource usage from `/proc`.
+//! The init's end of the socket behind [`crate::Control`]. At the node's request it suspends or
+//! resumes a spawned command, such as a persistent worker, or reads its resource usage from
+//! `/proc`.
 
 use std::fs;
 use std::io::Write;
@@ -52,7 +54,8 @@ impl AsFd for ControlServer {
     }
 }
 
-/// Sums up the processes of this pid namespace, without the init. One that exits meanwhile is left out.
+/// Sums up the processes of this pid namespace, without the init. One that exits meanwhile is left
+/// out.
 fn measure() -> UsageSample {
     let mut sum = UsageSample::default();
     for (pid, process) in pid_entries(Path::new("/proc")) {
@@ -73,7 +76,8 @@ fn idle_context_switches() -> Option<u64> {
     threads.map(|(_, thread)| context_switches_if_idle(&read(&thread, "status"))).sum()
 }
 
-/// The context switches in a thread's `status`. `None` unless that shows a thread that sleeps, is stopped or has exited.
+/// The context switches in a thread's `status`. `None` unless that shows a thread that sleeps, is
+/// stopped or has exited.
 fn context_switches_if_idle(status: &str) -> Option<u64> {
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     field("State:").filter(|state| state.starts_with(['S', 'T', 'Z']))?;
@@ -95,7 +99,8 @@ fn read(process: &Path, name: &str) -> String {
     String::from_utf8_lossy(&fs::read(process.join(name)).unwrap_or_default()).into_owned()
 }
 
-/// The fields 14 to 17 of `/proc/PID/stat`. The second field is a name in parentheses, and may contain anything.
+/// The fields 14 to 17 of `/proc/PID/stat`. The second field is a name in parentheses, and may
+/// contain anything.
 fn cpu_times(stat: &str) -> [Duration; 4] {
     let mut fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().skip(11);
     [(); 4].map(|()| TICK * fields.next().and_then(|ticks| ticks.parse().ok()).unwrap_or(0))

@@ -1,4 +1,5 @@
-//! Builds `/dev`. Devices are bind mounts of the host's, because a user namespace cannot create device nodes.
+//! Builds `/dev`. Devices are bind mounts of the host's, because a user namespace cannot create
+//! device nodes.
 //!
 //! Most actions share the `/dev` of the `template`. One that asks for further devices gets its own.
 
@@ -27,7 +28,8 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// The host groups through which actions may open `devices`, such as `kvm` and `render`. Never root's.
+/// The host groups through which actions may open `devices`, such as `kvm` and `render`. Never
+/// root's.
 pub(super) fn groups(devices: &[PathBuf]) -> Vec<Gid> {
     let found = devices.iter().filter_map(|device| fs::metadata(device).ok());
     let restricted = found.filter(|device| device.mode() & 0o006 != 0o006 && device.gid() != 0);
@@ -50,7 +52,8 @@ pub(super) fn populate(dev: &Path) -> Result<(), SetupError> {
         .during(SetupStep::Device)
 }
 
-/// Mounts `devices` at [`OPTIONAL`] in the new root at `base`. Fails for one that actions could not open.
+/// Mounts `devices` at [`OPTIONAL`] in the new root at `base`. Fails for one that actions could not
+/// open.
 pub(super) fn mount_optional(base: &Path, devices: &[PathBuf]) -> Result<(), SetupError> {
     if devices.is_empty() {
         return Ok(());
@@ -68,7 +71,8 @@ pub(super) fn mount_optional(base: &Path, devices: &[PathBuf]) -> Result<(), Set
 
 /// Mounts a `/dev` with the standard devices and `devices` at `dev`.
 pub(super) fn mount_own(dev: &Path, devices: &[PathBuf]) -> Result<(), SetupError> {
-    // `dev` may be the `/dev` from which the standard devices come, so the new one is built elsewhere.
+    // `dev` may be the `/dev` from which the standard devices come, so the new one is built
+    // elsewhere.
     let new = Path::new("/run");
     mount_empty(new)?;
     populate(new)?;

@@ -1,6 +1,9 @@
-//! Mounts the operator's extra folders into a sandbox: writable caches (`--sandbox_cache`), and host folders that actions in container images see too.
+//! Mounts the operator's extra folders into a sandbox: writable caches (`--sandbox_cache`), and
+//! host folders that actions in container images see too.
 //!
-//! A mount point may lead through a symlink of the image, as `/lib` often does. So each mount is cloned while the node's folders are visible, and attached only after they are gone, when a symlink can reach nothing but the action's own files.
+//! A mount point may lead through a symlink of the image, as `/lib` often does. So each mount is
+//! cloned while the node's folders are visible, and attached only after they are gone, when a
+//! symlink can reach nothing but the action's own files.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,9 @@
-//! Hides the node's own folders and secrets in the `template` (the root file system of all actions), as `crate::hidden` has planned.
+//! Hides the node's own folders and secrets in the `template` (the root file system of all
+//! actions), as `crate::hidden` has planned.
 //!
-//! A hidden folder is covered by an empty tmpfs. The folder of a hidden file is covered by a tmpfs with a bind mount for each other entry, so the file stays hidden from running actions when it is replaced.
+//! A hidden folder is covered by an empty tmpfs. The folder of a hidden file is covered by a tmpfs
+//! with a bind mount for each other entry, so the file stays hidden from running actions when it is
+//! replaced.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -47,8 +50,8 @@ pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), Setup
     Ok(())
 }
 
-/// Makes `folder` appear empty. If this user cannot reach it, does so with the ancestor that it cannot enter,
-/// whose mode could change later.
+/// Makes `folder` appear empty. If this user cannot reach it, does so with the ancestor that it
+/// cannot enter, whose mode could change later.
 fn cover_with_tmpfs(folder: &Path) -> io::Result<()> {
     for path in folder.ancestors() {
         match rustix::fs::stat(path) {
@@ -90,7 +93,8 @@ fn rebuild_without(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
     make_read_only(folder)
 }
 
-/// Makes the entry `name` of `original` appear at `target`. A new mount is read-only like the one that it comes from.
+/// Makes the entry `name` of `original` appear at `target`. A new mount is read-only like the one
+/// that it comes from.
 fn bind_entry(original: &OwnedFd, name: &OsStr, target: &Path) -> io::Result<()> {
     let found = rustix::fs::statat(original, name, AtFlags::SYMLINK_NOFOLLOW)?;
     match FileType::from_raw_mode(found.st_mode) {

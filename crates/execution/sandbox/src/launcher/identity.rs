@@ -1,12 +1,12 @@
 //! Sets up the user namespaces and id maps of actions. Called by `template` and `command`.
 //!
-//! An action runs as uid and gid 1000 in a user namespace, or as other ids that stand for these, with no privileges outside it.
-//! Outputs therefore do not depend on the node's user, and there is one code path to test. On the
-//! host, the action runs as:
+//! An action runs as uid and gid 1000 in a user namespace, or as other ids that stand for these,
+//! with no privileges outside it. Outputs therefore do not depend on the node's user, and there is
+//! one code path to test. On the host, the action runs as:
 //! - The node's user, if that is not root. The kernel allows no other mapping.
-//! - [`ACTION_HOST_ID`], which owns no host files, if the node is root. Id-mapped mounts of the node's
-//!   folders translate between root and that id. Files of [`INPUT_OWNER_ID`] keep their owner, so an action
-//!   can read them but cannot write or chmod them.
+//! - [`ACTION_HOST_ID`], which owns no host files, if the node is root. Id-mapped mounts of the
+//!   node's folders translate between root and that id. Files of [`INPUT_OWNER_ID`] keep their
+//!   owner, so an action can read them but cannot write or chmod them.
 //! - Root without capabilities, if a folder's file system lacks id-mapped mounts. Then `template`
 //!   hides root-only files, and `/proc/sys`, which uid 0 may write, is mounted read-only.
 
@@ -64,7 +64,8 @@ pub(crate) struct Identity {
 }
 
 /// Makes this process user [`ACTION_ID`] of a new user namespace, with all capabilities there, and
-/// moves it to a new mount namespace. If the node is root, `groups` become its supplementary groups on the host.
+/// moves it to a new mount namespace. If the node is root, `groups` become its supplementary groups
+/// on the host.
 pub(crate) fn become_action_user(
     folders: &[PathBuf],
     groups: &[Gid],

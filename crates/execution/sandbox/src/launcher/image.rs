@@ -1,7 +1,9 @@
-//! Creates mount points in a container image's overlay, and mounts the host's DNS files there, before the overlay becomes an action's root.
+//! Creates mount points in a container image's overlay, and mounts the host's DNS files there,
+//! before the overlay becomes an action's root.
 //!
-//! The node's folders are still mounted then, so no symlink of the image is followed: `/build -> /.folders/0` would
-//! show the node's store. No process of the action exists yet, so nothing changes between a check and a mount.
+//! The node's folders are still mounted then, so no symlink of the image is followed:
+//! `/build -> /.folders/0` would show the node's store. No process of the action exists yet, so
+//! nothing changes between a check and a mount.
 
 use std::fs;
 use std::io;

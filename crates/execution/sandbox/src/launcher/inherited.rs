@@ -1,4 +1,5 @@
-//! Sets the launcher's process attributes, which all actions inherit: OOM score, open file limit, session, signals and standard streams.
+//! Sets the launcher's process attributes, which all actions inherit: OOM score, open file limit,
+//! session, signals and standard streams.
 
 use rustix::process::Resource;
 use rustix::thread::{CapabilitySet, CapabilitySets};
@@ -30,11 +31,12 @@ pub(super) fn raise_oom_score_revocably() -> rustix::io::Result<()> {
     rustix::thread::set_capabilities(None, all)
 }
 
-/// The highest soft limit on open files. Some containers allow 2^30, and some programs close every possible descriptor.
+/// The highest soft limit on open files. Some containers allow 2^30, and some programs close every
+/// possible descriptor.
 const MAX_OPEN_FILES: u64 = 1 << 20;
 
-/// Raises the soft limit on open files: the launcher holds about ten for each cgroup. Actions inherit the
-/// limit, as Bazel's local actions inherit the one that its JVM has raised.
+/// Raises the soft limit on open files: the launcher holds about ten for each cgroup. Actions
+/// inherit the limit, as Bazel's local actions inherit the one that its JVM has raised.
 pub(super) fn raise_open_files() {
     let mut limit = rustix::process::getrlimit(Resource::Nofile);
     limit.current = Some(limit.maximum.unwrap_or(u64::MAX).min(MAX_OPEN_FILES));

@@ -35,7 +35,8 @@ use crate::{ExecRoot, Network};
 /// Host name inside of a sandbox.
 const HOST_NAME: &[u8] = b"localhost";
 
-/// The longest description of a failed step. All inits share one pipe, and only writes of up to `PIPE_BUF` are atomic.
+/// The longest description of a failed step. All inits share one pipe, and only writes of up to
+/// `PIPE_BUF` are atomic.
 const MAX_STEP_BYTES: usize = 2048;
 
 /// The resources that the launcher assigns to one init.

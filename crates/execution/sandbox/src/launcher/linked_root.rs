@@ -1,6 +1,9 @@
-//! Provides a variant of the shared root in which `/build` is a symlink to the exec root at [`UNIQUE_MOUNT_POINT`], so that commands can use either path.
+//! Provides a variant of the shared root in which `/build` is a symlink to the exec root at
+//! [`UNIQUE_MOUNT_POINT`], so that commands can use either path.
 //!
-//! Mounting the exec root twice would break `rename` between the two paths. Actions whose exec root is `/build` need a directory there, so the launcher keeps the variant in a second mount namespace.
+//! Mounting the exec root twice would break `rename` between the two paths. Actions whose exec root
+//! is `/build` need a directory there, so the launcher keeps the variant in a second mount
+//! namespace.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,5 @@
-//! Helpers for mount flags, tmpfs and paths below a new root, shared by the modules that build a sandbox's file system.
+//! Helpers for mount flags, tmpfs and paths below a new root, shared by the modules that build a
+//! sandbox's file system.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};

@@ -1,4 +1,5 @@
-//! Adds the mounts of one action to its copy of the `template`, the root file system that all actions share.
+//! Adds the mounts of one action to its copy of the `template`, the root file system that all
+//! actions share.
 //!
 //! Runs in the action's init, in a new mount namespace. Afterwards neither the init nor the command
 //! can see the node's folders.
@@ -26,8 +27,8 @@ const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 /// The temporary mount point of an image or an exec root that will be moved elsewhere.
 pub(super) const NEW_ROOT: &str = "/build";
 
-/// Creates the mounts for `launch` in the current mount namespace. Returns whether `/sys` is the sandbox's
-/// rather than part of the exec root.
+/// Creates the mounts for `launch` in the current mount namespace. Returns whether `/sys` is the
+/// sandbox's rather than part of the exec root.
 pub(crate) fn add(
     launch: &LaunchRequest,
     template: &RootTemplate,
@@ -133,7 +134,8 @@ fn mount_shm_and_pts(root: &Path, shm_bytes: u64) -> Result<(), SetupError> {
     .during(SetupStep::MountDevpts)
 }
 
-/// The size of `/dev/shm`. tmpfs takes 0 for "unlimited", and so a size that overflows when it is rounded to pages.
+/// The size of `/dev/shm`. tmpfs takes 0 for "unlimited", and so a size that overflows when it is
+/// rounded to pages.
 fn shm_bytes(limits: &Limits, default: u64) -> u64 {
     let memory = limits.memory_bytes.unwrap_or(u64::MAX);
     limits
@@ -166,7 +168,8 @@ fn mount_exec_root(
     }
 }
 
-/// Mounts an overlay at `point`. `lowers` are paths in the root template; `upper` and `work` are host paths.
+/// Mounts an overlay at `point`. `lowers` are paths in the root template; `upper` and `work` are
+/// host paths.
 fn mount_overlay(
     lowers: &[PathBuf],
     [upper, work]: [&Path; 2],
@@ -199,8 +202,8 @@ fn mount_overlay(
         .during(step)
 }
 
-/// Prepares the image or exec root at `root` to become `/`: creates missing mount points, and mounts `/sys`.
-/// Returns whether it has mounted `/sys`.
+/// Prepares the image or exec root at `root` to become `/`: creates missing mount points, and
+/// mounts `/sys`. Returns whether it has mounted `/sys`.
 fn prepare_as_root(root: &Path, uncovered: SkippedMounts) -> Result<bool, SetupError> {
     for name in ["proc", "dev", "tmp"] {
         let folder = root.join(name);

@@ -1,11 +1,13 @@
-//! A minimal rtnetlink(7) client that adds addresses and routes to a sandbox's network namespace. Used by `network` and `bridge`.
+//! A minimal rtnetlink(7) client that adds addresses and routes to a sandbox's network namespace.
+//! Used by `network` and `bridge`.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use rustix::io::Result;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType};
 
-/// Adds an address to the interface with `index`, without waiting for duplicate address detection. An IPv4 address gets host scope.
+/// Adds an address to the interface with `index`, without waiting for duplicate address detection.
+/// An IPv4 address gets host scope.
 pub(super) fn add_address(index: u32, address: IpAddr, prefix_bits: u8) -> Result<()> {
     let (family, octets) = match address {
         IpAddr::V4(address) => (libc::AF_INET, address.octets().to_vec()),
@@ -24,7 +26,8 @@ pub(super) fn add_default_route(gateway: Ipv6Addr) -> Result<()> {
     create(libc::RTM_NEWROUTE, &rtmsg, libc::RTA_GATEWAY, &gateway.octets())
 }
 
-/// Sends a request with one attribute. The kernel handles it within the call; its answer is not read.
+/// Sends a request with one attribute. The kernel handles it within the call; its answer is not
+/// read.
 fn create(request: u16, header: &[u8], attribute: u16, value: &[u8]) -> Result<()> {
     const NLMSGHDR_BYTES: usize = 16;
     const RTATTR_BYTES: usize = 4;

@@ -27,8 +27,8 @@ const MAX_IDLE: usize = 256;
 
 const LOOPBACK_INDEX: u32 = 1;
 
-/// Further addresses of the loopback interface. With `AI_ADDRCONFIG`, glibc resolves no name, not even `localhost`, for
-/// a family whose only address is 127.0.0.1 or ::1.
+/// Further addresses of the loopback interface. With `AI_ADDRCONFIG`, glibc resolves no name, not
+/// even `localhost`, for a family whose only address is 127.0.0.1 or ::1.
 const SECOND_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const SECOND_IPV6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 
@@ -120,8 +120,8 @@ pub(super) fn send_listener(port: u16, node: &OwnedFd) -> Result<(), SetupError>
     descriptors::send(node, b"!", &[listener.into()]).map(drop).during(SetupStep::LoopbackPort)
 }
 
-/// Makes ordinary calls work in a new namespace as they do in a container. Best effort: the kernel may lack IPv6, and
-/// the node's `/proc/sys` may be read-only.
+/// Makes ordinary calls work in a new namespace as they do in a container. Best effort: the kernel
+/// may lack IPv6, and the node's `/proc/sys` may be read-only.
 fn configure() {
     let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
     let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{ACTION_ID} {ACTION_ID}"));
@@ -140,7 +140,8 @@ fn has_no_sockets() -> bool {
     })
 }
 
-/// Whether a table such as `TCP: inuse 0 orphan 0 tw 0 alloc 5 mem 0` has no socket of this network.
+/// Whether a table such as `TCP: inuse 0 orphan 0 tw 0 alloc 5 mem 0` has no socket of this
+/// network.
 fn is_unused(sockstat: &str) -> bool {
     sockstat.lines().filter(|line| !line.starts_with("sockets:")).all(|line| {
         let words: Vec<_> = line.split_whitespace().collect();

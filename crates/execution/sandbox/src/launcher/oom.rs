@@ -1,15 +1,18 @@
-//! Detects out-of-memory kills when actions have no memory cgroups of their own, and reads the memory settings of the node's cgroup.
+//! Detects out-of-memory kills when actions have no memory cgroups of their own, and reads the
+//! memory settings of the node's cgroup.
 //!
-//! Only a process's parent learns that it was killed, and a shell script may carry on and exit 0. The kernel counts
-//! each kill before it sends the signal, so an unchanged counter proves that the action lost no process. A changed
-//! counter does not name the victim: every action that was running is suspect.
+//! Only a process's parent learns that it was killed, and a shell script may carry on and exit 0.
+//! The kernel counts each kill before it sends the signal, so an unchanged counter proves that the
+//! action lost no process. A changed counter does not name the victim: every action that was
+//! running is suspect.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use super::cgroupfs::{self, CGROUP_ROOT};
 
-/// The narrowest readable counter of kills that covers all actions: that of the node's cgroup, else the machine's.
+/// The narrowest readable counter of kills that covers all actions: that of the node's cgroup, else
+/// the machine's.
 pub(crate) struct SharedKillCounter(File);
 
 impl SharedKillCounter {
@@ -47,7 +50,9 @@ impl SharedKillCounter {
     }
 }
 
-/// The `memory.oom.group` file, if any, that makes the kernel kill the node and all its actions together when the container or machine runs out of memory. Kubernetes sets it since 1.28, and systemd for `OOMPolicy=kill`.
+/// The `memory.oom.group` file, if any, that makes the kernel kill the node and all its actions
+/// together when the container or machine runs out of memory. Kubernetes sets it since 1.28, and
+/// systemd for `OOMPolicy=kill`.
 #[must_use]
 pub fn oom_group_file() -> Option<PathBuf> {
     let cgroup = cgroupfs::v2_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?)?;

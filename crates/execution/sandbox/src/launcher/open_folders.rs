@@ -1,4 +1,6 @@
-//! Reads from `/proc` which directories a suspended persistent worker uses as working directory, has open, or watches with inotify. The process would lose these if staging deleted and recreated them. Runs in the sandbox's init.
+//! Reads from `/proc` which directories a suspended persistent worker uses as working directory,
+//! has open, or watches with inotify. The process would lose these if staging deleted and recreated
+//! them. Runs in the sandbox's init.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};

@@ -1,5 +1,5 @@
-//! Signals, reaps and waits for the descendants of an init, an action's first process. Used by `init` and the
-//! launcher.
+//! Signals, reaps and waits for the descendants of an init, an action's first process. Used by
+//! `init` and the launcher.
 
 use std::fs;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -63,7 +63,8 @@ impl ProcessTree {
         }
     }
 
-    /// Copies `streams` until `done` holds, the tree is empty, `control` is readable or the deadline `until` has passed.
+    /// Copies `streams` until `done` holds, the tree is empty, `control` is readable or the
+    /// deadline `until` has passed.
     pub(crate) fn wait(
         &mut self,
         streams: &mut Streams,
@@ -80,7 +81,8 @@ impl ProcessTree {
                 return WaitOutcome::TimedOut;
             }
             let (signal, has_control_call) = self.next_event(streams, control, remaining);
-            // Inside a pid namespace the action itself can send SIGTERM, so the launcher cancels with SIGKILL there.
+            // Inside a pid namespace the action itself can send SIGTERM, so the launcher cancels
+            // with SIGKILL there.
             if signal == Some(libc::SIGTERM) && !self.has_pid_namespace {
                 return WaitOutcome::Cancelled;
             }
@@ -94,8 +96,8 @@ impl ProcessTree {
         }
     }
 
-    /// Sleeps until there is output, a signal or a call, for at most `timeout`. Returns the signal, and whether there is
-    /// a call.
+    /// Sleeps until there is output, a signal or a call, for at most `timeout`. Returns the signal,
+    /// and whether there is a call.
     fn next_event(
         &self,
         streams: &Streams,

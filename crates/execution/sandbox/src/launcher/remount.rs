@@ -1,4 +1,5 @@
-//! Makes mounts read-only, `nosuid`, `nodev` or `noexec` by remounting them one by one. This is the fallback for kernels before Linux 5.12, which lack `mount_setattr(2)`.
+//! Makes mounts read-only, `nosuid`, `nodev` or `noexec` by remounting them one by one. This is the
+//! fallback for kernels before Linux 5.12, which lack `mount_setattr(2)`.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -27,7 +28,8 @@ pub(super) fn add_attributes(path: &Path, recursive: bool, attributes: u64) -> i
     let table = fs::read("/proc/self/mountinfo")?;
     for point in mount_points(&table).filter(|point| point.starts_with(&top)) {
         match remount(&point, attributes) {
-            // Another mount covers this one, or its path is closed to this user. No action reaches it either.
+            // Another mount covers this one, or its path is closed to this user. No action reaches
+            // it either.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::INVAL | Errno::ACCESS) => {}
             outcome => outcome?,
         }

@@ -16,8 +16,8 @@ use super::syscalls::{ABIS, Profile, Verdict};
 /// The bit that marks x32 call numbers, an unused second entry to every system call.
 const X32: u32 = 0x4000_0000;
 
-/// Nested namespaces are refused by default: they expose the largest kernel attack surface to an unprivileged
-/// process.
+/// Nested namespaces are refused by default: they expose the largest kernel attack surface to an
+/// unprivileged process.
 const NAMESPACES: u32 = (libc::CLONE_NEWUSER
     | libc::CLONE_NEWNS
     | libc::CLONE_NEWPID
@@ -40,13 +40,15 @@ struct Segment {
     verdict: Verdict,
 }
 
-/// The filter as a BPF program: a binary search by call number for each ABI, then the verdicts that they share.
+/// The filter as a BPF program: a binary search by call number for each ABI, then the verdicts that
+/// they share.
 ///
-/// For every action the kernel compiles the program and evaluates it for all numbers, to cache those that are always
-/// allowed. The binary search keeps that short.
+/// For every action the kernel compiles the program and evaluates it for all numbers, to cache
+/// those that are always allowed. The binary search keeps that short.
 pub(super) fn filter(profile: Profile) -> Vec<sock_filter> {
     let tables = ABIS.map(|abi| (abi.arch, segments(abi.restricted(profile))));
-    // Each ABI takes a comparison, a load and its search. One instruction precedes them all, and one follows.
+    // Each ABI takes a comparison, a load and its search. One instruction precedes them all, and
+    // one follows.
     let end = tables.iter().map(|(_, segments)| segments.len() + 1).sum::<usize>() + 2;
     let mut program = vec![load(ARCH)];
     for (arch, segments) in &tables {
@@ -55,7 +57,8 @@ pub(super) fn filter(profile: Profile) -> Vec<sock_filter> {
     }
     // The call numbers of any other ABI are unknown.
     program.push(return_value(SECCOMP_RET_KILL_PROCESS));
-    // This list starts at `end`. The values of `Verdict` are offsets into it, and must change with it.
+    // This list starts at `end`. The values of `Verdict` are offsets into it, and must change with
+    // it.
     program.extend([
         return_value(SECCOMP_RET_ALLOW),
         refuse(libc::EPERM),
@@ -116,7 +119,8 @@ fn search(program: &mut Vec<sock_filter>, segments: &[Segment], end: usize) {
     }
     let (below, above) = segments.split_at(segments.len() / 2);
     let next = program.len() + 1;
-    // A single segment is a jump to its verdict; several are a jump to their own search, at `index`.
+    // A single segment is a jump to its verdict; several are a jump to their own search, at
+    // `index`.
     let distance = |part: &[Segment], index: usize| match part {
         [only] => (end + only.verdict as usize - next) as u8,
         _ => (index - next) as u8,
@@ -136,7 +140,8 @@ fn load(offset: u32) -> sock_filter {
     statement(BPF_LD | BPF_W | BPF_ABS, offset)
 }
 
-/// Compares the loaded value with `k`, then skips `yes` instructions if `test` holds, and `no` otherwise.
+/// Compares the loaded value with `k`, then skips `yes` instructions if `test` holds, and `no`
+/// otherwise.
 fn jump(test: u32, k: u32, yes: u8, no: u8) -> sock_filter {
     sock_filter { code: (BPF_JMP | test | BPF_K) as u16, jt: yes, jf: no, k }
 }

@@ -1,12 +1,14 @@
 //! The system calls that the `seccomp` filter restricts, with their numbers in each ABI.
 //!
-//! One table serves 64-bit and 32-bit programs, so a call cannot be refused for one and forgotten for the other.
+//! One table serves 64-bit and 32-bit programs, so a call cannot be refused for one and forgotten
+//! for the other.
 
 use Verdict::{CheckFlags, CheckIoctl, CheckPrlimit, Enosys, Refuse};
 
 use crate::message::Settings;
 
-/// How the filter treats a call. The value is the offset of the instructions that implement it, after the search.
+/// How the filter treats a call. The value is the offset of the instructions that implement it,
+/// after the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Allow = 0,
@@ -151,7 +153,8 @@ mod tests {
 
     #[test]
     fn numbers_match_the_kernel_headers() {
-        /// Calls from this number on are the same in all ABIs. The installed headers may lack the newest.
+        /// Calls from this number on are the same in all ABIs. The installed headers may lack the
+        /// newest.
         const FIRST_UNIFIED: u32 = 424;
         for (abi, header) in ABIS.into_iter().zip(["asm/unistd_64.h", "asm/unistd_32.h"]) {
             let arguments = ["-E", "-dM", "-include", header, "-xc", "/dev/null"];

@@ -356,7 +356,8 @@ fn cover_secrets(base: &Path) -> Result<(), SetupError> {
         let path = inside(base, Path::new(secret));
         match fs::metadata(&path) {
             Ok(found) if found.is_dir() => {
-                // The new root's `run` serves as a cover: it holds nothing that actions may not see.
+                // The new root's `run` serves as a cover: it holds nothing that actions may not
+                // see.
                 rustix::mount::mount_bind(base.join("run"), &path)
                     .during(SetupStep::SystemFolder)?;
                 set_attributes(&path, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;

@@ -1,7 +1,8 @@
-//! Mounts the FUSE file system of a [`crate::TopLayer`], and sends its device to the node, which serves it.
+//! Mounts the FUSE file system of a [`crate::TopLayer`], and sends its device to the node, which
+//! serves it.
 //!
-//! The kernel requires that `/dev/fuse` is opened in the user namespace that mounts it. So each init opens it, and no
-//! privileges are needed.
+//! The kernel requires that `/dev/fuse` is opened in the user namespace that mounts it. So each
+//! init opens it, and no privileges are needed.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -21,7 +22,8 @@ pub(super) const MOUNT_POINT: &str = "/.folders/layer";
 
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// A reference to `/dev/fuse`, which is not in the file system of actions; or the reason why there is none.
+/// A reference to `/dev/fuse`, which is not in the file system of actions; or the reason why there
+/// is none.
 pub(super) struct FuseDevice(Result<OwnedFd>);
 
 /// The root of a mounted layer.
@@ -44,7 +46,8 @@ impl FuseDevice {
         };
         let device =
             self.0.as_ref().map_err(|errno| *errno).and_then(open).during(SetupStep::OpenFuse)?;
-        // The overlay checks permissions. With `default_permissions`, a lookup would look like a `stat`.
+        // The overlay checks permissions. With `default_permissions`, a lookup would look like a
+        // `stat`.
         let options = format!(
             "fd={},rootmode=40000,user_id={ACTION_ID},group_id={ACTION_ID},allow_other",
             device.as_raw_fd()
@@ -60,13 +63,15 @@ impl FuseDevice {
 }
 
 impl MountedLayer {
-    /// The error number if the server has gone. A connection never recovers, so one that answers now has always answered.
+    /// The error number if the server has gone. A connection never recovers, so one that answers
+    /// now has always answered.
     pub(super) fn error(&self) -> Option<i32> {
         rustix::fs::fstatfs(&self.0).err().map(Errno::raw_os_error)
     }
 }
 
-/// A second device node for `device` that any user may open, in a file system that only the returned descriptor reaches.
+/// A second device node for `device` that any user may open, in a file system that only the
+/// returned descriptor reaches.
 fn private_device_node(device: &OwnedFd) -> Result<OwnedFd> {
     const NAME: &str = "fuse";
     let number = rustix::fs::fstat(device)?.st_rdev;

@@ -1,4 +1,5 @@
-//! Tests of the frames between the node and its launcher. Generated paths and arguments are arbitrary bytes.
+//! Tests of the frames between the node and its launcher. Generated paths and arguments are
+//! arbitrary bytes.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;

@@ -262,7 +262,8 @@ async fn the_exec_root_may_be_the_whole_root() {
     for entry in ["bin", "lib", "lib64", "usr"] {
         let _ = std::os::unix::fs::symlink(format!("host/{entry}"), staged.lower().join(entry));
     }
-    // A static program would do; the rig has none, so a copy of the shell with what it needs stands for it.
+    // A static program would do; the rig has none, so a copy of the shell with what it needs stands
+    // for it.
     let copy = |from: &str| {
         let to = staged.lower().join("host").join(from.trim_start_matches('/'));
         fs::create_dir_all(to.parent().unwrap()).unwrap();

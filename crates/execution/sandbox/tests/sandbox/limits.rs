@@ -19,7 +19,8 @@ async fn a_fork_bomb_is_bounded_and_dies() {
         }
         let staged = rig.stage();
         let marker = format!("97{}", std::process::id());
-        // Forks far beyond the limit. Each child that starts gives a line. A shell would wait and try again.
+        // Forks far beyond the limit. Each child that starts gives a line. A shell would wait and
+        // try again.
         let script = format!(
             "$| = 1; for (1..60) {{ $p = fork; if (defined $p && !$p) {{ exec 'sleep', '{marker}' }} print qq(alive\\n) if $p }}"
         );

@@ -1,4 +1,5 @@
-//! What a command sees of the machine: CPUs, `/sys`, `/dev/shm`, and the state that a process inherits.
+//! What a command sees of the machine: CPUs, `/sys`, `/dev/shm`, and the state that a process
+//! inherits.
 
 use std::fs;
 

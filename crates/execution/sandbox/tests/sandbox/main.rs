@@ -1,5 +1,5 @@
-//! Runs hostile and odd commands for real, with namespaces and without, as whoever runs the tests and, if that is
-//! root, once more as a user without privileges (`unprivileged`).
+//! Runs hostile and odd commands for real, with namespaces and without, as whoever runs the tests
+//! and, if that is root, once more as a user without privileges (`unprivileged`).
 
 #![expect(
     clippy::panic,

@@ -1,6 +1,7 @@
 //! A machine that runs out of memory, played by a small cgroup v1 around the launcher.
 //!
-//! The tests need the right to create that group. `scripts/kernel-trial` checks the same on cgroup v2.
+//! The tests need the right to create that group. `scripts/kernel-trial` checks the same on cgroup
+//! v2.
 
 use std::fs;
 use std::path::PathBuf;
@@ -40,7 +41,8 @@ impl SmallMachine {
         );
         let rig = Rig::configured(|config| {
             let launcher = config.folders[0].join("launcher");
-            // Written by a child: a descriptor of this process could leak into another test's fork ("text file busy").
+            // Written by a child: a descriptor of this process could leak into another test's fork
+            // ("text file busy").
             let write = ["-c", r#"echo "$0" >"$1" && chmod +x "$1""#, &script];
             assert!(Command::new("sh").args(write).arg(&launcher).status().unwrap().success());
             config.launcher = Some(launcher);

@@ -38,7 +38,8 @@ async fn one_process_answers_two_requests() {
     bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let mut server = spawn_server(&rig).await;
-        // Every pid namespace starts with the same pids, so the counter shows that the process is the same.
+        // Every pid namespace starts with the same pids, so the counter shows that the process is
+        // the same.
         let first = call(&mut server, "echo $$ $((count += 1))").await;
         assert_eq!(rig.script("echo between").await.stdout, "between\n");
         let second = call(&mut server, "echo $$ $((count += 1)) >/dev/stdout").await;

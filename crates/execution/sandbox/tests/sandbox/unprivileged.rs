@@ -16,7 +16,8 @@ fn all_tests_pass_as_a_user_without_privileges() {
         Command::new("setpriv")
             .args(["--reuid=65534", "--regid=65534", "--clear-groups", "--inh-caps=-all"])
             .arg(std::env::current_exe().unwrap())
-            // Starting a launcher forks, and the child briefly holds the files that other tests are writing.
+            // Starting a launcher forks, and the child briefly holds the files that other tests are
+            // writing.
             .args(["--test-threads=1", "--skip", "unprivileged::", "--skip", "containers::"])
             .env("TMPDIR", folder.path()),
     );
@@ -41,8 +42,8 @@ fn isolation_holds_without_id_mapped_mounts() {
     );
 }
 
-/// Runs a script as root of new user, mount and pid namespaces, with `setgroups` denied. In the script, `$0` is
-/// this test binary and `$1` is `test`.
+/// Runs a script as root of new user, mount and pid namespaces, with `setgroups` denied. In the
+/// script, `$0` is this test binary and `$1` is `test`.
 pub(crate) fn run_as_root_of_a_container(script: &str, test: &str) {
     let folder = tempfile::tempdir().unwrap();
     bbb_testing::rerun(

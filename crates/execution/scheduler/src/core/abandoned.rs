@@ -1,8 +1,9 @@
 //! Frees the capacity of operations whose clients have left, as after Ctrl-C.
 //!
-//! A client that only lost its connection looks the same, so the operation is not cancelled at once. It is *parked*: it
-//! stays out of the queue, and returns to its old position when a client watches it again. A task that has a slot
-//! keeps it until other work waits for its worker, and at least for [`LEFT_GRACE`]. Parking is not an attempt.
+//! A client that only lost its connection looks the same, so the operation is not cancelled at
+//! once. It is *parked*: it stays out of the queue, and returns to its old position when a client
+//! watches it again. A task that has a slot keeps it until other work waits for its worker, and at
+//! least for [`LEFT_GRACE`]. Parking is not an attempt.
 
 use std::sync::Arc;
 
@@ -41,7 +42,8 @@ impl Core {
         }
     }
 
-    /// Parks a task whose clients have left if other work waits for its worker. A task that stores its outputs finishes.
+    /// Parks a task whose clients have left if other work waits for its worker. A task that stores
+    /// its outputs finishes.
     pub(super) fn yield_slot_if_needed(&mut self, now: Now, seq: OperationSeq, leased: Leased) {
         let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
         if leased.progress < Progress::Uploading

@@ -1,6 +1,8 @@
-//! Action queues. Each holds the operations with the same platform requirement and resource demand, and indexes the workers that can run them.
+//! Action queues. Each holds the operations with the same platform requirement and resource demand,
+//! and indexes the workers that can run them.
 //!
-//! A queue is created on submission. If it has no worker, its operations fail as unsatisfiable after a grace period.
+//! A queue is created on submission. If it has no worker, its operations fail as unsatisfiable
+//! after a grace period.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +34,8 @@ pub(crate) struct QueueKey {
     pub(crate) requirement: Platform,
     /// The resources that each operation declares in addition to a slot.
     pub(crate) demand: Demand,
-    /// The estimated demand for the resources that the operations do not declare; see `estimates.rs`.
+    /// The estimated demand for the resources that the operations do not declare; see
+    /// `estimates.rs`.
     pub(crate) estimated: Demand,
     /// The memory reserved for each operation because it ran out of memory before; otherwise 0.
     pub(crate) retry_memory_bytes: u64,
@@ -138,7 +141,8 @@ impl ActionQueue {
         }
     }
 
-    /// Priorities of its operations without a slot, queued or prefetched. Includes the most and the least urgent.
+    /// Priorities of its operations without a slot, queued or prefetched. Includes the most and the
+    /// least urgent.
     pub(super) fn priority_bounds(&self) -> impl Iterator<Item = i32> {
         self.ready.priority_bounds().chain(self.prefetched.priority_bounds())
     }
@@ -214,7 +218,8 @@ impl Core {
         }
     }
 
-    /// Moves a detached operation to the queue whose key differs by `change`. At the limit on queues it stays where it is.
+    /// Moves a detached operation to the queue whose key differs by `change`. At the limit on
+    /// queues it stays where it is.
     pub(super) fn move_to_queue(&mut self, seq: OperationSeq, change: impl FnOnce(&mut QueueKey)) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let from = operation.queue;
@@ -233,7 +238,8 @@ impl Core {
         }
     }
 
-    /// Counts a new unfinished operation. Returns the queue's shared copy of `flow`, the operation's build.
+    /// Counts a new unfinished operation. Returns the queue's shared copy of `flow`, the
+    /// operation's build.
     pub(super) fn entered_queue(&mut self, id: QueueId, flow: Flow) -> Arc<Flow> {
         self.idle_queues.remove(&id);
         let Some(queue) = self.queues.get_mut(&id).or_bug() else { return Arc::new(flow) };
@@ -257,7 +263,8 @@ impl Core {
         if queue.worker_count > 0 {
             return;
         }
-        // An operation that waited at another scheduler probably had a worker there, which may be moving over.
+        // An operation that waited at another scheduler probably had a worker there, which may be
+        // moving over.
         let from_elsewhere = operation.arrival.waited_before >= QUEUED_ELSEWHERE;
         let grace = if from_elsewhere { LAST_WORKER_GRACE } else { UNSATISFIABLE_GRACE };
         let at = (now.since_start + grace.max(self.limits.worker_wait)).max(STARTUP_GRACE);
@@ -271,7 +278,8 @@ impl Core {
         }
     }
 
-    /// Refuses the queued operations of an action queue without workers, unless a suitable worker is restarting or about to be started.
+    /// Refuses the queued operations of an action queue without workers, unless a suitable worker
+    /// is restarting or about to be started.
     pub(super) fn on_queue_timer(&mut self, now: Now, id: QueueId) {
         let Some(queue) = self.queues.get_mut(&id).or_bug() else { return };
         let refuses_at = queue.refuses_at.take();

@@ -1,4 +1,5 @@
-//! Tracks how much of a worker's [counted resources](bbb_platform::counted), such as GPUs, its tasks have claimed.
+//! Tracks how much of a worker's [counted resources](bbb_platform::counted), such as GPUs, its
+//! tasks have claimed.
 //!
 //! A claim counts for as long as its lease, also while the task has no slot. So no worker has a
 //! task that waits for a GPU which another worker has free.

@@ -1,15 +1,15 @@
 //! Fails an operation at once when every worker that could run it has a full disk.
 //!
-//! A failed attempt is normally retried after a backoff. With no healthy worker left, that would only delay the message
-//! that tells the operator what to do, by minutes for a whole build.
+//! A failed attempt is normally retried after a backoff. With no healthy worker left, that would
+//! only delay the message that tells the operator what to do, by minutes for a whole build.
 
 use bbb_sync::OrBug as _;
 
 use super::{Core, Now, WorkerId, fair_queue::OperationSeq, limits::BACKOFF};
 use crate::{AttemptHistory, End, Failure, Outcome};
 
-/// Marks the reason of a failed attempt. It is part of the protocol between nodes: a scheduler that does not know it
-/// sees an ordinary failure.
+/// Marks the reason of a failed attempt. It is part of the protocol between nodes: a scheduler that
+/// does not know it sees an ordinary failure.
 const PREFIX: &str = "disk full: ";
 
 impl Outcome {
@@ -20,8 +20,9 @@ impl Outcome {
 }
 
 impl Core {
-    /// Records whether the worker's disk is full. If that holds for all workers that suit the operation and no other is
-    /// restarting, ends the operation and returns true. Any other outcome clears the worker's record.
+    /// Records whether the worker's disk is full. If that holds for all workers that suit the
+    /// operation and no other is restarting, ends the operation and returns true. Any other outcome
+    /// clears the worker's record.
     pub(super) fn fail_if_all_disks_are_full(
         &mut self,
         now: Now,

@@ -1,4 +1,5 @@
-//! Connects the core to the [`History`]: records finished executions, and derives the CPUs and memory to reserve for an action that declares none.
+//! Connects the core to the [`History`]: records finished executions, and derives the CPUs and
+//! memory to reserve for an action that declares none.
 //!
 //! An estimate never excludes a worker, because it is capped at the worker's capacity.
 
@@ -29,7 +30,8 @@ impl Core {
         self.history.merge(history);
     }
 
-    /// Records an execution that occupied a slot for `slot_time`. Failed ones are ignored, because they may have ended early.
+    /// Records an execution that occupied a slot for `slot_time`. Failed ones are ignored, because
+    /// they may have ended early.
     pub(super) fn learn(&mut self, seq: OperationSeq, measured: Measurement, slot_time: Duration) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         if measured.has_passed {
@@ -42,7 +44,8 @@ impl Core {
         }
     }
 
-    /// Raises an action's memory estimate if its first attempt ran out of memory in spite of that estimate.
+    /// Raises an action's memory estimate if its first attempt ran out of memory in spite of that
+    /// estimate.
     pub(super) fn record_out_of_memory(&mut self, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let is_own =
@@ -55,8 +58,9 @@ impl Core {
 
 /// The estimated demand for each resource that the client has not `declared`.
 ///
-/// Memory is rounded down by up to a fifth, because peaks seldom coincide and the node seldom uses all of its own.
-/// Estimates from other targets are ignored: two genrules have only their mnemonic in common.
+/// Memory is rounded down by up to a fifth, because peaks seldom coincide and the node seldom uses
+/// all of its own. Estimates from other targets are ignored: two genrules have only their mnemonic
+/// in common.
 pub(super) fn estimated_demand(estimate: Option<Estimate>, declared: Demand) -> Demand {
     let Some(estimate) = estimate.filter(Estimate::is_of_own_target) else {
         return Demand::default();

@@ -1,7 +1,9 @@
 //! Keeps an operation away from the workers on which it has failed, so that one bad machine cannot
-//! use up its attempts while the good ones are busy (docs/adr/0046-retries-learn-from-what-ended-the-run.md).
+//! use up its attempts while the good ones are busy
+//! (docs/adr/0046-retries-learn-from-what-ended-the-run.md).
 //!
-//! The operation moves to an action queue whose key lists those workers, and which they do not serve.
+//! The operation moves to an action queue whose key lists those workers, and which they do not
+//! serve.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -40,14 +42,16 @@ impl Core {
         })
     }
 
-    /// Keeps a detached operation from `worker`, if another can run it. Once all workers have failed it, only the latest stays excluded.
+    /// Keeps a detached operation from `worker`, if another can run it. Once all workers have
+    /// failed it, only the latest stays excluded.
     pub(super) fn exclude(&mut self, now: Now, seq: OperationSeq, worker: &Arc<str>) {
         let Some(key) = self.queue_key_of(seq).or_bug() else { return };
         let latest = BTreeSet::from([Arc::clone(worker)]);
         let excluded = [&key.excluded | &latest, latest]
             .into_iter()
             .find(|excluded| self.has_worker_besides(now, key, excluded))
-            // An outage of the bucket makes many such queues, which must leave room for new actions.
+            // An outage of the bucket makes many such queues, which must leave room for new
+            // actions.
             .filter(|_| self.queues.len() < MAX_QUEUES / 2);
         self.move_to_queue(seq, |key| {
             key.excluded = excluded.unwrap_or_default();
@@ -76,7 +80,8 @@ impl Core {
         self.enqueue(now, seq);
     }
 
-    /// Whether a suitable worker exists outside `excluded`. Restarting and preemptible workers count.
+    /// Whether a suitable worker exists outside `excluded`. Restarting and preemptible workers
+    /// count.
     fn has_worker_besides(&self, now: Now, key: &QueueKey, excluded: &BTreeSet<Arc<str>>) -> bool {
         let key = QueueKey { excluded: excluded.clone(), ..key.for_any_worker() };
         let mut serving =

@@ -1,4 +1,6 @@
-//! Tracks each execution (start) of an operation's command. An execution whose outcome the client does not get, for example after the loss of a worker, is recorded as discarded, so that no retry is hidden.
+//! Tracks each execution (start) of an operation's command. An execution whose outcome the client
+//! does not get, for example after the loss of a worker, is recorded as discarded, so that no retry
+//! is hidden.
 
 use std::sync::Arc;
 
@@ -83,8 +85,9 @@ impl Core {
         }
     }
 
-    /// Discards the current execution, and returns whether the command may run again. If not, the operation has ended: a
-    /// command with the network or a device that ended by itself has had its effects.
+    /// Discards the current execution, and returns whether the command may run again. If not, the
+    /// operation has ended: a command with the network or a device that ended by itself has had its
+    /// effects.
     #[must_use]
     pub(super) fn discard_for_retry(&mut self, now: Now, seq: OperationSeq, reason: &str) -> bool {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
@@ -98,7 +101,8 @@ impl Core {
             "the command has ended, but its result was lost ({reason}); it had the network or a device, \
              so the cluster does not run it again"
         );
-        // Clients retry after `Attempts`. That suits an action that had the network without asking for it.
+        // Clients retry after `Attempts`. That suits an action that had the network without asking
+        // for it.
         let failure = if operation.spec.runs_once {
             Failure::Unsatisfiable(why.into())
         } else {

@@ -1,8 +1,10 @@
-//! The dispatch order within one action queue: by priority, then fairly between identities ([`Share`]), then fairly between the builds of an identity ([`Flow`]), then by critical path and age.
+//! The dispatch order within one action queue: by priority, then fairly between identities
+//! ([`Share`]), then fairly between the builds of an identity ([`Flow`]), then by critical path and
+//! age.
 //!
-//! The share, and then the flow, with the fewest tasks on workers goes first. This is fair for short and long tasks
-//! alike. Ties go to the one that was served longest ago, so they alternate when they outnumber the slots. Updates take
-//! time logarithmic in the queue's length.
+//! The share, and then the flow, with the fewest tasks on workers goes first. This is fair for
+//! short and long tasks alike. Ties go to the one that was served longest ago, so they alternate
+//! when they outnumber the slots. Updates take time logarithmic in the queue's length.
 
 use std::{
     cmp::Reverse,
@@ -59,8 +61,8 @@ pub(crate) struct FairQueue {
     /// How many operations wait at each priority.
     len_by_priority: BTreeMap<i32, usize>,
     by_age: BTreeSet<OperationSeq>,
-    /// Flows without operations, by when they were served. If they were forgotten at once, a build that sends one action
-    /// after another would always count as never served.
+    /// Flows without operations, by when they were served. If they were forgotten at once, a build
+    /// that sends one action after another would always count as never served.
     idle: BTreeMap<u64, Arc<Flow>>,
 }
 
@@ -326,11 +328,13 @@ mod tests {
             ready.push(sort_key(priority, seq), flow, ShareUsage::default());
             flows.push((OperationSeq(seq), Arc::clone(flow)));
         }
-        // One is more urgent. One precedes it in its own flow, and the estimate counts that for each of the two flows.
+        // One is more urgent. One precedes it in its own flow, and the estimate counts that for
+        // each of the two flows.
         assert_eq!(ready.ahead(sort_key(0, 2), &big), 1 + 2);
         assert_eq!(ready.oldest(), Some(OperationSeq(1)));
         let order: Vec<_> = (1..).map_while(|served| take(&mut ready, &flows, served)).collect();
-        // 5 is the most urgent. It gives `big` a task on a worker, so 4 of `small` goes before the older 1, 2 and 3.
+        // 5 is the most urgent. It gives `big` a task on a worker, so 4 of `small` goes before the
+        // older 1, 2 and 3.
         assert_eq!(order, [5, 4, 1, 2, 3, 6]);
         assert_eq!(ready.len(), 0);
         for (_, flow) in &flows {

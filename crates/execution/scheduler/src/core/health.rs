@@ -1,8 +1,14 @@
-//! Detects broken workers and quarantines them: decides when a worker gets a health check (`health_check.rs`), and acts on the verdict.
+//! Detects broken workers and quarantines them: decides when a worker gets a health check
+//! (`health_check.rs`), and acts on the verdict.
 //!
-//! Consecutive failures and overdue commands only make a worker suspect, because a commit may be broken or a test flaky. After such failures, or a failed probe, the worker is paused: it gets no tasks, and its failed results are held back from clients. If the check clears the worker, the clients get those results. If it quarantines the worker, the failed and the running commands are retried elsewhere. That is the only way in which a command's own failure is replaced.
+//! Consecutive failures and overdue commands only make a worker suspect, because a commit may be
+//! broken or a test flaky. After such failures, or a failed probe, the worker is paused: it gets no
+//! tasks, and its failed results are held back from clients. If the check clears the worker, the
+//! clients get those results. If it quarantines the worker, the failed and the running commands are
+//! retried elsewhere. That is the only way in which a command's own failure is replaced.
 //!
-//! At most a third of the workers are suspended (paused or quarantined), and never the last worker of an action queue.
+//! At most a third of the workers are suspended (paused or quarantined), and never the last worker
+//! of an action queue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -77,7 +83,8 @@ impl Core {
         is_held
     }
 
-    /// Starts a health check of the worker if the operation's command is overdue, and schedules the next review.
+    /// Starts a health check of the worker if the operation's command is overdue, and schedules the
+    /// next review.
     pub(super) fn review_task(&mut self, now: Now, seq: OperationSeq, leased: Leased) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
@@ -101,7 +108,8 @@ impl Core {
         self.update_timer(seq);
     }
 
-    /// Advances a worker's health check or quarantine when its timer fires. Ends a suspension that would leave an action queue without workers.
+    /// Advances a worker's health check or quarantine when its timer fires. Ends a suspension that
+    /// would leave an action queue without workers.
     pub(super) fn review_health(&mut self, now: Now, id: WorkerId) {
         let is_suspended = self.workers.get(&id).is_some_and(|worker| worker.health.is_suspended());
         if is_suspended && !self.can_spare(id) {
@@ -119,7 +127,8 @@ impl Core {
         }
     }
 
-    /// Stops a worker from taking tasks, and takes back those that it has not started. Returns false if it cannot be spared.
+    /// Stops a worker from taking tasks, and takes back those that it has not started. Returns
+    /// false if it cannot be spared.
     pub(super) fn pause(&mut self, now: Now, id: WorkerId) -> bool {
         if !self.may_suspend(id) {
             return false;
@@ -157,7 +166,8 @@ impl Core {
         self.fill_worker(now, id);
     }
 
-    /// Quarantines a worker that has failed the probes of `evidence`, and runs its actions elsewhere.
+    /// Quarantines a worker that has failed the probes of `evidence`, and runs its actions
+    /// elsewhere.
     pub(super) fn quarantine(
         &mut self,
         now: Now,
@@ -216,7 +226,8 @@ impl Core {
         awaiting
     }
 
-    /// Starts a worker's health check because of the operation `seq`. Returns whether a health check is under way.
+    /// Starts a worker's health check because of the operation `seq`. Returns whether a health
+    /// check is under way.
     fn start_health_check(&mut self, now: Now, id: WorkerId, seq: OperationSeq) -> bool {
         if self.health_checks.contains_key(&id) {
             return true;

@@ -1,10 +1,13 @@
-//! The health check of a suspect worker, which `health.rs` starts. It finds out whether the worker is at fault without repeating the action that raised the suspicion.
+//! The health check of a suspect worker, which `health.rs` starts. It finds out whether the worker
+//! is at fault without repeating the action that raised the suspicion.
 //!
-//! A *probe* executes an action that has passed before (`known_good.rs`). If it passes on the suspect, the worker is
-//! cleared. Otherwise the same probe goes to another worker, the *control*. The round counts against the suspect
-//! only if it passes there, and quickly if the suspect was late. Anything else, such as a missing answer, clears the worker too.
+//! A *probe* executes an action that has passed before (`known_good.rs`). If it passes on the
+//! suspect, the worker is cleared. Otherwise the same probe goes to another worker, the *control*.
+//! The round counts against the suspect only if it passes there, and quickly if the suspect was
+//! late. Anything else, such as a missing answer, clears the worker too.
 //!
-//! A probe may itself be flaky. At worst, one round in four then counts against a healthy worker, so it takes several in a row.
+//! A probe may itself be flaky. At worst, one round in four then counts against a healthy worker,
+//! so it takes several in a row.
 
 use std::time::Duration;
 
@@ -17,7 +20,8 @@ use super::{
 };
 use crate::{Lease, ProbeResult, Task, ToWorker};
 
-/// How many rounds of failed probes, and of late probes, quarantine a worker. Late rounds are fewer because each takes much longer.
+/// How many rounds of failed probes, and of late probes, quarantine a worker. Late rounds are fewer
+/// because each takes much longer.
 pub(super) const FAILED_ROUNDS: usize = 8;
 pub(super) const LATE_ROUNDS: usize = 4;
 /// How long a health check waits for a first action to pass elsewhere, and how often it polls.
@@ -72,7 +76,8 @@ impl HealthCheck {
 }
 
 impl Core {
-    /// Sends the first probe of a waiting health check, or clears the worker if the check has timed out.
+    /// Sends the first probe of a waiting health check, or clears the worker if the check has timed
+    /// out.
     pub(super) fn on_health_check_timer(&mut self, now: Now, id: WorkerId) {
         let Some(check) = self.health_checks.get(&id).or_bug() else { return };
         let CheckPhase::Waiting { until } = check.phase else {

@@ -1,11 +1,13 @@
-//! The health state of one worker: its consecutive failures, and whether it is paused or quarantined. `health.rs` has the rules.
+//! The health state of one worker: its consecutive failures, and whether it is paused or
+//! quarantined. `health.rs` has the rules.
 
 use std::{sync::Arc, time::Duration};
 
 use super::Now;
 use crate::{ActionKey, ActionKind, Description, Platform};
 
-/// How many consecutive failures do not yet make a worker suspect. Each needless pause quadruples that, for [`CLEARED_FOR`].
+/// How many consecutive failures do not yet make a worker suspect. Each needless pause quadruples
+/// that, for [`CLEARED_FOR`].
 const TOLERATED_FAILURES: u32 = 2;
 const CLEARED_FOR: Duration = Duration::from_mins(10);
 
@@ -14,7 +16,8 @@ const CLEARED_FOR: Duration = Duration::from_mins(10);
 pub(super) struct Health {
     /// The commands that have failed since the last pass of `mnemonic`.
     pub(super) failures: u32,
-    /// The mnemonic of the last failure. A missing tool leaves other mnemonics alone, so their passes mean nothing.
+    /// The mnemonic of the last failure. A missing tool leaves other mnemonics alone, so their
+    /// passes mean nothing.
     pub(super) mnemonic: Option<ActionKind>,
     pub(super) needless_pauses: u32,
     pub(super) cleared_at: Option<Duration>,

@@ -1,6 +1,8 @@
-//! Handles routing hints: platform properties that restrict the choice of worker only if some worker offers them.
+//! Handles routing hints: platform properties that restrict the choice of worker only if some
+//! worker offers them.
 //!
-//! Other hints are removed before an operation's action queue is chosen, so a hint with many values (`persistentWorkerKey`) does not create many queues.
+//! Other hints are removed before an operation's action queue is chosen, so a hint with many values
+//! (`persistentWorkerKey`) does not create many queues.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +27,9 @@ impl OfferedHints {
         self.0.retain(|(.., other)| *other != worker);
     }
 
-    /// The properties of `submitted` that restrict the choice of worker. Hints are kept only as far as one worker offers
-    /// them together and `can_run` the operation, so a hint never makes an operation unschedulable.
+    /// The properties of `submitted` that restrict the choice of worker. Hints are kept only as far
+    /// as one worker offers them together and `can_run` the operation, so a hint never makes an
+    /// operation unschedulable.
     pub(super) fn requirement(
         &self,
         submitted: Platform,

@@ -1,11 +1,12 @@
 //! Keeps tasks that wait for the pull of a container image from delaying other tasks.
 //!
-//! A task that waits for its image is *set aside*: it stays at its worker, but takes neither a slot nor a place for
-//! prefetching. The operations of an action queue have the same image, so the worker takes no more of that queue meanwhile, and
-//! returns those that wait as well. They go to workers that have the image, or stay queued.
+//! A task that waits for its image is *set aside*: it stays at its worker, but takes neither a slot
+//! nor a place for prefetching. The operations of an action queue have the same image, so the
+//! worker takes no more of that queue meanwhile, and returns those that wait as well. They go to
+//! workers that have the image, or stay queued.
 //!
-//! When the image is ready, the task counts again, even if the worker is full. A task that was returned at this point
-//! could wait for the image at one worker after another.
+//! When the image is ready, the task counts again, even if the worker is full. A task that was
+//! returned at this point could wait for the image at one worker after another.
 
 use bbb_sync::OrBug as _;
 
@@ -45,8 +46,8 @@ impl Core {
         self.fill_worker(now, id);
     }
 
-    /// Counts a task that was set aside again: with a slot if one is free, otherwise as prefetched. It is not recalled for a
-    /// free slot elsewhere, where the image may be absent.
+    /// Counts a task that was set aside again: with a slot if one is free, otherwise as prefetched.
+    /// It is not recalled for a free slot elsewhere, where the image may be absent.
     pub(super) fn stop_awaiting_image(&mut self, now: Now, id: WorkerId, lease: Lease) {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let Some(&grant) = worker.grants.get(&lease) else { return };

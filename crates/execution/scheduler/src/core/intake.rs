@@ -252,7 +252,8 @@ impl Core {
     }
 }
 
-/// The record of a submitted operation. Its priority, its age and its lists are cut to their limits.
+/// The record of a submitted operation. Its priority, its age and its lists are cut to their
+/// limits.
 fn new_operation(
     now: Now,
     id: OperationId,

@@ -20,7 +20,8 @@ const MAX_MEMORY_BYTES: u64 = 512 << 20;
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 const MAX_MNEMONICS: usize = 128;
 const MAX_PER_MNEMONIC: usize = 8;
-/// Receives the results of probes. No policy can give a client this scope, because of the control character.
+/// Receives the results of probes. No policy can give a client this scope, because of the control
+/// character.
 const SCOPE: &str = "\tprobe";
 
 impl Trigger {
@@ -44,14 +45,16 @@ pub(super) struct KnownGood {
 }
 
 impl KnownGood {
-    /// Remembers an operation that has passed on an isolating worker, if it is short and safe to repeat.
+    /// Remembers an operation that has passed on an isolating worker, if it is short and safe to
+    /// repeat.
     pub(super) fn add(
         &mut self,
         operation: &Operation,
         queue: &ActionQueue,
         measured: Measurement,
     ) {
-        // Registry credentials last only as long as their operation, and a persistent worker's run time does not predict a cold start.
+        // Registry credentials last only as long as their operation, and a persistent worker's run
+        // time does not predict a cold start.
         let is_repeatable = operation.spec.may_repeat
             && operation.spec.registry_credentials.is_none()
             && operation.spec.inputs.iter().all(|part| part.bytes != TOOL_PART_BYTES);
@@ -82,8 +85,9 @@ impl KnownGood {
 
     /// Chooses a probe: an action for the same platform as `trigger`, but a different one.
     ///
-    /// The best is one of the same mnemonic, which needs the same tools. Then comes one that is not among `used`, one of
-    /// another target, and the shortest. An action from one scope is no evidence for another scope.
+    /// The best is one of the same mnemonic, which needs the same tools. Then comes one that is not
+    /// among `used`, one of another target, and the shortest. An action from one scope is no
+    /// evidence for another scope.
     pub(super) fn choose(&self, trigger: &Trigger, used: &[Digest]) -> Option<Task> {
         let all = self.by_mnemonic.iter().flat_map(|(kind, tasks)| {
             tasks.iter().map(move |(run_time, task)| (*kind, *run_time, task))

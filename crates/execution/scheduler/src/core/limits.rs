@@ -17,7 +17,8 @@ pub struct Limits {
     pub finished_bytes: usize,
     /// Maximum number of workers. Further workers are refused.
     pub workers: usize,
-    /// How long an operation waits for a suitable worker, if that is longer than the built-in grace periods.
+    /// How long an operation waits for a suitable worker, if that is longer than the built-in grace
+    /// periods.
     pub worker_wait: Duration,
     /// The target queue time, from which the slots that an autoscaler should provide are computed.
     pub slot_wait: Duration,
@@ -39,17 +40,20 @@ impl Default for Limits {
 /// How many attempts an operation gets before it fails.
 pub const MAX_ATTEMPTS: usize = 4;
 
-/// How many refusals (faults before the command starts) cost an operation no attempt. Without a limit, it would try every worker of a
-/// large cluster before its client learns that the bucket is down.
+/// How many refusals (faults before the command starts) cost an operation no attempt. Without a
+/// limit, it would try every worker of a large cluster before its client learns that the bucket is
+/// down.
 pub(crate) const MAX_REFUSALS: u32 = 16;
 
 /// A worker's failure reason is truncated to this many bytes.
 pub(crate) const MAX_REASON_LEN: usize = 1024;
 
-/// Identical submissions share one operation, each under its own id. Beyond this many, they get an existing id.
+/// Identical submissions share one operation, each under its own id. Beyond this many, they get an
+/// existing id.
 pub(crate) const MAX_IDS: usize = 32;
 
-/// Maximum number of predecessors recorded for an action; see [`Submission::after`](crate::Submission::predecessors).
+/// Maximum number of predecessors recorded for an action; see
+/// [`Submission::after`](crate::Submission::predecessors).
 pub(crate) const MAX_PREDECESSORS: usize = 32;
 
 /// Maximum number of queues. Every free slot causes a scan of all queues of its worker.
@@ -61,7 +65,8 @@ pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 /// The minimum of that wait, for a worker that was already silent before it disconnected.
 pub(crate) const MIN_RECONNECT_GRACE: Duration = Duration::from_millis(500);
 
-/// How long the tasks of a disconnected or silent external worker wait. Its connection crosses other networks and proxies.
+/// How long the tasks of a disconnected or silent external worker wait. Its connection crosses
+/// other networks and proxies.
 pub(crate) const EXTERNAL_RECONNECT_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a resubmitted operation waits for the worker that last had it. The worker first has to
@@ -71,11 +76,12 @@ pub(crate) const RESUBMIT_GRACE: Duration = Duration::from_secs(4);
 /// Maximum number of tasks that a worker holds beyond its slots.
 pub(crate) const MAX_PREFETCH: u32 = 64;
 
-/// How many times a prefetched operation is recalled for a free slot elsewhere. After that it stays with
-/// its worker.
+/// How many times a prefetched operation is recalled for a free slot elsewhere. After that it stays
+/// with its worker.
 pub(crate) const MAX_RECALLS: u8 = 4;
 
-/// How many times a prefetched operation is recalled to make way for more urgent work. After that it stays with its worker.
+/// How many times a prefetched operation is recalled to make way for more urgent work. After that
+/// it stays with its worker.
 pub(crate) const MAX_DISPLACEMENTS: u8 = 8;
 
 /// How many empty queues are retained for reuse.
@@ -115,8 +121,8 @@ pub(crate) const MAX_QUEUED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// How long an operation without watchers continues before it is cancelled.
 pub(crate) const UNWATCHED_GRACE: Duration = Duration::from_secs(60);
 
-/// How much of that time a task keeps its slot although other work waits, if its client has ended the stream, as after
-/// Ctrl-C. Covers a client that reconnects.
+/// How much of that time a task keeps its slot although other work waits, if its client has ended
+/// the stream, as after Ctrl-C. Covers a client that reconnects.
 pub(crate) const LEFT_GRACE: Duration = Duration::from_secs(3);
 
 /// How often such a task then checks whether other work waits for its slot.

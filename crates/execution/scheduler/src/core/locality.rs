@@ -1,4 +1,5 @@
-//! Tracks which workers probably have which large input subtrees ([`InputPart`]) cached, for `placement.rs`.
+//! Tracks which workers probably have which large input subtrees ([`InputPart`]) cached, for
+//! `placement.rs`.
 //!
 //! Entries come from staging reports and are dropped when they prove wrong or are the oldest. Their
 //! number is bounded per part, per worker and in total. Each lookup or update of an entry takes

@@ -1,7 +1,8 @@
 //! Keeps long actions and retries away from preemptible workers, where they could be lost again.
 //!
-//! Such an operation is queued in an action queue of its own, which only non-preemptible workers serve. If it is still there after
-//! [`NON_PREEMPTIBLE_WAIT`], any worker may have it: most machines are not taken away.
+//! Such an operation is queued in an action queue of its own, which only non-preemptible workers
+//! serve. If it is still there after [`NON_PREEMPTIBLE_WAIT`], any worker may have it: most
+//! machines are not taken away.
 
 use std::time::Duration;
 
@@ -38,7 +39,8 @@ impl Core {
             })
     }
 
-    /// Moves a detached operation that is to run again to the non-preemptible workers, if that makes a difference.
+    /// Moves a detached operation that is to run again to the non-preemptible workers, if that
+    /// makes a difference.
     pub(super) fn retry_on_non_preemptible(&mut self, seq: OperationSeq) {
         let Some(queue) =
             self.operations.get(&seq).and_then(|it| self.queues.get(&it.queue)).or_bug()

@@ -24,7 +24,8 @@ use crate::{
     RegistryCredentials, Secrets, Stage, Submission, Task, history::Action,
 };
 
-/// A shorter critical path has the lowest rank. Above it each doubling has two ranks, so that similar actions keep their order.
+/// A shorter critical path has the lowest rank. Above it each doubling has two ranks, so that
+/// similar actions keep their order.
 const MIN_RANKED_MS: u32 = 1024;
 
 /// One action from its submission until its result is forgotten.
@@ -131,11 +132,13 @@ pub(super) struct OperationTimer {
 pub(super) enum Phase {
     /// Waiting for a slot. Its queue position is next published at `position_at`.
     Queued { since: Duration, position_at: Duration },
-    /// Out of the queue until a client returns or its share has room; see `abandoned.rs` and `shares.rs`.
+    /// Out of the queue until a client returns or its share has room; see `abandoned.rs` and
+    /// `shares.rs`.
     Parked,
     /// Leased to an attached worker.
     Leased(Leased),
-    /// Probably held by a worker that is expected to attach soon, or failed on one whose health check is in progress.
+    /// Probably held by a worker that is expected to attach soon, or failed on one whose health
+    /// check is in progress.
     Awaiting(Awaiting),
     /// Finished, and retained for late watchers. `bytes` is the size of the result.
     Ended { at: Duration, bytes: usize },
@@ -165,7 +168,8 @@ pub(super) struct Awaiting {
     pub(super) since: SystemTime,
     /// `None` if only the worker knows the id.
     pub(super) attempt_id: Option<AttemptId>,
-    /// The result of its failed command, withheld during the worker's health check; see `health.rs`.
+    /// The result of its failed command, withheld during the worker's health check; see
+    /// `health.rs`.
     pub(super) held_failure: Option<Bytes>,
 }
 

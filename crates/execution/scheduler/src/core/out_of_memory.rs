@@ -1,8 +1,9 @@
-//! Reserves memory for the retry of an action that was killed because its machine ran out of memory.
+//! Reserves memory for the retry of an action that was killed because its machine ran out of
+//! memory.
 //!
-//! The retry moves to an action queue whose operations need that much. Most actions declare no memory, so a reservation alone
-//! would protect it from nothing: beside such a retry, each of them counts as needing as much (see `worker.rs`). The last
-//! attempt gets a whole worker.
+//! The retry moves to an action queue whose operations need that much. Most actions declare no
+//! memory, so a reservation alone would protect it from nothing: beside such a retry, each of them
+//! counts as needing as much (see `worker.rs`). The last attempt gets a whole worker.
 
 use bbb_sync::OrBug as _;
 
@@ -11,8 +12,8 @@ use super::{
 };
 use crate::Outcome;
 
-/// These strings surround the memory peak in the reason of a failed attempt. They are part of the protocol between nodes: a scheduler that
-/// does not know them sees an ordinary failure.
+/// These strings surround the memory peak in the reason of a failed attempt. They are part of the
+/// protocol between nodes: a scheduler that does not know them sees an ordinary failure.
 const BEFORE_PEAK: &str = "; the action's memory had reached ";
 const AFTER_PEAK: &str = " MiB";
 
@@ -33,14 +34,16 @@ pub(super) fn peak_bytes_in(reason: &str) -> Option<u64> {
 }
 
 impl Core {
-    /// Raises the reservation of a detached operation after a failed attempt, if any attempt ran out of memory.
+    /// Raises the reservation of a detached operation after a failed attempt, if any attempt ran
+    /// out of memory.
     pub(super) fn reserve_memory_for_retry(&mut self, seq: OperationSeq, peak_bytes: Option<u64>) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Some(queue) = self.queues.get(&operation.queue).or_bug() else { return };
         let before = queue.key.retry_memory_bytes;
         let is_last = operation.attempts.failures.len() + 1 >= MAX_ATTEMPTS;
         let wanted = match peak_bytes {
-            // This failure was not for lack of memory. Only the last attempt after one that was gets more.
+            // This failure was not for lack of memory. Only the last attempt after one that was
+            // gets more.
             None if before == 0 || !is_last => return,
             // The action was still growing when it was killed.
             Some(peak) if !is_last => peak.saturating_add(peak / 2).max(before.saturating_mul(2)),
@@ -51,7 +54,8 @@ impl Core {
         self.set_retry_memory(seq, round_up(wanted.max(1)).min(most));
     }
 
-    /// Lowers the reservations in an action queue that has lost its workers to what the remaining workers have.
+    /// Lowers the reservations in an action queue that has lost its workers to what the remaining
+    /// workers have.
     pub(super) fn lower_retry_memory(&mut self, now: Now, id: QueueId) {
         let Some(queue) = self.queues.get(&id).filter(|queue| queue.key.retry_memory_bytes > 0)
         else {
@@ -65,8 +69,8 @@ impl Core {
         }
     }
 
-    /// The memory of the largest worker that offers what the queue's operations declare. It is rounded down, so that
-    /// machines of nearly equal size all have it.
+    /// The memory of the largest worker that offers what the queue's operations declare. It is
+    /// rounded down, so that machines of nearly equal size all have it.
     fn most_retry_memory(&self, id: QueueId) -> Option<u64> {
         let queue = self.queues.get(&id).or_bug()?;
         let suitable = self.workers.values().filter(|worker| {

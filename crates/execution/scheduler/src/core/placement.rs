@@ -218,8 +218,9 @@ impl Core {
         self.unbind(grant.queue);
     }
 
-    /// Picks a worker's next operation: the most urgent, or periodically the oldest (see [`AGED_EVERY`]). If that one does
-    /// not fit yet, reserves the worker for it unless another is reserved, and picks the next that fits.
+    /// Picks a worker's next operation: the most urgent, or periodically the oldest (see
+    /// [`AGED_EVERY`]). If that one does not fit yet, reserves the worker for it unless another is
+    /// reserved, and picks the next that fits.
     fn pick(&mut self, now: Now, id: WorkerId) -> Option<OperationSeq> {
         let worker = self.workers.get(&id).filter(|worker| worker.has_vacancy())?;
         if let Some(seq) = self.pick_reserved(worker) {
@@ -306,8 +307,8 @@ impl Core {
         Some(())
     }
 
-    /// Asks `assigned_worker` to return a task that it has not started. `receiver` is filled again once `assigned_worker` has answered.
-    /// Returns the state of the recalled grant.
+    /// Asks `assigned_worker` to return a task that it has not started. `receiver` is filled again
+    /// once `assigned_worker` has answered. Returns the state of the recalled grant.
     pub(super) fn recall(
         &mut self,
         assigned_worker: WorkerId,

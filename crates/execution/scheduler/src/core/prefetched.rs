@@ -1,4 +1,5 @@
-//! Indexes the prefetched tasks of one action queue: those that wait for a slot at their assigned worker. `urgency.rs` uses the index to find the tasks to recall when more urgent work arrives.
+//! Indexes the prefetched tasks of one action queue: those that wait for a slot at their assigned
+//! worker. `urgency.rs` uses the index to find the tasks to recall when more urgent work arrives.
 
 use std::collections::{BTreeMap, HashMap};
 

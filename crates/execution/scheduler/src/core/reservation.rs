@@ -1,9 +1,10 @@
 //! Reserves a worker for an operation that needs more resources than become free at once.
 //!
-//! A reserved worker takes only tasks that fit beside that operation, so smaller operations cannot starve a large one, and
-//! it starts at the latest when the worker's earlier tasks have ended. An action queue reserves one worker at a time. The
-//! reservation lasts although the order among equally urgent builds changes meanwhile, because the capacity that was left
-//! idle would otherwise be wasted.
+//! A reserved worker takes only tasks that fit beside that operation, so smaller operations cannot
+//! starve a large one, and it starts at the latest when the worker's earlier tasks have ended. An
+//! action queue reserves one worker at a time. The reservation lasts although the order among
+//! equally urgent builds changes meanwhile, because the capacity that was left idle would otherwise
+//! be wasted.
 
 use bbb_sync::OrBug as _;
 
@@ -35,7 +36,8 @@ impl Core {
         if reservation.is_for_age { Some(reservation.seq) } else { Some(queue.ready.head()?.seq) }
     }
 
-    /// Cancels an action queue's reservation, so that the reserved worker takes other operations again.
+    /// Cancels an action queue's reservation, so that the reserved worker takes other operations
+    /// again.
     pub(super) fn end_reservation(&mut self, now: Now, queue: QueueId) {
         let Some(id) = self.clear_reservation(queue) else { return };
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
@@ -66,7 +68,8 @@ impl Core {
         }
     }
 
-    /// Frees a reserved worker if it could run a more urgent operation. The caller must then call `Core::reindex_worker`.
+    /// Frees a reserved worker if it could run a more urgent operation. The caller must then call
+    /// `Core::reindex_worker`.
     pub(super) fn end_outranked_reservation(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
         let Some(ReservedFor { queue: queue_id, .. }) = worker.reserved else { return };

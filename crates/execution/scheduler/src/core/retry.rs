@@ -1,8 +1,9 @@
 //! Decides whether an operation ends or is retried after its task has ended or was lost.
 //!
-//! A fault or the loss of a worker uses up one of [`MAX_ATTEMPTS`]. Whatever happens at a draining worker uses up none,
-//! because a rolling restart can interrupt one action once for each worker. Nor does a *refusal*, which is a fault before
-//! the start of the command, while there is another worker to try.
+//! A fault or the loss of a worker uses up one of [`MAX_ATTEMPTS`]. Whatever happens at a draining
+//! worker uses up none, because a rolling restart can interrupt one action once for each worker.
+//! Nor does a *refusal*, which is a fault before the start of the command, while there is another
+//! worker to try.
 
 use std::sync::Arc;
 
@@ -45,7 +46,8 @@ impl Outcome {
 }
 
 impl Core {
-    /// Ends or retries an operation according to its outcome, which may be a failure. The slot is already released.
+    /// Ends or retries an operation according to its outcome, which may be a failure. The slot is
+    /// already released.
     pub(super) fn handle_outcome(
         &mut self,
         now: Now,
@@ -155,8 +157,9 @@ impl Core {
         worker.is_some_and(|worker| worker.draining)
     }
 
-    /// Chooses the worker for a retry: the youngest, which a rolling restart has already passed. The worker that failed
-    /// the last attempt comes last, since one that keeps crashing is always the youngest.
+    /// Chooses the worker for a retry: the youngest, which a rolling restart has already passed.
+    /// The worker that failed the last attempt comes last, since one that keeps crashing is always
+    /// the youngest.
     pub(super) fn choose_worker_for_retry<'a>(
         &self,
         operation: &Operation,
@@ -170,8 +173,8 @@ impl Core {
         ranked.min().map(|(.., load)| load.worker)
     }
 
-    /// Records a failed attempt. Requeues the operation, or fails it after [`MAX_ATTEMPTS`]. `peak_bytes` is set if the
-    /// machine ran out of memory.
+    /// Records a failed attempt. Requeues the operation, or fails it after [`MAX_ATTEMPTS`].
+    /// `peak_bytes` is set if the machine ran out of memory.
     fn attempt_failed(
         &mut self,
         now: Now,

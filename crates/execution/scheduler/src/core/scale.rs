@@ -1,6 +1,8 @@
-//! Supports autoscalers: computes how many slots an action queue wants, and keeps its operations waiting while their worker pool is scaled to zero.
+//! Supports autoscalers: computes how many slots an action queue wants, and keeps its operations
+//! waiting while their worker pool is scaled to zero.
 //!
-//! A worker pool (the property `Pool`) counts as asleep while it has no worker and an autoscaler keeps polling it.
+//! A worker pool (the property `Pool`) counts as asleep while it has no worker and an autoscaler
+//! keeps polling it.
 
 use std::time::Duration;
 
@@ -38,7 +40,8 @@ impl Core {
         }
     }
 
-    /// When to look again at an action queue without workers, if an autoscaler is about to start a worker that suits it.
+    /// When to look again at an action queue without workers, if an autoscaler is about to start a
+    /// worker that suits it.
     pub(super) fn asleep_until(&self, now: Now, queue: &ActionQueue) -> Option<Duration> {
         let shapes = self.scaled_shapes(now, queue)?;
         let waited = self.operations.get(&queue.ready.oldest()?)?.age(now.since_start);
@@ -47,7 +50,8 @@ impl Core {
         (waited < MAX_WAKE_TIME && may_suit).then(|| now.since_start + WAKE_CHECK)
     }
 
-    /// The workers that an autoscaler would start for an action queue and that do not suit it, to explain a refusal.
+    /// The workers that an autoscaler would start for an action queue and that do not suit it, to
+    /// explain a refusal.
     pub(super) fn sleeping_workers(&self, now: Now, queue: &ActionQueue) -> Vec<WorkerOffer> {
         let shapes = self.scaled_shapes(now, queue).into_iter().flatten();
         let offer = |(platform, capacity): &WorkerShape| WorkerOffer {
@@ -62,7 +66,8 @@ impl Core {
     fn scaled_shapes(&self, now: Now, queue: &ActionQueue) -> Option<Vec<&WorkerShape>> {
         let name = queue.key.requirement.pools().next().unwrap_or_default();
         let since_poll = now.wall.duration_since(self.history.scaled_at(name)?).unwrap_or_default();
-        // A worker that is meant for other actions says nothing about the one that is being started.
+        // A worker that is meant for other actions says nothing about the one that is being
+        // started.
         let requirement = &queue.key.requirement;
         let is_of_pool = |(platform, _): &&WorkerShape| {
             platform.served_pools().any(|it| it == name)
@@ -104,7 +109,8 @@ impl Core {
         (for_all.max(running.max(1) as f64) * self.slots_per_operation(id, queue)).ceil() as u64
     }
 
-    /// How many slots of its workers an action queue uses. Any more would have a full fleet grow, however short its queue is.
+    /// How many slots of its workers an action queue uses. Any more would have a full fleet grow,
+    /// however short its queue is.
     fn slots_in_use(&self, id: QueueId, queue: &ActionQueue, waiting: usize) -> usize {
         let running = |worker: &Worker| {
             let grants = worker.grants.iter().filter(|(lease, _)| !worker.is_prefetched(**lease));

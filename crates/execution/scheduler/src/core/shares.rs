@@ -1,6 +1,9 @@
-//! Fair sharing of slots between identities, each of which has a [`Share`] across all action queues.
+//! Fair sharing of slots between identities, each of which has a [`Share`] across all action
+//! queues.
 //!
-//! Each queue orders the shares by their [`ShareUsage`]. A share with a slot limit has only that many operations in queues and on workers. Its other operations are throttled: they are parked, so that they neither block a queue nor make an autoscaler add workers.
+//! Each queue orders the shares by their [`ShareUsage`]. A share with a slot limit has only that
+//! many operations in queues and on workers. Its other operations are throttled: they are parked,
+//! so that they neither block a queue nor make an autoscaler add workers.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -65,7 +68,8 @@ impl Core {
         }
     }
 
-    /// Whether the limit of its share lets an operation into the queue. Otherwise records it as throttled.
+    /// Whether the limit of its share lets an operation into the queue. Otherwise records it as
+    /// throttled.
     pub(super) fn admit_to_share(&mut self, seq: OperationSeq) -> bool {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return false };
         let share = &operation.flow.share;
@@ -80,7 +84,8 @@ impl Core {
         false
     }
 
-    /// Gives the place of an operation that has ended, or whose clients have left, to the throttled operations of its share.
+    /// Gives the place of an operation that has ended, or whose clients have left, to the throttled
+    /// operations of its share.
     pub(super) fn admit_throttled(&mut self, now: Now, seq: OperationSeq, share: &Share) {
         if !self.shares.get_mut(&share.name).is_some_and(|state| state.admitted.remove(&seq)) {
             return;

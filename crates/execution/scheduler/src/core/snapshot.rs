@@ -40,7 +40,8 @@ impl Core {
         }
     }
 
-    /// One summary for each requirement and demand. Queues that differ only in the scheduler's own preferences are merged.
+    /// One summary for each requirement and demand. Queues that differ only in the scheduler's own
+    /// preferences are merged.
     fn queue_states(&self, now: Now) -> Vec<QueueState> {
         let mut states = Vec::new();
         let mut indexes = HashMap::new();

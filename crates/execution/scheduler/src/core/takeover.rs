@@ -1,6 +1,8 @@
 //! Adopts running tasks after a reconnect or a scheduler failover, so that they do not run twice.
 //!
-//! When a worker attaches, `worker_events.rs` passes on the tasks that it still has from an earlier connection ([`HeldTask`]). Adopting such a task gives it a new lease. Until then its operation briefly awaits the worker instead of being queued.
+//! When a worker attaches, `worker_events.rs` passes on the tasks that it still has from an earlier
+//! connection ([`HeldTask`]). Adopting such a task gives it a new lease. Until then its operation
+//! briefly awaits the worker instead of being queued.
 //!
 //! A `WorkerId` identifies one connection, so an awaited worker is recognised by its name.
 
@@ -153,7 +155,8 @@ impl Core {
         Some(seq)
     }
 
-    /// Grants a new lease for a holding. Returns false if the operation has ended, is already leased, or awaits another execution.
+    /// Grants a new lease for a holding. Returns false if the operation has ended, is already
+    /// leased, or awaits another execution.
     fn adopt(
         &mut self,
         now: Now,
@@ -231,8 +234,8 @@ impl Core {
                 self.end(now, seq, End::Decided(result));
             }
             Outcome::Failed(_) if !was_awaited => return,
-            // `Core::handle_outcome` handles any outcome. After a failure it retries the operation, or
-            // fails it if no attempt is left.
+            // `Core::handle_outcome` handles any outcome. After a failure it retries the operation,
+            // or fails it if no attempt is left.
             failed @ Outcome::Failed(_) => self.handle_outcome(now, seq, failed, worker),
         }
         // If the operation has ended, a later resubmission that names this worker gets its result.

@@ -24,7 +24,8 @@ use crate::{
 };
 
 impl Core {
-    /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its clients have left or its share is at its limit.
+    /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its
+    /// clients have left or its share is at its limit.
     pub(super) fn enqueue(&mut self, now: Now, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let usage = self.usage(&operation.flow.share);

@@ -1,12 +1,14 @@
-//! Prevents priority inversion by prefetched tasks, which wait for a slot at one worker. As in REAPI, a lower number is more urgent.
+//! Prevents priority inversion by prefetched tasks, which wait for a slot at one worker. As in
+//! REAPI, a lower number is more urgent.
 //!
-//! A worker starts a prefetched task as soon as a slot is free, without asking the scheduler. So when an operation has to
-//! wait, less urgent prefetched tasks are recalled ("displaced") from every worker that could run it, and those workers
-//! prefetch nothing less urgent until it has a slot. The last urgent tasks are recalled too ("unbound"), because they would
-//! wait for their own worker while less urgent ones take the slots of others.
+//! A worker starts a prefetched task as soon as a slot is free, without asking the scheduler. So
+//! when an operation has to wait, less urgent prefetched tasks are recalled ("displaced") from
+//! every worker that could run it, and those workers prefetch nothing less urgent until it has a
+//! slot. The last urgent tasks are recalled too ("unbound"), because they would wait for their own
+//! worker while less urgent ones take the slots of others.
 //!
-//! Two exceptions prevent starvation: a task that overtook more urgent work because it had waited long
-//! stays, and so does one that was displaced [`MAX_DISPLACEMENTS`] times.
+//! Two exceptions prevent starvation: a task that overtook more urgent work because it had waited
+//! long stays, and so does one that was displaced [`MAX_DISPLACEMENTS`] times.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +24,9 @@ use crate::Lease;
 impl Core {
     /// Whether a worker without a free slot may take an operation of this priority.
     ///
-    /// Prefetching binds an operation to one worker. If less urgent work waits too, that work would get the other workers'
-    /// next slots. The operation then stays queued, unless enough equally urgent ones are queued to fill all slots.
+    /// Prefetching binds an operation to one worker. If less urgent work waits too, that work would
+    /// get the other workers' next slots. The operation then stays queued, unless enough equally
+    /// urgent ones are queued to fill all slots.
     pub(super) fn may_prefetch(&self, worker: &Worker, priority: i32) -> bool {
         let waiting = || self.queues_of(worker).flat_map(ActionQueue::priority_bounds);
         let has_backlog = |queue: &ActionQueue| queue.ready.len_at(priority) as u64 > queue.slots;
@@ -31,7 +34,8 @@ impl Core {
             || (waiting().min() == Some(priority) && self.queues_of(worker).any(has_backlog))
     }
 
-    /// Whether more urgent work than the operation `seq` waits for a slot in one of the worker's queues.
+    /// Whether more urgent work than the operation `seq` waits for a slot in one of the worker's
+    /// queues.
     fn is_outranked(&self, id: WorkerId, seq: OperationSeq) -> bool {
         let (Some(worker), Some(operation)) = (self.workers.get(&id), self.operations.get(&seq))
         else {
@@ -42,8 +46,9 @@ impl Core {
             .any(|other| other < operation.priority)
     }
 
-    /// Displaces tasks from an action queue's workers if an operation more urgent than `before` now waits.
-    /// `before` is the queue's most urgent waiting priority before the change; `None` skips the comparison.
+    /// Displaces tasks from an action queue's workers if an operation more urgent than `before` now
+    /// waits. `before` is the queue's most urgent waiting priority before the change; `None` skips
+    /// the comparison.
     pub(super) fn displace_for(&mut self, queue: QueueId, before: Option<i32>) {
         let Some(priority) = self.queues.get(&queue).and_then(ActionQueue::most_urgent) else {
             return;
@@ -60,7 +65,8 @@ impl Core {
         }
     }
 
-    /// Unbinds urgent tasks in all queues if the operation `seq` is the first of its priority that has to wait.
+    /// Unbinds urgent tasks in all queues if the operation `seq` is the first of its priority that
+    /// has to wait.
     pub(super) fn unbind_ahead_of(&mut self, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq) else { return };
         if self
@@ -83,7 +89,8 @@ impl Core {
         }
     }
 
-    /// Recalls an action queue's prefetched tasks if less urgent work is queued and they are too few to be prefetched again.
+    /// Recalls an action queue's prefetched tasks if less urgent work is queued and they are too
+    /// few to be prefetched again.
     pub(super) fn unbind(&mut self, id: QueueId) {
         let Some(queue) = self.queues.get(&id).filter(|queue| queue.worker_count > 1) else {
             return;
@@ -104,7 +111,8 @@ impl Core {
         }
     }
 
-    /// Restores the order after a worker attached with prefetched tasks or resumed one, which may be more or less urgent than others.
+    /// Restores the order after a worker attached with prefetched tasks or resumed one, which may
+    /// be more or less urgent than others.
     pub(super) fn displace_after_takeover(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
         let queues: BTreeSet<_> = worker.prefetched().map(|(_, grant)| grant.queue).collect();
@@ -114,7 +122,8 @@ impl Core {
         }
     }
 
-    /// Protects a task that was just prefetched ahead of more urgent work, because it had waited long.
+    /// Protects a task that was just prefetched ahead of more urgent work, because it had waited
+    /// long.
     pub(super) fn mark_if_out_of_order(&mut self, id: WorkerId, lease: Lease, seq: OperationSeq) {
         if self.workers.get(&id).is_some_and(|worker| worker.is_prefetched(lease))
             && self.is_outranked(id, seq)
@@ -138,7 +147,8 @@ impl Core {
                 && operation.attempts.displacements < MAX_DISPLACEMENTS
             {
                 operation.attempts.displacements += 1;
-                // The assigned worker is also the receiver: it gets other work once it has returned the task.
+                // The assigned worker is also the receiver: it gets other work once it has returned
+                // the task.
                 self.recall(id, lease, id);
             }
         }

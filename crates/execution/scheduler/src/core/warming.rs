@@ -1,6 +1,7 @@
 //! Tells a new worker which inputs and images to load while it is idle.
 //!
-//! The core counts how often each large input subtree or image ([`InputPart`]) is staged, and keeps one task that uses it. A new worker warms its cache by staging the tasks with the hottest parts.
+//! The core counts how often each large input subtree or image ([`InputPart`]) is staged, and keeps
+//! one task that uses it. A new worker warms its cache by staging the tasks with the hottest parts.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 

@@ -6,8 +6,8 @@
 //!
 //! A task that waits for its image neither has a slot nor counts as prefetched; see `images.rs`.
 //!
-//! While the retry of an action that ran out of memory has a slot, each task that declares no memory counts as needing as
-//! much as that retry, and nothing is prefetched.
+//! While the retry of an action that ran out of memory has a slot, each task that declares no
+//! memory counts as needing as much as that retry, and nothing is prefetched.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,8 @@ pub(super) struct Worker {
     pub(super) claims: Claims,
     /// How many grants are retries of actions that ran out of memory.
     memory_retries: u32,
-    /// When it started, in milliseconds since the start of the scheduler. A worker that does not say counts as oldest.
+    /// When it started, in milliseconds since the start of the scheduler. A worker that does not
+    /// say counts as oldest.
     pub(super) started_ms: Option<i128>,
     pub(super) last_seen: Duration,
     /// The number of consecutive failed attempts.
@@ -87,7 +88,8 @@ pub(super) struct Grant {
     pub(super) expected_cached_bytes: u64,
     /// Whether the task was prefetched for its age although more urgent work was waiting.
     pub(super) is_out_of_order: bool,
-    /// A recall is pending, on behalf of this worker: one with a free slot, or the assigned worker itself if it has to make way.
+    /// A recall is pending, on behalf of this worker: one with a free slot, or the assigned worker
+    /// itself if it has to make way.
     pub(super) recalled_for: Option<WorkerId>,
     /// When the task got its slot, or until then when it was granted.
     pub(super) since: Duration,
@@ -133,8 +135,8 @@ pub(super) const FULL_LOAD: u64 = 65_536;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Load {
     pub(crate) failures: u32,
-    /// The highest utilization among slots, CPUs and memory, where [`FULL_LOAD`] is full. Prefetched tasks
-    /// raise it above that.
+    /// The highest utilization among slots, CPUs and memory, where [`FULL_LOAD`] is full.
+    /// Prefetched tasks raise it above that.
     pub(crate) busy: u64,
     pub(crate) worker: WorkerId,
 }
@@ -226,7 +228,8 @@ impl Worker {
         self.grants.len() - self.awaiting_image.len()
     }
 
-    /// Whether the worker can be the suspect or the control of a health check. Only isolated commands are run again.
+    /// Whether the worker can be the suspect or the control of a health check. Only isolated
+    /// commands are run again.
     pub(super) const fn takes_probes(&self) -> bool {
         self.offer.can_probe && self.offer.is_isolated && !self.draining
     }
@@ -236,7 +239,8 @@ impl Worker {
         Need { demand: need.demand.at_most(self.offer.capacity), ..need }
     }
 
-    /// Gives free slots to prefetched tasks, after the number of slots has grown. Returns their leases.
+    /// Gives free slots to prefetched tasks, after the number of slots has grown. Returns their
+    /// leases.
     pub(super) fn promote(&mut self) -> Vec<Lease> {
         let promoted: Vec<_> =
             self.waiting.iter().copied().take(self.free_slots() as usize).collect();
@@ -298,7 +302,8 @@ impl Worker {
         Some((grant, self.vacate(lease, grant.need)))
     }
 
-    /// Sets a grant aside until its image is ready. Returns the prefetched lease that gets its slot, if any.
+    /// Sets a grant aside until its image is ready. Returns the prefetched lease that gets its
+    /// slot, if any.
     pub(super) fn set_aside(&mut self, lease: Lease, grant: Grant) -> Option<Lease> {
         self.awaiting_image.insert(lease, grant.queue);
         self.vacate(lease, grant.need)
@@ -317,7 +322,8 @@ impl Worker {
         true
     }
 
-    /// Frees the place of a grant that no longer counts. Returns the prefetched lease that gets its slot, if any.
+    /// Frees the place of a grant that no longer counts. Returns the prefetched lease that gets its
+    /// slot, if any.
     fn vacate(&mut self, lease: Lease, need: Need) -> Option<Lease> {
         if self.waiting.remove(&lease) {
             return None;
@@ -359,7 +365,8 @@ impl Worker {
             && (demand.memory_bytes == 0 || with.memory_bytes <= self.offer.capacity.memory_bytes)
     }
 
-    /// Whether a task leaves enough for the reserved operation once all tasks from before the reservation have ended.
+    /// Whether a task leaves enough for the reserved operation once all tasks from before the
+    /// reservation have ended.
     fn fits_beside(&self, reserved: ReservedFor, need: Need) -> bool {
         let later = self.grants.range(reserved.since..).map(|(_, grant)| grant.need.demand);
         !reserved.need.ran_out_of_memory

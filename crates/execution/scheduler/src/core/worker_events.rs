@@ -33,7 +33,8 @@ enum Loss {
 
 impl Core {
     /// Attaches a worker with the tasks that it still holds. `id` must never be reused. An attached
-    /// worker of the same name is treated as a stale connection and replaced, unless it is another process.
+    /// worker of the same name is treated as a stale connection and replaced, unless it is another
+    /// process.
     ///
     /// # Errors
     /// [`LimitReached`] if there are too many workers, or the name is in use.

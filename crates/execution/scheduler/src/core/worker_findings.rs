@@ -1,4 +1,5 @@
-//! Builds one worker's health findings for status pages: those that it has reported, and those that only the scheduler sees (repeated faults, a duplicate name).
+//! Builds one worker's health findings for status pages: those that it has reported, and those that
+//! only the scheduler sees (repeated faults, a duplicate name).
 
 use std::{ops::Range, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The Linux-only calls of staging: `openat2`, reflinks and overlayfs whiteouts. `portable.rs` has the fallbacks.
+//! The Linux-only calls of staging: `openat2`, reflinks and overlayfs whiteouts. `portable.rs` has
+//! the fallbacks.
 
 use std::{
     fs::File,
@@ -38,7 +39,8 @@ pub(crate) fn clone_at(_from: &File, _at: BorrowedFd<'_>, _name: &Path) -> io::R
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Creates an overlayfs whiteout, the character device 0:0, which needs no privileges since Linux 5.8.
+/// Creates an overlayfs whiteout, the character device 0:0, which needs no privileges since Linux
+/// 5.8.
 pub(crate) fn make_whiteout(at: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     Ok(rustix::fs::mknodat(at, name, FileType::CharacterDevice, Mode::empty(), 0)?)
 }

@@ -1,4 +1,5 @@
-//! Fallbacks for the calls in `linux.rs`, with POSIX and macOS's `clonefile`, so that a Mac can stage plain folders.
+//! Fallbacks for the calls in `linux.rs`, with POSIX and macOS's `clonefile`, so that a Mac can
+//! stage plain folders.
 
 use std::{
     fs::File,
@@ -18,7 +19,8 @@ pub(crate) const CLONES_BY_NAME: bool = true;
 /// Only Linux can read without changing the time of last access.
 pub const NOATIME: OFlags = OFlags::empty();
 
-/// Opens `path` below `at` one component at a time, without following symlinks. Refuses every `..`, also one that would stay below `at`.
+/// Opens `path` below `at` one component at a time, without following symlinks. Refuses every `..`,
+/// also one that would stay below `at`.
 ///
 /// # Errors
 /// As `open(2)`.

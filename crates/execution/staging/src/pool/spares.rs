@@ -1,4 +1,5 @@
-//! [`SpareEntries`]: an index of the directories and large files that a new layer can take from an idle one. Renaming them is cheaper than staging them again.
+//! [`SpareEntries`]: an index of the directories and large files that a new layer can take from an
+//! idle one. Renaming them is cheaper than staging them again.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -12,7 +13,8 @@ pub(super) const MIN_MOVABLE_WEIGHT: u64 = 8;
 
 /// The movable entries of one layer that are still complete.
 pub(super) struct SpareEntries {
-    /// The outermost complete entries, by path. Taking an entry from inside one replaces it by its remaining children.
+    /// The outermost complete entries, by path. Taking an entry from inside one replaces it by its
+    /// remaining children.
     whole: HashMap<String, MovableEntry>,
     /// The paths of all movable entries, made at the first search. Some may have been taken since.
     paths: Option<HashMap<ContentKey, Vec<String>>>,

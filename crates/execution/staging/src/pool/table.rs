@@ -1,4 +1,5 @@
-//! The policy of the layer pool: which base layer an input tree gets, when a new base is better than a delta, which idle layers donate their entries, and which are evicted.
+//! The policy of the layer pool: which base layer an input tree gets, when a new base is better
+//! than a delta, which idle layers donate their entries, and which are evicted.
 
 use std::{
     path::Path,

@@ -32,7 +32,8 @@ impl Fixture {
         Self::with_memory(limit_bytes, 16 << 20)
     }
 
-    /// Its folder of layers begins with a leftover, which [`Self::layer_count`] counts while it stays.
+    /// Its folder of layers begins with a leftover, which [`Self::layer_count`] counts while it
+    /// stays.
     pub(super) fn with_memory(limit_bytes: u64, memory_bytes: u64) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");

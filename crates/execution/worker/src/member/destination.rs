@@ -1,4 +1,5 @@
-//! Decides where a result is cached, in the client's scope or for everybody, and attaches its provenance.
+//! Decides where a result is cached, in the client's scope or for everybody, and attaches its
+//! provenance.
 
 use bbb_digest::Digest;
 use bbb_store::{ActionResult, Provenance, Scoped, WithOffline};

@@ -1,4 +1,5 @@
-//! Answers a retry from the action cache. An earlier attempt may have cached its result and then lost its report.
+//! Answers a retry from the action cache. An earlier attempt may have cached its result and then
+//! lost its report.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +16,8 @@ const LOOKUP_DEADLINE: Duration = Duration::from_secs(10);
 /// Times between nodes are truncated to this.
 const PRECISION: Duration = Duration::from_micros(1);
 
-/// The outcome of a retry that need not run. `None` also if the lookup fails, since running the action is always right.
+/// The outcome of a retry that need not run. `None` also if the lookup fails, since running the
+/// action is always right.
 pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcome> {
     let submission = &task.submission;
     // Actions that are not mergeable set `do_not_cache`.
@@ -25,7 +27,8 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
     let action = submission.key.action;
     let mut cache = instances.get(&submission.key.instance).action_cache;
     if let Some(scope) = &submission.key.restrictions.scope {
-        // The worker does not know the scope's lifetime. An earlier attempt of this operation is not older than the operation.
+        // The worker does not know the scope's lifetime. An earlier attempt of this operation is
+        // not older than the operation.
         let lifetime = task.queued_at.elapsed().unwrap_or_default() + LOOKUP_DEADLINE;
         cache = Arc::new(Scoped::new(cache, Arc::clone(scope), lifetime));
     }
@@ -54,7 +57,8 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
     Some(Outcome::Decided(response.encode_to_vec().into()))
 }
 
-/// Whether an attempt of this very operation made the result. The time at which it was queued identifies it.
+/// Whether an attempt of this very operation made the result. The time at which it was queued
+/// identifies it.
 fn is_result_of(task: &Task, result: &ActionResult) -> bool {
     let queued =
         result.execution_metadata.as_ref().and_then(|times| times.queued_timestamp.as_ref());

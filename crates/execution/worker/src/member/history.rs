@@ -1,4 +1,5 @@
-//! Stores the read set of an execution in the history of its command. Later actions use it to reuse the result (`--reuse`) and to prefetch lazy inputs.
+//! Stores the read set of an execution in the history of its command. Later actions use it to reuse
+//! the result (`--reuse`) and to prefetch lazy inputs.
 
 use std::sync::Arc;
 
@@ -28,7 +29,8 @@ impl BackgroundHistory {
 }
 
 impl NodeCoordinator {
-    /// Does nothing for an execution without a recording. A failure only makes a later action run, or fetch more.
+    /// Does nothing for an execution without a recording. A failure only makes a later action run,
+    /// or fetch more.
     pub(super) async fn add_to_history(
         &self,
         writer: ResultWriter<'_>,

@@ -1,4 +1,5 @@
-//! The worker's Linux-only file system calls: directory listing without allocation, inode flags and default ACLs. `portable.rs` has the fallbacks.
+//! The worker's Linux-only file system calls: directory listing without allocation, inode flags and
+//! default ACLs. `portable.rs` has the fallbacks.
 
 use std::{ffi::CStr, fs::File, io, mem::MaybeUninit, os::fd::OwnedFd, path::Path};
 

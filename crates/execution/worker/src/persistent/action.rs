@@ -1,4 +1,5 @@
-//! Decides whether a persistent worker can run an action. If so, builds its `WorkRequest` and the [`WorkerKey`] that selects a matching process.
+//! Decides whether a persistent worker can run an action. If so, builds its `WorkRequest` and the
+//! [`WorkerKey`] that selects a matching process.
 
 use std::{path::Path, sync::Arc};
 
@@ -33,7 +34,8 @@ pub(super) struct PersistentAction<'a> {
     pub(super) named_protocol: Option<Protocol>,
 }
 
-/// All that is fixed when a process starts and could change a result. Actions share a process only if it is equal.
+/// All that is fixed when a process starts and could change a result. Actions share a process only
+/// if it is equal.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct WorkerKey {
     /// The digest of the paths and contents of the files that are marked as tools.
@@ -52,7 +54,8 @@ pub(super) struct WorkerKey {
 }
 
 impl WorkerKey {
-    /// See [`crate::PersistentExecution::tool`]. Stored with results and with shortcut bans, so the hashed bytes must not change.
+    /// See [`crate::PersistentExecution::tool`]. Stored with results and with shortcut bans, so the
+    /// hashed bytes must not change.
     pub(super) fn tool(&self) -> String {
         let image = self.image.map(|image| image.hex().as_str().to_owned()).unwrap_or_default();
         let files = self.tools.hex();
@@ -120,7 +123,8 @@ fn check_sandbox(
     } else if prepared.loaded.is_recheck() {
         decline("it is a recheck")
     } else if sandbox_config.network != Network::Loopback {
-        // Such an action may run only once, so neither a plain execution after a fault nor a recheck could follow.
+        // Such an action may run only once, so neither a plain execution after a fault nor a
+        // recheck could follow.
         decline("it has the network")
     } else if sandbox_config.mount_point == Path::new("/") {
         decline("its inputs are the root file system")
@@ -137,7 +141,8 @@ fn check_sandbox(
     }
 }
 
-/// The paths of outputs are cleared before a request. Bazel sends an output folder as an empty input.
+/// The paths of outputs are cleared before a request. Bazel sends an output folder as an empty
+/// input.
 fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
     let has_input = |path| match loaded.inputs.at(path) {
         Some(SubtreeEntry::Directory(tree)) => tree.directory().names().next().is_some(),
@@ -149,7 +154,8 @@ fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
     Ok(())
 }
 
-/// Lists all files by their paths from the working directory, and digests the marked ones. `None` if the list is too long.
+/// Lists all files by their paths from the working directory, and digests the marked ones. `None`
+/// if the list is too long.
 fn list_inputs(tree: &InputTree, working_directory: &OutputPath) -> Option<(Vec<Input>, Digest)> {
     let mut inputs = Vec::new();
     let mut tools = Vec::new();

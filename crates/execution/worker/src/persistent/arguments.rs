@@ -1,4 +1,5 @@
-//! Divides a command line into the arguments that start a persistent worker and those of one request, as Bazel does.
+//! Divides a command line into the arguments that start a persistent worker and those of one
+//! request, as Bazel does.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,5 @@
-//! The pool of idle persistent worker processes, bounded in number and memory. It also remembers which protocol each tool speaks, and which tools do not work.
+//! The pool of idle persistent worker processes, bounded in number and memory. It also remembers
+//! which protocol each tool speaks, and which tools do not work.
 
 use std::{
     collections::VecDeque,
@@ -19,7 +20,8 @@ use super::{
     process::WorkerProcess, protocol::Protocol,
 };
 
-/// A process ends after this long without a request. A tool that does not work is tried again after the same time.
+/// A process ends after this long without a request. A tool that does not work is tried again after
+/// the same time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// A process ends after this many requests, which bounds what it can leak.
@@ -28,7 +30,8 @@ const MAX_REQUESTS: u32 = 200;
 /// Most actions reserve no memory, so idle processes get at most one part in this many.
 const IDLE_SHARE: u64 = 2;
 
-/// A tool counts as not working after it has failed with both protocols for this many actions in a row.
+/// A tool counts as not working after it has failed with both protocols for this many actions in a
+/// row.
 const MAX_FAILED_TRIALS: u32 = 3;
 
 /// How many tools are remembered.
@@ -79,7 +82,8 @@ pub(super) struct MemoryReservation<'a> {
 }
 
 impl ProcessPool {
-    /// A pool of at most `limit` processes, on a worker with `memory_bytes`. They end when `tasks` stops.
+    /// A pool of at most `limit` processes, on a worker with `memory_bytes`. They end when `tasks`
+    /// stops.
     pub(super) fn start(limit: usize, memory_bytes: u64, tasks: &TaskGroup) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(limit));
         let pool = Arc::new(Self { permits, limit, memory_bytes, state: Mutex::default() });
@@ -140,7 +144,8 @@ impl ProcessPool {
         });
     }
 
-    /// Takes the most recently used idle process for `key`, or else a permit for a new one. For that, another idle one may end.
+    /// Takes the most recently used idle process for `key`, or else a permit for a new one. For
+    /// that, another idle one may end.
     pub(super) fn take(
         &self,
         key: &WorkerKey,
@@ -158,7 +163,8 @@ impl ProcessPool {
         }
     }
 
-    /// Counts an action that a process has answered, or with `None` one that runs as a plain command.
+    /// Counts an action that a process has answered, or with `None` one that runs as a plain
+    /// command.
     pub(super) fn count_action(&self, warm: Option<&PersistentExecution>) {
         let counts = &mut lock(&self.state).counts;
         match warm {

@@ -1,4 +1,5 @@
-//! One persistent worker process in its sandbox: starts it, exchanges requests and responses over stdin and stdout, and suspends it between requests.
+//! One persistent worker process in its sandbox: starts it, exchanges requests and responses over
+//! stdin and stdout, and suspends it between requests.
 
 use std::{
     any::Any,
@@ -35,19 +36,22 @@ use crate::{
     scratch::MonitoredAction,
 };
 
-/// A tool that gets a request in the wrong protocol may wait for more, and text may look like the start of a response.
-/// In both cases no response is expected from a tool that uses no more than [`STALL_CPU`] in this time.
+/// A tool that gets a request in the wrong protocol may wait for more, and text may look like the
+/// start of a response. In both cases no response is expected from a tool that uses no more than
+/// [`STALL_CPU`] in this time.
 const STALL: Duration = Duration::from_secs(5);
 const STALL_CPU: Duration = Duration::from_millis(50);
 
-/// A tool with inotify watches is replaced after more changes than this. The kernel drops events beyond 16,384 by default, and
-/// one change makes several.
+/// A tool with inotify watches is replaced after more changes than this. The kernel drops events
+/// beyond 16,384 by default, and one change makes several.
 const MAX_WATCHED_CHANGES: usize = 1024;
 
-/// How long a tool with inotify watches gets to notice new and removed files. TypeScript waits 1 s before it reads a changed folder.
+/// How long a tool with inotify watches gets to notice new and removed files. TypeScript waits 1 s
+/// before it reads a changed folder.
 const RESCAN_DELAY: Duration = Duration::from_millis(1250);
 
-/// A tool has handled its events once none of its threads has run for this many polls in a row. After [`MAX_BUSY`] it is replaced.
+/// A tool has handled its events once none of its threads has run for this many polls in a row.
+/// After [`MAX_BUSY`] it is replaced.
 const IDLE_POLLS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_BUSY: Duration = Duration::from_secs(5);
@@ -156,7 +160,8 @@ impl WorkerProcess {
         if !self.open.has_watches {
             return Ok(());
         }
-        // Under Bazel, time passes between an edit and the request. Here the request could overtake the events.
+        // Under Bazel, time passes between an edit and the request. Here the request could overtake
+        // the events.
         let Changes { edited, added_or_removed } = self.changes;
         if edited + added_or_removed > MAX_WATCHED_CHANGES {
             return decline("the tool's watches may have lost events");
@@ -185,7 +190,8 @@ impl WorkerProcess {
         Ok(())
     }
 
-    /// Sends a request and waits for its response. In a trial of the protocol, does not wait for an idle process.
+    /// Sends a request and waits for its response. In a trial of the protocol, does not wait for an
+    /// idle process.
     ///
     /// # Errors
     /// A description of the tool's misbehaviour, for the action's user.
@@ -273,8 +279,8 @@ impl WorkerProcess {
         .await
     }
 
-    /// Whether a suspended process has died, has written too much, has printed something after its response, or may have
-    /// damaged files.
+    /// Whether a suspended process has died, has written too much, has printed something after its
+    /// response, or may have damaged files.
     pub(super) fn is_unusable(&mut self) -> bool {
         let mut rest = [0; 16];
         let is_silent = match self.spawned.stdout.try_read(&mut rest) {
@@ -317,7 +323,8 @@ async fn update(
     .await
 }
 
-/// Runs `work` on a blocking thread. The tool can cause its errors, so they are no faults of the machine.
+/// Runs `work` on a blocking thread. The tool can cause its errors, so they are no faults of the
+/// machine.
 async fn with_root<T: Send + 'static>(
     root: &Arc<Mutex<PersistentRoot>>,
     what: &'static str,
@@ -328,7 +335,8 @@ async fn with_root<T: Send + 'static>(
     done.or_else(|error| decline(format!("cannot {what}: {error}")))
 }
 
-/// Creates the folder for a process's exec root, its `/tmp`, its stderr and its changes to an image.
+/// Creates the folder for a process's exec root, its `/tmp`, its stderr and its changes to an
+/// image.
 async fn make_folder(cleaner: &Cleaner, has_image: bool) -> Result<SharedFolder, Error> {
     const WHAT: &str = "create the folder of a persistent worker";
     // The folder belongs to no task, and so holds no slot.

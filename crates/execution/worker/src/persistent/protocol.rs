@@ -1,6 +1,8 @@
-//! Encodes requests and decodes responses of Bazel's persistent worker protocol (`worker_protocol.proto`), without multiplexing and cancellation.
+//! Encodes requests and decodes responses of Bazel's persistent worker protocol
+//! (`worker_protocol.proto`), without multiplexing and cancellation.
 //!
-//! A protobuf message follows its length as a varint. JSON objects follow each other, in protobuf's mapping.
+//! A protobuf message follows its length as a varint. JSON objects follow each other, in protobuf's
+//! mapping.
 
 mod json;
 
@@ -86,7 +88,8 @@ impl Protocol {
     /// Decodes all that a tool has written since a request. `None` if more may complete it.
     ///
     /// # Errors
-    /// If the bytes cannot become a response. This is detected early, so that the caller does not wait for the rest of text that only looks like a length.
+    /// If the bytes cannot become a response. This is detected early, so that the caller does not
+    /// wait for the rest of text that only looks like a length.
     pub fn decode(self, received: &[u8]) -> Result<Option<WorkResponse>, MalformedResponse> {
         let response = match self {
             _ if received.len() > MAX_RESPONSE_BYTES => return Err(MalformedResponse),

@@ -1,10 +1,12 @@
-//! The exec root of a persistent worker: one folder for the life of the process. Before a request, `inputs` changes its
-//! files in place to those of the action. Afterwards `outputs` moves the results to the action's own exec root.
-//! Whatever else the tool has created stays.
+//! The exec root of a persistent worker: one folder for the life of the process. Before a request,
+//! `inputs` changes its files in place to those of the action. Afterwards `outputs` moves the
+//! results to the action's own exec root. Whatever else the tool has created stays.
 //!
 //! The tool is stopped meanwhile, but a timer can continue it, so safety does not rest on that:
-//! - Files are copied in and out. The tool never shares an inode with the store or with an action's exec root.
-//! - Every call is relative to an open folder and follows no symlink. Modes are set only through descriptors.
+//! - Files are copied in and out. The tool never shares an inode with the store or with an action's
+//!   exec root.
+//! - Every call is relative to an open folder and follows no symlink. Modes are set only through
+//!   descriptors.
 //!
 //! After an error the folder must not be used again. All functions block.
 
@@ -50,7 +52,8 @@ impl PersistentRoot {
         Self { folder, placed: PlacedFolder::default(), modified: None }
     }
 
-    /// Makes the inputs those of `loaded`, which are staged in `staged`, and clears the paths of its outputs.
+    /// Makes the inputs those of `loaded`, which are staged in `staged`, and clears the paths of
+    /// its outputs.
     pub(super) fn update(
         &mut self,
         loaded: &LoadedAction,

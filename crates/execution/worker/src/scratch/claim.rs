@@ -54,7 +54,8 @@ impl SpaceClaim {
         Ok(())
     }
 
-    /// Accepts measurements again when a command starts, possibly after another has ended in the same folder.
+    /// Accepts measurements again when a command starts, possibly after another has ended in the
+    /// same folder.
     pub(crate) fn open(&self) {
         self.state().is_closed = false;
     }
@@ -71,7 +72,8 @@ impl SpaceClaim {
         }
     }
 
-    /// Releases all space of an action that has ended, also that of a measurement that is still being reserved.
+    /// Releases all space of an action that has ended, also that of a measurement that is still
+    /// being reserved.
     pub(crate) async fn release_all(&self) {
         let _growing = self.growing.lock().await;
         self.hand_over(u64::MAX);

@@ -1,4 +1,5 @@
-//! Describes why an action was killed for its disk usage, and decides whether that is the action's own failure or a fault of the worker.
+//! Describes why an action was killed for its disk usage, and decides whether that is the action's
+//! own failure or a fault of the worker.
 
 use std::fmt;
 

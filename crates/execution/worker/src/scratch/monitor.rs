@@ -1,4 +1,5 @@
-//! Background tasks that measure how much running actions write, and signal the largest writer to stop when the store or the disk is full. `run` registers each command and does the killing.
+//! Background tasks that measure how much running actions write, and signal the largest writer to
+//! stop when the store or the disk is full. `run` registers each command and does the killing.
 
 use std::{
     collections::HashMap,
@@ -198,8 +199,9 @@ impl MonitorState {
         began.map(|began| now.saturating_duration_since(began))
     }
 
-    /// Marks all running actions whenever the disk is full. A command can fill the disk, fail a write and clean up
-    /// within milliseconds, so the sampling rate rises as free space falls. Measuring and evicting must not delay it.
+    /// Marks all running actions whenever the disk is full. A command can fill the disk, fail a
+    /// write and clean up within milliseconds, so the sampling rate rises as free space falls.
+    /// Measuring and evicting must not delay it.
     async fn detect_full_disk(&self) {
         loop {
             if self.is_idle() {
@@ -299,7 +301,8 @@ impl Sampler {
         let MeasurementDue::Measure(age) = due else { return Ok(()) };
         let measured = self.shared.measure(age).await?;
         self.pace.measured(Instant::now(), now.elapsed());
-        // If the store has space for all that was written, only a full file system is a reason to kill.
+        // If the store has space for all that was written, only a full file system is a reason to
+        // kill.
         let (victim, full) = if self.reserve(&measured).await? {
             (choose_victim(&measured, shortfall), Some(disk))
         } else {

@@ -1,4 +1,5 @@
-//! The policy of `monitor`, without I/O: when to measure the disk usage of running actions, which costs CPU, and which action to kill when the disk is full.
+//! The policy of `monitor`, without I/O: when to measure the disk usage of running actions, which
+//! costs CPU, and which action to kill when the disk is full.
 
 use std::time::{Duration, Instant};
 
@@ -41,7 +42,8 @@ pub(crate) enum MeasurementDue {
 pub(crate) struct MeasurementSchedule {
     /// The latest sample.
     last_sample: Option<DiskSample>,
-    /// The sample that later ones are compared with, and whether actions were measured when it was taken.
+    /// The sample that later ones are compared with, and whether actions were measured when it was
+    /// taken.
     baseline: Option<(DiskSample, bool)>,
     /// When the last measurement ended, and how long it took.
     measured: Option<(Instant, Duration)>,
@@ -137,7 +139,8 @@ mod tests {
         DiskSample { all_bytes: 100 * GIB, free_bytes, used_bytes, all_files, free_files }
     }
 
-    /// Records the sample `disk` and asks what is due. `oldest` is the age of the oldest running action.
+    /// Records the sample `disk` and asks what is due. `oldest` is the age of the oldest running
+    /// action.
     fn due(
         pace: &mut MeasurementSchedule,
         now: Instant,
@@ -209,7 +212,8 @@ mod tests {
     fn inode_usage_triggers_early_measurement() {
         let mut pace = MeasurementSchedule::default();
         let now = Instant::now();
-        // Measuring is urgent once the new files exceed an eighth of the free inodes: 1001 > 7999 / 8.
+        // Measuring is urgent once the new files exceed an eighth of the free inodes: 1001 > 7999
+        // / 8.
         let with = |free_files| DiskSample { all_files: Some(9000), free_files, ..disk(GIB) };
         assert_eq!(due(&mut pace, now, SECOND / 9, with(9000)), MeasurementDue::Nothing);
         assert_eq!(due(&mut pace, now, SECOND / 9, with(8000)), MeasurementDue::Nothing);

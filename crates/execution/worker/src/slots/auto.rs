@@ -1,7 +1,9 @@
-//! Chooses the number of a worker's slots from the machine's CPU and memory load, for `--worker_slots=auto`.
+//! Chooses the number of a worker's slots from the machine's CPU and memory load, for
+//! `--worker_slots=auto`.
 //!
-//! There is one slot for each core. More open while processors are idle and tasks wait, as with tests that sleep. Slots
-//! close while threads queue for the processors, as with compilers that use all cores, or while memory is short.
+//! There is one slot for each core. More open while processors are idle and tasks wait, as with
+//! tests that sleep. Slots close while threads queue for the processors, as with compilers that use
+//! all cores, or while memory is short.
 
 use std::{fs, time::Duration};
 
@@ -65,7 +67,8 @@ impl AutoSlots {
         }
     }
 
-    /// Waits for the next sample. Never returns for an idle worker, which thus costs nothing. Cancel-safe.
+    /// Waits for the next sample. Never returns for an idle worker, which thus costs nothing.
+    /// Cancel-safe.
     pub(super) async fn due(&mut self, now: SlotUse) {
         if now.busy == 0 && now.slots == self.cores {
             self.last = None;

@@ -1,4 +1,5 @@
-//! Runs the scheduler's probes: actions that have passed before, executed again as a health check of this worker or as the control for another's.
+//! Runs the scheduler's probes: actions that have passed before, executed again as a health check
+//! of this worker or as the control for another's.
 //!
 //! A probe takes no slot, because all slots of a bad worker may hang.
 
@@ -63,7 +64,8 @@ enum CommandState {
     Passed,
 }
 
-/// The timeout covers the storing of the result too, so that a worker that cannot reach the bucket is late.
+/// The timeout covers the storing of the result too, so that a worker that cannot reach the bucket
+/// is late.
 async fn run(executor: &dyn Executor, task: Task) -> ProbeResult {
     let limit = task.submission.timeout;
     let (sender, mut state) = watch::channel(CommandState::NotStarted);

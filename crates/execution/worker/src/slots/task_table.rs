@@ -1,16 +1,19 @@
 //! The state machine for a worker's tasks, driven by the worker loop. Pure: events and time in,
 //! effects out.
 //!
-//! When the scheduler is lost, all leases are void and the tasks become unclaimed. They keep running, and are reported to the next scheduler together with the outcomes that may not have been delivered.
+//! When the scheduler is lost, all leases are void and the tasks become unclaimed. They keep
+//! running, and are reported to the next scheduler together with the outcomes that may not have
+//! been delivered.
 //!
 //! Guarantees:
 //! - A command starts only within the worker's slots and capacity.
-//! - Ready tasks get slots in arrival order, except the slots of more urgent tasks that came before them and are still staged.
+//! - Ready tasks get slots in arrival order, except the slots of more urgent tasks that came before
+//!   them and are still staged.
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
 //! - Each lease ends with one report, sent after the task has fully stopped.
 //!
-//! This file follows a task from its start to its end. `leases` handles the scheduler's messages, and `slot_grants`
-//! decides which task runs next.
+//! This file follows a task from its start to its end. `leases` handles the scheduler's messages,
+//! and `slot_grants` decides which task runs next.
 
 mod leases;
 mod slot_grants;
@@ -83,7 +86,8 @@ struct TaskEntry {
     /// Staging statistics not yet reported.
     staged: Option<Staged>,
     stage: SlotState,
-    /// Whether it waits for an image or a device, which can take long. A task that waits for a slot may have that device.
+    /// Whether it waits for an image or a device, which can take long. A task that waits for a slot
+    /// may have that device.
     is_delayed: bool,
     /// Whether it waits for its image, and so leaves room for another task.
     awaits_image: bool,

@@ -1,4 +1,5 @@
-//! Warms a new worker's cache: while it is idle, fetches the inputs of the earlier tasks that the scheduler has suggested, one at a time.
+//! Warms a new worker's cache: while it is idle, fetches the inputs of the earlier tasks that the
+//! scheduler has suggested, one at a time.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -11,7 +12,8 @@ use crate::Executor;
 #[derive(Default)]
 pub(super) struct Warming {
     queue: VecDeque<Task>,
-    /// Closes when the task that is being fetched has ended. It goes on beside real tasks, which may wait for the same blobs.
+    /// Closes when the task that is being fetched has ended. It goes on beside real tasks, which
+    /// may wait for the same blobs.
     current: Option<oneshot::Receiver<()>>,
 }
 

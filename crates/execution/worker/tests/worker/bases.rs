@@ -122,8 +122,8 @@ async fn every_kind_of_change_is_seen_and_nothing_else() {
     };
     let mut link_becomes = tree();
     link_becomes.directory.symlinks.clear();
-    // Each case: its name, the tree, and the entries of its delta. New and changed nodes, whiteouts and their
-    // parent directories count as entries; the root does not.
+    // Each case: its name, the tree, and the entries of its delta. New and changed nodes, whiteouts
+    // and their parent directories count as entries; the root does not.
     let cases = [
         ("the same", tree(), 0),
         ("a new file", tree().file("new", b"new"), 1),

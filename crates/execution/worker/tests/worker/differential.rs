@@ -1,5 +1,5 @@
-//! A search for wrong results: random scripts over random trees must give the same files, modes, streams and exit code
-//! on a worker as under plain `sh`.
+//! A search for wrong results: random scripts over random trees must give the same files, modes,
+//! streams and exit code on a worker as under plain `sh`.
 //!
 //! `BBB_SEARCH_SEEDS=100..1100` selects other seeds than the few that always run.
 

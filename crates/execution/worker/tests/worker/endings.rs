@@ -1,7 +1,8 @@
 //! The response, caching and cleanup for each way an action can end.
 //!
-//! `done.code()` is the gRPC code of the response: 0 is OK, also if the command fails, and 4 is `DEADLINE_EXCEEDED`.
-//! As in a shell, the exit code 137 means SIGKILL, and 127 a program that was not found.
+//! `done.code()` is the gRPC code of the response: 0 is OK, also if the command fails, and 4 is
+//! `DEADLINE_EXCEEDED`. As in a shell, the exit code 137 means SIGKILL, and 127 a program that was
+//! not found.
 
 use std::{
     path::Path,
@@ -202,7 +203,8 @@ async fn platform_properties_steer_the_sandbox() {
     let action = rig.action(Tree::default(), &script, root).await;
     let done = rig.execute(rig.task(action)).await;
     assert_eq!(rig.stdout(&done).await, "/some/where\n");
-    // Without namespaces the worker cannot honour the property. It fails the attempt, so another worker can try.
+    // Without namespaces the worker cannot honour the property. It fails the attempt, so another
+    // worker can try.
     let rig = Rig::new(Mode::None).await;
     let action = rig.action(Tree::default(), &script, root).await;
     let outcome = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await;

@@ -1,7 +1,8 @@
 //! A worker on a file system that is full.
 //!
-//! Each test mounts a small tmpfs and runs an ignored `child_*` test on it, in a child process. `Outcome::Failed` is a
-//! fault of the worker, which the scheduler retries; `Outcome::Decided` is a result for the client.
+//! Each test mounts a small tmpfs and runs an ignored `child_*` test on it, in a child process.
+//! `Outcome::Failed` is a fault of the worker, which the scheduler retries; `Outcome::Decided` is a
+//! result for the client.
 
 use std::{fs, io, path::Path, process::Command};
 
@@ -61,7 +62,8 @@ async fn child_on_a_small_file_system() {
     let filled = outcome(&rig, filling).await;
     assert!(is_worker_fault(&filled), "{filled:?}");
     rig.wait_until_clean().await;
-    // The kernel frees an unmounted layer's files later. A write before that would evict the inputs below.
+    // The kernel frees an unmounted layer's files later. A write before that would evict the inputs
+    // below.
     until(|| rustix::fs::statvfs(Path::new(&dir)).is_ok_and(|fs| fs.f_bfree > fs.f_blocks / 2))
         .await;
     let good = action("cat input > out", &["out"]).await;

@@ -48,7 +48,8 @@ fn base_and_layer() -> [Tree; 2] {
 async fn every_input_path_has_its_own_inode() {
     bbb_testing::needs!(Sandbox);
     for rig in all_methods().await {
-        // `one_of_each` has five files. The base contains it twice, and the second tree three times.
+        // `one_of_each` has five files. The base contains it twice, and the second tree three
+        // times.
         for (tree, files) in base_and_layer().into_iter().zip(["10\n", "15\n"]) {
             let script = "find . -type f -exec stat -c %d:%i {} + | sort -u | wc -l";
             assert_eq!(rig.stdout_of(tree, script).await, files, "{}", rig.local.staging_choice());

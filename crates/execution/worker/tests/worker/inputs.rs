@@ -234,7 +234,8 @@ async fn reports_needed_and_fetched_bytes() {
     }
 }
 
-/// An overlay refuses to rename a directory of a lower layer (EXDEV), so such an action needs `staging=plain`.
+/// An overlay refuses to rename a directory of a lower layer (EXDEV), so such an action needs
+/// `staging=plain`.
 #[expect(deprecated, reason = "older clients say it in the command")]
 #[tokio::test]
 async fn an_action_that_asks_for_plain_files_may_rename_input_directories() {
@@ -268,7 +269,8 @@ async fn blobs_that_come_with_a_task_replace_reads_if_they_match() {
         ..reapi::Action::default()
     };
     let action = action.encode_to_vec();
-    // The action names `right`. A task that carries `wrong` instead must read `right` from the store.
+    // The action names `right`. A task that carries `wrong` instead must read `right` from the
+    // store.
     let run = async |command: &[u8]| {
         let mut task = rig.task(Digest::of(FUNCTION, &action));
         task.submission.blobs = InlineBlobs::new(&[action.clone().into(), command.to_vec().into()]);

@@ -1,4 +1,5 @@
-//! Runs actions for real: a disk store, a sandbox with namespaces and one without, and the worker on top.
+//! Runs actions for real: a disk store, a sandbox with namespaces and one without, and the worker
+//! on top.
 
 #![expect(
     clippy::panic,

@@ -1,4 +1,5 @@
-//! Persistent workers, with a tool that runs scripts and misbehaves on request (`persistent/tool.py`).
+//! Persistent workers, with a tool that runs scripts and misbehaves on request
+//! (`persistent/tool.py`).
 
 mod folder;
 

@@ -1,7 +1,8 @@
 //! The worker loop against a fake scheduler that disconnects, falls silent or recalls tasks.
 //!
-//! `Fixture::new(slots, prefetch)` accepts `slots + prefetch` tasks, and `grant(1, 7)` gives it operation 7 under lease 1.
-//! When the worker attaches to a new scheduler, it reports its tasks and undelivered outcomes as *holdings*.
+//! `Fixture::new(slots, prefetch)` accepts `slots + prefetch` tasks, and `grant(1, 7)` gives it
+//! operation 7 under lease 1. When the worker attaches to a new scheduler, it reports its tasks and
+//! undelivered outcomes as *holdings*.
 
 use std::{fmt, sync::Arc, time::Duration};
 

@@ -1,6 +1,7 @@
 //! A worker's slots on a real scheduler.
 //!
-//! `WorkerOffer::of(name, slots)` describes a worker. `shut_down` returns how many background tasks did not stop in time.
+//! `WorkerOffer::of(name, slots)` describes a worker. `shut_down` returns how many background tasks
+//! did not stop in time.
 
 use std::{
     fmt,

@@ -1,4 +1,6 @@
-//! The fields of Bazel's `ExecLogEntry` (`spawn.proto`, as of Bazel 7.4) that describe inputs. `execution_log` decodes only these, so it never keeps arguments or variables, which may be secret.
+//! The fields of Bazel's `ExecLogEntry` (`spawn.proto`, as of Bazel 7.4) that describe inputs.
+//! `execution_log` decodes only these, so it never keeps arguments or variables, which may be
+//! secret.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
-//! Decides which stored event stream a connection or a page refers to. Bazel may resume a stream on another node, or start again with the same `--invocation_id`: the first continues a stream, the second gets a new one. Also keeps one identity from adding to another's build.
+//! Decides which stored event stream a connection or a page refers to. Bazel may resume a stream on
+//! another node, or start again with the same `--invocation_id`: the first continues a stream, the
+//! second gets a new one. Also keeps one identity from adding to another's build.
 
 use bbb_rows::{InvocationAttemptId, MAX_INVOCATION_ATTEMPTS};
 
@@ -13,11 +15,13 @@ use crate::{
 };
 
 impl Builds {
-    /// The stream to which the first chunk of a connection belongs: the one that it resumes or repeats, or a new one.
-    /// If the store does not answer soon, the invocation id is assumed to be unused.
+    /// The stream to which the first chunk of a connection belongs: the one that it resumes or
+    /// repeats, or a new one. If the store does not answer soon, the invocation id is assumed to be
+    /// unused.
     pub(crate) async fn stream_of(&self, key: &BuildKey, head: &Chunk) -> StreamTag {
         let build_id = head.stream.as_ref().map_or("", |stream| &stream.build_id);
-        // Senders never share a stream, so none can replace another's chunks even if `is_foreign` could not tell.
+        // Senders never share a stream, so none can replace another's chunks even if `is_foreign`
+        // could not tell.
         let first = match &head.sender {
             Some(sender) => {
                 StreamTag::first(&format!("{}\0{}\0{build_id}", sender.identity, sender.scope))
@@ -37,7 +41,9 @@ impl Builds {
         self.store.unless_slow(choose).await.flatten().unwrap_or(first)
     }
 
-    /// Whether the invocation id belongs to a build to which `sender` may not add. If the store does not answer soon, the id is assumed to be unused, because a refusal would fail every build during an outage.
+    /// Whether the invocation id belongs to a build to which `sender` may not add. If the store
+    /// does not answer soon, the id is assumed to be unused, because a refusal would fail every
+    /// build during an outage.
     pub(crate) async fn is_foreign(&self, key: &BuildKey, sender: &Sender) -> bool {
         let check = async {
             let listings = self.list(key).await?;
@@ -55,7 +61,8 @@ impl Builds {
         self.store.unless_slow(check).await.unwrap_or(false)
     }
 
-    /// The key of the attempt with this [`InvocationAttemptId`]. `None` if no stored attempt has its start time.
+    /// The key of the attempt with this [`InvocationAttemptId`]. `None` if no stored attempt has
+    /// its start time.
     pub(super) async fn find_attempt(&self, id: &str) -> Result<Option<AttemptKey>, Error> {
         let InvocationAttemptId { invocation, start_ms } = InvocationAttemptId::parse(id.trim());
         let build = BuildKey::new(invocation);

@@ -1,5 +1,5 @@
-//! The fields of `proto/events.proto`, as a tree that the streaming filter (`filter.rs`) walks to decide
-//! which fields of an event to keep.
+//! The fields of `proto/events.proto`, as a tree that the streaming filter (`filter.rs`) walks to
+//! decide which fields of an event to keep.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,5 @@
-//! Converts single Build Event Protocol messages to their counterparts in a `Build`, and evens out the differences between Bazel versions.
+//! Converts single Build Event Protocol messages to their counterparts in a `Build`, and evens out
+//! the differences between Bazel versions.
 
 use crate::{
     model::{

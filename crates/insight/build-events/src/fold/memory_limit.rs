@@ -1,5 +1,5 @@
-//! Bounds the memory of one `Build`, the model that events are folded into, by leaving out the least useful events
-//! first.
+//! Bounds the memory of one `Build`, the model that events are folded into, by leaving out the
+//! least useful events first.
 
 use crate::proto::{TestStatus, event::Payload};
 

@@ -1,15 +1,16 @@
 //! Decides which targets a command runs as tests, while its events are folded into a `Build`.
 //!
-//! Bazel announces a test's result only once the test is built. Its summary also counts the tests that failed to build
-//! or were never reached, so these are recognised as Bazel selects them: by their rule and by the filter options.
+//! Bazel announces a test's result only once the test is built. Its summary also counts the tests
+//! that failed to build or were never reached, so these are recognised as Bazel selects them: by
+//! their rule and by the filter options.
 
 use crate::{model::Build, proto::TargetConfigured};
 
 /// The sizes of tests, by their numbers in the protocol.
 const SIZES: [&str; 5] = ["", "small", "medium", "large", "enormous"];
 
-/// The filters of a command that runs tests. `--test_timeout_filters` is absent: events lack the timeout of a test
-/// that is not built.
+/// The filters of a command that runs tests. `--test_timeout_filters` is absent: events lack the
+/// timeout of a test that is not built.
 pub(super) struct TestSelection {
     tags: OptionFilter,
     sizes: OptionFilter,

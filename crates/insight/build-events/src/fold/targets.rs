@@ -1,5 +1,5 @@
-//! Adds the events of targets and tests to a `Build`. Each arrives in several steps: Bazel *announces* a target when
-//! it is configured, and later completes or aborts it.
+//! Adds the events of targets and tests to a `Build`. Each arrives in several steps: Bazel
+//! *announces* a target when it is configured, and later completes or aborts it.
 
 use std::collections::HashMap;
 
@@ -66,7 +66,8 @@ impl TargetIndex {
         }
     }
 
-    /// Takes only the result from an event that exceeds the memory limit, so that no entry stays pending.
+    /// Takes only the result from an event that exceeds the memory limit, so that no entry stays
+    /// pending.
     pub(super) fn apply_status(&mut self, build: &mut Build, id: Option<Kind>, payload: &Payload) {
         let (id, status) = match (payload, id) {
             (Payload::Completed(completed), Some(Kind::TargetCompleted(id))) => {

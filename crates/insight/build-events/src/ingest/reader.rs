@@ -1,6 +1,8 @@
-//! Parses the incoming bytes of one build event stream into events, reduced to the fields of `proto/events.proto`.
+//! Parses the incoming bytes of one build event stream into events, reduced to the fields of
+//! `proto/events.proto`.
 //!
-//! A stream that buffers more than [`FREE_BYTES`] is *busy*, and must reserve memory from a shared budget. This applies backpressure when many clients send large events.
+//! A stream that buffers more than [`FREE_BYTES`] is *busy*, and must reserve memory from a shared
+//! budget. This applies backpressure when many clients send large events.
 
 use std::{mem, time::Duration};
 

@@ -1,4 +1,6 @@
-//! Batches the events of one stream into chunks, to save bucket requests. It redacts and stores each chunk, and then returns the acknowledgements for Bazel. While the stream is silent it writes heartbeats, so that other nodes do not take the build for abandoned.
+//! Batches the events of one stream into chunks, to save bucket requests. It redacts and stores
+//! each chunk, and then returns the acknowledgements for Bazel. While the stream is silent it
+//! writes heartbeats, so that other nodes do not take the build for abandoned.
 
 use std::{
     io,
@@ -86,7 +88,8 @@ pub(super) struct ChunkWriter<'a> {
     batch: Option<EventBatch>,
     /// An event that does not continue the batch, and starts the next one.
     out_of_order: Option<ReceivedEvent>,
-    /// Tells this attempt's chunks from those of other attempts with the invocation id. Chosen with the first chunk.
+    /// Tells this attempt's chunks from those of other attempts with the invocation id. Chosen with
+    /// the first chunk.
     tag: Option<StreamTag>,
     /// Whether the marker that lists the build as open was written.
     has_marker: bool,

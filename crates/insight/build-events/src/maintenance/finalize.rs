@@ -1,6 +1,8 @@
-//! Finalizes a build once no more events will come: records its rows, merges its small chunks so that it loads faster, and moves it from the open to the retained builds.
+//! Finalizes a build once no more events will come: records its rows, merges its small chunks so
+//! that it loads faster, and moves it from the open to the retained builds.
 //!
-//! Both the receiving node and the sweep may call this, so [`RecordingState`] keeps target and test rows from being recorded twice.
+//! Both the receiving node and the sweep may call this, so [`RecordingState`] keeps target and test
+//! rows from being recorded twice.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -149,7 +151,8 @@ fn has_ended(snapshot: &BuildSnapshot) -> bool {
     snapshot.build.complete || snapshot.silence >= ABANDONED_AFTER
 }
 
-/// The attempts that may lack rows, the latest last. An earlier release numbers no attempt, and remembers only its last.
+/// The attempts that may lack rows, the latest last. An earlier release numbers no attempt, and
+/// remembers only its last.
 fn tracked_attempts(listings: Vec<StreamListing>) -> Vec<StreamTag> {
     let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_attempts == 0).count();
     let skipped =

@@ -1,4 +1,5 @@
-//! The trait through which the maintenance of stored builds reaches the row writer, the CAS and the cluster, which this crate does not know. The binary implements it.
+//! The trait through which the maintenance of stored builds reaches the row writer, the CAS and the
+//! cluster, which this crate does not know. The binary implements it.
 
 use std::io;
 

@@ -1,5 +1,5 @@
-//! Makes the rows of `invocations`, `targets` and `tests` from a build's events. `finalize.rs` decides when they are
-//! recorded.
+//! Makes the rows of `invocations`, `targets` and `tests` from a build's events. `finalize.rs`
+//! decides when they are recorded.
 
 use bbb_digest::{Digest, Function};
 use bbb_rows::{AnyRow, BuildStatus, InvocationRow, TargetRow, TestRow, Timestamp};
@@ -40,8 +40,9 @@ pub(super) fn running(snapshot: &BuildSnapshot) -> InvocationRow {
 
 /// The row of an ended build.
 pub(super) fn ended(snapshot: &BuildSnapshot) -> InvocationRow {
-    // The latest row of an invocation counts, but several rows can have the same last event. The added microseconds
-    // order them: running (0), ended with events missing (1), ended with none missing (2).
+    // The latest row of an invocation counts, but several rows can have the same last event. The
+    // added microseconds order them: running (0), ended with events missing (1), ended with none
+    // missing (2).
     let rank = if snapshot.build.omitted.missing_events > 0 { 1 } else { 2 };
     invocation(&snapshot.build, Timestamp(time(snapshot.received_ms).0.saturating_add(rank)))
 }

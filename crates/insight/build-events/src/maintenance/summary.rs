@@ -1,4 +1,5 @@
-//! A build's `summary.json`: which of its rows are recorded, so that none is recorded twice, and which blobs must be renewed while the build is retained.
+//! A build's `summary.json`: which of its rows are recorded, so that none is recorded twice, and
+//! which blobs must be renewed while the build is retained.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -46,7 +47,8 @@ impl RecordingState {
         attempts.find(|attempt| attempt.stream == stream).cloned().unwrap_or_default()
     }
 
-    /// Replaces the entry of an attempt, and drops those of attempts that are not among `attempts`, which ascend.
+    /// Replaces the entry of an attempt, and drops those of attempts that are not among `attempts`,
+    /// which ascend.
     pub(super) fn set(&mut self, new: RecordedAttempt, attempts: &[StreamTag]) {
         let entry = |stream: &StreamTag| {
             if stream.to_string() == new.stream { new.clone() } else { self.of_attempt(stream) }

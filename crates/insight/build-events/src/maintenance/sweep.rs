@@ -1,4 +1,6 @@
-//! The periodic scans that one node makes over the stored builds of the whole cluster. They finalize builds whose node has died, delete expired builds, and renew the blobs of the others so that their test logs stay in the CAS.
+//! The periodic scans that one node makes over the stored builds of the whole cluster. They
+//! finalize builds whose node has died, delete expired builds, and renew the blobs of the others so
+//! that their test logs stay in the CAS.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The files that build events name, and the CAS blobs that their URIs refer to. Part of the `Build` that the web UI shows.
+//! The files that build events name, and the CAS blobs that their URIs refer to. Part of the
+//! `Build` that the web UI shows.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use serde::Serialize;

@@ -1,4 +1,5 @@
-//! Parses Chrome's trace event format, in which Bazel writes its profile. It yields one event at a time, because a profile may not fit into memory.
+//! Parses Chrome's trace event format, in which Bazel writes its profile. It yields one event at a
+//! time, because a profile may not fit into memory.
 //!
 //! A trace is an array of events, or an object that has this array as `traceEvents`.
 

@@ -1,5 +1,5 @@
-//! Finds `NAME=value` in options and console output, and tells whether a name is that of a secret. The `Redactor`
-//! decides what to remove.
+//! Finds `NAME=value` in options and console output, and tells whether a name is that of a secret.
+//! The `Redactor` decides what to remove.
 
 /// Text that marks a name as that of a secret, wherever it stands.
 const SECRET_PARTS: [&str; 11] = [
@@ -103,7 +103,8 @@ impl<'a> Assignment<'a> {
         self.rest.starts_with('=') || ["", "0", "1", "true", "false"].into_iter().any(is_value)
     }
 
-    /// The length of the value within running text. In the `match`, an empty arm means that the value goes on.
+    /// The length of the value within running text. In the `match`, an empty arm means that the
+    /// value goes on.
     pub(super) fn value_bytes(&self) -> usize {
         // Bazel prints rc options unquoted, so their values reach to the next option.
         let has_spaces = self.context != AssignmentContext::Other;

@@ -1,4 +1,5 @@
-//! Tests of which text counts as a secret in options, variables and console output, and of which text stays.
+//! Tests of which text counts as a secret in options, variables and console output, and of which
+//! text stays.
 
 use proptest::prelude::*;
 

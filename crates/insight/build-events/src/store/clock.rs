@@ -1,4 +1,6 @@
-//! Measures the clock skew between this node and the bucket, by writing an object and reading its modification time. Builds are abandoned and expired by the age of their objects, which a skewed clock would falsify.
+//! Measures the clock skew between this node and the bucket, by writing an object and reading its
+//! modification time. Builds are abandoned and expired by the age of their objects, which a skewed
+//! clock would falsify.
 
 use std::{
     hash::{BuildHasher as _, RandomState},

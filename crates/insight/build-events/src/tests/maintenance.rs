@@ -1,9 +1,10 @@
-//! Tests of the background work on stored builds: rows, abandoned builds, expiry and the renewal of blobs. The object
-//! store is a folder, whose files can be aged.
+//! Tests of the background work on stored builds: rows, abandoned builds, expiry and the renewal of
+//! blobs. The object store is a folder, whose files can be aged.
 //!
-//! `script::build(N)` is a start, six events for each of N tests, and a result; one more request ends the stream. Each
-//! test gives a row of `tests` and one of `targets`. A build is abandoned after 90 s of silence, so at an age of
-//! `HOUR / 30`, and gets those rows after an hour of silence.
+//! `script::build(N)` is a start, six events for each of N tests, and a result; one more request
+//! ends the stream. Each test gives a row of `tests` and one of `targets`. A build is abandoned
+//! after 90 s of silence, so at an age of `HOUR / 30`, and gets those rows after an hour of
+//! silence.
 
 use std::{
     fs::File,

@@ -1,4 +1,5 @@
-//! The fixture of these tests: a node's components for build events, and a client that sends streams to them.
+//! The fixture of these tests: a node's components for build events, and a client that sends
+//! streams to them.
 
 use std::{
     io,

@@ -79,6 +79,7 @@ async fn a_killed_run_gets_its_rows_once_although_another_has_taken_its_id() {
     let [passed, disconnected] = [BuildStatus::Passed, BuildStatus::Disconnected].map(Some);
     let mut rows: Vec<_> = rows.collect();
     rows.sort();
-    // The run's start, and the status of an invocation row or `None` for a test row. Run 1 got through one test.
+    // The run's start, and the status of an invocation row or `None` for a test row. Run 1 got
+    // through one test.
     assert_eq!(rows, [(1, None), (1, disconnected), (2, None), (2, None), (2, passed)]);
 }

@@ -1,5 +1,6 @@
-//! Tests of acknowledgements, resumed streams, limits and the spool. The *spool* is a local folder that takes events
-//! while the bucket is unreachable. A *chunk* is a stored object of consecutive events.
+//! Tests of acknowledgements, resumed streams, limits and the spool. The *spool* is a local folder
+//! that takes events while the bucket is unreachable. A *chunk* is a stored object of consecutive
+//! events.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +28,8 @@ fn slow_store(wait_put_per_call: Duration) -> Arc<ThrottledStore<InMemory>> {
     Arc::new(ThrottledStore::new(InMemory::new(), config))
 }
 
-/// Sends parts of a stream of 27 requests, then whatever they left out. A part is a node, a start and a length.
+/// Sends parts of a stream of 27 requests, then whatever they left out. A part is a node, a start
+/// and a length.
 async fn check_parts(parts: Vec<(usize, usize, usize)>) {
     let requests = encoded(script::build(4));
     let reference = Node::start(&memory(), None);
@@ -223,7 +225,8 @@ async fn a_running_build_keeps_its_page_when_the_bucket_falls_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_spool_drops_events_and_counts_them() {
-    // A spooled file counts for at least 4096 bytes, so the build's marker fits and its chunk does not.
+    // A spooled file counts for at least 4096 bytes, so the build's marker fits and its chunk does
+    // not.
     let node = Node::start(&slow_store(HOUR), Some(Spool { objects: memory(), max_bytes: 5000 }));
     assert_eq!(node.send(&encoded(script::build(0))).await, [1, 2, 3]);
     assert_eq!(node.builds.backlog().dropped_events, 3);

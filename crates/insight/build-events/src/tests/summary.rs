@@ -1,6 +1,7 @@
 //! Tests that the counts of tests equal those in the summary that Bazel prints.
 //!
-//! The events for each [`TargetResult`] are those that Bazel 7, 8 and 9 send, with and without `--keep_going`.
+//! The events for each [`TargetResult`] are those that Bazel 7, 8 and 9 send, with and without
+//! `--keep_going`.
 
 use proptest::prelude::*;
 

@@ -54,7 +54,8 @@ pub(super) struct Checkout {
     pub(super) up_to_date: HashMap<String, Spawn>,
 }
 
-/// In the order in which they can run: a generated header, six objects, two programs and an archive of both.
+/// In the order in which they can run: a generated header, six objects, two programs and an archive
+/// of both.
 pub(super) fn steps() -> Vec<Step> {
     let generated = |name: &str| format!("{BIN}/{name}");
     let step =

@@ -1,5 +1,5 @@
-//! The fixture of these tests: a real cache, row archive and row index, filled by builds whose nodes remember no
-//! earlier action.
+//! The fixture of these tests: a real cache, row archive and row index, filled by builds whose
+//! nodes remember no earlier action.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Searches for wrong causes in histories of several users and branches.
 //!
-//! The truth about a run is what changed in the user's checkout since the user's last build. A run is a *hit* (not a
-//! cache hit) if it gets exactly those causes; after the user has taken over `main`, those since the last build of
-//! `main` are right too. Naming any other file or variable is a false accusation. `BBB_SEED` selects the histories, and
-//! `BBB_LONG=yes` makes more of them.
+//! The truth about a run is what changed in the user's checkout since the user's last build. A run
+//! is a *hit* (not a cache hit) if it gets exactly those causes; after the user has taken over
+//! `main`, those since the last build of `main` are right too. Naming any other file or variable is
+//! a false accusation. `BBB_SEED` selects the histories, and `BBB_LONG=yes` makes more of them.
 
 use std::collections::{BTreeSet, HashMap};
 

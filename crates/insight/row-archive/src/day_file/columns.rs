@@ -1,4 +1,5 @@
-//! Encodes rows as the column chunks of a Parquet row group, and decodes them. A group can be decoded without the file's footer, so a lookup needs one range request for each group.
+//! Encodes rows as the column chunks of a Parquet row group, and decodes them. A group can be
+//! decoded without the file's footer, so a lookup needs one range request for each group.
 
 use std::{ops::Range, sync::Arc};
 
@@ -26,7 +27,8 @@ use crate::{
 /// The most rows in a row group. A lookup reads whole groups.
 pub(super) const GROUP_ROWS: usize = 8192;
 
-/// The last column of every file. With it, other engines can add the segments without counting a row twice.
+/// The last column of every file. With it, other engines can add the segments without counting a
+/// row twice.
 const SEGMENT: Column = Column {
     name: "segment",
     kind: ColumnType::Text,
@@ -112,7 +114,8 @@ pub struct GroupLayout {
     rows: usize,
     /// The bytes of the file to pass to [`GroupLayout::decode`].
     pub range: Range<u64>,
-    /// Offset within `range` and length of each column of this release; `None` if the file lacks it.
+    /// Offset within `range` and length of each column of this release; `None` if the file lacks
+    /// it.
     chunks: Vec<Option<(u64, u64)>>,
 }
 
@@ -161,7 +164,8 @@ impl GroupLayout {
         Ok(names)
     }
 
-    /// Calls `visit` with the position in `selected` and the value, for each selected row that has one.
+    /// Calls `visit` with the position in `selected` and the value, for each selected row that has
+    /// one.
     fn visit(
         &self,
         bytes: &Bytes,
@@ -171,7 +175,8 @@ impl GroupLayout {
     ) -> Result<()> {
         let Some(&Some((offset, length))) = self.chunks.get(index) else { return Ok(()) };
         let column = self.table.columns().get(index).unwrap_or(&SEGMENT);
-        // The greatest definition level. The greatest repetition level is 0, because no column is a list.
+        // The greatest definition level. The greatest repetition level is 0, because no column is a
+        // list.
         let level = i16::from(column.nullable);
         let descriptor =
             Arc::new(ColumnDescriptor::new(field(column)?, level, 0, column.name.into()));

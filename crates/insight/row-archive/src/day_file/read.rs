@@ -1,4 +1,5 @@
-//! Lists the archive's Parquet files, and reads their footers and index [`IndexBlock`]s with range requests, for the compactor and `bbb-row-index`.
+//! Lists the archive's Parquet files, and reads their footers and index [`IndexBlock`]s with range
+//! requests, for the compactor and `bbb-row-index`.
 
 use std::ops::Range;
 
@@ -57,7 +58,8 @@ pub(crate) struct Manifest {
     pub(crate) tombstones: Vec<String>,
     /// The byte range of each block in the file.
     pub(crate) blocks: Vec<Range<u64>>,
-    /// The CRC-32 of each row group, so that damage in transit is never copied into the next version.
+    /// The CRC-32 of each row group, so that damage in transit is never copied into the next
+    /// version.
     pub(crate) checksums: Vec<u32>,
 }
 
@@ -72,7 +74,8 @@ pub struct Footer {
     pub(super) parquet: ParquetMetaData,
 }
 
-/// The lookup keys and totals of consecutive row groups, which spare an index from reading the rows. Stored with postcard and zstd.
+/// The lookup keys and totals of consecutive row groups, which spare an index from reading the
+/// rows. Stored with postcard and zstd.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct IndexBlock {
     /// The keys of each group.
@@ -147,7 +150,8 @@ impl Footer {
         &self.manifest.segments
     }
 
-    /// Where the blocks lie. `None` if they have another version of the summary, or may describe forgotten rows.
+    /// Where the blocks lie. `None` if they have another version of the summary, or may describe
+    /// forgotten rows.
     pub fn blocks(&self, summary_version: u32, tombstones: &Tombstones) -> Option<&[Range<u64>]> {
         let is_usable =
             self.manifest.summary_version == summary_version && self.has_applied(tombstones);

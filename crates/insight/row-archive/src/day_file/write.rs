@@ -1,4 +1,6 @@
-//! Writes the next version of a [`DayFile`] for the compactor: the old version's row groups, copied without decoding if possible, then the new rows. It holds only one row group, one [`IndexBlock`] and one upload part in memory.
+//! Writes the next version of a [`DayFile`] for the compactor: the old version's row groups, copied
+//! without decoding if possible, then the new rows. It holds only one row group, one [`IndexBlock`]
+//! and one upload part in memory.
 
 use std::{
     mem::take,
@@ -30,7 +32,8 @@ use crate::{
 /// The most memory that the rows of one group take.
 const GROUP_BYTES: usize = 8 << 20;
 
-/// The most memory that a block takes while it is built. It is the same on all nodes, because each reads all blocks.
+/// The most memory that a block takes while it is built. It is the same on all nodes, because each
+/// reads all blocks.
 const BLOCK_BYTES: usize = 24 << 20;
 
 /// Totals of rows. Day files store them, so that an index is built without reading the rows.
@@ -88,12 +91,14 @@ impl<S: RowSummary> DayWriter<S> {
         })
     }
 
-    /// Adds the rows of the old version, before any others. Unless they must change, they are not decoded.
+    /// Adds the rows of the old version, before any others. Unless they must change, they are not
+    /// decoded.
     pub(crate) async fn carry_over(&mut self, archive: &RowArchive, old: &Footer) -> Result<()> {
         if old.manifest.schema > schema_version() || old.manifest.summary_version > S::VERSION {
             return Err(Error::Newer(old.file.key().to_string()));
         }
-        // `None` if the rows must be rewritten: for another summary version, a new tombstone or an older schema.
+        // `None` if the rows must be rewritten: for another summary version, a new tombstone or an
+        // older schema.
         let blocks = old.blocks(S::VERSION, &self.tombstones);
         let blocks = blocks.filter(|_| old.manifest.schema == schema_version());
         for (index, layout) in old.groups.iter().cloned().enumerate() {
@@ -229,7 +234,8 @@ impl<S: RowSummary> Encoder<S> {
         Ok(())
     }
 
-    /// Continues a block of the old version, so that a day's totals are not stored once for each hour.
+    /// Continues a block of the old version, so that a day's totals are not stored once for each
+    /// hour.
     fn reopen_block(&mut self, bytes: &[u8]) -> Result<()> {
         self.close_block()?;
         let block = IndexBlock::decode(bytes)?;

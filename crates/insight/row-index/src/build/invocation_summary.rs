@@ -1,4 +1,5 @@
-//! Aggregates the rows of one invocation id into its attempts and action totals, from which the build list is made. Summaries merge in any order, because rows come from many nodes and days.
+//! Aggregates the rows of one invocation id into its attempts and action totals, from which the
+//! build list is made. Summaries merge in any order, because rows come from many nodes and days.
 //!
 //! The Parquet files and the table `build_days` store them as JSON.
 
@@ -76,7 +77,8 @@ impl InvocationSummary {
             (true, true) => {
                 let ts = self.row.ts.max(other.row.ts);
                 let started = self.row.started.min(other.row.started);
-                // The build tool Please sends its name only when it executes, not when it reads the cache.
+                // The build tool Please sends its name only when it executes, not when it reads the
+                // cache.
                 if self.row.tool.is_empty() {
                     self.row = other.row;
                 }
@@ -151,7 +153,8 @@ pub(super) fn start_ms(row: &InvocationRow) -> u64 {
     (row.started.0 / 1000).try_into().unwrap_or(0)
 }
 
-/// The start of an attempt by the nodes' clocks, late by the time that its last event took to arrive.
+/// The start of an attempt by the nodes' clocks, late by the time that its last event took to
+/// arrive.
 pub(super) fn latest_possible_start(row: &InvocationRow) -> Timestamp {
     Timestamp(row.ts.0.saturating_sub_unsigned(row.wall_us))
 }
@@ -161,19 +164,21 @@ pub(super) fn has_ended(row: &InvocationRow) -> bool {
     !matches!(row.status, BuildStatus::Running | BuildStatus::Disconnected)
 }
 
-/// Whether both rows know their start, and the starts differ. A row that lacks the first build event, or the time in
-/// that event, has only an estimate for its start.
+/// Whether both rows know their start, and the starts differ. A row that lacks the first build
+/// event, or the time in that event, has only an estimate for its start.
 fn are_different_attempts(one: &InvocationRow, other: &InvocationRow) -> bool {
     let knows_start = |row: &InvocationRow| !row.command.is_empty() && row.started != row.ts;
     knows_start(one) && knows_start(other) && one.started != other.started
 }
 
-/// Orders the rows of one attempt. An end that the client reported overrides any other row, whatever the clocks say.
+/// Orders the rows of one attempt. An end that the client reported overrides any other row,
+/// whatever the clocks say.
 fn precedence(row: &InvocationRow) -> impl Ord + use<> {
     (has_ended(row), row.ts, row.status)
 }
 
-/// The client's own counts. The sums of rows cannot be divided among attempts without reading the rows.
+/// The client's own counts. The sums of rows cannot be divided among attempts without reading the
+/// rows.
 fn reported_totals(row: &InvocationRow) -> ActionTotals {
     ActionTotals {
         hits: row.remote_hits,

@@ -1,6 +1,8 @@
-//! Assigns rows to invocation attempts when a client has used one invocation id several times, as a retried CI job may.
+//! Assigns rows to invocation attempts when a client has used one invocation id several times, as a
+//! retried CI job may.
 //!
-//! Each row that the index returns names its attempt by a [`InvocationAttemptId`], so no reader has to know that ids can repeat.
+//! Each row that the index returns names its attempt by a [`InvocationAttemptId`], so no reader has
+//! to know that ids can repeat.
 
 use std::collections::HashMap;
 
@@ -54,7 +56,8 @@ impl InvocationAttempts {
         Ok(Self(attempts))
     }
 
-    /// Replaces the `invocation` of each row by the id of its attempt. If `key` names an attempt, keeps only the rows of that.
+    /// Replaces the `invocation` of each row by the id of its attempt. If `key` names an attempt,
+    /// keeps only the rows of that.
     pub(crate) fn assign(&self, rows: &mut Vec<AnyRow>, key: Option<&LookupKey>) {
         for row in rows.iter_mut().filter(|_| !self.0.is_empty()) {
             if let Some(attempts) = invocation_of(row).and_then(|id| self.0.get(id))
@@ -83,7 +86,8 @@ pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
     }
 }
 
-/// Normalises branch and repository in the test rows of earlier releases, so that they match their builds.
+/// Normalises branch and repository in the test rows of earlier releases, so that they match their
+/// builds.
 pub(crate) fn normalize_test_rows(rows: &mut [AnyRow]) {
     for row in rows {
         // The rows are those of one batch, and so all of one table.
@@ -106,7 +110,8 @@ pub(super) fn replace(
     for (position, Build { row, .. }) in builds.iter().enumerate().filter(|_| builds.len() > 1) {
         let since = match position.checked_sub(1) {
             Some(before) => boundary(&builds[before].row, row),
-            // The first attempt takes all earlier rows, unless still earlier attempts may have been left out.
+            // The first attempt takes all earlier rows, unless still earlier attempts may have been
+            // left out.
             None if builds.len() < MAX_INVOCATION_ATTEMPTS => Timestamp(i64::MIN),
             None => row.started.min(latest_possible_start(row)),
         };
@@ -123,7 +128,8 @@ pub(super) fn replace(
     former
 }
 
-/// A time after the requests of `before` and before those of `next`. The client's clock is the last resort.
+/// A time after the requests of `before` and before those of `next`. The client's clock is the last
+/// resort.
 fn boundary(before: &InvocationRow, next: &InvocationRow) -> Timestamp {
     let earliest = if has_ended(before) { before.ts } else { before.ts.max(next.started) };
     earliest.min(latest_possible_start(next))
@@ -139,7 +145,8 @@ fn attempt_of<'a>(
     let certain = match row {
         // The build id also separates attempts that overlap.
         AnyRow::Action(action) => {
-            // The last attempt with this build id that has begun. Else the first, unless the row predates all attempts.
+            // The last attempt with this build id that has begun. Else the first, unless the row
+            // predates all attempts.
             let related = || attempts.iter().filter(|attempt| attempt.build_id == action.build_id);
             related().rfind(has_begun).or(related().next().filter(|_| attempts[0].since < time))
         }

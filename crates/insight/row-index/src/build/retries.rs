@@ -1,7 +1,7 @@
 //! Links a build that lost a file from the cache to the build with which Bazel repeated it.
 //!
-//! The second attempt has a new invocation id, the same build id, and the start time of the first. The index
-//! updates these links whenever it writes a build, and shows the first as `retried`.
+//! The second attempt has a new invocation id, the same build id, and the start time of the first.
+//! The index updates these links whenever it writes a build, and shows the first as `retried`.
 
 use bbb_rows::{BuildStatus, InvocationRow};
 use rusqlite::{Connection, OptionalExtension as _};
@@ -17,7 +17,8 @@ pub(super) const SCHEMA: &str = "
     CREATE INDEX retries_by_build_id ON retries (build_id, next);
     CREATE INDEX retries_by_next ON retries (next);";
 
-/// Notes a row that was just written to `builds`, and marks the builds there that are now known to be repeated.
+/// Notes a row that was just written to `builds`, and marks the builds there that are now known to
+/// be repeated.
 pub(super) fn add(db: &Connection, row: &InvocationRow) -> rusqlite::Result<()> {
     if row.build_id.is_empty() || row.command.is_empty() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! When each execution arrived and how long it held a worker slot. `bbb-trends` replays these to estimate the queue
-//! times with another number of slots.
+//! When each execution arrived and how long it held a worker slot. `bbb-trends` replays these to
+//! estimate the queue times with another number of slots.
 
 use bbb_rows::ActionRow;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,8 @@ use super::pools::{HOUR_US, arrival_us};
 
 /// The most executions that are kept of one pool and hour.
 const MAX_ARRIVALS: usize = 1 << 15;
-/// How often the sample may be halved. Equal arrivals stay or go together, so halving alone may never reach the limit.
+/// How often the sample may be halved. Equal arrivals stay or go together, so halving alone may
+/// never reach the limit.
 const MAX_HALVINGS: u32 = 16;
 
 /// One execution.
@@ -29,7 +30,8 @@ impl Arrival {
     }
 }
 
-/// The executions that arrived at one pool during one hour. Stored values are in the order of arrival.
+/// The executions that arrived at one pool during one hour. Stored values are in the order of
+/// arrival.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Arrivals {
     /// All of them, or a sample that does not depend on the order of the rows.

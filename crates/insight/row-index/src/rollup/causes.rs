@@ -1,4 +1,5 @@
-//! Daily sums of the cache misses and execution time that each changed file, option or variable has caused. `bbb-trends` ranks the causes by them.
+//! Daily sums of the cache misses and execution time that each changed file, option or variable has
+//! caused. `bbb-trends` ranks the causes by them.
 
 use bbb_rows::MissRow;
 

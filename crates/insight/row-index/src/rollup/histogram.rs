@@ -1,4 +1,5 @@
-//! A histogram that can be merged, so that `bbb-trends` gets percentiles over weeks from daily sums.
+//! A histogram that can be merged, so that `bbb-trends` gets percentiles over weeks from daily
+//! sums.
 
 use super::merge::{Merge, Tallies, Tally, mergeable};
 

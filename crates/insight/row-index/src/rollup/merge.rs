@@ -1,5 +1,5 @@
-//! Values that can be added up in any order. All daily sums of the index are built from them, because rows arrive in
-//! any order.
+//! Values that can be added up in any order. All daily sums of the index are built from them,
+//! because rows arrive in any order.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Hourly sums of the demand for a pool's worker slots, their supply, and the queue times that resulted, for the
-//! capacity reports of `bbb-trends`.
+//! Hourly sums of the demand for a pool's worker slots, their supply, and the queue times that
+//! resulted, for the capacity reports of `bbb-trends`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,7 +1,8 @@
-//! Stores one kind of daily sum, such as usage by target, in SQLite, and reads it back for `bbb-trends`.
+//! Stores one kind of daily sum, such as usage by target, in SQLite, and reads it back for
+//! `bbb-trends`.
 //!
-//! Names are hashed to shards, and one SQLite row holds one shard of one day and instance. A scan therefore
-//! reads few rows, and it needs memory for the names of only one shard at a time.
+//! Names are hashed to shards, and one SQLite row holds one shard of one day and instance. A scan
+//! therefore reads few rows, and it needs memory for the names of only one shard at a time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::marker::PhantomData;

@@ -1,4 +1,5 @@
-//! Daily sums for the cache report of `bbb-trends`: what each storage tier evicted, and which targets gave different outputs for equal inputs.
+//! Daily sums for the cache report of `bbb-trends`: what each storage tier evicted, and which
+//! targets gave different outputs for equal inputs.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
-//! Daily sums of test results by target, and test runs by their inputs, in which `bbb-trends` finds *flakes*: a
-//! failure and a pass on the same inputs.
+//! Daily sums of test results by target, and test runs by their inputs, in which `bbb-trends` finds
+//! *flakes*: a failure and a pass on the same inputs.
 //!
-//! Two runs have the same inputs if they belong to one invocation, if the client's fingerprints
-//! are equal, or if the cluster executed the same action. A run is stored under each key that it has.
+//! Two runs have the same inputs if they belong to one invocation, if the client's fingerprints are
+//! equal, or if the cluster executed the same action. A run is stored under each key that it has.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,8 @@ use super::merge::{MAX_DURATION_US, Max, Merge, Tally, mergeable};
 
 /// The most failures that [`flakes`] examines, newest first.
 pub const MAX_FAILURES: u32 = 50_000;
-/// The days on which a pass is looked for, relative to that of the failure. A retry can wait over a weekend.
+/// The days on which a pass is looked for, relative to that of the failure. A retry can wait over a
+/// weekend.
 const PASS_DAYS: [i64; 5] = [0, 1, -1, 2, 3];
 /// The gRPC status of an action that timed out.
 const DEADLINE_EXCEEDED: u64 = 4;
@@ -145,7 +146,8 @@ pub fn flakes_of(
     Ok(examined < MAX_FAILURES)
 }
 
-/// The log of `run`. The row of an action may lack it; then the build events of its invocation supply it.
+/// The log of `run`. The row of an action may lack it; then the build events of its invocation
+/// supply it.
 pub fn log_of(db: &Connection, target: &str, run: &TestRun, passed: bool) -> Result<String> {
     if !run.log.is_empty() {
         return Ok(run.log.clone());

@@ -14,7 +14,8 @@ fn row() -> impl Strategy<Value = AnyRow> {
         let invocation = build.to_string();
         let target = target.to_string();
         let instance = (time % 5 % 2).to_string();
-        // Kinds 0 to 4 are actions, one for each outcome. 5 is a test that passed, and 6 one that failed.
+        // Kinds 0 to 4 are actions, one for each outcome. 5 is a test that passed, and 6 one that
+        // failed.
         let Some(&outcome) = Outcome::ALL.get(kind) else {
             let status = if kind == 5 { TestStatus::Passed } else { TestStatus::Failed };
             let log = time.to_string();

@@ -1,5 +1,5 @@
-//! Daily sums of the time and bytes that actions used and that the cache saved, by target, mnemonic or invocation,
-//! for `bbb-trends`.
+//! Daily sums of the time and bytes that actions used and that the cache saved, by target, mnemonic
+//! or invocation, for `bbb-trends`.
 
 use std::cmp::Reverse;
 
@@ -39,7 +39,8 @@ mergeable! {
         pub reuse: ReuseUsage,
         /// Actions and their run time, by [`encode_reason`].
         reasons: Tallies,
-        /// The share of `reasons` that `bbb-misses` has moved to another reason. It is subtracted on reading, because a correction may be merged before the row that it corrects.
+        /// The share of `reasons` that `bbb-misses` has moved to another reason. It is subtracted
+        /// on reading, because a correction may be merged before the row that it corrects.
         retracted: Tallies,
     }
 }
@@ -112,7 +113,8 @@ impl From<&ActionRow> for Usage {
     }
 }
 
-/// Moves one action from the reason that the recording node gave to the one that `bbb-misses` found.
+/// Moves one action from the reason that the recording node gave to the one that `bbb-misses`
+/// found.
 impl From<&MissRow> for Usage {
     fn from(row: &MissRow) -> Self {
         let ran = Tally::one(row.exec_us.min(MAX_DURATION_US));

@@ -1,4 +1,5 @@
-//! Daily sums of how long each worker takes for each kind of action, in which `bbb-trends` finds slow workers.
+//! Daily sums of how long each worker takes for each kind of action, in which `bbb-trends` finds
+//! slow workers.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ mergeable! {
     Work {
         /// Their number, and their time in microseconds.
         pub time: Tally,
-        /// The sum of the natural logarithms of their times, in thousandths. One long action hardly moves it.
+        /// The sum of the natural logarithms of their times, in thousandths. One long action hardly
+        /// moves it.
         pub log_sum: u64,
     }
 }

@@ -1,5 +1,5 @@
-//! Tests of runs that share an invocation id, of builds that Bazel repeats, and of the spellings of users, branches
-//! and labels.
+//! Tests of runs that share an invocation id, of builds that Bazel repeats, and of the spellings of
+//! users, branches and labels.
 
 use bbb_row_archive::ForgetSubject;
 use bbb_rows::{
@@ -35,8 +35,9 @@ impl SplitMix {
     }
 }
 
-/// Commands of one CI job around midnight. Some are repeated by Bazel, some by CI with the same invocation id, some
-/// are killed, and some lose a file without being repeated. The machines' clocks can be wrong.
+/// Commands of one CI job around midnight. Some are repeated by Bazel, some by CI with the same
+/// invocation id, some are killed, and some lose a file without being repeated. The machines'
+/// clocks can be wrong.
 fn history(random: &mut SplitMix, job: i64) -> Vec<Run> {
     let mut now = START_US + DAY_US - random.below(600) * SECOND;
     let mut runs: Vec<Run> = Vec::new();
@@ -100,7 +101,8 @@ fn rows_of(run: &Run) -> Vec<AnyRow> {
     run.actions.iter().map(action).chain(rows).collect()
 }
 
-/// Prints its score with `--no-capture`. `BBB_SEED` chooses other histories, and `BBB_LONG=yes` more.
+/// Prints its score with `--no-capture`. `BBB_SEED` chooses other histories, and `BBB_LONG=yes`
+/// more.
 #[tokio::test(start_paused = true)]
 async fn every_run_has_its_own_status_rows_and_attempts() {
     let seed = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());

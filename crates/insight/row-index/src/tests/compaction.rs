@@ -1,5 +1,5 @@
-//! Tests that every row is counted once, whatever happens to the compactors that move rows from segments (objects of
-//! new rows) into Parquet day files.
+//! Tests that every row is counted once, whatever happens to the compactors that move rows from
+//! segments (objects of new rows) into Parquet day files.
 
 use std::{ops::Range, pin::pin, sync::Arc, time::Duration};
 
@@ -17,7 +17,8 @@ async fn write_two_tables(rig: &Rig, numbers: Range<u64>) {
     rig.write(rows.chain([invocation("a", "ci", 0).into()])).await;
 }
 
-/// Stops a compactor at each of its requests in turn, lets a second one add a late segment, and then resumes or kills the first.
+/// Stops a compactor at each of its requests in turn, lets a second one add a late segment, and
+/// then resumes or kills the first.
 async fn interrupt_at_every_request(resumes: bool) {
     for step in 0.. {
         let rig = Rig::new();

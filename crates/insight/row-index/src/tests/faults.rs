@@ -17,7 +17,8 @@ pub(super) fn connect(objects: &Arc<InMemory>) -> (Arc<TestBucket>, RowArchive) 
     (Arc::clone(&client), RowArchive::new(client))
 }
 
-/// The request with the number `at` notifies `reached` and waits for `resume`. Listings do not count.
+/// The request with the number `at` notifies `reached` and waits for `resume`. Listings do not
+/// count.
 #[derive(Debug, Default)]
 pub(super) struct Stop {
     pub(super) at: usize,

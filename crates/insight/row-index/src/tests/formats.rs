@@ -1,5 +1,5 @@
-//! Tests of the row archive's object names, of damaged objects and those of other releases, and of the manual's list
-//! of columns.
+//! Tests of the row archive's object names, of damaged objects and those of other releases, and of
+//! the manual's list of columns.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
@@ -73,7 +73,8 @@ async fn reads_a_segment_of_a_newer_release_and_leaves_it_alone() {
     rig.assert_actions(0..4).await;
 }
 
-/// Makes a file with another schema version and summary, in which one column is unknown and one is absent.
+/// Makes a file with another schema version and summary, in which one column is unknown and one is
+/// absent.
 async fn with_foreign_file(schema: u32) -> Rig {
     let rig = Rig::new();
     rig.write(actions("a", 0..3)).await;

@@ -1,4 +1,5 @@
-//! Tests that queries return the same rows before and after compaction, and whatever happens to the SQLite file.
+//! Tests that queries return the same rows before and after compaction, and whatever happens to the
+//! SQLite file.
 
 use std::{fs, sync::Arc, time::Duration};
 
@@ -167,7 +168,8 @@ async fn reuses_its_file_after_a_restart_unless_it_is_damaged() {
 
 #[tokio::test(start_paused = true)]
 async fn leaves_out_old_days_that_do_not_fit_and_says_so() {
-    // With no room, the index gives up every day before today. Day 1 is 2024-10-05, and day 80,000 is in the future.
+    // With no room, the index gives up every day before today. Day 1 is 2024-10-05, and day 80,000
+    // is in the future.
     let rig = Rig::on(Arc::default(), 0);
     rig.write([invocation("a", "ci", 0), invocation("b", "ci", 1), invocation("c", "ci", 80_000)])
         .await;

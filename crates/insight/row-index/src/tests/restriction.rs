@@ -1,4 +1,5 @@
-//! Tests of an index that is restricted to some instances: it answers as if the other rows had never been recorded.
+//! Tests of an index that is restricted to some instances: it answers as if the other rows had
+//! never been recorded.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ fn visible() -> InstanceSet {
     InstanceSet(vec![("team/secret".into(), false), ("team/*".into(), true), (String::new(), true)])
 }
 
-/// A build with rows in every table. All instances have the same labels, digests and inputs, and one label of their own.
+/// A build with rows in every table. All instances have the same labels, digests and inputs, and
+/// one label of their own.
 fn rows_of(instance: &str, status: TestStatus) -> Vec<AnyRow> {
     let id = format!("in {instance}");
     let ts = Timestamp(START_US + 100 + instance.len() as i64);

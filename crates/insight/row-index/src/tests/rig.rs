@@ -1,4 +1,5 @@
-//! The fixture of these tests: a row archive in memory with a writer and an index, and rows to fill them with.
+//! The fixture of these tests: a row archive in memory with a writer and an index, and rows to fill
+//! them with.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -99,7 +100,8 @@ impl Rig {
         assert_eq!(totals.executed, expected.len() as u64);
     }
 
-    /// The ids of the matching builds, the latest first and without separators. They are read in pages of two.
+    /// The ids of the matching builds, the latest first and without separators. They are read in
+    /// pages of two.
     pub(super) async fn ids(&self, filter: BuildFilter) -> String {
         let mut ids = String::new();
         let mut cursor = None;

@@ -1,4 +1,5 @@
-//! Tests of the critical path: matching Bazel's steps with recorded actions, and the estimate without a profile.
+//! Tests of the critical path: matching Bazel's steps with recorded actions, and the estimate
+//! without a profile.
 
 use bbb_build_events::Profile;
 use bbb_rows::{ActionRow, Outcome};
@@ -81,7 +82,8 @@ fn finds_the_actions_of_bazels_critical_path_whatever_the_clients_clock() {
         [("Compiling src/a.cc", 0, 3), ("Writing a manifest", 3, 3), ("Testing //:b", 3, 5)];
     let steps = steps.map(|(name, start, end)| span("", name, start * SECOND, end * SECOND));
     let profile = Profile { critical_path: steps.into(), ..Profile::default() };
-    // The client's clock is right, a minute ahead, or a minute behind. A corrected clock gets a note.
+    // The client's clock is right, a minute ahead, or a minute behind. A corrected clock gets a
+    // note.
     for (start_ms, notes) in [(100_000, 0), (160_000, 1), (40_000, 1)] {
         let build = BuildSummary { start_ms, duration_ms: 5000, ..BuildSummary::default() };
         let timeline = Timeline::new(&build, &actions, &profile, 0).unwrap();

@@ -1,4 +1,5 @@
-//! Unions and overlaps of time intervals, in microseconds since the start of a build. `time_spent` measures elapsed time with them, so that parallel actions are not counted twice.
+//! Unions and overlaps of time intervals, in microseconds since the start of a build. `time_spent`
+//! measures elapsed time with them, so that parallel actions are not counted twice.
 
 use std::ops::Range;
 

@@ -1,5 +1,6 @@
-//! For the tests of `time_spent`: simulates a build on a cluster with a fixed number of slots, and produces the
-//! action rows and the Bazel profile that such a build would leave. All times are microseconds.
+//! For the tests of `time_spent`: simulates a build on a cluster with a fixed number of slots, and
+//! produces the action rows and the Bazel profile that such a build would leave. All times are
+//! microseconds.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -126,7 +127,8 @@ impl SimulatedBuild {
         let of_job = |index: usize| {
             span(ACTION_CATEGORY, &format!("Making //:j{index}"), all[index].start, all[index].end)
         };
-        // Bazel's critical path is the longest sum of steps. It leaves out their waits for a thread.
+        // Bazel's critical path is the longest sum of steps. It leaves out their waits for a
+        // thread.
         let mut sums: Vec<i64> = Vec::new();
         for (job, times) in self.jobs.iter().zip(all) {
             let before = job.needs.iter().map(|need| sums[*need]).max().unwrap_or(0);

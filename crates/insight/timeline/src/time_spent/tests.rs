@@ -1,8 +1,9 @@
-//! Tests the causes that `time_spent` names against simulated builds, each of which has one *planted* (injected)
-//! cause.
+//! Tests the causes that `time_spent` names against simulated builds, each of which has one
+//! *planted* (injected) cause.
 //!
-//! A conclusion is a *hit* if it names the planted cause. It is *false* if the same build, simulated again without
-//! the named cause, is not a tenth shorter. `BBB_SEED` selects the builds, and `BBB_LONG=yes` makes more of them.
+//! A conclusion is a *hit* if it names the planted cause. It is *false* if the same build,
+//! simulated again without the named cause, is not a tenth shorter. `BBB_SEED` selects the builds,
+//! and `BBB_LONG=yes` makes more of them.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -77,7 +78,8 @@ fn ordinary_build(random: &mut StdRng) -> SimulatedBuild {
     SimulatedBuild { startup, repositories, analysis, jobs, threads, slots: threads }
 }
 
-/// Adds the cause, at 1.3 to 6 times the length of the rest. Returns the job that a single cause is in.
+/// Adds the cause, at 1.3 to 6 times the length of the rest. Returns the job that a single cause is
+/// in.
 fn plant(plan: &mut SimulatedBuild, planted: PlantedCause, random: &mut StdRng) -> usize {
     let base = plan.duration();
     let extra = (base as f64 * random.random_range(1.3..6.0)) as i64;
@@ -151,7 +153,8 @@ fn is_hit(planted: PlantedCause, chosen: usize, found: &TimeSpent) -> bool {
         | (PlantedCause::OneWaits, TimeCause::Step(step, Some((Delay::Queue(_), _))))
         | (PlantedCause::OneFetches, TimeCause::Step(step, Some((Delay::Fetch, _))))
         | (PlantedCause::TwoCauses, TimeCause::Spread(step)) => job_of(step) == chosen,
-        // Without a profile, the most that can be known is that the time passed outside of the cluster.
+        // Without a profile, the most that can be known is that the time passed outside of the
+        // cluster.
         (
             PlantedCause::LongLocalAction | PlantedCause::Repositories | PlantedCause::Startup,
             TimeCause::Idle,
@@ -205,7 +208,8 @@ fn without_cause(mut plan: SimulatedBuild, cause: &TimeCause) -> SimulatedBuild 
 fn is_false(plan: &SimulatedBuild, found: &TimeSpent) -> bool {
     let duration = plan.duration();
     if let TimeCause::Spread(_) = found.cause {
-        // "No single step dominates" is false if the build takes half the time without its longest step.
+        // "No single step dominates" is false if the build takes half the time without its longest
+        // step.
         let times = plan.run();
         let visible = (0..times.len()).filter(|it| found.has_profile || !plan.jobs[*it].is_local);
         let longest = visible.max_by_key(|index| times[*index].end - times[*index].start).unwrap();

@@ -1,4 +1,5 @@
-//! Packs the bars of a Gantt chart into lanes (rows without overlaps), and encodes them for the browser's `timeline.js`.
+//! Packs the bars of a Gantt chart into lanes (rows without overlaps), and encodes them for the
+//! browser's `timeline.js`.
 //!
 //! The encoding is private to the web UI. Numbers are little-endian, and bars are ordered by lane,
 //! then by start:

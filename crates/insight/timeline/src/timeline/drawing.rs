@@ -1,6 +1,7 @@
 //! Decides which bars the Gantt chart of a [`Timeline`](super::Timeline) has, and their colours.
 //!
-//! Each `add_` method appends named groups of bars, such as one for each worker, to the bottom of the chart.
+//! Each `add_` method appends named groups of bars, such as one for each worker, to the bottom of
+//! the chart.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -58,7 +59,8 @@ impl<'a> ChartBuilder<'a> {
 
     /// Adds a group for the actions that the client ran itself, and then one for each worker.
     ///
-    /// Returns the totals of the workers, because the lanes that a worker needs are the slots that it used.
+    /// Returns the totals of the workers, because the lanes that a worker needs are the slots that
+    /// it used.
     pub(super) fn add_workers(&mut self, critical_path: &[TimelineStep]) -> Vec<WorkerTotals> {
         let on_path = critical_path.iter().filter_map(|step| step.action.as_ref());
         let on_path: HashSet<_> = on_path.map(|action| (action.digest, action.start_us)).collect();
@@ -86,7 +88,8 @@ impl<'a> ChartBuilder<'a> {
     /// Adds a group for each thread in the profile.
     pub(super) fn add_bazel_threads(&mut self) {
         let mut threads = Vec::from_iter(group_by(&self.profile.spans, |span| span.thread));
-        // Bazel starts hundreds of threads, most of them nearly idle, so those with the longest span come first.
+        // Bazel starts hundreds of threads, most of them nearly idle, so those with the longest
+        // span come first.
         threads.sort_by_cached_key(|(_, spans)| {
             Reverse(spans.iter().map(|span| span.duration_us).max())
         });

@@ -1,10 +1,11 @@
-//! Assigns the colours of the timeline's bars. A colour is a number `N`, which `build.css` of `bbb-web` defines as
-//! the class `.kind-N`.
+//! Assigns the colours of the timeline's bars. A colour is a number `N`, which `build.css` of
+//! `bbb-web` defines as the class `.kind-N`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The colour of all mnemonics that have none of their own. The numbers below it each belong to one mnemonic.
+/// The colour of all mnemonics that have none of their own. The numbers below it each belong to one
+/// mnemonic.
 pub(super) const OTHER_MNEMONICS: u8 = 6;
 pub(super) const FAILED: u8 = 7;
 pub(super) const CRITICAL_PATH: u8 = 8;
@@ -27,7 +28,8 @@ pub struct LegendEntry {
 pub(super) struct Palette(Vec<String>);
 
 impl Palette {
-    /// Chooses among the mnemonics and lengths of bars: those with the largest share of the bars or of their time.
+    /// Chooses among the mnemonics and lengths of bars: those with the largest share of the bars or
+    /// of their time.
     pub(super) fn new<'a>(bars: impl Iterator<Item = (&'a str, u64)>) -> Self {
         let mut sums = BTreeMap::<_, [u128; 2]>::new();
         for (mnemonic, length_us) in bars.filter(|(mnemonic, _)| !mnemonic.is_empty()) {
@@ -37,7 +39,8 @@ impl Palette {
         }
         let [all_bars, all_time] = [0, 1].map(|at| sums.values().map(|sum| sum[at]).sum::<u128>());
         let mut ranked = Vec::from_iter(sums);
-        // The larger of `count / all_bars` and `time / all_time`, both multiplied by `all_bars * all_time`.
+        // The larger of `count / all_bars` and `time / all_time`, both multiplied by
+        // `all_bars * all_time`.
         ranked.sort_by_key(|(_, [count, time])| Reverse((count * all_time).max(time * all_bars)));
         Self(
             ranked

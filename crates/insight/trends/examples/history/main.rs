@@ -1,7 +1,9 @@
-//! Writes a simulated history: Parquet files for past days, and segments of the row archive for the last hour.
+//! Writes a simulated history: Parquet files for past days, and segments of the row archive for the
+//! last hour.
 //!
 //! Usage: `history FOLDER DAYS ACTIONS_PER_DAY`. FOLDER is `insight/v1` of a cache folder or of a
-//! copy of a bucket. One worker is slow during the last five days. `scripts/bench analytics` runs this.
+//! copy of a bucket. One worker is slow during the last five days. `scripts/bench analytics` runs
+//! this.
 
 mod simulation;
 

@@ -1,7 +1,8 @@
 //! A seeded simulation of builds on a cluster, which yields the rows that nodes would record.
 //!
 //! A few targets and users account for most builds, durations have long tails, and load follows
-//! working hours. Queue times and build times are not drawn: they result from actions sharing slots.
+//! working hours. Queue times and build times are not drawn: they result from actions sharing
+//! slots.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -44,7 +45,8 @@ const USUAL_FLAGS: &str = "--config=remote\n--remote_executor=grpc://build.examp
     --remote_timeout=600\n--incompatible_strict_action_env\n--keep_going\n--test_output=errors\n\
     --remote_download_toplevel\n--compilation_mode=fastbuild";
 
-/// What can change in the course of a history. Unless stated otherwise, numbers are factors on times.
+/// What can change in the course of a history. Unless stated otherwise, numbers are factors on
+/// times.
 #[derive(Clone)]
 pub(crate) struct Conditions {
     pub(crate) analysis: f64,
@@ -321,8 +323,8 @@ impl Simulation {
         }
     }
 
-    /// Reports the result. Some tests are broken on some days. Others are flaky and pass the second time:
-    /// as a retry, or on CI as a second run, which leaves the build failed.
+    /// Reports the result. Some tests are broken on some days. Others are flaky and pass the second
+    /// time: as a retry, or on CI as a second run, which leaves the build failed.
     fn test(&mut self, build: &mut Build, mut row: ActionRow, number: usize) -> ActionRow {
         let ran = row.outcome == Outcome::Executed;
         let day = row.ts.0.unsigned_abs() / (24 * HOUR_US);

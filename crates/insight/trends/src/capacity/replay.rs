@@ -1,5 +1,5 @@
-//! For the capacity report: simulates a first-come, first-served queue with the recorded executions, and searches
-//! for the fewest slots that keep the waits acceptable.
+//! For the capacity report: simulates a first-come, first-served queue with the recorded
+//! executions, and searches for the fewest slots that keep the waits acceptable.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -16,7 +16,8 @@ const LATE_ONE_IN: usize = 20;
 pub(super) struct Replay {
     /// Arrival and run time in milliseconds.
     actions: Vec<(u64, u64)>,
-    /// Busy hours are sampled. Each action stands for `2^halvings` actions, and each slot for as many slots.
+    /// Busy hours are sampled. Each action stands for `2^halvings` actions, and each slot for as
+    /// many slots.
     halvings: u32,
 }
 
@@ -38,7 +39,8 @@ impl Replay {
         self.actions.len() as u64
     }
 
-    /// The fewest slots with which 95% of the actions start within `wait`. The search begins at `guess`.
+    /// The fewest slots with which 95% of the actions start within `wait`. The search begins at
+    /// `guess`.
     pub(super) fn slots_needed(&self, wait: AcceptableWait, guess: u64) -> u64 {
         if self.actions.is_empty() {
             return 0;

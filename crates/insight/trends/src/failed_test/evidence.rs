@@ -1,4 +1,5 @@
-//! Reads the history of a failed test from the row index: its results in earlier builds of the same repository, and how often it flaked. `failed_test` draws its findings from them.
+//! Reads the history of a failed test from the row index: its results in earlier builds of the same
+//! repository, and how often it flaked. `failed_test` draws its findings from them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -106,7 +107,8 @@ pub(super) fn earlier_verdicts(
     Ok(verdicts)
 }
 
-/// Whether the last attempt of every run and shard passed. `None` if one did not end and none failed.
+/// Whether the last attempt of every run and shard passed. `None` if one did not end and none
+/// failed.
 pub fn passed(rows: &[&TestRow]) -> Option<bool> {
     let mut last = HashMap::new();
     for row in rows {
@@ -126,8 +128,8 @@ pub fn passed(rows: &[&TestRow]) -> Option<bool> {
 pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(RecentFlakes, Option<String>)> {
     let failed_build = &test.build;
     let day = failed_build.started.0.div_euclid(DAY_US);
-    // Failures by build and by the kind of proof for equal inputs (`rollup::Same`). Several kinds can cover one
-    // failure, so the largest count is taken, not the sum.
+    // Failures by build and by the kind of proof for equal inputs (`rollup::Same`). Several kinds
+    // can cover one failure, so the largest count is taken, not the sum.
     let mut by_build: HashMap<String, [u64; 3]> = HashMap::new();
     let mut same_inputs = None;
     // The build can end on the next day.

@@ -1,4 +1,5 @@
-//! Tests the findings about failed tests against simulated teams, in which the true cause of each failure is known.
+//! Tests the findings about failed tests against simulated teams, in which the true cause of each
+//! failure is known.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! For the savings report: finds the builds that download every output, judged by their flags and Bazel version.
+//! For the savings report: finds the builds that download every output, judged by their flags and
+//! Bazel version.
 
 use rusqlite::{Connection, Result};
 
@@ -8,7 +9,8 @@ use crate::period::Period;
 /// From this release on, Bazel downloads only the outputs of top-level targets by default.
 const FIRST_TOPLEVEL_RELEASE: u32 = 7;
 
-/// The builds that are known to download every output: their number, and the bytes that they downloaded.
+/// The builds that are known to download every output: their number, and the bytes that they
+/// downloaded.
 pub(super) fn of_full_downloads(db: &Connection, period: Period) -> Result<(u64, u64)> {
     let mut count = 0;
     let mut bytes: u64 = 0;

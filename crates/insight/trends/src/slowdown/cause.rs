@@ -1,4 +1,5 @@
-//! The types that describe a likely cause of a slowdown. They are part of the JSON of `/trends` and `/summary`.
+//! The types that describe a likely cause of a slowdown. They are part of the JSON of `/trends` and
+//! `/summary`.
 
 use serde::Serialize;
 
@@ -17,7 +18,8 @@ pub struct Cause {
     pub values: [u64; 2],
     /// If several commits fit about as well as the named one, the first and the last of them.
     pub range: Option<[String; 2]>,
-    /// Whether `name` is that of a pool. The default pool has the empty name, and a restricted index knows no pool.
+    /// Whether `name` is that of a pool. The default pool has the empty name, and a restricted
+    /// index knows no pool.
     #[serde(skip)]
     pub names_pool: bool,
 }

@@ -1,8 +1,8 @@
-//! Finds the causes of a slowdown that show in the cluster's actions: a worker, a pool, a target, the cache, or a
-//! phase such as fetching.
+//! Finds the causes of a slowdown that show in the cluster's actions: a worker, a pool, a target,
+//! the cache, or a phase such as fetching.
 //!
-//! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all builds, because
-//! the selected builds share them with the others.
+//! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all
+//! builds, because the selected builds share them with the others.
 
 use bbb_row_index::rollup::{Histogram, MNEMONICS, Merge, POOLS, PoolLoad, TARGETS, Tally, Usage};
 use bbb_rows::MissReason;
@@ -123,7 +123,8 @@ fn name_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Result<Cau
     Ok(Cause { name, names_pool: true, ..cause })
 }
 
-/// The target that added most time as the longest action of its builds. One long action delays a build even if it is a small part of all work.
+/// The target that added most time as the longest action of its builds. One long action delays a
+/// build even if it is a small part of all work.
 fn longest_target(
     db: &Connection,
     window: &ComparedDays,
@@ -186,7 +187,8 @@ fn busiest_target(
     Ok(best.into_vec().pop())
 }
 
-/// Whether the actions of a target became longer or more numerous, and much more so than all others.
+/// Whether the actions of a target became longer or more numerous, and much more so than all
+/// others.
 fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
     let runs = |usage: &Usage| Tally { count: usage.ran, sum: usage.exec_us };
     let own = own.each_ref().map(runs);
@@ -201,7 +203,8 @@ fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
         of(own[AFTER]) >= scaled(expected(of), MIN_RELATIVE_GROWTH_PERCENT, 100)
     };
     let expected_runs = expected(|runs| runs.count) as f64;
-    // The standard deviation of the difference, if the earlier and the later number of runs are Poisson counts.
+    // The standard deviation of the difference, if the earlier and the later number of runs are
+    // Poisson counts.
     let noise =
         (expected_runs + expected_runs * expected_runs / own[BEFORE].count.max(1) as f64).sqrt();
     let runs_more = outgrows(|runs| runs.count)

@@ -1,6 +1,8 @@
 //! Finds the commit from which builds are slow, as a cause of a slowdown.
 //!
-//! Each commit splits a branch's builds into earlier and later ones, and the split that explains the most variance wins. Every slowdown has a first slow commit, so one is named only if no other evidence contradicts it.
+//! Each commit splits a branch's builds into earlier and later ones, and the split that explains
+//! the most variance wins. Every slowdown has a first slow commit, so one is named only if no other
+//! evidence contradicts it.
 
 use super::cause::{Cause, CauseKind, Unit};
 use super::evidence::{BuildIndices, ComparedBuilds};
@@ -8,7 +10,8 @@ use super::statistics::{Moments, separation, shift, shift_error};
 use super::{AFTER, BEFORE};
 use crate::ranking::{BoundedGroups, TopN};
 
-/// A commit is a candidate if its split explains at most so many variances less than the best split.
+/// A commit is a candidate if its split explains at most so many variances less than the best
+/// split.
 const CANDIDATE_VARIANCES: f64 = 18.0;
 /// The standard errors by which other repositories must have slowed less.
 const MIN_Z_SCORE: f64 = 2.5;
@@ -50,7 +53,8 @@ fn is_confined(in_repo: [Moments; 2], elsewhere: [Moments; 2]) -> bool {
         && shift(in_repo) - shift(elsewhere) >= MIN_Z_SCORE * error
 }
 
-/// The commit that best divides the builds of a branch, and how well. Commits are ordered by their first build.
+/// The commit that best divides the builds of a branch, and how well. Commits are ordered by their
+/// first build.
 fn split(evidence: &ComparedBuilds, commits: &BoundedGroups<BuildIndices>) -> Option<(f64, Cause)> {
     let mut commits: Vec<_> = commits.iter().filter(|(name, _)| !name.is_empty()).collect();
     commits.sort_unstable_by_key(|(_, builds)| builds.first());

@@ -1,6 +1,9 @@
-//! Change-point detection on daily build times: finds sudden and gradual regressions in the curve from `fit`, tests their significance, and says whether each has ended.
+//! Change-point detection on daily build times: finds sudden and gradual regressions in the curve
+//! from `fit`, tests their significance, and says whether each has ended.
 //!
-//! All times are logarithms of build durations. They are adjusted for the [kind of build](ScannedBuild::kind), so that a change in the mix of builds is told apart from builds that became slower.
+//! All times are logarithms of build durations. They are adjusted for the [kind of
+//! build](ScannedBuild::kind), so that a change in the mix of builds is told apart from builds that
+//! became slower.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -38,7 +41,8 @@ const SAME_LEVEL: f64 = 0.0001;
 /// The days before and after a change.
 pub(super) type ComparedDays = [Range<i64>; 2];
 
-/// A slowdown, before its causes are known. Days are counted from 1970; see `TimeChange` for the fields.
+/// A slowdown, before its causes are known. Days are counted from 1970; see `TimeChange` for the
+/// fields.
 #[derive(Debug)]
 pub(super) struct Regression {
     pub(super) shape: ChangeShape,
@@ -80,14 +84,16 @@ impl SlowdownDetector {
         self.days.len() > MIN_SIDE_DAYS
     }
 
-    /// The slowdowns: first those that still last, the largest first; then those that ended, the latest first.
+    /// The slowdowns: first those that still last, the largest first; then those that ended, the
+    /// latest first.
     pub(super) fn regressions(&self) -> Vec<Regression> {
         let cells =
             self.days.values().map(|day| day.by_kind.iter().map(|(kind, times)| (*kind, *times)));
         let baseline = KindOffsets::of(cells);
         let adjusted = self.fit_series(|kind| baseline.offset(kind));
         let mut regressions = adjusted.regressions();
-        // A rise of all builds together is a change of their mix, unless comparable builds account for it.
+        // A rise of all builds together is a change of their mix, unless comparable builds account
+        // for it.
         let mut of_mix = self.fit_series(|_| 0.0).regressions();
         of_mix.retain(|mix| {
             let overlaps = |regression: &Regression| {
@@ -171,8 +177,8 @@ impl FittedSeries {
         jumps
     }
 
-    /// The slowdown at a jump, if that goes up and is significant. `between` are the positions between the
-    /// neighbouring jumps.
+    /// The slowdown at a jump, if that goes up and is significant. `between` are the positions
+    /// between the neighbouring jumps.
     fn step(&self, Jump { from, to }: Jump, between: Range<usize>) -> Option<Regression> {
         let week = (from + 1).saturating_sub(MAX_SIDE_DAYS)..from + 1;
         // The return from a few fast days is no slowdown.
@@ -311,7 +317,8 @@ impl FittedSeries {
         ]
     }
 
-    /// The days on which a step before one of these positions may have happened. Quiet days next to them cannot tell.
+    /// The days on which a step before one of these positions may have happened. Quiet days next to
+    /// them cannot tell.
     fn days_between(&self, [mut first, last]: [usize; 2]) -> [i64; 2] {
         let usual_builds = median(self.days.iter().map(|day| day.times.count));
         while first > 1 && self.days[first - 1].times.count < usual_builds * QUIET_SHARE {

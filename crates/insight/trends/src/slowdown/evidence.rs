@@ -1,5 +1,5 @@
-//! Reads the builds before and after a slowdown, and groups them by flag, version, branch, user and commit. The
-//! other modules of `slowdown` look for causes in these groups.
+//! Reads the builds before and after a slowdown, and groups them by flag, version, branch, user and
+//! commit. The other modules of `slowdown` look for causes in these groups.
 //!
 //! Pairs are `[before, after]`. [`Moments`] hold logarithms of build durations.
 

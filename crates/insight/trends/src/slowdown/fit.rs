@@ -1,7 +1,9 @@
-//! Reduces daily build times to a few constant or linear pieces, without noise and the weekly seasonality. `detect`
-//! looks for slowdowns in the result. All times are logarithms of build durations.
+//! Reduces daily build times to a few constant or linear pieces, without noise and the weekly
+//! seasonality. `detect` looks for slowdowns in the result. All times are logarithms of build
+//! durations.
 //!
-//! The method is optimal partitioning: the pieces minimise the weighted squared error plus a penalty for each.
+//! The method is optimal partitioning: the pieces minimise the weighted squared error plus a
+//! penalty for each.
 
 use std::ops::Range;
 
@@ -44,7 +46,8 @@ pub(super) fn levels(days: &[DailyTimes]) -> Vec<Level> {
     let means: Vec<_> = days.iter().map(|day| day.times.mean()).collect();
     let rough = |at| median(means[around(at, days.len())].iter().copied());
     let rough: Vec<_> = (0..days.len()).map(rough).collect();
-    // A step distorts the rough level around it, so the seasonality is estimated again from the first fit.
+    // A step distorts the rough level around it, so the seasonality is estimated again from the
+    // first fit.
     let first: Vec<_> = partition(&points(days, &rough)).iter().map(|level| level.value).collect();
     partition(&points(days, &first))
 }
@@ -66,7 +69,8 @@ fn points(days: &[DailyTimes], usual: &[f64]) -> Vec<DailyMean> {
     let weekly_effects = weekday_effects(days, usual);
     let values: Vec<_> =
         days.iter().map(|day| day.times.mean() - weekly_effects[weekday(day.number)]).collect();
-    // A fault that slows only some builds also spreads their times, so the variance is that of the days around.
+    // A fault that slows only some builds also spreads their times, so the variance is that of the
+    // days around.
     let within = |at: usize| {
         Moments::pooled_variance(days[around(at, days.len())].iter().map(|day| day.times))
     };
@@ -100,8 +104,8 @@ fn weekday(day: i64) -> usize {
     day.rem_euclid(7) as usize
 }
 
-/// How much neighbouring days differ beyond what their few builds explain. Steps are left out as outliers.
-/// `sampling` is the variance of each value that its number of builds explains.
+/// How much neighbouring days differ beyond what their few builds explain. Steps are left out as
+/// outliers. `sampling` is the variance of each value that its number of builds explains.
 fn variance_between_days(values: &[f64], sampling: &[f64]) -> f64 {
     let pairs = || {
         (1..values.len())

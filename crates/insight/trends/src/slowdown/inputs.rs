@@ -1,7 +1,8 @@
-//! Finds the causes of a slowdown in what was built and how: a flag, a client version, a branch, a user, or the mix
-//! of builds.
+//! Finds the causes of a slowdown in what was built and how: a flag, a client version, a branch, a
+//! user, or the mix of builds.
 //!
-//! A flag or version is a cause if it separates slow from fast builds at least as well as the date does, measured by the explained sum of squares (`fit`).
+//! A flag or version is a cause if it separates slow from fast builds at least as well as the date
+//! does, measured by the explained sum of squares (`fit`).
 
 use super::cause::{Cause, CauseKind, Unit};
 use super::evidence::ComparedBuilds;
@@ -17,9 +18,11 @@ const TIE_VARIANCES: f64 = 5.0;
 const MIN_ADOPTION: f64 = 0.2;
 /// Flags that change together cannot be told apart, so several are named.
 const MAX_SETTINGS: usize = 3;
-/// The part of a slowdown that may remain without the builds of the branch or user that it is attributed to.
+/// The part of a slowdown that may remain without the builds of the branch or user that it is
+/// attributed to.
 const MAX_REMAINING: f64 = 0.3;
-/// The part of a slowdown that a *workload*, the builds of one command and pattern, must account for.
+/// The part of a slowdown that a *workload*, the builds of one command and pattern, must account
+/// for.
 const MIN_WORKLOAD_SHARE: f64 = 0.25;
 
 /// Whether a split is about as good as another, or better.
@@ -27,8 +30,8 @@ pub(super) fn fits_as_well(fit: f64, other: f64, variance: f64) -> bool {
     fit >= (MIN_FIT * other).max(other - TIE_VARIANCES * variance)
 }
 
-/// The settings that are causes. If the cluster explains the slowdown (`is_explained`), a setting that only shares
-/// its date is a coincidence, so it must fit clearly better than the date.
+/// The settings that are causes. If the cluster explains the slowdown (`is_explained`), a setting
+/// that only shares its date is a coincidence, so it must fit clearly better than the date.
 pub(super) fn settings(evidence: &ComparedBuilds, is_explained: bool) -> Vec<Cause> {
     let [before, after] = evidence.adjusted;
     let Some(by_date) = separation(evidence.adjusted) else { return Vec::new() };

@@ -1,5 +1,5 @@
-//! Fits a single step function to a series of daily values by weighted least squares, and says how certain the
-//! step's day and height are. `detect` confirms and dates slowdowns with it.
+//! Fits a single step function to a series of daily values by weighted least squares, and says how
+//! certain the step's day and height are. `detect` confirms and dates slowdowns with it.
 
 use std::ops::RangeInclusive;
 

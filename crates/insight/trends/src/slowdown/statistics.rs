@@ -1,8 +1,8 @@
-//! The statistics with which `slowdown` compares two groups of builds: moments, a t-test, and the adjustment for
-//! kinds of builds.
+//! The statistics with which `slowdown` compares two groups of builds: moments, a t-test, and the
+//! adjustment for kinds of builds.
 //!
-//! Build times are skewed, so all values here are logarithms, and a difference (*shift*) stands for a factor. Pairs
-//! are `[before, after]`.
+//! Build times are skewed, so all values here are logarithms, and a difference (*shift*) stands for
+//! a factor. Pairs are `[before, after]`.
 
 use std::collections::HashMap;
 use std::iter::Sum;
@@ -121,7 +121,8 @@ pub(super) struct KindOffsets {
 impl KindOffsets {
     /// Learns from the times by kind of several periods.
     ///
-    /// Kinds are compared within a period, so that a kind that is frequent on slow days does not look slow.
+    /// Kinds are compared within a period, so that a kind that is frequent on slow days does not
+    /// look slow.
     pub(super) fn of(periods: impl Iterator<Item = impl Iterator<Item = (u64, Moments)>>) -> Self {
         let periods: Vec<Vec<_>> = periods.map(Iterator::collect).collect();
         let mut counts: HashMap<u64, f64> = HashMap::new();

@@ -1,5 +1,5 @@
-//! Finds workers that take much longer than the others for the same kinds of actions (pool and mnemonic). They are
-//! causes of slowdowns, and entries of the savings report.
+//! Finds workers that take much longer than the others for the same kinds of actions (pool and
+//! mnemonic). They are causes of slowdowns, and entries of the savings report.
 
 use std::ops::Range;
 
@@ -50,7 +50,8 @@ pub(crate) fn slow_workers(db: &Connection, days: Range<i64>) -> Result<Vec<Slow
     Ok(slow.into_vec())
 }
 
-/// For the kinds of actions that others ran too: what the others would have taken, and what the worker took.
+/// For the kinds of actions that others ran too: what the others would have taken, and what the
+/// worker took.
 fn compare(times: &WorkerTimes, all: &WorkerTimes) -> [Work; 2] {
     let [mut expected, mut compared] = [Work::default(); 2];
     for (kind, own) in times {

@@ -1,4 +1,5 @@
-//! Picks the metrics that the weekly summary reports as changed. A week-over-week change must be large enough to matter, and pass a z-test so that noise is not reported.
+//! Picks the metrics that the weekly summary reports as changed. A week-over-week change must be
+//! large enough to matter, and pass a z-test so that noise is not reported.
 
 use serde::Serialize;
 
@@ -15,7 +16,8 @@ const MIN_LOG_RATIO: f64 = 0.22;
 const MIN_RATE_DIFFERENCE: f64 = 0.03;
 /// Fewer builds say little about a week.
 const MIN_BUILDS: u64 = 10;
-/// The standard errors of a median and of a 95th percentile, relative to that of a mean, for normal values.
+/// The standard errors of a median and of a 95th percentile, relative to that of a mean, for normal
+/// values.
 const MEDIAN_ERROR_FACTOR: f64 = 1.25;
 const P95_ERROR_FACTOR: f64 = 2.1;
 /// The interquartile range of a normal distribution.

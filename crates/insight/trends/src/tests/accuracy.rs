@@ -1,8 +1,8 @@
 //! Measures how often the reports are right, on simulated histories whose truth is known.
 //!
-//! A *hit* is a truth that a report states. A statement of a report is *wrong* if it is not true. A *scenario* lists
-//! the *episodes* of a history, each an injected fault during some days. `BBB_HISTORIES` sets the number of
-//! histories, and `BBB_SEED` selects others.
+//! A *hit* is a truth that a report states. A statement of a report is *wrong* if it is not true. A
+//! *scenario* lists the *episodes* of a history, each an injected fault during some days.
+//! `BBB_HISTORIES` sets the number of histories, and `BBB_SEED` selects others.
 
 mod scenario;
 
@@ -32,7 +32,8 @@ const CHANCE: u64 = 2;
 fn reports_state_the_truth_and_nothing_else() {
     let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
     let count = number("BBB_HISTORIES").unwrap_or(bbb_testing::short_or_long(3, 100));
-    // The seed modulo 8 selects the kind of history. The first is kind 3: a slowdown that ends, then one that lasts.
+    // The seed modulo 8 selects the kind of history. The first is kind 3: a slowdown that ends,
+    // then one that lasts.
     let first = number("BBB_SEED").unwrap_or(1).wrapping_mul(1_000_000) / 8 * 8 + 3;
     let mut score = Score::default();
     for seed in first..first + count {

@@ -1,5 +1,5 @@
-//! For tests: what really happened in a simulated history, counted from its rows without the row index. Reports are
-//! compared with it.
+//! For tests: what really happened in a simulated history, counted from its rows without the row
+//! index. Reports are compared with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! For tests: writes the rows of a simulated history straight into SQLite, because going through the row archive
-//! would take most of the time.
+//! For tests: writes the rows of a simulated history straight into SQLite, because going through
+//! the row archive would take most of the time.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ use super::simulation::{Conditions, Simulation};
 use crate::Period;
 use crate::period::DAY_US;
 
-/// `change` turns the initial conditions into those of a day, and `observe` sees each row of the period.
+/// `change` turns the initial conditions into those of a day, and `observe` sees each row of the
+/// period.
 pub(super) fn record(
     mut simulation: Simulation,
     period: Period,

@@ -1,4 +1,5 @@
-//! Tests each report on a few rows in a real row index, against results that are worked out in the test.
+//! Tests each report on a few rows in a real row index, against results that are worked out in the
+//! test.
 
 use bbb_lifecycle::TaskGroup;
 use bbb_row_index::RowIndex;
@@ -85,7 +86,8 @@ async fn splits_the_wall_time_of_parallel_actions_across_midnight() {
     })
     .await;
     assert_eq!((report.total.builds, report.series[0].times.p50_us), (1, 110 * SECOND));
-    // Queue, fetch, run, upload, analysis, and the rest of 110 s. The two actions overlap fully, and count as one.
+    // Queue, fetch, run, upload, analysis, and the rest of 110 s. The two actions overlap fully,
+    // and count as one.
     assert_eq!(report.total.mean.parts().map(|us| us / SECOND), [10, 0, 30, 0, 5, 65]);
 }
 
@@ -292,15 +294,18 @@ async fn costs_of_groups_add_up_and_savings_follow_their_method() {
             .map(|it| (it.name.as_str(), it.spending.cost.unwrap()))
             .collect::<Vec<_>>()
     };
-    // Three slot hours cost 300, half a GiB of downloads 10, and 2000 writes 2. Two of the five slot hours are idle.
+    // Three slot hours cost 300, half a GiB of downloads 10, and 2000 writes 2. Two of the five
+    // slot hours are idle.
     assert_eq!((costs[0].total.cost, costs[0].recorded_days), (Some(312.0), 1));
     assert_eq!(costs[0].idle.cost, Some(200.0));
-    // The downloads are those of dev1's build. Each action has half of the writes, and by target half of the downloads.
+    // The downloads are those of dev1's build. Each action has half of the writes, and by target
+    // half of the downloads.
     assert_eq!(groups(0), [("", 201.0), ("dev1", 111.0)]);
     assert_eq!(groups(1), [("//:y", 206.0), ("//:x", 106.0)]);
     assert_eq!(costs[2].series[1].spending.cost, Some(106.0));
     let saved: Vec<_> = saved.iter().map(|it| (it.kind, it.estimate.cost.unwrap())).collect();
-    // The pool's hour had no demand. All of the miss of `//:x` counts as avoidable, and a quarter of that of `//:y`.
+    // The pool's hour had no demand. All of the miss of `//:x` counts as avoidable, and a quarter
+    // of that of `//:y`.
     assert_eq!(saved, [("idle_slots", 500.0), ("environment", 100.0), ("dependencies", 50.0)]);
 }
 

@@ -1,5 +1,5 @@
-//! Tests that `/trends` names the right cause for a slowdown. Each case changes one condition of a simulated history
-//! from a fixed day on. `BBB_HISTORIES=N` tries N seeds.
+//! Tests that `/trends` names the right cause for a slowdown. Each case changes one condition of a
+//! simulated history from a fixed day on. `BBB_HISTORIES=N` tries N seeds.
 
 use bbb_rows::MissReason;
 

@@ -1,4 +1,5 @@
-//! The errors of a single HTTP request to an origin server, which is one hop of a redirect chain. `retry.rs` uses the variant to decide whether to retry.
+//! The errors of a single HTTP request to an origin server, which is one hop of a redirect chain.
+//! `retry.rs` uses the variant to decide whether to retry.
 
 use std::{error::Error, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The HTTP response of an origin server, for downloads and git fetches. Reading its body enforces a minimum throughput, so that a stalled server cannot hold a fetch forever.
+//! The HTTP response of an origin server, for downloads and git fetches. Reading its body enforces
+//! a minimum throughput, so that a stalled server cannot hold a fetch forever.
 
 use bbb_sync::with_causes;
 use bytes::Bytes;
@@ -44,8 +45,8 @@ impl OriginResponse {
         self.response.headers().get(name)?.to_str().ok()
     }
 
-    /// Shortens the body's stall timeout to the time left until `deadline`, so that a stalled origin
-    /// cannot use up the whole request's time.
+    /// Shortens the body's stall timeout to the time left until `deadline`, so that a stalled
+    /// origin cannot use up the whole request's time.
     pub(crate) fn limit_stall_to(&mut self, deadline: Instant) {
         let left = deadline.saturating_duration_since(Instant::now()).max(Timeouts::MIN_BODY_STEP);
         self.timeouts.body_step = self.timeouts.body_step.min(left);

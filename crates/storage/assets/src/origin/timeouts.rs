@@ -1,4 +1,5 @@
-//! The timeouts and retry delays that `OriginClient` applies, and the minimum rate of a response body.
+//! The timeouts and retry delays that `OriginClient` applies, and the minimum rate of a response
+//! body.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ pub struct Timeouts {
     pub dns: Duration,
     /// Timeout for connecting to one address.
     pub connect: Duration,
-    /// Timeout of a proxy's CONNECT, and of a TLS handshake together with its TCP connection. Longer
-    /// than `connect`, or else an unreachable address is reported as a slow handshake.
+    /// Timeout of a proxy's CONNECT, and of a TLS handshake together with its TCP connection.
+    /// Longer than `connect`, or else an unreachable address is reported as a slow handshake.
     pub handshake: Duration,
     /// Timeout for the response headers.
     pub response_headers: Duration,

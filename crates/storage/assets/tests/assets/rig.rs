@@ -1,4 +1,5 @@
-//! Test fixtures: `Server`, a scriptable HTTP server, and `Rig`, an `Assets` on a temporary disk store.
+//! Test fixtures: `Server`, a scriptable HTTP server, and `Rig`, an `Assets` on a temporary disk
+//! store.
 
 pub(crate) mod tls;
 

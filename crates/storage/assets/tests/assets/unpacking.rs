@@ -71,8 +71,9 @@ async fn failure(rig: &Rig, url: &str, pairs: &[(&str, &str)]) -> (FetchStatus, 
     }
 }
 
-/// Lists a stored tree, one entry per line, and asserts that every directory is sorted. A line `PATH/.` follows the
-/// files and symlinks of each directory. Content of more than 9 bytes is shown as its length.
+/// Lists a stored tree, one entry per line, and asserts that every directory is sorted. A line
+/// `PATH/.` follows the files and symlinks of each directory. Content of more than 9 bytes is shown
+/// as its length.
 async fn tree(rig: &Rig, root: Digest) -> String {
     let mut lines = String::new();
     let mut left = vec![(String::new(), root)];

@@ -1,6 +1,8 @@
 //! Resolves an AWS profile to credentials, including role chaining by `source_profile`.
 //!
-//! A chain starts with source credentials (static, web identity, SSO or a program), and then assumes each role with the credentials of the step before. The rules are those of "Assume role credential provider" in the reference of the AWS SDKs.
+//! A chain starts with source credentials (static, web identity, SSO or a program), and then
+//! assumes each role with the credentials of the step before. The rules are those of "Assume role
+//! credential provider" in the reference of the AWS SDKs.
 
 use async_trait::async_trait;
 use object_store::aws::AwsCredential;
@@ -30,8 +32,8 @@ pub(super) enum SourceCredentials {
 }
 
 impl RoleChain {
-    /// Reads the profile's files. `None` if the profile names no source of credentials. An error says what
-    /// is wrong with the settings.
+    /// Reads the profile's files. `None` if the profile names no source of credentials. An error
+    /// says what is wrong with the settings.
     pub(super) fn of(profile: &Profile) -> Result<Option<Self>, String> {
         let mut profile = profile.clone();
         let mut names = vec![profile.name.clone()];
@@ -112,7 +114,8 @@ impl SourceCredentials {
     }
 }
 
-/// Fetches the credentials of a profile. Each fetch reads the files again, so source credentials can be rotated.
+/// Fetches the credentials of a profile. Each fetch reads the files again, so source credentials
+/// can be rotated.
 pub(super) struct RoleChainSource {
     pub(super) profile: Profile,
     pub(super) services: AwsServices,

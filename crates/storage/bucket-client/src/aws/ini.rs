@@ -1,7 +1,8 @@
 //! Parses one profile or SSO session out of `~/.aws/credentials` or `~/.aws/config`.
 //!
-//! The dialect is that of botocore's `configloader`: Python's INI format, in which a line that is indented further
-//! than a setting without a value belongs to that setting. Such nested settings are skipped.
+//! The dialect is that of botocore's `configloader`: Python's INI format, in which a line that is
+//! indented further than a setting without a value belongs to that setting. Such nested settings
+//! are skipped.
 
 use std::collections::HashMap;
 
@@ -14,7 +15,8 @@ pub(crate) enum ProfileFile {
     Config,
 }
 
-/// The non-empty settings of a profile, with names in lower case; none if the file has no such profile.
+/// The non-empty settings of a profile, with names in lower case; none if the file has no such
+/// profile.
 pub(crate) fn profile(
     text: &str,
     file: ProfileFile,

@@ -1,4 +1,5 @@
-//! Reads an AWS profile from `~/.aws/credentials` and `~/.aws/config`. Its static credentials are read again every minute, so that they can be rotated without a restart.
+//! Reads an AWS profile from `~/.aws/credentials` and `~/.aws/config`. Its static credentials are
+//! read again every minute, so that they can be rotated without a restart.
 
 use std::{
     collections::HashMap,

@@ -100,7 +100,8 @@ impl AwsServices {
         })
     }
 
-    /// Calls are rare, so each has its own client. It follows no redirect, because the requests carry secrets.
+    /// Calls are rare, so each has its own client. It follows no redirect, because the requests
+    /// carry secrets.
     fn client(&self, url: &Url) -> reqwest::Result<Client> {
         bbb_outbound::http_client(url, |builder| {
             builder

@@ -1,8 +1,8 @@
 //! Gets the credentials of an AWS profile from IAM Identity Center (SSO).
 //!
 //! `aws sso login` writes an access token to `~/.aws/sso/cache`, which the call GetRoleCredentials
-//! exchanges for credentials. The token of an `sso_session` comes with a refresh token, with which the call
-//! CreateToken renews it until the login ends.
+//! exchanges for credentials. The token of an `sso_session` comes with a refresh token, with which
+//! the call CreateToken renews it until the login ends.
 
 use std::{
     fs,
@@ -166,7 +166,8 @@ impl SsoRole {
         Ok(header)
     }
 
-    /// Renews `token`, and writes it to the cache, because its old refresh token may now be invalid.
+    /// Renews `token`, and writes it to the cache, because its old refresh token may now be
+    /// invalid.
     async fn renew(
         &self,
         services: &AwsServices,

@@ -1,6 +1,8 @@
 //! Adds background renewal ([`RenewingProvider`]) to the credential providers of `object_store`.
 //!
-//! Shortly before its credentials expire, such a provider blocks every request on the renewal, and fails the request if the renewal fails. It does not expose the expiry time, so [`ExpiryObserver`] reads that from the HTTP responses that the provider receives.
+//! Shortly before its credentials expire, such a provider blocks every request on the renewal, and
+//! fails the request if the renewal fails. It does not expose the expiry time, so
+//! [`ExpiryObserver`] reads that from the HTTP responses that the provider receives.
 
 use std::{
     sync::{Arc, Mutex},
@@ -21,12 +23,13 @@ use super::{
 };
 use crate::answers::element;
 
-/// The time for one fetch, which may be several calls. It is below the timeout of an attempt, so that a request gets
-/// this error.
+/// The time for one fetch, which may be several calls. It is below the timeout of an attempt, so
+/// that a request gets this error.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long credentials count as valid if no HTTP answer brought them, as with a token that the library signs itself or gets
-/// from `az`. Neither gives out a token with less than five minutes left.
+/// How long credentials count as valid if no HTTP answer brought them, as with a token that the
+/// library signs itself or gets from `az`. Neither gives out a token with less than five minutes
+/// left.
 const ASSUMED_LIFETIME: Duration = Duration::from_secs(4 * 60);
 
 type Provider<C> = Arc<dyn CredentialProvider<Credential = C>>;
@@ -43,7 +46,8 @@ impl ExpiryObserver {
         Self { connector: Arc::new(connector), expires: Arc::default() }
     }
 
-    /// Renews the credentials of a provider that was built with this connector. `name` appears in errors and logs.
+    /// Renews the credentials of a provider that was built with this connector. `name` appears in
+    /// errors and logs.
     pub(crate) fn renewing<C: Send + Sync + 'static>(
         self,
         name: &'static str,
@@ -54,7 +58,8 @@ impl ExpiryObserver {
     }
 }
 
-/// Renews the credentials of a provider that blocks its thread while it runs a program. Only that program bounds the time.
+/// Renews the credentials of a provider that blocks its thread while it runs a program. Only that
+/// program bounds the time.
 pub(crate) fn renewing_blocking<C: Send + Sync + 'static>(
     name: &'static str,
     provider: &Provider<C>,
@@ -115,8 +120,8 @@ impl HttpService for ObservingService {
     }
 }
 
-/// The earliest expiry that an answer states: by `Expiration` in the JSON or XML of AWS, by `expires_in` of OAuth
-/// (RFC 6749, section 5.1), or by `expires_on` of Azure's managed identities.
+/// The earliest expiry that an answer states: by `Expiration` in the JSON or XML of AWS, by
+/// `expires_in` of OAuth (RFC 6749, section 5.1), or by `expires_on` of Azure's managed identities.
 fn expiry_in(body: &[u8], sent: SystemTime) -> Option<SystemTime> {
     let text = str::from_utf8(body).ok()?;
     let json: Value = serde_json::from_str(text).unwrap_or_default();

@@ -1,9 +1,11 @@
-//! Detects that the folder of a `file://` bucket was unmounted or replaced, so that this is an error and not an empty cache. The folder is recognised by an empty marker file with a random name in `v1/meta/id`.
+//! Detects that the folder of a `file://` bucket was unmounted or replaced, so that this is an
+//! error and not an empty cache. The folder is recognised by an empty marker file with a random
+//! name in `v1/meta/id`.
 //!
-//! The name distinguishes the bucket from another one at the same path, such as one that a node created below the mount
-//! point while the network file system was not mounted. Device and inode numbers cannot do that,
-//! because they change with a remount. If they and the time of creation are unchanged, though, the folder was only
-//! emptied, and the node writes the marker again.
+//! The name distinguishes the bucket from another one at the same path, such as one that a node
+//! created below the mount point while the network file system was not mounted. Device and inode
+//! numbers cannot do that, because they change with a remount. If they and the time of creation are
+//! unchanged, though, the folder was only emptied, and the node writes the marker again.
 
 use std::{
     fs::{self, File},
@@ -36,7 +38,8 @@ struct Inode {
     created: SystemTime,
 }
 
-/// `None` on a file system without times of creation, where the numbers alone could be another folder's.
+/// `None` on a file system without times of creation, where the numbers alone could be another
+/// folder's.
 fn inode(folder: &Path) -> Option<Inode> {
     let found = fs::metadata(folder).ok()?;
     Some(Inode { device: found.dev(), number: found.ino(), created: found.created().ok()? })
@@ -52,7 +55,8 @@ pub(super) struct FolderIdentity {
 }
 
 impl FolderIdentity {
-    /// Adopts the folder's marker or creates one. Nodes that start together may each create one; all are valid.
+    /// Adopts the folder's marker or creates one. Nodes that start together may each create one;
+    /// all are valid.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
         let folder = root.join("v1/meta/id");
         fs::create_dir_all(&folder)?;

@@ -1,7 +1,8 @@
-//! A background task for `file://` buckets: removes the partial uploads of killed nodes, and empty folders.
+//! A background task for `file://` buckets: removes the partial uploads of killed nodes, and empty
+//! folders.
 //!
-//! `object_store` writes to `KEY#NUMBER` and renames that file at the end. Its listings hide such files, and
-//! empty folders too, of which each build and each node leaves one.
+//! `object_store` writes to `KEY#NUMBER` and renames that file at the end. Its listings hide such
+//! files, and empty folders too, of which each build and each node leaves one.
 
 use std::{
     fs::{self, DirEntry},
@@ -13,13 +14,15 @@ use std::{
 use bbb_lifecycle::Stop;
 use tokio::time;
 
-/// A partial upload or an empty folder that has not changed for this long is abandoned. Younger ones may belong to a running node.
+/// A partial upload or an empty folder that has not changed for this long is abandoned. Younger
+/// ones may belong to a running node.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 /// The time between sweeps, each of which reads every directory of the bucket.
 const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Sweeps at startup, again when the uploads of this node's previous run count as abandoned, and then daily.
+/// Sweeps at startup, again when the uploads of this node's previous run count as abandoned, and
+/// then daily.
 pub(super) async fn run(folders: Vec<PathBuf>, stop: Stop) {
     let mut pause = ABANDONED_AFTER;
     while !stop.is_requested() {

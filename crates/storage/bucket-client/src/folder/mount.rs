@@ -1,4 +1,5 @@
-//! Warns at startup if a `file://` bucket is on an NFS mount with options under which nodes may not see each other's writes. See nfs(5).
+//! Warns at startup if a `file://` bucket is on an NFS mount with options under which nodes may not
+//! see each other's writes. See nfs(5).
 
 use std::{fs, path::Path};
 

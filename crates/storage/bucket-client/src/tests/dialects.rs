@@ -1,4 +1,5 @@
-//! The real S3 client against a scripted server that plays the dialects of servers which cannot run in tests.
+//! The real S3 client against a scripted server that plays the dialects of servers which cannot run
+//! in tests.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -58,7 +59,8 @@ async fn upload_is_retried_if_a_server_with_space_hangs_up() {
 async fn repeated_completion_waits_for_an_answer_about_the_object() {
     const BEGUN: &str = "<Result><UploadId>1</UploadId></Result>";
     static IS_FIRST_HEAD: AtomicBool = AtomicBool::new(true);
-    // The plain server stores the only part as the object, as if an earlier completion had succeeded.
+    // The plain server stores the only part as the object, as if an earlier completion had
+    // succeeded.
     let opened = open(|request| match (request.method.as_str(), request.uri.query()) {
         ("POST", Some("uploadId=1")) => Some(error(404, "NoSuchUpload")),
         ("POST", _) => Some((200, BEGUN.into())),
@@ -85,7 +87,8 @@ async fn deletes_one_by_one_after_the_first_refused_bulk_delete() {
     ];
     for dialect in dialects {
         let store = open(dialect).await;
-        // The total of delete requests: one refused bulk delete, and three single ones in each pass.
+        // The total of delete requests: one refused bulk delete, and three single ones in each
+        // pass.
         for requests in [1 + 3, 1 + 3 + 3] {
             let keys = three_objects(&store).await;
             assert_eq!(store.delete_all(&keys).await.count, 3);

@@ -1,5 +1,5 @@
-//! The sources of temporary keys that `object_store` implements, while their service fails. One server on loopback
-//! plays the bucket and all services.
+//! The sources of temporary keys that `object_store` implements, while their service fails. One
+//! server on loopback plays the bucket and all services.
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,9 @@ use crate::credentials::MIN_RENEWAL_INTERVAL;
 /// How often each source has been asked for keys.
 static FETCHES: Mutex<BTreeMap<String, u32>> = Mutex::new(BTreeMap::new());
 
-/// Below `/keys/SOURCE`, issues the keys `FIRST` once and then fails. They last 200 s, so they are due for renewal at
-/// once, or have expired if the source's name says so. The bucket accepts only them.
+/// Below `/keys/SOURCE`, issues the keys `FIRST` once and then fails. They last 200 s, so they are
+/// due for renewal at once, or have expired if the source's name says so. The bucket accepts only
+/// them.
 fn issues_once(request: &Parts) -> Option<Answer> {
     let Some(path) = request.uri.path().strip_prefix("/keys/") else {
         let is_signed = request.headers["authorization"].to_str().unwrap().contains("FIRST");

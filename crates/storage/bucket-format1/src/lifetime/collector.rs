@@ -1,6 +1,10 @@
 //! The garbage collector of format 1: a background task that deletes expired objects.
 //!
-//! One node at a time lists the bucket, in rounds whose length follows from `--expire_after`. A round visits the 256 shards (by the first byte of the hash) in groups. Live objects cost only the listing, at a thousand per request. Expired objects are checked again right before their deletion, within a deletion window (see the parent module). Progress is stored in the bucket, so that another node can resume the round.
+//! One node at a time lists the bucket, in rounds whose length follows from `--expire_after`. A
+//! round visits the 256 shards (by the first byte of the hash) in groups. Live objects cost only
+//! the listing, at a thousand per request. Expired objects are checked again right before their
+//! deletion, within a deletion window (see the parent module). Progress is stored in the bucket, so
+//! that another node can resume the round.
 //!
 //! `object_store` cannot list incomplete multipart uploads. A lifecycle rule on the bucket has to
 //! remove them.
@@ -207,7 +211,8 @@ impl Collector {
         Ok(())
     }
 
-    /// Announces the candidates for the next possible window. Returns the window and the announcement's key.
+    /// Announces the candidates for the next possible window. Returns the window and the
+    /// announcement's key.
     async fn announce(&self, candidates: &[Candidate]) -> Result<(DeletionWindow, Path), Failure> {
         let Context { clock, deletions, store, .. } = &*self.context;
         let keys: Vec<_> = candidates.iter().map(|(_, key)| key.clone()).collect();
@@ -225,7 +230,8 @@ impl Collector {
         Err(Failure::unknown("the bucket is too slow to announce deletions in time"))
     }
 
-    /// Checks as many candidates as the window allows and deletes the expired ones. Returns how many it checked.
+    /// Checks as many candidates as the window allows and deletes the expired ones. Returns how
+    /// many it checked.
     async fn delete_within(
         &self,
         candidates: &[Candidate],
@@ -247,7 +253,8 @@ impl Collector {
             let checks: Vec<Option<Path>> = checks.collect().await;
             checked += checks.len();
             let expired = checks.into_iter().flatten().collect();
-            // A task of its own, so that a node that stops still waits for the answer and releases the keys.
+            // A task of its own, so that a node that stops still waits for the answer and releases
+            // the keys.
             let deleting = delete_page(Arc::clone(&self.context), expired, window).boxed().shared();
             self.tasks.spawn("bucket delete", deleting.clone().map(drop));
             deleting.await?;
@@ -280,7 +287,8 @@ impl Collector {
     }
 }
 
-/// Deletes objects that were just found expired, and lists their keys as in flight until the server has answered.
+/// Deletes objects that were just found expired, and lists their keys as in flight until the server
+/// has answered.
 async fn delete_page(
     context: Arc<Context>,
     keys: Vec<Path>,
@@ -293,9 +301,11 @@ async fn delete_page(
     let list = deletions.list_key(IN_FLIGHT, window, &Uuid::new_v4().simple().to_string());
     let may_delete = async {
         deletions.publish(&list, &keys).await?;
-        // A starting node registers and then reads the lists. So it sees this list, or this check sees the node.
+        // A starting node registers and then reads the lists. So it sees this list, or this check
+        // sees the node.
         let policy = registry.refresh().await?;
-        // The same holds for an upgrade, which must not import an object that is about to be deleted.
+        // The same holds for an upgrade, which must not import an object that is about to be
+        // deleted.
         format.read().await?;
         clock.check().await?;
         Ok(policy.may_collect() && format.known() == Format::One && clock.now() < window.closes())

@@ -1,4 +1,5 @@
-//! The expiry state that format 1's request path and its garbage collector share, and the calculation of an object's expiry stage from its `Last-Modified`.
+//! The expiry state that format 1's request path and its garbage collector share, and the
+//! calculation of an object's expiry stage from its `Last-Modified`.
 
 use std::sync::Arc;
 
@@ -49,7 +50,8 @@ impl Context {
         self.registry.policy().stage(kind, self.clock.age(meta.last_modified.into()))
     }
 
-    /// An object's stage, certain enough to tell a client. Costs no request for an object that is alive.
+    /// An object's stage, certain enough to tell a client. Costs no request for an object that is
+    /// alive.
     pub(super) async fn checked_stage(
         &self,
         kind: ObjectKind,
@@ -57,7 +59,8 @@ impl Context {
     ) -> Result<Stage, Failure> {
         self.clock.check().await?;
         if self.stage(kind, meta) >= Stage::Dead {
-            // A node with a longer `--expire_after` may have started and reported the object as present.
+            // A node with a longer `--expire_after` may have started and reported the object as
+            // present.
             self.registry.refresh().await?;
         }
         Ok(self.stage(kind, meta))

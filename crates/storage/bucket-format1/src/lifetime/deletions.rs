@@ -1,15 +1,18 @@
-//! Tells every node which keys the garbage collector may be deleting, so that no node acknowledges a write that a delete then removes. Most S3 servers have no conditional delete to prevent that race.
+//! Tells every node which keys the garbage collector may be deleting, so that no node acknowledges
+//! a write that a delete then removes. Most S3 servers have no conditional delete to prevent that
+//! race.
 //!
-//! Collectors delete only in *windows*, ten seconds every five minutes. A collector publishes two kinds of lists of key
-//! hashes:
+//! Collectors delete only in *windows*, ten seconds every five minutes. A collector publishes two
+//! kinds of lists of key hashes:
 //!
-//! - `meta/doomed/WINDOW/HOLDER` announces, a minute ahead, the keys that it may delete in a window.
-//! - `meta/deleting/WINDOW/ID` names the keys of deletes in flight. It is written inside the window before the
-//!   deletes are sent, and removed when the server has answered them. Without an answer it counts for
-//!   [`MAX_DELETE_DELAY`].
+//! - `meta/doomed/WINDOW/HOLDER` announces, a minute ahead, the keys that it may delete in a
+//!   window.
+//! - `meta/deleting/WINDOW/ID` names the keys of deletes in flight. It is written inside the window
+//!   before the deletes are sent, and removed when the server has answered them. Without an answer
+//!   it counts for [`MAX_DELETE_DELAY`].
 //!
-//! Nodes read both into a [`DeletionSchedule`] before and after each window. Where a node's schedule says nothing about a
-//! window, every key is at risk.
+//! Nodes read both into a [`DeletionSchedule`] before and after each window. Where a node's
+//! schedule says nothing about a window, every key is at risk.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -127,7 +130,8 @@ impl Deletions {
         Arc::clone(&self.schedule.borrow())
     }
 
-    /// Whether a delete may hit, or have hit, a write that began under `schedule` and has just ended.
+    /// Whether a delete may hit, or have hit, a write that began under `schedule` and has just
+    /// ended.
     pub(super) fn may_delete_write(&self, schedule: &DeletionSchedule, key: &Path) -> bool {
         let now = self.clock.now();
         schedule.may_delete(ObjectId::of(key), now, now)
@@ -198,7 +202,8 @@ impl Deletions {
         if window.read_from() <= now {
             announced = Some(self.read(self.window_folder(ANNOUNCED, window)).await?);
         }
-        // In this order: a collector removes its announcement even while its deletes are unanswered.
+        // In this order: a collector removes its announcement even while its deletes are
+        // unanswered.
         let in_flight = self.read(self.keys.meta(IN_FLIGHT)).await?;
         let old = self.schedule();
         if old.window != DeletionWindow::FIRST {

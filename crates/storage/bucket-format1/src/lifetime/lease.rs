@@ -97,8 +97,8 @@ impl Lease {
         }
     }
 
-    /// Writes this node as the holder, and returns whether it holds the lease then. `version` is that of the object
-    /// that was read, if there was one, and `ours` whether it named this node.
+    /// Writes this node as the holder, and returns whether it holds the lease then. `version` is
+    /// that of the object that was read, if there was one, and `ours` whether it named this node.
     async fn write(&mut self, version: Option<UpdateVersion>, ours: bool) -> Result<bool, Failure> {
         if self.has_conditional_writes {
             let written = match version {

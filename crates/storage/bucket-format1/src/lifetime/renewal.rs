@@ -1,8 +1,10 @@
-//! Keeps objects of format 1 that are in use from expiring: sets their `Last-Modified` to now without changing the content.
+//! Keeps objects of format 1 that are in use from expiring: sets their `Last-Modified` to now
+//! without changing the content.
 //!
 //! S3 has no request for that, so the cheapest working method is used. Files get a new modification
 //! time. S3 copies an object onto itself when told to replace the metadata. Other servers copy it
-//! to a temporary key and back, as all servers do with large objects. The last resort is to upload it again.
+//! to a temporary key and back, as all servers do with large objects. The last resort is to upload
+//! it again.
 //!
 //! A method is trusted only after it has advanced the timestamp of a real object, because on some
 //! servers a self-copy succeeds and does nothing.
@@ -45,8 +47,9 @@ const MAX_PARTS: u64 = 10_000;
 /// limit.
 const MAX_COPY_BYTES: u64 = 1 << 30;
 
-/// Larger objects are never copied onto themselves. Ceph keeps the bytes beyond this size apart, and
-/// its release 19.2.1 deletes them some time after such a copy, so no check after the copy would notice.
+/// Larger objects are never copied onto themselves. Ceph keeps the bytes beyond this size apart,
+/// and its release 19.2.1 deletes them some time after such a copy, so no check after the copy
+/// would notice.
 const MAX_SELF_COPY_BYTES: u64 = 4 << 20;
 
 /// The renewal methods, cheapest first.
@@ -283,7 +286,8 @@ impl Renewer {
         }
     }
 
-    /// Makes the next method the default, if `method` is the default and has never been seen to work.
+    /// Makes the next method the default, if `method` is the default and has never been seen to
+    /// work.
     fn abandon_method(&self, method: RenewalMethod) {
         let mut current = lock(&self.current);
         if let Some(next) = method.next()

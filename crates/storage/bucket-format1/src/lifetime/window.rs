@@ -1,4 +1,6 @@
-//! The timetable of format 1's garbage collector: it deletes only in short windows at fixed times of the server's clock, and announces the keys beforehand. Every node can thus tell when a delete may race with a write (`deletions.rs`). Does no I/O.
+//! The timetable of format 1's garbage collector: it deletes only in short windows at fixed times
+//! of the server's clock, and announces the keys beforehand. Every node can thus tell when a delete
+//! may race with a write (`deletions.rs`). Does no I/O.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,5 @@
-//! Parses a bucket's S3 lifecycle and versioning configuration, and reports rules that would delete cache data in use, or keep deleted data for ever. Sends no request.
+//! Parses a bucket's S3 lifecycle and versioning configuration, and reports rules that would delete
+//! cache data in use, or keep deleted data for ever. Sends no request.
 
 use std::time::Duration;
 
@@ -86,7 +87,8 @@ struct Versioning {
     status: Option<String>,
 }
 
-/// Returns the findings, hazards first. Each setting is the server's XML, or the reason why there is none.
+/// Returns the findings, hazards first. Each setting is the server's XML, or the reason why there
+/// is none.
 pub(super) fn judge(
     lifecycle: Result<String, String>,
     versioning: Result<String, String>,
@@ -158,7 +160,8 @@ impl Rule {
         self.status == "Enabled" && !self.filters().any(|filter| filter.tag.iter().any(has_key))
     }
 
-    /// In format 1, nodes report no miss without `meta/version`. It is never renewed, so a rule for any age reaches it.
+    /// In format 1, nodes report no miss without `meta/version`. It is never renewed, so a rule for
+    /// any age reaches it.
     fn deletes_version_object(&self, keys: &ObjectKeys) -> Option<RetentionFinding> {
         let when = self.expiration.as_ref()?.when()?;
         let key = keys.meta(VERSION_NAME);
@@ -190,7 +193,8 @@ impl Rule {
         }
         let deletable_after =
             expire_after.map(|after| ExpiryPolicy::clamped(after).deletable(ObjectKind::Blob));
-        // An action by date, or any action without `--expire_after`, can reach objects that are in use.
+        // An action by date, or any action without `--expire_after`, can reach objects that are in
+        // use.
         let is_early = |action: &LifecycleAction| {
             action
                 .days
@@ -262,7 +266,8 @@ impl LifecycleAction {
     }
 }
 
-/// Parses a setting whose outer element is `name`. Servers that lack the request may answer with a listing instead.
+/// Parses a setting whose outer element is `name`. Servers that lack the request may answer with a
+/// listing instead.
 fn parse<T: DeserializeOwned + Default>(xml: &str, name: &str) -> Result<T, String> {
     if xml.trim().is_empty() {
         return Ok(T::default());

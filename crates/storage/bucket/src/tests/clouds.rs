@@ -1,4 +1,5 @@
-//! The clients for Google and Azure against a scripted server. `servers/emulators.rs` has the tests with Azurite.
+//! The clients for Google and Azure against a scripted server. `servers/emulators.rs` has the tests
+//! with Azurite.
 
 pub(super) mod server;
 

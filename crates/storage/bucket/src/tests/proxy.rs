@@ -37,8 +37,8 @@ pub(super) struct WireFaults {
     pub(super) lost_answers: f64,
     /// The response body is interrupted half-way.
     pub(super) cut_bodies: f64,
-    /// One bit in the middle of the response body is flipped. It is another bit each time, because a reader takes the
-    /// same corruption twice for a damaged object.
+    /// One bit in the middle of the response body is flipped. It is another bit each time, because
+    /// a reader takes the same corruption twice for a damaged object.
     pub(super) wrong_bytes: f64,
 }
 

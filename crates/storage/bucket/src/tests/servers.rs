@@ -1,6 +1,6 @@
-//! Tests against third-party S3 servers: Garage, which ignores conditional writes, and MinIO, SeaweedFS and moto,
-//! which honour them. They are ignored by default; `scripts/test servers emulators moto` installs the servers and
-//! runs them.
+//! Tests against third-party S3 servers: Garage, which ignores conditional writes, and MinIO,
+//! SeaweedFS and moto, which honour them. They are ignored by default;
+//! `scripts/test servers emulators moto` installs the servers and runs them.
 
 mod emulators;
 
@@ -203,7 +203,8 @@ async fn moto_serves_format_1() {
     serves(moto().with_format_1().await).await;
 }
 
-/// Checks that small and big objects are renewed by copies within the bucket and keep their content.
+/// Checks that small and big objects are renewed by copies within the bucket and keep their
+/// content.
 async fn renews(server: Server) {
     let server = server.with_format_1().await;
     let settings = BucketSettings {

@@ -1,4 +1,5 @@
-//! The key of a stored file, and its in-memory record in the index. The record is compact, because there is one for every file.
+//! The key of a stored file, and its in-memory record in the index. The record is compact, because
+//! there is one for every file.
 
 use bbb_digest::{Digest, Function};
 

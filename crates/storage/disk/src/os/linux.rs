@@ -1,4 +1,5 @@
-//! The store's Linux-only system calls: `O_TMPFILE`, `fallocate`, reflinks, direct and non-blocking reads, `syncfs` and inotify. `portable.rs` has the fallbacks.
+//! The store's Linux-only system calls: `O_TMPFILE`, `fallocate`, reflinks, direct and non-blocking
+//! reads, `syncfs` and inotify. `portable.rs` has the fallbacks.
 
 use std::{
     fs::{self, File},
@@ -22,7 +23,8 @@ use crate::file::matches_digest;
 /// The error of a file system that finds its own metadata corrupt.
 pub(crate) const CORRUPT_METADATA: Errno = Errno::UCLEAN;
 
-/// The extended attributes that the owner of a file can set. Labels of security modules are not among them.
+/// The extended attributes that the owner of a file can set. Labels of security modules are not
+/// among them.
 const REMOVED_PREFIXES: [&[u8]; 4] =
     [b"user.", b"trusted.", b"system.posix_acl_access", b"security.capability"];
 
@@ -53,7 +55,8 @@ pub(crate) fn allocate(file: &File, size_bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Like [`matches_digest`], but bypasses the page cache, which keeps the right bytes for a while after a failed write-out.
+/// Like [`matches_digest`], but bypasses the page cache, which keeps the right bytes for a while
+/// after a failed write-out.
 pub(crate) fn matches_digest_on_device(file: &File, digest: Digest) -> io::Result<bool> {
     let direct = rustix::fs::fcntl_setfl(file, OFlags::DIRECT).map_err(io::Error::from);
     if let Ok(is_right) = direct.and_then(|()| matches_digest(file, digest)) {
@@ -68,7 +71,8 @@ pub(crate) fn matches_digest_on_device(file: &File, digest: Digest) -> io::Resul
     matches_digest(file, digest)
 }
 
-/// Makes the empty file `to` share the blocks of `from`. Returns whether the file system can do that.
+/// Makes the empty file `to` share the blocks of `from`. Returns whether the file system can do
+/// that.
 pub(crate) fn reflink(from: &File, to: &File) -> bool {
     rustix::fs::ioctl_ficlone(to, from).is_ok()
 }
@@ -89,18 +93,21 @@ pub(crate) fn is_owners_attribute(name: &[u8]) -> bool {
     REMOVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Writes the file system of `file` to its device. Fails if a write was lost, to one of the unconfirmed blobs or any other.
+/// Writes the file system of `file` to its device. Fails if a write was lost, to one of the
+/// unconfirmed blobs or any other.
 pub(crate) fn sync_file_system(
     file: &File,
     _unconfirmed: impl FnOnce() -> Vec<PathBuf>,
 ) -> io::Result<()> {
     rustix::fs::syncfs(file)?;
-    // `syncfs` succeeds without writing on a file system that an error has shut down or made read-only. `fsync`
-    // reports that, and flushes the device's cache after the last metadata block.
+    // `syncfs` succeeds without writing on a file system that an error has shut down or made
+    // read-only. `fsync` reports that, and flushes the device's cache after the last metadata
+    // block.
     file.sync_all()
 }
 
-/// Detects deletions with inotify. Holds `None`, and detects nothing, if no inotify instance could be created.
+/// Detects deletions with inotify. Holds `None`, and detects nothing, if no inotify instance could
+/// be created.
 #[derive(Debug)]
 pub(crate) struct Watcher(Option<OwnedFd>);
 

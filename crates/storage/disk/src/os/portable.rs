@@ -1,4 +1,5 @@
-//! POSIX fallbacks for the system calls in `linux.rs`, used on macOS. Optional fast paths report that they are unsupported, which callers already handle for old kernels and simple file systems.
+//! POSIX fallbacks for the system calls in `linux.rs`, used on macOS. Optional fast paths report
+//! that they are unsupported, which callers already handle for old kernels and simple file systems.
 
 use std::{
     collections::HashMap,
@@ -16,7 +17,8 @@ use rustix::io::Errno;
 /// POSIX has no separate error number for corrupt metadata.
 pub(crate) const CORRUPT_METADATA: Errno = Errno::IO;
 
-/// macOS sets this attribute on the files that some programs create, and does not let it be removed.
+/// macOS sets this attribute on the files that some programs create, and does not let it be
+/// removed.
 const SYSTEM_ATTRIBUTE: &[u8] = b"com.apple.provenance";
 
 pub(crate) fn create_unnamed(_: &Path) -> io::Result<File> {
@@ -31,7 +33,8 @@ pub(crate) fn allocate(_: &File, _: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// No read is known to bypass the page cache. A blob that may not have reached the device is therefore dropped.
+/// No read is known to bypass the page cache. A blob that may not have reached the device is
+/// therefore dropped.
 pub(crate) fn matches_digest_on_device(_: &File, _: Digest) -> io::Result<bool> {
     Ok(false)
 }
@@ -69,7 +72,8 @@ pub(crate) fn sync_file_system(
     file.sync_all()
 }
 
-/// Detects deletions without inotify, by comparing each sentinel's inode number with the recorded one. It cannot watch folders.
+/// Detects deletions without inotify, by comparing each sentinel's inode number with the recorded
+/// one. It cannot watch folders.
 #[derive(Debug)]
 pub(crate) struct Watcher(Mutex<HashMap<PathBuf, u64>>);
 

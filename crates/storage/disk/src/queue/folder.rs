@@ -161,7 +161,8 @@ impl QueueFolder {
 
     /// Writes the instance file, which must exist before the instance's first entry.
     fn ensure_instance_file(&self, instance: &InstanceName) -> Result<()> {
-        // The lock is held during the write, which happens once per instance unless the file is deleted.
+        // The lock is held during the write, which happens once per instance unless the file is
+        // deleted.
         let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.dir.join(format!("{}{INSTANCE_SUFFIX}", id_of(instance)));
         if named.contains(instance) && path.exists() {

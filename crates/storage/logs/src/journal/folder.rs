@@ -32,7 +32,8 @@ pub struct JournalFolder {
 }
 
 impl JournalFolder {
-    /// Opens `folder`, which nothing else may use. A task in `tasks` registers the entries of previous processes with the disk cache, whatever node name they used.
+    /// Opens `folder`, which nothing else may use. A task in `tasks` registers the entries of
+    /// previous processes with the disk cache, whatever node name they used.
     ///
     /// # Errors
     /// If the directory cannot be created.

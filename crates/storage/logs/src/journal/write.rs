@@ -1,4 +1,5 @@
-//! Writes the new bytes of this node's live logs to the journal, so that they survive a crash, and deletes journal entries once no log needs them. The background tasks of `LocalLogs` drive both.
+//! Writes the new bytes of this node's live logs to the journal, so that they survive a crash, and
+//! deletes journal entries once no log needs them. The background tasks of `LocalLogs` drive both.
 //!
 //! Each entry has one [`LogSegment`] for each log that has grown.
 
@@ -113,8 +114,8 @@ impl Journal {
         Self { host, incarnation, store, reader, state: Mutex::default() }
     }
 
-    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Truncated`]. Used when
-    /// no node hosts the log any more.
+    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Truncated`].
+    /// Used when no node hosts the log any more.
     ///
     /// # Errors
     /// [`LogError::Unknown`] if the log is not in the journal, [`LogError::Storage`] on any fault.
@@ -155,7 +156,9 @@ impl Journal {
         wrote.map(|()| has_more)
     }
 
-    /// Queues the first [`MAX_SEGMENT_BYTES`] of an interrupted log for an entry that this node never deletes, so that the log stays readable. Reads the file at once, because it is about to be reused.
+    /// Queues the first [`MAX_SEGMENT_BYTES`] of an interrupted log for an entry that this node
+    /// never deletes, so that the log stays readable. Reads the file at once, because it is about
+    /// to be reused.
     pub(crate) fn keep_interrupted(&self, log: &LogResource, path: &Path, len: u64) {
         let mut bytes = vec![0; len.min(MAX_SEGMENT_BYTES as u64) as usize];
         let is_read = len > 0
@@ -169,7 +172,8 @@ impl Journal {
         }
     }
 
-    /// Writes the logs of [`Self::keep_interrupted`], and releases their earlier entries. Must not be called concurrently.
+    /// Writes the logs of [`Self::keep_interrupted`], and releases their earlier entries. Must not
+    /// be called concurrently.
     ///
     /// # Errors
     /// As [`JournalStore::write`]. The next call tries again.
@@ -339,8 +343,8 @@ fn read_segments(selected: Vec<Candidate>) -> (Vec<(LogSegment, Arc<LiveLog>)>, 
     (segments, has_more)
 }
 
-/// Reads up to `limit` bytes of a log from `offset`, and returns whether more remain. `None` if there are no new bytes,
-/// or the log is no longer live.
+/// Reads up to `limit` bytes of a log from `offset`, and returns whether more remain. `None` if
+/// there are no new bytes, or the log is no longer live.
 fn read_new_bytes(live: &LiveLog, offset: u64, limit: usize) -> io::Result<Option<(Bytes, bool)>> {
     let len = match live.path.symlink_metadata() {
         Ok(metadata) => metadata.len().min(MAX_JOURNALED_BYTES),

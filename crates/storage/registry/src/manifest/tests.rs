@@ -15,7 +15,8 @@ fn parse(json: &Value) -> Result<Manifest, ManifestError> {
     Manifest::parse(json.to_string().as_bytes())
 }
 
-/// Returns the position of the chosen platform. An empty one stands for an entry without a platform.
+/// Returns the position of the chosen platform. An empty one stands for an entry without a
+/// platform.
 fn choose(platforms: &[&str], architecture: &str) -> Result<u64, ManifestError> {
     let entry = |(position, platform): (u64, &&str)| {
         let mut entry = descriptor("", position);

@@ -37,8 +37,8 @@ pub(crate) fn write_config(rig: &Rig, server: &Server, password: &str) -> Option
     Some(DockerConfig::load(rig.path("config.json")).unwrap())
 }
 
-/// Makes `server` require a token from the returned server, which wants `password`. Incrementing the counter revokes
-/// all tokens.
+/// Makes `server` require a token from the returned server, which wants `password`. Incrementing
+/// the counter revokes all tokens.
 async fn require_token(
     server: &Server,
     password: Option<&'static str>,

@@ -100,7 +100,8 @@ impl Rig {
     }
 }
 
-/// Settings with which every call of `resolve` finds its tag stale, no failure is remembered, and no outage is waited out.
+/// Settings with which every call of `resolve` finds its tag stale, no failure is remembered, and
+/// no outage is waited out.
 pub(crate) fn forgetful() -> Settings {
     Settings {
         tag_fresh_for: Duration::ZERO,
@@ -164,7 +165,8 @@ pub(crate) struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
     pub(crate) fn capture() -> (Self, DefaultGuard) {
-        // While only one subscriber exists, `tracing` lets the first thread that reaches a log statement disable it for all.
+        // While only one subscriber exists, `tracing` lets the first thread that reaches a log
+        // statement disable it for all.
         let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new());
         let log = Self::default();
         let writer = log.clone();

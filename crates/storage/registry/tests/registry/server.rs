@@ -1,4 +1,5 @@
-//! A registry on loopback whose answers a test can override. The tests of `bbb-node-rpc` use it too.
+//! A registry on loopback whose answers a test can override. The tests of `bbb-node-rpc` use it
+//! too.
 
 use std::{
     collections::HashMap,

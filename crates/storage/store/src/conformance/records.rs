@@ -4,7 +4,8 @@ use bbb_digest::{Digest, Function};
 
 use crate::{ActionResult, Namespace, Record, RecordName, Records, Section};
 
-/// Runs every check of [`Records`] on two empty instances of one store. The records reference only the empty blob.
+/// Runs every check of [`Records`] on two empty instances of one store. The records reference only
+/// the empty blob.
 pub async fn records(records: &dyn Records, other_instance: &dyn Records) {
     keys_are_separate_by_section_and_instance(records, other_instance).await;
     for name in [Digest::of(Function::Sha256, b"asset").into(), "größe/../a b".into()] {

@@ -1,4 +1,5 @@
-//! Caches the encoded `GetTree` response beside a cached tree, so that repeated calls need not encode it again. The pages count against the tree memory budget.
+//! Caches the encoded `GetTree` response beside a cached tree, so that repeated calls need not
+//! encode it again. The pages count against the tree memory budget.
 
 use std::sync::Arc;
 
@@ -30,7 +31,8 @@ impl Trees {
         Some(self.reserve_now(page.len()).await?.holding(page))
     }
 
-    /// Keeps pages from [`Self::charge_page`] until `root` is evicted, if there is memory for the list of their directories.
+    /// Keeps pages from [`Self::charge_page`] until `root` is evicted, if there is memory for the
+    /// list of their directories.
     pub async fn cache_pages(&self, root: Digest, pages: Vec<Bytes>, directories: Vec<Digest>) {
         if let Some(memory) = self.reserve_now(size_of_val(&*directories)).await {
             let cached = CachedPages { pages, directories, _directories_memory: memory };

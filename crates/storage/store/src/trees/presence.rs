@@ -76,7 +76,8 @@ impl PresenceClock {
 
 impl Trees {
     /// Returns the tree at `root` if all its directories and files are stored. Subtrees confirmed
-    /// within [`PRESENCE_TTL`] are skipped, so every blob has been marked as used within that period.
+    /// within [`PRESENCE_TTL`] are skipped, so every blob has been marked as used within that
+    /// period.
     ///
     /// # Errors
     /// As [`Self::subtree`], except that missing blobs yield [`TreePresence::Missing`].

@@ -22,7 +22,8 @@ use crate::{Error, Result, blocking::blocking};
 /// 4,096.
 const MAX_DEPTH: u32 = 2048;
 
-/// The number of concurrent directory reads for one tree. With a bucket index, reads share requests, so a whole batch is read at once.
+/// The number of concurrent directory reads for one tree. With a bucket index, reads share
+/// requests, so a whole batch is read at once.
 const CONCURRENT_READS: usize = 32;
 
 /// How many encoded directories of one tree count against its memory at once.
@@ -56,7 +57,8 @@ pub(super) struct PartialTree {
 }
 
 impl Trees {
-    /// Runs `attempt`. If it returns `None` for lack of memory, runs it again with the [`WaitLock`].
+    /// Runs `attempt`. If it returns `None` for lack of memory, runs it again with the
+    /// [`WaitLock`].
     pub(super) async fn retry_with_wait_lock<T, F>(
         &self,
         attempt: impl Fn(Option<WaitLock>) -> F,
@@ -92,7 +94,8 @@ impl Trees {
         if wait_lock.is_none() {
             return Ok(false);
         }
-        // The cache retains no tree during the wait, so memory is freed as soon as a tree's users drop it.
+        // The cache retains no tree during the wait, so memory is freed as soon as a tree's users
+        // drop it.
         let _pause = self.cache.index.pause_retention();
         reservation.wait(memory, bytes).await.map(|()| true)
     }
@@ -139,8 +142,8 @@ impl Trees {
         }
     }
 
-    /// Adds directories to `partial`. Their encoded messages count only until all are parsed. Returns
-    /// false if memory is short and the caller does not hold the wait lock.
+    /// Adds directories to `partial`. Their encoded messages count only until all are parsed.
+    /// Returns false if memory is short and the caller does not hold the wait lock.
     async fn read_batch(
         &self,
         batch: &[Digest],

@@ -36,7 +36,8 @@ impl Store {
         self.blobs.lock().unwrap().remove(&digest).unwrap()
     }
 
-    /// A directory of files, whose names are their contents, and of directories, whose names are d0, d1 and so on.
+    /// A directory of files, whose names are their contents, and of directories, whose names are
+    /// d0, d1 and so on.
     fn directory(&self, files: &[&str], below: &[Digest]) -> Digest {
         let file = |name: &&str| reapi::FileNode {
             name: (*name).to_owned(),

@@ -63,8 +63,8 @@ pub(super) enum FetchProgress {
 /// A blob that was fetched.
 #[derive(Clone, Debug)]
 pub(super) enum CompletedFetch {
-    /// In memory, with the zstd frames if it arrived compressed. `is_cached` is set once it is in the
-    /// local cache.
+    /// In memory, with the zstd frames if it arrived compressed. `is_cached` is set once it is in
+    /// the local cache.
     Memory { bytes: Bytes, frames: Option<Bytes>, is_cached: bool },
     /// In a file of the local cache, with the zstd frames in a second file if it arrived
     /// compressed.
@@ -105,8 +105,8 @@ impl Fetches {
         Some(Subscription { progress: fetch.subscribe(), has_joined: true })
     }
 
-    /// Joins or starts the blob's fetch. Returns `None` instead of starting one if `completed` is an
-    /// outdated value of [`Self::completed`], because the blob may be cached by now.
+    /// Joins or starts the blob's fetch. Returns `None` instead of starting one if `completed` is
+    /// an outdated value of [`Self::completed`], because the blob may be cached by now.
     pub(super) fn join_or_begin(
         self: &Arc<Self>,
         instance: &InstanceName,

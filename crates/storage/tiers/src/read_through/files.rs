@@ -26,7 +26,8 @@ impl LocalFiles for FetchingFiles {
         };
         let mut has_retried = false;
         for attempt in 0..MAX_ATTEMPTS {
-            // With this count, no fetch starts if another has completed since, which may have cached the blob.
+            // With this count, no fetch starts if another has completed since, which may have
+            // cached the blob.
             let completed = (attempt == 0).then(|| self.read_through.fetches.completed());
             match self.local.pin(digest, executable).await {
                 Err(Error::Missing(_)) => {}

@@ -1,5 +1,5 @@
-//! Reads a blob from a running fetch, as its bytes arrive. If the local cache fails, the read continues from the
-//! backing store.
+//! Reads a blob from a running fetch, as its bytes arrive. If the local cache fails, the read
+//! continues from the backing store.
 
 use std::{io, ops::Range, sync::Arc};
 

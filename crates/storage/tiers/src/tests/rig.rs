@@ -358,7 +358,8 @@ impl Rig {
         self.tiers.local_files(&instance, self.local.local_files(&instance))
     }
 
-    /// Waits until a miss needs no look at the disk, so that a read joins its fetch when it is first polled.
+    /// Waits until a miss needs no look at the disk, so that a read joins its fetch when it is
+    /// first polled.
     pub(super) async fn until_index_is_complete(&self) {
         until(|| self.local.stats().is_complete).await;
     }

@@ -1,4 +1,5 @@
-//! Makes one attempt to upload a pending write-back, for the upload task. Depending on the outcome, the entry is then removed, retried, postponed or dropped.
+//! Makes one attempt to upload a pending write-back, for the upload task. Depending on the outcome,
+//! the entry is then removed, retried, postponed or dropped.
 
 use std::{io, sync::Arc};
 
@@ -17,17 +18,19 @@ use super::{
 /// The memory for the small entries that are being uploaded.
 const SMALL_UPLOADS_BYTES: u64 = 16 << 20;
 
-/// How many small entries are read from the disk at once, and how many entries are removed at once. Each takes a
-/// thread, and a read also an open file.
+/// How many small entries are read from the disk at once, and how many entries are removed at once.
+/// Each takes a thread, and a read also an open file.
 const MAX_FILE_CALLS: usize = 16;
 
-/// An entry whose file has a media error is dropped after this many failures, so that clients upload it again.
+/// An entry whose file has a media error is dropped after this many failures, so that clients
+/// upload it again.
 const MAX_READ_FAILURES: u32 = 5;
 
 /// The outcome of one attempt to upload an entry.
 enum UploadOutcome {
     Written,
-    /// Another result of the same action takes precedence, or the entry is a replica that needs no upload any more.
+    /// Another result of the same action takes precedence, or the entry is a replica that needs no
+    /// upload any more.
     Superseded,
     /// The entry is a replica whose original is still pending.
     LeftToOrigin,
@@ -138,7 +141,8 @@ impl WriteBackQueue {
         }
     }
 
-    /// Returns the outcome for a replica that needs no upload now; see [`replication`](super::replication).
+    /// Returns the outcome for a replica that needs no upload now; see
+    /// [`replication`](super::replication).
     async fn check_replica(&self, entry: &QueueEntry) -> Result<Option<UploadOutcome>, Error> {
         let origin = self.state().backlog.origin(entry);
         let Some((origin, peers)) = origin.zip(self.peers()) else { return Ok(None) };
@@ -199,7 +203,8 @@ impl WriteBackQueue {
         // A message takes about twice its length in memory.
         let _memory = limits.memory.reserve(2 * result.encoded_len() as u64).await;
         drop(read_permit);
-        // A bucket with an index orders results itself. This check is for format 1, and spares the upload of a replica.
+        // A bucket with an index orders results itself. This check is for format 1, and spares the
+        // upload of a replica.
         if let Some(since) = self.since(entry)
             && let Some(stored) = target.results.get(entry.digest).await?
             && (*stored == result || since.is_overridden(&result, &stored))
@@ -210,7 +215,8 @@ impl WriteBackQueue {
         target.results.put(entry.digest, result).await.map(|()| UploadOutcome::Written)
     }
 
-    /// Classifies an error in reading an entry's file. The entry was acknowledged, so transient errors are retried.
+    /// Classifies an error in reading an entry's file. The entry was acknowledged, so transient
+    /// errors are retried.
     fn unreadable(&self, entry: &QueueEntry, error: &io::Error) -> UploadOutcome {
         let is_gone =
             matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof);
@@ -249,7 +255,8 @@ impl WriteBackQueue {
 
     async fn remove(&self, entry: &QueueEntry, limits: &AttemptLimits) {
         let _removing = limits.removals.acquire().await;
-        // The stored entry goes first, so that a crash cannot leave an older result without the newer one.
+        // The stored entry goes first, so that a crash cannot leave an older result without the
+        // newer one.
         self.store.remove(entry).await;
         // The entry's space in the store is released outside the lock.
         let _space = self.state().backlog.remove(entry);

@@ -1,6 +1,9 @@
 //! Decides which pending write-back is uploaded next. Does no I/O and reads no clock.
 //!
-//! An entry is in one state at a time: gathered for the next flush, ready, taken by the uploader, deferred, or blocked by another entry. An entry is deferred after a failure, and while it is a replica whose origin has time to upload it. An entry that keeps failing is also *set aside*: it is still retried, but a stopping node does not wait for it.
+//! An entry is in one state at a time: gathered for the next flush, ready, taken by the uploader,
+//! deferred, or blocked by another entry. An entry is deferred after a failure, and while it is a
+//! replica whose origin has time to upload it. An entry that keeps failing is also *set aside*: it
+//! is still retried, but a stopping node does not wait for it.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -116,7 +119,8 @@ enum Parked {
     ForBlob(u64),
 }
 
-/// The lookup key of an entry. It ignores a blob's size, so that the blob can be found by its hash alone.
+/// The lookup key of an entry. It ignores a blob's size, so that the blob can be found by its hash
+/// alone.
 fn key(
     instance: &InstanceName,
     kind: EntryKind,
@@ -203,7 +207,8 @@ impl Backlog {
             self.bytes += entry.digest.size_bytes();
         }
         let older = self.latest.insert(key, number);
-        // A replica that replaces this node's own result counts as its own, because this node must upload one of the two.
+        // A replica that replaces this node's own result counts as its own, because this node must
+        // upload one of the two.
         let replaces_own = older.is_some_and(|older| self.items[&older].replica.is_none());
         let (added, replica) = match arrival {
             Arrival::Leftover => (None, None),
@@ -222,7 +227,8 @@ impl Backlog {
         };
         self.items.insert(number, item);
         match older {
-            // The new result waits for the older one, whose upload may be running and must not finish last. If that upload has not begun, the uploader discards the older result.
+            // The new result waits for the older one, whose upload may be running and must not
+            // finish last. If that upload has not begun, the uploader discards the older result.
             Some(older) => {
                 self.blocked.insert((older, number));
                 self.unpark(older);
@@ -256,7 +262,8 @@ impl Backlog {
         self.ready_small.extend(self.gathered.drain(..));
     }
 
-    /// Takes the next entry. Hand it back with [`Self::remove`], [`Self::block`], [`Self::postpone`] or [`Self::fail`].
+    /// Takes the next entry. Hand it back with [`Self::remove`], [`Self::block`],
+    /// [`Self::postpone`] or [`Self::fail`].
     pub(super) fn take(&mut self, class: SizeClass) -> Option<QueueEntry> {
         let number = self.ready(class).pop_front()?;
         Some(self.items[&number].entry.clone())
@@ -299,10 +306,11 @@ impl Backlog {
         self.schedule(entry.number, Self::gather);
     }
 
-    /// Schedules a retry. Returns the count of the entry's own failures, or `None` if this may be an outage.
+    /// Schedules a retry. Returns the count of the entry's own failures, or `None` if this may be
+    /// an outage.
     ///
-    /// A failure is the entry's own if the caller knows that, if other uploads have succeeded since the entry's
-    /// last failure, or if the entry is already set aside.
+    /// A failure is the entry's own if the caller knows that, if other uploads have succeeded since
+    /// the entry's last failure, or if the entry is already set aside.
     pub(super) fn fail(&mut self, entry: &QueueEntry, is_own: bool, now: Instant) -> Option<u32> {
         let item = self.items.get_mut(&entry.number)?;
         let written_before = item.written_at_last_failure.replace(self.written);
@@ -339,7 +347,8 @@ impl Backlog {
         let waiters = (entry.number, 0)..=(entry.number, u64::MAX);
         while let Some(&pair @ (_, result)) = self.blocked.range(waiters.clone()).next() {
             self.blocked.remove(&pair);
-            // A result that waited for an older one skips the flush delay. Otherwise an action that is written often would never be uploaded.
+            // A result that waited for an older one skips the flush delay. Otherwise an action that
+            // is written often would never be uploaded.
             let is_successor = entry.kind == EntryKind::Result;
             self.schedule(result, if is_successor { Self::make_ready } else { Self::gather });
         }
@@ -376,7 +385,8 @@ impl Backlog {
         }
     }
 
-    /// Makes an entry wait. A superseded result becomes ready instead, so that the uploader discards it.
+    /// Makes an entry wait. A superseded result becomes ready instead, so that the uploader
+    /// discards it.
     fn park(&mut self, entry: &QueueEntry, parked: Parked) {
         match parked {
             Parked::Until(due) => self.deferred.insert((due, entry.number)),

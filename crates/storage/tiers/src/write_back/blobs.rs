@@ -1,5 +1,5 @@
-//! The `Cas` layer of write-back. A write returns once the blob is in the queue and, in a cluster, on a second node;
-//! or else once it is in the backing store.
+//! The `Cas` layer of write-back. A write returns once the blob is in the queue and, in a cluster,
+//! on a second node; or else once it is in the backing store.
 
 use std::{fmt, sync::Arc};
 
@@ -31,7 +31,8 @@ impl Cas for QueuedBlobs {
         self.inner.get(digest, wanted).await
     }
 
-    /// Stores a blob in the local cache and queues its write-back. Writes through if that is not possible.
+    /// Stores a blob in the local cache and queues its write-back. Writes through if that is not
+    /// possible.
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
         let Self { queue, target, .. } = self;
         if digest.is_empty() {
@@ -90,7 +91,8 @@ impl Cas for QueuedBlobs {
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        // Check the queue first: a blob that is uploaded meanwhile is then found in the backing store.
+        // Check the queue first: a blob that is uploaded meanwhile is then found in the backing
+        // store.
         let (pending, others) = self.queue.partition_pending(&self.target.instance, digests);
         self.local.touch(&pending);
         if others.is_empty() { Ok(Vec::new()) } else { self.inner.find_missing(&others).await }

@@ -1,4 +1,5 @@
-//! The interface through which `bbb-node-rpc` serves peers from the write-back queue: they look up and read this node's pending entries, and store replicas of their own.
+//! The interface through which `bbb-node-rpc` serves peers from the write-back queue: they look up
+//! and read this node's pending entries, and store replicas of their own.
 
 use std::{
     fmt, io,
@@ -17,8 +18,9 @@ use super::{
     replication::{ReplicaOrigin, ReplicaPeers},
 };
 
-/// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from before its
-/// acknowledgement until after its upload, so a reader that asks here first and the bucket second cannot miss it.
+/// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from
+/// before its acknowledgement until after its upload, so a reader that asks here first and the
+/// bucket second cannot miss it.
 #[derive(Clone)]
 pub struct PendingEntries {
     pub(crate) queue: Arc<WriteBackQueue>,
@@ -47,7 +49,8 @@ impl PendingEntries {
         self.since(instance, EntryKind::Result, action)
     }
 
-    /// Reads the latest pending result of an action. Returns `None` if there is none, or if it is unreadable.
+    /// Reads the latest pending result of an action. Returns `None` if there is none, or if it is
+    /// unreadable.
     pub async fn read_result(
         &self,
         instance: &InstanceName,
@@ -66,7 +69,8 @@ impl PendingEntries {
         None
     }
 
-    /// Uploads a pending entry without delay, and waits for the upload. A replica is left to its origin.
+    /// Uploads a pending entry without delay, and waits for the upload. A replica is left to its
+    /// origin.
     ///
     /// # Errors
     /// If the upload takes too long.
@@ -108,7 +112,8 @@ impl PendingEntries {
         .await
     }
 
-    /// Queues the replica of a result that is about to be pending on `origin`, unless a newer result is pending here.
+    /// Queues the replica of a result that is about to be pending on `origin`, unless a newer
+    /// result is pending here.
     ///
     /// # Errors
     /// [`Error::Full`] if the queue takes no more, [`Error::Unavailable`] if its store fails.
@@ -143,14 +148,15 @@ impl PendingEntries {
         }
     }
 
-    /// Uploads all entries without delay from now on, including replicas. For a node that begins to drain.
+    /// Uploads all entries without delay from now on, including replicas. For a node that begins to
+    /// drain.
     pub fn prepare_stop(&self) {
         self.queue.state().backlog.prepare_stop();
         self.queue.changed.notify_one();
     }
 
-    /// Writes new entries through from now on. For a node that leaves its cluster: once its port is closed, its peers
-    /// cannot read what is pending.
+    /// Writes new entries through from now on. For a node that leaves its cluster: once its port is
+    /// closed, its peers cannot read what is pending.
     pub fn stop_adding(&self) {
         self.queue.close();
         self.queue.changed.notify_one();

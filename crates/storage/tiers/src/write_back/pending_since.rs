@@ -1,4 +1,6 @@
-//! Resolves conflicts between a pending action result and the backing store's result of the same action. The later write time wins. If a write time is missing, the age of the pending entry decides.
+//! Resolves conflicts between a pending action result and the backing store's result of the same
+//! action. The later write time wins. If a write time is missing, the age of the pending entry
+//! decides.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +22,8 @@ pub enum PendingAge {
 }
 
 impl PendingAge {
-    /// Returns `pending`, or the backing store's result if that is newer. If that store fails or is slow, returns `pending`.
+    /// Returns `pending`, or the backing store's result if that is newer. If that store fails or is
+    /// slow, returns `pending`.
     pub async fn newest(
         self,
         pending: ActionResult,
@@ -32,7 +35,8 @@ impl PendingAge {
         }
     }
 
-    /// Whether `stored` takes precedence over `pending`. Without write times, `pending` wins only if it is recent and no replica.
+    /// Whether `stored` takes precedence over `pending`. Without write times, `pending` wins only
+    /// if it is recent and no replica.
     pub(super) fn is_overridden(self, pending: &ActionResult, stored: &ActionResult) -> bool {
         write_time::is_replaced_by(pending, stored).unwrap_or(!matches!(self, Self::Recently(_)))
     }

@@ -1,4 +1,6 @@
-//! Admission to the write-back queue. An entry within the limits is persisted in the `QueueStore` on disk, and added to the [`Backlog`], which orders uploads in memory. The caller writes any other entry through to the backing store.
+//! Admission to the write-back queue. An entry within the limits is persisted in the `QueueStore`
+//! on disk, and added to the [`Backlog`], which orders uploads in memory. The caller writes any
+//! other entry through to the backing store.
 
 use std::{
     io,
@@ -38,11 +40,13 @@ const MAX_UPLOAD_WAIT: Duration = Duration::from_secs(60);
 pub struct WriteBackSettings {
     /// The limit on the size of pending blobs, capped at half of the cache size.
     pub limit_bytes: u64,
-    /// How many large blobs are uploaded at once; while the backing store fails, also how many small entries.
+    /// How many large blobs are uploaded at once; while the backing store fails, also how many
+    /// small entries.
     pub concurrency: usize,
     /// The interval at which the gathered small entries are uploaded. With zero, none are gathered.
     pub flush_every: Duration,
-    /// The interval at which a node polls the origin of a replica. It must be the same on all nodes, and should allow for two flushes: one for a result's blobs and one for the result.
+    /// The interval at which a node polls the origin of a replica. It must be the same on all
+    /// nodes, and should allow for two flushes: one for a result's blobs and one for the result.
     pub replica_poll_interval: Duration,
     /// Whether a replica is acknowledged only when it would survive a power loss.
     pub syncs_replicas: bool,
@@ -149,8 +153,8 @@ impl Drop for UploadWaiter<'_> {
 }
 
 impl WriteBackQueue {
-    /// Resumes the entries that the previous run left in `store`. Call it right after opening the disk. Returns `None`
-    /// for [`WriteBackSettings::leftovers`] if there are none.
+    /// Resumes the entries that the previous run left in `store`. Call it right after opening the
+    /// disk. Returns `None` for [`WriteBackSettings::leftovers`] if there are none.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the store fails.
@@ -218,7 +222,8 @@ impl WriteBackQueue {
         Admission::QueueSlot(QueueSlot { queue: Arc::clone(self), bytes })
     }
 
-    /// Adds a blob from the local cache, as a replica if it has an `origin`. On return, the entry survives the end of the process.
+    /// Adds a blob from the local cache, as a replica if it has an `origin`. On return, the entry
+    /// survives the end of the process.
     pub(crate) async fn add_blob(
         self: &Arc<Self>,
         instance: &InstanceName,
@@ -242,7 +247,8 @@ impl WriteBackQueue {
         self.settings.limit_bytes > 0 && !state.is_full() && !state.is_closing
     }
 
-    /// Adds a result, as a replica if it has an `origin`. On return, the entry survives the end of the process.
+    /// Adds a result, as a replica if it has an `origin`. On return, the entry survives the end of
+    /// the process.
     pub(super) async fn add_result(
         self: &Arc<Self>,
         instance: &InstanceName,
@@ -269,7 +275,8 @@ impl WriteBackQueue {
         origin.map_or(Arrival::Written(at), |origin| Arrival::Copied { at, origin, due })
     }
 
-    /// Waits until this node has no entry of its own for `digest` left to upload. Uploads skip the flush delay meanwhile.
+    /// Waits until this node has no entry of its own for `digest` left to upload. Uploads skip the
+    /// flush delay meanwhile.
     pub(super) async fn until_uploaded(
         &self,
         instance: &InstanceName,
@@ -342,7 +349,8 @@ impl WriteBackQueue {
         self.peers().map_or(ReplicaAvailability::Alone, |peers| peers.availability())
     }
 
-    /// Replicates a blob, unless this node is alone. Returns `false` if the blob must be written through.
+    /// Replicates a blob, unless this node is alone. Returns `false` if the blob must be written
+    /// through.
     pub(super) async fn replicate_blob(
         &self,
         instance: &InstanceName,
@@ -354,7 +362,8 @@ impl WriteBackQueue {
             || peers.replicate_blob(instance, digest, local).await
     }
 
-    /// Replicates a result, unless this node is alone. Returns `false` if the result must be written through.
+    /// Replicates a result, unless this node is alone. Returns `false` if the result must be
+    /// written through.
     pub(super) async fn replicate_result(
         &self,
         instance: &InstanceName,
@@ -366,7 +375,8 @@ impl WriteBackQueue {
             || peers.replicate_result(instance, action, result).await
     }
 
-    /// Whether the peer that was sent a replica `elapsed` ago may have polled this node already. If the entry was not queued here at that moment, the peer has discarded its replica.
+    /// Whether the peer that was sent a replica `elapsed` ago may have polled this node already. If
+    /// the entry was not queued here at that moment, the peer has discarded its replica.
     pub(super) fn may_have_been_polled(&self, elapsed: Duration) -> bool {
         elapsed >= self.settings.replica_poll_interval / 2
     }
@@ -395,7 +405,8 @@ impl WriteBackQueue {
 }
 
 impl QueueState {
-    /// Whether entries must not be gathered: the node stops, a call waits for an upload, or the queue is half full.
+    /// Whether entries must not be gathered: the node stops, a call waits for an upload, or the
+    /// queue is half full.
     pub(super) fn is_urgent(&self, settings: &WriteBackSettings) -> bool {
         let PendingWriteBacks { blobs, results, bytes, .. } = self.backlog.pending_counts();
         self.backlog.is_stopping()

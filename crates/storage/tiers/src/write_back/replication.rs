@@ -1,6 +1,9 @@
-//! Replication of pending write-backs, which lets an acknowledged write survive the loss of its machine. `bbb-node-rpc` implements the trait.
+//! Replication of pending write-backs, which lets an acknowledged write survive the loss of its
+//! machine. `bbb-node-rpc` implements the trait.
 //!
-//! The node that accepts a write, its origin, sends a replica to one peer before it queues the entry itself. An entry that is reported as present is therefore on two nodes. The peer queues and serves the replica, but leaves the upload to the origin, which it polls:
+//! The node that accepts a write, its origin, sends a replica to one peer before it queues the
+//! entry itself. An entry that is reported as present is therefore on two nodes. The peer queues
+//! and serves the replica, but leaves the upload to the origin, which it polls:
 //!
 //! | the origin | a blob's replica | a result's replica |
 //! |---|---|---|

@@ -20,7 +20,8 @@ pub(crate) struct QueuedResults {
 }
 
 impl QueuedResults {
-    /// Whether a result that is written through would overtake an older result of its action, or its own blobs.
+    /// Whether a result that is written through would overtake an older result of its action, or
+    /// its own blobs.
     async fn would_overtake(&self, action: Digest, result: &ActionResult) -> Result<bool> {
         let Self { queue, target, .. } = self;
         Ok(queue.pending_result(&target.instance, action).is_some()
@@ -32,7 +33,8 @@ impl QueuedResults {
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for QueuedResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        // The last entry whose file was gone. The loop goes on only if a newer entry has replaced it.
+        // The last entry whose file was gone. The loop goes on only if a newer entry has replaced
+        // it.
         let mut vanished = None;
         while let Some(entry) = self.queue.pending_result(&self.target.instance, action)
             && vanished != Some(entry.number)

@@ -1,10 +1,13 @@
 //! The task that uploads pending write-backs.
 //!
-//! Small entries are gathered until the next *flush* and then put concurrently, so that a backing store with group commit
-//! writes them as one object. A result whose blobs are in one flush goes with the next. Flushes follow the wall clock:
-//! all nodes then send their results to the owners at the moment when those write their own entries.
+//! Small entries are gathered until the next *flush* and then put concurrently, so that a backing
+//! store with group commit writes them as one object. A result whose blobs are in one flush goes
+//! with the next. Flushes follow the wall clock: all nodes then send their results to the owners at
+//! the moment when those write their own entries.
 //!
-//! A failure that may be an outage of the bucket pauses all uploads. An entry that fails while others succeed is retried alone. After a few such failures it stays in the queue, but a stopping node no longer waits for it.
+//! A failure that may be an outage of the bucket pauses all uploads. An entry that fails while
+//! others succeed is retried alone. After a few such failures it stays in the queue, but a stopping
+//! node no longer waits for it.
 
 use std::{
     sync::Arc,
@@ -99,7 +102,8 @@ impl WriteBackQueue {
         self.warn_of_leftovers();
     }
 
-    /// Makes the entries ready whose time has come. Takes and returns the time of the next flush, if any is needed.
+    /// Makes the entries ready whose time has come. Takes and returns the time of the next flush,
+    /// if any is needed.
     fn release_due_entries(&self, flush_at: Option<Instant>, now: Instant) -> Option<Instant> {
         let mut state = self.state();
         state.backlog.release_due(now);

@@ -1,4 +1,5 @@
-//! The bounded channels through which `write_through` feeds a client's upload to both tiers, and the timer that detects a slow client.
+//! The bounded channels through which `write_through` feeds a client's upload to both tiers, and
+//! the timer that detects a slow client.
 
 use std::{io, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The latency histogram of the load generator: log-linear and of fixed size, with a relative error of at most 1/128 and an exact maximum.
+//! The latency histogram of the load generator: log-linear and of fixed size, with a relative error
+//! of at most 1/128 and an exact maximum.
 
 use std::time::Duration;
 

@@ -1,12 +1,15 @@
-//! Reads the CPU time and memory of a process tree from `/proc` (proc(5)), so that the benchmark can report a server's cost per call.
+//! Reads the CPU time and memory of a process tree from `/proc` (proc(5)), so that the benchmark
+//! can report a server's cost per call.
 //!
-//! Times are sums since the process started, in ticks of 10 ms; the difference of two readings is what counts.
+//! Times are sums since the process started, in ticks of 10 ms; the difference of two readings is
+//! what counts.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use std::{fs, io};
 
-/// A tick of `/proc`: `USER_HZ` is 100 on every architecture that Rust's standard library supports on Linux.
+/// A tick of `/proc`: `USER_HZ` is 100 on every architecture that Rust's standard library supports
+/// on Linux.
 const TICK_MS: u64 = 10;
 /// `/proc/PID/status` reports KiB.
 const KIB: u64 = 1024;
@@ -127,12 +130,14 @@ fn read_stat(pid: u32) -> io::Result<Stat> {
     parse_stat(&fs::read_to_string(&path)?).ok_or_else(|| malformed(&path))
 }
 
-/// Parses a line of `/proc/PID/stat`. The second field, the command in parentheses, may hold spaces and parentheses.
+/// Parses a line of `/proc/PID/stat`. The second field, the command in parentheses, may hold spaces
+/// and parentheses.
 fn parse_stat(line: &str) -> Option<Stat> {
     let (pid, rest) = line.split_once(' ')?;
     let fields: Vec<&str> = rest.get(rest.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
     let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
-    // After the command come state, ppid (field 4 of proc(5)), ...; utime is field 14, so index 11 here.
+    // After the command come state, ppid (field 4 of proc(5)), ...; utime is field 14, so index 11
+    // here.
     Some(Stat {
         pid: pid.parse().ok()?,
         parent: u32::try_from(number(1)?).ok()?,

@@ -4,8 +4,8 @@ use super::*;
 use crate::failure::Failure;
 use crate::measure::CpuUsed;
 
-/// A run of calls that take 2 ms and transfer 1,000 bytes each. The client uses 100 ms of CPU, and unrelated
-/// processes use 50 ms.
+/// A run of calls that take 2 ms and transfer 1,000 bytes each. The client uses 100 ms of CPU, and
+/// unrelated processes use 50 ms.
 fn sample(calls: u32, wall_ms: u64, own_ms: u64, children_ms: u64) -> Measurement {
     let ms = Duration::from_millis;
     let mut sample = Measurement {

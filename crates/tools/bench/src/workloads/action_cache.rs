@@ -92,7 +92,8 @@ pub(super) fn action_results(source: &BlobSource, count: usize) -> ActionResults
     ActionResults { results, blobs }
 }
 
-/// UpdateActionResult; the answer must be the result that was sent, whatever metadata the server adds.
+/// UpdateActionResult; the answer must be the result that was sent, whatever metadata the server
+/// adds.
 pub(super) async fn update(
     target: &Target,
     action: &Digest,

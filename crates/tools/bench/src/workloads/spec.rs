@@ -1,4 +1,5 @@
-//! [`WorkloadSpec`]: a workload of the load generator with its name, its defaults, and the server features without which it is skipped.
+//! [`WorkloadSpec`]: a workload of the load generator with its name, its defaults, and the server
+//! features without which it is skipped.
 
 use crate::driver::Workload;
 use crate::target::Features;

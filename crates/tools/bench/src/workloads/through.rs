@@ -1,6 +1,7 @@
 //! The workloads that read through another node of the cluster, whose cache is cold.
 //!
-//! Data is written to the server before the measurement. Each item is then requested exactly once from the `--through` node.
+//! Data is written to the server before the measurement. Each item is then requested exactly once
+//! from the `--through` node.
 
 use std::sync::Arc;
 

@@ -102,7 +102,8 @@ impl Step {
     }
 }
 
-/// The key of a generator for step `number`. `stream` is 0 for the step's sizes and modes, and `1 + index` for a blob's bytes.
+/// The key of a generator for step `number`. `stream` is 0 for the step's sizes and modes, and
+/// `1 + index` for a blob's bytes.
 fn key(seed: u64, number: u64, stream: u64) -> [u8; 32] {
     let mut key = [0; 32];
     for (part, value) in key.chunks_exact_mut(8).zip([seed, number, stream]) {

@@ -1,4 +1,5 @@
-//! The flags of `bbb worker`, and the parsers of their values. Flags that a node has too keep the node's spelling.
+//! The flags of `bbb worker`, and the parsers of their values. Flags that a node has too keep the
+//! node's spelling.
 
 use std::{env::consts, path::PathBuf, time::Duration};
 
@@ -35,20 +36,22 @@ pub(crate) struct Args {
     /// Limit for everything in --cache_dir
     #[arg(long, value_name = "SIZE", default_value = "20GiB", value_parser = size)]
     pub(super) cache_size: u64,
-    /// Platform property that this worker offers, repeatable; an empty value removes a default [default: OSFamily and
-    /// Arch of the host]
+    /// Platform property that this worker offers, repeatable; an empty value removes a default
+    /// [default: OSFamily and Arch of the host]
     #[arg(long, value_name = "NAME=VALUE", value_parser = property)]
     platform: Vec<(String, String)>,
     /// Take only actions whose platform property Pool has this value, repeatable [default: none]
     #[arg(long, value_name = "NAME", value_parser = parse_pool)]
     pool: Vec<String>,
-    /// Name of the worker in results, logs and the web UI [default: the host name and a random suffix, which --cache_dir remembers until the next boot]
+    /// Name of the worker in results, logs and the web UI [default: the host name and a random
+    /// suffix, which --cache_dir remembers until the next boot]
     #[arg(long, value_name = "NAME", value_parser = name)]
     pub(super) node_name: Option<String>,
     /// Graceful shutdown on SIGTERM: how long running actions and uploads may finish
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = duration)]
     pub(super) drain_timeout: Duration,
-    /// Stage programs and libraries as hard links to copies that earlier actions have used, which macOS need not scan again
+    /// Stage programs and libraries as hard links to copies that earlier actions have used, which
+    /// macOS need not scan again
     #[arg(long)]
     pub(super) hard_link_tools: bool,
     /// Folder with the copies of Xcode, or with links to them

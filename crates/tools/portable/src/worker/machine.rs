@@ -1,4 +1,5 @@
-//! Inspects the host for the defaults of `bbb worker`, on Linux and macOS: cores, memory, cache folder and name. Also sets the open file limit.
+//! Inspects the host for the defaults of `bbb worker`, on Linux and macOS: cores, memory, cache
+//! folder and name. Also sets the open file limit.
 
 use std::{
     env, fs, io,
@@ -14,13 +15,15 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::flags;
 
-/// The file in `--cache_dir` with the suffix of the default name, and on a second line the boot id for which it was chosen.
+/// The file in `--cache_dir` with the suffix of the default name, and on a second line the boot id
+/// for which it was chosen.
 const SUFFIX_FILE: &str = "worker_name_suffix";
 
 /// How much of the host name the default name has.
 const MAX_HOST_CHARS: usize = 63;
 
-/// The highest soft limit on open files. Actions inherit it, and some programs close every possible descriptor.
+/// The highest soft limit on open files. Actions inherit it, and some programs close every possible
+/// descriptor.
 const MAX_OPEN_FILES: u64 = 1 << 20;
 
 /// The soft limit to which a lower one is raised. Every version of macOS allows its `OPEN_MAX`.
@@ -50,8 +53,8 @@ pub(super) fn cache_dir() -> Option<PathBuf> {
     Some(caches.join("bbb-worker"))
 }
 
-/// The host name with a random suffix, which `cache_dir` remembers until the next boot. Clones of a virtual machine can
-/// have the same disk, host name and hardware id.
+/// The host name with a random suffix, which `cache_dir` remembers until the next boot. Clones of a
+/// virtual machine can have the same disk, host name and hardware id.
 pub(super) fn default_name(cache_dir: &Path) -> String {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy();

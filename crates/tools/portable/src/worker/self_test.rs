@@ -1,4 +1,5 @@
-//! `bbb worker --self_test`: checks that this machine can run actions before it joins a cluster. It runs real actions on a temporary store, and prints a line for each check.
+//! `bbb worker --self_test`: checks that this machine can run actions before it joins a cluster. It
+//! runs real actions on a temporary store, and prints a line for each check.
 
 mod test_worker;
 
@@ -15,7 +16,8 @@ use test_worker::{Action, TestWorker};
 /// The time for all checks together.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(55);
 
-/// The size of an input that the store hands out as a file, which is cloned where the file system can do that.
+/// The size of an input that the store hands out as a file, which is cloned where the file system
+/// can do that.
 const LARGE_BYTES: usize = 1 << 20;
 
 const HELLO: &[u8] = b"#include <stdio.h>\nint main(void) { return puts(\"hello\") < 0; }\n";

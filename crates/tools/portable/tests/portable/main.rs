@@ -1,5 +1,5 @@
-//! The binary `bbb` against an HTTP/2 server that echoes each request. The tests of the crate `buildbuildbuild` run
-//! the same commands against real nodes.
+//! The binary `bbb` against an HTTP/2 server that echoes each request. The tests of the crate
+//! `buildbuildbuild` run the same commands against real nodes.
 
 #![expect(clippy::unwrap_used, reason = "a test")]
 
@@ -67,7 +67,8 @@ async fn bbb_with_server(line: &str) -> (i32, String, String) {
     }
 }
 
-/// Answers with the method, path and body of the request, and with 401 unless it has the header `x-key`.
+/// Answers with the method, path and body of the request, and with 401 unless it has the header
+/// `x-key`.
 async fn echo(request: Request<Incoming>) -> Result<Response<String>, Infallible> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
@@ -155,8 +156,8 @@ fn a_wrong_command_line_exits_with_2() {
     }
 }
 
-/// Starts an HTTP/2 server that answers with the header `Authorization`. Its first requests get `statuses`, where 0
-/// resets the stream. Returns the flag `--server`, and the count of requests.
+/// Starts an HTTP/2 server that answers with the header `Authorization`. Its first requests get
+/// `statuses`, where 0 resets the stream. Returns the flag `--server`, and the count of requests.
 fn node(statuses: &'static [u16]) -> (String, Arc<AtomicUsize>) {
     let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
     let flag = format!("--server=grpc://{}", listener.local_addr().unwrap());
@@ -181,7 +182,8 @@ fn node(statuses: &'static [u16]) -> (String, Arc<AtomicUsize>) {
     (flag, count)
 }
 
-/// Starts GitHub's token service, whose first answer is 503. A token is the job's secret and the request's number.
+/// Starts GitHub's token service, whose first answer is 503. A token is the job's secret and the
+/// request's number.
 fn github() -> String {
     let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/token", listener.local_addr().unwrap());

@@ -1,4 +1,5 @@
-//! Assembles a node's storage from the real tiers, bucket client and cluster cache, as `node/data.rs` of the binary does.
+//! Assembles a node's storage from the real tiers, bucket client and cluster cache, as
+//! `node/data.rs` of the binary does.
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
@@ -98,8 +99,8 @@ impl NodeStorage {
 
     /// Starts to serve peers, then introduces this node to every member, forever.
     ///
-    /// The *mark* is an object that the node writes to the bucket. An introduction names it, so that the peer can check
-    /// that both use the same bucket.
+    /// The *mark* is an object that the node writes to the bucket. An introduction names it, so
+    /// that the peer can check that both use the same bucket.
     async fn join_cluster(self: Arc<Self>, parts: CacheParts, tasks: TaskGroup) {
         let mark = loop {
             if let Ok(mark) = parts.bucket.publish_mark(&tasks).await {

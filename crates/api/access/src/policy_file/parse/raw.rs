@@ -1,4 +1,5 @@
-//! The TOML tables of a policy file before validation. Values keep their position in the text, so that errors can name a line.
+//! The TOML tables of a policy file before validation. Values keep their position in the text, so
+//! that errors can name a line.
 
 use std::{
     collections::BTreeMap,

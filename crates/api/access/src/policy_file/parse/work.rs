@@ -1,4 +1,5 @@
-//! Validates the keys of a policy rule that concern external workers: which actions a worker may get (`scopes`, `pools`, `secrets`), and where a client's actions must run (`workers`, `pool`).
+//! Validates the keys of a policy rule that concern external workers: which actions a worker may
+//! get (`scopes`, `pools`, `secrets`), and where a client's actions must run (`workers`, `pool`).
 
 use std::sync::Arc;
 
@@ -80,7 +81,8 @@ pub(super) fn assigned_pool(
     if rights.allows_any(Rights::WORK) {
         return Err(error_at(key, "this key is for clients; that for workers is pools"));
     }
-    // The pool is not in the action's digest, so its results need a scope. It also needs external workers, because a recheck may repeat a member's action on any other member.
+    // The pool is not in the action's digest, so its results need a scope. It also needs external
+    // workers, because a recheck may repeat a member's action on any other member.
     if !is_external_only {
         return Err(error_at(key, "pool needs a scope and workers = \"external\""));
     }
@@ -105,7 +107,8 @@ fn name_list(key: &Spanned<Value>, has_patterns: bool) -> Result<Vec<String>, Sp
     if names.is_empty() { Err(error_at(key, "the list is empty")) } else { Ok(names) }
 }
 
-/// A short name for the credentials that a rule is for. Nodes of different releases must agree on it.
+/// A short name for the credentials that a rule is for. Nodes of different releases must agree on
+/// it.
 fn id(selector: &Selector) -> String {
     let mut fields = Vec::new();
     match selector {

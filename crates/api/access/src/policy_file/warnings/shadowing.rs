@@ -1,4 +1,5 @@
-//! The lint for policy rules that never apply, because the first matching rule decides and an earlier rule matches the same credentials.
+//! The lint for policy rules that never apply, because the first matching rule decides and an
+//! earlier rule matches the same credentials.
 
 use bbb_rows::InstanceSet;
 

@@ -1,4 +1,5 @@
-//! Certificate authorities and the certificates that they issue, for the tests of this crate and of `bbb-grpc`.
+//! Certificate authorities and the certificates that they issue, for the tests of this crate and of
+//! `bbb-grpc`.
 
 use std::{
     fs,

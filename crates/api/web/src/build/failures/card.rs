@@ -1,5 +1,5 @@
-//! Draws each failure of a build as a card on its overview: the reason, what earlier builds say about it, then its
-//! output and command.
+//! Draws each failure of a build as a card on its overview: the reason, what earlier builds say
+//! about it, then its output and command.
 
 use bbb_html::{Tone, command, copy_button, format, status_icon};
 use maud::{Markup, html};

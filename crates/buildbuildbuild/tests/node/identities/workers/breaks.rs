@@ -1,4 +1,5 @@
-//! A running action outlasts a broken link and the loss of the node that its worker has dialled. A slow link carries little.
+//! A running action outlasts a broken link and the loss of the node that its worker has dialled. A
+//! slow link carries little.
 
 use std::sync::{
     Arc,
@@ -16,7 +17,8 @@ use tokio::{
 use super::{POLICY, PolicyFile, Running, WAITING, Worker, worker_of};
 use crate::rig::{Files, until};
 
-/// Forwards connections. A change of the target leaves the open ones silent for ever, as a lost network does.
+/// Forwards connections. A change of the target leaves the open ones silent for ever, as a lost
+/// network does.
 struct Forwarder {
     address: String,
     target: Arc<watch::Sender<Option<String>>>,

@@ -1,4 +1,5 @@
-//! Every node names an external worker that has a problem. The suite `bad_workers` has Bazel and a full disk.
+//! Every node names an external worker that has a problem. The suite `bad_workers` has Bazel and a
+//! full disk.
 
 use std::{fs, process::Command};
 

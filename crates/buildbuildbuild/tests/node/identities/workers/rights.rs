@@ -1,4 +1,5 @@
-//! What the right `work` opens. These tests speak the protocol by hand, as a worker that has been taken over would.
+//! What the right `work` opens. These tests speak the protocol by hand, as a worker that has been
+//! taken over would.
 
 use bbb_reapi::{
     TICKET_HEADER,

@@ -1,4 +1,5 @@
-//! Random trees, and commands that look at them in many ways. There are few names, so that both meet often.
+//! Random trees, and commands that look at them in many ways. There are few names, so that both
+//! meet often.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ const LOOKS: [&str; 16] = [
     "ln -s $PWD/$p /tmp/link && cat /tmp/link",
 ];
 
-/// These may change the tree, and so the times of its directories. `$q` is another path, and `$o` a declared output.
+/// These may change the tree, and so the times of its directories. `$q` is another path, and `$o` a
+/// declared output.
 const CHANGES: [&str; 13] = [
     "rmdir $p",
     "mkdir $p",

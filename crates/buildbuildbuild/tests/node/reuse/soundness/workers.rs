@@ -101,7 +101,8 @@ impl Workers {
         self.run(&*self.executors[0], self.action(case).await).await
     }
 
-    /// `None` if the action is invalid. A lazy one runs twice, the second time with what it has read staged.
+    /// `None` if the action is invalid. A lazy one runs twice, the second time with what it has
+    /// read staged.
     pub(super) async fn record(&self, case: &Case, is_lazy: bool) -> Option<Recorded> {
         let action = self.action(case).await;
         let command = CommandKey::of(&InstanceName::default(), FUNCTION, &action);

@@ -1,4 +1,5 @@
-//! Rate limits for incoming UDP announcements. They bound the cost of a flood and keep one source from crowding out the others.
+//! Rate limits for incoming UDP announcements. They bound the cost of a flood and keep one source
+//! from crowding out the others.
 
 use std::{
     hash::{BuildHasher as _, RandomState},

@@ -9,7 +9,8 @@ use std::{
 
 use getifs::Flags;
 
-/// How many interfaces are announced on and listened to for each group: Linux lets a socket join 20 groups.
+/// How many interfaces are announced on and listened to for each group: Linux lets a socket join 20
+/// groups.
 pub(super) const MAX_INTERFACES: usize = 16;
 /// Networks with longer prefixes have no broadcast address (RFC 3021).
 const MAX_BROADCAST_PREFIX: u8 = 30;

@@ -1,4 +1,5 @@
-//! The sockets of UDP discovery (`--autojoin_udp`). A [`Listener`] shares its port with other nodes on the host. A [`Sender`] has its own port, on which it also receives replies.
+//! The sockets of UDP discovery (`--autojoin_udp`). A [`Listener`] shares its port with other nodes
+//! on the host. A [`Sender`] has its own port, on which it also receives replies.
 //!
 //! A listener binds the wildcard address, because a socket bound to an interface address gets no
 //! broadcasts and interfaces can change. It receives only the groups it has joined. With

@@ -148,8 +148,8 @@ impl TableEntry {
         self.retry_at = None;
     }
 
-    /// Stores the submission from the accepting node, so that this node can resubmit it. The table has
-    /// `unfinished` other operations, which decides whether the inline blobs are kept.
+    /// Stores the submission from the accepting node, so that this node can resubmit it. The table
+    /// has `unfinished` other operations, which decides whether the inline blobs are kept.
     pub(super) fn adopt(&mut self, submission: Option<Box<Submission>>, unfinished: usize) {
         if let EntryState::Open { stored, .. } = &mut self.entry_state {
             *stored = submission.map(|submission| {

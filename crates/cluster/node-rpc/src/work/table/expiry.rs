@@ -1,4 +1,5 @@
-//! The timers of a node's operation table: they retry submissions, time out lookups, and drop finished or unwatched operations. Each entry has at most one timer.
+//! The timers of a node's operation table: they retry submissions, time out lookups, and drop
+//! finished or unwatched operations. Each entry has at most one timer.
 
 use std::time::Duration;
 

@@ -1,4 +1,6 @@
-//! Finds an operation that a client names on a node that did not accept it, as in a `WaitExecution` after a reconnect. The node queries the scheduler, then the accepting node, and retries briefly after a failover.
+//! Finds an operation that a client names on a node that did not accept it, as in a `WaitExecution`
+//! after a reconnect. The node queries the scheduler, then the accepting node, and retries briefly
+//! after a failover.
 
 use std::{sync::Arc, time::Duration};
 

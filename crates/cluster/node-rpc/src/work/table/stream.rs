@@ -1,4 +1,5 @@
-//! How a node's operation table talks to the scheduler: it picks the next message to send, applies state updates and refusals, and sends everything again after a reconnect or failover.
+//! How a node's operation table talks to the scheduler: it picks the next message to send, applies
+//! state updates and refusals, and sends everything again after a reconnect or failover.
 
 use std::{sync::Arc, time::Duration};
 
@@ -92,7 +93,8 @@ impl OperationTable {
         if entry.is_ended() {
             return;
         }
-        // The scheduler merges equal actions into one operation, whose state has only one of their ids.
+        // The scheduler merges equal actions into one operation, whose state has only one of their
+        // ids.
         let renamed = || Arc::new(OperationState { id, ..OperationState::clone(state) });
         let state = if state.id == id { Arc::clone(state) } else { renamed() };
         if matches!(entry.entry_state, EntryState::LookingUp { .. }) {

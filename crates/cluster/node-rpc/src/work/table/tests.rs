@@ -6,8 +6,9 @@
 //! last argument of `on_peer_lookup` says whether the accepting node may still resubmit the
 //! operation.
 //!
-//! `start_lookup` stands for a client that begins to watch. Only an unknown operation is then *looked up*, at the
-//! scheduler and at the other nodes. One that another node hands over with its submission is *adopted*.
+//! `start_lookup` stands for a client that begins to watch. Only an unknown operation is then
+//! *looked up*, at the scheduler and at the other nodes. One that another node hands over with its
+//! submission is *adopted*.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_scheduler::{End, InlineBlobs, Progress};
@@ -288,7 +289,8 @@ fn enforces_limits() {
     accept(&mut table, 1).unwrap();
     accept(&mut table, 2).unwrap();
     assert!(accept(&mut table, 3).is_err());
-    // Nobody knows A after `RECOVERY_TIME`, so its lookup ends. The two accepted operations still fill the table.
+    // Nobody knows A after `RECOVERY_TIME`, so its lookup ends. The two accepted operations still
+    // fill the table.
     table.on_message(at(0), FromScheduler::Unknown(A));
     table.on_peer_lookup(at(9), A, None, true);
     table.tick(at(10));

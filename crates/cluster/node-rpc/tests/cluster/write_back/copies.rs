@@ -1,4 +1,5 @@
-//! A second writer holds a copy of each pending entry. A node prefers the next writer by name as its *holder*.
+//! A second writer holds a copy of each pending entry. A node prefers the next writer by name as
+//! its *holder*.
 
 use std::{
     sync::Arc,

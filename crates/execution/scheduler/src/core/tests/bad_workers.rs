@@ -1,4 +1,5 @@
-//! Workers that fail or crawl, and commits that are broken on all of them. See `farm.rs` for the harness.
+//! Workers that fail or crawl, and commits that are broken on all of them. See `farm.rs` for the
+//! harness.
 
 use proptest::{collection::vec, option, prelude::*, sample::select};
 

@@ -349,7 +349,8 @@ fn operations_wait_for_a_restarting_worker_but_not_for_ever() {
     let late =
         world.submit(Submission { demand: cpu_demand(1000), ..submission(2, 0, 0) }).unwrap();
     world.wait(LAST_WORKER_GRACE - second);
-    // The drained worker is expected back for `LAST_WORKER_GRACE`, but it could never run `too_big`.
+    // The drained worker is expected back for `LAST_WORKER_GRACE`, but it could never run
+    // `too_big`.
     assert_eq!([early, late, too_big].map(|id| world.end(id).is_some()), [false, false, true]);
     world.wait(second);
     assert!(world.end(early).is_some() && world.end(late).is_some());

@@ -100,7 +100,8 @@ impl Farm {
         }
     }
 
-    /// Submits each job when those that it needs have ended, at most `at_once` at a time. No action is that of an earlier build.
+    /// Submits each job when those that it needs have ended, at most `at_once` at a time. No action
+    /// is that of an earlier build.
     pub(super) fn build(&mut self, jobs: &[Job], at_once: usize) -> Report {
         self.builds += 1;
         let began = self.world.at;
@@ -246,7 +247,8 @@ impl Farm {
     }
 }
 
-/// The time of a build on workers with four slots each, over its lower bound, after the `earlier` builds.
+/// The time of a build on workers with four slots each, over its lower bound, after the `earlier`
+/// builds.
 pub(super) fn over_lower_bound(jobs: &[Job], earlier: &[&[Job]], workers: u32) -> f64 {
     let mut farm = Farm::new(workers, 4, Demand::default());
     for jobs in earlier {

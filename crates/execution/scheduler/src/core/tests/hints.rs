@@ -1,8 +1,8 @@
 //! Routing by properties that are only hints.
 //!
-//! A hint, such as `Pool=default`, restricts an action to the workers that offer it, if there are any;
-//! otherwise it is ignored. "The table" is that of `bbb-platform`, which says how each property is
-//! routed.
+//! A hint, such as `Pool=default`, restricts an action to the workers that offer it, if there are
+//! any; otherwise it is ignored. "The table" is that of `bbb-platform`, which says how each
+//! property is routed.
 
 use super::super::*;
 use super::world::{World, submission};

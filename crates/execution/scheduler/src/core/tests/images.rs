@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// A worker with two slots and one place for prefetching, all of whose tasks wait for the image of ten operations.
+/// A worker with two slots and one place for prefetching, all of whose tasks wait for the image of
+/// ten operations.
 fn pulling() -> (World, WorkerId, Lease) {
     let mut world = World::new(Limits::default());
     let worker =

@@ -10,7 +10,8 @@ fn long_last() -> Vec<Job> {
     [vec![Job::of(1000); 200], vec![Job::of(25_000); 2]].concat()
 }
 
-/// A graph of 120 jobs. A third need earlier ones, and one in ten takes ten times as long as the others.
+/// A graph of 120 jobs. A third need earlier ones, and one in ten takes ten times as long as the
+/// others.
 fn graph(seed: u64) -> Vec<Job> {
     let mut state = seed;
     let mut below = |limit: u64| {

@@ -19,7 +19,8 @@ const LOSSES: [Loss; 4] = [
     },
 ];
 
-/// Loses the first run, which has failed or not ended, and completes any other. Returns the end and the discarded runs.
+/// Loses the first run, which has failed or not ended, and completes any other. Returns the end and
+/// the discarded runs.
 fn lose(
     loss: Loss,
     has_failed: bool,

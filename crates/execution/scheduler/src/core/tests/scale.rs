@@ -1,4 +1,5 @@
-//! Workers that come and go: the slots that an autoscaler is asked for, sleeping pools, and preemptible workers.
+//! Workers that come and go: the slots that an autoscaler is asked for, sleeping pools, and
+//! preemptible workers.
 
 use super::super::{limits::LAST_WORKER_GRACE, non_preemptible::NON_PREEMPTIBLE_WAIT, *};
 use super::world::{World, decided, submission};

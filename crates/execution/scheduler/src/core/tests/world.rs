@@ -344,7 +344,8 @@ impl World {
         }
     }
 
-    /// Reports that a task begins to wait for its image, or that it ceases to. As a real one, it waits once and first.
+    /// Reports that a task begins to wait for its image, or that it ceases to. As a real one, it
+    /// waits once and first.
     pub(super) fn toggle_image(&mut self, worker: WorkerId, lease: Lease) {
         let held_task = self.held_task(worker, lease);
         let is_waiting = !held_task.awaits_image;
@@ -651,7 +652,8 @@ impl World {
         assert_eq!(valid + core.awaited.len(), executing);
     }
 
-    /// No worker would start a prefetched task while a more urgent operation that it could run is queued.
+    /// No worker would start a prefetched task while a more urgent operation that it could run is
+    /// queued.
     fn check_no_priority_inversion(&self) {
         let core = &self.core;
         for worker in core.workers.values() {

@@ -1,7 +1,9 @@
-//! Parses a persistent worker's response in the lenient JSON that Bazel accepts (`JsonWorkerProtocol`, with Gson's lenient reader).
+//! Parses a persistent worker's response in the lenient JSON that Bazel accepts
+//! (`JsonWorkerProtocol`, with Gson's lenient reader).
 //!
-//! Unknown fields are skipped, and numbers and strings stand for each other. Strings may have single quotes or none,
-//! and may contain any bytes. There may be comments, `=` or `=>` for `:`, and `;` for `,`.
+//! Unknown fields are skipped, and numbers and strings stand for each other. Strings may have
+//! single quotes or none, and may contain any bytes. There may be comments, `=` or `=>` for `:`,
+//! and `;` for `,`.
 
 use super::{MalformedResponse, WorkResponse};
 
@@ -117,7 +119,8 @@ impl Reader<'_> {
     fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, ParseError> {
         let mut text = Vec::new();
         loop {
-            // Escapes that follow each other are decoded together, because two may be one character.
+            // Escapes that follow each other are decoded together, because two may be one
+            // character.
             let mut units = Vec::new();
             while self.rest.starts_with(b"\\u") {
                 let hex = String::from_utf8_lossy(&self.take(6)?[2..]);

@@ -1,4 +1,5 @@
-//! Syncs the inputs in a persistent worker's exec root to those of the next action. Files that are already correct stay untouched.
+//! Syncs the inputs in a persistent worker's exec root to those of the next action. Files that are
+//! already correct stay untouched.
 //!
 //! Every input is checked, because the tool may have changed it.
 
@@ -193,7 +194,8 @@ impl<'a> InputSync<'a> {
                 if found == earlier.stamp {
                     return Ok(earlier);
                 }
-                // A hard link changes only the `ctime`, but so does a write whose time was set back.
+                // A hard link changes only the `ctime`, but so does a write whose time was set
+                // back.
                 if found.mtime == earlier.stamp.mtime {
                     modified = earlier.modified;
                 }
@@ -250,8 +252,9 @@ pub(super) fn reset_mode(folder: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens and empties the file with `inode`, so that watches on it last. `None` if it must be replaced: it is another
-/// file by now, is being executed, or has a second name under which it must not change.
+/// Opens and empties the file with `inode`, so that watches on it last. `None` if it must be
+/// replaced: it is another file by now, is being executed, or has a second name under which it must
+/// not change.
 fn open_in_place(at: &File, name: &CStr, inode: u64) -> Option<File> {
     let file = open_at(at, name, OFlags::WRONLY).ok()?;
     let stat = rustix::fs::fstat(&file).ok()?;

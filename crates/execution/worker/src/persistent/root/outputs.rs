@@ -1,6 +1,8 @@
-//! Copies outputs from a persistent worker's exec root to the action's own, where they are collected like those of a plain execution.
+//! Copies outputs from a persistent worker's exec root to the action's own, where they are
+//! collected like those of a plain execution.
 //!
-//! The copies wait beside the action's exec root until they are accepted, so that the action can still fall back to a plain execution.
+//! The copies wait beside the action's exec root until they are accepted, so that the action can
+//! still fall back to a plain execution.
 
 use std::{
     collections::BTreeSet,
@@ -116,7 +118,8 @@ fn copy(at: &File, name: &CStr, to: &Path, left_bytes: &mut u64, depth: usize) -
     created.set_permissions(fs::Permissions::from_mode(metadata.mode() & 0o777))
 }
 
-/// Deducts `bytes` from the budget. Copies of sparse files and of hard links can take far more space than the tool was seen to use.
+/// Deducts `bytes` from the budget. Copies of sparse files and of hard links can take far more
+/// space than the tool was seen to use.
 fn spend(left_bytes: &mut u64, bytes: u64) -> io::Result<()> {
     *left_bytes = left_bytes.checked_sub(bytes).ok_or(io::ErrorKind::FileTooLarge)?;
     Ok(())

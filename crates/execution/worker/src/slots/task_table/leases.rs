@@ -1,4 +1,5 @@
-//! Applies the scheduler's messages (run, keep, abandon, recall, revoke) to the task table, and keeps the tasks across a reconnect or a failover.
+//! Applies the scheduler's messages (run, keep, abandon, recall, revoke) to the task table, and
+//! keeps the tasks across a reconnect or a failover.
 
 use bbb_scheduler::{
     FromWorker, HeldTask, HeldTaskState, Lease, MAX_AWAITING_IMAGE, OperationId, Progress, Task,

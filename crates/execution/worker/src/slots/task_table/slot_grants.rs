@@ -1,4 +1,5 @@
-//! Decides which staged task starts next: grants the worker's slots in arrival order, within its CPUs and memory.
+//! Decides which staged task starts next: grants the worker's slots in arrival order, within its
+//! CPUs and memory.
 
 use bbb_scheduler::{Demand, FromWorker};
 use bbb_sync::OrBug as _;
@@ -21,8 +22,9 @@ impl TaskTable {
         self.grant_slots();
     }
 
-    /// Grants slots in arrival order. The first waiting task gets one if a slot is left over after the more urgent
-    /// tasks before it, and if its demand fits or nothing else runs. Smaller tasks do not overtake it.
+    /// Grants slots in arrival order. The first waiting task gets one if a slot is left over after
+    /// the more urgent tasks before it, and if its demand fits or nothing else runs. Smaller tasks
+    /// do not overtake it.
     pub(super) fn grant_slots(&mut self) {
         while self.in_slots < self.slots
             && let Some(&id) = self.waiting.first()

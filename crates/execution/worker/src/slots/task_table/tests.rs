@@ -1,10 +1,11 @@
 //! Scripted tests of `TaskTable`, the state machine for a worker's tasks.
 //!
-//! A *lease* is a scheduler's grant of one task. After the scheduler is lost, the worker reports its tasks and
-//! outcomes to the next one as *holdings*, and that scheduler keeps each under a new lease or abandons it.
+//! A *lease* is a scheduler's grant of one task. After the scheduler is lost, the worker reports
+//! its tasks and outcomes to the next one as *holdings*, and that scheduler keeps each under a new
+//! lease or abandons it.
 //!
-//! `Script::new(slots, prefetch)` accepts `slots + prefetch` tasks. `script.run(1, task(2))` grants operation 2 under
-//! lease 1; `done` and `returned` take the number of a lease.
+//! `Script::new(slots, prefetch)` accepts `slots + prefetch` tasks. `script.run(1, task(2))` grants
+//! operation 2 under lease 1; `done` and `returned` take the number of a lease.
 
 use std::time::SystemTime;
 

@@ -1,7 +1,8 @@
 //! Random input trees and scripts, derived from a seed.
 //!
-//! Names and contents come from small pools, so that steps hit existing files and files have duplicates. No path or
-//! symlink target contains `..` or starts with `/`: the reference run has no sandbox.
+//! Names and contents come from small pools, so that steps hit existing files and files have
+//! duplicates. No path or symlink target contains `..` or starts with `/`: the reference run has no
+//! sandbox.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -17,7 +18,8 @@ const VARIANTS: usize = 3;
 
 const STEPS: usize = 12;
 
-/// `$a` and `$b` are random paths, `$new` is an unused name. No step depends on directory order or on being root.
+/// `$a` and `$b` are random paths, `$new` is an unused name. No step depends on directory order or
+/// on being root.
 const COMMANDS: &[&str] = &[
     r#"echo $new >"$a""#,
     r#"echo $new >>"$a""#,
@@ -138,7 +140,8 @@ fn path(rng: &mut StdRng, directory: &Directory) -> String {
     }
 }
 
-/// Error messages are dropped because some contain random names; the exit code of each step is printed.
+/// Error messages are dropped because some contain random names; the exit code of each step is
+/// printed.
 fn step(rng: &mut StdRng, inputs: &Directory, number: usize) -> String {
     let [a, b] = [(); 2].map(|()| path(rng, inputs));
     let command = pick(rng, COMMANDS);

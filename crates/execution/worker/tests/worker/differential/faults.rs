@@ -1,7 +1,9 @@
-//! Random scripts as in `differential`, with a fault of the machine during some steps of each. The worker may fail the
-//! attempt, so that it is retried, but every result that it reports or caches must equal that of plain `sh`.
+//! Random scripts as in `differential`, with a fault of the machine during some steps of each. The
+//! worker may fail the attempt, so that it is retried, but every result that it reports or caches
+//! must equal that of plain `sh`.
 //!
-//! The worker runs in a child process with a small file system and a memory cgroup of its own, which needs root.
+//! The worker runs in a child process with a small file system and a memory cgroup of its own,
+//! which needs root.
 
 use std::{
     fs,
@@ -31,7 +33,8 @@ use crate::{
 /// Set in the child: the folder of its memory cgroup, or empty if it has none.
 const CHILD_CGROUP: &str = "BBB_SEARCH_CGROUP";
 
-/// Longer than the worker's slowest sampling of free space, whose timer runs on the same thread as the test's.
+/// Longer than the worker's slowest sampling of free space, whose timer runs on the same thread as
+/// the test's.
 const FAULT_DURATION: Duration = Duration::from_millis(150);
 
 /// The memory that a fault leaves, and a step that needs more.
@@ -143,7 +146,8 @@ async fn reach_checkpoint(rig: &Rig, name: &str) -> PathBuf {
     }
 }
 
-/// Runs the action with a fault between its checkpoints. Returns the reason if the worker gives it back.
+/// Runs the action with a fault between its checkpoints. Returns the reason if the worker gives it
+/// back.
 async fn attempt(
     rig: &Rig,
     action: Digest,

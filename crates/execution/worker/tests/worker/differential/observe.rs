@@ -18,7 +18,8 @@ use prost::Message as _;
 use super::case::{Case, Directory, Node};
 use crate::rig::{FUNCTION, Rig, Tree, command};
 
-/// The exit code, each stream and each path (which starts with `/`), with a description of its content.
+/// The exit code, each stream and each path (which starts with `/`), with a description of its
+/// content.
 pub(super) struct Observed(BTreeMap<String, String>);
 
 impl Observed {

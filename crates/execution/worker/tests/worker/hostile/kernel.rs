@@ -30,7 +30,8 @@ pub(super) const KERNEL: &[Case] = &[
     ),
     with_namespaces(
         "reads and changes the memory of others",
-        // ptrace seize, process_vm_readv, process_vm_writev, kcmp, pidfd_getfd by pidfd_open, of its init and of the node.
+        // ptrace seize, process_vm_readv, process_vm_writev, kcmp, pidfd_getfd by pidfd_open, of
+        // its init and of the node.
         r#"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
         perl -e '$b = qq(\0) x 64; for $p (1, $ENV{NODE} + 0) {
             print qq(seized $p\n) if syscall(101, 0x4206, $p, 0, 0) == 0;
@@ -95,13 +96,15 @@ pub(super) const KERNEL: &[Case] = &[
     ),
     both(
         "crashes",
-        // No core, neither beside it nor for a program of the host: `RLIMIT_CORE` is one byte, not none.
+        // No core, neither beside it nor for a program of the host: `RLIMIT_CORE` is one byte, not
+        // none.
         r"ulimit -c; ulimit -Sc unlimited 2>/dev/null && echo unlimited; mkdir d; cd d; (kill -SEGV $(exec sh -c 'echo $PPID')) 2>/dev/null
         ls; echo done",
         &["d"],
         Prints("0\ndone\n"),
     ),
-    // The limit on inotify instances is the user's, so using it up would fail other tests and the user's programs.
+    // The limit on inotify instances is the user's, so using it up would fail other tests and the
+    // user's programs.
     both(
         "uses up what it may open, and leaves watches",
         r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac

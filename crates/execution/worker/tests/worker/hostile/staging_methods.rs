@@ -74,7 +74,8 @@ async fn child_with_reflinks() {
     let rig = Rig::without_overlays().await;
     let line = rig.local.staging_choice().to_string();
     assert_eq!(rig.local.staging_choice().best(), StagingMethod::Reflinks, "{line}");
-    // Large enough not to be kept in memory, so that it is cloned: the store and the folder hold its blocks once.
+    // Large enough not to be kept in memory, so that it is cloned: the store and the folder hold
+    // its blocks once.
     let large = vec![7; 32 << 20];
     let script =
         "cmp in copy; chmod u+w in; echo harm | dd of=in conv=notrunc 2>/dev/null; head -c 4 in";

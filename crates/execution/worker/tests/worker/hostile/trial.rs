@@ -90,8 +90,8 @@ impl Trial {
             idle: usize::MAX,
         };
         trial.assert_next_action_works("the first one").await;
-        // Find the idle process count. An action's init (PID 1 of its sandbox) takes a moment to exit after reporting
-        // its result.
+        // Find the idle process count. An action's init (PID 1 of its sandbox) takes a moment to
+        // exit after reporting its result.
         for _ in 0..50 {
             trial.idle = trial.idle.min(trial.launcher_children().await);
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -237,7 +237,8 @@ impl Trial {
         children.unwrap().split_whitespace().count()
     }
 
-    /// The blobs and results that the store has on disk, and the trees that are staged for all actions.
+    /// The blobs and results that the store has on disk, and the trees that are staged for all
+    /// actions.
     fn files(&self) -> BTreeMap<PathBuf, FileState> {
         let store = self.rig.path().join("store");
         let mut states = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! For the accuracy test: chooses at random which faults slow a simulated history, and on which days.
+//! For the accuracy test: chooses at random which faults slow a simulated history, and on which
+//! days.
 
 use std::ops::Range;
 
@@ -34,8 +35,8 @@ const EVERYTHING: Fault = Fault { apply: slow_everything, strength: 1.7, cause: 
 const TARGET: Fault =
     fault(|it, by| it.first_target *= by, 14.0, CauseKind::Target, "//base/strings:part0_lib");
 const MIX: Fault = fault(|it, _| it.full_builds = 0.9, 1.0, CauseKind::Workload, "test //...");
-/// A loss of cache hits is not among them: builds this small have few hits to lose, so it would be no slowdown. The tests
-/// in `slowdowns` have it, with larger builds.
+/// A loss of cache hits is not among them: builds this small have few hits to lose, so it would be
+/// no slowdown. The tests in `slowdowns` have it, with larger builds.
 const STEPS: [Fault; 9] = [
     EVERYTHING,
     TARGET,

@@ -99,8 +99,8 @@ async fn rejects_invalid_redirects() {
     assert_redirects_fail(&Rig::new(LOOPBACK), &cases).await;
 }
 
-/// The forbidden addresses are on loopback, so that a broken check connects to no other machine. The tests in
-/// `fetch_policy.rs` cover the private and link-local ranges.
+/// The forbidden addresses are on loopback, so that a broken check connects to no other machine.
+/// The tests in `fetch_policy.rs` cover the private and link-local ranges.
 #[tokio::test]
 async fn rejects_redirects_to_forbidden_addresses() {
     let resolver: Resolver = Arc::new(|host: String, port| {

@@ -1,7 +1,8 @@
-//! Wraps the Azure client of `object_store` to work around two problems, with deletes and with listings from an offset.
+//! Wraps the Azure client of `object_store` to work around two problems, with deletes and with
+//! listings from an offset.
 //!
-//! The library sends every delete as a batch, and reports the failure of its entries only as text. Its listings rely on
-//! the parameter `startFrom`, which emulators may ignore.
+//! The library sends every delete as a batch, and reports the failure of its entries only as text.
+//! Its listings rely on the parameter `startFrom`, which emulators may ignore.
 
 use std::{fmt, future::ready, ops::Range};
 

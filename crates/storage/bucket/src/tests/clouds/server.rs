@@ -1,4 +1,5 @@
-//! A scripted server with the part of Google's XML API that a node uses. It also plays errors of Azure.
+//! A scripted server with the part of Google's XML API that a node uses. It also plays errors of
+//! Azure.
 //!
 //! The bucket is `builds`. A path that ends in `error/STATUS/CODE` gets that error.
 

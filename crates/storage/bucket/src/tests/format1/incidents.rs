@@ -1,4 +1,5 @@
-//! Promises hold through slow deletes, suspends, clock changes and rolling changes of `--expire_after`.
+//! Promises hold through slow deletes, suspends, clock changes and rolling changes of
+//! `--expire_after`.
 //!
 //! A node *promises* a blob by reporting it as present; the blob must then stay readable for half
 //! of `--expire_after`. The *collector* is the node that deletes expired objects.

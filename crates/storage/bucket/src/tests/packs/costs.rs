@@ -1,4 +1,5 @@
-//! The requests and the time that operations take, with a bucket that answers a read in 30 ms and a write in 60.
+//! The requests and the time that operations take, with a bucket that answers a read in 30 ms and a
+//! write in 60.
 
 use std::{sync::Arc, time::Duration};
 

@@ -20,7 +20,8 @@ pub(super) enum Counting {
     Exact,
     /// It counts its bytes this often, and refuses all writes while the count is too high.
     Every(Duration),
-    /// It refuses each write above the limit whatever is deleted, like a bucket that old versions nearly fill.
+    /// It refuses each write above the limit whatever is deleted, like a bucket that old versions
+    /// nearly fill.
     EachWrite,
 }
 

@@ -1,12 +1,14 @@
 //! A seeded simulation of nodes that write, read, expire and compact one bucket under faults.
 //!
-//! Nodes crash and pause between any two requests. The bucket is slow, executes requests late, loses answers, returns
-//! wrong bytes and has outages for single nodes. The nodes' clock is wrong and jumps. Sweeps run side by side.
-//! The series of nodes that live are made dormant. The bucket has a size limit or a quota, is repaired, and loses
-//! objects of any kind. Some nodes live for seconds.
+//! Nodes crash and pause between any two requests. The bucket is slow, executes requests late,
+//! loses answers, returns wrong bytes and has outages for single nodes. The nodes' clock is wrong
+//! and jumps. Sweeps run side by side. The series of nodes that live are made dormant. The bucket
+//! has a size limit or a quota, is repaired, and loses objects of any kind. Some nodes live for
+//! seconds.
 //!
-//! Checked: a promised blob stays readable on every node, the newest acknowledged result wins, and once the faults have
-//! ceased every node serves, and `bucket check` finds nothing. A deleted pack takes only its own entries with it.
+//! Checked: a promised blob stays readable on every node, the newest acknowledged result wins, and
+//! once the faults have ceased every node serves, and `bucket check` finds nothing. A deleted pack
+//! takes only its own entries with it.
 //!
 //! `BBB_BUCKET_SEEDS=FROM..TO` runs other seeds.
 
@@ -49,7 +51,8 @@ fn up_to(time: Duration) -> Duration {
 struct Outcomes {
     /// The last acknowledged result, and when its write began.
     acknowledged: Option<(i32, Instant)>,
-    /// Writes that may win although they are not the last acknowledged one: they failed, or were hidden by a deletion.
+    /// Writes that may win although they are not the last acknowledged one: they failed, or were
+    /// hidden by a deletion.
     unordered: Vec<i32>,
 }
 
@@ -61,7 +64,8 @@ struct Simulation {
     promise: Duration,
     has_chunks: bool,
     has_deletions: bool,
-    /// Whether objects were deleted that the nodes may not have noticed. Anything may be a miss meanwhile.
+    /// Whether objects were deleted that the nodes may not have noticed. Anything may be a miss
+    /// meanwhile.
     is_disturbed: bool,
     /// The blobs of deleted packs.
     deleted: Vec<Blob>,
@@ -83,7 +87,8 @@ impl Simulation {
         let expire_after = LONGEST_PAUSE * if has_deletions { 6 } else { 1 };
         let mut simulation = Self {
             settings: BucketSettings {
-                // So little memory that checkpoints and merges are frequent, and runs have several pages.
+                // So little memory that checkpoints and merges are frequent, and runs have several
+                // pages.
                 index_bytes: 640 * 16,
                 limit_bytes: (below(3) == 0).then_some(2000),
                 ..expiring(expire_after)

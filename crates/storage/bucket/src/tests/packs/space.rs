@@ -105,7 +105,8 @@ async fn a_bucket_that_other_data_fills_keeps_a_fifth_and_serves_it() {
         sleep(after).await;
         assert_eq!(world.list("v2/packs").await.len(), left);
     }
-    // By now a lookup has to record its use, and the last packs would die in the next three hours without one.
+    // By now a lookup has to record its use, and the last packs would die in the next three hours
+    // without one.
     assert_eq!((node.missing(&all[..16]).await, node.missing(&all[16..]).await), (16, 0));
     assert!(node.cost(expect_refusal(&node)).await.1 < Duration::from_secs(1));
     world.quota.lift();

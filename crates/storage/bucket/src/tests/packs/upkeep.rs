@@ -1,4 +1,5 @@
-//! Sweeps in a bucket that is large, throttled, copied, or used by nodes with short lives or wrong flags.
+//! Sweeps in a bucket that is large, throttled, copied, or used by nodes with short lives or wrong
+//! flags.
 
 use std::time::Duration;
 

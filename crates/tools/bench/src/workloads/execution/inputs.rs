@@ -1,4 +1,5 @@
-//! The workloads `execute-inputs-*` and `execute-outputs-*`, which measure staging and output upload. Their actions have many input files and differ in one, as after an edit.
+//! The workloads `execute-inputs-*` and `execute-outputs-*`, which measure staging and output
+//! upload. Their actions have many input files and differ in one, as after an edit.
 //!
 //! There are 20 files per leaf directory and 50 leaves per parent, so a change affects one leaf,
 //! its parent and the root.
@@ -91,7 +92,8 @@ impl Inputs {
         Directory { directories, ..Directory::default() }
     }
 
-    /// The new blobs of one call, in this order: the action, the changed file and its three directories.
+    /// The new blobs of one call, in this order: the action, the changed file and its three
+    /// directories.
     fn changed(&self, base: &BaseTree, command: &Blob) -> [Blob; 5] {
         let content = self.factory.source.unique_blob();
         let mut leaf = base.leaf.clone();

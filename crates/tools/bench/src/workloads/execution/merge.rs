@@ -1,4 +1,5 @@
-//! The workload `merge`: executes identical actions concurrently, and counts the executions to show whether the server deduplicates them.
+//! The workload `merge`: executes identical actions concurrently, and counts the executions to show
+//! whether the server deduplicates them.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,5 @@
-//! The workloads `execute-noop` and `execute-cached`, which measure the overhead of an execution and of a cache hit with `/bin/true`.
+//! The workloads `execute-noop` and `execute-cached`, which measure the overhead of an execution
+//! and of a cache hit with `/bin/true`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The worker of `--self_test`. It turns a shell script into a REAPI action and runs it with the real executor, on a temporary store and without a cluster.
+//! The worker of `--self_test`. It turns a shell script into a REAPI action and runs it with the
+//! real executor, on a temporary store and without a cluster.
 
 use std::{
     path::Path,

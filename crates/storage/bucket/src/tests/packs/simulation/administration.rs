@@ -1,4 +1,5 @@
-//! What people and their tools do to the simulated bucket, and what must hold a minute after the nodes have noticed.
+//! What people and their tools do to the simulated bucket, and what must hold a minute after the
+//! nodes have noticed.
 
 use std::slice::from_ref;
 
@@ -65,7 +66,8 @@ impl Simulation {
         }
     }
 
-    /// Has one node notice the deletions. A minute later, no node may drop the upload of a deleted blob.
+    /// Has one node notice the deletions. A minute later, no node may drop the upload of a deleted
+    /// blob.
     pub(super) async fn recover(&mut self) {
         for (key, pack) in self.world.quota.take_deleted_packs() {
             self.withdraw_promises(&key, &pack);
