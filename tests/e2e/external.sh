@@ -21,6 +21,7 @@ END
 in_background() {
   mkdir -p "$work/faulty/$1"
   "${@:2}" >>"$(log_of "$1")" 2>&1 </dev/null &
+  # shellcheck disable=SC2034 # read by stop_nodes
   node_pid[$1]=$!
   disown
 }

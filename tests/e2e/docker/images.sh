@@ -45,7 +45,7 @@ push_index() {
 push_images() {
   local name
   for name in engine postgres shell; do make_image $name none; done
-  make_engine && make_postgres && add_files shell "$clients/small-image" || die "cannot make the images"
+  { make_engine && make_postgres && add_files shell "$clients/small-image"; } || die "cannot make the images"
   push engine acme/tests:1
   push postgres library/postgres:17
   push shell library/shell:1
