@@ -76,7 +76,7 @@ async fn check_worker(findings: &mut Findings, args: &DoctorArgs, settings: &Set
         async { check_external(settings, WorkerServer::new((*args.server).clone())?).await };
     match attached.await {
         Ok(name) => {
-            findings.for_check("link").ok(format!("the cluster admits this worker as {name}"))
+            findings.for_check("link").ok(format!("the cluster admits this worker as {name}"));
         }
         Err(error) => findings.for_check("link").error(
             format!("{error:#}"),

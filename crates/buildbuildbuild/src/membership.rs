@@ -136,7 +136,7 @@ impl Membership {
         let cluster = MembershipHandle::start(me, socket, envelope, introduce, own, gossip)?;
         let for_updates = cluster.clone();
         introductions.on_introduction(move |member, properties| {
-            for_updates.update_properties(member, properties)
+            for_updates.update_properties(member, properties);
         });
         let for_retries = cluster.clone();
         introductions.on_repeat_needed(move |member| for_retries.introduce_again(member));

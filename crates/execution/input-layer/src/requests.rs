@@ -46,7 +46,7 @@ impl Filesystem for FuseHandler {
         match found.unwrap_or(Ok(LookupResult::NotHere)) {
             Ok(LookupResult::NotHere) => reply.error(Errno::ENOENT),
             Ok(LookupResult::Recorded(attributes)) => {
-                reply.entry(&FOREVER, &attributes, Generation(0))
+                reply.entry(&FOREVER, &attributes, Generation(0));
             }
             Ok(LookupResult::Unrecorded(attributes)) => {
                 reply.entry(&Duration::ZERO, &attributes, Generation(0));

@@ -118,7 +118,7 @@ pub(crate) fn reset(folder: &Path, budget: &mut Budget) -> Result<FolderParts, I
         }
         match FolderPart::ALL.into_iter().find(|part| part.name().as_bytes() == name.to_bytes()) {
             Some(part) if clear_and_check(folder.as_fd(), part, name, &new, budget)? => {
-                parts.add(part)
+                parts.add(part);
             }
             _ => remove_at(folder.as_fd(), name, budget)?,
         }

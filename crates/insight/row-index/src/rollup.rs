@@ -142,7 +142,7 @@ impl Rollup {
                 self.instance_sums(&row.instance).conflicts.add(target, &row.into());
             }
             AnyRow::DiscardedRun(row) => {
-                self.instance_sums(&row.instance).test_runs.add_discarded(row)
+                self.instance_sums(&row.instance).test_runs.add_discarded(row);
             }
             AnyRow::Miss(row) => self.instance_sums(&row.instance).add_miss(row),
             AnyRow::Recheck(row) if !row.reused_from.is_empty() => {

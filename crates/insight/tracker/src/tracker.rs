@@ -74,7 +74,7 @@ impl Tracker {
             // Reads the cached results that executions are about to replace, to notice if the new
             // ones differ.
             tasks.spawn_until_stop("earlier results", async move {
-                rows.read_replaced_results(&stores).await
+                rows.read_replaced_results(&stores).await;
             });
             tasks.spawn(
                 "tracker",

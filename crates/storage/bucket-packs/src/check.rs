@@ -122,7 +122,7 @@ impl<'a> Check<'a> {
                 self.damaged.extend(damaged.filter_map(|(entry, _)| entry.value.location()));
             }
             Err(damage) => {
-                self.report.add_problem(format!("{} {damage}", self.context.names.pack(id)))
+                self.report.add_problem(format!("{} {damage}", self.context.names.pack(id)));
             }
         }
     }

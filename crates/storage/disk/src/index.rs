@@ -220,9 +220,9 @@ impl Index {
         let stamp = entry.stamp;
         let is_dead = entry.flags & DEAD != 0;
         if is_dead {
-            self.free_slots.push(slot.0)
+            self.free_slots.push(slot.0);
         } else {
-            self.order.push(Reverse((stamp, slot.0)))
+            self.order.push(Reverse((stamp, slot.0)));
         }
     }
 

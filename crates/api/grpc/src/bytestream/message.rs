@@ -49,10 +49,10 @@ impl WriteMessage {
                     message.write_offset = decode_varint(&mut rope)?.cast_signed();
                 }
                 (FINISH_WRITE_FIELD, WireType::Varint) => {
-                    message.finish_write = decode_varint(&mut rope)? != 0
+                    message.finish_write = decode_varint(&mut rope)? != 0;
                 }
                 (DATA_FIELD, WireType::LengthDelimited) => {
-                    message.data = take_delimited(&mut rope)?
+                    message.data = take_delimited(&mut rope)?;
                 }
                 _ => skip_field(wire_type, number, &mut rope, DecodeContext::default())?,
             }

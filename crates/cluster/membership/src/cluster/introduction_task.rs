@@ -141,7 +141,7 @@ impl IntroductionTask {
 fn apply(notice: IntroductionEvent, admission: &mut Admission, now: Duration) {
     match notice {
         IntroductionEvent::Properties(id, properties) => {
-            admission.update_properties(&id, *properties, now)
+            admission.update_properties(&id, *properties, now);
         }
         IntroductionEvent::Introduce(id) => admission.make_due(&id, now),
         IntroductionEvent::LoadsRead => admission.make_stale_due(now),

@@ -324,7 +324,7 @@ impl Core {
                     self.wait_for_reconnect(now, seq, &worker, returns_by);
                 }
                 (GrantState::For(seq), Loss::Gone(_)) if worker.draining => {
-                    self.requeue_drained(now, seq)
+                    self.requeue_drained(now, seq);
                 }
                 (GrantState::For(seq), Loss::Gone(why)) => {
                     let reason = format!("worker {} was lost: {why}", worker.name);
