@@ -71,7 +71,7 @@ pub trait SharedStore: BackingStores {
 /// Knows which blobs of one instance are in the shared store, and records their use, which delays
 /// their expiry.
 ///
-/// The two belong together, because a blob that is reported as present must stay readable.
+/// One call both checks and records, because a blob that is reported as present must stay readable.
 #[async_trait]
 pub trait Existence: Send + Sync + fmt::Debug + 'static {
     /// Returns the digests that are not stored, without duplicates. Records a use of the others,

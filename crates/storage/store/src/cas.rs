@@ -20,7 +20,7 @@ pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
     ///
     /// # Errors
     /// [`Error::Missing`] if the blob is not stored, [`Error::Unavailable`] on any fault.
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob>;
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob>;
 
     /// Stores a blob. The blob is durable and readable on return.
     ///

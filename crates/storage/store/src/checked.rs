@@ -84,8 +84,8 @@ pub fn check_hash(expected: Digest, hasher: Hasher) -> Result<()> {
 ///
 /// # Errors
 /// [`Error::Mismatch`] if a blob in memory does not match.
-pub async fn verify_read(blob: Blob, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
-    if wanted.within(digest.size_bytes()) != (0..digest.size_bytes()) {
+pub async fn verify_read(blob: Blob, digest: Digest, options: ReadOptions) -> Result<Blob> {
+    if options.within(digest.size_bytes()) != (0..digest.size_bytes()) {
         return Ok(blob);
     }
     let content = match blob.content {

@@ -24,7 +24,7 @@ pub struct Stores {
 }
 
 impl Stores {
-    /// The index of the bucket behind these stores, if it is in use.
+    /// The index of the bucket behind these stores, if the bucket's current format has one.
     pub fn index(&self) -> Option<&dyn BucketIndex> {
         self.trees.index()
     }

@@ -33,7 +33,8 @@ pub trait LocalCache: Cas {
     /// Marks those of the blobs that are stored as recently used.
     fn touch(&self, digests: &[Digest]);
 
-    /// Counts a blob as read, because it was served before it was stored.
+    /// Counts a blob as read in the eviction statistics. For a blob that was served before it was
+    /// stored.
     fn mark_read(&self, digest: Digest);
 
     /// Stores a small blob without hashing it again.

@@ -55,7 +55,8 @@ pub struct Provenance {
     /// original.
     #[prost(message, optional, tag = "11")]
     pub reused: Option<Reused>,
-    /// Whether a worker ran the action for a cache whose exec root is not `/build`.
+    /// Whether a worker ran the action for a cache whose exec root is not `/build`. Outputs can
+    /// contain that path, so the result is a miss if the cache's setting differs.
     #[prost(bool, tag = "12")]
     pub has_unique_exec_root: bool,
 }

@@ -78,8 +78,8 @@ pub enum EntryKind {
     Result,
 }
 
-/// Retains an entry's space in the store until it is dropped. `None` if there was no space at
-/// startup.
+/// Retains an entry's space in the store until it is dropped. `None` for a resumed entry that did
+/// not fit at startup; it is still uploaded.
 pub type RetainedSpace = Option<Box<dyn Any + Send + Sync>>;
 
 /// Receives an entry once it is stored, even if the call that added it was cancelled. If it returns

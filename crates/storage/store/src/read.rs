@@ -72,7 +72,7 @@ fn file_stream(file: PinnedFile) -> BoxStream<'static, Result<Bytes>> {
 
 impl PinnedFile {
     /// Reads a part of the file, given in bytes from its beginning: inline from the page cache,
-    /// otherwise on a blocking thread. A part is best no larger than [`READ_CHUNK_BYTES`].
+    /// otherwise on a blocking thread. A part should be no larger than [`READ_CHUNK_BYTES`].
     ///
     /// # Errors
     /// Those of the fallback, if there is one. Otherwise [`Error::Missing`] if the file was damaged
@@ -107,7 +107,7 @@ impl PinnedFile {
 
     /// Fills the empty file `to` with the whole blob, as a reflink where the file system has them;
     /// blocks. The store drops a blob that turns out to be damaged, so that the next read fetches
-    /// it anew.
+    /// it again.
     ///
     /// # Errors
     /// If the copy fails, or has wrong bytes.
@@ -161,8 +161,8 @@ impl PinnedFile {
         rest.await.map_err(|error| Error::unavailable("reading a blob", io::Error::other(error)))?
     }
 
-    /// Completes and verifies a buffer that begins at `offset` of the file and has its first `read`
-    /// bytes.
+    /// Reads the rest of `buffer`, whose first `read` bytes are already filled, and verifies all of
+    /// it. The buffer begins at `offset` in the file.
     fn fill(&self, mut buffer: Buffer, read: usize, offset: u64) -> Result<Bytes> {
         let filled = self.file.read_exact_at(&mut buffer[read..], offset + read as u64);
         match filled.and_then(|()| self.guard.verify(&self.file, offset, &buffer)) {

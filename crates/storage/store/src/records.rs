@@ -17,9 +17,9 @@ use crate::{Records, Result, Section};
 
 /// A value, and the blobs and directory trees that it refers to.
 ///
-/// The references must have the digest function of the record's [key](RecordName::key). A stored
-/// digest does not say its function, so the only exception is a blob whose label ends in
-/// `/FUNCTION`.
+/// The references must have the digest function of the record's [key](RecordName::key). That is
+/// because a stored digest does not name its function. A blob may use another function if its label
+/// ends in `/FUNCTION`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// Bytes that only the writer interprets.

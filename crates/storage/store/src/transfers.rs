@@ -21,14 +21,16 @@ const GROUP_BLOBS: usize = 512;
 
 const CONCURRENT_GROUPS: usize = 2;
 
-/// The timeout for looking up the storage order. It is short, because all inputs may be cached
-/// locally.
+/// The timeout for looking up the storage order. It is short, so that a slow bucket does not delay
+/// an action whose inputs are all cached locally.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A transfer schedule. It names each blob by its position in the caller's list of digests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TransferPlan {
+    /// Small blobs. The transfers of one group start together.
     groups: Vec<Vec<usize>>,
+    /// The blobs that are transferred singly, `concurrency` at a time.
     ungrouped: Vec<usize>,
     concurrency: usize,
 }
@@ -41,6 +43,7 @@ impl TransferPlan {
         digests: Vec<Digest>,
         concurrency: usize,
     ) -> Self {
+        // Up to `concurrency` blobs are too few for their order to matter.
         if let Some(index) = stores.index().filter(|_| digests.len() > concurrency)
             && let Ok(Ok(order)) =
                 tokio::time::timeout(ORDER_TIMEOUT, index.read_order(instance, &digests)).await

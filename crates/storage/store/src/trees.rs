@@ -53,8 +53,9 @@ pub struct Trees {
 /// few seconds. Keys include the instance name, to keep instances isolated.
 #[derive(Debug)]
 pub struct TreeCache {
-    index: Arc<SubtreeIndex>,
+    subtrees: Arc<SubtreeIndex>,
     memory: TreeMemory,
+    /// Timestamps the cached existence checks.
     presence_clock: PresenceClock,
     /// The distinct files of each `Tree` message.
     tree_files: Cache<TreeKey, Arc<[Digest]>, FileListWeighter>,
@@ -100,7 +101,7 @@ impl TreeCache {
     pub fn new(memory_bytes: u64) -> Self {
         let eighth = memory_bytes / 8;
         Self {
-            index: Arc::default(),
+            subtrees: Arc::default(),
             memory: TreeMemory::new(7 * eighth, 6 * eighth),
             presence_clock: PresenceClock::new(),
             tree_files: Cache::with_weighter(1_000, eighth, FileListWeighter),
@@ -114,13 +115,14 @@ impl Trees {
         Self { instance, cas, cache, index: None }
     }
 
-    /// Names the index of the bucket behind the CAS.
+    /// Sets the index of the bucket behind the CAS, which is refreshed before an input or output is
+    /// reported as missing.
     #[must_use]
     pub fn with_index(self, index: Option<Arc<dyn BucketIndex>>) -> Self {
         Self { index, ..self }
     }
 
-    /// The index of the bucket behind the CAS, if it is in use.
+    /// The index of the bucket behind the CAS, if the bucket's current format has one.
     pub(crate) fn index(&self) -> Option<&dyn BucketIndex> {
         self.index.as_deref().filter(|index| index.is_in_use())
     }
@@ -133,7 +135,7 @@ impl Trees {
     /// [`Error::Full`] if the tree exceeds the memory budget or the wait for memory times out. Also
     /// if a directory is invalid, the tree is too large or too deep, or the store fails.
     pub async fn subtree(&self, root: Digest) -> Result<Arc<Subtree>, TreeError> {
-        if let Some(subtree) = self.cache.index.find_and_retain(&self.instance, root) {
+        if let Some(subtree) = self.cache.subtrees.find_and_retain(&self.instance, root) {
             return Ok(subtree);
         }
         let partial = self
@@ -166,26 +168,26 @@ impl Trees {
             |wire| digest(function, wire).map_err(|invalid| TreeError::invalid(action, invalid));
         let files = result.output_files.iter().filter_map(|file| file.digest.as_ref());
         let streams = [&result.stdout_digest, &result.stderr_digest].into_iter().flatten();
-        let mut closure = files.chain(streams).map(parse).collect::<Result<Vec<_>, _>>()?;
+        let mut blobs = files.chain(streams).map(parse).collect::<Result<Vec<_>, _>>()?;
         // Boxed, because each cache hit allocates this future, and few results have directories.
         for directory in &result.output_directories {
             if let Some(tree) = &directory.tree_digest {
                 let tree = parse(tree)?;
-                closure.push(tree);
-                closure.extend_from_slice(&Box::pin(self.files_of_tree(tree)).await?);
+                blobs.push(tree);
+                blobs.extend_from_slice(&Box::pin(self.files_of_tree(tree)).await?);
             }
             if let Some(root) = &directory.root_directory_digest {
                 let root = parse(root)?;
                 let walk = Box::pin(self.walk(root)).await?;
-                closure.extend(walk.digests());
-                closure.extend(walk.missing);
+                blobs.extend(walk.digests());
+                blobs.extend(walk.missing);
             }
         }
         // The empty blob always exists. Compare the whole digest: size 0 with another hash does not
         // exist.
         let empty = Digest::empty(function);
-        closure.retain(|digest| *digest != empty);
-        Ok(closure)
+        blobs.retain(|digest| *digest != empty);
+        Ok(blobs)
     }
 
     async fn files_of_tree(&self, digest: Digest) -> Result<Arc<[Digest]>, TreeError> {
@@ -196,6 +198,8 @@ impl Trees {
         // Cap the reservation at the per-tree limit instead of rejecting a larger `Tree`.
         let bytes = digest.size_bytes().saturating_mul(PARSED_FACTOR);
         let bytes = bytes.min(self.cache.memory.per_tree_bytes());
+        // The first attempt takes only free memory. The retry holds the wait lock, and may wait for
+        // more.
         let grow = |wait_lock: Option<WaitLock>| async move {
             let mut reservation = Reservation::default();
             let is_reserved = self.grow(&mut reservation, bytes, wait_lock.as_ref()).await?;

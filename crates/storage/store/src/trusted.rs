@@ -28,7 +28,8 @@ pub trait TrustCutoff: Send + Sync + fmt::Debug {
         UNIX_EPOCH
     }
 
-    /// Whether no result of `writer` is trusted, whenever it was written.
+    /// Whether all results with this provenance are distrusted regardless of their age, as under a
+    /// shortcut ban.
     async fn is_withdrawn(&self, _writer: &Provenance) -> bool {
         false
     }

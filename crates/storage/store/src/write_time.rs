@@ -30,8 +30,8 @@ pub fn of(result: &ActionResult) -> Option<SystemTime> {
 
 /// Whether `other` was accepted after `result`; `None` if either has no time.
 ///
-/// A time in the future comes from a wrong clock. It does not count, or nothing could replace its
-/// result.
+/// A time in the future comes from a wrong clock. It does not count as later, because no write
+/// could otherwise replace that result.
 pub fn is_replaced_by(result: &ActionResult, other: &ActionResult) -> Option<bool> {
     let other = of(other)?;
     Some(of(result)? < other && other <= bbb_sync::wall_clock())

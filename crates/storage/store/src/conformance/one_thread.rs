@@ -10,8 +10,8 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
 
 /// Occupies the blocking thread until the sender is dropped. Queued work then runs in FIFO order.
 ///
-/// Returns once earlier work has ended. A batch thread that is still running would take new jobs
-/// out of turn.
+/// Returns once earlier work has ended. Otherwise a disk store's write loop that is still running
+/// would pick up the test's writes, which are meant to stall.
 #[must_use]
 pub fn occupy_thread() -> mpsc::Sender<()> {
     let (release, released) = mpsc::channel();

@@ -21,8 +21,8 @@ pub struct CachedPages {
 impl Trees {
     /// The pages that were kept for `root`. Counts as a use of the cached tree.
     pub fn cached_pages(&self, root: Digest) -> Option<Arc<CachedPages>> {
-        self.cache.index.find_and_retain(&self.instance, root)?;
-        self.cache.index.pages(&self.instance, root)
+        self.cache.subtrees.find_and_retain(&self.instance, root)?;
+        self.cache.subtrees.pages(&self.instance, root)
     }
 
     /// Counts `page` against the budget until its last clone is dropped. Returns `None` instead of
@@ -36,7 +36,7 @@ impl Trees {
     pub async fn cache_pages(&self, root: Digest, pages: Vec<Bytes>, directories: Vec<Digest>) {
         if let Some(memory) = self.reserve_now(size_of_val(&*directories)).await {
             let cached = CachedPages { pages, directories, _directories_memory: memory };
-            self.cache.index.cache_pages(&self.instance, root, Arc::new(cached));
+            self.cache.subtrees.cache_pages(&self.instance, root, Arc::new(cached));
         }
     }
 

@@ -91,6 +91,7 @@ impl Trees {
                 Err(error) => return Err(error),
             }
             if let Some(index) = self.index() {
+                // The bucket index may lack another node's latest writes, so load them first.
                 index.catch_up().await?;
             }
             let missing = self.missing(root).await?;

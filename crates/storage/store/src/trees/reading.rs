@@ -58,7 +58,8 @@ pub(super) struct PartialTree {
 
 impl Trees {
     /// Runs `attempt`. If it returns `None` for lack of memory, runs it again with the
-    /// [`WaitLock`].
+    /// [`WaitLock`]. Only the reader with that lock may wait for memory, so that readers of
+    /// half-loaded trees cannot deadlock.
     pub(super) async fn retry_with_wait_lock<T, F>(
         &self,
         attempt: impl Fn(Option<WaitLock>) -> F,
@@ -87,7 +88,7 @@ impl Trees {
             if reservation.grow(memory, bytes)? {
                 return Ok(true);
             }
-            if !self.cache.index.evict_oldest() {
+            if !self.cache.subtrees.evict_oldest() {
                 break;
             }
         }
@@ -96,7 +97,7 @@ impl Trees {
         }
         // The cache retains no tree during the wait, so memory is freed as soon as a tree's users
         // drop it.
-        let _pause = self.cache.index.pause_retention();
+        let _pause = self.cache.subtrees.pause_retention();
         reservation.wait(memory, bytes).await.map(|()| true)
     }
 
@@ -111,7 +112,7 @@ impl Trees {
         let mut seen = HashSet::from([root]);
         let mut level = vec![root];
         loop {
-            level.retain(|digest| match self.cache.index.find(&self.instance, *digest) {
+            level.retain(|digest| match self.cache.subtrees.find(&self.instance, *digest) {
                 // A subtree in memory needs no read.
                 Some(subtree) => {
                     partial.known.insert(*digest, subtree);
@@ -198,15 +199,17 @@ impl Trees {
         root: Digest,
         partial: PartialTree,
     ) -> Result<Arc<Subtree>, TreeError> {
-        let index_ref =
-            IndexRef { instance: self.instance.clone(), index: Arc::downgrade(&self.cache.index) };
+        let index_ref = IndexRef {
+            instance: self.instance.clone(),
+            index: Arc::downgrade(&self.cache.subtrees),
+        };
         let subtree = if partial.is_small() {
             partial.assemble(root, &index_ref)?
         } else {
             let assemble = move || Ok(partial.assemble(root, &index_ref));
             blocking("assembling a tree", assemble).await??
         };
-        self.cache.index.retain_root(&subtree);
+        self.cache.subtrees.retain_root(&subtree);
         Ok(subtree)
     }
 }

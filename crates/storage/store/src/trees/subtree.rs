@@ -1,5 +1,5 @@
-//! The in-memory form of a tree, used for admission and staging. Equal directories of an instance
-//! share one value, within and across trees.
+//! The in-memory form of a tree, used to validate and stage an action's inputs. Equal directories
+//! of an instance share one value, within and across trees.
 
 mod index;
 
@@ -118,7 +118,7 @@ impl Subtree {
         &self.index_ref.instance
     }
 
-    /// When all blobs were last confirmed to exist, on the `PresenceClock` clock. 0 if never.
+    /// When all blobs were last confirmed to exist, as a time of `PresenceClock`. 0 if never.
     pub(super) fn confirmed_at(&self) -> u64 {
         self.confirmed_at.load(Ordering::Relaxed)
     }

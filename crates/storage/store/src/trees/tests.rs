@@ -114,9 +114,9 @@ fn setup(memory_bytes: u64) -> (Arc<Store>, Trees) {
 /// Empties the cache and asserts that no subtree or memory has leaked.
 #[track_caller]
 fn assert_no_leak(trees: &Trees) {
-    while trees.cache.index.evict_oldest() {}
+    while trees.cache.subtrees.evict_oldest() {}
     // (subtrees in memory, trees that the cache retains)
-    assert_eq!(trees.cache.index.counts(), (0, 0));
+    assert_eq!(trees.cache.subtrees.counts(), (0, 0));
     assert_eq!(trees.cache.memory.budget.free_bytes(), trees.cache.memory.budget.total_bytes());
 }
 
@@ -164,7 +164,7 @@ async fn descendants_of_a_live_tree_are_not_reread() {
         let root = store.directory(&[], &[shared, changed]);
         last = Some(trees.subtree(root).await.unwrap());
         assert_eq!(store.take_read_count(), if number == 0 { 3 } else { 2 }, "{number}");
-        let (alive, retained) = trees.cache.index.counts();
+        let (alive, retained) = trees.cache.subtrees.counts();
         assert!(retained < 40 && alive < 80, "{alive} alive, {retained} kept");
     }
     drop(last);
@@ -237,7 +237,7 @@ async fn depth_is_limited_and_drop_does_not_recurse() {
     let (store, trees) = setup(64 << 20);
     let deepest = trees.subtree(store.chain(2048)).await.unwrap();
     assert_eq!(deepest.totals().depth, 2048);
-    while trees.cache.index.evict_oldest() {}
+    while trees.cache.subtrees.evict_oldest() {}
     let dropping = std::thread::Builder::new().stack_size(64 << 10).spawn(|| drop(deepest));
     dropping.unwrap().join().unwrap();
     assert_no_leak(&trees);
@@ -273,7 +273,7 @@ async fn walk_order_does_not_depend_on_the_cache() {
     let root = store.directory(&[], &[store.directory(&["mid"], &[deep]), leaf, gone, deep]);
     let digests = |walk: Walk| walk.directories.iter().map(|(digest, _)| *digest).collect();
     let whole: Vec<Digest> = digests(trees.walk(root).await.unwrap());
-    while trees.cache.index.evict_oldest() {}
+    while trees.cache.subtrees.evict_oldest() {}
     store.remove_blob(gone);
     for known in [None, Some(leaf), Some(deep)] {
         let _known = match known {

@@ -48,6 +48,8 @@ impl Trees {
         self.retry_with_wait_lock(|wait_lock| self.walk_with(root, wait_lock)).await
     }
 
+    /// One attempt of [`Self::walk`]. Returns `None` if memory is short and `wait_lock`, the right
+    /// to wait for more, is not held.
     async fn walk_with(
         &self,
         root: Digest,
