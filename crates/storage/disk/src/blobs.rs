@@ -180,10 +180,12 @@ impl DiskCas {
             .await
     }
 
-    /// Returns the digests that the index knows to be missing, and those that need a check on disk.
+    /// Returns the digests that the index knows to be missing, and those that need a check on disk:
+    /// unverified entries, index misses while the index is still loading, and all entries after
+    /// another program has deleted files.
     fn look_up(&self, digests: &[Digest]) -> (Vec<Digest>, Vec<Digest>) {
         let disk = &self.instance.disk;
-        let is_complete = disk.is_complete();
+        let is_complete = disk.is_index_complete();
         let mut missing = Vec::new();
         let mut unverified = Vec::new();
         let count = digests.len();

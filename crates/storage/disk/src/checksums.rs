@@ -72,7 +72,8 @@ impl Checksums {
             let found = if read.start <= block.start && block.end <= read.end {
                 crc32fast::hash(&bytes[block.start - read.start..block.end - read.start])
             } else {
-                // A lost page stays lost, so a block that is right now was right a moment ago.
+                // The read covers only part of this block, so read all of it again. A lost page
+                // stays lost: if the block is intact now, it was intact for the first read too.
                 let whole = &mut [0; BLOCK_LEN][..block.len()];
                 file.read_exact_at(whole, block.start as u64)?;
                 crc32fast::hash(whole)
@@ -84,7 +85,7 @@ impl Checksums {
         Ok(())
     }
 
-    /// Checks the checksums that were computed by reading the whole file back.
+    /// Compares these checksums with `found`, which come from reading the whole file back.
     pub(super) fn verify_all(&self, found: &Self) -> io::Result<()> {
         if self.blocks().crcs == found.blocks().crcs { Ok(()) } else { Err(mismatch()) }
     }

@@ -40,6 +40,7 @@ pub(super) struct DeletionDetector {
 pub struct TreeWatch {
     deletions: Arc<DeletionDetector>,
     watches: Mutex<Vec<i32>>,
+    /// The number of deletions detected before the watch began.
     count_before: u64,
     entries: u64,
 }
@@ -88,7 +89,7 @@ impl DeletionDetector {
         while let Some(folder) = folders.pop() {
             lock(&tree.watches).extend(self.watch_within_budget(&folder, /* may_move */ false));
             let entries = match fs::read_dir(&folder) {
-                // Only its owner may enter it, or its path is too long.
+                // Skip a folder that this process may not list, or whose path is too long.
                 Err(error)
                     if matches!(
                         error.kind(),
@@ -110,6 +111,7 @@ impl DeletionDetector {
         Ok(tree)
     }
 
+    /// Returns the watch descriptor; `None` if the budget is used up or the watch fails.
     fn watch_within_budget(&self, folder: &Path, may_move: bool) -> Option<i32> {
         self.spare_watches
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1))

@@ -50,10 +50,11 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// a file may be corrupt too.
     fn incident_count(&self) -> u64;
 
-    /// Makes deletions from one folder count as damage, wherever it is moved. Blocks.
+    /// Makes deletions from one folder increase [`Self::damage_count`], wherever it is moved.
+    /// Blocks.
     fn watch_folder(&self, folder: &Path) -> TreeWatch;
 
-    /// Makes deletions from the finished tree at `root` count as damage. Blocks.
+    /// Makes deletions from the finished tree at `root` increase [`Self::damage_count`]. Blocks.
     ///
     /// # Errors
     /// If the tree cannot be listed.

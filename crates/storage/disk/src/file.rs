@@ -60,7 +60,7 @@ impl TempFile {
     pub(super) fn of_blob(disk: &Disk, pieces: &[Bytes]) -> io::Result<Self> {
         let write = |mut file: &File| {
             pieces.iter().try_for_each(|piece| file.write_all(piece))?;
-            seal(file, FileKind::Blob, disk.mtime)
+            seal(file, FileKind::Blob, disk.seal_mtime)
         };
         if !disk.can_link_unnamed {
             let (file, temporary) = Self::create(disk)?;

@@ -9,7 +9,7 @@ use super::{
 };
 
 /// The free bytes that a node needs for the folders and small files that it creates at start.
-const START_BYTES: u64 = 1 << 20;
+const FREE_BYTES_TO_START: u64 = 1 << 20;
 
 /// The number of inodes that the store keeps free, capped at a quarter of the file system's inodes.
 const SPARE_INODES: u64 = 256;
@@ -35,7 +35,7 @@ pub(super) fn free_space_for_start(layout: &Layout) {
     if !rustix::fs::statvfs(root).is_ok_and(|stat| stat.f_blocks > 0) {
         return;
     }
-    let wanted_bytes = START_BYTES.saturating_sub(free_bytes(root));
+    let wanted_bytes = FREE_BYTES_TO_START.saturating_sub(free_bytes(root));
     let mut freed_bytes = 0;
     for folder in ENTRY_FOLDERS.iter().rev() {
         freed_bytes += remove_files(&root.join(folder), wanted_bytes.saturating_sub(freed_bytes));

@@ -29,7 +29,7 @@ const LANE_COST: usize = BATCH_COST / LANES;
 /// The hashing threads of a store.
 pub(super) struct HasherPool {
     batcher: Batcher<HashJob>,
-    /// Each open upload holds one clone.
+    /// Counts, by its clones, the open uploads that could use a SIMD lane.
     uploads: Arc<()>,
 }
 
@@ -69,9 +69,11 @@ impl HasherPool {
             return UploadHash::Skipped;
         }
         let (function, size_bytes) = (digest.function(), digest.size_bytes());
-        let may_share = size_bytes >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
+        let may_use_lanes = size_bytes >= MIN_BLOB_BYTES && Hasher::lanes_are_faster(function);
         let others = Arc::strong_count(&self.uploads) - 1;
-        match may_share.then(|| Arc::new(OpenUploadGuard { _uploads: Arc::clone(&self.uploads) })) {
+        match may_use_lanes
+            .then(|| Arc::new(OpenUploadGuard { _uploads: Arc::clone(&self.uploads) }))
+        {
             Some(open) if others >= MIN_LANES => {
                 UploadHash::Simd { hasher: Hasher::for_lanes(function, size_bytes), _open: open }
             }

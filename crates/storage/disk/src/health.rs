@@ -51,7 +51,7 @@ pub(super) struct RecentFailures {
 impl Disk {
     /// The condition of the file system. Makes no system call unless it was full.
     pub fn health(&self) -> DiskHealth {
-        let RecentFailures { needed_bytes, last_error } = self.problems().clone();
+        let RecentFailures { needed_bytes, last_error } = self.recent_failures().clone();
         if let Some((_, error)) = last_error.filter(|(at, _)| at.elapsed() < FAILING_FOR) {
             let dir = self.dir().display();
             return DiskHealth::Failing(format!(
@@ -62,7 +62,7 @@ impl Disk {
             if free_bytes(self.dir()) < needed_bytes {
                 return DiskHealth::Full(self.describe_full());
             }
-            self.problems().needed_bytes = None;
+            self.recent_failures().needed_bytes = None;
         }
         DiskHealth::Healthy
     }
@@ -70,13 +70,13 @@ impl Disk {
     /// Records that `size_bytes` did not fit despite eviction, and returns the error for the
     /// caller.
     pub(super) fn report_full(&self, size_bytes: u64) -> Error {
-        self.problems().needed_bytes = Some(size_bytes.clamp(1, USABLE_BYTES));
+        self.recent_failures().needed_bytes = Some(size_bytes.clamp(1, USABLE_BYTES));
         Error::Full { size_bytes, what: self.describe_full() }
     }
 
     /// Records a write error of the file system.
     pub(super) fn report_failing(&self, error: &io::Error) {
-        self.problems().last_error = Some((Instant::now(), error.to_string()));
+        self.recent_failures().last_error = Some((Instant::now(), error.to_string()));
     }
 
     fn describe_full(&self) -> String {
@@ -88,7 +88,7 @@ impl Disk {
         )
     }
 
-    fn problems(&self) -> MutexGuard<'_, RecentFailures> {
-        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+    fn recent_failures(&self) -> MutexGuard<'_, RecentFailures> {
+        self.recent_failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

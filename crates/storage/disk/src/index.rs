@@ -65,7 +65,7 @@ pub(super) struct Index {
     /// The counter that stamps are taken from.
     clock: u64,
     limit_bytes: u64,
-    /// The usage up to which reservations succeed. At least the limit; see [`Self::ceiling_bytes`].
+    /// The usage up to which reservations succeed. Above the limit only while shrinking to it.
     ceiling_bytes: u64,
     used_bytes: u64,
     reserved_bytes: u64,
@@ -93,7 +93,7 @@ pub(super) struct Victim {
 pub(super) enum VictimKind {
     /// The file of an entry.
     File(Key),
-    /// An external entry's removal callback.
+    /// The callback that deletes another component's files, such as a staged input tree.
     ExternalEntry(RemoveCallback),
 }
 
@@ -484,8 +484,8 @@ impl fmt::Debug for VictimKind {
 }
 
 fn hash_of(hasher: &DefaultHashBuilder, key: &Key) -> u64 {
-    // Blobs are also found without their size. Clients choose the keys of results, and could make
-    // them collide.
+    // A blob's size is left out for `find_by_hash`. A result's size counts, or clients could cause
+    // collisions with keys that differ only in size.
     let size_bytes = if key.kind == FileKind::Blob { 0 } else { key.digest.size_bytes() };
     hasher.hash_one((key.instance.0, key.kind as u8, key.digest.hash(), size_bytes))
 }

@@ -24,7 +24,8 @@ use super::{Disk, file, index::Key, layout::FileKind, os};
 /// "missing".
 pub(super) const INPUT_MTIME_SECONDS: i64 = 946_684_800;
 
-/// The only group that a sandbox maps. On a set-group-ID volume, new files get another.
+/// This process's group ID, which inputs must have because a sandbox maps no other. On a
+/// set-group-ID volume, new files start with the folder's group instead.
 static OWN_GROUP: LazyLock<u32> = LazyLock::new(|| rustix::process::getegid().as_raw());
 
 /// The modification time of every input that declares none.
@@ -48,13 +49,13 @@ impl Disk {
             return Ok(());
         }
         let file = file::open(link)?;
-        // Removing attributes changes the mode for a moment, which must not happen after another
-        // thread has finished.
+        // Removing attributes changes the mode for a moment. The lock keeps that from happening
+        // after another thread has prepared the same file for its action.
         let _path_lock = self.path_lock(key.digest);
         remove_attributes(&file)?;
         if metadata.gid() != *OWN_GROUP {
-            // On failure, the file system has one group for all files or the file is another
-            // user's.
+            // A failure cannot be helped: the file system has one group for all files, or the file
+            // is another user's.
             let _ = std::os::unix::fs::fchown(&file, None, Some(*OWN_GROUP));
         }
         set_input_metadata(&file, key.kind)

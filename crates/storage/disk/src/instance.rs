@@ -107,12 +107,12 @@ impl DiskInstance {
     }
 
     /// Finds an intact entry and marks it as used. Checks the file if the entry is unverified.
-    /// While the index is incomplete, an index miss is checked on disk.
+    /// Until the index has all files after startup, an index miss is checked on disk.
     pub(super) async fn find(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
         self.look_up(kind, digest, /* is_read */ false).await
     }
 
-    /// Like [`Self::find`], and counts the entry as read.
+    /// Like [`Self::find`], and counts the entry as read in the eviction statistics.
     pub(super) async fn find_to_read(&self, kind: FileKind, digest: Digest) -> Result<Option<Key>> {
         self.look_up(kind, digest, /* is_read */ true).await
     }
@@ -120,8 +120,9 @@ impl DiskInstance {
     async fn look_up(&self, kind: FileKind, digest: Digest, is_read: bool) -> Result<Option<Key>> {
         // Read this before the index, or an entry that is loaded in between would be reported as
         // missing.
-        let is_complete = self.disk.is_complete();
+        let is_complete = self.disk.is_index_complete();
         if let Some(key) = self.key(kind, digest) {
+            // Another program has recently deleted files, so check that this one still exists.
             if self.disk.repair.index_may_be_stale() {
                 let disk = Arc::clone(&self.disk);
                 let look = move || {

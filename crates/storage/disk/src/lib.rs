@@ -130,16 +130,16 @@ pub struct Disk {
     layout: Layout,
     settings: DiskSettings,
     /// The modification time that marks a file as unchanged, in seconds since 1970.
-    mtime: i64,
+    seal_mtime: i64,
     /// The device number of the folder's file system.
     device: u64,
-    /// See [`file::can_link_unnamed`].
+    /// Whether files can be written with `O_TMPFILE` and linked into place.
     can_link_unnamed: bool,
     index: Mutex<Index>,
     /// Maps the folder name of each instance to its ID in the index.
     instance_folders: InstanceFolders,
     /// Whether the index covers all files. Until then, an index miss is checked on disk.
-    complete: AtomicBool,
+    index_complete: AtomicBool,
     /// The progress of loading the previous process's snapshot.
     loading: watch::Sender<Loading>,
     closed: AtomicBool,
@@ -160,7 +160,7 @@ pub struct Disk {
     counters: Counters,
     /// Tracks which blobs the kernel has written to the device.
     write_out: write_out::WriteOut,
-    problems: Mutex<health::RecentFailures>,
+    recent_failures: Mutex<health::RecentFailures>,
     deletions: Arc<deletions::DeletionDetector>,
     repair: repair::RepairState,
     /// Holds the `flock` that keeps other processes out of the folder.
@@ -183,7 +183,8 @@ pub struct DiskStats {
     pub blobs: u64,
     /// Results, in all instances.
     pub results: u64,
-    /// Executable copies of blobs.
+    /// Executable copies of blobs. Hard links share their mode, so an executable input needs a file
+    /// of its own.
     pub executables: u64,
     /// External entries; see [`ExternalEntry`].
     pub externals: u64,
@@ -266,11 +267,11 @@ impl Disk {
             can_link_unnamed: file::can_link_unnamed(&folder.layout),
             layout: folder.layout,
             settings,
-            mtime: folder.mtime,
+            seal_mtime: folder.mtime,
             device: folder.device,
             index: Mutex::new(index),
             instance_folders: InstanceFolders::default(),
-            complete: AtomicBool::new(false),
+            index_complete: AtomicBool::new(false),
             loading: watch::Sender::new(Loading::Running),
             closed: AtomicBool::new(false),
             path_locks: [const { Mutex::new(()) }; LOCK_STRIPES],
@@ -285,7 +286,7 @@ impl Disk {
             results: Cache::with_weighter(5_000, memory_bytes / 4, ResultWeight),
             counters: Counters::default(),
             write_out: folder.write_out,
-            problems: Mutex::default(),
+            recent_failures: Mutex::default(),
             deletions: deletions::DeletionDetector::new(),
             repair: repair::RepairState::default(),
             lock: Mutex::new(folder.lock),
@@ -317,7 +318,7 @@ impl Disk {
         instance: &InstanceName,
         hash: Digest,
     ) -> Result<Option<Digest>> {
-        let is_complete = self.is_complete();
+        let is_complete = self.is_index_complete();
         let key = DiskInstance::new(self, instance).key(FileKind::Blob, hash);
         match key.and_then(|key| self.index().find_by_hash(&key)) {
             None if !is_complete => {
@@ -388,7 +389,7 @@ impl Disk {
             executables: index.count(FileKind::Executable),
             externals,
             external_bytes,
-            is_complete: self.is_complete(),
+            is_complete: self.is_index_complete(),
             hits: load(&self.counters.blob_hits) + result_hits,
             misses: load(&self.counters.blob_misses) + result_misses,
             result_hits,
@@ -411,19 +412,19 @@ impl Disk {
         self.closed.store(true, Ordering::Release);
         let disk = Arc::clone(self);
         blocking("closing the store", move || {
-            let lists_all_files = disk.is_complete();
+            let lists_all_files = disk.is_index_complete();
             // A partly loaded index must not overwrite the previous snapshot.
             let written = if disk.is_loaded() { disk.write_snapshot() } else { Ok(()) };
             disk.sync_for_close()
                 .and(written)
-                .and_then(|()| state::mark_clean(&disk.layout, disk.mtime, lists_all_files))
+                .and_then(|()| state::mark_clean(&disk.layout, disk.seal_mtime, lists_all_files))
                 .map_err(|error| Error::unavailable("closing the store", error))
         })
         .await
     }
 
-    fn is_complete(&self) -> bool {
-        self.complete.load(Ordering::Acquire)
+    fn is_index_complete(&self) -> bool {
+        self.index_complete.load(Ordering::Acquire)
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {

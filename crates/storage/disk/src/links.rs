@@ -96,8 +96,8 @@ impl DiskLocalFiles {
         }
     }
 
-    /// Creates the executable copy of a blob if it is missing. If the blob's file has changed,
-    /// marks it as unverified instead.
+    /// Creates the executable copy of a blob if it is missing. Hard links share their mode, so one
+    /// file cannot serve as both. If the blob's file has changed, marks it as unverified instead.
     async fn ensure_executable_copy(&self, blob: Key, key: Key) -> Result<()> {
         if self.instance.find(FileKind::Executable, key.digest).await?.is_some() {
             return Ok(());
@@ -148,11 +148,11 @@ impl Disk {
         Ok(true)
     }
 
-    /// A sealed temporary copy of a file.
+    /// A temporary copy of a file, with the metadata that marks it as verified.
     fn copy_of(&self, from: File, key: &Key) -> io::Result<TempFile> {
         let (mut to, temporary) = TempFile::create(self)?;
         file::copy(from, &mut to)?;
-        file::seal(&to, key.kind, self.mtime)?;
+        file::seal(&to, key.kind, self.seal_mtime)?;
         Ok(temporary)
     }
 
@@ -187,7 +187,8 @@ impl PinnedBlob for Linkable {
     fn place_at(&self, to: &Path) -> Result<()> {
         let key = self.pin.key()?;
         self.link_as_stored(to)?;
-        // Through the link, because a put may have replaced the store's file.
+        // Set the input's mode and time through the new link, because a put may have replaced the
+        // file at the store's path.
         let prepared = self.pin.disk().prepare_input(&key, to);
         prepared
             .or_else(|error| fs::remove_file(to).and(Err(error)))

@@ -4,7 +4,8 @@
 //!
 //! The snapshot's total size counts against the limit from the start. An entry that is written or
 //! read before the loader reaches it keeps its newer state, and counts twice until then. That can
-//! delay a write but cannot exceed the limit. Eviction starts only when loading has ended.
+//! delay a write, but never lets the store exceed its limit. Eviction starts only when loading has
+//! ended.
 
 use std::{
     io,
@@ -36,7 +37,7 @@ pub(super) struct PreviousProcess {
     pub(super) snapshot: Option<Snapshot>,
     /// Whether that process stopped cleanly, with its whole index in the snapshot.
     pub(super) was_clean: bool,
-    /// The index's stamp when the store was opened. All snapshot entries are older.
+    /// The index's LRU clock when the store was opened. All snapshot entries are older.
     pub(super) opened_at: u64,
 }
 
@@ -76,7 +77,7 @@ impl Disk {
             Ok(true) => {
                 // After a clean stop the snapshot lists every file, and later writes went through
                 // the index.
-                self.complete.fetch_or(was_clean, Ordering::Release);
+                self.index_complete.fetch_or(was_clean, Ordering::Release);
                 let stats = self.stats();
                 tracing::info!(
                     stats.blobs,
@@ -121,7 +122,7 @@ impl Disk {
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the store stops first.
-    pub(super) async fn loaded(&self) -> Result<()> {
+    pub(super) async fn wait_for_snapshot_load(&self) -> Result<()> {
         let mut loading = self.loading.subscribe();
         // The sender lives in `self`, so the wait ends with a state.
         match loading.wait_for(|loading| *loading != Loading::Running).await.map(|state| *state) {

@@ -79,8 +79,9 @@ impl FreeSpace {
     }
 }
 
-/// A store that can evict still takes writes on a file system without free space. It must stay in
-/// service, because a `--cache_size` that is too large fills the disks of all nodes alike.
+/// The problem that affects writes, if any, with its cause. A store that can evict still takes
+/// writes on a file system without free space. It must stay in service, because a `--cache_size`
+/// that is too large fills the disks of all nodes alike.
 fn problem(
     state: DiskHealth,
     space: Option<FreeSpace>,
@@ -97,6 +98,7 @@ fn problem(
         return Some((DiskProblem::Failing, format!("{file_system} has become read-only")));
     }
     let free = format!("{} MiB", free_bytes >> 20);
+    // `taken_bytes` tells what eviction could free only once the index is complete.
     if free_bytes < EXHAUSTED_BYTES && stats.is_complete && stats.taken_bytes < USABLE_BYTES {
         let cause = format!("{file_system} has {free} free, and the cache has too little to evict");
         return Some((DiskProblem::Full, cause));

@@ -76,8 +76,8 @@ impl Disk {
         Some(Pin { disk: Arc::clone(self), slot })
     }
 
-    /// Opens an entry's file. A small one is read, and verified if it has `checksums`. Drops a
-    /// damaged file.
+    /// Opens an entry's file. A small one is read, and verified against `checksums`, which a blob
+    /// has until it is known to be on the device. Drops a damaged file.
     pub(super) async fn open_entry(
         self: &Arc<Self>,
         key: Key,
@@ -157,12 +157,14 @@ impl Disk {
         Ok(Opened::Bytes(bytes.into()))
     }
 
-    /// Whether a file's metadata shows it as unchanged. Results rely on their checksum instead.
+    /// Whether a file's metadata shows it as unchanged. A blob must have its size and the fixed
+    /// modification time of a stored file or of a staged input. Results rely on their checksum
+    /// instead.
     pub(super) fn is_expected(&self, key: &Key, metadata: &fs::Metadata) -> bool {
         match key.kind {
             FileKind::Result => metadata.is_file(),
             FileKind::Blob | FileKind::Executable => {
-                file::is_sealed(metadata, key.digest.size_bytes(), self.mtime)
+                file::is_sealed(metadata, key.digest.size_bytes(), self.seal_mtime)
                     || self.is_intact_input(key, metadata)
             }
         }

@@ -108,7 +108,7 @@ impl SectionFolder {
                     GuardResult::Guard(placeholder) => Some(placeholder),
                     GuardResult::Timeout => None,
                 };
-            match disk.open_entry(key, None).await? {
+            match disk.open_entry(key, /* checksums */ None).await? {
                 Opened::Bytes(bytes) => match decode(self.instance.segment(), action, &bytes) {
                     Some(result) => {
                         let result = Arc::new(result);
@@ -196,7 +196,7 @@ impl Disk {
     ) -> io::Result<()> {
         let (mut file, temporary) = TempFile::create(self)?;
         file.write_all(bytes)?;
-        file::seal(&file, key.kind, self.mtime)?;
+        file::seal(&file, key.kind, self.seal_mtime)?;
         drop(file);
         self.commit(key, bytes.len() as u64, &temporary, None, reservation, || {
             self.results.insert((key.instance, key.digest), result);
@@ -204,7 +204,7 @@ impl Disk {
     }
 }
 
-/// Encodes a result file for the instance `segment`.
+/// Encodes a result file for the instance whose folder name is `segment`.
 pub(super) fn encode(segment: &str, action: Digest, result: &ActionResult) -> Vec<u8> {
     let start = MAGIC.len() + CHECKSUM_LEN;
     let mut bytes = Vec::with_capacity(start + result.encoded_len());

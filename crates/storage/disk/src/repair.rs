@@ -3,8 +3,8 @@
 //!
 //! Each second it recreates missing folders and control files, and checks that the files of a few
 //! random entries exist. After any sign of a deletion it checks all entries, and drops those
-//! without a file. The other program may still be running, so for [`REPORT_FOR`] every lookup also
-//! checks that its file exists.
+//! without a file. The other program may still be running, so for [`DELETION_REPORTED_FOR`] every
+//! lookup also checks that its file exists.
 
 use std::{
     fs::{self, File, Permissions},
@@ -35,7 +35,7 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 /// How many random entries are checked in each round.
 const SAMPLE_LEN: u32 = 4;
 /// How long after a deletion [`Disk::recent_deletion`] reports it.
-const REPORT_FOR: Duration = Duration::from_mins(10);
+const DELETION_REPORTED_FOR: Duration = Duration::from_mins(10);
 
 /// Initialises a recreated folder.
 pub type SetUpFolder = fn(&Path) -> io::Result<()>;
@@ -46,7 +46,7 @@ pub(super) struct RepairState {
     kept: Mutex<Vec<KeptFolder>>,
     /// Whether a file was found missing since the last check of all entries.
     has_lost_file: AtomicBool,
-    /// The latest deletion, until it is [`REPORT_FOR`] old.
+    /// The latest deletion, until it is [`DELETION_REPORTED_FOR`] old.
     last: Mutex<Option<RecentDeletion>>,
     /// Whether `last` is set. Lookups read this flag to avoid the lock.
     index_may_be_stale: AtomicBool,
@@ -74,7 +74,7 @@ impl RepairState {
 
     pub(super) fn record_lost_file(&self) {
         self.has_lost_file.store(true, Ordering::Relaxed);
-        self.record_deletion(1);
+        self.record_deletion(/* entries */ 1);
     }
 
     fn record_deletion(&self, entries: u64) {
@@ -86,7 +86,7 @@ impl RepairState {
 
     fn forget_old_deletion(&self) {
         let mut last = lock(&self.last);
-        last.take_if(|deletion| deletion.detected_at.elapsed() >= REPORT_FOR);
+        last.take_if(|deletion| deletion.detected_at.elapsed() >= DELETION_REPORTED_FOR);
         self.index_may_be_stale.store(last.is_some(), Ordering::Relaxed);
     }
 }
@@ -126,6 +126,8 @@ impl Disk {
     /// one. Blocks.
     fn repair(&self, handled: u64, stop: &Stop) -> u64 {
         self.repair.forget_old_deletion();
+        // The sentinels are an old file and an empty folder, which any tmp cleaner deletes. If one
+        // is gone and inotify has reported nothing, count the deletion here.
         let has_lost_sentinel = self.layout.sentinels().iter().any(|path| is_gone(path));
         if has_lost_sentinel && self.deletions.count() == handled {
             self.deletions.record_unwatched();
@@ -144,7 +146,7 @@ impl Disk {
         }
         let has_lost_file = self.repair.has_lost_file.swap(false, Ordering::Relaxed);
         if has_restored || has_lost_file || deletions != handled {
-            self.repair.record_deletion(0);
+            self.repair.record_deletion(/* entries */ 0);
             (0..slots)
                 .take_while(|_| !stop.is_requested())
                 .for_each(|slot| self.drop_slot_if_deleted(slot));
@@ -165,6 +167,7 @@ impl Disk {
         if !needed.any(|path| is_gone(&path)) || self.closed.load(Ordering::Acquire) {
             return Ok(false);
         }
+        // If the volume was unmounted, do not recreate the store on the file system below it.
         let nearest = layout.root().ancestors().find_map(|folder| folder.metadata().ok());
         if nearest.is_none_or(|folder| folder.dev() != self.device) {
             return Err(io::Error::other("its file system is no longer mounted there"));
@@ -173,7 +176,7 @@ impl Disk {
             fs::create_dir(layout.root())?;
         }
         self.lock_again()?;
-        state::restore(layout, self.mtime)?;
+        state::restore(layout, self.seal_mtime)?;
         layout.sentinels().iter().for_each(|path| self.deletions.watch_sentinel(path));
         for KeptFolder { folder, permissions, set_up } in
             kept.into_iter().filter(|it| is_gone(&it.folder))
@@ -212,8 +215,9 @@ impl Disk {
 
     /// Removes an entry whose file is gone. The caller has its path lock.
     pub(super) fn drop_deleted(&self, key: &Key) {
-        // Until the first scan has ended, the index has entries that were evicted before a crash.
-        let is_complete = self.is_complete();
+        // Until the startup scan has ended, the index may list entries that were evicted before a
+        // crash. A missing file is then no sign of another program.
+        let is_complete = self.is_index_complete();
         let mut index = self.index();
         let was_known = index.find(key).is_some();
         index.remove(key);
@@ -230,7 +234,9 @@ impl Disk {
         loop {
             let disk = Arc::clone(self);
             let is_short = spawn_blocking(move || lacks_inodes(disk.dir())).await.unwrap_or(false);
-            if !is_short || !matches!(self.evict_batch(0).await, Ok(Evicted::Partial)) {
+            if !is_short
+                || !matches!(self.evict_batch(/* target_bytes */ 0).await, Ok(Evicted::Partial))
+            {
                 return;
             }
         }

@@ -21,8 +21,8 @@ use super::{
 const SLOTS_AT_ONCE: u32 = 2048;
 
 impl Disk {
-    /// Loads the snapshot, empties the trash, scans the folder, and then scrubs until `stop` is
-    /// requested.
+    /// Loads the snapshot, deletes the previous process's temporary files, scans the folder, and
+    /// then scrubs until `stop` is requested.
     pub(super) async fn load_scan_and_scrub(self: Arc<Self>, last: PreviousProcess, stop: Stop) {
         let PreviousProcess { snapshot, was_clean, opened_at } = last;
         if !self.load(snapshot, was_clean, &stop).await {
@@ -93,7 +93,7 @@ impl Disk {
             return Err(error);
         }
         self.forget_unseen();
-        self.complete.store(true, std::sync::atomic::Ordering::Release);
+        self.index_complete.store(true, std::sync::atomic::Ordering::Release);
         Ok(true)
     }
 
@@ -208,6 +208,6 @@ struct LeafFolder {
     folder: &'static str,
     instance: String,
     function: Function,
-    /// The index's clock when the store was opened.
+    /// The index's LRU clock when the store was opened. Newly found files count as last used then.
     opened_at: u64,
 }

@@ -37,7 +37,7 @@ impl Disk {
                 [(true, bytes_per_second * UNVERIFIED_SPEEDUP), (false, bytes_per_second)]
             {
                 let mut slot = 0;
-                let mut has_checked_all = self.is_complete();
+                let mut has_checked_all = self.is_index_complete();
                 while slot < self.index().slots() {
                     if stop.is_requested() {
                         return;
@@ -79,6 +79,8 @@ impl Disk {
         let Some(SlotEntry { key, charged_bytes: bytes, known }) = self.index().at(slot) else {
             return Ok(0);
         };
+        // Results have a checksum that each read verifies. Blobs are skipped if they belong to the
+        // other pass.
         if key.kind == FileKind::Result || known.is_verified == unverified_only {
             return Ok(0);
         }
@@ -108,6 +110,7 @@ impl Disk {
         let metadata = opened.metadata()?;
         match file::matches_digest(&opened, key.digest) {
             Ok(true) if self.is_expected(key, &metadata) => {}
+            // The content is intact, so restore the metadata that marks the file as verified.
             Ok(true) => self.seal_again(&opened, key)?,
             Ok(false) => self.drop_damaged(key, Some(&metadata)),
             Err(error) => self.drop_if_damaged(key, error)?,

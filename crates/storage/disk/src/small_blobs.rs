@@ -71,7 +71,8 @@ impl SmallBlobs {
     }
 }
 
-/// By default the cache would reserve most of its capacity for the entries that came first.
+/// A cache that mostly keeps the newest entries. By default it would reserve most of its capacity
+/// for the entries that came first.
 fn first_in_first_out(capacity_bytes: u64) -> Cache<Key, Bytes, Weight> {
     let mut options = OptionsBuilder::new();
     options.estimated_items_capacity(1_000).weight_capacity(capacity_bytes).hot_allocation(0.1);

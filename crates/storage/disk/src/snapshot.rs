@@ -202,7 +202,7 @@ impl Disk {
     /// Writes the snapshot periodically, until `stop` is requested.
     pub(super) async fn snapshot_at_intervals(self: Arc<Self>, stop: Stop) {
         // A partly loaded index must not overwrite the previous snapshot.
-        if self.loaded().await.is_err() {
+        if self.wait_for_snapshot_load().await.is_err() {
             return;
         }
         let mut written_at = self.index().now();
@@ -212,6 +212,7 @@ impl Disk {
                 () = time::sleep(self.settings.snapshot_interval) => {}
             }
             let now = self.index().now();
+            // The index's clock counts uses, so the LRU order is unchanged.
             if now == written_at {
                 continue;
             }

@@ -135,7 +135,7 @@ impl Disk {
         if bytes > limit_bytes {
             return Err(full());
         }
-        self.loaded().await?;
+        self.wait_for_snapshot_load().await?;
         loop {
             // The ceiling is the limit, except while a store is still above a lowered limit.
             let ceiling_bytes = self.index().ceiling_bytes();
@@ -169,10 +169,10 @@ impl Disk {
     }
 
     /// Evicts one batch towards `target_bytes`. Batches run one at a time, so that no caller gives
-    /// up while space is about to become free. Waits for the snapshot, whose entries are the
-    /// oldest.
+    /// up while space is about to become free. Waits until the previous process's index snapshot is
+    /// loaded, because its entries are the oldest.
     pub(super) async fn evict_batch(self: &Arc<Self>, target_bytes: u64) -> Result<Evicted> {
-        self.loaded().await?;
+        self.wait_for_snapshot_load().await?;
         let lock = Arc::clone(&self.eviction).lock_owned().await;
         if self.index().taken_bytes() <= target_bytes {
             return Ok(Evicted::Enough);
@@ -197,8 +197,8 @@ impl Disk {
         let mut index = self.index();
         let mut taken = index.taken_bytes();
         let mut victims: Vec<Victim> = Vec::new();
-        // An external entry ends the batch. Its removal unpins blobs that may be older than the
-        // next victims.
+        // An external entry, such as a staged input tree, ends the batch. Its removal unpins blobs
+        // that may be older than the next victims.
         let is_external = |victim: &Victim| matches!(victim.what, VictimKind::ExternalEntry(_));
         while taken > target_bytes
             && victims.len() < VICTIMS_AT_ONCE
@@ -278,7 +278,7 @@ impl Disk {
 
     /// Evicts in the background to keep some space free, until `stop` is requested.
     pub(super) async fn evict_in_background(self: Arc<Self>, stop: Stop) {
-        if self.loaded().await.is_err() {
+        if self.wait_for_snapshot_load().await.is_err() {
             return;
         }
         loop {

@@ -70,7 +70,7 @@ pub(super) struct Folder {
     pub(super) mtime: i64,
     /// The device number of the folder's file system.
     pub(super) device: u64,
-    /// Whether the previous process ended with [`mark_clean`] and a complete snapshot.
+    /// Whether the previous process ended with [`mark_clean`] and a complete snapshot of its index.
     pub(super) was_clean: bool,
 }
 
@@ -101,8 +101,9 @@ impl Folder {
             move_to_trash(&layout, &folder).map_err(io_error("empty", &folder))?;
         }
         make_folders_and_sentinel(&layout).map_err(io_error("make folders in", dir))?;
-        // This may create the file `SYNCED`. It comes before the write of `STATE`, which syncs the
-        // folder and so makes the new file durable too.
+        // This may create the file `SYNCED`, whose time is that of the last successful sync. It
+        // comes before the write of `STATE`, which syncs the folder and so makes the new file
+        // durable too.
         let write_out = WriteOut::open(&layout).map_err(io_error("open", &layout.synced()))?;
         let path = layout.state();
         let last = State::read(&path);
@@ -136,6 +137,7 @@ pub(super) fn restore(layout: &Layout, mtime: i64) -> io::Result<()> {
     make_folders_and_sentinel(layout)
 }
 
+/// The sentinel is a file so old that any tmp cleaner deletes it, which reveals the cleaner.
 fn make_folders_and_sentinel(layout: &Layout) -> io::Result<()> {
     layout.own_folders().try_for_each(fs::create_dir_all)?;
     create_old_file(&layout.sentinel())
@@ -183,12 +185,14 @@ fn check_version(layout: &Layout, may_write: bool) -> Result<(), OpenError> {
             // `VERSION.new` remains if the first start was killed or ran out of space while writing
             // the version.
             let ours = ["lost+found", "LOCK", "VERSION.new"];
-            // No name of the store is hidden. In the image and the package, the folder is also the
-            // user's home, with `.aws` and the like.
+            // Hidden files are tolerated, because the store uses no such name. In the container
+            // image and the system package, the folder is also the user's home, with `.aws` and the
+            // like.
             let is_harmless = |name: &std::ffi::OsStr| {
                 ours.iter().any(|ours| name == *ours) || name.as_encoded_bytes().starts_with(b".")
             };
-            // A clean-up job deletes the version file first, because it is the oldest.
+            // A tmp cleaner deletes the version file first, because it is the oldest. So a store is
+            // also recognised by its other files.
             let was_store = State::read(&layout.state()).is_some()
                 || layout.own_folders().all(|it| it.is_dir());
             let foreign =

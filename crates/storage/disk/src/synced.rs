@@ -29,8 +29,8 @@ impl<S: ?Sized> Synced<S> {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for Synced<dyn Cas> {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
-        self.store.get(digest, wanted).await
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
+        self.store.get(digest, options).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {

@@ -107,7 +107,7 @@ impl Store {
 
     /// Waits until the index covers all files in the folder.
     async fn until_index_complete(&self) {
-        until(|| self.disk.is_complete()).await;
+        until(|| self.disk.is_index_complete()).await;
     }
 
     /// Stops without closing the store, as if the process was killed.
@@ -185,7 +185,11 @@ async fn a_written_blob_replaces_a_stray_file_with_or_without_a_temporary_name()
             assert_eq!(temporary.path().exists(), !disk.can_link_unnamed);
             temporary.put_in_place(&target).unwrap();
             assert_eq!(fs::read_to_string(&target).unwrap(), content);
-            assert!(file::is_sealed(&target.metadata().unwrap(), content.len() as u64, disk.mtime));
+            assert!(file::is_sealed(
+                &target.metadata().unwrap(),
+                content.len() as u64,
+                disk.seal_mtime
+            ));
             assert!(!temporary.path().exists());
         }
     }
@@ -330,7 +334,7 @@ async fn damage_is_noticed_at_the_next_read() {
         let file = fs::File::open(store.path(FileKind::Blob, digest)).unwrap();
         file.set_modified(std::time::SystemTime::now()).unwrap();
         assert!(store.is_readable(digest).await);
-        assert!(file::is_sealed(&file.metadata().unwrap(), len as u64, store.disk.mtime));
+        assert!(file::is_sealed(&file.metadata().unwrap(), len as u64, store.disk.seal_mtime));
     }
     assert_eq!(
         store.disk.stats().taken_bytes,

@@ -2,8 +2,8 @@
 //! size and modification time first, hashes the file if those are not conclusive, and drops damaged
 //! entries.
 //!
-//! A file that may not have reached the device, because of a failed or missing sync, is hashed
-//! whatever its metadata says.
+//! A file that may not have reached the device, because of a failed or missing sync, is *suspect*,
+//! and is hashed whatever its metadata says.
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, sync::Arc, sync::atomic::Ordering};
 
@@ -25,6 +25,7 @@ pub(super) enum MetadataCheck {
 
 impl Disk {
     /// Checks the metadata of an unverified or unindexed file. Marks an intact entry as used.
+    /// `segment` is the instance's folder name.
     pub(super) fn check_metadata(
         &self,
         segment: &str,
@@ -128,7 +129,8 @@ impl Disk {
                 is_right
             }
             FileKind::Blob | FileKind::Executable => {
-                let is_sealed = file::is_sealed(&metadata, key.digest.size_bytes(), self.mtime);
+                let is_sealed =
+                    file::is_sealed(&metadata, key.digest.size_bytes(), self.seal_mtime);
                 if !is_sealed && file::matches_digest(&opened, key.digest)? {
                     self.seal_again(&opened, key)?;
                     true
@@ -155,10 +157,10 @@ impl Disk {
         Ok(true)
     }
 
-    /// Seals a file whose hash is right. The error is wrapped, because it does not mean that the
-    /// file is damaged.
+    /// Gives a file whose hash is right the mode and modification time that mark it as verified.
+    /// The error is wrapped, so that callers do not take it for damage.
     pub(super) fn seal_again(&self, file: &fs::File, key: &Key) -> io::Result<()> {
-        file::seal(file, key.kind, self.mtime).map_err(io::Error::other)
+        file::seal(file, key.kind, self.seal_mtime).map_err(io::Error::other)
     }
 
     /// Drops an entry if `error`, from reading its file, means damage. Returns any other error.
@@ -181,7 +183,8 @@ impl Disk {
         self.drop_damaged(key, seen);
     }
 
-    /// Drops an entry whose file is damaged. With `seen`, only if it is still that file.
+    /// Drops an entry whose file is damaged. If `seen` is the damaged file's metadata, a file that
+    /// has replaced it meanwhile is kept.
     pub(super) fn drop_damaged(&self, key: &Key, seen: Option<&fs::Metadata>) {
         let path = self.path(key);
         let _path_lock = self.path_lock(key.digest);
@@ -209,7 +212,7 @@ impl Disk {
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "Failed to delete a damaged file; check the disk and the permissions of --cache_dir");
                 // The file looks intact from outside, so neither this process nor the next may go
-                // by its metadata.
+                // by its metadata. Reporting a lost write makes this process hash unverified files.
                 self.write_out_failed(&error);
             }
         }

@@ -1,5 +1,6 @@
 //! Stores blobs from memory, streams and files. Data is hashed and written to a temporary file,
-//! which is renamed into place only if the digest matches.
+//! which is renamed into place only if the digest matches. Before that it is *sealed*: it gets the
+//! mode and modification time that mark it as verified.
 
 use std::{
     fs,
@@ -127,7 +128,8 @@ impl Disk {
     }
 
     /// Renames a temporary file into place and adds it to the index. `after_insert` runs under the
-    /// path lock. `unconfirmed` is `None` for results, which carry their own checksum.
+    /// path lock. `unconfirmed` has the checksums that verify reads until a sync confirms that the
+    /// file is on the device. It is `None` for results, which carry their own checksum.
     pub(super) fn commit(
         &self,
         key: &Key,
@@ -179,13 +181,13 @@ impl Disk {
             attempts += 1;
             match attempt().await? {
                 Ok(written) => return Ok(written),
-                Err(error) => self.recover(error, digest, attempts).await?,
+                Err(error) => self.evict_for_retry(error, digest, attempts).await?,
             }
         }
     }
 
     /// Handles a failed write. Returns `Ok` if it evicted entries and the write should be retried.
-    pub(super) async fn recover(
+    pub(super) async fn evict_for_retry(
         self: &Arc<Self>,
         error: io::Error,
         digest: Digest,
@@ -270,7 +272,7 @@ impl Disk {
             (upload, written) = appended.await?;
             match written {
                 Ok(()) => return Ok(upload),
-                Err(error) => self.recover(error, key.digest, attempts).await?,
+                Err(error) => self.evict_for_retry(error, key.digest, attempts).await?,
             }
         }
     }
@@ -280,7 +282,7 @@ impl Disk {
         let Upload { file, temporary, hash, mut reservation, unconfirmed, size_bytes } = upload;
         check_size(key.digest, size_bytes)?;
         reservation.grow(size_on_disk(size_bytes).saturating_sub(reservation.bytes())).await?;
-        let mtime = self.mtime;
+        let mtime = self.seal_mtime;
         let temporary = blocking("storing a blob", move || {
             hash.verify(key.digest)?;
             file::seal(&file, key.kind, mtime)
@@ -344,7 +346,7 @@ impl Disk {
             && metadata.uid() == rustix::process::geteuid().as_raw()
             && metadata.dev() == self.device;
         if is_movable && super::input::remove_attributes(&from).is_ok() {
-            file::seal(&from, key.kind, self.mtime)?;
+            file::seal(&from, key.kind, self.seal_mtime)?;
             let temporary = TempFile::adopt(hashed.path());
             // The file was written at an unknown time, so any failed sync so far may have hit it.
             // `failures: 0` makes `commit` hash it if there was one.
@@ -370,7 +372,7 @@ impl Disk {
         if hasher.finish() != key.digest {
             return Ok(false);
         }
-        file::seal(&to, key.kind, self.mtime)?;
+        file::seal(&to, key.kind, self.seal_mtime)?;
         drop(to);
         self.commit(key, size_bytes, &temporary, Some(unconfirmed), reservation, || {})?;
         Ok(true)

@@ -63,6 +63,7 @@ struct SyncState {
     has_synced: bool,
     failures: u64,
     /// The previous process did not confirm files changed from this time on, in seconds since 1970.
+    /// `None` after a clean stop, or once all those files have been checked.
     inherited_since: Option<i64>,
 }
 

@@ -38,7 +38,7 @@ pub(super) struct Writers {
     batcher: Batcher<WriteJob>,
     /// One for each processor. More threads would only contend in the kernel.
     permits: Semaphore,
-    /// Each write that failed in its batch holds a clone until it ends.
+    /// Counts, by its clones, the writes that failed in their batch and have not ended yet.
     failed: Arc<()>,
 }
 
@@ -55,7 +55,7 @@ enum BatchOutcome {
     /// The store had no free space (`None`), or the file system returned this error. The `Arc` is a
     /// clone of `Writers::failed`.
     Failed(Option<io::Error>, Arc<()>),
-    /// Another write has failed and goes first.
+    /// The write was not tried, because a failed write goes first or the store is gone.
     Skipped,
 }
 
@@ -97,6 +97,7 @@ impl Disk {
         }
     }
 
+    /// Runs a write outside the batch. `error` is the file system's error from the batch, if any.
     async fn write_with_permit(
         self: &Arc<Self>,
         digest: Digest,
@@ -107,7 +108,7 @@ impl Disk {
         // Taken before any space is reserved, so that waiters hold none.
         let _permit = self.writers.permits.acquire().await.map_err(stopped)?;
         if let Some(error) = error {
-            self.recover(error, digest, /* attempts */ 1).await?;
+            self.evict_for_retry(error, digest, /* attempts */ 1).await?;
         }
         self.write_alone(digest, size_bytes, write).await
     }

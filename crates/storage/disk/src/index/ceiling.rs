@@ -1,8 +1,8 @@
 //! Lets writes continue while the store is above its limit, as it is after the limit was lowered.
 //!
-//! Reservations are checked against a ceiling that starts at the current size. Half of every
-//! evicted byte lowers the ceiling and the other half is free for writers, so the store reaches its
-//! limit under any load.
+//! Reservations are checked against a ceiling that starts at the current size. Half of the evicted
+//! space lowers the ceiling and the other half is free for writers, so the store reaches its limit
+//! under any load.
 
 use super::Index;
 

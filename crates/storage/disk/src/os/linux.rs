@@ -93,8 +93,8 @@ pub(crate) fn is_owners_attribute(name: &[u8]) -> bool {
     REMOVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Writes the file system of `file` to its device. Fails if a write was lost, to one of the
-/// unconfirmed blobs or any other.
+/// Writes the file system of `file` to its device. Fails if any write was lost. Only the portable
+/// version needs the list of unsynced files.
 pub(crate) fn sync_file_system(
     file: &File,
     _unconfirmed: impl FnOnce() -> Vec<PathBuf>,
@@ -134,10 +134,13 @@ impl Watcher {
         count
     }
 
+    /// Watches a path whose own deletion reveals a tmp cleaner.
     pub(crate) fn watch_sentinel(&self, path: &Path) {
         self.watch(path, WatchFlags::DELETE_SELF);
     }
 
+    /// Watches for entries that leave `folder`, and for its own move unless `may_move`. Returns the
+    /// watch descriptor, or `None` on failure.
     pub(crate) fn watch_folder(&self, folder: &Path, may_move: bool) -> Option<i32> {
         let own_move = if may_move { WatchFlags::empty() } else { WatchFlags::MOVE_SELF };
         self.watch(folder, WatchFlags::DELETE | WatchFlags::MOVED_FROM | own_move)

@@ -33,8 +33,8 @@ pub(crate) fn allocate(_: &File, _: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// No read is known to bypass the page cache. A blob that may not have reached the device is
-/// therefore dropped.
+/// Always false, because POSIX has no read that bypasses the page cache. The store therefore drops
+/// a blob that may not have reached the device.
 pub(crate) fn matches_digest_on_device(_: &File, _: Digest) -> io::Result<bool> {
     Ok(false)
 }
@@ -51,11 +51,13 @@ pub(crate) fn read_cached(_: &File, _: &mut [u8]) -> Option<usize> {
     None
 }
 
+/// Whether an action may have set the extended attribute `name`.
 pub(crate) fn is_owners_attribute(name: &[u8]) -> bool {
     !name.is_empty() && name != SYSTEM_ATTRIBUTE
 }
 
-/// `sync` need not wait and reports no error, so each blob is synced too.
+/// `sync` need not wait and reports no error, so this also syncs each of the `unconfirmed` files:
+/// the blobs written since the last sync.
 pub(crate) fn sync_file_system(
     file: &File,
     unconfirmed: impl FnOnce() -> Vec<PathBuf>,
@@ -73,7 +75,8 @@ pub(crate) fn sync_file_system(
 }
 
 /// Detects deletions without inotify, by comparing each sentinel's inode number with the recorded
-/// one. It cannot watch folders.
+/// one. A sentinel is a path that any tmp cleaner would delete. The contents of folders cannot be
+/// watched.
 #[derive(Debug)]
 pub(crate) struct Watcher(Mutex<HashMap<PathBuf, u64>>);
 

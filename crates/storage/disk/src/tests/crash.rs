@@ -101,7 +101,7 @@ async fn serves_and_keeps_its_limit_before_the_snapshot_is_loaded() {
 
     let stop = store.group.stop();
     assert!(store.disk.load(last.snapshot, last.was_clean, &stop).await);
-    assert!(store.disk.is_complete());
+    assert!(store.disk.is_index_complete());
     put.await.unwrap();
     assert!(store.disk.stats().taken_bytes <= 1 << 20);
     for digest in [old, more, small] {
@@ -124,7 +124,7 @@ async fn stop_during_loading_preserves_the_snapshot() {
     let since = store.put(100_000).await;
     store.group.shut_down(Duration::ZERO).await;
     assert!(!store.disk.load(last.snapshot, last.was_clean, &store.group.stop()).await);
-    assert!(store.disk.loaded().await.is_err(), "nobody waits for ever");
+    assert!(store.disk.wait_for_snapshot_load().await.is_err(), "nobody waits for ever");
     store.close().await;
     assert_eq!(fs::read(dir.path().join("snapshot")).unwrap(), snapshot);
 
@@ -200,17 +200,17 @@ async fn files_are_hashed_before_use_after_a_machine_crash() {
     assert!(store.is_readable(good).await);
     assert!(store.results().get(action).await.unwrap().is_some());
     assert_eq!(store.disk.stats().damaged, 2);
-    let mtime = store.disk.mtime;
+    let mtime = store.disk.seal_mtime;
     store.kill().await;
 
     let store = Store::open(dir.path(), 1 << 30);
-    assert_eq!(store.disk.mtime, mtime, "the same boot needs no second check");
+    assert_eq!(store.disk.seal_mtime, mtime, "the same boot needs no second check");
     let metadata = fs::metadata(store.path(FileKind::Blob, good)).unwrap();
     assert!(file::is_sealed(&metadata, 2 << 20, mtime));
     store.close().await;
     pretend_another_boot(dir.path());
     assert_eq!(
-        Store::open(dir.path(), 1 << 30).disk.mtime,
+        Store::open(dir.path(), 1 << 30).disk.seal_mtime,
         mtime,
         "nor does another one after a clean stop"
     );

@@ -160,7 +160,8 @@ async fn link_succeeds_while_the_file_is_being_replaced() {
             for at in 0..500 {
                 let copy = disk.scratch().join(format!("copy-{at}"));
                 fs::copy(&path, &copy).unwrap();
-                file::seal(&fs::File::open(&copy).unwrap(), FileKind::Blob, disk.mtime).unwrap();
+                file::seal(&fs::File::open(&copy).unwrap(), FileKind::Blob, disk.seal_mtime)
+                    .unwrap();
                 let _path_lock = disk.path_lock(digest);
                 fs::rename(&copy, &path).unwrap();
             }
