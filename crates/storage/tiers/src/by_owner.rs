@@ -45,8 +45,8 @@ impl<T: ?Sized> ByOwner<T> {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ByOwner<dyn Cas> {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
-        self.route(&digest).get(digest, wanted).await
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
+        self.route(&digest).get(digest, options).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {

@@ -12,9 +12,9 @@ pub(crate) async fn read_local(
     local: &dyn Cas,
     backing_store: &Arc<dyn Cas>,
     digest: Digest,
-    wanted: ReadOptions,
+    options: ReadOptions,
 ) -> Option<Blob> {
-    match local.get(digest, wanted).await {
+    match local.get(digest, options).await {
         Ok(blob) => Some(with_fallback(blob, backing_store, digest)),
         Err(Error::Missing(_)) => None,
         Err(error) => {
@@ -44,16 +44,16 @@ pub(crate) fn with_fallback(mut blob: Blob, backing: &Arc<dyn Cas>, digest: Dige
 pub(crate) async fn read_direct(
     backing_store: &Arc<dyn Cas>,
     digest: Digest,
-    wanted: ReadOptions,
+    options: ReadOptions,
 ) -> Result<Blob> {
     let damage = {
         let backing_store = Arc::clone(backing_store);
         move |error| mismatch_as_damage(error, &*backing_store)
     };
-    let wanted = ReadOptions { prefer: Encoding::Identity, ..wanted };
-    let mut blob = backing_store.get(digest, wanted).await.map_err(&damage)?;
+    let options = ReadOptions { prefer: Encoding::Identity, ..options };
+    let mut blob = backing_store.get(digest, options).await.map_err(&damage)?;
     if !backing_store.verifies_reads() {
-        blob = verify_read(blob, digest, wanted).await.map_err(&damage)?;
+        blob = verify_read(blob, digest, options).await.map_err(&damage)?;
     }
     let content = match blob.content {
         Content::Stream(stream) => Content::Stream(stream.map_err(damage).boxed()),

@@ -125,23 +125,23 @@ impl ReadOnce {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadOnce {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
         if size_bytes > MAX_BLOB_BYTES {
-            return self.inner.get(digest, wanted).await;
+            return self.inner.get(digest, options).await;
         }
         let key = (self.instance.clone(), digest);
         let entry = if let Some(entry) = self.first_reads.blobs.get(&key) {
             self.move_to_local(&key, &entry).await;
             entry
         } else if let Some(blob) =
-            read_local(&*self.local, &self.backing_store, digest, wanted).await
+            read_local(&*self.local, &self.backing_store, digest, options).await
         {
             return Ok(blob);
         } else {
             self.fetch(&key).await.map_err(|error| error.duplicate())?
         };
-        let range = wanted.within(size_bytes);
+        let range = options.within(size_bytes);
         let bytes = entry.bytes.slice(range.start as usize..range.end as usize);
         Ok(Blob { size_bytes, encoding: Encoding::Identity, content: Content::Bytes(bytes) })
     }

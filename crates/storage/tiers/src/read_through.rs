@@ -10,8 +10,9 @@
 //! A local miss or error is never the answer, so `Missing` comes from the backing store. It is
 //! valid if that request began after the read did:
 //! 1. That holds for a direct read, and for a fetch that the read starts.
-//! 2. A joined fetch may be older, so its miss is retried once. A fetch leaves the table before it
-//!    publishes a failure. The retry thus gets a fetch that entered the table after the first join.
+//! 2. A joined fetch may be older, so its miss is retried once. A fetch leaves the table of running
+//!    fetches before it publishes a failure. The retry thus gets a fetch that entered the table
+//!    after the first join.
 //!
 //! The count of completed fetches only saves duplicate fetches; no answer depends on it.
 
@@ -51,31 +52,31 @@ pub(crate) struct ReadThrough {
 impl ReadThrough {
     /// Reads a blob that missed the local cache. Returns `None` if it may have been cached since.
     ///
-    /// `completed` is the count of completed fetches from before that miss. Without it, the result
-    /// is never `None`.
+    /// `completed` is the count of completed fetches from before that miss. A changed count means
+    /// that the blob may be cached now. Without a count, this always reads the blob.
     async fn get_uncached(
         &self,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
         completed: Option<u64>,
     ) -> Result<Option<Blob>> {
         let is_small = digest.size_bytes() <= SMALL_BYTES;
-        let reader = if is_small || is_worth_fetching(digest, wanted) {
-            self.join_or_begin_fetch(digest, wanted, completed)
+        let reader = if is_small || is_worth_fetching(digest, options) {
+            self.join_or_begin_fetch(digest, options, completed)
         } else {
-            match self.join_in_reach(digest, wanted) {
+            match self.join_fetch_if_near(digest, options) {
                 Some(reader) => Some(reader),
-                None => return read_direct(&self.backing_store, digest, wanted).await.map(Some),
+                None => return read_direct(&self.backing_store, digest, options).await.map(Some),
             }
         };
         let Some(reader) = reader else { return Ok(None) };
         let has_joined = reader.has_joined;
-        match reader.blob(wanted).await {
+        match reader.blob(options).await {
             // The joined fetch may have missed a write that was acknowledged before this read
             // began. The next fetch starts later and sees it.
             Err(Error::Missing(_)) if has_joined => {
-                match self.join_or_begin_fetch(digest, wanted, None) {
-                    Some(reader) => reader.blob(wanted).await.map(Some),
+                match self.join_or_begin_fetch(digest, options, None) {
+                    Some(reader) => reader.blob(options).await.map(Some),
                     None => Ok(None),
                 }
             }
@@ -88,27 +89,27 @@ impl ReadThrough {
     fn join_or_begin_fetch(
         &self,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
         completed: Option<u64>,
     ) -> Option<Reader> {
         let request = FetchRequest {
             local: Arc::clone(&self.local),
             backing_store: Arc::clone(&self.backing_store),
-            prefer: wanted.prefer,
+            prefer: options.prefer,
         };
         let begun = self.fetches.join_or_begin(&self.instance, digest, request, completed);
         begun.map(|subscription| self.reader(subscription, digest))
     }
 
     /// Joins a running fetch if it has reached, or is close to, the start of the read.
-    fn join_in_reach(&self, digest: Digest, wanted: ReadOptions) -> Option<Reader> {
+    fn join_fetch_if_near(&self, digest: Digest, options: ReadOptions) -> Option<Reader> {
         let subscription = self.fetches.join(&self.instance, digest)?;
         let reached = match &*subscription.progress.borrow() {
             FetchProgress::Growing { readable_bytes, .. } => *readable_bytes,
             FetchProgress::Complete(_) => u64::MAX,
             FetchProgress::Requested | FetchProgress::NoSpace | FetchProgress::Failed(_) => 0,
         };
-        let start = wanted.within(digest.size_bytes()).start;
+        let start = options.within(digest.size_bytes()).start;
         let is_in_reach = start <= reached.saturating_add(WORTH_WAITING_BYTES);
         is_in_reach.then(|| self.reader(subscription, digest))
     }
@@ -121,9 +122,9 @@ impl ReadThrough {
 
 /// Whether this read justifies fetching a large blob whole. Small or late ranges are read directly,
 /// because they would wait for all bytes before them.
-fn is_worth_fetching(digest: Digest, wanted: ReadOptions) -> bool {
+fn is_worth_fetching(digest: Digest, options: ReadOptions) -> bool {
     let size_bytes = digest.size_bytes();
-    let range = wanted.within(size_bytes);
+    let range = options.within(size_bytes);
     range.start <= WORTH_WAITING_BYTES
         && range.end - range.start >= size_bytes / WORTH_FETCHING_DIVISOR
 }
@@ -131,21 +132,21 @@ fn is_worth_fetching(digest: Digest, wanted: ReadOptions) -> bool {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadThrough {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
         // Recheck the local cache once if any fetch completed since the first check. After that,
         // accept a possible duplicate fetch.
         for is_last in [false, true] {
             let completed = self.fetches.completed();
-            if let Some(blob) = read_local(&*self.local, &self.backing_store, digest, wanted).await
+            if let Some(blob) = read_local(&*self.local, &self.backing_store, digest, options).await
             {
                 return Ok(blob);
             }
             let completed = (!is_last).then_some(completed);
-            if let Some(blob) = self.get_uncached(digest, wanted, completed).await? {
+            if let Some(blob) = self.get_uncached(digest, options, completed).await? {
                 return Ok(blob);
             }
         }
-        read_direct(&self.backing_store, digest, wanted).await
+        read_direct(&self.backing_store, digest, options).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {

@@ -25,7 +25,8 @@ const MIN_BLOB_BYTES: u64 = 2 * MAX_CHUNK_BYTES as u64;
 /// How many chunks of one blob are read at once.
 const CONCURRENT_CHUNKS: usize = 4;
 
-/// How long a read waits for the list of chunks. A peer may have the blob while the bucket is down.
+/// How long a read waits for the list of chunks. The wait is short, because a peer may serve the
+/// whole blob while the bucket is down.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// The memory for one remembered chunk.
@@ -37,8 +38,8 @@ type Origin = (Digest, u64);
 /// The remote store that lists and serves the chunks of large blobs.
 #[async_trait]
 pub trait ChunkSource: Send + Sync + 'static {
-    /// The chunks of `blob`. `None` also on a fault, which the read of the whole blob then reports
-    /// or avoids.
+    /// The chunks of `blob`. `None` if it is not stored as chunks, or on a fault. The caller then
+    /// reads the whole blob.
     async fn chunks(&self, blob: Digest) -> Option<Vec<Digest>>;
 
     /// Reads `chunk`, which lies at `offset` in `blob`.
@@ -161,8 +162,8 @@ impl ChunkSource for ReuseChunks {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReuseChunks {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
-        if wanted.is_all()
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
+        if options.is_all()
             && let Some(content) =
                 self.origins.assemble(digest, Arc::clone(&self.local) as _, self.clone()).await
         {
@@ -172,7 +173,7 @@ impl Cas for ReuseChunks {
                 content,
             });
         }
-        self.inner.get(digest, wanted).await
+        self.inner.get(digest, options).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {

@@ -42,7 +42,7 @@ pub struct TiersSettings {
     pub results_bytes: u64,
     /// How long a result is served from memory. Another node may replace it in that time.
     pub results_ttl: Duration,
-    /// The memory for [`ChunkOrigins`].
+    /// The memory for [`ChunkOrigins`], which finds chunks inside cached blobs.
     pub chunk_origins_bytes: u64,
 }
 
@@ -88,8 +88,8 @@ pub struct Tiers {
 #[derive(Clone)]
 struct RemoteOwned {
     owners: Arc<dyn Owners>,
-    /// These fetches may wait for a fetch on any node's own route, never the reverse. A table and a
-    /// memory budget of their own rule out deadlock.
+    /// The running fetches from other owners. Each may wait for an owner's fetch from the bucket,
+    /// so sharing a table or memory budget with those could deadlock.
     fetches: Arc<Fetches>,
     first_reads: Arc<FirstReads>,
 }
@@ -208,7 +208,7 @@ impl Tiers {
 
     /// Whether write-backs are pending, not counting those that the backing store keeps refusing.
     pub fn is_writing_back(&self) -> bool {
-        self.queue.as_ref().is_some_and(|queue| !queue.is_stalled())
+        self.queue.as_ref().is_some_and(|queue| !queue.has_nothing_to_drain())
     }
 
     fn owned_route(&self, instance: &InstanceName) -> Route {
@@ -268,6 +268,7 @@ impl Tiers {
         }
     }
 
+    /// The stores to which write-back uploads an instance's pending entries.
     fn upload_target(&self, instance: &InstanceName) -> UploadTarget {
         // Reads may come from the local cache, but only the backing store answers existence checks.
         let BackingStore { cas, results } = self.by_owner(instance, |route| route.cached);

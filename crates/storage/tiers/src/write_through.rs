@@ -59,8 +59,8 @@ pub(crate) struct WriteThrough {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for WriteThrough {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
-        self.inner.get(digest, wanted).await
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
+        self.inner.get(digest, options).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
@@ -87,7 +87,8 @@ impl fmt::Display for WriteThrough {
 }
 
 impl WriteThrough {
-    /// Errors of the local cache matter only if the upload has to read from it.
+    /// Writes a blob to both tiers. Errors of the local cache matter only if the upload has to read
+    /// from it.
     async fn write(&self, digest: Digest, source: Source) -> Result<()> {
         let Source { encoding, content } = source;
         match content {
@@ -111,7 +112,8 @@ impl WriteThrough {
     }
 
     async fn verify_and_write(&self, digest: Digest, input: SourceStream) -> Result<()> {
-        // The tiers see a mismatch only as a broken stream.
+        // The tiers see a mismatch only as a broken stream, so record it here to return the right
+        // error.
         let mismatch = Arc::new(OnceLock::new());
         let recorded = Arc::clone(&mismatch);
         let input = verify(digest, input, move |error| {
@@ -127,7 +129,8 @@ impl WriteThrough {
         })
     }
 
-    /// Uncompressed `input` must be verified.
+    /// Writes a stream to both tiers. Uncompressed `input` must come from [`verify`], because the
+    /// tiers do not hash it.
     async fn write_stream(
         &self,
         digest: Digest,
@@ -305,7 +308,8 @@ pub(crate) async fn upload_from_local(
     backing_store.put(digest, Source { encoding: Encoding::Identity, content }).await
 }
 
-/// Writes to one tier. Uncompressed `input` must be verified.
+/// Writes to one tier. The caller verifies uncompressed `input`; the tier verifies compressed
+/// input.
 async fn put(
     tier: &dyn Cas,
     digest: Digest,

@@ -240,8 +240,8 @@ impl Fetch {
         let (_, digest) = self.id;
         let size_bytes = digest.size_bytes();
         let buffer = self.fetches.buffers.reserve(size_bytes).await;
-        let wanted = ReadOptions { prefer: request.prefer, ..ReadOptions::ALL };
-        let blob = request.backing_store.get(digest, wanted).await?;
+        let options = ReadOptions { prefer: request.prefer, ..ReadOptions::ALL };
+        let blob = request.backing_store.get(digest, options).await?;
         let (bytes, frames) = match (blob.encoding, blob.content) {
             (Encoding::Identity, Content::Bytes(bytes)) => (bytes, None),
             (Encoding::Zstd, Content::Bytes(frames)) => {
@@ -268,8 +268,8 @@ impl Fetch {
         }
         let _buffer = self.fetches.buffers.reserve(LARGE_IN_MEMORY_BYTES).await;
         // Ask the backing store before reserving space, so that a missing blob evicts nothing.
-        let wanted = ReadOptions { prefer: request.prefer, ..ReadOptions::ALL };
-        let blob = request.backing_store.get(digest, wanted).await?;
+        let options = ReadOptions { prefer: request.prefer, ..ReadOptions::ALL };
+        let blob = request.backing_store.get(digest, options).await?;
         let is_verified = request.backing_store.verifies_reads();
         let hashing = if is_verified { Hashing::Skipped } else { Hashing::Needed };
         let mut growing = match local.begin_blob(digest, hashing).await {

@@ -26,8 +26,8 @@ impl LocalFiles for FetchingFiles {
         };
         let mut has_retried = false;
         for attempt in 0..MAX_ATTEMPTS {
-            // With this count, no fetch starts if another has completed since, which may have
-            // cached the blob.
+            // Note the count of completed fetches before looking. If it changes, the blob may be
+            // cached by now, so `join_or_begin_fetch` returns `None` rather than start a fetch.
             let completed = (attempt == 0).then(|| self.read_through.fetches.completed());
             match self.local.pin(digest, executable).await {
                 Err(Error::Missing(_)) => {}

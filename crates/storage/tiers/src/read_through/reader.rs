@@ -1,5 +1,5 @@
-//! Reads a blob from a running fetch, as its bytes arrive. If the local cache fails, the read
-//! continues from the backing store.
+//! Reads a blob from a running fetch (a download into the local cache), as its bytes arrive. If the
+//! local cache fails, the read continues from the backing store.
 
 use std::{io, ops::Range, sync::Arc};
 
@@ -26,11 +26,11 @@ pub(super) struct Reader {
 
 impl Reader {
     /// Returns the requested range as soon as the fetch starts to deliver.
-    pub(super) async fn blob(mut self, wanted: ReadOptions) -> Result<Blob> {
+    pub(super) async fn blob(mut self, options: ReadOptions) -> Result<Blob> {
         let size_bytes = self.digest.size_bytes();
-        let range = wanted.within(size_bytes);
+        let range = options.within(size_bytes);
         let first = self.wait_for(|progress| !matches!(progress, FetchProgress::Requested)).await?;
-        let wants_frames = wanted.prefer == Encoding::Zstd && wanted.is_all();
+        let wants_frames = options.prefer == Encoding::Zstd && options.is_all();
         let (encoding, content) =
             match first {
                 FetchProgress::Complete(CompletedFetch::Memory {
@@ -50,7 +50,7 @@ impl Reader {
                     (Encoding::Zstd, Content::Stream(self.follow(ReadFormat::Frames)))
                 }
                 FetchProgress::NoSpace => {
-                    return read_direct(&self.backing_store, self.digest, wanted).await;
+                    return read_direct(&self.backing_store, self.digest, options).await;
                 }
                 FetchProgress::Failed(error) => return Err(error.duplicate()),
                 FetchProgress::Requested | FetchProgress::Growing { .. } => {
@@ -191,6 +191,7 @@ fn readable(format: &ReadFormat, progress: &FetchProgress) -> Option<Readable> {
             FetchProgress::Complete(CompletedFetch::File { file, .. }),
         ) => (file, range.end, true),
         (ReadFormat::Frames, FetchProgress::Growing { frames: Some(file), .. }) => {
+            // The last bytes are withheld until the fetch has verified the digest.
             (file, file.range.end.saturating_sub(WITHHELD_BYTES), false)
         }
         (

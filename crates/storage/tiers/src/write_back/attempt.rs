@@ -29,10 +29,11 @@ const MAX_READ_FAILURES: u32 = 5;
 /// The outcome of one attempt to upload an entry.
 enum UploadOutcome {
     Written,
-    /// Another result of the same action takes precedence, or the entry is a replica that needs no
+    /// A newer or equal result of the same action exists, or the entry is a replica that needs no
     /// upload any more.
     Superseded,
-    /// The entry is a replica whose original is still pending.
+    /// The entry is a replica whose original is still pending on its origin, the node that accepted
+    /// the write.
     LeftToOrigin,
     /// The result needs the pending blob with this number.
     Blocked(u64),
@@ -146,6 +147,7 @@ impl WriteBackQueue {
     async fn check_replica(&self, entry: &QueueEntry) -> Result<Option<UploadOutcome>, Error> {
         let origin = self.state().backlog.origin(entry);
         let Some((origin, peers)) = origin.zip(self.peers()) else { return Ok(None) };
+        // A stopping node cannot wait for the origin, so it acts as if the origin were gone.
         let is_stopping = self.state().backlog.is_stopping();
         let original = if is_stopping {
             OriginState::Unknown
@@ -154,7 +156,8 @@ impl WriteBackQueue {
         };
         let is_done = match (original, entry.kind) {
             (OriginState::Pending, _) => return Ok(Some(UploadOutcome::LeftToOrigin)),
-            // The origin may have dropped the blob as damaged.
+            // Ask the bucket even if the origin is done, because it may have dropped the blob as
+            // damaged.
             (_, EntryKind::Blob) => peers.is_uploaded(&entry.instance, entry.digest).await?,
             (original, EntryKind::Result) => original == OriginState::Finished,
         };
@@ -203,11 +206,11 @@ impl WriteBackQueue {
         // A message takes about twice its length in memory.
         let _memory = limits.memory.reserve(2 * result.encoded_len() as u64).await;
         drop(read_permit);
-        // A bucket with an index orders results itself. This check is for format 1, and spares the
-        // upload of a replica.
-        if let Some(since) = self.since(entry)
+        // Skip the upload if the bucket has an equal or newer result. Format 1 needs this check,
+        // because it keeps whatever is written last. In format 2 it only saves an upload.
+        if let Some(age) = self.pending_age(entry)
             && let Some(stored) = target.results.get(entry.digest).await?
-            && (*stored == result || since.is_overridden(&result, &stored))
+            && (*stored == result || age.is_overridden(&result, &stored))
         {
             tracing::debug!(action = %entry.digest, "Discarded a stale write-back; the bucket has a result");
             return Ok(UploadOutcome::Superseded);
@@ -230,6 +233,8 @@ impl WriteBackQueue {
         }
     }
 
+    /// Requeues a failed entry. `is_own_failure` says that the entry is known to be the cause,
+    /// rather than an outage.
     fn retry_later(
         &self,
         entry: QueueEntry,
@@ -255,8 +260,8 @@ impl WriteBackQueue {
 
     async fn remove(&self, entry: &QueueEntry, limits: &AttemptLimits) {
         let _removing = limits.removals.acquire().await;
-        // The stored entry goes first, so that a crash cannot leave an older result without the
-        // newer one.
+        // Delete the file before the backlog releases a newer result of the same action. Otherwise
+        // a crash could leave only the older result in the queue.
         self.store.remove(entry).await;
         // The entry's space in the store is released outside the lock.
         let _space = self.state().backlog.remove(entry);

@@ -1,9 +1,10 @@
 //! Decides which pending write-back is uploaded next. Does no I/O and reads no clock.
 //!
-//! An entry is in one state at a time: gathered for the next flush, ready, taken by the uploader,
-//! deferred, or blocked by another entry. An entry is deferred after a failure, and while it is a
-//! replica whose origin has time to upload it. An entry that keeps failing is also *set aside*: it
-//! is still retried, but a stopping node does not wait for it.
+//! An entry is in one state at a time: gathered for the next flush (a batch of small uploads),
+//! ready, taken by the uploader, deferred, or blocked by another entry. An entry is deferred after
+//! a failure, and while it is a replica whose origin, the node that accepted the write, still has
+//! time to upload it. An entry that keeps failing is also *set aside*: it is still retried, but a
+//! stopping node does not wait for it.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
@@ -19,7 +20,7 @@ use bbb_store::{EntryKind, QueueEntry, RetainedSpace};
 
 use super::{pending_since::PendingAge, replication::ReplicaOrigin};
 
-/// Larger blobs gain nothing from sharing an object, so they are not gathered.
+/// Larger blobs gain nothing from sharing a bucket object, so they are not gathered.
 const MAX_SMALL_BYTES: u64 = 1 << 20;
 
 /// An entry is set aside after this many failures of its own.
@@ -52,10 +53,10 @@ pub struct PendingWriteBacks {
 pub(super) enum Arrival {
     /// Left by a previous process, possibly as a replica.
     Leftover,
-    /// Written through this node at this time.
+    /// Accepted by this node at this time.
     Written(SystemTime),
     /// Replicated from another node at the time `at`. The origin has until `due` for the upload.
-    Copied { at: SystemTime, origin: ReplicaOrigin, due: Instant },
+    Replicated { at: SystemTime, origin: ReplicaOrigin, due: Instant },
 }
 
 /// The two classes of uploads, each with its own concurrency.
@@ -106,7 +107,7 @@ struct BacklogEntry {
     added: Option<SystemTime>,
     /// For a replica, its origin and the time before which it is not attempted.
     replica: Option<(ReplicaOrigin, Instant)>,
-    parked: Option<Parked>,
+    wait_reason: Option<WaitReason>,
     failures: u32,
     /// The value of `Backlog::written` when this entry last failed.
     written_at_last_failure: Option<u64>,
@@ -114,7 +115,7 @@ struct BacklogEntry {
 
 /// The reason why an entry last had to wait. The wait may be over.
 #[derive(Clone, Copy)]
-enum Parked {
+enum WaitReason {
     Until(Instant),
     ForBlob(u64),
 }
@@ -171,7 +172,7 @@ impl Backlog {
     }
 
     /// How long an entry has waited; `None` if it has left the backlog.
-    pub(super) fn since(&self, entry: &QueueEntry, now: SystemTime) -> Option<PendingAge> {
+    pub(super) fn pending_age(&self, entry: &QueueEntry, now: SystemTime) -> Option<PendingAge> {
         let item = self.items.get(&entry.number)?;
         Some(match item.added.map(|added| now.duration_since(added).unwrap_or_default()) {
             Some(age) if item.replica.is_some() => PendingAge::Copied(age),
@@ -186,7 +187,7 @@ impl Backlog {
     }
 
     /// Whether every entry is set aside or waits for one that is. True for an empty backlog.
-    pub(super) fn is_stalled(&self) -> bool {
+    pub(super) fn has_nothing_to_drain(&self) -> bool {
         self.set_aside.len() + self.blocked.len() == self.items.len()
     }
 
@@ -213,15 +214,15 @@ impl Backlog {
         let (added, replica) = match arrival {
             Arrival::Leftover => (None, None),
             Arrival::Written(at) => (Some(at), None),
-            Arrival::Copied { at, .. } if replaces_own => (Some(at), None),
-            Arrival::Copied { at, origin, due } => (Some(at), Some((origin, due))),
+            Arrival::Replicated { at, .. } if replaces_own => (Some(at), None),
+            Arrival::Replicated { at, origin, due } => (Some(at), Some((origin, due))),
         };
         let item = BacklogEntry {
             entry,
             space,
             added,
             replica,
-            parked: None,
+            wait_reason: None,
             failures: 0,
             written_at_last_failure: None,
         };
@@ -231,7 +232,7 @@ impl Backlog {
             // finish last. If that upload has not begun, the uploader discards the older result.
             Some(older) => {
                 self.blocked.insert((older, number));
-                self.unpark(older);
+                self.end_wait(older);
             }
             None => self.schedule(number, Self::gather),
         }
@@ -290,7 +291,7 @@ impl Backlog {
     pub(super) fn block(&mut self, result: &QueueEntry, blob: u64) {
         self.set_aside.remove(&result.number);
         if self.items.contains_key(&blob) {
-            self.park(result, Parked::ForBlob(blob));
+            self.begin_wait(result, WaitReason::ForBlob(blob));
         } else {
             self.gather(result.number);
         }
@@ -325,7 +326,7 @@ impl Backlog {
         if failures >= SET_ASIDE_AFTER {
             self.set_aside.insert(entry.number);
         }
-        self.park(entry, Parked::Until(now + delay));
+        self.begin_wait(entry, WaitReason::Until(now + delay));
         Some(failures)
     }
 
@@ -361,7 +362,7 @@ impl Backlog {
         match item.replica {
             Some((_, due)) if !self.is_stopping => {
                 let entry = item.entry.clone();
-                self.park(&entry, Parked::Until(due));
+                self.begin_wait(&entry, WaitReason::Until(due));
             }
             _ => release(self, number),
         }
@@ -387,25 +388,25 @@ impl Backlog {
 
     /// Makes an entry wait. A superseded result becomes ready instead, so that the uploader
     /// discards it.
-    fn park(&mut self, entry: &QueueEntry, parked: Parked) {
-        match parked {
-            Parked::Until(due) => self.deferred.insert((due, entry.number)),
-            Parked::ForBlob(blob) => self.blocked.insert((blob, entry.number)),
+    fn begin_wait(&mut self, entry: &QueueEntry, wait_reason: WaitReason) {
+        match wait_reason {
+            WaitReason::Until(due) => self.deferred.insert((due, entry.number)),
+            WaitReason::ForBlob(blob) => self.blocked.insert((blob, entry.number)),
         };
-        self.items.entry(entry.number).and_modify(|item| item.parked = Some(parked));
+        self.items.entry(entry.number).and_modify(|item| item.wait_reason = Some(wait_reason));
         if self.is_superseded(entry) {
-            self.unpark(entry.number);
+            self.end_wait(entry.number);
         }
     }
 
-    /// Makes an entry ready if it is still waiting where it was parked.
-    fn unpark(&mut self, number: u64) {
-        let was_parked = match self.items[&number].parked {
-            Some(Parked::Until(due)) => self.deferred.remove(&(due, number)),
-            Some(Parked::ForBlob(blob)) => self.blocked.remove(&(blob, number)),
+    /// Makes an entry ready if it is still deferred or blocked.
+    fn end_wait(&mut self, number: u64) {
+        let was_waiting = match self.items[&number].wait_reason {
+            Some(WaitReason::Until(due)) => self.deferred.remove(&(due, number)),
+            Some(WaitReason::ForBlob(blob)) => self.blocked.remove(&(blob, number)),
             None => false,
         };
-        if was_parked {
+        if was_waiting {
             self.make_ready(number);
         }
     }

@@ -27,8 +27,8 @@ pub(crate) struct QueuedBlobs {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for QueuedBlobs {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
-        self.inner.get(digest, wanted).await
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
+        self.inner.get(digest, options).await
     }
 
     /// Stores a blob in the local cache and queues its write-back. Writes through if that is not
@@ -38,18 +38,19 @@ impl Cas for QueuedBlobs {
         if digest.is_empty() {
             return self.inner.put(digest, source).await;
         }
-        let slot = match queue.claim(&target.instance, digest) {
+        let slot = match queue.reserve_slot(&target.instance, digest) {
             Admission::QueueSlot(slot) => slot,
             Admission::AlreadyPending => return Ok(()),
             Admission::Full => return self.inner.put(digest, source).await,
         };
+        // No peer accepts a replica, so only the backing store can make the write durable.
         if queue.replica_availability() == ReplicaAvailability::Impossible {
             drop(slot);
             return self.inner.put(digest, source).await;
         }
         // Check for space first, because a stream cannot be replayed after a failed local write.
         if !queue.store.has_space(digest.size_bytes()).await {
-            queue.back_off();
+            queue.suspend_blob_queueing();
             return self.inner.put(digest, source).await;
         }
         let replayable: Option<Source> = match &source.content {
@@ -64,7 +65,7 @@ impl Cas for QueuedBlobs {
             Ok(()) => {}
             Err(error @ (Error::Full { .. } | Error::Unavailable { .. })) => {
                 tracing::warn!(%digest, %error, "Failed to store a blob for write-back; writing it to the bucket directly");
-                queue.back_off();
+                queue.suspend_blob_queueing();
                 return match replayable {
                     Some(source) => self.inner.put(digest, source).await,
                     None => Err(error),
@@ -82,7 +83,7 @@ impl Cas for QueuedBlobs {
             return Ok(());
         };
         tracing::warn!(%digest, %error, "Failed to queue a write-back; writing the blob to the bucket directly");
-        queue.back_off();
+        queue.suspend_blob_queueing();
         upload_from_local(&*self.local, &*target.cas, digest).await
     }
 

@@ -34,9 +34,9 @@ impl PendingEntries {
         self.queue.settings.limit_bytes > 0 || blobs + results > 0
     }
 
-    /// Whether a blob is pending. It is in the local cache then.
+    /// How long a blob has been pending; `None` if it is not. A pending blob is in the local cache.
     pub fn blob(&self, instance: &InstanceName, digest: Digest) -> Option<PendingAge> {
-        self.since(instance, EntryKind::Blob, digest)
+        self.pending_age(instance, EntryKind::Blob, digest)
     }
 
     /// Finds a pending blob by its hash. The size in `hash` is ignored.
@@ -44,9 +44,9 @@ impl PendingEntries {
         Some(self.queue.state().backlog.find_by_hash(instance, EntryKind::Blob, hash)?.digest)
     }
 
-    /// Whether a result of an action is pending.
+    /// How long an action's result has been pending; `None` if it is not.
     pub fn result(&self, instance: &InstanceName, action: Digest) -> Option<PendingAge> {
-        self.since(instance, EntryKind::Result, action)
+        self.pending_age(instance, EntryKind::Result, action)
     }
 
     /// Reads the latest pending result of an action. Returns `None` if there is none, or if it is
@@ -69,8 +69,8 @@ impl PendingEntries {
         None
     }
 
-    /// Uploads a pending entry without delay, and waits for the upload. A replica is left to its
-    /// origin.
+    /// Uploads a pending entry without delay, and waits for the upload. Returns at once for a
+    /// replica, whose upload is left to the node that sent it.
     ///
     /// # Errors
     /// If the upload takes too long.
@@ -101,7 +101,7 @@ impl PendingEntries {
     ) -> Result<()> {
         let queue = &self.queue;
         self.write_replica(async {
-            let slot = match queue.claim(instance, digest) {
+            let slot = match queue.reserve_slot(instance, digest) {
                 Admission::QueueSlot(slot) => slot,
                 Admission::AlreadyPending => return Ok(()),
                 Admission::Full => return Err(queue_full(digest.size_bytes())),
@@ -162,7 +162,7 @@ impl PendingEntries {
         self.queue.changed.notify_one();
     }
 
-    fn since(
+    fn pending_age(
         &self,
         instance: &InstanceName,
         kind: EntryKind,
@@ -170,7 +170,7 @@ impl PendingEntries {
     ) -> Option<PendingAge> {
         let state = self.queue.state();
         let entry = state.backlog.find(instance, kind, digest)?;
-        state.backlog.since(entry, wall_clock())
+        state.backlog.pending_age(entry, wall_clock())
     }
 }
 

@@ -36,7 +36,7 @@ impl PendingAge {
     }
 
     /// Whether `stored` takes precedence over `pending`. Without write times, `pending` wins only
-    /// if it is recent and no replica.
+    /// if it is recent and is not a replica.
     pub(super) fn is_overridden(self, pending: &ActionResult, stored: &ActionResult) -> bool {
         write_time::is_replaced_by(pending, stored).unwrap_or(!matches!(self, Self::Recently(_)))
     }

@@ -30,7 +30,7 @@ use super::{
 const MAX_WAITING: usize = 50_000;
 
 /// How long blobs are written through after the local disk has failed to take one.
-const BACKOFF: Duration = Duration::from_secs(10);
+const BLOBS_SUSPENDED_FOR: Duration = Duration::from_secs(10);
 
 /// How long a call waits for the uploader.
 const MAX_UPLOAD_WAIT: Duration = Duration::from_secs(60);
@@ -43,10 +43,12 @@ pub struct WriteBackSettings {
     /// How many large blobs are uploaded at once; while the backing store fails, also how many
     /// small entries.
     pub concurrency: usize,
-    /// The interval at which the gathered small entries are uploaded. With zero, none are gathered.
+    /// The interval at which small entries are uploaded as one batch, a flush. With zero, each is
+    /// uploaded at once.
     pub flush_every: Duration,
-    /// The interval at which a node polls the origin of a replica. It must be the same on all
-    /// nodes, and should allow for two flushes: one for a result's blobs and one for the result.
+    /// The interval at which a node asks a replica's origin, the node that sent it, whether the
+    /// entry is still pending. It must be the same on all nodes, and should allow for two flushes:
+    /// one for a result's blobs and one for the result.
     pub replica_poll_interval: Duration,
     /// Whether a replica is acknowledged only when it would survive a power loss.
     pub syncs_replicas: bool,
@@ -90,7 +92,7 @@ pub struct WriteBackQueue {
     pub(super) settings: WriteBackSettings,
     pub(super) store: Arc<dyn QueueStore>,
     state: Mutex<QueueState>,
-    /// Wakes the uploader when an entry is added or a claim ends.
+    /// Wakes the uploader when an entry is added or a reserved slot is released.
     pub(super) changed: Notify,
     /// Wakes the calls that wait for an upload.
     pub(super) removed: Notify,
@@ -102,9 +104,9 @@ pub struct WriteBackQueue {
 pub(super) struct QueueState {
     pub(super) backlog: Backlog,
     /// The number and size of the blobs that are about to be added.
-    claims: usize,
-    claimed_bytes: u64,
-    backoff_until: Option<Instant>,
+    reserved_slots: usize,
+    reserved_bytes: u64,
+    blobs_suspended_until: Option<Instant>,
     is_closing: bool,
     /// How many calls wait for an upload.
     upload_waiters: usize,
@@ -129,8 +131,8 @@ pub(crate) struct QueueSlot {
 impl Drop for QueueSlot {
     fn drop(&mut self) {
         let mut state = self.queue.state();
-        state.claimed_bytes -= self.bytes;
-        state.claims -= 1;
+        state.reserved_bytes -= self.bytes;
+        state.reserved_slots -= 1;
         self.queue.changed.notify_one();
     }
 }
@@ -153,8 +155,8 @@ impl Drop for UploadWaiter<'_> {
 }
 
 impl WriteBackQueue {
-    /// Resumes the entries that the previous run left in `store`. Call it right after opening the
-    /// disk. Returns `None` for [`WriteBackSettings::leftovers`] if there are none.
+    /// Resumes the entries that the previous process left in `store`. Call it right after opening
+    /// the disk. Returns `None` for [`WriteBackSettings::leftovers`] if there are none.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the store fails.
@@ -202,23 +204,27 @@ impl WriteBackQueue {
     }
 
     /// Reserves a slot for a blob that is about to enter the local cache.
-    pub(crate) fn claim(self: &Arc<Self>, instance: &InstanceName, digest: Digest) -> Admission {
+    pub(crate) fn reserve_slot(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        digest: Digest,
+    ) -> Admission {
         let mut state = self.state();
         if state.backlog.find(instance, EntryKind::Blob, digest).is_some() {
             return Admission::AlreadyPending;
         }
         let bytes = digest.size_bytes();
-        let taken_bytes = state.backlog.pending_counts().bytes + state.claimed_bytes;
-        let is_backing_off = state.backoff_until.is_some_and(|until| Instant::now() < until);
-        if is_backing_off
+        let taken_bytes = state.backlog.pending_counts().bytes + state.reserved_bytes;
+        let is_suspended = state.blobs_suspended_until.is_some_and(|until| Instant::now() < until);
+        if is_suspended
             || state.is_closing
             || state.is_full()
             || taken_bytes.saturating_add(bytes) > self.settings.limit_bytes
         {
             return Admission::Full;
         }
-        state.claimed_bytes += bytes;
-        state.claims += 1;
+        state.reserved_bytes += bytes;
+        state.reserved_slots += 1;
         Admission::QueueSlot(QueueSlot { queue: Arc::clone(self), bytes })
     }
 
@@ -241,7 +247,8 @@ impl WriteBackQueue {
         self.store.add_blob(instance, digest, Box::new(added)).await
     }
 
-    /// Whether the queue takes results that could also be written through.
+    /// Whether write-back is on, and the queue is open and not full. Otherwise a result is queued
+    /// only if it must not overtake a pending entry.
     pub(super) fn takes_results(&self) -> bool {
         let state = self.state();
         self.settings.limit_bytes > 0 && !state.is_full() && !state.is_closing
@@ -272,7 +279,7 @@ impl WriteBackQueue {
     fn arrival(&self, origin: Option<ReplicaOrigin>) -> Arrival {
         let at = wall_clock();
         let due = Instant::now() + self.settings.replica_poll_interval;
-        origin.map_or(Arrival::Written(at), |origin| Arrival::Copied { at, origin, due })
+        origin.map_or(Arrival::Written(at), |origin| Arrival::Replicated { at, origin, due })
     }
 
     /// Waits until this node has no entry of its own for `digest` left to upload. Uploads skip the
@@ -312,11 +319,12 @@ impl WriteBackQueue {
     }
 
     /// How long an entry has waited; `None` if it has left the queue.
-    pub(super) fn since(&self, entry: &QueueEntry) -> Option<PendingAge> {
-        self.state().backlog.since(entry, wall_clock())
+    pub(super) fn pending_age(&self, entry: &QueueEntry) -> Option<PendingAge> {
+        self.state().backlog.pending_age(entry, wall_clock())
     }
 
-    /// The number of the latest pending blob that a result needs.
+    /// The queue entry number of the latest pending blob that a result needs; `None` if it needs no
+    /// pending blob.
     pub(super) async fn pending_blob_of(
         &self,
         target: &UploadTarget,
@@ -381,7 +389,8 @@ impl WriteBackQueue {
         elapsed >= self.settings.replica_poll_interval / 2
     }
 
-    /// Begins the drain: new writes go through, and every deferred entry gets another attempt.
+    /// Begins the drain: new writes go straight to the backing store, and every deferred entry gets
+    /// another attempt.
     pub(super) fn close(&self) {
         let mut state = self.state();
         state.is_closing = true;
@@ -389,14 +398,14 @@ impl WriteBackQueue {
     }
 
     /// Whether nothing is left that a drain should wait for.
-    pub(crate) fn is_stalled(&self) -> bool {
+    pub(crate) fn has_nothing_to_drain(&self) -> bool {
         let state = self.state();
-        state.claims == 0 && state.backlog.is_stalled()
+        state.reserved_slots == 0 && state.backlog.has_nothing_to_drain()
     }
 
     /// Writes blobs through for a while, because the local cache has failed to take one.
-    pub(crate) fn back_off(&self) {
-        self.state().backoff_until = Some(Instant::now() + BACKOFF);
+    pub(crate) fn suspend_blob_queueing(&self) {
+        self.state().blobs_suspended_until = Some(Instant::now() + BLOBS_SUSPENDED_FOR);
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, QueueState> {
@@ -405,9 +414,9 @@ impl WriteBackQueue {
 }
 
 impl QueueState {
-    /// Whether entries must not be gathered: the node stops, a call waits for an upload, or the
-    /// queue is half full.
-    pub(super) fn is_urgent(&self, settings: &WriteBackSettings) -> bool {
+    /// Whether small entries must be uploaded without waiting for `flush_every`: the node stops, a
+    /// call waits for an upload, or the queue is half full.
+    pub(super) fn must_flush_now(&self, settings: &WriteBackSettings) -> bool {
         let PendingWriteBacks { blobs, results, bytes, .. } = self.backlog.pending_counts();
         self.backlog.is_stopping()
             || self.upload_waiters > 0
@@ -417,6 +426,6 @@ impl QueueState {
 
     fn is_full(&self) -> bool {
         let PendingWriteBacks { blobs, results, .. } = self.backlog.pending_counts();
-        blobs + results + self.claims >= MAX_WAITING
+        blobs + results + self.reserved_slots >= MAX_WAITING
     }
 }

@@ -67,7 +67,7 @@ pub enum ReplicaAvailability {
 pub struct ReplicaOrigin {
     /// The node's name.
     pub name: Arc<str>,
-    /// The node's generation. A later one may have started with an empty disk.
+    /// Distinguishes the starts of the node. A later process may have started with an empty disk.
     pub generation: u64,
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct QueuedResults {
 
 impl QueuedResults {
     /// Whether a result that is written through would overtake an older result of its action, or
-    /// its own blobs.
+    /// its own blobs, which are still pending. Such a result must be queued behind them.
     async fn would_overtake(&self, action: Digest, result: &ActionResult) -> Result<bool> {
         let Self { queue, target, .. } = self;
         Ok(queue.pending_result(&target.instance, action).is_some()
@@ -39,11 +39,12 @@ impl ActionCache for QueuedResults {
         while let Some(entry) = self.queue.pending_result(&self.target.instance, action)
             && vanished != Some(entry.number)
         {
-            let since = self.queue.since(&entry).unwrap_or(PendingAge::Long);
+            // Another node may have stored a newer result, so `newest` compares the two.
+            let age = self.queue.pending_age(&entry).unwrap_or(PendingAge::Long);
             match self.queue.store.read_result(&entry).await {
                 Ok(Some(result)) => {
                     return Ok(Some(
-                        Box::pin(since.newest(result, self.target.results.get(action))).await,
+                        Box::pin(age.newest(result, self.target.results.get(action))).await,
                     ));
                 }
                 // The entry is damaged.
@@ -70,12 +71,15 @@ impl ActionCache for QueuedResults {
             return inner.put(action, result).await;
         }
         queue.add_result(instance, action, &result, /* origin */ None).await?;
+        // The peer discards its replica if it polls this node before the entry is queued. If that
+        // may have happened, send the replica again.
         if is_replicated && queue.may_have_been_polled(began.elapsed()) {
             is_replicated = queue.replicate_result(instance, action, &result).await;
         }
         if is_replicated {
             return Ok(());
         }
+        // Without a replica, the result is acknowledged only after its upload.
         queue.until_uploaded(instance, EntryKind::Result, action).await.map_err(|error| {
             let what =
                 format!("uploading the result of {action}, of which no other node took a copy");

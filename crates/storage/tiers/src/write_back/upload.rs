@@ -2,8 +2,8 @@
 //!
 //! Small entries are gathered until the next *flush* and then put concurrently, so that a backing
 //! store with group commit writes them as one object. A result whose blobs are in one flush goes
-//! with the next. Flushes follow the wall clock: all nodes then send their results to the owners at
-//! the moment when those write their own entries.
+//! with the next. Flushes are aligned to the wall clock, so that a result reaches its owner just as
+//! the owner flushes, and joins the same object.
 //!
 //! A failure that may be an outage of the bucket pauses all uploads. An entry that fails while
 //! others succeed is retried alone. After a few such failures it stays in the queue, but a stopping
@@ -33,8 +33,9 @@ const MAX_SMALL_UPLOADS: usize = 1024;
 /// The pause of all uploads after a failure that may be an outage.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
-/// How long a stopping node waits for the next success when only set-aside entries are left.
-const LAST_TRY: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for the next success when only entries that keep failing are
+/// left.
+const LAST_TRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl WriteBackQueue {
     /// Uploads entries until a stop is requested, and then drains the queue.
@@ -71,11 +72,11 @@ impl WriteBackQueue {
                 }
             }
             let mut stop_at = drain_deadline;
-            if drain_deadline.is_some() && self.is_stalled() {
+            if drain_deadline.is_some() && self.has_nothing_to_drain() {
                 if small.is_empty() && large.is_empty() {
                     break;
                 }
-                stop_at = stop_at.min(Some(last_progress + LAST_TRY));
+                stop_at = stop_at.min(Some(last_progress + LAST_TRY_TIMEOUT));
             }
             let next_retry = self.state().backlog.next_retry();
             let wake_at = if is_paused {
@@ -102,8 +103,8 @@ impl WriteBackQueue {
         self.warn_of_leftovers();
     }
 
-    /// Makes the entries ready whose time has come. Takes and returns the time of the next flush,
-    /// if any is needed.
+    /// Makes due retries ready for upload, and flushes if it is time. `flush_at` is the planned
+    /// time of the next flush. Returns its new value, or `None` if no entry waits for a flush.
     fn release_due_entries(&self, flush_at: Option<Instant>, now: Instant) -> Option<Instant> {
         let mut state = self.state();
         state.backlog.release_due(now);
@@ -112,7 +113,7 @@ impl WriteBackQueue {
             return None;
         }
         let flush_at = flush_at.unwrap_or_else(|| now + until_multiple(self.settings.flush_every));
-        if now < flush_at && gathered < MAX_SMALL_UPLOADS && !state.is_urgent(&self.settings) {
+        if now < flush_at && gathered < MAX_SMALL_UPLOADS && !state.must_flush_now(&self.settings) {
             return Some(flush_at);
         }
         state.backlog.flush();

@@ -48,7 +48,8 @@ impl TimedInput {
         Self { input, wait_left: CLIENT_WAIT_BUDGET, window_bytes_left: WINDOW_BYTES }
     }
 
-    /// Returns the next piece. Waits without a limit if the pipe to the local cache is closed.
+    /// Returns the next piece. Waits without a limit if the pipe to the local cache is closed,
+    /// because the upload could then not restart from a local copy.
     pub(super) async fn next(
         &mut self,
         local: &mpsc::Sender<io::Result<Bytes>>,

@@ -17,7 +17,7 @@ fn add_result(backlog: &mut Backlog, number: u64) -> QueueEntry {
 
 fn add_copy(backlog: &mut Backlog, number: u64, due: Instant) -> QueueEntry {
     let origin = ReplicaOrigin { name: "other".into(), generation: 1 };
-    add(backlog, number, EntryKind::Result, Arrival::Copied { at: START, origin, due })
+    add(backlog, number, EntryKind::Result, Arrival::Replicated { at: START, origin, due })
 }
 
 fn flush_and_take(backlog: &mut Backlog, now: Instant) -> Option<QueueEntry> {
@@ -61,9 +61,9 @@ fn newer_result_waits_for_the_running_upload_but_not_for_its_retry() {
 fn result_becomes_stale_without_a_restart() {
     let mut backlog = Backlog::default();
     let entry = add_result(&mut backlog, 0);
-    let since = |age| backlog.since(&entry, START + age).unwrap();
-    assert_eq!(since(STALE_AFTER / 2), PendingAge::Recently(STALE_AFTER / 2));
-    assert_eq!(since(STALE_AFTER * 2), PendingAge::Long);
+    let age = |age| backlog.pending_age(&entry, START + age).unwrap();
+    assert_eq!(age(STALE_AFTER / 2), PendingAge::Recently(STALE_AFTER / 2));
+    assert_eq!(age(STALE_AFTER * 2), PendingAge::Long);
 }
 
 #[test]
