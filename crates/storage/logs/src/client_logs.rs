@@ -1,4 +1,5 @@
-//! The part of `LocalLogs` that creates, appends to and finishes client-written logs.
+//! The part of `LocalLogs` that creates, appends to and finishes the logs that clients write
+//! through the LogStream API.
 //!
 //! Their number and size are limited, and their files count against the disk cache's size.
 
@@ -116,7 +117,8 @@ impl LocalLogs {
         };
         match stored {
             Ok(()) => {
-                self.ended(log, live, digest, /* needs_page */ true);
+                // A page of the log index lets other nodes find the blob.
+                self.mark_ended(log, live, digest, /* needs_page */ true);
                 Ok(())
             }
             // The file is gone, and the CAS has no copy either.

@@ -37,13 +37,14 @@ const MAX_ENDED: usize = 16 << 10;
 /// How long a reader waits for a log to end after its file has been moved into the CAS.
 const STORED_WITHIN: Duration = Duration::from_secs(30);
 
-/// The interval between page flushes.
+/// How often finished logs are written to the log index, in records called pages.
 const FLUSH_EVERY: Duration = Duration::from_secs(1);
 
 /// The target lag of the journal, and so the span of output that a node crash loses.
 const JOURNAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// The minimum pause between entries when there is no backlog, however slow the store is.
+/// The minimum pause between journal entries unless more data is waiting, however slow the store
+/// is.
 const MIN_JOURNAL_PERIOD: Duration = Duration::from_millis(500);
 
 /// The stores that logs use besides those of their instance.
@@ -142,6 +143,7 @@ impl LocalLogs {
         self.begin_at(self.host, instance, number, [stdout, stderr])
     }
 
+    /// Like [`Self::begin`], for an action that runs on `host`: this node or an external worker.
     pub(super) fn begin_at(
         self: &Arc<Self>,
         host: LogHost,
@@ -182,7 +184,7 @@ impl LocalLogs {
     }
 
     /// Marks a log as finished with content `digest`, and queues it for a page if `needs_page`.
-    pub(super) fn ended(
+    pub(super) fn mark_ended(
         &self,
         log: &LogResource,
         live: &LiveLog,
@@ -202,6 +204,8 @@ impl LocalLogs {
         self.table().live.remove(log);
     }
 
+    /// Ends a log that will not become a blob. If it is this node's own, the journal keeps its
+    /// start.
     pub(super) fn interrupt(&self, log: &LogResource, live: &LiveLog) {
         let len = fs::symlink_metadata(&live.path).map_or(0, |metadata| metadata.len());
         live.status.send_replace(LogStatus::Interrupted(len));
@@ -234,7 +238,7 @@ impl LocalLogs {
 
     async fn flush(&self) {
         self.journal.forget(&self.index.flush().await);
-        self.journal.sweep().await;
+        self.journal.delete_unneeded_entries().await;
     }
 
     /// Writes journal entries until shutdown, then saves the rest of the client-written logs so
@@ -329,6 +333,7 @@ impl Logs for LocalLogs {
                         return Ok(tail);
                     }
                     let cas = self.instances.get(&log.instance).cas;
+                    // An external worker relays only the start of a log. The rest is in the blob.
                     return Ok(with_stored_rest(tail, offset, live, cas));
                 }
                 // The file is being moved into the CAS.
@@ -376,7 +381,7 @@ impl ActionLogs {
         let needs_page = !(stdout.is_empty() && stderr.is_empty());
         let open = self.open.take().into_iter().flatten();
         for ((log, live), digest) in open.zip([stdout, stderr]) {
-            self.logs.ended(&log, &live, digest, needs_page);
+            self.logs.mark_ended(&log, &live, digest, needs_page);
         }
     }
 }

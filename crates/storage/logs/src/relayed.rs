@@ -1,7 +1,8 @@
 //! Hosts the live stdout and stderr of an action on an external worker. The worker relays the start
 //! of each log to this node, and readers get the rest from the finished blob.
 //!
-//! These logs are not journaled, because their IDs name the worker as host.
+//! These logs are not backed up in this node's journal: their IDs name the worker as host, so no
+//! reader would look there.
 
 use std::{
     fs::{self, File},
@@ -28,6 +29,7 @@ pub struct RelayedLogs {
     // Dropped before the files, which it reads.
     logs: ActionLogs,
     files: [RelayedFile; 2],
+    /// The disk cache space for the files, in units of [`RESERVATION_BYTES`].
     reservations: Vec<ExternalPin>,
 }
 

@@ -1,5 +1,6 @@
-//! The encoding of a journal entry: a magic line, a checksum, the uncompressed length and a
-//! zstd-compressed message. The checksum covers the entry's name and all bytes after the checksum.
+//! The encoding of a journal entry, which backs up the new bytes of a node's live logs: a magic
+//! line, a checksum, the uncompressed length and a zstd-compressed message. The checksum covers the
+//! entry's name and all bytes after the checksum.
 //!
 //! The message is an `ActionResult` with one inlined file per log, named `{log}/{offset}`.
 

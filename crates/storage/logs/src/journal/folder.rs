@@ -1,5 +1,5 @@
-//! A journal store on the local disk, for nodes without a bucket. Entries survive a process crash
-//! but not the loss of the disk.
+//! Stores the journal, the periodic backup of live logs, on the local disk, for nodes without a
+//! bucket. Entries survive a process crash but not the loss of the disk.
 
 use std::{
     collections::HashMap,

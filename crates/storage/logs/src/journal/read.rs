@@ -1,4 +1,5 @@
-//! Reconstructs a log from the journal after its node has lost it. Reading stops at the first gap.
+//! Reconstructs a log from the journal, the periodic backup of live logs, after its node has lost
+//! it. Reading stops at the first gap.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use tokio::sync::Semaphore;
 use super::{EntryName, JournalStore, entry};
 use crate::{LogBytes, LogError};
 
-/// The tolerated clock skew in seconds. One node timestamps a log's ID and another its entries. S3
-/// rejects requests with a larger skew.
+/// The tolerated clock skew in seconds. One node timestamps a log's ID and another its entries. A
+/// larger skew is unlikely, because S3 would reject the node's requests.
 const MAX_CLOCK_SKEW_SECONDS: u32 = 15 * 60;
 
 /// The maximum number of concurrent entry reads across all readers.
@@ -44,6 +45,7 @@ impl JournalReader {
     ) -> Result<LogBytes, LogError> {
         let since = log.id.began().saturating_sub(MAX_CLOCK_SKEW_SECONDS);
         let mut names = self.store.list(log.id.host, u64::from(since) * 1000).await?;
+        // Each entry's name has a Bloom filter of the logs in it.
         names.retain(|name| name.filter.may_have(log.id));
         let reader = Arc::clone(self);
         let log = log.clone();

@@ -39,7 +39,8 @@ const MAX_JOURNALED_BYTES: u64 = 1 << 30;
 /// The maximum number of stored entries from this process. Journaling pauses at this limit.
 const MAX_ENTRIES: usize = 64 << 10;
 
-/// The most bytes of interrupted logs that wait for their entry. Further logs are not kept.
+/// The most bytes of interrupted logs that wait for their entry. Such a log, as of a cancelled
+/// action, never becomes a blob, so only the journal keeps it. Further logs are not kept.
 const MAX_INTERRUPTED_BYTES: usize = 16 << 20;
 
 /// The batch size for deleting entries.
@@ -103,7 +104,7 @@ struct Candidate {
     live: Arc<LiveLog>,
     /// The number of bytes already journaled.
     journaled: u64,
-    /// The latest entry that contains part of the log, or 0.
+    /// The latest entry that contains part of the log; 0 if there is none.
     last: u32,
 }
 
@@ -150,9 +151,9 @@ impl Journal {
             Ok(Some((name, bytes, ends.collect::<Vec<_>>(), has_more)))
         });
         let Some((name, bytes, ends, has_more)) = made.await? else { return Ok(false) };
-        let number = self.state().begin(name, &ends);
+        let number = self.state().begin_write(name, &ends);
         let wrote = self.store.write(&name, bytes).await;
-        self.state().end(number, if wrote.is_ok() { &ends } else { &[] });
+        self.state().end_write(number, if wrote.is_ok() { &ends } else { &[] });
         wrote.map(|()| has_more)
     }
 
@@ -200,7 +201,7 @@ impl Journal {
     }
 
     /// Deletes the entries that no log needs any more.
-    pub(crate) async fn sweep(&self) {
+    pub(crate) async fn delete_unneeded_entries(&self) {
         loop {
             let pending_deletion: Vec<_> = {
                 let mut state = self.state();
@@ -272,7 +273,7 @@ impl JournalState {
 
     /// Registers an entry before its write, because even a failed write may leave an object to
     /// delete.
-    fn begin(&mut self, name: EntryName, ends: &[SegmentEnd]) -> u32 {
+    fn begin_write(&mut self, name: EntryName, ends: &[SegmentEnd]) -> u32 {
         self.last_number = self.last_number.wrapping_add(1);
         let number = self.last_number;
         // Skip finished logs: their only `forget` call may be past, so the entry would leak.
@@ -288,7 +289,7 @@ impl JournalState {
 
     /// Records that a write has returned and advances the logs' offsets. After a failed write,
     /// `ends` is empty.
-    fn end(&mut self, number: u32, ends: &[SegmentEnd]) {
+    fn end_write(&mut self, number: u32, ends: &[SegmentEnd]) {
         for SegmentEnd { log, end, .. } in ends {
             if let Some(journaled) = self.logs.get_mut(log) {
                 journaled.len = *end;
