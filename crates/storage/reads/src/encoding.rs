@@ -1,8 +1,8 @@
 //! Serialises a [`ReadSet`], which is stored as a CAS blob.
 //!
 //! The byte 1 is followed by all paths, each before its children, and siblings in the order of
-//! their names. A path has its depth in two bytes (little-endian), its marks in one, the length of
-//! its last segment in one, and that segment.
+//! their names. A path has its depth in two bytes (little-endian), its [`AccessMarks`] in one, the
+//! length of its last segment in one, and that segment.
 
 use crate::{AccessMarks, PathId, ReadSet};
 
@@ -25,6 +25,7 @@ impl ReadSet {
 
     /// `None` if the bytes are malformed, too many or of another version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        // The first path is the root, with depth 0 and an empty name.
         let [VERSION, 0, 0, root_marks, 0, rest @ ..] = bytes else { return None };
         let mut set = Self::default();
         set.mark(PathId::ROOT, marks(*root_marks)?);
@@ -43,8 +44,8 @@ impl ReadSet {
     }
 }
 
-/// Rejects unknown bits, because a later version's mark may stand for a fact that this version
-/// cannot check.
+/// Rejects unknown bits, because a later version's mark may stand for a kind of access that this
+/// version would overlook when it reuses a result.
 fn marks(bits: u8) -> Option<AccessMarks> {
     AccessMarks::ALL.has(AccessMarks(bits)).then_some(AccessMarks(bits))
 }

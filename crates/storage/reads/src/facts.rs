@@ -26,7 +26,8 @@ pub enum Fact<'a> {
     Listing(Vec<(&'a str, EntryKind)>),
     /// The files of the directory have these executable bits and declared modes, by sorted name.
     Modes(Vec<(&'a str, bool, Option<u32>)>),
-    /// The directory has this digest. It is an output, so the worker takes all of it.
+    /// The directory has this digest. It is a declared output, so every input in it can end up in
+    /// the result.
     Subtree(Digest),
 }
 

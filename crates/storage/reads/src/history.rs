@@ -46,10 +46,10 @@ pub struct Recording {
     /// The tools that the command ran with, as the worker advertises them. Empty for an image that
     /// the action pins by digest.
     pub tools: String,
-    /// See [`ReadSet::fingerprint`]. Empty if the result may depend on more than the read set,
-    /// which then serves only for prefetching.
+    /// A hash of what the command could observe at those paths ([`ReadSet::fingerprint`]). Empty if
+    /// the result may depend on more than the read set, which then serves only for prefetching.
     pub fingerprint: Vec<u8>,
-    /// See [`ReadSet::has_all_sources`].
+    /// Whether the command looked at every input file outside Bazel's external repositories.
     pub saw_all_sources: bool,
 }
 
