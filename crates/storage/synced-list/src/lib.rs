@@ -66,6 +66,7 @@ pub struct SyncedList<R: ListRules> {
     gone: Entries<R>,
     /// The objects that failed to parse, so that they are not read again.
     unreadable: BTreeSet<String>,
+    /// Whether the disk copies have been loaded. Until then, updating them would delete them.
     has_read_copies: bool,
     has_changed: bool,
 }
@@ -121,6 +122,7 @@ impl<R: ListRules> SyncedList<R> {
         let staying = self.gone.iter().filter(|(name, entry)| R::survives_deletion(name, entry));
         self.entries.extend(staying.map(|(name, entry)| (name.clone(), entry.clone())));
         names.retain(|name| self.rules.includes(name) && !self.entries.contains_key(name));
+        // Skips the objects known to be unreadable, and forgets those that were deleted.
         self.unreadable.retain(|name| names.remove(name));
         let new = names.into_iter().collect();
         let unreadable = self.read(&self.store.clone(), new, |name| Some(name)).await?;
@@ -193,8 +195,8 @@ impl<R: ListRules> SyncedList<R> {
             .collect())
     }
 
-    /// Adds all of `objects` or none, because one entry may cancel another. Returns the unreadable
-    /// ones.
+    /// Adds all of `objects` or none, because one entry may cancel another, which must not come
+    /// into force alone. Returns the unreadable ones.
     async fn read(
         &mut self,
         folder: &ObjectFolder,
