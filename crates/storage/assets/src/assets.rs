@@ -213,7 +213,8 @@ impl AssetsState {
         let known: Vec<_> =
             stream::iter(lookups).buffered(MAX_CONCURRENT_RECORD_CALLS).try_collect().await?;
         if let Some(trust) = self.trust.as_ref().filter(|_| known.iter().any(Option::is_some)) {
-            // Also brings the cutoffs of single writers up to date.
+            // Called for its side effect: it refreshes the per-writer cutoffs that
+            // `decode_if_trusted` reads.
             trust.current().await;
         }
         let mut stale = Vec::new();
@@ -331,7 +332,8 @@ impl AssetsState {
         records.put(Namespace::Assets, &name, record.encode()).await
     }
 
-    /// Downloads one URL, or revalidates `known`. Returns the content's digest and validators.
+    /// Downloads one URL, or revalidates `known`. Returns the content's digest and its HTTP
+    /// validators, such as the `ETag`.
     async fn download(
         &self,
         fetch: &AssetFetch,

@@ -278,17 +278,17 @@ impl TreeSink {
     }
 
     fn queue_large(&mut self, start: Vec<u8>, rest: &mut dyn Read) -> io::Result<Digest> {
-        let mut intake = self.wait(ScratchWriter::begin(&self.disk, self.function, None))?;
+        let mut scratch = self.wait(ScratchWriter::begin(&self.disk, self.function, None))?;
         let mut chunk = start;
         while !chunk.is_empty() {
             if self.blobs.is_closed() {
                 return Err(stopped());
             }
-            self.wait(intake.write(Bytes::from(chunk)))?;
+            self.wait(scratch.write(Bytes::from(chunk)))?;
             chunk = Vec::with_capacity(CHUNK_BYTES);
             rest.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
         }
-        let received = self.wait(intake.finish())?;
+        let received = self.wait(scratch.finish())?;
         let digest = received.digest();
         let source = received.source();
         self.queue(QueuedBlob { digest, source, _received: Some(received) })?;
@@ -443,9 +443,9 @@ mod tests {
     async fn cancellation_stops_unpacking_and_releases_the_permit() {
         let (_folder, trees) = trees(1 << 30, Failing(AtomicUsize::new(usize::MAX)));
         // A tar end marker followed by 1 TiB of zeros.
-        let mut intake = ScratchWriter::begin(&trees.disk, Function::Sha256, None).await.unwrap();
-        intake.write(vec![0; 1 << 20].into()).await.unwrap();
-        let archive = intake.finish().await.map_err(|error| error.to_string()).unwrap();
+        let mut scratch = ScratchWriter::begin(&trees.disk, Function::Sha256, None).await.unwrap();
+        scratch.write(vec![0; 1 << 20].into()).await.unwrap();
+        let archive = scratch.finish().await.map_err(|error| error.to_string()).unwrap();
         let file = std::fs::read_dir(trees.disk.scratch()).unwrap().next().unwrap().unwrap();
         let sparse = std::fs::OpenOptions::new().write(true).open(file.path()).unwrap();
         sparse.set_len(1 << 40).unwrap();

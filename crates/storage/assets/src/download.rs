@@ -34,8 +34,8 @@ pub(crate) struct DownloadRequest<'a> {
     pub(crate) limit_bytes: u64,
     /// The deadline for retries and for waiting on a slow origin.
     pub(crate) retry_deadline: Instant,
-    /// Whether the received bytes are kept after an error status. If not, the range is suspected of
-    /// causing it.
+    /// Whether the received bytes are kept after an error status. If not, the next attempt starts
+    /// over, in case the `Range` header caused the error.
     pub(crate) resumes_after_errors: bool,
     /// Called with the number of bytes received so far.
     pub(crate) on_progress: &'a (dyn Fn(u64) + Sync),
@@ -57,7 +57,7 @@ pub struct PartialDownload(Option<(ScratchWriter, Option<ResumeKey>)>);
 impl PartialDownload {
     /// How many bytes have been received.
     pub fn size_bytes(&self) -> u64 {
-        self.0.as_ref().map_or(0, |(intake, _)| intake.size_bytes())
+        self.0.as_ref().map_or(0, |(scratch, _)| scratch.size_bytes())
     }
 }
 
@@ -71,11 +71,11 @@ pub(crate) async fn download(
     partial: &mut PartialDownload,
 ) -> Result<Downloaded, AttemptError> {
     let checksum = request.integrity.map(Integrity::function);
-    let (intake, resume) = match partial.0.take() {
+    let (scratch, resume) = match partial.0.take() {
         Some(earlier) => earlier,
         None => (ScratchWriter::begin(disk, request.function, checksum).await?, None),
     };
-    let mut download = Download { origins, request, intake, resume };
+    let mut download = Download { origins, request, scratch, resume };
     let mut retries = Retries::new(request.url, origins.timeouts(), request.retry_deadline);
     loop {
         match download.attempt(now).await {
@@ -83,12 +83,12 @@ pub(crate) async fn download(
                 return Ok(Downloaded::Unchanged(validators));
             }
             Ok(AttemptOutcome::Complete(validators)) => {
-                let received = download.intake.finish().await?;
+                let received = download.scratch.finish().await?;
                 return Ok(Downloaded::Bytes(Box::new(received), validators));
             }
             Err(attempt_error) => {
                 if let Err(last) = retries.wait_for_retry(attempt_error).await {
-                    partial.0 = Some((download.intake, download.resume));
+                    partial.0 = Some((download.scratch, download.resume));
                     return Err(last);
                 }
             }
@@ -115,7 +115,7 @@ struct Download<'a> {
     origins: &'a OriginClient,
     request: &'a DownloadRequest<'a>,
     /// The bytes received so far, in a scratch file.
-    intake: ScratchWriter,
+    scratch: ScratchWriter,
     /// Set if the partial download can be resumed.
     resume: Option<ResumeKey>,
 }
@@ -130,19 +130,19 @@ struct ResumeKey {
 
 impl Download<'_> {
     async fn attempt(&mut self, now: SystemTime) -> Result<AttemptOutcome, AttemptError> {
-        let is_resuming = self.resume.is_some() && self.intake.size_bytes() > 0;
+        let is_resuming = self.resume.is_some() && self.scratch.size_bytes() > 0;
         let (location, mut response) = self.follow(is_resuming).await?;
         let resume = resume(&location, &response);
         // The length of the whole content, if this response is only its remainder.
         let total_bytes = match response.status() {
             StatusCode::OK => {
-                self.intake.reset().await?;
+                self.scratch.reset().await?;
                 None
             }
             StatusCode::PARTIAL_CONTENT if is_resuming && resume == self.resume => {
                 match total_len_if_remainder(
                     response.header(header::CONTENT_RANGE),
-                    self.intake.size_bytes(),
+                    self.scratch.size_bytes(),
                 ) {
                     Some(total_bytes) => Some(total_bytes),
                     None => {
@@ -174,7 +174,7 @@ impl Download<'_> {
         self.resume = resume;
         let validators = validators(&response, now);
         self.receive_body(&mut response).await?;
-        if total_bytes.is_some_and(|total_bytes| total_bytes != self.intake.size_bytes()) {
+        if total_bytes.is_some_and(|total_bytes| total_bytes != self.scratch.size_bytes()) {
             return Err(self.restart("the response length differs from its Content-Range"));
         }
         Ok(AttemptOutcome::Complete(validators))
@@ -203,7 +203,7 @@ impl Download<'_> {
         if let Some(resume) = self.resume.as_ref().filter(|_| is_resuming) {
             headers.insert(
                 header::RANGE,
-                range_header(&format!("bytes={}-", self.intake.size_bytes())),
+                range_header(&format!("bytes={}-", self.scratch.size_bytes())),
             );
             headers.insert(header::IF_RANGE, resume.etag.clone());
         } else if let Some(known) = self.request.known {
@@ -233,22 +233,23 @@ impl Download<'_> {
         };
         let announced =
             response.header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
-        if announced.is_some_and(|len| len.saturating_add(self.intake.size_bytes()) > limit_bytes) {
+        if announced.is_some_and(|len| len.saturating_add(self.scratch.size_bytes()) > limit_bytes)
+        {
             return Err(too_large());
         }
         loop {
             match response.next_chunk().await {
                 Ok(Some(chunk)) => {
-                    if self.intake.size_bytes() + chunk.len() as u64 > limit_bytes {
+                    if self.scratch.size_bytes() + chunk.len() as u64 > limit_bytes {
                         return Err(too_large());
                     }
-                    self.intake.write(chunk).await?;
-                    (self.request.on_progress)(self.intake.size_bytes());
+                    self.scratch.write(chunk).await?;
+                    (self.request.on_progress)(self.scratch.size_bytes());
                 }
                 Ok(None) => return Ok(()),
                 Err(error) => {
                     let mut attempt_error = AttemptError::from(error);
-                    let progress = format!("after {} bytes", self.intake.size_bytes());
+                    let progress = format!("after {} bytes", self.scratch.size_bytes());
                     attempt_error.failure = attempt_error.failure.with_context(&progress);
                     return Err(attempt_error);
                 }

@@ -22,7 +22,8 @@ pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 /// A request with a future `oldest_content_accepted` joins only fetches that started this recently.
 const JOINED_WITHIN: Duration = Duration::from_secs(10);
 
-/// How many unanswered requests are remembered for their retries.
+/// How many unanswered requests are remembered, so that a client that times out and retries gets
+/// the outcome of its first fetch.
 const MAX_UNANSWERED: usize = 4 * MAX_IN_FLIGHT;
 
 /// This node's in-flight fetches.
@@ -68,7 +69,7 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
         Self { running: Arc::default(), unanswered: Mutex::default(), permits, tasks }
     }
 
-    /// Returns the outcome of the fetch named `key`. A retry gets that of the fetch that its
+    /// Returns the outcome of the fetch named `key`. A client's retry rejoins the fetch that its
     /// earlier attempt waited for. Other requests join a running fetch that satisfies `oldest`, or
     /// else call `start`.
     ///
@@ -105,6 +106,8 @@ impl<T: Clone + Send + Sync + 'static> InFlightFetches<T> {
                 }
             };
             let completion = time::timeout_at(deadline, self.wait(request, &fetch)).await;
+            // The joined fetch had an earlier deadline and has reached it. This request has time
+            // left, so it tries again.
             let is_cut_short = fetch.deadline < deadline && fetch.deadline <= Instant::now();
             match completion {
                 Err(_) => return Err(JoinError::TimedOut),

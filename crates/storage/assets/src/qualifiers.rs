@@ -24,7 +24,8 @@ pub struct Qualifiers {
     credentials: Credentials,
     /// The names of qualifiers that fetching does not support.
     unsupported: Vec<Box<str>>,
-    /// The scope whose private record is addressed. No client can send this as a qualifier.
+    /// The scope whose private record is addressed; `None` for the shared record. No client can
+    /// send this as a qualifier.
     scope: Option<Box<str>>,
 }
 

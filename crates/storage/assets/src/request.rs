@@ -24,7 +24,7 @@ pub struct AssetFetch {
     pub uris: Vec<AssetUri>,
     /// With a URI, these identify the asset. They also carry the client's headers.
     pub qualifiers: Qualifiers,
-    /// The timeout that the client requested.
+    /// The timeout that the client requested; `None` for the default.
     pub timeout: Option<Duration>,
     /// The request's `oldest_content_accepted`.
     pub oldest: Option<SystemTime>,

@@ -27,7 +27,7 @@ const BACKOFF_FACTOR: u32 = 3;
 pub struct Rejection {
     /// The status.
     pub status: StatusCode,
-    /// The URL that answered, after redirects. Its query may be a secret.
+    /// The URL that answered, after redirects. Its query may be a secret, so `Debug` omits it.
     pub url: Url,
     /// The response's headers.
     pub headers: HeaderMap,

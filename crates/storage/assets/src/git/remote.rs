@@ -1,4 +1,6 @@
-//! Resolves a repository's final URL and builds the git settings that confine git to it.
+//! Resolves a repository's final URL and builds the git settings that confine git to it. git would
+//! otherwise follow redirects and resolve names itself, and so bypass the fetch policy's address
+//! checks.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -110,7 +110,7 @@ fn builder(tls: ClientConfig, is_tls: bool, timeouts: &Timeouts) -> ClientBuilde
         // `connect_timeout` covers TCP and TLS together, so the kernel bounds the TCP handshake.
         .connect_timeout(if is_tls { timeouts.handshake } else { timeouts.connect })
         .tcp_user_timeout(timeouts.connect)
-        // With that timeout, one lost keepalive probe would close the connection.
+        // Keepalive is off: with `tcp_user_timeout`, one lost probe would close the connection.
         .tcp_keepalive(None)
         .tcp_keepalive_interval(None)
         .tcp_keepalive_retries(None)
@@ -131,7 +131,8 @@ impl Resolve for Pinned {
 fn classify(error: &reqwest::Error, url: &Url, timeouts: &Timeouts) -> HopError {
     let cause = cause_of(error);
     if error.is_builder() {
-        // The request's URL is valid, and `reqwest` parses a `Location` that it does not follow.
+        // The request's URL was validated, so the bad URL is a `Location`, which `reqwest` parses
+        // even though it does not follow redirects.
         return HopError::Permanent(INVALID_LOCATION.to_owned());
     }
     if !error.is_connect() {

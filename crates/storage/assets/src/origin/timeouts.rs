@@ -1,5 +1,5 @@
-//! The timeouts and retry delays that `OriginClient` applies, and the minimum rate of a response
-//! body.
+//! The timeouts and retry delays for requests to origins (the servers that asset URLs name), and
+//! the minimum rate of a response body.
 
 use std::time::Duration;
 
