@@ -1,5 +1,6 @@
 //! The errors of requests to a registry or mirror. The variant decides whether the request is
-//! retried, another server is tried, or a stale tag may be used.
+//! retried, another server is tried, or a stale tag (the image that the tag last named) may be
+//! used.
 
 use std::time::Duration;
 
@@ -58,7 +59,8 @@ impl RegistryError {
     /// Adds the failure of a mirror to that of its registry.
     pub(crate) fn with_mirror(self, mirror: &Self) -> Self {
         let text = format!("{self}; {mirror}");
-        // The nodes may be meant to reach the image only through the mirror.
+        // The nodes may be meant to reach the image only through the mirror. Its outage is then the
+        // real cause, and is worth a retry.
         if let (Self::Denied(_), Self::Unavailable(_, delay)) = (&self, mirror) {
             return Self::Unavailable(text, *delay);
         }
@@ -86,7 +88,7 @@ impl RegistryError {
 impl From<ManifestError> for RegistryError {
     fn from(error: ManifestError) -> Self {
         match error {
-            // A proxy's error page looks like this too.
+            // This may be a proxy's error page, so blame the server and not the image.
             ManifestError::Malformed(..) => Self::Faulty(error.to_string()),
             _ => Self::Unusable(error.to_string()),
         }

@@ -47,7 +47,7 @@ pub(crate) struct LayerFetcher {
     /// A negative cache: the error of each failed pull and manifest, with its expiry.
     failures: Mutex<Cache<(ImageRequest, Digest), (PullError, Instant)>>,
     failure_remembered_for: Duration,
-    patience: Duration,
+    outage_timeout: Duration,
     /// The size of all layers that were downloaded.
     pub(crate) pulled_bytes: AtomicU64,
 }
@@ -59,7 +59,8 @@ struct DownloadKey {
     instance: InstanceName,
     registry: RegistryHost,
     layer: Digest,
-    /// Set for the second attempt of a pull that had joined the failed download of another.
+    /// `None` for a shared download. If that fails, a pull that had only joined it retries under a
+    /// key of its own.
     only_for: Option<Arc<ImageRequest>>,
 }
 
@@ -85,7 +86,7 @@ impl LayerFetcher {
             downloading: Semaphore::new(MAX_CONCURRENT_DOWNLOADS),
             failures: Mutex::new(Cache::new(MAX_FAILURES)),
             failure_remembered_for: settings.failure_remembered_for,
-            patience: settings.outage_timeout,
+            outage_timeout: settings.outage_timeout,
             pulled_bytes: AtomicU64::new(0),
         }
     }
@@ -99,14 +100,14 @@ impl LayerFetcher {
         let stores = self.instances.get(instance);
         let mut missing = stores.cas.find_missing(layers).await?;
         if let Some(index) = stores.index().filter(|_| !missing.is_empty()) {
-            // Another node may just have stored them.
+            // Another node may just have stored them, so refresh the bucket index and look again.
             index.catch_up().await?;
             missing = stores.cas.find_missing(&missing).await?;
         }
         Ok(missing.into_iter().collect())
     }
 
-    /// Brings the layers of `image` into the CAS. `reference` is that of `pull`.
+    /// Brings the layers of `image` into the CAS. `reference` is the parsed reference of `pull`.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
         pull: &ImageRequest,
@@ -146,7 +147,7 @@ impl LayerFetcher {
             layer,
             only_for: None,
         };
-        // An image may name a layer twice.
+        // An image may name a layer twice. Fetch it only once.
         let mut unlisted = missing.clone();
         let lowest_first = image.layers.iter().filter(|layer| unlisted.remove(layer));
         let fetches: Vec<_> =
@@ -234,9 +235,12 @@ impl LayerFetcher {
             repository.layer(&self.disk, layer, partial, on_progress).await
         };
         let round = || self.remote.try_servers(&servers, &download);
-        let received =
-            retry_during_outage(self.patience, || received_bytes.load(Ordering::Relaxed), round)
-                .await?;
+        let received = retry_during_outage(
+            self.outage_timeout,
+            || received_bytes.load(Ordering::Relaxed),
+            round,
+        )
+        .await?;
         self.pulled_bytes.fetch_add(layer.size_bytes(), Ordering::Relaxed);
         cas.put(layer, received.source()).await?;
         tracing::debug!(image = %reference, %layer, "Pulled a layer");

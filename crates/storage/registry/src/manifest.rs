@@ -18,7 +18,7 @@ pub(crate) const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json
 /// it for manifests.
 pub(crate) const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
-/// Docker itself stops at about 125.
+/// The most layers of an image. Docker itself stops at about 125.
 const MAX_LAYERS: usize = 512;
 
 /// The limit for all of `Env`, which every action gets.
@@ -177,6 +177,7 @@ impl Index {
         let rank = |entry: &Descriptor| match &entry.platform {
             Some(platform) if !platform.is_linux_on(architecture) => None,
             Some(Platform { variant, .. }) => match variant.as_deref() {
+                // The baselines of amd64 (`v1`) and arm64 (`v8`). The lowest rank wins.
                 None | Some("" | "v1" | "v8") => Some(0),
                 Some(_) => Some(1),
             },
@@ -247,7 +248,8 @@ impl Descriptor {
             .map_err(|error| ManifestError::Malformed("manifest", error.to_string()))
     }
 
-    /// The digest of something that is read into memory.
+    /// The digest of a manifest or configuration, if it is small enough to read into memory. `unit`
+    /// names the limit in the error.
     fn document(&self, unit: &'static str) -> Result<Digest, ManifestError> {
         if self.size > MAX_DOCUMENT_BYTES {
             return Err(ManifestError::Limit(MAX_DOCUMENT_BYTES as usize, unit));

@@ -41,7 +41,7 @@ pub(crate) struct ImageRecord {
     pub(crate) layers: Vec<Digest>,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) entrypoint: Option<Vec<String>>,
-    /// `None` in the records of 0.2.0.
+    /// The raw indexes, manifest and configuration. `None` in the records of release 0.2.0.
     pub(crate) documents: Option<Vec<Bytes>>,
     /// When the registry last confirmed the record.
     pub(crate) confirmed: SystemTime,
@@ -62,7 +62,7 @@ struct StoredImage {
     confirmed_ms: u64,
     #[prost(string, repeated, tag = "6")]
     entrypoint: Vec<String>,
-    /// False in the records of 0.2.0.
+    /// Tells an empty `entrypoint` from an unknown one. False in the records of release 0.2.0.
     #[prost(bool, tag = "7")]
     knows_entrypoint: bool,
     #[prost(message, optional, tag = "8")]
@@ -84,6 +84,7 @@ struct StoredDigest {
 }
 
 impl ImageRecord {
+    /// The image of this record. `unconfirmed` says why a stale record could not be revalidated.
     pub(crate) fn image(&self, reference: &Reference, unconfirmed: Option<String>) -> Image {
         Image {
             manifest: self.manifest,

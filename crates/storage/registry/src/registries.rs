@@ -21,7 +21,7 @@ use crate::{
 
 /// The limit for a user name and password together. Cloud providers' tokens and keys have a few
 /// KiB.
-const MAX_LOGIN_BYTES: usize = 16 << 10;
+const MAX_CREDENTIALS_BYTES: usize = 16 << 10;
 
 /// Pulls images from their registries. Cheap to clone.
 #[derive(Clone)]
@@ -36,8 +36,8 @@ struct RegistriesState {
 
 impl Registries {
     /// Creates a source that keeps layers and records in `instances`, and downloads into the
-    /// scratch directory of `disk`. Stale tags are confirmed in `tasks`; stop that group before the
-    /// stores.
+    /// scratch directory of `disk`. Background checks of whether a tag has moved run in `tasks`;
+    /// stop that group before the stores.
     ///
     /// The servers that `settings` names as mirrors or allowed registries are added to the fetch
     /// policy of `origins`.
@@ -92,8 +92,9 @@ impl Registries {
         let reference: Reference = pull.reference.parse().map_err(invalid)?;
         let credentials_bytes =
             pull.credentials.as_ref().map_or(0, |it| it.username.len() + it.password.len());
-        if credentials_bytes > MAX_LOGIN_BYTES {
-            let why = format!("the login for {reference} is longer than {MAX_LOGIN_BYTES} bytes");
+        if credentials_bytes > MAX_CREDENTIALS_BYTES {
+            let why =
+                format!("the login for {reference} is longer than {MAX_CREDENTIALS_BYTES} bytes");
             return Err(PullError::Invalid(why));
         }
         if !allowed.is_empty() && !allowed.iter().any(|images| images.contains(&reference)) {

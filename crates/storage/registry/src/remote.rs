@@ -23,7 +23,7 @@ use crate::{
 /// How many repositories keep their tokens.
 const MAX_SESSIONS: usize = 256;
 
-/// How long a mirror that did not answer is asked after its registry instead of before.
+/// For this long after a mirror was unavailable, the registry is tried before it.
 const MIRROR_DEMOTED_FOR: Duration = Duration::from_secs(60);
 
 /// The client for all registries and mirrors.

@@ -23,11 +23,11 @@ use crate::{
     reference::is_loopback,
 };
 
-/// The time for one round of attempts at a manifest, configuration or token.
+/// The timeout for reading a manifest, configuration or token, including retries.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long one round of attempts at a layer may start new ones. One that makes progress may take
-/// longer.
+/// How long after its start a layer's transfer may still be retried. An attempt that makes progress
+/// may run past this time.
 const LAYER_RETRIED_FOR: Duration = Duration::from_secs(60 * 60);
 
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
@@ -184,11 +184,15 @@ impl Repository {
         }
     }
 
+    /// Whether plain HTTP was only a guess, as for a registry on loopback. A mirror's scheme is
+    /// configured.
     fn may_upgrade_to_tls(&self, url: &Url) -> bool {
         url.scheme() == "http" && is_loopback(url) && !self.endpoint.is_mirror
     }
 
-    /// Answers the challenge in `rejection`, which a request with the header `rejected` got.
+    /// Answers the challenge in `rejection`, and returns the new `Authorization` header. `rejected`
+    /// is the header that was refused; if another request has replaced it meanwhile, that
+    /// replacement is used.
     async fn authenticate(
         &self,
         rejection: &Rejection,
@@ -281,7 +285,8 @@ impl Repository {
         secret_header(&format!("Basic {pair}"))
     }
 
-    /// Many registries answer alike for a private repository and for one that does not exist.
+    /// The error for refused access. It names both causes, because many registries answer alike for
+    /// a private repository and for one that does not exist.
     fn denied(&self, status: StatusCode) -> RegistryError {
         let cause = match self.endpoint.credentials {
             CredentialsSource::Anonymous if self.endpoint.is_mirror => {

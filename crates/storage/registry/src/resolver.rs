@@ -41,10 +41,12 @@ const MAX_IN_BACKGROUND: usize = 64;
 /// How many indexes may lie above a manifest.
 const MAX_INDEX_DEPTH: usize = 3;
 
-/// The limit on the documents in a record. Those of common images have under 30 KiB.
+/// The limit on the raw documents (indexes, manifest and configuration) in a record. Those of
+/// common images have under 30 KiB.
 const MAX_RECORDED_DOCUMENT_BYTES: usize = 512 << 10;
 
-/// After a failed revalidation, callers use the stale tag without waiting for this long.
+/// For this long after a failed revalidation, callers use the stale tag at once, and do not wait
+/// for the registry.
 const OUTAGE_REMEMBERED_FOR: Duration = Duration::from_secs(120);
 const MAX_OUTAGES: usize = 1024;
 
@@ -102,7 +104,7 @@ impl Resolver {
         }
     }
 
-    /// Resolves `reference`, which is that of `pull`.
+    /// Resolves `reference`, the parsed reference of `pull`.
     pub(crate) async fn resolve(
         self: &Arc<Self>,
         pull: &ImageRequest,
@@ -176,8 +178,9 @@ impl Resolver {
         Ok((lookup, known))
     }
 
-    /// Tries briefly to replace a record that lacks the entry point and the documents. Most actions
-    /// need neither, so a registry that is down, or has deleted the image, changes nothing.
+    /// Tries briefly to replace a record of release 0.2.0, which lacks the entry point and the
+    /// documents. Most actions need neither, so the old record stays in use if the registry is down
+    /// or has deleted the image.
     async fn upgrade_old_record(&self, lookup: &Lookup, known: &mut ImageRecord) {
         let read = |repository: Arc<Repository>| async move {
             lookup.read_image(&repository, wall_clock()).await
@@ -199,6 +202,7 @@ impl Resolver {
         let outage = outage.filter(|(since, _)| since.elapsed() < OUTAGE_REMEMBERED_FOR);
         let (refresh, is_joined) = self.refresh(lookup, Some(stale));
         let permit = Arc::clone(&self.in_background).try_acquire_owned();
+        // A task keeps a new refresh running after this caller has stopped waiting.
         if !is_joined && let Ok(permit) = permit {
             let refresh = refresh.clone();
             let stop = self.tasks.stop();
@@ -315,7 +319,7 @@ impl Lookup {
         match repository.manifest(Method::HEAD, self.reference.version()).await {
             Ok(head) => Ok(stated_hash(&head) == Some(known.target)),
             Err(failure @ RegistryError::Unavailable(..)) => Err(failure),
-            // Some servers do not support HEAD.
+            // Some servers do not support HEAD, so let the caller try GET.
             Err(_) => Ok(false),
         }
     }
@@ -357,8 +361,8 @@ impl Lookup {
         })
     }
 
-    /// Writes the record. That of a tag is also written for its digest, so that pinning the tag
-    /// needs no registry.
+    /// Writes the record. A tag's new image is also recorded under its digest, so that a later
+    /// reference by digest needs no request to the registry.
     async fn store(
         &self,
         record: &ImageRecord,
@@ -428,8 +432,8 @@ fn sha256(digest: Digest) -> [u8; 32] {
     digest.hash().try_into().unwrap_or_default()
 }
 
-/// A time in the future, from a node whose clock is ahead, is as uncertain as one equally far in
-/// the past.
+/// The distance of `time` from now. A time in the future, from a node whose clock is ahead, is as
+/// uncertain as one equally far in the past.
 fn age(time: SystemTime) -> Duration {
     wall_clock().duration_since(time).unwrap_or_else(|ahead| ahead.duration())
 }

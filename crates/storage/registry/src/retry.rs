@@ -8,7 +8,8 @@ use tokio::time::{self, Instant};
 
 use crate::failure::RegistryError;
 
-/// The pause between rounds is the timeout divided by this. Each round also has retries of its own.
+/// The pause between rounds is the timeout divided by this. A round tries the mirrors and the
+/// registry, each with a few quick retries of its own.
 const PAUSE_DIVISOR: u32 = 30;
 
 /// Calls `round` until it returns anything but [`RegistryError::Unavailable`], or has made no

@@ -61,7 +61,8 @@ impl Settings {
         let allowed = self.allowed.iter().map(|allowed| allowed.registry.api());
         let mut servers = Vec::new();
         for api in mirrors.chain(allowed) {
-            // A registry on a port of its own often has its token server at the host's HTTPS port.
+            // A registry on a port of its own often has its token server at the host's HTTPS port,
+            // so permit that port too.
             let token_port = Some(443).filter(|_| !is_loopback(api));
             let host = api.host_str().unwrap_or_default();
             let ports = api.port_or_known_default().into_iter().chain(token_port);
@@ -82,8 +83,9 @@ pub struct SettingError(&'static str);
 /// the API itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mirror {
+    /// The registry that is mirrored.
     pub(crate) of: RegistryHost,
-    /// The mirror's name in `config.json`.
+    /// The mirror's own host, by which its credentials are found in `--registry_config`.
     pub(crate) host: RegistryHost,
     /// The URL that a repository's name is appended to.
     pub(crate) api: Url,

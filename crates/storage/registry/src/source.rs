@@ -66,17 +66,18 @@ pub struct Image {
     /// A reference by digest to what was asked for, which may be an index:
     /// `docker://HOST/NAME@sha256:HEX`.
     pub pinned: String,
-    /// The SHA-256 digests of the packed layers, the lowest first.
+    /// The SHA-256 digests of the layer archives as the registry serves them, the lowest first.
     pub layers: Vec<Digest>,
     /// The configuration's `Env`.
     pub environment: Vec<(String, String)>,
-    /// Its `Entrypoint`. `None` if that is unusable, or if only a node of 0.2.0 has read the
-    /// configuration.
+    /// Its `Entrypoint`. `None` if that is unusable, or if the image's record was written by
+    /// release 0.2.0, which did not store it.
     pub entrypoint: Option<Vec<String>>,
     /// Any indexes, the manifest and the configuration, in this order and as the registry has sent
-    /// them. Empty if they are too large, or if only a node of 0.2.0 has read them.
+    /// them. Empty if they are too large, or if the record was written by release 0.2.0.
     pub documents: Vec<Bytes>,
-    /// Why the registry could not confirm that the tag still names this image.
+    /// Why the registry could not confirm that the tag still names this image. `None` unless an
+    /// outage has forced the use of a stale record.
     pub unconfirmed: Option<String>,
 }
 
