@@ -17,7 +17,8 @@ use crate::load::Error;
 use crate::mask::Masker;
 use crate::tree_diff::{TreeDiff, changed_paths};
 
-/// A longer option has a value glued to it, which rows must not hold.
+/// The longest option name. A longer one is taken to include its value, which may be secret and
+/// must not be stored in a row.
 const MAX_OPTION_BYTES: usize = 48;
 /// With more differing arguments, the command counts as changed as a whole.
 const MAX_OPTIONS: usize = 16;
@@ -78,15 +79,16 @@ fn outputs(side: &ActionSide) -> impl Iterator<Item = (&str, &str)> {
     paths.map(|path| around_configuration(path).unwrap_or((path, "")))
 }
 
-/// The configuration of `new`, if both have one and they differ. The first declared output tells
-/// it.
+/// The configuration of `new`, if both have one and they differ. It is read from the path of the
+/// first declared output.
 fn new_configuration<'a>(old: &'a ActionSide, new: &'a ActionSide) -> Option<&'a str> {
     let [old, new] =
         [old, new].map(|side| configuration(&side.command.outputs.iter().next()?.declared));
     new.filter(|_| old.is_some() && old != new)
 }
 
-/// Properties, then variables, then the command.
+/// The differences outside of the inputs: properties, then variables, then the command. The first
+/// one decides the miss reason.
 fn settings(old: &ActionSide, new: &ActionSide, rules: &Arc<Redaction>) -> Vec<Cause> {
     let sides = [old, new];
     let masker = Masker::new(&[&old.command, &new.command], rules);
@@ -102,10 +104,10 @@ fn settings(old: &ActionSide, new: &ActionSide, rules: &Arc<Redaction>) -> Vec<C
             .chain(named(CauseKind::Variable, variables))
             .collect();
     let options = options(&old.command.arguments, &new.command.arguments, &masker);
-    let is_whole =
+    let differs_beyond_options =
         options.is_none() || old.settings() != new.settings() || old.outputs() != new.outputs();
     causes.extend(options.into_iter().flatten());
-    causes.extend(is_whole.then(whole_command));
+    causes.extend(differs_beyond_options.then(whole_command));
     causes
 }
 

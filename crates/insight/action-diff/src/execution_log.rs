@@ -58,8 +58,8 @@ impl ExecutionLog {
     }
 
     /// How the inputs of `after` in this log differ from those of `before` in an earlier one.
-    /// `None` if a log lacks its action, or no path differs: the log does not say which files are
-    /// executable.
+    /// `None` if a log lacks its action, or if no path differs. The inputs may still differ then,
+    /// because the log does not say which files are executable.
     pub fn diff_inputs(&self, after: Digest, earlier: &Self, before: Digest) -> Option<TreeDiff> {
         let mut paths = BTreeMap::<&str, [Option<&TreeNode>; 2]>::new();
         let (old, new) = (earlier.inputs(before)?, self.inputs(after)?);

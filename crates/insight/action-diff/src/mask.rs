@@ -23,7 +23,8 @@ impl Masker {
         if self.0.hides(name, value) { MASK } else { value }.to_owned()
     }
 
-    /// Platform properties have further rules, which would hide variables such as `PWD`.
+    /// Also applies the stricter rules for platform properties. Variables are exempt from those
+    /// rules, which would hide harmless names such as `PWD`.
     pub(crate) fn property(&self, name: &str, value: &str) -> String {
         if bbb_platform::redacted(name, value) == value {
             self.variable(name, value)

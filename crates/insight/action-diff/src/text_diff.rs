@@ -19,7 +19,7 @@ const MAX_LINES: usize = 200;
 const MAX_LINE_BYTES: usize = 2000;
 const CONTEXT_LINES: usize = 3;
 /// After this time the diff is still correct, but no longer the shortest.
-const MAX_SEARCH: Duration = Duration::from_millis(500);
+const MAX_DIFF_TIME: Duration = Duration::from_millis(500);
 
 /// How the contents of two files differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -131,7 +131,7 @@ pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
 
 /// Calls one algorithm directly, because `similar::capture_diff_slices` compiles all of them.
 fn edits(before: &[&str], after: &[&str]) -> Vec<DiffOp> {
-    let deadline = Some(Instant::now() + MAX_SEARCH);
+    let deadline = Some(Instant::now() + MAX_DIFF_TIME);
     let mut capture = Compact::new(Replace::new(Capture::new()), before, after);
     let Ok(()) = myers::diff_deadline(
         &mut capture,

@@ -157,6 +157,8 @@ pub(crate) async fn diff_entries(
     Ok(diff)
 }
 
+/// Compares depth first. A differing directory is replaced by its differing entries, and is listed
+/// itself only if none can be named.
 async fn walk(
     cas: &dyn Cas,
     before: Vec<TreeEntry>,
@@ -165,7 +167,7 @@ async fn walk(
 ) -> Result<TreeDiff, Error> {
     let mut reader = DirectoryReader { cas, embedded: HashMap::new(), directories: 0, bytes: 0 };
     let mut changes = Vec::new();
-    let mut is_cut = false;
+    let mut has_dropped_paths = false;
     let mut pending = first_reversed(differing(".", before, after));
     while changes.len() < MAX_CHANGES
         && let Some(change) = pending.pop()
@@ -184,12 +186,15 @@ async fn walk(
             changes.push(change);
         }
         pending.append(&mut below);
-        // Without a filter, each pending path gives at least one change, so the others can never be
-        // shown.
-        is_cut |= pending.len() > MAX_CHANGES;
+        // Without a filter, each pending path gives at least one change, so the paths beyond
+        // `MAX_CHANGES` can never be shown and are dropped.
+        has_dropped_paths |= pending.len() > MAX_CHANGES;
         pending.drain(..pending.len().saturating_sub(MAX_CHANGES + 1));
     }
-    Ok(TreeDiff { changes, truncated: is_cut || !pending.is_empty() || reader.is_exhausted() })
+    Ok(TreeDiff {
+        changes,
+        truncated: has_dropped_paths || !pending.is_empty() || reader.is_exhausted(),
+    })
 }
 
 /// The entries that differ, in the order of their names.
