@@ -31,7 +31,8 @@ use crate::{
     error::Error,
     fold::Fold,
     keys::{
-        AttemptKey, BuildKey, ChunkObject, OPEN_MARKERS, RETAINED_MARKERS, StreamListing, StreamTag,
+        AttemptKey, BuildKey, ChunkObject, FINALIZED_BUILD_MARKERS, StreamListing, StreamTag,
+        UNFINALIZED_BUILD_MARKERS,
     },
     model::Build,
     proto::{Envelope, StoredEvent, event::Payload},
@@ -44,8 +45,8 @@ pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(90);
 const FRESH_FOR: Duration = Duration::from_millis(500);
 /// The least memory for models.
 const MIN_MEMORY_BYTES: u64 = 16 << 20;
-/// What a cached model counts for at least.
-const ENTRY_BYTES: u64 = 16 << 10;
+/// The memory that is counted for each cache entry in addition to its model.
+const CACHE_ENTRY_OVERHEAD_BYTES: u64 = 16 << 10;
 /// A load of more stored bytes than this is large. Large loads run one at a time, because the cache
 /// cannot evict a model that is being loaded.
 const LARGE_LOAD_BYTES: u64 = 256 << 10;
@@ -58,7 +59,7 @@ pub struct Builds {
     pub(crate) store: Arc<EventStore>,
     cache: Arc<Mutex<Cache<AttemptKey, CachedModel, ByMemory>>>,
     large_loads: Arc<Semaphore>,
-    model_bytes: usize,
+    max_model_bytes: usize,
 }
 
 /// A build as of one listing.
@@ -92,7 +93,7 @@ struct ByMemory;
 
 impl Weighter<AttemptKey, CachedModel> for ByMemory {
     fn weight(&self, _: &AttemptKey, cached: &CachedModel) -> u64 {
-        ENTRY_BYTES + cached.bytes
+        CACHE_ENTRY_OVERHEAD_BYTES + cached.bytes
     }
 }
 
@@ -113,7 +114,7 @@ impl Builds {
             store: Arc::new(EventStore::new(store, spool)),
             cache: Arc::new(Mutex::new(Cache::with_weighter(256, memory_bytes, ByMemory))),
             large_loads: Arc::new(Semaphore::new(1)),
-            model_bytes: (memory_bytes / 10 * 9) as usize,
+            max_model_bytes: (memory_bytes / 10 * 9) as usize,
         }
     }
 
@@ -166,7 +167,7 @@ impl Builds {
         self.delete(&BuildKey::new(InvocationAttemptId::parse(id).invocation)).await
     }
 
-    /// What this node has acknowledged and could not store.
+    /// The events that this node has acknowledged but could not write to the bucket.
     pub fn backlog(&self) -> Backlog {
         self.store.backlog()
     }
@@ -174,9 +175,15 @@ impl Builds {
     pub(crate) async fn delete(&self, key: &BuildKey) -> Result<(), Error> {
         let objects = self.store.list(&key.folder()).await?;
         self.store.delete(objects.into_iter().map(|meta| meta.location).collect()).await?;
-        lock(&self.cache).retain(|run, _| run.build != *key);
-        // The markers go last, so that expiry completes an interrupted deletion.
-        self.store.delete(vec![key.marker(OPEN_MARKERS), key.marker(RETAINED_MARKERS)]).await
+        lock(&self.cache).retain(|attempt, _| attempt.build != *key);
+        // Maintenance finds builds by these empty marker objects. They are deleted last, so that it
+        // can complete an interrupted deletion.
+        self.store
+            .delete(vec![
+                key.marker(UNFINALIZED_BUILD_MARKERS),
+                key.marker(FINALIZED_BUILD_MARKERS),
+            ])
+            .await
     }
 
     /// The build as the store has it now.
@@ -228,7 +235,7 @@ impl Builds {
     }
 
     fn empty_model(&self, stream: &StreamTag) -> Model {
-        let fold = Fold::new(self.model_bytes);
+        let fold = Fold::new(self.max_model_bytes);
         Model { stream: stream.clone(), fold, unlisted_events: 0, checked: None }
     }
 
@@ -267,7 +274,8 @@ impl Builds {
         mut model: OwnedMutexGuard<Model>,
         listing: StreamListing,
     ) -> Result<BuildSnapshot, Error> {
-        // Events from a spool can arrive after later ones.
+        // Events that a node has spooled during a bucket outage can arrive after later ones. A fold
+        // cannot go back, so it starts again if a gap was filled or the attempt has changed.
         let unlisted = listing.missing_until(model.fold.build().last_event);
         if model.stream != listing.stream || unlisted < model.unlisted_events {
             *model = self.empty_model(&listing.stream);

@@ -21,7 +21,8 @@ const MAX_CHUNK_BYTES: u64 = 64 << 20;
 
 /// Turns filtered requests into redacted, encoded `StoredEvent`s.
 pub(crate) fn redact(requests: Vec<Filtered>, redactor: &mut Redactor) -> Vec<Vec<u8>> {
-    // Two passes, because output can show a secret before the options do.
+    // The first pass learns secrets from the options, and the second removes them from all text.
+    // One pass would miss a secret that is printed before the event with its option.
     let events = requests.into_iter().map(|Filtered { bytes, shortened, malformed }| {
         let request = Request::decode(&*bytes).ok().filter(|_| !malformed);
         let mut envelope = request.and_then(|request| request.ordered?.envelope);
@@ -57,8 +58,8 @@ pub(crate) fn decode_next(object: &mut &[u8]) -> Option<Chunk> {
     Chunk::decode(&*bytes).ok()
 }
 
-/// Decodes a stored event, and the text in it that Bazel has encoded twice. Console output is not
-/// among that.
+/// Decodes a stored event, and the text in it that Bazel has encoded twice. Bazel encodes console
+/// output only once, so that is left as it is.
 pub(crate) fn decode_event(bytes: &[u8]) -> Option<StoredEvent> {
     if !bytes.windows(3).any(starts_twice_encoded_character) {
         return StoredEvent::decode(bytes).ok();

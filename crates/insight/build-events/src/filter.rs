@@ -17,7 +17,8 @@ use prost::encoding::encode_varint;
 use self::schema::{Content, Field, Schema};
 pub(crate) use self::schema::{REQUEST, STORED_EVENT};
 
-/// Beyond this size, lists end and text is cut. Bazel's console events have at most 1 MiB.
+/// Beyond this size, further elements of repeated fields are dropped and text is cut. Bazel's
+/// console events have at most 1 MiB.
 pub(crate) const MAX_KEPT_BYTES: usize = 4 << 20;
 /// Further space for the single fields that follow a long list.
 const RESERVE_BYTES: usize = 64 << 10;

@@ -72,7 +72,7 @@ impl Fold {
         for (sequence, bytes) in (chunk.first_sequence..u64::MAX).zip(&chunk.events) {
             if sequence > self.build.last_event {
                 // This time dates the build's rows. The end of the stream follows Bazel's last
-                // event, and must not change it.
+                // event, and must not change that date.
                 if !self.build.complete {
                     self.received_ms = chunk.received_ms;
                 }
@@ -82,13 +82,14 @@ impl Fold {
         let build = Arc::make_mut(&mut self.build);
         build.origin = origin::of(build);
         if let Some(sender) = chunk.sender {
-            build.instance = sender.permitted(&build.instance);
+            build.instance = sender.permitted_instance(&build.instance);
             build.identity = sender.identity;
             build.scope = sender.scope;
         }
     }
 
-    /// Notes whether events have stopped arriving. Without a result the build is then abandoned.
+    /// Records whether events have stopped arriving. A silent build counts as complete if it has an
+    /// exit code, and as abandoned otherwise.
     pub(crate) fn set_silent(&mut self, silent: bool) {
         if silent && self.build.exit_code.is_some() && !self.build.complete {
             Arc::make_mut(&mut self.build).complete = true;

@@ -33,8 +33,9 @@ use crate::{maintenance::BuildMaintenance, redact::Redaction, sender::Sender};
 
 /// How many chunks' acknowledgements wait for a client that does not read them.
 const MAX_UNREAD_ACKS: usize = 4096;
-/// How long a *busy* stream, one that buffers enough to need the shared memory, collects events.
-const BUSY_LINGER: Duration = Duration::from_millis(250);
+/// How long a *busy* stream, one that buffers enough to need the shared memory, collects events
+/// before it stores them. The time is short because other streams may be waiting for that memory.
+const LINGER_WITH_SHARED_MEMORY: Duration = Duration::from_millis(250);
 
 /// The receiving side of the Build Event Service, without its transport.
 #[derive(Clone)]
@@ -98,7 +99,7 @@ impl Ingest {
         let first = stop.until_requested(reader.next()).await.ok_or(StreamError::Stopping)?;
         let Some(first) = first? else { return Ok(()) };
         let mut writer = ChunkWriter::new(&self.context, sender, first)?;
-        writer.check_owner().await?;
+        writer.check_sender().await?;
         loop {
             let ended = tokio::select! {
                 biased;
@@ -129,7 +130,7 @@ async fn collect(
     while !writer.must_flush() {
         let mut due = writer.due();
         if let Some(since) = reader.busy_since().filter(|_| writer.has_events()) {
-            due = due.min(since.max(started) + BUSY_LINGER);
+            due = due.min(since.max(started) + LINGER_WITH_SHARED_MEMORY);
         }
         tokio::select! {
             biased;

@@ -16,18 +16,19 @@ use bbb_digest::{Digest, Function};
 use object_store::{ObjectMeta, path::Path};
 
 /// The folder that lists the builds whose rows are still to be recorded.
-pub(crate) const OPEN_MARKERS: &str = "inv-open";
+pub(crate) const UNFINALIZED_BUILD_MARKERS: &str = "inv-open";
 /// The folder that lists the builds whose rows are recorded, until they expire.
-pub(crate) const RETAINED_MARKERS: &str = "inv-kept";
+pub(crate) const FINALIZED_BUILD_MARKERS: &str = "inv-kept";
 /// The folder of the objects by which nodes read the store's clock.
-pub(crate) const CLOCK_PROBES: &str = "inv-clock";
+pub(crate) const CLOCK_SKEW_OBJECTS: &str = "inv-clock";
 
 /// An invocation id in a form that is safe in keys and file names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct BuildKey(String);
 
 impl BuildKey {
-    /// Ids like UUIDs stay readable; others are hashed. The key of a key is that key.
+    /// Ids like UUIDs stay readable; others are hashed. Passing the text of a key returns the same
+    /// key, so keys can be read back from object names.
     pub(crate) fn new(id: &str) -> Self {
         let id = id.trim().to_ascii_lowercase();
         let is_plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
@@ -38,7 +39,7 @@ impl BuildKey {
         Self::new(marker.location.filename().unwrap_or(""))
     }
 
-    /// The marker in [`OPEN_MARKERS`] or [`RETAINED_MARKERS`].
+    /// The marker in [`UNFINALIZED_BUILD_MARKERS`] or [`FINALIZED_BUILD_MARKERS`].
     pub(crate) fn marker(&self, folder: &str) -> Path {
         Path::from_iter([folder, &self.0])
     }
@@ -85,7 +86,7 @@ impl StreamTag {
     }
 
     /// Whether both attempts have the same build id.
-    pub(crate) fn is_related(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_build_id(&self, other: &Self) -> bool {
         self.build_hash == other.build_hash
     }
 
@@ -100,7 +101,7 @@ impl fmt::Display for StreamTag {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.earlier_attempts {
             0 => formatter.write_str(&self.build_hash),
-            runs => write!(formatter, "{}r{runs}", self.build_hash),
+            count => write!(formatter, "{}r{count}", self.build_hash),
         }
     }
 }
@@ -118,7 +119,7 @@ impl AttemptKey {
         Self { build, stream: None }
     }
 
-    /// Its listing among [all](Listing::all).
+    /// Picks this attempt from the result of [`StreamListing::all`].
     pub(crate) fn select(&self, listings: Vec<StreamListing>) -> Option<StreamListing> {
         let is_wanted = |stream| self.stream.as_ref().is_none_or(|wanted| *wanted == stream);
         listings.into_iter().rfind(|listing| is_wanted(listing.stream.clone()))

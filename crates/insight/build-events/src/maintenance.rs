@@ -129,8 +129,8 @@ impl MaintenanceState {
     }
 
     async fn run_job(&self, job: MaintenanceJob, key: BuildKey) {
-        // While events wait on this node's disk for the bucket, the bucket may lack some of this
-        // build.
+        // While events wait on this node's disk for the bucket, the bucket may lack a part of this
+        // build, so the job is postponed.
         if self.finalizer.builds.backlog().spooled_bytes > 0 {
             return self.schedule(job, key, RETRY_AFTER);
         }

@@ -1,7 +1,7 @@
 //! Removes secrets from events before they are stored, and from all other text before a page shows
 //! it. `docs/reference/redaction.md` states the rules.
 //!
-//! [`Redactor::structure`] handles options and metadata, where names and values are known.
+//! [`Redactor::redact_payload`] handles options and metadata, where names and values are known.
 //! [`Redactor::text`] then sees every piece of text, so a new field is redacted by default.
 
 mod assignment;
@@ -63,7 +63,8 @@ static BUILT_IN: LazyLock<[(SecretPattern, &str); 5]> = LazyLock::new(|| {
         r#"(?i)(?:(?:token|secret|passw(?:or)?d|credentials?|(?:api|access|private)[-_]?key)"?: +"?"#,
         r#"|\bbearer )(?P<secret>[^\s'"]{3,}\d[^\s'"]*)"#,
     );
-    // Without a mask, a repository has the same URL with and without credentials.
+    // Credentials in a URL are removed without leaving a mask, so that a repository has the same
+    // URL with and without credentials.
     let user = r#"://(?P<secret>[^/\s"]+@)"#;
     [(user, ""), (header, MASK), (argument, MASK), (labelled, MASK), (tokens, MASK)]
         .map(|(pattern, mask)| (pattern.parse().expect("a valid pattern"), mask))
@@ -191,8 +192,8 @@ impl Redactor {
         }
     }
 
-    /// Returns the text of an event's `field` without its secrets, or `None` if it has none. Other
-    /// text has no field.
+    /// Returns the text of an event's `field` without its secrets, or `None` if it has none. For
+    /// text from outside of an event, `field` is empty.
     pub fn text(&self, field: &str, text: &str) -> Option<String> {
         let mut text = Cow::Borrowed(text);
         let is_identifier = IDENTIFIERS.contains(&field);
@@ -218,7 +219,8 @@ impl Redactor {
 
     fn command_line(&mut self, line: &mut CommandLine) {
         for list in line.sections.iter_mut().filter_map(|section| section.flags.as_mut()) {
-            // These are the words of all rc files, where a value can stand apart from its option.
+            // These are the words of all rc files, where a value can stand apart from its option. A
+            // secret could not be recognised there, so they are dropped.
             list.flags.retain(|flag| flag.name != "default_override");
             for flag in &mut list.flags {
                 let mut option = format!("--{}={}", flag.name, flag.value);
@@ -230,8 +232,11 @@ impl Redactor {
         }
         let words_of = |section: &Section| section.words.clone().unwrap_or_default().words;
         let command = line.sections.iter().find(|it| it.label == "command").map(words_of);
-        let is_kept = command.is_some_and(|words| words.iter().any(|it| takes_arguments(it)));
-        for section in line.sections.iter_mut().filter(|it| !is_kept || it.label != "residual") {
+        let keeps_arguments =
+            command.is_some_and(|words| words.iter().any(|it| takes_arguments(it)));
+        for section in
+            line.sections.iter_mut().filter(|it| !keeps_arguments || it.label != "residual")
+        {
             section.words = None;
         }
         // Bazel sends the command line in several forms. Only the one with the options in effect is
@@ -268,7 +273,8 @@ impl Redactor {
             let digest = Digest::of(Function::Blake3, assignment.rest.as_bytes());
             format!("{REDACTED}:{}>", &digest.hex().as_str()[..4])
         } else {
-            // Other headers can hold a user or branch, which must stay readable elsewhere.
+            // Only a value with a secret's name is also removed from other text. Other headers can
+            // hold a user or branch, which must stay readable elsewhere.
             if is_secret_name(assignment.name) {
                 self.remember_secret(assignment.rest);
             }
@@ -297,16 +303,16 @@ impl Redactor {
     fn is_secret(&self, assignment: &Assignment<'_>) -> bool {
         match assignment.context {
             AssignmentContext::Header => true,
-            AssignmentContext::Environment => !self.keeps(assignment.name),
+            AssignmentContext::Environment => !self.is_visible_variable(assignment.name),
             AssignmentContext::Other => {
                 is_secret_name(assignment.name)
                     && !assignment.is_trivial()
-                    && !self.keeps(assignment.name)
+                    && !self.is_visible_variable(assignment.name)
             }
         }
     }
 
-    fn keeps(&self, name: &str) -> bool {
+    fn is_visible_variable(&self, name: &str) -> bool {
         let matches = |kept: &String| match kept.strip_suffix('*') {
             Some(prefix) => {
                 let start = name.get(..prefix.len());
@@ -330,7 +336,8 @@ impl Redactor {
         {
             let position = self.known.partition_point(|known| known.len() > secret.len());
             self.known.insert(position, secret.to_owned());
-            // Options are encoded twice, and output is not.
+            // Bazel encodes non-ASCII text as UTF-8 twice in options, but once in console output,
+            // so both spellings are remembered.
             if let Some(printed) = decode_twice_encoded(secret) {
                 self.remember_secret(&printed);
             }

@@ -39,7 +39,7 @@ impl Sender {
 
 impl proto::Sender {
     /// The instance under which a build of this sender is shown, if its client claims `instance`.
-    pub(crate) fn permitted(&self, instance: &str) -> String {
+    pub(crate) fn permitted_instance(&self, instance: &str) -> String {
         let patterns = self.instances.iter().map(|it| (it.pattern.clone(), it.includes));
         let set = InstanceSet(patterns.collect());
         if set.contains(instance) { instance } else { set.example().unwrap_or("*") }.to_owned()

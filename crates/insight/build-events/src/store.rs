@@ -26,7 +26,8 @@ use crate::error::Error;
 
 /// How long a build waits for the bucket before its events go to the spool.
 const SPOOL_AFTER: Duration = Duration::from_secs(3);
-/// How long it waits for reads that only the spool can answer.
+/// How long a build waits for reads while the bucket is unreachable: long enough for the local
+/// spool.
 const SPOOL_READ_WITHIN: Duration = Duration::from_millis(200);
 /// The deadline of other requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -62,7 +63,7 @@ pub(crate) struct EventStore {
     is_unreachable: AtomicBool,
     spooled_bytes: AtomicU64,
     /// Held exclusively to count the spool, and shared to write to it.
-    counting: RwLock<()>,
+    spool_recount: RwLock<()>,
     spool_written: Notify,
     clock: StoreClock,
     pub dropped_events: AtomicU64,
@@ -75,7 +76,7 @@ impl EventStore {
             spool,
             is_unreachable: AtomicBool::new(false),
             spooled_bytes: AtomicU64::new(0),
-            counting: RwLock::new(()),
+            spool_recount: RwLock::new(()),
             spool_written: Notify::new(),
             clock: StoreClock::default(),
             dropped_events: AtomicU64::new(0),
@@ -123,8 +124,9 @@ impl EventStore {
                 tracing::warn!(error, "Failed to write build events to the bucket; spooling them");
             }
         }
-        let _writing = self.counting.read().await;
-        // The uploader's count waits for this write, and corrects the size if the write fails.
+        let _writing = self.spool_recount.read().await;
+        // The uploader can be woken already, because the lock delays its recount until this write
+        // has ended. The recount corrects `spooled_bytes` if the write fails.
         self.spool_written.notify_one();
         let size = bytes.len() as u64 + FILE_BYTES;
         let grown = |total| Some(total + size).filter(|total| *total <= spool.max_bytes);
@@ -144,8 +146,9 @@ impl EventStore {
         retried(|| read(&*self.bucket, path)).await
     }
 
-    /// Lists both stores. While the bucket is unreachable, spooled events alone will do. A spooled
-    /// heartbeat will not: the build would seem to have no events.
+    /// Lists both stores. While the bucket is unreachable, it is skipped if the spool has events in
+    /// `folder`. A spooled heartbeat is not enough for that, because the build would seem to have
+    /// no events.
     pub(crate) async fn list(&self, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
         let mut objects = Vec::new();
         if let Some(spool) = self.spool_in_use() {
@@ -207,12 +210,12 @@ impl EventStore {
 
     /// Recounts the size of the spool, moves its objects to the bucket, and returns their number.
     async fn upload_all(&self, spool: &dyn ObjectStore) -> Result<usize, Error> {
-        let counting = self.counting.write().await;
+        let spool_recount = self.spool_recount.write().await;
         let listed = list(spool, &Path::default()).await;
         // A spool that cannot be read must not keep events from the bucket.
         let objects = listed.inspect_err(|_| self.is_unreachable.store(false, Relaxed))?;
         self.spooled_bytes.store(objects.iter().map(|meta| meta.size + FILE_BYTES).sum(), Relaxed);
-        drop(counting);
+        drop(spool_recount);
         let count = objects.len();
         let upload = |meta: ObjectMeta| async move {
             self.put(&meta.location, read(spool, &meta.location).await?).await?;

@@ -20,8 +20,8 @@ impl Builds {
     /// unused.
     pub(crate) async fn stream_of(&self, key: &BuildKey, head: &Chunk) -> StreamTag {
         let build_id = head.stream.as_ref().map_or("", |stream| &stream.build_id);
-        // Senders never share a stream, so none can replace another's chunks even if `is_foreign`
-        // could not tell.
+        // Senders never share a stream, so none can replace another's chunks even if
+        // `belongs_to_other_sender` has timed out.
         let first = match &head.sender {
             Some(sender) => {
                 StreamTag::first(&format!("{}\0{}\0{build_id}", sender.identity, sender.scope))
@@ -31,7 +31,7 @@ impl Builds {
         let choose = async {
             let listings = self.list(key).await?;
             if let Some(related) =
-                listings.iter().rfind(|attempt| attempt.stream.is_related(&first))
+                listings.iter().rfind(|attempt| attempt.stream.has_same_build_id(&first))
                 && !self.begins_another_attempt(head, related).await?
             {
                 return Ok(Some(related.stream.clone()));
@@ -44,19 +44,20 @@ impl Builds {
     /// Whether the invocation id belongs to a build to which `sender` may not add. If the store
     /// does not answer soon, the id is assumed to be unused, because a refusal would fail every
     /// build during an outage.
-    pub(crate) async fn is_foreign(&self, key: &BuildKey, sender: &Sender) -> bool {
+    pub(crate) async fn belongs_to_other_sender(&self, key: &BuildKey, sender: &Sender) -> bool {
         let check = async {
             let listings = self.list(key).await?;
             let Some(attempt) = listings.first() else { return Ok(false) };
-            // A merge of the chunks can remove the listed one, and then the build exists.
-            let owner = match self.first_chunk(attempt).await {
+            // Maintenance may have merged the listed chunk into a new object. The build still
+            // exists then, so it is listed again.
+            let first_chunk = match self.first_chunk(attempt).await {
                 Err(error) if error.is_not_found() => match self.list(key).await?.first() {
                     Some(attempt) => self.first_chunk(attempt).await?,
                     None => return Ok(false),
                 },
                 chunk => chunk?,
             };
-            Ok(!sender.may_add_to(owner.and_then(|chunk| chunk.sender).as_ref()))
+            Ok(!sender.may_add_to(first_chunk.and_then(|chunk| chunk.sender).as_ref()))
         };
         self.store.unless_slow(check).await.unwrap_or(false)
     }

@@ -12,7 +12,7 @@ use crate::{
     proto::{self, Id, TargetId, aborted::Reason, event::Payload, event_id::Kind},
 };
 
-/// One broken package can fail every target.
+/// The most problems that a build lists. One broken package can fail every target.
 const MAX_PROBLEMS: usize = 200;
 
 /// Where a build's targets and tests are in its lists.
@@ -122,7 +122,8 @@ impl TargetIndex {
         if !event.success {
             self.end_unbuilt_test(build, id, TargetStatus::Failed);
         } else if timeout_ms(event) == 0 && id.aspect.is_empty() {
-            // Bazel gives the timeout of each test that it is about to run.
+            // Bazel gives the timeout of each test that it is about to run, so a test without one
+            // will not run.
             self.remove_announced_test(build, &id.label);
         }
     }
@@ -174,7 +175,8 @@ impl TargetIndex {
             Some(Kind::Pattern(id) | Kind::PatternSkipped(id)) => id.patterns.join(" "),
             _ => String::new(),
         };
-        // Bazel repeats the reason for every event that it announced and will not send.
+        // Bazel repeats the reason for every event that it announced and will not send. Without a
+        // label, a crash is listed only once.
         let label = if is_crash { String::new() } else { label };
         if is_crash || status == TargetStatus::Failed && !label.is_empty() {
             let reason = reason.as_str_name().to_lowercase();

@@ -1,8 +1,8 @@
 //! Parses the incoming bytes of one build event stream into events, reduced to the fields of
 //! `proto/events.proto`.
 //!
-//! A stream that buffers more than [`FREE_BYTES`] is *busy*, and must reserve memory from a shared
-//! budget. This applies backpressure when many clients send large events.
+//! A stream that buffers more than [`MAX_UNRESERVED_BYTES`] is *busy*, and must reserve memory from
+//! a shared budget. This applies backpressure when many clients send large events.
 
 use std::{mem, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// What every stream may buffer without a reservation.
-const FREE_BYTES: usize = 128 << 10;
+const MAX_UNRESERVED_BYTES: usize = 128 << 10;
 /// What a stream reserves to buffer more: a full chunk, the largest event, and their redacted form.
 pub(super) const BUSY_STREAM_BYTES: u64 = 2 * MAX_KEPT_BYTES as u64;
 /// How long a client may pause within a message while it has that reservation.
@@ -114,7 +114,7 @@ impl EventReader {
                 self.reserved =
                     Some((self.memory.reserve(BUSY_STREAM_BYTES).await, Instant::now()));
             }
-            let piece = if self.filter.buffered_bytes() > FREE_BYTES {
+            let piece = if self.filter.buffered_bytes() > MAX_UNRESERVED_BYTES {
                 let deadline = *self.waiting_since.get_or_insert_with(Instant::now) + MAX_PAUSE;
                 let piece = timeout_at(deadline, self.pieces.try_next()).await;
                 piece.unwrap_or(Err(StreamError::Interrupted))
@@ -148,6 +148,6 @@ impl EventReader {
     }
 
     fn is_busy(&self) -> bool {
-        self.returned_bytes + self.filter.buffered_bytes() > FREE_BYTES
+        self.returned_bytes + self.filter.buffered_bytes() > MAX_UNRESERVED_BYTES
     }
 }

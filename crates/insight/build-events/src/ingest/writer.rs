@@ -24,7 +24,7 @@ use crate::{
     chunk,
     error::Error,
     filter::Filtered,
-    keys::{BuildKey, OPEN_MARKERS, StreamTag},
+    keys::{BuildKey, StreamTag, UNFINALIZED_BUILD_MARKERS},
     maintenance::BuildMaintenance,
     proto::{Chunk, Response, StreamId},
     redact::{Redaction, Redactor},
@@ -33,7 +33,8 @@ use crate::{
 
 /// The size at which a chunk is stored at once.
 const CHUNK_BYTES: usize = 1 << 20;
-/// How long the first events of a stream wait for more. The link that Bazel prints works from then.
+/// How long the first events of a stream wait for more. The wait is short, because the build's URL
+/// that Bazel prints works only once they are stored.
 const FIRST_LINGER: Duration = Duration::from_millis(250);
 /// Later events wait for a tenth of the stream's age, within these bounds, to save requests.
 const LINGER: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(4);
@@ -91,7 +92,7 @@ pub(super) struct ChunkWriter<'a> {
     /// Tells this attempt's chunks from those of other attempts with the invocation id. Chosen with
     /// the first chunk.
     tag: Option<StreamTag>,
-    /// Whether the marker that lists the build as open was written.
+    /// Whether the build's marker was written: the empty object that lists it as not yet finalized.
     has_marker: bool,
     /// Whether the event that ends the stream was flushed.
     finished: bool,
@@ -141,10 +142,11 @@ impl<'a> ChunkWriter<'a> {
     }
 
     /// Refuses a stream for the build of another sender.
-    pub(super) async fn check_owner(&self) -> Result<(), StreamError> {
+    pub(super) async fn check_sender(&self) -> Result<(), StreamError> {
         let Some(sender) = &self.sender else { return Ok(()) };
-        let is_foreign = self.context.maintenance.builds().is_foreign(&self.key, sender).await;
-        if is_foreign { Err(StreamError::Foreign) } else { Ok(()) }
+        let belongs_to_other_sender =
+            self.context.maintenance.builds().belongs_to_other_sender(&self.key, sender).await;
+        if belongs_to_other_sender { Err(StreamError::Foreign) } else { Ok(()) }
     }
 
     /// Adds an event. Not to be called while [`Self::must_flush`] holds.
@@ -264,7 +266,7 @@ impl<'a> ChunkWriter<'a> {
         }
         let builds = self.context.maintenance.builds();
         // Maintenance finds builds by their markers, so no chunk may precede the marker.
-        let marker = self.key.marker(OPEN_MARKERS);
+        let marker = self.key.marker(UNFINALIZED_BUILD_MARKERS);
         let (marked, tag) = tokio::join!(
             builds.store.put_or_spool(&marker, Bytes::new()),
             builds.stream_of(&self.key, head),

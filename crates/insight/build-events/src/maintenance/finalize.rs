@@ -1,8 +1,9 @@
 //! Finalizes a build once no more events will come: records its rows, merges its small chunks so
-//! that it loads faster, and moves it from the open to the retained builds.
+//! that it loads faster, and moves its marker, the empty object by which the periodic sweep finds
+//! it, to the folder of finalized builds.
 //!
 //! Both the receiving node and the sweep may call this, so [`RecordingState`] keeps target and test
-//! rows from being recorded twice.
+//! rows from being recorded twice. An invocation attempt is `closed` once those rows are recorded.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
@@ -24,13 +25,15 @@ use crate::{
     builds::{ABANDONED_AFTER, BuildSnapshot, Builds},
     error::Error,
     keys::{
-        AttemptKey, BuildKey, ChunkObject, OPEN_MARKERS, RETAINED_MARKERS, StreamListing, StreamTag,
+        AttemptKey, BuildKey, ChunkObject, FINALIZED_BUILD_MARKERS, StreamListing, StreamTag,
+        UNFINALIZED_BUILD_MARKERS,
     },
 };
 
-/// How long a build waits for events from a spool, or from a client that may come back. Rows of
-/// targets and tests cannot be replaced, so they are delayed for this long.
-pub(super) const CLOSE_AFTER: Duration = Duration::from_secs(3600);
+/// How long a build waits for events that a node has kept on its disk during a bucket outage, or
+/// that come from a client that may come back. Rows of targets and tests cannot be replaced, so
+/// they are delayed for this long.
+pub(super) const MAX_WAIT_FOR_LATE_EVENTS: Duration = Duration::from_secs(3600);
 /// The size up to which chunks are merged into one object.
 const MERGED_BYTES: u64 = 1 << 20;
 /// Fewer chunks are read in one round of requests anyway.
@@ -65,64 +68,70 @@ impl Finalizer {
         let _lock = self.locks[self.hasher.hash_one(key) as usize % self.locks.len()].lock().await;
         let store = &self.builds.store;
         let attempts = tracked_attempts(self.builds.list(key).await?);
-        let mut summary = RecordingState::read(store, key).await?.unwrap_or_default();
+        let mut recorded = RecordingState::read(store, key).await?.unwrap_or_default();
         for (position, stream) in attempts.iter().enumerate() {
             let is_latest = position + 1 == attempts.len();
-            if !is_latest && summary.of_attempt(stream).closed {
+            if !is_latest && recorded.of_attempt(stream).closed {
                 continue;
             }
-            // Pages share the model of the latest attempt.
+            // The latest attempt is loaded without its tag, so that it shares a cache entry with
+            // the web UI.
             let attempt =
                 AttemptKey { build: key.clone(), stream: (!is_latest).then(|| stream.clone()) };
             let snapshot = self.builds.load(&attempt).await?;
             let is_due =
                 |found: &BuildSnapshot| found.listing.stream == *stream && has_ended(found);
             let Some(snapshot) = snapshot.filter(is_due) else { continue };
-            self.record(key, &snapshot, &mut summary, &attempts).await?;
-            // A merged object is new, and would make an abandoned build look alive.
+            self.record(key, &snapshot, &mut recorded, &attempts).await?;
+            // An incomplete build is not merged: the new object's modification time would make an
+            // abandoned build look alive.
             if has_all_events(&snapshot) {
                 self.merge(key, &snapshot.listing).await?;
             }
         }
-        if !attempts.is_empty() && attempts.iter().all(|stream| summary.of_attempt(stream).closed) {
-            store.put(&key.marker(RETAINED_MARKERS), Bytes::new()).await?;
-            store.delete(vec![key.marker(OPEN_MARKERS)]).await?;
+        if !attempts.is_empty() && attempts.iter().all(|stream| recorded.of_attempt(stream).closed)
+        {
+            store.put(&key.marker(FINALIZED_BUILD_MARKERS), Bytes::new()).await?;
+            store.delete(vec![key.marker(UNFINALIZED_BUILD_MARKERS)]).await?;
         }
         Ok(())
     }
 
-    /// Records the rows that an ended attempt lacks, and notes them in `summary`.
+    /// Records the rows that an ended attempt lacks, and notes them in `recorded`.
     async fn record(
         &self,
         key: &BuildKey,
         snapshot: &BuildSnapshot,
-        summary: &mut RecordingState,
+        recorded: &mut RecordingState,
         attempts: &[StreamTag],
     ) -> Result<(), Error> {
         let BuildSnapshot { build, listing, silence, .. } = snapshot;
-        let before = summary.of_attempt(&listing.stream);
+        let before = recorded.of_attempt(&listing.stream);
         let row = rows::ended(snapshot);
         let ts = row.ts;
         let whole = has_all_events(snapshot);
-        let closed = before.closed || whole || *silence >= CLOSE_AFTER;
+        let closed = before.closed || whole || *silence >= MAX_WAIT_FOR_LATE_EVENTS;
         let after =
             RecordedAttempt { stream: listing.stream.to_string(), row_us: ts.0, whole, closed };
-        // A client that missed the last acknowledgements sends those events again.
+        // A client that missed the last acknowledgements sends those events again, so the attempt
+        // may be recorded already.
         if after == before || before.whole {
             return Ok(());
         }
         if whole || after.row_us != before.row_us {
             self.host.record(vec![row.into()]).await;
         }
-        summary.set(after, attempts);
+        recorded.set(after, attempts);
         if attempts.len() == MAX_INVOCATION_ATTEMPTS {
-            // The list would grow for as long as the id is in use.
-            summary.files.clear();
+            // Otherwise the list of blobs to renew would grow for as long as clients reuse the
+            // invocation id.
+            recorded.files.clear();
         }
         let files = build.diagnostic_files().filter(|file| file.uri.starts_with("bytestream:"));
-        summary.files.extend(files.map(|file| file.uri.clone()));
-        // The row above may repeat after a crash. The rows below would count twice.
-        summary.write(&self.builds.store, key).await?;
+        recorded.files.extend(files.map(|file| file.uri.clone()));
+        // The order matters after a crash. Repeating the invocation row is harmless, so it is
+        // recorded before this write. Target and test rows would count twice, so they follow it.
+        recorded.write(&self.builds.store, key).await?;
         if closed && !before.closed {
             let batches = stream::iter(rows::details(build, ts)).chunks(ROW_BATCH).boxed();
             batches.for_each(|rows| self.host.record(rows)).await;
@@ -151,8 +160,9 @@ fn has_ended(snapshot: &BuildSnapshot) -> bool {
     snapshot.build.complete || snapshot.silence >= ABANDONED_AFTER
 }
 
-/// The attempts that may lack rows, the latest last. An earlier release numbers no attempt, and
-/// remembers only its last.
+/// The attempts that may lack rows, the latest last. Earlier releases did not number attempts, and
+/// kept the recording state of only the last one. Other unnumbered attempts are skipped, because
+/// their rows could be recorded twice.
 fn tracked_attempts(listings: Vec<StreamListing>) -> Vec<StreamTag> {
     let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_attempts == 0).count();
     let skipped =

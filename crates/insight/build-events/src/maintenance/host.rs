@@ -10,7 +10,8 @@ use bbb_rows::AnyRow;
 /// The node that maintenance runs on.
 #[async_trait]
 pub trait MaintenanceHost: Send + Sync {
-    /// Whether this node sweeps for the cluster. It does no harm if two do for a while.
+    /// Whether this node is the one that periodically scans all stored builds, to finalize or
+    /// expire them. It does no harm if two nodes do so for a while.
     fn sweeps(&self) -> bool;
 
     /// Adds rows to the tables, and waits until they are durable.

@@ -13,7 +13,7 @@ use crate::{
 const MAX_LIST_BYTES: usize = 8 << 10;
 /// How many output files and sets are counted for one build. Targets share sets, so the total can
 /// be quadratic in the number of events.
-const MAX_COUNTED: usize = 5_000_000;
+const MAX_COUNTED_OUTPUTS: usize = 5_000_000;
 
 /// Options that describe the invocation or its terminal, not how it builds.
 const INCIDENTAL_OPTIONS: [&str; 13] = [
@@ -49,9 +49,10 @@ pub(super) fn ended(snapshot: &BuildSnapshot) -> InvocationRow {
 
 /// The rows of targets and tests.
 pub(super) fn details(build: &Build, ts: Timestamp) -> impl Iterator<Item = AnyRow> {
-    let mut counted = 0;
+    let mut counted_outputs = 0;
     let inputs_hash = inputs_hash(build);
-    let targets = targets(build).map(move |entry| target(build, entry, ts, &mut counted).into());
+    let targets =
+        targets(build).map(move |entry| target(build, entry, ts, &mut counted_outputs).into());
     let tests = build.tests.iter().flat_map(move |test| {
         let unbuilt = (test.status == TestStatus::FailedToBuild && test.attempts.is_empty())
             .then(|| attempt(build, test, &failure_to_build(build)));
@@ -143,7 +144,7 @@ fn targets(build: &Build) -> impl Iterator<Item = &Target> {
     build.targets.iter().filter(|target| target.aspect.is_empty())
 }
 
-fn target(build: &Build, target: &Target, ts: Timestamp, counted: &mut usize) -> TargetRow {
+fn target(build: &Build, target: &Target, ts: Timestamp, counted_outputs: &mut usize) -> TargetRow {
     let mut row = TargetRow {
         ts,
         instance: build.instance.clone(),
@@ -159,9 +160,9 @@ fn target(build: &Build, target: &Target, ts: Timestamp, counted: &mut usize) ->
         tags: joined(&target.tags, ","),
         ..TargetRow::default()
     };
-    if *counted < MAX_COUNTED {
+    if *counted_outputs < MAX_COUNTED_OUTPUTS {
         for set in build.sets(&target.outputs) {
-            *counted += 1 + set.files.len() + set.file_sets.len();
+            *counted_outputs += 1 + set.files.len() + set.file_sets.len();
             let sizes = set.files.iter().filter_map(|file| file.size_bytes);
             row.output_files += set.files.len() as u64;
             row.output_bytes = sizes.fold(row.output_bytes, u64::saturating_add);

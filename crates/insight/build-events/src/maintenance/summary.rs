@@ -70,7 +70,8 @@ impl RecordingState {
     pub(super) async fn write(&self, store: &EventStore, key: &BuildKey) -> Result<(), Error> {
         // Strings and numbers always serialize.
         let json = serde_json::to_vec(self).unwrap_or_default();
-        // A failed write may still have happened, and a retry would then skip the rows.
+        // A failed write may still have happened, and a retry of the finalization would then take
+        // the rows for recorded. So the write falls back to the local disk instead of failing.
         store.put_or_spool(&key.summary(), json.into()).await
     }
 

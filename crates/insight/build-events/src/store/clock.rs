@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::keys::CLOCK_PROBES;
+use crate::keys::CLOCK_SKEW_OBJECTS;
 
 /// How long a measurement is used.
 const VALID_FOR: Duration = Duration::from_secs(3600);
@@ -23,7 +23,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// How long a page waits for one.
 const MEASURE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Shows the node's time until it is first measured.
+/// An estimate of the bucket's clock. It equals the node's clock until the skew is first measured.
 #[derive(Default)]
 pub(super) struct StoreClock {
     /// How far the store's clock is ahead of the node's.
@@ -58,7 +58,7 @@ impl StoreClock {
 
 async fn measure_ahead_ms(store: &dyn ObjectStore) -> object_store::Result<i64> {
     // A new name each time, because some stores take one write a second to a key.
-    let path = Path::from(format!("{CLOCK_PROBES}/{:016x}", RandomState::new().hash_one(())));
+    let path = Path::from(format!("{CLOCK_SKEW_OBJECTS}/{:016x}", RandomState::new().hash_one(())));
     store.put(&path, PutPayload::new()).await?;
     let written = SystemTime::now();
     let stamped = store.head(&path).await;
