@@ -4,6 +4,8 @@
 //! The node that recorded a request guessed the reason from its own memory
 //! (`Request::miss_reason`). This module revises the guess with the rows of all nodes. A `MissRow`
 //! has both: `first_reason` and `reason`.
+//!
+//! An earlier *version* of an action has the same target and outputs, but another digest.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -79,13 +81,13 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let mut rows = index.action_requests(&row.action, Some(row.ts), MAX_REQUESTS).await?;
     rows.retain(|other| other.invocation == row.invocation);
     let mut names = Interner::default();
-    let Some(alone) = Request::of(row, &mut names) else { return Ok(None) };
+    let Some(request) = Request::of(row, &mut names) else { return Ok(None) };
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
-    let all = Requests::new(requests.chain([alone.clone()]).collect());
+    let all = Requests::new(requests.chain([request.clone()]).collect());
     let mut misses: Vec<_> = all.misses().collect();
     // `Requests` keeps no lookup that missed the cache, so one that is to be explained is added as
     // if its action had run.
-    misses.extend((!alone.outcome.ran()).then_some(&alone));
+    misses.extend((!request.outcome.ran()).then_some(&request));
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
         build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
@@ -134,13 +136,15 @@ async fn explain(
 /// same action.
 fn reason_if_unchanged(miss: &Request, same: Option<&Request>) -> Option<MissReason> {
     use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
-    // `Execute` can look an action up without leaving a row, but Bazel always calls
-    // `GetActionResult` first.
+    // The absence of a lookup row proves that the cache was skipped only for clients that otherwise
+    // call `GetActionResult`: Bazel, and those that upload results. A lookup inside `Execute`
+    // leaves no row.
     let always_looks_up = miss.outcome == Outcome::Uploaded || &*miss.tool == "bazel";
     let was_skipped = !miss.was_looked_up && (always_looks_up || miss.miss_reason == Skipped);
     match (miss.miss_reason, same) {
-        // The recording node saw the first three causes itself. The other two say that it knew an
-        // earlier result, and stand if the rows have none to check them against.
+        // The recording node observed `NotCacheable`, `Incomplete` and `Concurrent` itself.
+        // `Evicted` and `FailedBefore` say that it knew an earlier result, and stand if the rows
+        // have none to check them against.
         (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
             Some(miss.miss_reason)
         }

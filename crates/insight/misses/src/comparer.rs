@@ -20,8 +20,8 @@ use crate::{Result, Sources};
 /// The largest execution log, as stored.
 const MAX_LOG_BYTES: u64 = 64 << 20;
 /// The memory for all execution logs of one analysis, and for one of them.
-const LOGS_MEMORY_BYTES: usize = 128 << 20;
-const LOG_MEMORY_BYTES: usize = LOGS_MEMORY_BYTES / 2;
+const ALL_LOGS_MEMORY_BYTES: usize = 128 << 20;
+const ONE_LOG_MEMORY_BYTES: usize = ALL_LOGS_MEMORY_BYTES / 2;
 /// The most builds whose execution log one analysis looks for.
 const MAX_LOGS: usize = 32;
 
@@ -73,7 +73,7 @@ impl<'a> Comparer<'a> {
         if changes.has_other_outputs && after.is_test() {
             return Ok(None);
         }
-        // Opaque inputs differ, but the CAS cannot name a changed path.
+        // Opaque inputs differ, but the CAS cannot name a changed path. The execution logs may.
         if changes.inputs.is_opaque()
             && let Some(inputs) = self.logged_inputs(before, after).await?
         {
@@ -142,7 +142,8 @@ impl<'a> Comparer<'a> {
             return Ok(log.clone());
         }
         let used_bytes: usize = logs.values().flatten().map(|log| log.memory_bytes()).sum();
-        let memory_bytes = LOGS_MEMORY_BYTES.saturating_sub(used_bytes).min(LOG_MEMORY_BYTES);
+        let memory_bytes =
+            ALL_LOGS_MEMORY_BYTES.saturating_sub(used_bytes).min(ONE_LOG_MEMORY_BYTES);
         if logs.len() >= MAX_LOGS || memory_bytes == 0 {
             return Ok(None);
         }
@@ -177,9 +178,9 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(work())).await?)
 }
 
-/// Whether `changes` has fewer changes than `other` to sources and command or to the environment,
-/// and more to neither. So a version of another person wins only if it does not add that person's
-/// edits or settings.
+/// Whether `changes` is the smaller difference. Code (inputs and options) and environment are
+/// compared separately: one must have fewer changes than in `other`, and neither may have more. So
+/// a version of another person wins only if it does not add that person's edits or settings.
 fn is_closer(changes: &ChangeSummary, other: &ChangeSummary) -> bool {
     let is_known = |inputs: &TreeDiff| !inputs.is_opaque() && !inputs.truncated;
     let (own_code, own_environment) = differences(changes);

@@ -13,7 +13,8 @@ use crate::{Result, Sources, analysis};
 
 /// How long a request waits for the analysis of its build, before it is explained on its own.
 const MAX_WAIT: Duration = Duration::from_secs(3);
-/// How many requests for one action are taken to end in the same microsecond.
+/// How many rows are read to find the earlier request by its time. Several requests for one action
+/// can end in the same microsecond.
 const MAX_SIMULTANEOUS: usize = 4;
 
 impl Explainer {
@@ -33,6 +34,7 @@ impl Explainer {
             let misses = self.of_build(&row.invocation, MAX_WAIT).await;
             miss = misses.and_then(|misses| misses.get(row.ts, &row.action).cloned());
         }
+        // If the build's analysis is late or has found nothing, the request is analysed by itself.
         if miss.as_ref().is_none_or(|it| it.reason == MissReason::Unknown && it.previous.is_empty())
         {
             miss = analysis::of_request(sources, row).await?;

@@ -17,7 +17,7 @@ use crate::request::{ActionIdentity, Interner, MatchKey, Request, Requests, hash
 /// How many of the latest builds of a user, and of a branch, are searched.
 const MAX_BUILDS: usize = 100;
 /// How many of its latest versions an action is compared with if no related build has one.
-const MAX_UNRELATED: usize = 8;
+const MAX_FALLBACK_VERSIONS: usize = 8;
 
 /// The earlier requests for the misses of one build.
 #[derive(Default)]
@@ -111,7 +111,8 @@ impl EarlierRequests {
 
     /// The latest other versions of the action, the most closely related first.
     pub(crate) fn versions(&self, miss: &Request) -> Vec<&Request> {
-        // Clients without invocation ids have several builds under one id.
+        // Clients without invocation ids have several builds under one id, so the build itself may
+        // contain an earlier version.
         let own =
             miss.identity.and_then(|identity| self.own.get(&identity.exact)).into_iter().flatten();
         let own = own.filter(|own| own.ts < miss.started).max_by_key(|own| own.ts);
@@ -170,6 +171,7 @@ impl EarlierRequests {
         }
     }
 
+    /// Finds the latest earlier request with the same action digest for each of `misses`.
     async fn find_same(&mut self, search: &SearchScope<'_>, misses: &[&Request]) -> Result<()> {
         let mut keys = HashMap::new();
         let mut time_spans = HashMap::new();
@@ -180,7 +182,8 @@ impl EarlierRequests {
         let group_of = move |row: &ActionRow| {
             let group = MatchKey::of_digest(&row.instance, &row.action);
             let &(started, ended) = time_spans.get(&group)?;
-            // A hit during the execution got that execution's result.
+            // A hit during the execution got that execution's result, so a hit counts as earlier
+            // only if it precedes the start.
             (row.ts < if row.outcome == Outcome::Hit { started } else { ended }).then_some(group)
         };
         for (group, rows) in self.search(search, keys, group_of, None, /* per_group */ 1).await? {
@@ -208,7 +211,8 @@ impl EarlierRequests {
             let group = matching.group(ActionIdentity::of(row)?);
             (row.ts < *starts.get(&group)?).then_some(group)
         };
-        let per_group = if matching == ConfigurationMatch::Exact { 1 } else { MAX_UNRELATED };
+        let per_group =
+            if matching == ConfigurationMatch::Exact { 1 } else { MAX_FALLBACK_VERSIONS };
         let found = self.search(search, keys, group_of, builds, per_group).await?;
         let distinct: HashMap<_, _> =
             identities().map(|(_, identity)| (identity.exact, identity)).collect();

@@ -24,8 +24,9 @@ const MAX_QUEUED: usize = 16;
 /// The most analyses that are cached, and the most rows in all but the latest.
 const MAX_CACHED: usize = 64;
 const MAX_CACHED_ROWS: usize = 30_000;
-/// An analysis of a running build is reused for this multiple of the time that it took.
-const REUSE_FACTOR: u32 = 10;
+/// An analysis of a running build is served for this multiple of the time that it took, which
+/// bounds the load from a page that keeps refreshing.
+const CACHE_TIME_FACTOR: u32 = 10;
 
 /// Answers why actions ran. Clones share one cache.
 #[derive(Clone)]
@@ -52,7 +53,7 @@ struct QueuedAnalysis {
 #[derive(Clone)]
 struct Analysis {
     misses: Arc<Misses>,
-    reusable_until: Instant,
+    fresh_until: Instant,
 }
 
 #[derive(Clone)]
@@ -135,7 +136,7 @@ impl Explainer {
             // Queued or running, unless its sender was dropped after a fault.
             None => entry.analysis.has_changed().is_ok(),
             Some(_) if entry.version == version => true,
-            Some(analysis) => request.is_running() && Instant::now() < analysis.reusable_until,
+            Some(analysis) => request.is_running() && Instant::now() < analysis.fresh_until,
         };
         let entry = old.filter(is_usable).or_else(|| {
             let (sender, analysis) = watch::channel(None);
@@ -196,9 +197,9 @@ impl QueuedAnalysis {
         let started = Instant::now();
         match self.request.run(sources).await {
             Ok(misses) => {
-                let reusable_until = Instant::now() + started.elapsed() * REUSE_FACTOR;
+                let fresh_until = Instant::now() + started.elapsed() * CACHE_TIME_FACTOR;
                 self.analysis
-                    .send_replace(Some(Analysis { misses: Arc::new(misses), reusable_until }));
+                    .send_replace(Some(Analysis { misses: Arc::new(misses), fresh_until }));
             }
             Err(error) => {
                 let build = &self.request.build.row.invocation;

@@ -8,10 +8,10 @@ use bbb_rows::{Baseline, Cause, CauseKind, MissReason};
 
 use crate::misses::{MissGroup, Misses};
 
-/// How many groups get a sentence.
-const MAX_FINDINGS: usize = 3;
+/// How many groups, each of the misses with the same causes, get a sentence.
+const MAX_SENTENCES: usize = 3;
 /// How many causes one sentence names.
-const MAX_NAMED: usize = 3;
+const MAX_NAMED_CAUSES: usize = 3;
 
 /// One sentence about a group. `Display` gives its plain text.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ impl Misses {
         let mut findings: Vec<_> = Vec::new();
         let mut left_out = 0;
         for group in self.groups() {
-            if findings.len() < MAX_FINDINGS {
+            if findings.len() < MAX_SENTENCES {
                 let pieces = sentence(group, wording);
                 findings.extend(pieces.map(|pieces| MissSentence { group: Some(group), pieces }));
             } else if !group.causes.is_empty()
@@ -104,7 +104,7 @@ fn sentence(group: &MissGroup, wording: ComparedWith) -> Option<Vec<SentencePiec
 
 /// `a.c changed, b.c was added and the variable TZ changed`.
 fn cause_clauses(causes: &[Cause]) -> Vec<SentencePiece> {
-    let named = if causes.len() > MAX_NAMED { MAX_NAMED - 1 } else { causes.len() };
+    let named = if causes.len() > MAX_NAMED_CAUSES { MAX_NAMED_CAUSES - 1 } else { causes.len() };
     let mut pieces = Vec::new();
     for (at, cause) in causes.iter().take(named).enumerate() {
         let separator = match at {

@@ -28,6 +28,7 @@ pub(crate) struct Request {
     pub(crate) not_reused: NotReused,
     pub(crate) exec_us: u64,
     pub(crate) output_bytes: u64,
+    /// A hash of instance, target, mnemonic and output paths, which survives edits; 0 if not known.
     pub(crate) shape: u64,
     /// `None` if nothing identifies the action across its versions.
     pub(crate) identity: Option<ActionIdentity>,
@@ -87,7 +88,7 @@ impl ActionIdentity {
             });
         }
         // A test writes only some of the outputs that it declares, and a cache hit shows only
-        // those.
+        // those. Its shape therefore varies, and its target identifies it instead.
         let test = hash((&row.instance, &row.target, writes_report(&row.output)));
         let folder = row.output.rsplit_once("/test.").map_or("", |(folder, _)| folder);
         Some(Self {

@@ -112,7 +112,8 @@ impl<'a> CauseTracer<'a> {
         outputs: &Outputs,
     ) -> Result<RootCauses> {
         if miss.is_test_report() {
-            // Its log and its arguments differ with each test run.
+            // Its log and its arguments differ with each test run, so the action that writes
+            // `test.xml` inherits the causes of its test.
             return Ok(self.tests.get(&*miss.target).cloned().unwrap_or_default());
         }
         let roots = self.roots(compared.earlier, miss, &compared.changes, 0).await?;
@@ -138,8 +139,8 @@ impl<'a> CauseTracer<'a> {
         Ok(roots)
     }
 
-    /// Two actions can make the same change to their outputs. It is then not known whose output an
-    /// input is.
+    /// Two actions can make the same change to their outputs. If their root causes differ, the
+    /// change is recorded as ambiguous.
     fn record_file_change(&mut self, before: Digest, after: Digest, roots: &RootCauses) {
         if before != after {
             let known = self.changed_files.entry((before, after));
@@ -184,8 +185,9 @@ impl<'a> CauseTracer<'a> {
         input: &FileChange,
         depth: usize,
     ) -> Result<Option<RootCauses>> {
-        // A source may have a copy among the outputs. Where outputs have a folder of their own, the
-        // path shows which it is.
+        // A source file is not followed, even if an action has written a copy with the same digest.
+        // The path identifies a source only if the build tool keeps its outputs in a folder such as
+        // `bazel-out`.
         if is_generated(&after.output) && !is_generated(&input.path) {
             return Ok(None);
         }
@@ -209,8 +211,9 @@ impl<'a> CauseTracer<'a> {
         Ok(roots)
     }
 
-    /// Finds the two versions of the action that wrote an input, if its last comparison was not
-    /// between those: it was a cache hit, or ran again since `reader` did.
+    /// Finds the two versions of the action that wrote an input, and returns the root causes of
+    /// their difference. This is needed if that action was a cache hit in this build, or has run
+    /// again since `reader`, the earlier request that read the input.
     async fn search(
         &mut self,
         reader: &Request,
