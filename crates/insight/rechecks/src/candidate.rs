@@ -18,12 +18,15 @@ pub(crate) struct Candidate {
     pub(crate) queued_at: Instant,
     pub(crate) key: ActionKey,
     pub(crate) metadata: RequestMetadata,
+    /// Who produced the sampled result, and how.
     pub(crate) writer: Provenance,
+    /// The sampled result, with which new executions are compared.
     pub(crate) cached: ResultSummary,
     /// A plain execution that a client has asked for. It saves the recheck its first execution.
     pub(crate) client_execution: Option<ResultSummary>,
-    pub(crate) registry_login: Option<Arc<RegistryCredentials>>,
-    /// The properties by which the policy has routed the action of a scope. `None` without a scope.
+    pub(crate) registry_credentials: Option<Arc<RegistryCredentials>>,
+    /// For an action of a scope, the platform properties with which the policy has restricted it to
+    /// certain workers. With `None`, it is routed like the action of a client without a scope.
     pub(crate) routing: Option<Platform>,
 }
 
@@ -36,12 +39,14 @@ impl Candidate {
     ) -> Option<Self> {
         let ActionKey { action, restrictions, .. } = key;
         let writer = Provenance::of(result).unwrap_or_default();
-        // A scope's own result can harm nobody else.
+        // A result that only its own scope reads can harm nobody else, and needs no recheck.
         let is_own_scope = restrictions.scope.as_deref() == Some(&writer.scope)
             || writer.reused.as_ref().is_some_and(|reused| !reused.scope.is_empty());
-        // The policy may keep the actions of a scope away from members, until a client without a
-        // scope has the same.
+        // The policy may confine the actions of scopes to external workers. If such a worker
+        // (`worker_identity`) made the result, the recheck could run untrusted code on a node, so
+        // it is skipped until a client without a scope requests the same action.
         let is_between_scopes = restrictions.scope.is_some() && !writer.scope.is_empty();
+        // Rechecks have no network, so they cannot reproduce a result that had it.
         if is_own_scope
             || is_between_scopes && !writer.worker_identity.is_empty()
             || writer.had_network
@@ -55,12 +60,12 @@ impl Candidate {
             writer,
             cached: ResultSummary::of(*action, &metadata.mnemonic, result),
             client_execution: None,
-            registry_login: None,
+            registry_credentials: None,
             routing: is_between_scopes.then(Platform::default),
         })
     }
 
-    pub(crate) fn of_warm(
+    pub(crate) fn of_persistent_worker(
         warm @ WarmResult { submission, result, tool, .. }: WarmResult<'_>,
     ) -> Self {
         let writer = Provenance {
@@ -79,7 +84,7 @@ impl Candidate {
         let metadata = RequestMetadata { target, mnemonic, ..RequestMetadata::default() };
         let cached = ResultSummary::of(submission.key.action, &metadata.mnemonic, result);
         let key = recheck_key(&submission.key);
-        let registry_login = submission.registry_credentials.clone();
+        let registry_credentials = submission.registry_credentials.clone();
         let routing = (submission.requirement.iter()).filter(|&(name, value)| {
             (name, value) == EXTERNAL || [ADMITTED_BY, POOL].contains(&name)
         });
@@ -92,7 +97,7 @@ impl Candidate {
             writer,
             cached,
             client_execution: None,
-            registry_login,
+            registry_credentials,
             routing,
         }
     }
@@ -102,8 +107,8 @@ impl Candidate {
     }
 
     /// Whether the result was reused or came from a persistent worker. Such a shortcut keeps giving
-    /// wrong results until it is banned.
-    pub(crate) fn is_urgent(&self) -> bool {
+    /// wrong results until it is banned, so its recheck is urgent.
+    pub(crate) fn used_shortcut(&self) -> bool {
         !self.writer.persistent_tool.is_empty() || self.writer.reused.is_some()
     }
 
@@ -122,7 +127,8 @@ impl Candidate {
     }
 }
 
-/// The key under which the action of `key` runs again.
+/// The key under which the action of `key` runs again. Its scope is reserved for rechecks, so the
+/// new result replaces none that clients read.
 fn recheck_key(key: &ActionKey) -> ActionKey {
     let restrictions = Restrictions::of_check(Scoped::RECHECK);
     ActionKey { restrictions, ..key.clone() }

@@ -27,7 +27,7 @@ use crate::{
     candidate::Candidate,
     rerun::Rerun,
     verdict::{OUTCOMES, RecheckOutcome},
-    warm::{WarmCounts, WarmResult},
+    warm::{PersistentResultCounts, WarmResult},
 };
 
 /// The most hits, and the most urgent results, that wait for a check. A further hit replaces the
@@ -44,7 +44,7 @@ pub struct Rechecks {
     reuses: AtomicUsize,
     queued_hits: Mutex<VecDeque<Candidate>>,
     has_queued_hits: Notify,
-    warm: Mutex<WarmCounts>,
+    warm: Mutex<PersistentResultCounts>,
     /// The oldest first.
     urgent: Mutex<VecDeque<Candidate>>,
     has_urgent: Notify,
@@ -61,7 +61,7 @@ impl Default for Rechecks {
             reuses: AtomicUsize::new(0),
             queued_hits: Mutex::default(),
             has_queued_hits: Notify::new(),
-            warm: Mutex::new(WarmCounts::new()),
+            warm: Mutex::new(PersistentResultCounts::new()),
             urgent: Mutex::default(),
             has_urgent: Notify::new(),
             checked: Cache::new(MAX_CHECKED),
@@ -105,8 +105,8 @@ impl CacheObserver for Rechecks {
 
 impl Rechecks {
     /// Starts to recheck one in `every` results, or none if that is 0. `withdraw` gets the
-    /// provenance of each warm or reused result that proves wrong. Stop `tasks` after the services,
-    /// and before the scheduler and the row writer.
+    /// provenance of each result of a persistent worker or of reuse that proves wrong, to ban that
+    /// shortcut. Stop `tasks` after the services, and before the scheduler and the row writer.
     pub fn spawn(
         self: &Arc<Self>,
         every: usize,
@@ -139,7 +139,7 @@ impl Rechecks {
         let mut urgent = lock(&self.urgent);
         // Nothing is counted while the queue is full, so a due check falls on a later result.
         if every > 0 && urgent.len() < MAX_WAITING && lock(&self.warm).count(warm, every) {
-            urgent.push_back(Candidate::of_warm(warm));
+            urgent.push_back(Candidate::of_persistent_worker(warm));
             self.has_urgent.notify_one();
         }
     }
@@ -194,6 +194,8 @@ impl Rechecks {
         tokio::join!(hits, urgent);
     }
 
+    /// Counts an outcome for the metric. `None` means that the action could not be executed, so it
+    /// may be sampled again.
     fn count(&self, candidate: &Candidate, outcome: Option<RecheckOutcome>) {
         if outcome.is_some() {
             self.checked.insert(candidate.id(), ());

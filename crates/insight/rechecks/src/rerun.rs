@@ -19,10 +19,10 @@ use crate::candidate::Candidate;
 /// After this time a hit is not checked any more, so that checks keep no idle cluster from
 /// shrinking.
 const MAX_WAIT: Duration = Duration::from_mins(10);
-/// After this time the check of an urgent result queues like any action. A wrong tool does most
-/// harm on a busy cluster.
+/// After this time an urgent recheck, one of a shortcut's result, queues like any action. A faulty
+/// shortcut does most harm on a busy cluster.
 const MAX_URGENT_WAIT: Duration = Duration::from_secs(30);
-/// How often the scheduler's load is read, before and during a run.
+/// How often the scheduler's load is read, before and during an execution.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the submission of an action that has run before.
@@ -36,23 +36,24 @@ pub trait Rerun: Send + Sync + 'static {
 }
 
 impl Candidate {
-    /// Runs the action plainly, or with [`LayerUse::Always`] the original of a reused result.
-    /// `None` if it cannot start within [`MAX_WAIT`] of `since`.
+    /// Executes the action without shortcuts. With [`LayerUse::Always`], it instead executes the
+    /// action that a reused result came from, on the input layer that records read sets. `None` if
+    /// it cannot start within [`MAX_WAIT`] of `since`, or gives no result that can be compared.
     pub(crate) async fn run_again(
         &self,
         layer_use: LayerUse,
         since: Instant,
         reruns: &impl Rerun,
         dispatch: &dyn Dispatch,
-        avoids: &[String],
+        avoided_workers: &[String],
     ) -> Option<ResultSummary> {
-        let mut avoids = avoids.to_vec();
+        let mut avoided_workers = avoided_workers.to_vec();
         let (key, routing) = match layer_use {
             LayerUse::Always => (self.original()?, Some(Platform::default())),
             _ => (self.key.clone(), self.routing.clone()),
         };
         while since.elapsed() <= MAX_WAIT {
-            let is_overdue = self.is_urgent() && self.queued_at.elapsed() > MAX_URGENT_WAIT;
+            let is_overdue = self.used_shortcut() && self.queued_at.elapsed() > MAX_URGENT_WAIT;
             if free_slots(dispatch).await? <= 0 && !is_overdue {
                 sleep(LOAD_INTERVAL).await;
                 continue;
@@ -70,8 +71,8 @@ impl Candidate {
                 layer_use,
                 priority: if is_overdue { 0 } else { *PRIORITIES.end() },
                 description: Description { target, mnemonic, ..Description::default() }.into(),
-                avoided_workers: avoids.clone(),
-                registry_credentials: self.registry_login.clone(),
+                avoided_workers: avoided_workers.clone(),
+                registry_credentials: self.registry_credentials.clone(),
                 ..submission
             };
             let limit = submission.timeout.saturating_add(MAX_WAIT);
@@ -81,13 +82,15 @@ impl Candidate {
             let result = tokio::select! {
                 result = timeout(limit, result_of(&mut watch)) => result.ok()??,
                 () = until_slots_are_needed(dispatch), if !is_overdue => {
-                    dispatch.cancel(id).await.ok().filter(|_| self.is_urgent())?;
+                    // Only an urgent recheck tries again after it has given up its slot.
+                    dispatch.cancel(id).await.ok().filter(|_| self.used_shortcut())?;
                     continue;
                 }
             };
             let execution = ResultSummary::of(self.key.action, &self.metadata.mnemonic, &result);
             // An action may need what an earlier one has left in a `--sandbox_cache`, as in Pants.
-            let may_have_had_cache = !self.writer.is_uploaded && !self.is_urgent();
+            // Its failure then says nothing about the cached result.
+            let may_have_had_cache = !self.writer.is_uploaded && !self.used_shortcut();
             if !execution.has_passed
                 && may_have_had_cache
                 && worker_field(&result, "sandbox_cache").is_some()
@@ -97,10 +100,12 @@ impl Candidate {
             if ran_as_requested(&result, layer_use) {
                 return Some(execution);
             }
-            if avoids.contains(&execution.worker) {
+            // The scheduler chose a worker that it was asked to avoid, so another try would not
+            // help.
+            if avoided_workers.contains(&execution.worker) {
                 break;
             }
-            avoids.push(execution.worker);
+            avoided_workers.push(execution.worker);
         }
         None
     }
@@ -140,8 +145,9 @@ fn worker_field(result: &ActionResult, name: &str) -> Option<String> {
     worker_text(&result.execution_metadata.as_ref()?.auxiliary_metadata, name)
 }
 
-/// Workers of earlier releases give a check to a persistent worker too, and not all workers have an
-/// input layer. Such a run proves nothing.
+/// Whether the worker used no persistent worker, and used the input layer exactly if asked to.
+/// Otherwise the execution proves nothing. Workers of earlier releases use persistent workers even
+/// for rechecks, and not all workers have an input layer.
 fn ran_as_requested(result: &ActionResult, layer_use: LayerUse) -> bool {
     let has_used = |name| worker_field(result, name).is_some_and(|text| text.starts_with("used"));
     !has_used("persistent_worker") && has_used("input_layer") == (layer_use == LayerUse::Always)

@@ -6,15 +6,17 @@ use bbb_scheduler::LayerUse;
 use bbb_tracker::ResultSummary;
 
 /// How often a difference must repeat before reuse is called wrong. An action that has two outcomes
-/// by chance, as a flaky test has, gets that far at most once in 4 to the power of this.
+/// by chance, as a flaky test has, gets that far at most once in `4^ROUNDS` rechecks.
 const ROUNDS: usize = 8;
 
 /// The verdict on a reused result that differs from two equal plain executions, one of which is
 /// `plain`.
 ///
 /// Two executions on one day also agree on an output that contains the date, and a flaky test can
-/// fail twice. So `execute` alternates between the original action on the input layer and the plain
-/// action. Reuse is wrong only if they always differ, whether its rule or the layer is the cause.
+/// fail twice. So `execute` alternates between the action that the result came from, run on the
+/// input layer that records reads (`LayerUse::Always`), and the requested action without that layer
+/// (`LayerUse::Never`). Reuse is wrong only if they always differ, whether the matching of read
+/// sets or the layer is at fault.
 pub(crate) async fn verdict<F>(
     plain: &ResultSummary,
     mut execute: impl FnMut(LayerUse) -> F,

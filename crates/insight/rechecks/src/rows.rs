@@ -7,6 +7,8 @@ use bbb_tracker::{ResultSummary, conflict_row, digest_text};
 use crate::candidate::Candidate;
 
 impl Candidate {
+    /// Records and returns the row. `first` is the recheck's first execution, which differs from
+    /// the cached result, and `second_worker` ran the second one.
     pub(crate) fn record(
         &self,
         recorder: &Recorder,
@@ -46,6 +48,8 @@ impl Candidate {
             ..RecheckRow::default()
         };
         recorder.record(row.clone());
+        // A conflict is two successful executions of the same action, so reused and failed results
+        // give none.
         let is_same_action = row.reused_from.is_empty();
         let have_passed = first.has_passed && self.cached.has_passed;
         if verdict == Verdict::Nondeterministic && is_same_action && have_passed {

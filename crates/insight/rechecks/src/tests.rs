@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::{
     candidate::Candidate,
     reuse,
-    warm::{WarmCounts, WarmResult},
+    warm::{PersistentResultCounts, WarmResult},
 };
 
 /// A run on `worker` whose only output has this content; without one it has failed.
@@ -39,7 +39,7 @@ fn each_tool_and_situation_is_checked_early_and_then_seldom() {
     let result = &ActionResult::default();
     let failure = &ActionResult { exit_code: 1, ..ActionResult::default() };
     let first = WarmResult { submission, result, tool: "a", is_reused: false, follows_edit: false };
-    let mut counts = WarmCounts::new();
+    let mut counts = PersistentResultCounts::new();
     for warm in [
         first,
         WarmResult { is_reused: true, ..first },
@@ -72,7 +72,7 @@ fn the_odd_one_of_three_results_is_suspected() {
             writer: Provenance::default(),
             cached: run("writer", Some("cached")),
             client_execution: None,
-            registry_login: None,
+            registry_credentials: None,
         };
         assert_eq!(hit.verdict(&first, &second), expected, "{mnemonic} {:?}", second.outputs);
     }

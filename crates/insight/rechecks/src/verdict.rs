@@ -30,8 +30,8 @@ pub(crate) enum RecheckOutcome {
 }
 
 impl Candidate {
-    /// Rechecks the result, and records a row if it differs. `None` if an execution did not take
-    /// place.
+    /// Rechecks the result, and records a row if it differs. Calls `withdraw` to ban a shortcut
+    /// that is to blame. `None` if an execution did not take place.
     pub(crate) async fn check(
         &self,
         reruns: &impl Rerun,
@@ -39,25 +39,28 @@ impl Candidate {
         recorder: &Recorder,
         withdraw: &(impl Fn(&Provenance, &RecheckRow) + Sync),
     ) -> Option<RecheckOutcome> {
-        let mut avoids = Vec::new();
-        // A cache hit avoids the worker that produced it. An urgent result is best compared on its
-        // own worker, where only the shortcut differs.
-        if !self.writer.is_uploaded && !self.is_urgent() {
-            avoids.push(self.cached.worker.clone());
+        let mut avoided_workers = Vec::new();
+        // A cache hit avoids the worker that produced it. The result of a shortcut is best compared
+        // on its own worker, where only the shortcut differs.
+        if !self.writer.is_uploaded && !self.used_shortcut() {
+            avoided_workers.push(self.cached.worker.clone());
         }
         let first = match self.client_execution.clone() {
             Some(first) => first,
             None => {
-                self.run_again(LayerUse::Never, self.queued_at, reruns, dispatch, &avoids).await?
+                self.run_again(LayerUse::Never, self.queued_at, reruns, dispatch, &avoided_workers)
+                    .await?
             }
         };
         if first.agrees_with(&self.cached) {
             return Some(RecheckOutcome::Confirmed);
         }
-        avoids.push(first.worker.clone());
-        let again =
-            |layer_use, avoids| self.run_again(layer_use, Instant::now(), reruns, dispatch, avoids);
-        let second = again(LayerUse::Never, &avoids).await?;
+        avoided_workers.push(first.worker.clone());
+        let again = |layer_use, avoided_workers| {
+            self.run_again(layer_use, Instant::now(), reruns, dispatch, avoided_workers)
+        };
+        let second = again(LayerUse::Never, &avoided_workers).await?;
+        // Only a reused result has an original: the other action that produced it.
         let verdict = match self.original() {
             Some(_) if !second.agrees_with(&first) => Verdict::Nondeterministic,
             Some(_) => reuse::verdict(&first, |layer_use| again(layer_use, &[])).await,
@@ -73,11 +76,16 @@ impl Candidate {
     /// Assigns the blame, given that `first` differs from the cached result.
     pub(crate) fn verdict(&self, first: &ResultSummary, second: &ResultSummary) -> Verdict {
         if second.agrees_with(first) {
-            return if self.is_urgent() { Verdict::SuspectTool } else { Verdict::SuspectWriter };
+            return if self.used_shortcut() {
+                Verdict::SuspectTool
+            } else {
+                Verdict::SuspectWriter
+            };
         }
-        // A flaky test also fails once and then passes.
-        let is_elsewhere = second.worker != first.worker && !is_test(&self.metadata.mnemonic);
-        if is_elsewhere && second.agrees_with(&self.cached) {
+        // A test never makes a worker suspect, because a flaky test also fails once and then
+        // passes.
+        let may_blame_worker = second.worker != first.worker && !is_test(&self.metadata.mnemonic);
+        if may_blame_worker && second.agrees_with(&self.cached) {
             Verdict::SuspectWorker
         } else {
             Verdict::Nondeterministic

@@ -1,4 +1,7 @@
 //! Samples the results of persistent workers for rechecks: many while a tool is new, then few.
+//!
+//! A *tool* is the program that a persistent worker runs, such as a compiler, and its results are
+//! called *warm*.
 
 use bbb_scheduler::Submission;
 use bbb_store::ActionResult;
@@ -33,7 +36,7 @@ enum Situation {
 }
 
 /// How many warm results each tool has given, by scope and situation.
-pub(crate) struct WarmCounts(Cache<CountKey, usize>);
+pub(crate) struct PersistentResultCounts(Cache<CountKey, usize>);
 
 #[derive(PartialEq, Eq, Hash)]
 struct CountKey {
@@ -42,12 +45,13 @@ struct CountKey {
     situation: Situation,
 }
 
-impl WarmCounts {
+impl PersistentResultCounts {
     pub(crate) fn new() -> Self {
         Self(Cache::new(MAX_COUNTS))
     }
 
-    /// Counts `warm`, and returns whether its check is due.
+    /// Counts `warm`, and returns whether to recheck it: the 1st, 2nd, 4th, 8th result and so on,
+    /// and from `every` on one in `every`.
     pub(crate) fn count(&mut self, warm: WarmResult<'_>, every: usize) -> bool {
         let key = CountKey {
             tool: warm.tool.to_owned(),
