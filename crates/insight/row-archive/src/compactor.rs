@@ -1,6 +1,6 @@
 //! Compacts journal [`Segment`]s into Parquet [`DayFile`]s, deletes expired days, and rewrites
-//! objects to erase the subjects of [`Tombstone`]s. Every node that records rows runs it
-//! periodically.
+//! objects to erase the builds and user names that [`Tombstone`]s ask to forget. Every node that
+//! records rows runs it periodically.
 //!
 //! Any number of compactors may run, and each may stop at any request:
 //! - A new version of a file contains all segments of the version that it was made from.
@@ -33,8 +33,9 @@ use crate::{
     tombstone::{Tombstone, Tombstones},
 };
 
-/// The object whose age tells other nodes that a pass has begun. It only saves work.
-const MARKER: &str = "compactor";
+/// The object whose age tells other nodes that a pass has begun. It is not a lock, and only avoids
+/// duplicate work.
+const LAST_PASS_MARKER: &str = "compactor";
 
 const CONCURRENT_REQUESTS: usize = 8;
 
@@ -43,7 +44,7 @@ const CONCURRENT_REQUESTS: usize = 8;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// How long passes check that a tombstone was applied, in case its request failed or lost a race.
-const RECHECK_TOMBSTONES_FOR: Duration = Duration::from_secs(24 * 3600);
+const VERIFY_TOMBSTONES_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// How many imported rows of a table are handed to the encoder at once.
 const IMPORT_BATCH_ROWS: usize = 1024;
@@ -116,6 +117,7 @@ impl<S: RowSummary> Compactor<S> {
         let days: BTreeSet<_> = segments.iter().map(|segment| segment.day).collect();
         for &day in days.range(first_day..) {
             let files: Vec<_> = files.iter().filter(|file| file.day == day).cloned().collect();
+            // A competing write may still replace a recent file, so its day has to wait.
             if files.iter().any(|file| file.modified > before(now, schedule.delete_segments_after))
             {
                 continue;
@@ -128,8 +130,9 @@ impl<S: RowSummary> Compactor<S> {
             let due = before(now, schedule.compact_after);
             outcome = outcome.and(self.compact_day(day, files, segments, due, &tombstones).await);
         }
-        outcome
-            .and(self.scrub_files(&files, &tombstones, before(now, RECHECK_TOMBSTONES_FOR)).await)
+        outcome.and(
+            self.erase_from_files(&files, &tombstones, before(now, VERIFY_TOMBSTONES_FOR)).await,
+        )
     }
 
     /// Stores a tombstone and removes its subject from the segments and the day files. It can be
@@ -143,8 +146,9 @@ impl<S: RowSummary> Compactor<S> {
         });
         let mut outcome = Ok(());
         for segment in segments {
-            match self.scrub_segment(segment, Arc::clone(&tombstones)).await {
-                // The segment was deleted after the listing. The day files are scrubbed below.
+            match self.erase_from_segment(segment, Arc::clone(&tombstones)).await {
+                // The segment was deleted after the listing. The day files have its rows, and are
+                // rewritten below.
                 Err(Error::Changed(_)) => {}
                 Err(Error::Damaged(cause)) => {
                     outcome = Err(Error::Damaged(format!("delete {}: {cause}", segment.key())));
@@ -153,10 +157,10 @@ impl<S: RowSummary> Compactor<S> {
             }
         }
         let files = DayFile::list(&self.archive).await?;
-        outcome.and(match self.scrub_files(&files, &tombstones, tombstone.written).await {
+        outcome.and(match self.erase_from_files(&files, &tombstones, tombstone.written).await {
             // Another compactor replaced a file meanwhile: try once more.
             Err(Error::Changed(_)) => {
-                self.scrub_files(&files, &tombstones, tombstone.written).await
+                self.erase_from_files(&files, &tombstones, tombstone.written).await
             }
             other => other,
         })
@@ -192,7 +196,7 @@ impl<S: RowSummary> Compactor<S> {
     }
 
     async fn pass_if_due(&self, schedule: CompactionSchedule) -> Result<()> {
-        let marker = Path::from(MARKER);
+        let marker = Path::from(LAST_PASS_MARKER);
         let marked_at = || async {
             let meta = self.archive.head(&marker).await?;
             Result::<_>::Ok(Timestamp(meta.map_or(0, |meta| meta.last_modified.timestamp_micros())))
@@ -310,7 +314,7 @@ impl<S: RowSummary> Compactor<S> {
                     tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal");
                 }
             }
-            // A long backlog takes several passes.
+            // Commits well before the timeout. Later passes add the remaining segments.
             if started.elapsed() > WRITE_TIMEOUT / 2 {
                 break;
             }
@@ -319,7 +323,7 @@ impl<S: RowSummary> Compactor<S> {
     }
 
     /// Rewrites the files that have not applied a tombstone written at or after `since`.
-    async fn scrub_files(
+    async fn erase_from_files(
         &self,
         files: &[DayFile],
         tombstones: &Arc<Tombstones>,
@@ -328,7 +332,7 @@ impl<S: RowSummary> Compactor<S> {
         let mut outcome = Ok(());
         for &DayFile { table, day, .. } in files {
             if tombstones.all.iter().any(|one| one.written >= since && one.affects(table, day)) {
-                match self.scrub_file(table, day, tombstones).await {
+                match self.erase_from_file(table, day, tombstones).await {
                     Err(error @ Error::Unavailable(_)) => return Err(error),
                     other => outcome = outcome.and(other),
                 }
@@ -337,7 +341,7 @@ impl<S: RowSummary> Compactor<S> {
         outcome
     }
 
-    async fn scrub_file(
+    async fn erase_from_file(
         &self,
         table: RowTable,
         day: Day,
@@ -351,7 +355,11 @@ impl<S: RowSummary> Compactor<S> {
         self.write(table, day, Some(&old), &[], tombstones).await
     }
 
-    async fn scrub_segment(&self, segment: Segment, tombstones: Arc<Tombstones>) -> Result<()> {
+    async fn erase_from_segment(
+        &self,
+        segment: Segment,
+        tombstones: Arc<Tombstones>,
+    ) -> Result<()> {
         let content = segment.fetch(&self.archive).await?;
         let scrubbed = blocking(move || {
             let mut rows = Vec::new();

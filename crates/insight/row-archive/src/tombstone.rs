@@ -27,12 +27,12 @@ pub enum ForgetSubject {
 }
 
 impl ForgetSubject {
-    /// The invocation with this id, in either case.
+    /// The invocation with this id, ignoring ASCII case.
     pub fn build(id: &str) -> Self {
         Self::Build(hash(id))
     }
 
-    /// The user with this name, in either case.
+    /// The user with this name, ignoring ASCII case.
     pub fn user(name: &str) -> Self {
         Self::User(hash(name))
     }
@@ -157,8 +157,8 @@ impl Tombstones {
         };
         let is_forgotten = |name: &str| {
             // Rows of earlier releases can hold a name as Bazel sent it: UTF-8 read as Latin-1.
-            let typed = bbb_rows::spelling::decode_twice_encoded(name);
-            let spellings = typed.as_deref().into_iter().chain([name]);
+            let decoded = bbb_rows::spelling::decode_twice_encoded(name);
+            let spellings = decoded.as_deref().into_iter().chain([name]);
             spellings
                 .filter_map(|name| self.latest.get(&ForgetSubject::user(name)))
                 .any(|&requested_at| started <= requested_at)
@@ -190,7 +190,7 @@ fn hash(text: &str) -> blake3::Hash {
     blake3::hash(text.trim().to_ascii_lowercase().as_bytes())
 }
 
-/// Replaces `word` in either case, except inside longer words.
+/// Replaces `word` ignoring ASCII case, except inside longer words.
 fn without_word(text: &str, word: &str) -> String {
     let mut result = String::new();
     let mut copied = 0;

@@ -1,8 +1,9 @@
 //! Batches a node's recorded rows into journal [`Segment`]s, and uploads them to the row archive.
 //!
 //! A node cannot know that a build has ended on another node, so it closes a segment when an
-//! invocation goes quiet. Closed segments wait in a bounded queue while the object store is
-//! unavailable; rows that do not fit are counted as dropped.
+//! invocation goes quiet. The rows of a finished build thus reach the web UI promptly. Closed
+//! segments wait in a bounded queue while the object store is unavailable; rows that do not fit are
+//! counted as dropped.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -32,7 +33,7 @@ const LINGER: Duration = Duration::from_millis(200);
 /// An invocation without new rows for this long may have ended.
 const QUIET_AFTER: Duration = Duration::from_millis(800);
 
-/// The longest wait of a row about a build or an action.
+/// How long a row about a build or an action waits at most for its segment to be closed.
 const MAX_BUILD_DELAY: Duration = Duration::from_secs(10);
 
 /// The longest wait of any row.

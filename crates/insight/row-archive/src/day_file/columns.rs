@@ -27,8 +27,8 @@ use crate::{
 /// The most rows in a row group. A lookup reads whole groups.
 pub(super) const GROUP_ROWS: usize = 8192;
 
-/// The last column of every file. With it, other engines can add the segments without counting a
-/// row twice.
+/// The last column of every file. With it, a query engine such as DuckDB can read the day files
+/// together with the journal's segments without counting a row twice.
 const SEGMENT: Column = Column {
     name: "segment",
     kind: ColumnType::Text,

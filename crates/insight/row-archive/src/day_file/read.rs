@@ -1,4 +1,4 @@
-//! Lists the archive's Parquet files, and reads their footers and index [`IndexBlock`]s with range
+//! Lists the archive's Parquet files, and reads their footers and [`IndexBlock`]s with range
 //! requests, for the compactor and `bbb-row-index`.
 
 use std::ops::Range;
@@ -26,7 +26,7 @@ const FOLDER: &str = "tables";
 pub(super) const MANIFEST_KEY: &str = "buildbuildbuild";
 
 /// The size of the first read from the end of a file. Most footers fit.
-const TAIL_BYTES: u64 = 128 << 10;
+const FOOTER_READ_BYTES: u64 = 128 << 10;
 
 /// A Parquet file ends with the length of its footer and `PAR1`.
 const TRAILER_BYTES: usize = 8;
@@ -101,7 +101,7 @@ impl DayFile {
     /// Reads the footer.
     pub async fn footer(self, archive: &RowArchive) -> Result<Footer> {
         let last = |bytes| self.fetch(archive, self.bytes.saturating_sub(bytes)..self.bytes);
-        let mut tail = last(TAIL_BYTES).await?;
+        let mut tail = last(FOOTER_READ_BYTES).await?;
         let length = match tail.last_chunk::<TRAILER_BYTES>() {
             Some(&[a, b, c, d, b'P', b'A', b'R', b'1']) => {
                 u32::from_le_bytes([a, b, c, d]) as usize
@@ -151,7 +151,7 @@ impl Footer {
     }
 
     /// Where the blocks lie. `None` if they have another version of the summary, or may describe
-    /// forgotten rows.
+    /// rows that a tombstone has since asked to erase. The caller must then read the rows.
     pub fn blocks(&self, summary_version: u32, tombstones: &Tombstones) -> Option<&[Range<u64>]> {
         let is_usable =
             self.manifest.summary_version == summary_version && self.has_applied(tombstones);

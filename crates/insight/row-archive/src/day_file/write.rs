@@ -32,8 +32,8 @@ use crate::{
 /// The most memory that the rows of one group take.
 const GROUP_BYTES: usize = 8 << 20;
 
-/// The most memory that a block takes while it is built. It is the same on all nodes, because each
-/// reads all blocks.
+/// The most memory that an index block, the lookup keys and totals of some row groups, takes while
+/// it is built. The limit is the same on all nodes, because each reads all blocks.
 const BLOCK_BYTES: usize = 24 << 20;
 
 /// Totals of rows. Day files store them, so that an index is built without reading the rows.
@@ -234,8 +234,8 @@ impl<S: RowSummary> Encoder<S> {
         Ok(())
     }
 
-    /// Continues a block of the old version, so that a day's totals are not stored once for each
-    /// hour.
+    /// Continues a block of the old version, so that a day's totals are not stored again by each
+    /// hourly compaction.
     fn reopen_block(&mut self, bytes: &[u8]) -> Result<()> {
         self.close_block()?;
         let block = IndexBlock::decode(bytes)?;
