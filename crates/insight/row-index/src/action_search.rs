@@ -1,5 +1,7 @@
 //! Finds the latest earlier rows of many actions in one pass over the row batches, so that no batch
 //! is read twice. `bbb-misses` uses it to find the baselines of a build's cache misses.
+//!
+//! The SQL tables call a batch a `part`. Its Bloom filter tells which keys it may hold.
 
 use std::{
     cmp::Reverse,

@@ -18,7 +18,7 @@ const MAX_ATTEMPTS: usize = 2 * MAX_INVOCATION_ATTEMPTS;
 /// The attempts to run one command.
 #[derive(Clone, Debug, Default)]
 pub struct Attempts {
-    /// The earliest first. Nearly every command has one.
+    /// The earliest first. Nearly every command has only one.
     pub builds: Vec<Build>,
     /// If several attempts have the invocation id that was asked for, the sums of the action rows
     /// of all of them. [`RowIndex::action_totals`] has those of one.

@@ -35,16 +35,17 @@ pub(crate) const TOTALS: [&str; 13] = [
     "reused",
 ];
 
-/// The instances of the attempts whose invocation id has rows in several. `NULL` stands for those
-/// that are not listed.
-const MIXED_SCHEMA: &str = "
+/// Lists the instances of each attempt (`run`) whose invocation id has rows in several instances,
+/// so that it can be hidden from readers who may not see them all. A `NULL` instance means that
+/// there may be more.
+const MULTI_INSTANCE_SCHEMA: &str = "
     CREATE TABLE mixed_builds (run TEXT, instance TEXT);
     CREATE INDEX mixed_builds_by_run ON mixed_builds (run);";
 
 /// The gRPC status of an execution that its client gave up.
 const CANCELLED: u64 = 1;
 
-/// One invocation attempt. Its `row.invocation` is a [`InvocationAttemptId`].
+/// One invocation attempt. Its `row.invocation` is an [`InvocationAttemptId`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The last row from its build events, or one made from its action rows.
@@ -161,7 +162,7 @@ impl Build {
 
 /// The tables that relate builds to each other.
 pub(crate) fn schema() -> String {
-    [repeated_ids::SCHEMA, retries::SCHEMA, MIXED_SCHEMA].concat()
+    [repeated_ids::SCHEMA, retries::SCHEMA, MULTI_INSTANCE_SCHEMA].concat()
 }
 
 /// The build with this [`InvocationAttemptId`].

@@ -69,7 +69,7 @@ pub struct BuildPage {
 }
 
 impl RowIndex {
-    /// The build with this [`RunId`](bbb_rows::RunId).
+    /// The build with this [`InvocationAttemptId`](bbb_rows::InvocationAttemptId).
     pub async fn build(&self, id: &str) -> Result<Option<Build>> {
         let id = id.trim().to_owned();
         self.read(move |db| match build::get(db, &id)? {
@@ -123,7 +123,8 @@ async fn with_target(
             );
         }
         // An earlier attempt of a reused invocation id is listed as `ID~START_MS`: 14 characters
-        // more than its rows have. The `+` keeps SQLite from searching by `part`.
+        // more than its rows have. The `+` keeps SQLite from searching by `part`, the id of a row
+        // batch.
         conditions.add(
             "EXISTS (SELECT 1 FROM part_builds p WHERE p.invocation IN
                 (builds.invocation, substr(builds.invocation, 1, length(builds.invocation) - 14))

@@ -34,7 +34,7 @@ impl Database {
     }
 
     /// Whether no file was deleted under the open writer.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn has_all_files(&self) -> bool {
         FILES.iter().all(|name| self.0.join(name).exists())
     }
 
@@ -43,18 +43,19 @@ impl Database {
         let schema = schema();
         // Stored as SQLite's `user_version`. It changes with the tables, the daily sums and the
         // columns of rows.
-        let identity =
+        let schema_hash =
             format!("{schema} {} {}", rollup::VERSION, bbb_row_archive::schema_version());
-        let identity = crc32fast::hash(identity.as_bytes()).cast_signed();
+        let schema_hash = crc32fast::hash(schema_hash.as_bytes()).cast_signed();
         if self.exists()
             && let Ok(db) = self.connect()
-            && db.pragma_query_value(None, "user_version", |row| row.get(0)).ok() == Some(identity)
+            && db.pragma_query_value(None, "user_version", |row| row.get(0)).ok()
+                == Some(schema_hash)
         {
             return Ok(db);
         }
         self.clear()?;
         let db = self.connect()?;
-        db.execute_batch(&format!("BEGIN; {schema} PRAGMA user_version = {identity}; COMMIT"))?;
+        db.execute_batch(&format!("BEGIN; {schema} PRAGMA user_version = {schema_hash}; COMMIT"))?;
         Ok(db)
     }
 
@@ -92,6 +93,8 @@ pub(crate) fn build_columns() -> String {
     format!("day INTEGER, synthesised INTEGER, {totals}, {invocations}")
 }
 
+/// In these tables, a `part` is a batch of rows in the row archive, and `tombstones` has a checksum
+/// of the erasure requests that the index has applied.
 fn schema() -> String {
     let builds = build_columns();
     let rollups = rollup::SCHEMA;

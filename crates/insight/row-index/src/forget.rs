@@ -16,8 +16,8 @@ use crate::{
 const MAX_CLOCK_LEAD_US: i64 = 86_400_000_000;
 
 impl RowIndex {
-    /// The ids of the builds that are `subject`, or whose user it is. Fails if some may be in days
-    /// that the index lacks.
+    /// The id of the build that `subject` names, or the ids of all builds of the user that it
+    /// names. Fails if some may be in days that the index lacks.
     pub async fn builds_of(&self, subject: ForgetSubject) -> Result<Vec<String>> {
         let synced = self.sync().await;
         // Both statements select the id of a build, then the text to compare with the subject.
@@ -79,7 +79,7 @@ impl RowIndex {
             },
         });
         // The index hides what an earlier request has forgotten, but that request may have failed
-        // halfway.
+        // halfway. So the earlier tombstones are applied again.
         let tombstones: Vec<_> =
             Tombstones::list(&self.archive).await?.of(subject).cloned().chain(new).collect();
         for tombstone in &tombstones {

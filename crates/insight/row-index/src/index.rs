@@ -36,8 +36,8 @@ use crate::{
 /// A query sees all that the row archive held this long before it.
 const MAX_STALENESS: Duration = Duration::from_millis(500);
 
-/// How long a round of the updater may hold up queries. They are then answered from what the index
-/// has.
+/// How long a round of the updater, which lists the archive and loads what is new, may hold up
+/// queries. They are then answered from what the index has.
 const MAX_UPDATE_WAIT: Duration = Duration::from_secs(5);
 
 const MAX_CONCURRENT_QUERIES: usize = 8;
@@ -234,7 +234,7 @@ impl RowIndex {
         blocking(move || {
             // A reader would recreate a deleted write-ahead log, and hide its loss from the
             // updater.
-            if !database.is_whole() {
+            if !database.has_all_files() {
                 return Err(Error::Unavailable("the local index could not be created".into()));
             }
             let db = database.reader()?;
@@ -266,7 +266,8 @@ impl RowIndex {
         }
     }
 
-    /// Waits for a round that lists everything.
+    /// Requests a round that lists the whole archive instead of only new segments, and waits for
+    /// it.
     pub(crate) async fn relist(&self) -> Result<UpdateProgress> {
         let earlier = self.control.relistings.fetch_add(1, Ordering::SeqCst);
         self.control.round_requested.notify_one();
@@ -288,8 +289,8 @@ impl RowIndex {
 }
 
 impl Snapshot {
-    /// The rows of a batch, or those that match `key`. The `invocation` of each is a `RunId`, which
-    /// tells apart builds that were given the same id.
+    /// The rows of a batch, or those that match `key`. The `invocation` of each is an
+    /// `InvocationAttemptId`, which tells apart builds that were given the same id.
     pub(crate) async fn rows(
         &self,
         batch: RowBatch,
@@ -298,7 +299,7 @@ impl Snapshot {
         let find = move |db: &mut Connection| -> rusqlite::Result<_> {
             Ok((BatchSource::of(db, batch)?, InvocationAttempts::in_batch(db, batch)?))
         };
-        let (source, runs) = self.session.run(find).await?;
+        let (source, attempts) = self.session.run(find).await?;
         let read =
             source.rows(&self.archive, batch.table, key.as_ref().map(repeated_ids::stored_key));
         let rows = timeout(QUERY_TIMEOUT, read).await;
@@ -309,7 +310,7 @@ impl Snapshot {
             if let Some(instances) = instances {
                 rows.retain(|row| restriction::is_visible(row, &instances));
             }
-            runs.assign(&mut rows, key.as_ref());
+            attempts.assign(&mut rows, key.as_ref());
             repeated_ids::normalize_test_rows(&mut rows);
             Ok(rows)
         })

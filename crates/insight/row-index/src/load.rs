@@ -147,7 +147,7 @@ impl DayLoad<'_> {
     }
 
     /// Loads the precomputed blocks of a file, or its rows if the blocks have another version or
-    /// predate a tombstone.
+    /// predate a tombstone, a request to erase some rows.
     async fn add_file(
         &self,
         mut pending: PendingSummary,
@@ -210,8 +210,9 @@ impl PendingSummary {
             };
             // A segment of only one table (one bit set), with nothing to forget, is stored as it
             // came.
-            let is_whole = !self.tombstones.scrub(&mut rows) && segment.tables.is_power_of_two();
-            let content = if is_whole { content.clone() } else { encode_rows(&rows)? };
+            let is_stored_unchanged =
+                !self.tombstones.scrub(&mut rows) && segment.tables.is_power_of_two();
+            let content = if is_stored_unchanged { content.clone() } else { encode_rows(&rows)? };
             self = self.add_rows(db, table, &rows, &BatchSource::Segment(content))?;
         }
         Ok(self)

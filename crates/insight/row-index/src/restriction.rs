@@ -38,8 +38,8 @@ pub fn is_by_instance(table: RowTable) -> bool {
     }
 }
 
-/// Whether a row belongs to one of `instances`. Rows about the cluster have the empty name of the
-/// default instance.
+/// Whether a row belongs to one of `instances`. Rows about the cluster have an empty instance name,
+/// like those of the default instance, so they are excluded by their table or peer.
 pub(crate) fn is_visible(row: &AnyRow, instances: &InstanceSet) -> bool {
     let instance = row.table().column("instance").map(|column| row.get(column));
     let is_between_servers = matches!(row, AnyRow::Transfer(row) if row.peer != Peer::Client);

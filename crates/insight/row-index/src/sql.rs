@@ -4,8 +4,8 @@
 //! The index's own table `builds` is read in full. Of each recorded table that the statement reads,
 //! the latest rows are first copied into a temporary table.
 //!
-//! A statement can name any table of its database. For a restricted index it therefore runs in an
-//! empty database, into which the visible builds are copied too.
+//! A statement can name any table of its database. For a user who may see only some instances, it
+//! therefore runs in an empty database, into which the visible builds are copied too.
 
 use std::{
     collections::BTreeSet,
@@ -114,7 +114,7 @@ async fn run(
         });
     }
     let result = session.run(move |db| {
-        // The statement keeps running if the client goes away.
+        // The statement keeps running if the client goes away, so it holds the permit itself.
         let _permit = permit;
         execute(db, &text, limit).map_err(query_error)
     });
@@ -154,7 +154,8 @@ fn prepare_tables(db: &mut Connection, text: &str) -> Result<BTreeSet<RowTable>>
     }
     db.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     let mut read = lock(&read).clone();
-    // SQLite does not report a table that only supplies the columns of `USING` or `NATURAL`.
+    // SQLite does not report a table that only supplies the columns of `USING` or `NATURAL`, so
+    // with those joins every table name in the text counts as read.
     let lower = text.to_ascii_lowercase();
     let words = || lower.split(|c: char| !c.is_alphanumeric() && c != '_');
     if words().any(|word| matches!(word, "using" | "natural")) {

@@ -94,7 +94,8 @@ impl RowIndex {
 impl LabelMatches {
     fn examine(&mut self, label: &str, text: &str) {
         let lower_case = label.to_lowercase();
-        // Actions without a target are summed under the path of an output.
+        // Actions without a target are summed under the path of an output, which is not a label and
+        // lacks the colon.
         if !label.contains(':') || !lower_case.contains(text) {
             return;
         }

@@ -15,7 +15,7 @@ use crate::{
 /// Changes whenever a release would misread the serialized form of [`InvocationSummary`].
 const BUILDS_VERSION: u32 = 1;
 
-/// The compactor whose files an [`RowIndex`](crate::RowIndex) loads without reading their rows.
+/// The compactor whose files a [`RowIndex`](crate::RowIndex) loads without reading their rows.
 pub type Compactor = bbb_row_archive::Compactor<IndexSummary>;
 
 /// The rollup and the builds of some rows of one day.

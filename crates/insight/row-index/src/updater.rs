@@ -27,20 +27,21 @@ use crate::{
     sqlite::AsyncConnection,
 };
 
-/// The time between rounds without queries. It bounds how long an index keeps what was forgotten.
+/// The time between rounds without queries. It bounds how long an index keeps rows that
+/// `buildbuildbuild forget` has erased from the archive.
 const IDLE_ROUND_EVERY: Duration = Duration::from_secs(5 * 60);
 
 /// A round starts on no further day after this long, so that queries are answered during a rebuild.
 const ROUND_BUDGET: Duration = Duration::from_secs(1);
 
-/// How long a full listing is reused, for each page that it had. Rounds in between list only the
-/// *tail*: new segments.
+/// How long a full listing is reused, for each page that it had. Rounds in between list only new
+/// segments.
 const REUSE_LISTING_PER_PAGE: Duration = Duration::from_secs(5);
 const KEYS_PER_PAGE: usize = 1000;
 
 /// How far back such a round looks, for slow writes and clocks. Segments that are later still wait
 /// for a full listing.
-const TAIL_OVERLAP_US: i64 = 30_000_000;
+const LISTING_OVERLAP_US: i64 = 30_000_000;
 
 /// How often days that did not fit are tried again. Compaction makes the index smaller.
 const RETRY_OLD_DAYS_EVERY: Duration = Duration::from_secs(3600);
@@ -90,7 +91,7 @@ pub(crate) struct Updater {
     /// From then on, a round makes a full listing.
     listing_expires: Instant,
     /// When the last listing of segments began, full or not.
-    tail_listed: Timestamp,
+    segments_listed_at: Timestamp,
     /// Earlier days do not fit on the disk. The default leaves none out.
     first_day: Day,
     /// When a day was last given up for lack of space.
@@ -115,7 +116,7 @@ impl Updater {
             damaged: BTreeMap::new(),
             tombstones: Arc::default(),
             listing_expires: Instant::now(),
-            tail_listed: Timestamp::default(),
+            segments_listed_at: Timestamp::default(),
             first_day: Day::default(),
             last_shrunk_at: Instant::now(),
         }
@@ -166,18 +167,19 @@ impl Updater {
 
     async fn round(&mut self) -> Result<()> {
         let is_lost = self.control.is_corrupt.swap(false, Ordering::SeqCst)
-            || (self.session.is_some() && !self.database.is_whole());
+            || (self.session.is_some() && !self.database.has_all_files());
         if is_lost || self.session.is_none() {
             self.open(is_lost).await?;
         }
         if Instant::now() < self.listing_expires {
-            self.list_tail().await?;
+            self.list_new_segments().await?;
         } else {
             self.list_all().await?;
         }
         let checksum = self.tombstones.checksum();
-        // Only a new file is sure to keep no trace of forgotten rows.
-        while !self.session()?.run(move |db| is_built_with(db, checksum)).await? {
+        // The index is rebuilt whenever the tombstones (the requests to forget) change, because
+        // only a new file is sure to keep no trace of the erased rows.
+        while !self.session()?.run(move |db| has_applied_tombstones(db, checksum)).await? {
             self.open(/* recreate */ true).await?;
         }
         while let Some(&day) = self.loaded.keys().find(|day| !self.listed.contains_key(day)) {
@@ -236,15 +238,15 @@ impl Updater {
         Ok(())
     }
 
-    async fn list_tail(&mut self) -> Result<()> {
+    async fn list_new_segments(&mut self) -> Result<()> {
         let now = Timestamp::now();
-        let after = Timestamp(self.tail_listed.0 - TAIL_OVERLAP_US);
+        let after = Timestamp(self.segments_listed_at.0 - LISTING_OVERLAP_US);
         self.add_listed(Segment::list(&self.archive, Some(after)).await?, now);
         Ok(())
     }
 
     fn add_listed(&mut self, segments: Vec<Segment>, now: Timestamp) {
-        self.tail_listed = now;
+        self.segments_listed_at = now;
         for segment in segments {
             let known = &mut self.listed.entry(segment.day).or_default().segments;
             if let Err(position) = known.binary_search(&segment) {
@@ -307,9 +309,9 @@ impl Updater {
     }
 }
 
-/// Whether the index has left out exactly the tombstones with this checksum. A new index adopts
+/// Whether the index was built with exactly the tombstones with this checksum. A new index adopts
 /// them.
-fn is_built_with(db: &Connection, checksum: u32) -> rusqlite::Result<bool> {
+fn has_applied_tombstones(db: &Connection, checksum: u32) -> rusqlite::Result<bool> {
     match db
         .query_row("SELECT checksum FROM tombstones", [], |row| row.get::<_, u32>(0))
         .optional()?

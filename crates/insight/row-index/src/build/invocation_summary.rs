@@ -16,7 +16,7 @@ use super::{ActionTotals, Build};
 /// The most instances that are known of the actions of one invocation id.
 const MAX_INSTANCES: usize = 16;
 
-/// The attempts of one invocation id. Nearly every id has one.
+/// The attempts of one invocation id. Nearly every id has only one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct InvocationSummary {
     /// The latest attempt: the last row from its build events, or one made from its action rows.
@@ -78,7 +78,7 @@ impl InvocationSummary {
                 let ts = self.row.ts.max(other.row.ts);
                 let started = self.row.started.min(other.row.started);
                 // The build tool Please sends its name only when it executes, not when it reads the
-                // cache.
+                // cache, so a row that names the tool is preferred.
                 if self.row.tool.is_empty() {
                     self.row = other.row;
                 }
@@ -96,7 +96,8 @@ impl InvocationSummary {
         }
     }
 
-    /// The instances of all attempts and action rows, and `None` if there may be more.
+    /// The instances of all attempts and action rows, plus a `None` entry if the limit was reached
+    /// and there may be more.
     pub(super) fn instances(&self) -> BTreeSet<Option<String>> {
         let of_attempts = self.earlier.iter().chain([&self.row]).map(|row| &row.instance);
         let more = (self.action_instances.len() == MAX_INSTANCES).then_some(None);
@@ -148,7 +149,7 @@ impl InvocationSummary {
     }
 }
 
-/// The start of an attempt in the form of a [`InvocationAttemptId`].
+/// The start of an attempt in the form of an [`InvocationAttemptId`].
 pub(super) fn start_ms(row: &InvocationRow) -> u64 {
     (row.started.0 / 1000).try_into().unwrap_or(0)
 }

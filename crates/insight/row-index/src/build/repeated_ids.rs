@@ -1,8 +1,8 @@
 //! Assigns rows to invocation attempts when a client has used one invocation id several times, as a
 //! retried CI job may.
 //!
-//! Each row that the index returns names its attempt by a [`InvocationAttemptId`], so no reader has
-//! to know that ids can repeat.
+//! Each row that the index returns names its attempt by an [`InvocationAttemptId`], so no reader
+//! has to know that ids can repeat.
 
 use std::collections::HashMap;
 
@@ -128,14 +128,14 @@ pub(super) fn replace(
     former
 }
 
-/// A time after the requests of `before` and before those of `next`. The client's clock is the last
-/// resort.
+/// A time after the requests of `before` and before those of `next`. It relies on the nodes'
+/// clocks, and uses the client's (`started`) only if `before` never reported its end.
 fn boundary(before: &InvocationRow, next: &InvocationRow) -> Timestamp {
     let earliest = if has_ended(before) { before.ts } else { before.ts.max(next.started) };
     earliest.min(latest_possible_start(next))
 }
 
-/// `None` for a row from before the attempts that are told apart.
+/// `None` for a row that is older than the latest `MAX_INVOCATION_ATTEMPTS` attempts.
 fn attempt_of<'a>(
     attempts: &'a [InvocationAttempt],
     row: &AnyRow,
@@ -155,7 +155,8 @@ fn attempt_of<'a>(
     certain.or_else(|| attempts.iter().rfind(has_begun))
 }
 
-/// The id for a row from before the attempts that are told apart. No page has this id.
+/// The id for a row that is older than the latest `MAX_INVOCATION_ATTEMPTS` attempts. No page has
+/// this id.
 fn untracked_attempt_id(row: &AnyRow) -> String {
     InvocationAttemptId { invocation: invocation_of(row).unwrap_or_default(), start_ms: Some(0) }
         .to_string()

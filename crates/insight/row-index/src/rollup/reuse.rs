@@ -9,7 +9,8 @@ mergeable! {
     ReuseUsage {
         /// The results that clients got, and their run time in microseconds.
         pub served: Tally,
-        /// The actions that ran although a result suited them, and their run time in microseconds.
+        /// The actions that ran although an earlier result could have been reused, and their run
+        /// time in microseconds.
         pub compared: Tally,
         /// Those of `compared` that gave other outputs.
         pub differed: u64,

@@ -197,11 +197,12 @@ impl TestRuns {
         let variant = fingerprint(&row.config, &row.shard.to_string());
         let known_inputs = (row.inputs_hash != 0).then(|| row.inputs_hash.to_string());
         for inputs in known_inputs.iter().chain([&row.invocation]) {
-            // Builds that were given the same invocation id can have different inputs.
-            let run_start = if *inputs == row.invocation { row.build_started.0 } else { 0 };
+            // Builds that were given the same invocation id can have different inputs, so the
+            // build's start time is mixed into the key.
+            let build_start = if *inputs == row.invocation { row.build_started.0 } else { 0 };
             let key = InputsKey {
                 inputs: fingerprint(&row.target, inputs),
-                variant: variant ^ run_start,
+                variant: variant ^ build_start,
             };
             self.add(key, &row.target, &run, passed, row.duration_us);
             if row.attempt > 1 {
@@ -221,7 +222,9 @@ impl TestRuns {
         }
     }
 
-    /// A run that was stopped within its usual time says nothing about the test.
+    /// Counts an execution whose result the scheduler discarded. An overdue one counts as failed.
+    /// One that was stopped within its usual time, or whose outcome is unknown, says nothing about
+    /// the test.
     pub(super) fn add_discarded(&mut self, row: &DiscardedRunRow) {
         let passed = match row.state {
             RunState::Passed => true,

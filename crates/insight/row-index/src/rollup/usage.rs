@@ -27,7 +27,7 @@ mergeable! {
         pub exec_us: u64,
         /// Time spent storing outputs.
         pub upload_us: u64,
-        /// Run time of the results that were reused.
+        /// Run time that cache hits and merged requests have saved.
         pub saved_us: u64,
         /// The size of all outputs, new or reused.
         pub output_bytes: u64,
