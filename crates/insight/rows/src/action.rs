@@ -141,8 +141,9 @@ impl ActionRow {
         Timestamp(self.ts.0.saturating_sub_unsigned(self.total_us))
     }
 
-    /// With `--reuse`: sentences that name the run that suits the action and the changes, or say
-    /// why none does.
+    /// With `--reuse`: sentences that name the earlier action whose result could be reused and the
+    /// inputs that changed since, or say why there is none. `None` if the row says nothing about
+    /// reuse.
     pub fn reuse_sentence(&self) -> Option<String> {
         let original = &self.reused_from;
         let start = match self.reuse {

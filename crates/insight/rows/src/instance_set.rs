@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Patterns of instance names, each of which includes or excludes. The first that matches a name
-/// decides.
+/// Patterns of instance names, each of which includes (`true`) or excludes (`false`) the names that
+/// it matches. The first that matches a name decides.
 ///
 /// A pattern is a whole name, or the start of names followed by `*`. The default is the empty set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ impl InstanceSet {
         first.is_some_and(|(_, includes)| *includes)
     }
 
-    /// Some name in the set: the text of the first pattern that includes itself.
+    /// Some name in the set: the first pattern whose own text, taken as a name, is in the set.
     pub fn example(&self) -> Option<&str> {
         self.0.iter().map(|(pattern, _)| &**pattern).find(|pattern| self.contains(pattern))
     }

@@ -17,8 +17,8 @@ const BRANCH_PREFIXES: [&str; 4] =
 /// The text that was typed, if `text` is its UTF-8 read as Latin-1. Bazel sends labels, options and
 /// metadata that way.
 ///
-/// Text that arrives correctly stays, because accented letters are no valid UTF-8 when taken as
-/// bytes.
+/// Correctly encoded text gives `None`, because its accented letters are not valid UTF-8 when taken
+/// as Latin-1 bytes.
 pub fn decode_twice_encoded(text: &str) -> Option<String> {
     if text.is_ascii() {
         return None;
