@@ -16,7 +16,7 @@ pub struct Client {
     /// The span that the request continues.
     pub trace_parent: Option<TraceParent>,
     /// The connection of a client that may be the build tool Please, whose requests have no
-    /// invocation id.
+    /// invocation id and are grouped into builds by their connections.
     pub connection: Option<Connection>,
 }
 

@@ -81,7 +81,8 @@ impl ActionMetrics {
 
     /// Adds all metrics but hits and misses, which share a family with those of blobs.
     pub fn add_to(&self, scrape: &mut Scrape) {
-        // `rate()` misses the first increase of a series that did not exist before.
+        // `rate()` misses the first increase of a series that did not exist before, so the series
+        // of failures are created at 0.
         for outcome in ["failed", "timed_out", "error"] {
             self.by_outcome.with_label_values(&["", outcome]);
         }

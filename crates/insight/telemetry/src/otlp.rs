@@ -162,8 +162,8 @@ impl BatchSender {
         }
     }
 
-    /// The collector does not say which spans it rejected, so this counts the fewest actions that
-    /// have as many.
+    /// The collector does not say which spans it rejected, so this counts as dropped the fewest
+    /// actions that could have that many spans.
     fn count_rejected(&self, partial: &PartialSuccess, sent_actions: usize) {
         let actions = partial.rejected_spans.div_ceil(spans::MAX_SPANS_PER_ACTION);
         self.dropped.fetch_add(actions.min(sent_actions as u64), Relaxed);
