@@ -50,7 +50,8 @@ pub struct Action {
     /// The standard output and error of a failed action, unless they are empty.
     #[serde(skip)]
     pub logs: Box<[(&'static str, Digest)]>,
-    /// Not redacted.
+    /// The cluster's message about a failed execution, as the row has it. This crate does not
+    /// redact it.
     #[serde(skip)]
     pub message: Box<str>,
 }
@@ -101,8 +102,8 @@ impl Action {
         self.digest.hex().as_str()[..12].to_owned()
     }
 
-    /// The length of the action's bar: the run time, or the total of a local execution that reports
-    /// none.
+    /// The length of the action's bar in the timeline: the run time, or the total of a local
+    /// execution that reports none.
     pub fn busy_us(&self) -> u64 {
         if self.outcome == Outcome::Uploaded && self.exec_us == 0 {
             self.total_us
@@ -266,7 +267,8 @@ impl ActionSet {
     }
 }
 
-/// Many clients upload a result without its times. The execution lies between lookup and upload.
+/// Many clients upload a result without its times. The execution lies between the failed lookup and
+/// the upload, so such an action is taken to start at its lookup.
 fn start_uploads_at_their_lookup(actions: &mut [Action]) {
     let is_untimed = |action: &Action| action.outcome == Outcome::Uploaded && action.exec_us == 0;
     if !actions.iter().any(is_untimed) {

@@ -42,7 +42,8 @@ impl CriticalPath {
 
 /// Guesses the path without a profile: each action waited for the one that ended last before it.
 fn estimate(actions: &ActionSet) -> Vec<&Action> {
-    // Lookups take next to no time, so all of them would seem to wait for each other.
+    // Lookups take next to no time, so all of them would seem to wait for each other. Only
+    // executions are therefore considered.
     let last_execution =
         |end: usize| actions.all[..end].iter().rposition(|action| action.outcome.ran());
     let predecessor = |&index: &usize| {

@@ -62,7 +62,8 @@ pub(crate) fn action_of_span<'a>(
         .chain(long_requests)
         .filter(|action| action.total_us <= span.duration_us && !contradicts(span, action))
         .filter_map(|action| Some((name_match(span, &words, action)?, action)))
-        // A request that fills half of the span is not a short neighbour with a more similar name.
+        // A request that fills half of the span wins over a short one, even if that has a more
+        // similar name.
         .max_by_key(|(name_match, action)| {
             (fills_half_of_span(action), *name_match, Reverse(distance(action)))
         })
@@ -98,7 +99,8 @@ fn match_word(word: &str, action: &Action) -> Option<NameMatch> {
     if is_same_file(word, &action.source) || is_same_file(word, &action.output) {
         return Some(NameMatch::Exact);
     }
-    // Two packages can each have a `util.cc`.
+    // Two packages can each have a `util.cc`, so a source file whose path did not match must not
+    // match by its stem.
     if extension(word).is_some() && extension(word) == extension(&action.source) {
         return None;
     }

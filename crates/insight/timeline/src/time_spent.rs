@@ -240,7 +240,8 @@ impl<'a> FinishedBuild<'a> {
         delays.into_iter().max_by_key(|&(_, us)| us).filter(|&(_, us)| us >= step.duration_us / 3)
     }
 
-    /// A critical path that spans two thirds of the build, and whose delays do not explain that.
+    /// A critical path that spans two thirds of the build, and more than half of it even without
+    /// its queueing, fetching and uploading.
     fn chain(&self) -> Option<CauseAndTime> {
         let steps = self.critical_path;
         let ranges = steps.iter().map(|step| self.clip_to_build(step.start_us, step.duration_us));
@@ -254,8 +255,8 @@ impl<'a> FinishedBuild<'a> {
         Some((TimeCause::Chain(steps.len(), longest.clone()), path_us))
     }
 
-    /// A delay that took a third of all requests' time, and that some request was in for most of
-    /// the build.
+    /// A delay that took a third of all requests' time, if for most of the build at least one
+    /// request was held up by it.
     fn common_delay(&self) -> Option<CauseAndTime> {
         let executed = || self.actions.all.iter().filter(|it| it.outcome == Outcome::Executed);
         let delays = [Delay::Queue(self.main_queue_cause()), Delay::Fetch, Delay::Upload];
