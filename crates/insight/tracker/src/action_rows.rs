@@ -37,7 +37,7 @@ const COMPARE_WITHIN: Duration = Duration::from_secs(10);
 const MAX_RESULTS_TO_READ: usize = 1024;
 const MAX_UNREADABLE_SHAPES: usize = 1024;
 /// The most invocations that wait for `Tracker::take_active_invocations`.
-const MAX_ACTIVE: usize = 1024;
+const MAX_ACTIVE_INVOCATIONS: usize = 1024;
 
 pub(crate) struct ActionRows {
     pub(crate) recorder: Recorder,
@@ -45,7 +45,7 @@ pub(crate) struct ActionRows {
     /// `None` if rows are not recorded.
     history: Option<Mutex<ActionHistory>>,
     /// The rows that wait for a comparison, each with its action and the previous action of its
-    /// shape.
+    /// shape (the same target, mnemonic and output paths).
     unexplained: Mutex<Vec<(ActionKey, Digest, ActionRow)>>,
     /// Actions that skipped the cache, and whose earlier result this node has not seen.
     results_to_read: Mutex<Vec<ActionKey>>,
@@ -152,7 +152,8 @@ impl ActionRows {
         }
     }
 
-    /// Notes a result in the history, and records the conflict if there is one.
+    /// Adds a result to the history. Records a conflict if the same action gave other outputs
+    /// before.
     pub(crate) fn remember(
         &self,
         key: &ActionKey,
@@ -211,7 +212,7 @@ impl ActionRows {
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
         // A client that names neither itself nor a target seldom uploads the action with its
-        // result.
+        // result, so no comparison is tried for its uploads.
         let is_readable =
             row.outcome == Outcome::Executed || !row.tool.is_empty() || !row.target.is_empty();
         if let (MissReason::Unknown, Some(previous)) = (cause.reason, cause.previous)
@@ -227,7 +228,7 @@ impl ActionRows {
 
     fn mark_active(&self, invocation: &str) {
         let mut active = lock(&self.active);
-        if active.len() < MAX_ACTIVE && !active.contains(invocation) {
+        if active.len() < MAX_ACTIVE_INVOCATIONS && !active.contains(invocation) {
             active.insert(invocation.to_owned());
         }
     }

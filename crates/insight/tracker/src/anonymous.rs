@@ -25,11 +25,11 @@ use crate::shape::{Fingerprint, hash};
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Traffic without pauses is cut into invocations of this length. A named build may pause for this
 /// long.
-const MAX_LENGTH: Duration = Duration::from_secs(3600);
+const MAX_INVOCATION_DURATION: Duration = Duration::from_secs(3600);
 const MAX_CLIENTS: usize = 1024;
 /// The most invocations of one client at a time, and the most connections of each. Please opens
 /// ten.
-const MAX_CONCURRENT: usize = 16;
+const MAX_INVOCATIONS_PER_CLIENT: usize = 16;
 const MAX_CONNECTIONS: usize = 64;
 
 const PLEASE: &str = "please";
@@ -62,8 +62,8 @@ pub(crate) fn host_of_recc(metadata: &RequestMetadata) -> Option<&str> {
 }
 
 impl AnonymousInvocations {
-    /// Fills in the invocation of a request that names no build. From Please it also takes the
-    /// label.
+    /// Fills in the invocation of a request that names no build. For Please it also fills in the
+    /// target, which Please sends as the action id.
     pub(crate) fn complete(
         &self,
         instance: &str,
@@ -156,7 +156,7 @@ fn join(
         None => current.iter().rposition(uses).or(current.len().checked_sub(1)),
     };
     let position = found.unwrap_or_else(|| {
-        current.drain(..current.len().saturating_sub(MAX_CONCURRENT - 1));
+        current.drain(..current.len().saturating_sub(MAX_INVOCATIONS_PER_CLIENT - 1));
         current.push(AnonymousInvocation::new(new_id, now));
         current.len() - 1
     });
@@ -181,8 +181,8 @@ impl AnonymousInvocation {
         let is_connected =
             self.connections.is_empty() || self.connections.iter().any(Connection::is_open);
         let is_recent = match self.build_id {
-            Some(_) => now - self.last < MAX_LENGTH,
-            None => now - self.last < MAX_PAUSE && now - self.first < MAX_LENGTH,
+            Some(_) => now - self.last < MAX_INVOCATION_DURATION,
+            None => now - self.last < MAX_PAUSE && now - self.first < MAX_INVOCATION_DURATION,
         };
         is_connected && is_recent
     }

@@ -9,7 +9,8 @@ use bbb_store::Cas;
 
 use crate::shape::hash;
 
-/// Hashes of the parts of an action. They stay in memory, because they derive from secrets.
+/// Hashes of the parts of an action. They are never stored, because the hashed values may include
+/// secrets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActionFieldHashes {
     platform: u64,

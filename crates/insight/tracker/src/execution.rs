@@ -56,8 +56,8 @@ pub struct AdmittedAction<'a> {
     pub inputs: Totals,
     /// Whether the request skipped the cache.
     pub skip_cache_lookup: bool,
-    /// The result that reuse would have given for this submission, to be compared with that of the
-    /// run; or why there is none.
+    /// The result that reuse would have given for this submission, to be compared with the executed
+    /// result; or why there is none.
     pub reusable: Result<(&'a Submission, &'a ReusableResult), NotReused>,
 }
 
@@ -114,7 +114,8 @@ struct Execution {
     key: ActionKey,
     row: ActionRow,
     client: Client,
-    /// `None` for an action that is marked `do_not_cache`.
+    /// Hashes of the action's parts, which show what a later version changes. `None` for an action
+    /// that is marked `do_not_cache`.
     hashes: Option<ActionFieldHashes>,
     cause: MissCause,
     queue: QueueObserver,
@@ -123,10 +124,10 @@ struct Execution {
     /// Whether this request created its operation, rather than joining one.
     created_operation: bool,
     /// Whether the scheduler runs the action under the id of another node's operation.
-    runs_as_other: bool,
+    merged_by_scheduler: bool,
     /// When the command was first seen running.
     attempt_started: Option<Timestamp>,
-    discarded_runs: Vec<DiscardedExecution>,
+    discarded_executions: Vec<DiscardedExecution>,
     reusable: Option<Box<(Submission, ReusableResult)>>,
 }
 
@@ -145,7 +146,8 @@ impl PendingExecution {
             own.started += 1;
             execution.ended_before = ActionCounts { own: own.ended, all: unfinished.all.ended };
             unfinished.all.started += 1;
-            // The creator of an operation that has ended may have left `created` already.
+            // The creator of an operation that has ended may have left `created` already. A request
+            // that arrived after the operation was queued must not be taken for its creator.
             let joined_late =
                 state.stage.is_completed() && Timestamp::from(state.queued_at) < execution.row.ts;
             execution.created_operation = *state.invocation == execution.row.invocation
@@ -229,9 +231,9 @@ impl Executions {
             queue: QueueObserver::default(),
             ended_before: ActionCounts::default(),
             created_operation: false,
-            runs_as_other: false,
+            merged_by_scheduler: false,
             attempt_started: None,
-            discarded_runs: Vec::new(),
+            discarded_executions: Vec::new(),
             reusable: reusable.ok().map(|(submission, reusable)| {
                 // A recheck loads the action anew, so this copy needs neither secrets nor blobs.
                 let submission = Submission {
@@ -317,6 +319,8 @@ impl Executions {
         }
     }
 
+    /// Starts to poll an execution whose client has left. A duplicate, or one beyond the limit, is
+    /// recorded as cancelled.
     fn detach(&self, id: RequestId, execution: Box<Execution>) {
         let mut unfinished = lock(&self.unfinished);
         let is_duplicate = !execution.created_operation && unfinished.detached.contains_key(&id);
@@ -346,7 +350,7 @@ impl Executions {
         let Execution { key, mut row, client, hashes, mut cause, queue, attempt_started, .. } =
             execution;
         for discarded in
-            execution.discarded_runs.iter().filter(|_| row.outcome == Outcome::Executed)
+            execution.discarded_executions.iter().filter(|_| row.outcome == Outcome::Executed)
         {
             self.rows.recorder.record(discarded_run::row(
                 &key.instance,
@@ -381,7 +385,7 @@ impl Executions {
         if let Some(outputs) = outputs.filter(|_| hashes.is_some()) {
             if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
                 // A cache hit shows only the outputs that were written. Tests declare more than
-                // those.
+                // those, so an action that seems new is looked up again by its written outputs.
                 let written = shape(&row, outputs.iter().map(|output| output.name.as_str()));
                 let output = bounded(&first.name);
                 let history = self.rows.history();
@@ -448,7 +452,7 @@ impl Execution {
     fn observe(&mut self, state: &OperationState) {
         let now = Timestamp::now();
         self.queue.observe(now, &state.stage, state.drains);
-        self.discarded_runs.clone_from(&state.discarded_executions);
+        self.discarded_executions.clone_from(&state.discarded_executions);
         if let Some(estimate) = state.estimate.filter(|_| self.row.estimate_basis.is_empty()) {
             result::fill_estimate(&mut self.row, estimate);
         }
@@ -461,13 +465,13 @@ impl Execution {
                 self.row.attempts = (*attempt).into();
                 (**worker).clone_into(&mut self.row.worker);
                 if let Some(attempt_id) = attempt_id {
-                    self.runs_as_other = !attempt_id.belongs_to(state.id);
+                    self.merged_by_scheduler = !attempt_id.belongs_to(state.id);
                 }
             }
             Stage::Completed { .. } => {}
         }
         let is_own = self.created_operation
-            && !self.runs_as_other
+            && !self.merged_by_scheduler
             && *state.invocation == self.row.invocation;
         self.row.outcome = if is_own { Outcome::Executed } else { Outcome::Merged };
     }

@@ -23,8 +23,9 @@ const MAX_CONFLICT_PATHS: usize = 20;
 pub(crate) struct ActionHistory {
     /// By action.
     results: Cache<u64, KnownResult, ResultWeight>,
-    /// The latest version of each action, under two keys: its [shape](crate::shape), and a hash of
-    /// shape and first output, whose path includes the configuration.
+    /// The latest version of each action, under two keys: its [shape](crate::shape) (target,
+    /// mnemonic and output paths), and a hash of shape and first output, whose path includes the
+    /// configuration.
     latest: Cache<u64, PreviousAction>,
     /// By action and invocation: whether a result had been seen when the lookup failed.
     failed_lookups: Cache<u64, bool>,
@@ -177,6 +178,7 @@ impl ActionHistory {
         if first.is_some() && row.outcome == Outcome::Hit {
             return None;
         }
+        // The outputs of failures and tests may differ each time, so they are never a conflict.
         let must_match = !row.failed() && !is_test(&row.mnemonic);
         let first = first.filter(|first| must_match && first.outputs_hash != row.outputs_hash);
         let conflict =

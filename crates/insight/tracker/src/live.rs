@@ -187,7 +187,8 @@ fn live_action(state: &OperationState) -> LiveAction {
         ..LiveAction::default()
     };
     match &state.stage {
-        // A scheduler counts the operation itself as waiting, so 0 means that none has queued it.
+        // A scheduler counts the operation itself as waiting, so 0 means that no scheduler has it,
+        // as during a failover.
         Stage::Queued(QueuePosition { waiting: 0, .. }) => {
             live.waiting = "Waits for the scheduler".into();
         }

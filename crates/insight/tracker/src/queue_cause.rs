@@ -39,8 +39,8 @@ impl QueueObserver {
         }
         self.since = now;
         self.current = match stage {
-            // A scheduler counts the operation itself as waiting, so 0 means that none has queued
-            // it.
+            // A scheduler counts the operation itself as waiting, so 0 means that no scheduler has
+            // it, as during a failover.
             Stage::Queued(position) if position.waiting == 0 => QueueCause::SchedulerMoved,
             Stage::Queued(position) if position.slots == 0 => QueueCause::NoWorker,
             Stage::Queued(position) => {

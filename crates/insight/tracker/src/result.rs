@@ -102,7 +102,8 @@ fn fill_phases(row: &mut ActionRow, times: &reapi::ExecutedActionMetadata) {
         // Workers fetch inputs before a slot is free, so an action can wait again after that.
         let waited_us = between(&times.queued_timestamp, &times.execution_start_timestamp)
             .saturating_sub(row.fetch_us);
-        // The worker's clock may be ahead of this node's.
+        // The worker's clock may be ahead of this node's, so the wait is capped at the time that
+        // the other phases leave.
         row.queue_us =
             waited_us.min(row.total_us.saturating_sub(row.fetch_us + exec_us + row.upload_us));
         row.exec_started = times

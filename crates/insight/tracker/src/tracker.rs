@@ -163,7 +163,8 @@ impl Tracker {
         active.flat_map(|ids| std::mem::take(&mut *bbb_sync::lock(ids))).collect()
     }
 
-    /// A meter for one call. `client` is called only if the invocation depends on it.
+    /// A counter for the blobs that one call transfers. `client` is called only for the compiler
+    /// wrapper recc, whose invocation id is derived from the client's address.
     pub fn meter(
         &self,
         metadata: RequestMetadata,

@@ -18,7 +18,7 @@ use crate::shape::hash;
 /// The most invocations with open sums. The traffic of further ones is recorded without invocation
 /// and instance.
 const MAX_INVOCATIONS: usize = 4096;
-/// The sums of an invocation that never pauses are recorded after this many ticks.
+/// The sums of an invocation that never pauses are recorded after this many ticks of one second.
 const MAX_TICKS: u32 = 60;
 
 /// What a client did with blobs.
@@ -41,8 +41,10 @@ const OPS: [&str; 4] = ["read", "write", "present", "missing"];
 pub struct TransferMeter<'a>(pub(crate) Option<(&'a Transfers, MeteredInvocation<'a>)>);
 
 pub(crate) enum MeteredInvocation<'a> {
+    /// The invocation id that the client sent.
     Named(String),
-    /// The id depends on the instance, which is not known when a call begins.
+    /// A call of the compiler wrapper recc, for which the node makes up an invocation id. The id
+    /// depends on the instance, which is not known when a call begins.
     Recc(&'a AnonymousInvocations, Box<(RequestMetadata, Client)>),
 }
 
