@@ -13,7 +13,8 @@ use serde::Serialize;
 use crate::arithmetic::scaled;
 use crate::period::DAY_US;
 
-/// The longest time that one build counts for. Clients report it.
+/// The longest time that one build counts for. Clients report these times, and a wrong one must not
+/// distort the sums.
 pub(crate) const MAX_WALL_US: i64 = 7 * DAY_US;
 
 /// A property by which builds are selected and grouped.

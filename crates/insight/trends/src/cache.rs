@@ -55,7 +55,7 @@ pub struct Lookups {
     pub hits: u64,
     /// Lookups that found none.
     pub misses: u64,
-    /// The run time of the results that were reused.
+    /// The run time that cache hits and merged requests have saved.
     pub saved_us: u64,
     /// The run time of the misses.
     pub run_us: u64,
@@ -130,8 +130,8 @@ pub struct Evictions {
     pub largest_unread: Vec<(u64, String)>,
 }
 
-/// The cache during `period`. `targets` lists only labels that contain `filter`, and none without
-/// one.
+/// The cache during `period`. `targets` lists only labels that contain `filter`, and is empty if
+/// `filter` is `None`.
 pub fn report(db: &Connection, period: Period, filter: Option<&str>) -> Result<Report> {
     let mut total = Usage::default();
     let mut series = Vec::new();

@@ -175,7 +175,8 @@ pub(crate) fn idle_slot_time_us(db: &Connection, period: Period) -> Result<u64> 
             for (number, hour) in pool.hours {
                 let [supply_us, peak] = hours.entry(number).or_default();
                 peak.merge(&peak_slots(&hour));
-                // Every worker belongs to the default pool.
+                // Every worker belongs to the default pool, which has the empty name, so its supply
+                // is that of the whole cluster.
                 if name.is_empty() {
                     supply_us.merge(&hour.supply_us);
                 }

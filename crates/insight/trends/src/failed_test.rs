@@ -3,6 +3,8 @@
 //!
 //! The baseline is the test's state in CI on the default branch. Each [`TestFinding`] is a recorded
 //! fact: the commit graph is not known, so none says that a change is to blame.
+//!
+//! A [`TestVerdict`] is the test's overall result in one earlier build.
 
 mod evidence;
 #[cfg(test)]
@@ -21,7 +23,7 @@ use crate::period::DAY_US;
 const CONFIG_LIFETIME_US: i64 = DAY_US;
 /// A branch may still lack a fix that reached the default branch this recently.
 const RECENT_FIX_US: i64 = DAY_US;
-/// This many failures in a row are not put down to flakiness first.
+/// From this many failures in a row, the streak is reported ahead of the test's flakiness.
 const PERSISTENT_FAILURES: usize = 3;
 
 /// A test that failed in a build.

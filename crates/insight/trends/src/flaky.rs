@@ -214,7 +214,8 @@ struct FlakeExample {
 
 impl BuildFlakes {
     fn add(&mut self, flake: Flake) {
-        // Actions have no attempts: one that fails and passes in one build was retried.
+        // Action rows lack Bazel's attempt numbers, so an action that fails and passes in one build
+        // counts as retried.
         let is_retried_action =
             flake.same == SameInputs::Action && flake.passed.invocation == flake.failed.invocation;
         self.retries[flake.same as usize] +=
@@ -237,11 +238,11 @@ impl BuildFlakes {
     /// Whether some run or shard had no attempt after its flake. Passes of other runs do not make
     /// up for it.
     fn ends_in_a_flake(&self) -> bool {
-        let is_left =
+        let has_unretried_failure =
             |same: SameInputs| self.failures[same as usize].count > self.retries[same as usize];
         let retries = self.retries.into_iter().max().unwrap_or(0);
-        is_left(SameInputs::Invocation)
-            || is_left(SameInputs::InputsHash)
+        has_unretried_failure(SameInputs::Invocation)
+            || has_unretried_failure(SameInputs::InputsHash)
             || self.failures().count > retries
     }
 }

@@ -74,7 +74,7 @@ pub struct Period {
 }
 
 impl Period {
-    /// The `days` days that end with `to`. Refuses none, and more than 400.
+    /// The `days` days that end with `to`. Fails unless `days` is between 1 and 400.
     pub fn ending(to: Day, days: u32) -> Result<Self, InvalidInput> {
         if !(1..=MAX_DAYS).contains(&days) {
             return Err(InvalidInput(format!("expected 1 to {MAX_DAYS} days")));

@@ -200,7 +200,7 @@ impl SavingsRanking<'_> {
 
     fn tests(&mut self, db: &Connection, period: Period) -> Result<()> {
         // A failure that no build event reported is not in `rollup::TESTS`, so a flaky test can
-        // look stable there.
+        // look stable there. This list keeps it from being reported as stable.
         let mut flaky = Vec::new();
         for test in flaky::report(db, period, "")?.tests {
             flaky.push(test.target.clone());

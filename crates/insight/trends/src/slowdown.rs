@@ -38,10 +38,10 @@ const AFTER: usize = 1;
 
 /// The most slowdowns in a report.
 const MAX_CHANGES: usize = 3;
-/// Two weeks show whether a slow day recurs every week.
+/// The fewest days that are examined. Two weeks show whether a slow day recurs every week.
 const MIN_EXAMINED_DAYS: i64 = 14;
 
-/// A step whose day is less certain may be a gradual change.
+/// A step counts as sudden only if it can be dated to within this many days.
 const MAX_SUDDEN_DAYS: i64 = 5;
 
 /// Later builds compared with earlier ones. Pairs are `[before, after]`.
@@ -91,8 +91,8 @@ pub(crate) fn days_to_examine(period: Period) -> Range<i64> {
     days.start.min(days.end - MIN_EXAMINED_DAYS)..days.end
 }
 
-/// The slowdowns from `earliest` on: those that last by size, then those that ended, the latest
-/// first.
+/// The slowdowns from `earliest` on: those that still last, the largest first, then those that
+/// ended, the latest first.
 pub(crate) fn since(
     db: &Connection,
     selection: &BuildSelection,
@@ -116,7 +116,8 @@ pub(crate) fn since(
         }
         changes.push(change);
     }
-    // The comparison for a gradual change spans the steps, and so finds their causes too.
+    // The comparison for a gradual change spans the steps, and so finds their causes too. They are
+    // listed only for the steps.
     let steps = changes.iter().filter(|change| change.shape == ChangeShape::Step);
     let taken: Vec<_> =
         steps.flat_map(|step| &step.causes).map(|it| (it.kind, it.name.clone())).collect();
@@ -190,16 +191,17 @@ fn causes(
     }
     let mut causes = cluster::causes(db, &regression.window, evidence)?;
     causes.extend(inputs::branch_or_user(evidence));
-    // Between the ends of a gradual change, any new flag or commit separates fast from slow builds.
+    // Between the ends of a gradual change, any new flag or commit separates fast from slow builds,
+    // so these are blamed only for a sudden change.
     let [first_day, last_day] = regression.possible_days;
     let is_sudden =
         regression.shape != ChangeShape::Gradual && last_day - first_day < MAX_SUDDEN_DAYS;
     if is_sudden {
-        let is_explained = causes.iter().any(|cause| {
+        let is_explained_by_cluster = causes.iter().any(|cause| {
             cause.kind.is_infrastructure()
                 || matches!(cause.kind, CauseKind::Fetching | CauseKind::Uploading)
         });
-        causes.extend(inputs::settings(evidence, is_explained));
+        causes.extend(inputs::settings(evidence, is_explained_by_cluster));
     }
     if is_sudden && regression.shape == ChangeShape::Step && commit::can_explain(&causes) {
         causes.extend(commit::first_slow(evidence));

@@ -80,7 +80,7 @@ impl BuildOrigin {
     }
 }
 
-/// The verdicts of the builds that began before `this`, oldest first.
+/// The verdicts of the builds that began before `failed_build`, oldest first.
 pub(super) fn earlier_verdicts(
     db: &Connection,
     failed_build: &BuildOrigin,
@@ -92,7 +92,8 @@ pub(super) fn earlier_verdicts(
     }
     let mut verdicts = Vec::new();
     for ((id, config), rows) in by_build {
-        // An interrupted build may lack the shard that fails, or the retry that passes.
+        // An interrupted build may lack the shard that fails, or the retry that passes, so only
+        // builds that ran to their end count.
         if let Some(passed) = passed(&rows)
             && let Some((build, BuildStatus::Passed | BuildStatus::Failed)) =
                 BuildOrigin::read(db, id)?
@@ -128,8 +129,8 @@ pub fn passed(rows: &[&TestRow]) -> Option<bool> {
 pub(super) fn flakes(db: &Connection, test: &FailedTest) -> Result<(RecentFlakes, Option<String>)> {
     let failed_build = &test.build;
     let day = failed_build.started.0.div_euclid(DAY_US);
-    // Failures by build and by the kind of proof for equal inputs (`rollup::Same`). Several kinds
-    // can cover one failure, so the largest count is taken, not the sum.
+    // Failures by build and by the kind of proof for equal inputs (`rollup::SameInputs`). Several
+    // kinds can cover one failure, so the largest count is taken, not the sum.
     let mut by_build: HashMap<String, [u64; 3]> = HashMap::new();
     let mut same_inputs = None;
     // The build can end on the next day.

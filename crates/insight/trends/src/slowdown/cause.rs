@@ -18,8 +18,8 @@ pub struct Cause {
     pub values: [u64; 2],
     /// If several commits fit about as well as the named one, the first and the last of them.
     pub range: Option<[String; 2]>,
-    /// Whether `name` is that of a pool. The default pool has the empty name, and a restricted
-    /// index knows no pool.
+    /// Whether `name` is that of a pool. An empty `name` alone is ambiguous: it is the default
+    /// pool, or the reader may not see pools.
     #[serde(skip)]
     pub names_pool: bool,
 }

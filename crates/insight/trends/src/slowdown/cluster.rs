@@ -3,6 +3,9 @@
 //!
 //! Each is a cause if it accounts for much of the added time. Workers and pools are judged by all
 //! builds, because the selected builds share them with the others.
+//!
+//! Pairs are `[before, after]` the slowdown, and `all` is the usage of the whole cluster on those
+//! two sides.
 
 use bbb_row_index::rollup::{Histogram, MNEMONICS, Merge, POOLS, PoolLoad, TARGETS, Tally, Usage};
 use bbb_rows::MissReason;
@@ -23,9 +26,9 @@ const MIN_SHARE_PERCENT: u64 = 40;
 const MIN_OUTLIER_PERCENT: u64 = 25;
 /// A target stands out if it grew by this percentage of the factor by which the others grew.
 const MIN_RELATIVE_GROWTH_PERCENT: u64 = 150;
-/// The fewest runs by which a target is judged.
-const MIN_TARGET_RUNS: u64 = 5;
-/// The standard deviations by which the runs of a target must exceed their expected number.
+/// The fewest executions by which a target is judged.
+const MIN_TARGET_EXECUTIONS: u64 = 5;
+/// The standard deviations by which the executions of a target must exceed their expected number.
 const MIN_Z_SCORE: f64 = 5.0;
 
 pub(super) fn causes(
@@ -45,7 +48,7 @@ pub(super) fn causes(
         if accounts_for(waited_us, wall_us, MIN_SHARE_PERCENT) {
             let cause = kind.with_measurement("", "Wait per build", Unit::Us, waited_us);
             causes.push(if kind == CauseKind::Queue {
-                name_pool(db, window, cause)?
+                attribute_to_pool(db, window, cause)?
             } else {
                 cause
             });
@@ -95,7 +98,7 @@ fn workers(db: &Connection, window: &ComparedDays, all: &[Usage; 2]) -> Result<V
 }
 
 /// Completes a longer wait in the queue with the pool, or replaces it by that pool's loss of slots.
-fn name_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Result<Cause> {
+fn attribute_to_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Result<Cause> {
     // For each side, the waits of the actions and the slots that they found.
     let add = |sides: &mut [[Tally; 2]; 2], day, load: PoolLoad| {
         let Some(side) = side_of(window, day) else { return };
@@ -209,7 +212,7 @@ fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
         (expected_runs + expected_runs * expected_runs / own[BEFORE].count.max(1) as f64).sqrt();
     let runs_more = outgrows(|runs| runs.count)
         && own[AFTER].count as f64 >= expected_runs + MIN_Z_SCORE * noise;
-    own[AFTER].count >= MIN_TARGET_RUNS && (runs_more || outgrows(Tally::mean))
+    own[AFTER].count >= MIN_TARGET_EXECUTIONS && (runs_more || outgrows(Tally::mean))
 }
 
 /// The reason for misses that grew most, if the miss rate rose enough to account for the slowdown.
@@ -234,7 +237,7 @@ fn misses(evidence: &ComparedBuilds) -> Option<Cause> {
     ))
 }
 
-/// The sides of a gradual change have days between them.
+/// `BEFORE` or `AFTER`; `None` for a day between the two sides, which a gradual change has.
 fn side_of(window: &ComparedDays, day: i64) -> Option<usize> {
     window.iter().position(|days| days.contains(&day))
 }

@@ -16,15 +16,19 @@ const CANDIDATE_VARIANCES: f64 = 18.0;
 /// The standard errors by which other repositories must have slowed less.
 const MIN_Z_SCORE: f64 = 2.5;
 
-/// Whether a change of the sources fits the other causes.
+/// Whether a commit is plausible beside `causes`. It is not if they blame a worker, lost slots, the
+/// client's version or flags, a user or evictions, or if time was added in queueing and transfers
+/// but not in commands or analysis.
 pub(super) fn can_explain(causes: &[Cause]) -> bool {
     use CauseKind::*;
     let has = |kinds: &[CauseKind]| causes.iter().any(|cause| kinds.contains(&cause.kind));
-    let is_in_transit = has(&[Queue, Fetching, Uploading]) && !has(&[Target, Running, Analysis]);
+    let is_only_overhead = has(&[Queue, Fetching, Uploading]) && !has(&[Target, Running, Analysis]);
     let is_evicted = causes
         .iter()
         .any(|it| it.kind == CacheMisses && matches!(&*it.name, "evicted" | "incomplete"));
-    !(has(&[Node, Slots, ToolVersion, FlagAdded, FlagRemoved, User]) || is_in_transit || is_evicted)
+    !(has(&[Node, Slots, ToolVersion, FlagAdded, FlagRemoved, User])
+        || is_only_overhead
+        || is_evicted)
 }
 
 /// The first slow commit on the branch that shows it most clearly.
@@ -36,7 +40,7 @@ pub(super) fn first_slow(evidence: &ComparedBuilds) -> Option<Cause> {
             .flat_map(|(_, commits)| commits.iter())
             .map(|(_, builds)| evidence.times_of(builds)));
         let elsewhere = [BEFORE, AFTER].map(|side| evidence.adjusted[side].without(in_repo[side]));
-        if is_confined(in_repo, elsewhere) {
+        if is_confined_to_repo(in_repo, elsewhere) {
             for (fit, cause) in branches.iter().filter_map(|(_, commits)| split(evidence, commits))
             {
                 best.offer(fit, repo, || cause);
@@ -46,8 +50,9 @@ pub(super) fn first_slow(evidence: &ComparedBuilds) -> Option<Cause> {
     best.into_vec().pop()
 }
 
-/// A commit cannot slow the builds of other repositories.
-fn is_confined(in_repo: [Moments; 2], elsewhere: [Moments; 2]) -> bool {
+/// Whether other repositories slowed much less, or have too few builds to tell. Otherwise the cause
+/// is not a commit, which cannot slow their builds.
+fn is_confined_to_repo(in_repo: [Moments; 2], elsewhere: [Moments; 2]) -> bool {
     let Some(error) = shift_error(elsewhere) else { return true };
     shift(elsewhere) < shift(in_repo) / 2.0
         && shift(in_repo) - shift(elsewhere) >= MIN_Z_SCORE * error

@@ -19,7 +19,7 @@ use crate::builds::ScannedBuild;
 
 /// The most days with builds on each side of a comparison.
 const MAX_SIDE_DAYS: usize = 7;
-/// Fewer days before a step could be a weekend.
+/// The fewest days before a step, a sudden rise. Fewer could be just a weekend.
 const MIN_SIDE_DAYS: usize = 3;
 /// The days after a step are extended until they have so many builds.
 const ENOUGH_BUILDS: f64 = 200.0;
@@ -27,9 +27,10 @@ const ENOUGH_BUILDS: f64 = 200.0;
 const MAX_KINDS_PER_DAY: usize = 512;
 /// The standard errors by which the days after a rise must be slower than those before it.
 const MIN_Z_SCORE: f64 = 3.5;
-/// How many variances more than one step a slope must explain, to be called gradual.
+/// A rise is gradual if a slope fits it better than one step, by this much squared error in units
+/// of the variance.
 const MIN_SLOPE_EVIDENCE: f64 = 4.0;
-/// How many variances more than a slope a step must explain, to be given its own day.
+/// A step is dated exactly only if it fits better than a slope by this much, in the same unit.
 const MIN_STEP_EVIDENCE: f64 = 2.0;
 /// By how many days on each side the day of any other step is uncertain.
 const SLOPE_MARGIN_DAYS: usize = 3;
@@ -49,7 +50,7 @@ pub(super) struct Regression {
     pub(super) day: i64,
     pub(super) possible_days: [i64; 2],
     pub(super) window: ComparedDays,
-    /// The logarithm of the factor.
+    /// The logarithm of the factor by which builds became slower.
     pub(super) size: f64,
     pub(super) like_for_like: bool,
     pub(super) ended: Option<i64>,
@@ -100,7 +101,8 @@ impl SlowdownDetector {
                 regression.window[BEFORE].end <= mix.window[AFTER].end
                     && mix.window[BEFORE].start <= regression.window[AFTER].start
             };
-            // The mix of builds also drifts by chance.
+            // The mix of builds also drifts by chance, so it must show twice the least reportable
+            // slowdown.
             mix.size >= 2.0 * MIN_SHIFT
                 && adjusted.shift(&mix.window) < MIN_SHIFT
                 && !regressions.iter().any(overlaps)
@@ -181,7 +183,8 @@ impl FittedSeries {
     /// between the neighbouring jumps.
     fn step(&self, Jump { from, to }: Jump, between: Range<usize>) -> Option<Regression> {
         let week = (from + 1).saturating_sub(MAX_SIDE_DAYS)..from + 1;
-        // The return from a few fast days is no slowdown.
+        // The week's median counts too, so that the return from a few fast days is not taken for a
+        // slowdown.
         let usual = median(week.clone().map(|at| self.value(at))).max(self.value(from));
         let size = self.value(to) - usual;
         let before = week.start.max(between.start)..week.end;
@@ -247,7 +250,8 @@ impl FittedSeries {
         let split = StepFit::best(&span.clone().map(without_jumps).collect::<Vec<_>>())?;
         let error: f64 =
             span.clone().map(|at| self.levels[at].weight * self.residual(at).powi(2)).sum();
-        // The start of a slope is its least certain point.
+        // The start of a slope is its least certain point, so the usual level is the mean before
+        // the best split.
         let usual = self.value(first) + split.levels[BEFORE] - smooth[first];
         let end = self.end(last, usual, self.value(last) - usual);
         if split.z < MIN_Z_SCORE {
@@ -317,8 +321,8 @@ impl FittedSeries {
         ]
     }
 
-    /// The days on which a step before one of these positions may have happened. Quiet days next to
-    /// them cannot tell.
+    /// The days on which a step before one of these positions may have happened. The range includes
+    /// the quiet days just before, which have too few builds to rule it out.
     fn days_between(&self, [mut first, last]: [usize; 2]) -> [i64; 2] {
         let usual_builds = median(self.days.iter().map(|day| day.times.count));
         while first > 1 && self.days[first - 1].times.count < usual_builds * QUIET_SHARE {

@@ -14,7 +14,7 @@ use super::{AFTER, BEFORE};
 use crate::builds::{self, BuildSelection, ScanPurpose, ScannedBuild, WallTimeSplit};
 use crate::ranking::BoundedGroups;
 
-/// Bounds the memory for the builds that have each flag: 4 bytes for each of these.
+/// The most pairs of a flag and a build that uses it. Each takes 4 bytes.
 const MAX_FLAG_USES: usize = 4_000_000;
 
 /// The builds that share a property, as indices into the samples.
@@ -34,7 +34,8 @@ pub(super) struct ComparedBuilds {
     by_kind: [HashMap<u64, Moments>; 2],
     flag_uses: usize,
     pub(super) overall: [Moments; 2],
-    /// Times adjusted for the kind of build.
+    /// The times of `overall`, less the usual offset of each kind of build (such as its command and
+    /// pattern), so that different kinds can be compared.
     pub(super) adjusted: [Moments; 2],
     pub(super) wall_us: [Histogram; 2],
     pub(super) waits: [WallTimeSplit; 2],

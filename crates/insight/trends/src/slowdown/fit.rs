@@ -9,9 +9,10 @@ use std::ops::Range;
 
 use super::statistics::{Moments, median};
 
-/// What a further piece must explain, in variances. It is high because every day is a candidate.
+/// By how much a further piece must reduce the squared error, in variances. It is high because
+/// every day is a candidate.
 const PIECE_PENALTY: f64 = 16.0;
-/// What a slope must explain.
+/// The same for giving a piece a slope.
 const SLOPE_PENALTY: f64 = 7.0;
 /// Fewer days cannot tell a slope from a step.
 const MIN_SLOPE_DAYS: usize = 6;
@@ -19,7 +20,8 @@ const MIN_SLOPE_DAYS: usize = 6;
 const MIN_DAILY_NOISE: f64 = 0.025;
 /// A smaller difference between a weekday and the others is left in the noise.
 const MIN_WEEKDAY_EFFECT: f64 = 0.06;
-/// The differences between days that count as noise are within so many of their median.
+/// A difference between neighbouring days counts as noise up to this multiple of the median
+/// difference.
 const MAX_NOISE_IN_MEDIANS: f64 = 4.5;
 
 /// The build times of one day.

@@ -10,7 +10,7 @@ use super::statistics::{Moments, separation, shift, shift_error, slowdown};
 use super::{AFTER, BEFORE};
 use crate::ranking::TopN;
 
-/// The part of the best separation that a setting must reach.
+/// The share of the best `fit` that a setting, which is a flag or client version, must reach.
 const MIN_FIT: f64 = 0.9;
 /// Separations that differ by fewer variances are equally good.
 const TIE_VARIANCES: f64 = 5.0;
@@ -30,14 +30,15 @@ pub(super) fn fits_as_well(fit: f64, other: f64, variance: f64) -> bool {
     fit >= (MIN_FIT * other).max(other - TIE_VARIANCES * variance)
 }
 
-/// The settings that are causes. If the cluster explains the slowdown (`is_explained`), a setting
-/// that only shares its date is a coincidence, so it must fit clearly better than the date.
-pub(super) fn settings(evidence: &ComparedBuilds, is_explained: bool) -> Vec<Cause> {
+/// The settings that are causes. If the cluster explains the slowdown (`is_explained_by_cluster`),
+/// a setting that only shares its date is a coincidence, so it must fit clearly better than the
+/// date.
+pub(super) fn settings(evidence: &ComparedBuilds, is_explained_by_cluster: bool) -> Vec<Cause> {
     let [before, after] = evidence.adjusted;
     let Some(by_date) = separation(evidence.adjusted) else { return Vec::new() };
     let variance = Moments::pooled_variance(evidence.adjusted);
     let fits = |fit: &f64| {
-        if is_explained {
+        if is_explained_by_cluster {
             !fits_as_well(by_date, *fit, variance)
         } else {
             fits_as_well(*fit, by_date, variance)
@@ -84,7 +85,7 @@ pub(super) fn branch_or_user(evidence: &ComparedBuilds) -> Option<Cause> {
         let is_confined = shift_error(rest).is_some() && shift(rest) <= MAX_REMAINING * whole;
         if is_confined && slowdown(split).is_some() {
             let measure = "Typical build of the others and of this one";
-            // A user's only branch has the same builds, and stays first.
+            // A user with only one branch ties with that branch. The branch then wins.
             let fit = (separation(split), kind == CauseKind::Branch);
             best.offer(fit, name, || {
                 kind.with_measurement(name, measure, Unit::Us, split.map(Moments::typical_us))

@@ -13,9 +13,10 @@ pub(super) const MIN_SHIFT: f64 = 0.14;
 const MIN_T: f64 = 4.5;
 /// The fewest builds on each side of a comparison.
 pub(super) const MIN_BUILDS: f64 = 3.0;
-/// Rarer kinds of builds are compared with each other.
+/// Builds of one kind share repository, command, pattern, role and whether they failed. All kinds
+/// with fewer builds than this are treated as one.
 const MIN_BUILDS_OF_KIND: f64 = 8.0;
-/// The rounds in which the effects of kinds and of days are told apart.
+/// How often [`KindOffsets::of`] alternates between estimating the effects of kinds and of periods.
 const BASELINE_ROUNDS: usize = 6;
 
 pub(super) fn log_time(wall_us: u64) -> f64 {

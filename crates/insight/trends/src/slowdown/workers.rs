@@ -15,7 +15,8 @@ pub(super) const SLOW_WORKER_PERCENT: u64 = 150;
 const MIN_ACTIONS: u64 = 20;
 /// How much longer its typical action must take: ln 1.25. One long action is no evidence.
 const MIN_TYPICAL_SHIFT: f64 = 0.22;
-/// The standard errors of that difference, if the actions of a kind vary by a factor of e.
+/// How many standard errors that difference must reach, assuming that the logarithms of action
+/// times have a standard deviation of 1.
 const MIN_Z_SCORE: f64 = 3.5;
 const MAX_SLOW_WORKERS: usize = 10;
 
