@@ -29,7 +29,8 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(15);
 /// The most subscribers; as many as gossip tracks members.
 const MAX_SUBSCRIBERS: usize = 4096;
 
-/// Larger pack heads are sent directly, because they gain nothing from sharing a call.
+/// An announcement carries its pack's head: the table of contents and the small records. One with a
+/// larger head than this is sent directly, because it gains nothing from sharing a call.
 pub(crate) const MAX_RELAYED_BYTES: usize = 32 << 10;
 
 /// Fewer subscribers than this are called one by one.
@@ -60,8 +61,11 @@ pub(crate) struct Subscribers {
 struct Subscription {
     /// The ID of the subscriber's own series of packs. Relay requests identify nodes by it.
     series: u64,
+    /// Whether the node's last response said that it supports relaying. Otherwise it is called
+    /// directly.
     knows_relays: bool,
     until: Instant,
+    /// `None` unless the last announcement to the node failed.
     failing_since: Option<Instant>,
 }
 
@@ -74,6 +78,8 @@ impl Subscribers {
         Arc::new(Self { connections, nodes: Mutex::default(), introduce_again: OnceLock::new() })
     }
 
+    /// Subscribes a node, or extends its subscription. Drops expired subscriptions, and those from
+    /// before the node's restart.
     pub(crate) fn add(&self, id: MemberId, series: u64, longest_pause: Duration) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
@@ -90,8 +96,8 @@ impl Subscribers {
         }
     }
 
-    /// Announces to a node again. Call it before reading the position for an introduction to that
-    /// node.
+    /// Announces to a node again after [`GIVE_UP_AFTER`]. Call it before reading this node's pack
+    /// count for an introduction, so that each pack is either counted or announced.
     pub(crate) fn resume(&self, id: &MemberId) {
         if let Some(subscription) = lock(&self.nodes).get_mut(id) {
             subscription.failing_since = None;
@@ -200,6 +206,7 @@ impl Announcer for Subscribers {
         join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
     }
 
+    /// Asks the writer of `series` how many pack uploads it has started, by an empty announcement.
     async fn begun(&self, series: u64) -> Option<u32> {
         let (writer, _) = self.writers_of(|other| other == series).pop()?;
         let call = self.send(&writer, proto::AnnounceRequest::default());

@@ -43,7 +43,7 @@ impl SharedAssets {
         Self { view, connections, in_flight: Semaphore::new(MAX_FORWARDED) }
     }
 
-    /// The node that owns a fetch, if it is another one.
+    /// The node that owns a fetch, or `None` if no other node does.
     fn owner(&self, key: Digest) -> Option<MemberId> {
         let view = self.view.borrow();
         let [first, ..] = view.owners(key.hash());

@@ -29,10 +29,12 @@ pub struct PeerTimeouts {
     pub result: Duration,
     /// For asking an owner which nodes hold a blob.
     pub locate: Duration,
-    /// For asking a node about its pending write-backs. Nothing can stand in for that node.
+    /// For asking a node about its pending write-backs. It is long, because the bucket does not
+    /// have them yet and so is no fallback.
     pub pending: Duration,
-    /// For getting a pending blob of another zone through the bucket. Well below
-    /// `owner_first_byte`.
+    /// For having a node in another zone upload a pending blob, and reading it from the bucket,
+    /// which avoids the fee for traffic between zones. Well below `owner_first_byte`, so that time
+    /// remains to read from that node instead.
     pub through_bucket: Duration,
     /// For copying a pending write-back to another node, in addition to a time for its size.
     pub replication: Duration,
@@ -44,8 +46,8 @@ pub struct PeerTimeouts {
     pub asset_forwarding: Duration,
     /// For an owner to resolve an image, which may take several requests to its registry.
     pub image_resolved: Duration,
-    /// For an owner to make progress with an image's layers. Storing a large layer in the bucket
-    /// shows none.
+    /// For an owner to make progress with an image's layers. It is long, because the owner reports
+    /// no progress while it stores a large layer in the bucket.
     pub image_progress: Duration,
 }
 

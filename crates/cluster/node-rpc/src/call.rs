@@ -60,9 +60,9 @@ pub(crate) enum WaitsFor {
     /// The node and its bucket. A timeout opens only the bucket breaker, so the node's disk stays
     /// readable.
     Bucket,
-    /// An external server, possibly for minutes. A timeout opens no breaker. Only a failed
-    /// connection skips the node, because a node that timed out on another call can still save a
-    /// second download.
+    /// An external server, possibly for minutes. A timeout opens no breaker. Such a call skips the
+    /// node only after a failed connection: even a slow node is worth asking, since it saves the
+    /// cluster a second download.
     ExternalServer,
 }
 
@@ -70,6 +70,8 @@ impl Peer {
     /// Acquires the permits for a call. Fails if a relevant breaker is open.
     pub(crate) fn acquire_permits(&self, waits_for: WaitsFor) -> Result<BreakerPermits, CallError> {
         let now = Instant::now();
+        // `enter_anyway` gives a permit that never blocks the call, but still reports its result to
+        // that breaker.
         let (connection, node) = match waits_for {
             WaitsFor::Node | WaitsFor::Bucket => {
                 (Some(self.connection.enter_anyway()), self.node.enter(now))
@@ -230,7 +232,9 @@ async fn ready(grpc: &mut Grpc<PeerChannel>) -> Result<(), Status> {
 /// The breaker permits of one call.
 #[derive(Debug)]
 pub(crate) struct BreakerPermits {
+    /// For the breaker that only connection failures open.
     connection: Permit,
+    /// For the breaker that timeouts open too.
     node: Permit,
     /// `None` if the response does not depend on the bucket.
     bucket: Option<Permit>,

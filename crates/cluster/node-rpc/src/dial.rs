@@ -28,8 +28,8 @@ pub type PeerChannel = BoxCloneSyncService<http::Request<Body>, http::Response<B
 
 /// Opens channels to other nodes. The simulation has its own.
 pub trait Dialer: Send + Sync + 'static {
-    /// A new channel, which connects on first use and again after a failure. `timeouts` has the
-    /// timeouts for that.
+    /// A new channel, which connects on first use and again after a failure. `timeouts` bounds
+    /// connecting and the keep-alive pings.
     fn dial(&self, to: &MemberId, timeouts: PeerTimeouts) -> PeerChannel;
 }
 

@@ -32,6 +32,7 @@ const MAX_BATCH: usize = 4096;
 const MAX_QUEUED: usize = 4 * MAX_BATCH;
 
 pub(crate) struct HintSender {
+    /// This node's name, which the hints give as the location.
     name: Arc<str>,
     connections: Arc<Connections>,
     counters: Arc<Counters>,
@@ -46,7 +47,7 @@ pub(crate) struct LocationHint {
     pub(crate) instance: InstanceName,
     pub(crate) digest: Digest,
     /// Whether the blob was just written to the bucket or seen there, rather than found in the
-    /// existence cache.
+    /// existence cache. Only such fresh knowledge may enter the owner's existence cache.
     pub(crate) is_written: bool,
 }
 
@@ -161,6 +162,7 @@ impl HintSender {
         Some(mem::replace(batch, rest))
     }
 
+    /// Encodes a batch for `Hold`, the call by which a node says which blobs it holds.
     fn message(&self, batch: &[PendingHint]) -> proto::HoldRequest {
         let mut holdings: HashMap<(&InstanceName, bool), Vec<proto::Digest>> = HashMap::new();
         for PendingHint { hint, .. } in batch {

@@ -37,8 +37,10 @@ const FETCH_LAYERS: &str = "/bbb.peer.v1.Images/FetchLayers";
 /// a connection that also carries blobs and results.
 const MAX_FORWARDED: usize = 256;
 
-/// The [`ImageSource`] of a node in a cluster. This node's policy applies before the owner's.
+/// The [`ImageSource`] of a node in a cluster. This node checks its own rules for allowed images
+/// and sizes, even if the owner pulls.
 pub struct SharedImages {
+    /// Caches resolved references, and recent failures.
     recent: RecentImages,
     forwarder: Arc<Forwarder>,
 }
@@ -110,7 +112,8 @@ impl Forwarder {
     }
 
     /// The other node to ask, and the permit for the call. All tags of a repository have one owner,
-    /// because they share layers and tokens.
+    /// because they share layers and registry tokens. `None` if this node must pull: it is the
+    /// owner, or has [`MAX_FORWARDED`] calls in flight.
     fn owner(
         &self,
         pull: &ImageRequest,
@@ -129,7 +132,8 @@ impl Forwarder {
         owner: &Peer,
         pull: &ImageRequest,
     ) -> Result<ImageResolution, CallError> {
-        // Counting from before the call, this node's copy never outlives the owner's.
+        // The expiry counts from before the call, so this node never caches the resolution for
+        // longer than the owner.
         let started = Instant::now();
         let permits = owner.acquire_permits(WaitsFor::ExternalServer)?;
         let request = ResolveImageRequest { pull: Some(wire::pull(pull)) };

@@ -53,11 +53,12 @@ pub struct Introductions {
     subscribers: Arc<Subscribers>,
     relay: Arc<Relay>,
     writers: Arc<WriteBackNodes>,
-    callback: OnceLock<OnIntroduced>,
+    on_introduced: OnceLock<OnIntroduced>,
     /// Marks of other nodes that were found in the bucket.
     verified_marks: Mutex<HashSet<NodeMark>>,
-    /// The series of each member whose announcements this node relies on.
-    followed: Mutex<HashMap<MemberId, u64>>,
+    /// The pack series of each member that announces its packs to this node, so that this node need
+    /// not poll the bucket for them.
+    followed_series: Mutex<HashMap<MemberId, u64>>,
 }
 
 impl Introductions {
@@ -70,11 +71,11 @@ impl Introductions {
         connections: Arc<Connections>,
         writers: Arc<WriteBackNodes>,
     ) -> Arc<Self> {
-        let callback = OnceLock::new();
+        let on_introduced = OnceLock::new();
         let verified_marks = Mutex::default();
         let subscribers = Subscribers::new(&connections);
         bucket.set_announcer(Arc::clone(&subscribers) as _);
-        let followed = Mutex::default();
+        let followed_series = Mutex::default();
         Arc::new(Self {
             mark,
             bucket,
@@ -83,9 +84,9 @@ impl Introductions {
             relay: Relay::new(Arc::clone(&subscribers)),
             subscribers,
             writers,
-            callback,
+            on_introduced,
             verified_marks,
-            followed,
+            followed_series,
         })
     }
 
@@ -94,7 +95,7 @@ impl Introductions {
     pub fn follow(self: &Arc<Self>, view: watch::Receiver<Arc<ClusterView>>, group: &TaskGroup) {
         let this = Arc::clone(self);
         on_departure("announcers", view, group, move |gone| {
-            if let Some(series) = lock(&this.followed).remove(gone) {
+            if let Some(series) = lock(&this.followed_series).remove(gone) {
                 this.bucket.unfollow(series);
             }
         });
@@ -112,7 +113,7 @@ impl Introductions {
         &self,
         callback: impl Fn(&MemberId, MemberProperties) + Send + Sync + 'static,
     ) {
-        let _already_set = self.callback.set(Box::new(callback));
+        let _already_set = self.on_introduced.set(Box::new(callback));
     }
 
     /// Answers a node that introduces itself to `me`.
@@ -125,11 +126,13 @@ impl Introductions {
         self.validate(&me, &introduction).await?;
         self.register_peer(&introduction, Duration::from_secs(request.longest_pause_s.into()));
         if let Some(from) = wire::read_member(&introduction) {
-            if let Some(callback) = self.callback.get() {
+            if let Some(callback) = self.on_introduced.get() {
                 callback(&from, request.properties.unwrap_or_default().into());
             }
             let series = introduction.position.map(|position| position.series);
-            if series.is_some() && lock(&self.followed).get(&from).copied() != series {
+            // The caller writes a pack series that this node does not follow yet. Only an outgoing
+            // introduction starts following it, so make one now.
+            if series.is_some() && lock(&self.followed_series).get(&from).copied() != series {
                 self.subscribers.introduce_again(&from);
             }
         }
@@ -176,8 +179,9 @@ impl Introductions {
         }
     }
 
-    /// Notes whether a node has pending write-backs, how far it has written, and whether it wants
-    /// announcements.
+    /// Records whether a node uses write-back. If it writes packs, also records its position (how
+    /// many it has written), and subscribes it to this node's announcements. `longest_pause` is the
+    /// most time until its next introduction, or zero if it has not stated one.
     fn register_peer(&self, introduction: &proto::Introduction, longest_pause: Duration) {
         let Some(member) = wire::read_member(introduction) else { return };
         if introduction.is_writer {
@@ -243,6 +247,7 @@ impl Introduce for Introductions {
         let began = Instant::now();
         self.subscribers.resume(to);
         let own = self.introduction(&me.id);
+        // The other node subscribes only callers that send a position.
         let has_subscribed = own.position.is_some();
         let request = proto::IntroduceRequest {
             introduction: Some(own),
@@ -270,11 +275,13 @@ impl Introduce for Introductions {
         // packs.
         if let Some(position) = introduction.position.filter(|_| has_subscribed) {
             self.bucket.follow(position.into(), began + relied_on_for(longest_pause));
-            lock(&self.followed).insert(to.clone(), position.series);
+            lock(&self.followed_series).insert(to.clone(), position.series);
         }
         Ok(response.properties.unwrap_or_default().into())
     }
 
+    /// The id of this node's pack series, or 0 without one. A new series thus repeats all
+    /// introductions.
     fn revision(&self) -> u64 {
         self.bucket.position().map_or(0, |position| position.series)
     }

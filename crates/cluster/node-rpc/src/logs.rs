@@ -84,8 +84,9 @@ impl SharedLogs {
         Ok(RemoteLog { stored, offset, incoming, idle, leaving, rest: None }.stream(first))
     }
 
-    /// The live log of an external worker is on the member that the worker has dialled, which its
-    /// name does not show.
+    /// Asks all members for a log, and returns `None` if none serves it. This is for external
+    /// workers: their live logs are on the member that they have dialled, which the log's name does
+    /// not identify.
     async fn read_from_any(&self, log: &LogResource, offset: u64) -> Option<LogBytes> {
         let view = Arc::clone(&self.view.borrow());
         let peers: Vec<_> = view.others().map(|member| self.connections.to(&member.id)).collect();
@@ -114,7 +115,8 @@ impl Logs for SharedLogs {
         match self.read_from_host(&self.connections.to(&host), log, offset).await {
             Ok(bytes) => Ok(bytes),
             Err(CallError::Refused(status)) if status.code() == Code::OutOfRange => {
-                // The length appears only in the status message, which is not parsed.
+                // The length appears only in the status message, which is not parsed, so 0 stands
+                // in for it.
                 Err(LogError::OutOfRange { offset, len: 0 })
             }
             Err(error) => match self.stored(log).read(offset).await {
@@ -211,20 +213,20 @@ struct StoredLog {
 }
 
 impl StoredLog {
-    /// An incomplete log ends with "unavailable" instead of `Cut` while its host is a member,
-    /// because it may still grow.
+    /// An incomplete log ends with "unavailable" instead of `LogError::Truncated` while its host is
+    /// a member, because it may still grow.
     async fn read(&self, offset: u64) -> Result<LogBytes, LogError> {
         let stored = self.local.read_stored(&self.log, offset).await?;
         let view = self.view.clone();
         let host = self.log.id.host;
-        let cut = move |error| match error {
+        let unavailable_if_host_lives = move |error| match error {
             LogError::Truncated if member(&view.borrow(), host).is_some() => {
                 let silent = std::io::Error::other("the node does not answer");
                 Error::unavailable("reading a log from its node", silent).into()
             }
             other => other,
         };
-        Ok(stored.map_err(cut).boxed())
+        Ok(stored.map_err(unavailable_if_host_lives).boxed())
     }
 }
 

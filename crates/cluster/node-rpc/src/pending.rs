@@ -44,11 +44,13 @@ const MAX_WRITERS: usize = 4096;
 pub struct WriteBackNodes {
     connections: Arc<Connections>,
     group: TaskGroup,
+    /// This node's write-back queue; unset if it has none.
     own: OnceLock<PendingEntries>,
     others: Mutex<BTreeMap<MemberId, KnownWriter>>,
     /// The memory budget for incoming replicas.
     replica_buffers: Budget,
-    /// Opens when a requested upload was late, so that a failing bucket does not delay each read.
+    /// The circuit breaker for [`Self::request_upload`]. It opens when an upload was late, so that
+    /// a failing bucket does not delay each read.
     pub(crate) requested_uploads: Arc<Breaker>,
 }
 
@@ -129,7 +131,7 @@ impl WriteBackNodes {
         digests: &[Digest],
     ) -> PendingLookup {
         let own = digests.iter().filter_map(|&digest| {
-            let since = self.own_since(instance, kind, digest)?;
+            let since = self.own_pending_age(instance, kind, digest)?;
             Some(PendingEntry { digest, node: None, since })
         });
         let mut pending = PendingLookup { entries: own.collect(), unresponsive: None };
@@ -160,8 +162,8 @@ impl WriteBackNodes {
         pending
     }
 
-    /// Asks the other writers for a pending blob with the hash of `hash`. One that does not answer
-    /// has none.
+    /// Asks the other writers for a pending blob whose size is unknown; the size in `hash` is
+    /// ignored. A writer that does not answer counts as not having it.
     pub(crate) async fn find_by_hash(
         &self,
         view: &ClusterView,
@@ -240,25 +242,26 @@ impl WriteBackNodes {
             .chain(in_zone(/* is_other */ true))
             .filter_map(|member| others.get(&member.id))
             .map(|known| &known.writer);
-        writers.filter(|writer| writer.copies.is_supported()).take(limit).cloned().collect()
+        writers.filter(|writer| writer.replica_sender.is_supported()).take(limit).cloned().collect()
     }
 
     /// Asks the node that sent a replica whether the original is still pending.
-    pub(crate) async fn original(
+    pub(crate) async fn origin_state(
         &self,
         view: &ClusterView,
         origin: &ReplicaOrigin,
-        copy: &QueueEntry,
+        replica: &QueueEntry,
     ) -> OriginState {
         let writer = self.writers_to_query(view).into_iter().find(|writer| {
             writer.id().name == origin.name && writer.id().generation == origin.generation
         });
         let Some(writer) = writer else { return OriginState::Unknown };
-        let keys = Arc::from([key(&copy.instance, copy.kind, copy.digest)]);
+        let keys = Arc::from([key(&replica.instance, replica.kind, replica.digest)]);
         match writer.query(&keys).await {
             // Another generation at the same address may have started with an empty disk.
             Some(QueryResponse { found, generation }) if generation == origin.generation => {
                 match found[..] {
+                    // The origin has no entry, or only a replica of another node's write.
                     [] | [(_, PendingAge::Copied(_))] => OriginState::Finished,
                     _ => OriginState::Pending,
                 }
@@ -301,9 +304,11 @@ impl WriteBackNodes {
         let found = (0..).zip(keys).filter_map(|(index, key)| {
             let (instance, kind, digest) = read_key(key)?;
             let mut found = proto::FoundPending { index, age_us: None, copy_age_us: None };
-            match self.own_since(&instance, kind, digest)? {
+            match self.own_pending_age(&instance, kind, digest)? {
                 PendingAge::Recently(age) => found.age_us = Some(age.as_micros() as u64),
                 PendingAge::Copied(age) => found.copy_age_us = Some(age.as_micros() as u64),
+                // Sending neither age means that the entry has waited for minutes, or over a
+                // restart.
                 PendingAge::Long => {}
             }
             Some(found)
@@ -324,7 +329,7 @@ impl WriteBackNodes {
         self.own.get()?.read_result(instance, action).await
     }
 
-    fn own_since(
+    fn own_pending_age(
         &self,
         instance: &InstanceName,
         kind: EntryKind,
@@ -337,7 +342,8 @@ impl WriteBackNodes {
         }
     }
 
-    /// Forgets the writers that have left, and returns the others.
+    /// Returns the writers that are members or newcomers and still use write-back. Forgets the
+    /// others.
     fn writers_to_query(&self, view: &ClusterView) -> Vec<Arc<WriterClient>> {
         let mut others = lock(&self.others);
         others.retain(|id, known| {
@@ -345,7 +351,7 @@ impl WriteBackNodes {
             known.was_member |= is_member;
             let is_newcomer =
                 !known.was_member && known.introduced.elapsed() < NEWCOMER_QUERIED_FOR;
-            (is_member || is_newcomer) && !known.writer.has_finished()
+            (is_member || is_newcomer) && !known.writer.has_ended_write_back()
         });
         others.values().map(|known| Arc::clone(&known.writer)).collect()
     }

@@ -21,7 +21,8 @@ use crate::{
     proto::AnnounceRequest,
 };
 
-/// The bounds of one round. The writers of further announcements send them themselves.
+/// The bounds of one round. Further announcements are not relayed, so their senders call the
+/// recipients directly.
 const MAX_ROUND_BYTES: usize = 1 << 20;
 const MAX_ROUND_ANNOUNCEMENTS: usize = 4096;
 
@@ -32,6 +33,7 @@ const PAUSE_PER_CALL: Duration = Duration::from_millis(2);
 /// Batches and forwards other nodes' announcements.
 pub(crate) struct Relay {
     subscribers: Arc<Subscribers>,
+    /// The round that is collecting announcements, and has not been sent yet.
     next: Mutex<Round>,
     /// The rounds in flight, by number. Each yields the recipients that it has reached.
     rounds: SingleFlight<u64, Vec<u64>>,
@@ -61,9 +63,9 @@ impl Relay {
         let round = {
             let mut next = lock(&self.next);
             // Under the lock, so that this joins the round that gets its announcement.
-            let (round, has_others) =
+            let (round, is_joined) =
                 self.rounds.join_or_start(next.number, Arc::clone(self).run_round());
-            if !has_others {
+            if !is_joined {
                 // The senders of any announcements left in this round have cancelled their calls.
                 *next =
                     Round { number: next.number, not_before: next.not_before, ..Round::default() };
@@ -99,10 +101,11 @@ impl Relay {
             let request = request.clone();
             calls.push(async move {
                 let answer = subscribers.send(&node, request).await;
+                // A node of an older release ignores `relayed`, so it does not count as reached.
                 answer.is_ok_and(|answer| answer.knows_relays).then_some(series)
             });
         }
-        // The writers must have time left to call a slow recipient themselves.
+        // The senders must have time left to call a slow recipient themselves.
         let answers = calls.take_until(sleep(self.subscribers.call_timeout() / 2));
         answers.filter_map(std::future::ready).collect().await
     }

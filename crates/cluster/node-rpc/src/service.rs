@@ -68,6 +68,8 @@ impl Node for NodeService {
         Ok(Response::new(self.introductions.handle_announcement(request.into_inner()).await))
     }
 
+    /// Names the nodes that cache each blob: this one if its disk has the blob, and the one in its
+    /// hints. The first digest has fields of its own, because older releases know only those.
     async fn locate(
         &self,
         request: Request<LocateRequest>,
@@ -93,6 +95,7 @@ impl Node for NodeService {
         Ok(Response::new(LocateResponse { holders, more_holders: locations.collect() }))
     }
 
+    /// Receives hints: the node `holder` has these blobs on its disk.
     async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldResponse>, Status> {
         let HoldRequest { holder, holdings } = request.into_inner();
         if holder.len() > MAX_NODE_NAME_BYTES {
@@ -129,6 +132,7 @@ impl Node for NodeService {
         Ok(Response::new(UploadPendingResponse {}))
     }
 
+    /// Stores a replica of the caller's pending write.
     async fn hold_copy(
         &self,
         request: Request<Streaming<HoldCopyRequest>>,

@@ -10,8 +10,8 @@
 //! `remote_owned` for the rest. `own` asks peers only for what is on their disks, so requests
 //! cannot loop even while nodes disagree about ownership.
 //!
-//! Before the bucket, both routes ask the nodes with `--write_back` ([`WriteBackNodes`]), which
-//! wait for no other node either.
+//! Before the bucket, both routes ask the nodes with `--write_back` ([`WriteBackNodes`]). Those
+//! answer from their own queues, so these requests cannot loop either.
 //!
 //! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded
 //! time before the fallback to the bucket, and a failure is never reported as a miss. Peers are
@@ -116,6 +116,8 @@ impl PeerTier {
         entries.replicate_to(replicator);
         self.writers.share(entries.clone());
         let mut view = self.view.clone();
+        // A draining node uploads its queue at once. If it has peers, it also writes new entries
+        // through, because they cannot read pending entries once its port is closed.
         let end_write_back = async move {
             if view.wait_for(|view| view.own().properties.is_leaving).await.is_ok() {
                 entries.prepare_stop();
@@ -136,7 +138,10 @@ impl PeerTier {
         instance: &InstanceName,
         results: Arc<dyn ActionCache>,
     ) -> Arc<dyn ActionCache> {
-        Arc::new(pending::WithPendingResults { shared: self.shared(instance), results })
+        Arc::new(pending::WithPendingResults {
+            instance_tier: self.instance_tier(instance),
+            results,
+        })
     }
 
     /// Peer traffic since this node started.
@@ -145,7 +150,8 @@ impl PeerTier {
         PeerStats { hints: self.hints.len() as u64, zone_bytes, ..self.counters.stats() }
     }
 
-    /// The blob with the hash of `hash` that waits for write-back on another node, if there is one.
+    /// Finds a blob of unknown size among the pending writes of other nodes. The size in `hash` is
+    /// ignored.
     pub async fn pending_by_hash(&self, instance: &InstanceName, hash: Digest) -> Option<Digest> {
         let view = Arc::clone(&self.view.borrow());
         self.writers.find_by_hash(&view, instance, hash).await
@@ -170,8 +176,9 @@ impl PeerTier {
         wire::other_member(&self.view.borrow(), &location).cloned()
     }
 
-    /// Records hints from a peer. The existence cache is updated only if `is_written`, because the
-    /// peer's older knowledge says nothing about the blobs' remaining lifetime in the bucket.
+    /// Records hints from a peer. `is_written` means that the peer has just written the blobs to
+    /// the bucket, or seen them there. Only then is the existence cache updated, because older
+    /// knowledge says nothing about the blobs' remaining lifetime in the bucket.
     pub(crate) fn record_hints(
         &self,
         instance: &InstanceName,
@@ -188,8 +195,9 @@ impl PeerTier {
         }
     }
 
-    /// Whether every node can look up blobs and results itself, so that no owner is asked.
-    fn has_index(&self) -> bool {
+    /// Whether the bucket has a pack index (format 2). Every node then checks existence and reads
+    /// results itself, without asking an owner.
+    fn has_pack_index(&self) -> bool {
         Arc::clone(&self.bucket).index().is_some_and(|index| index.is_in_use())
     }
 
@@ -205,7 +213,7 @@ impl PeerTier {
         self.connections.to(id)
     }
 
-    fn shared(self: &Arc<Self>, instance: &InstanceName) -> InstanceTier {
+    fn instance_tier(self: &Arc<Self>, instance: &InstanceName) -> InstanceTier {
         let BackingStore { cas, results } = Arc::clone(&self.bucket).backing_store(instance);
         InstanceTier {
             tier: Arc::clone(self),
@@ -219,9 +227,9 @@ impl PeerTier {
 
 impl BackingStores for PeerTier {
     fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore {
-        let shared = self.shared(instance);
-        let results = Arc::clone(&shared.bucket_results);
-        BackingStore { cas: Arc::new(own::OwnedCas { shared }), results }
+        let instance_tier = self.instance_tier(instance);
+        let results = Arc::clone(&instance_tier.bucket_results);
+        BackingStore { cas: Arc::new(own::OwnedCas { instance_tier }), results }
     }
 
     fn index(self: Arc<Self>) -> Option<Arc<dyn BucketIndex>> {
@@ -236,13 +244,13 @@ impl Owners for PeerTier {
     }
 
     fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore {
-        let shared = self.shared(instance);
+        let instance_tier = self.instance_tier(instance);
         BackingStore {
             results: Arc::new(results::RemoteOwnedResults {
-                shared: shared.clone(),
+                instance_tier: instance_tier.clone(),
                 own: own.results,
             }),
-            cas: Arc::new(remote_owned::RemoteOwnedCas { shared, own: own.cas }),
+            cas: Arc::new(remote_owned::RemoteOwnedCas { instance_tier, own: own.cas }),
         }
     }
 }
@@ -289,8 +297,8 @@ impl InstanceTier {
         let is_written = !self.existence.unknown(&[digest]).is_empty();
         write.await?;
         let mut owners = self.tier.owners(digest).peekable();
-        // The first owner needs no hint for its own disk, and a node that takes over ownership asks
-        // it.
+        // If this node is the first owner, no hint is needed: it finds the blob on its own disk,
+        // and a node that takes over the ownership asks it as the second owner.
         if digest.is_empty() || owners.peek() == Some(&Owner::Me) {
             return Ok(());
         }

@@ -1,5 +1,5 @@
 //! Counts the bytes of the connections that this node opens to others, by whether they cross zones.
-//! Clouds bill those.
+//! Clouds charge for the traffic between zones.
 
 use std::sync::{
     Arc, OnceLock,
@@ -20,6 +20,7 @@ pub struct ZoneBytes {
 
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
+    /// Tells each peer's zone. Until it is set, all bytes count as within this zone.
     pub(crate) view: OnceLock<watch::Receiver<Arc<ClusterView>>>,
     same: AtomicU64,
     other: AtomicU64,

@@ -18,7 +18,8 @@
 //! # Why a failover loses no operation
 //! The accepting node keeps the submission, and the worker keeps the task or its outcome. A new
 //! stream resets what each entry has sent (`OperationTable::connected`), so submissions and
-//! cancellations are repeated. The new scheduler hears from the two in either order:
+//! cancellations are repeated. The new scheduler hears from the worker and the accepting node in
+//! either order:
 //! - Worker first: it creates the operation from the task, and the submission joins it by id.
 //! - Node first: the submission names the worker, and the operation waits for it. If no worker is
 //!   named, or it comes late or without the task, the operation is queued.
@@ -26,7 +27,8 @@
 //! An operation has at most one valid lease: a late worker's running task is adopted if there is
 //! none, and abandoned otherwise. The accepting node drops the old stream before it opens the next
 //! and ignores states after the first final one, so its clients see one outcome. An action can run
-//! twice while views differ or a worker is late. `bbb-sim` checks that duplicates end after that.
+//! twice while views differ or a worker is late. `bbb-sim` checks that such duplicates end once the
+//! cluster has recovered.
 
 mod accepting;
 mod batches;

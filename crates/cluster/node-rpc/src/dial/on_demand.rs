@@ -12,10 +12,11 @@ use tokio::time::{self, Instant};
 use tonic::transport::Channel;
 
 /// A connection on which no call has begun for this long closes when its calls have ended.
-/// Introductions keep those of a small cluster open.
+/// In a small cluster, introductions are more frequent than this, so its connections stay open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct OnDemandChannel<F> {
+    /// Creates a new channel.
     open: F,
     group: TaskGroup,
     current: Mutex<Option<OpenChannel>>,

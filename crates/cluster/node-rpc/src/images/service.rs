@@ -15,7 +15,8 @@ use crate::proto::{
     images_server::{Images, ImagesServer},
 };
 
-/// The largest accepted request. The lists of an image take less than half of that.
+/// The largest accepted request. An image's lists of layers and variables take less than half of
+/// that.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Implements `bbb.peer.v1.Images`. It pulls on this node, so that calls cannot loop.

@@ -11,6 +11,7 @@ use crate::{
     wire::{digest, read_digest},
 };
 
+/// Encodes a request for an image, with the client's registry credentials.
 pub(super) fn pull(pull: &ImageRequest) -> ImagePull {
     let ImageRequest { instance, reference, architecture, credentials: login } = pull.clone();
     let login =
@@ -36,6 +37,7 @@ pub fn image(image: &Image) -> ResolvedImage {
         environment: image.environment.iter().map(|(k, v)| format!("{k}={v}")).collect(),
         unconfirmed: image.unconfirmed.clone(),
         entrypoint: image.entrypoint.clone().unwrap_or_default(),
+        // A repeated field cannot tell an unknown entrypoint from an empty one.
         knows_entrypoint: image.entrypoint.is_some(),
         documents: image.documents.clone(),
     }
@@ -74,6 +76,7 @@ fn invalid(field: &str) -> Status {
     Status::invalid_argument(format!("{field} is missing or invalid"))
 }
 
+/// Leaves out the credentials.
 impl fmt::Debug for RegistryLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("RegistryLogin")

@@ -27,7 +27,8 @@ const MAX_BUFFERED_BLOB_BYTES: u64 = 1 << 20;
 const MAX_RESULT_BYTES: u64 = 16 << 20;
 
 impl WriteBackNodes {
-    /// Handles `HoldCopy`.
+    /// Handles `HoldCopy`, the call that carries one replica: a header, then the data. Returns once
+    /// the replica is in this node's queue.
     pub(crate) async fn hold_copy(
         &self,
         mut messages: Streaming<HoldCopyRequest>,

@@ -26,10 +26,10 @@ const PIECE_BYTES: usize = 256 << 10;
 const MAX_SMALL_BYTES: u64 = 64 << 10;
 
 /// How many small replicas are in flight to one node.
-const MAX_SMALL_COPIES: usize = 128;
+const MAX_SMALL_IN_FLIGHT: usize = 128;
 
 /// How many other replicas are in flight to one node.
-const MAX_LARGE_COPIES: usize = 8;
+const MAX_LARGE_IN_FLIGHT: usize = 8;
 
 /// The transfer rate assumed for timeouts. It is low, because all replicas may share a slow network
 /// or disk.
@@ -49,6 +49,7 @@ pub(crate) struct ReplicaSender {
     /// A connection of its own. On the shared one, a replica could queue behind calls that wait for
     /// the bucket.
     peer: Peer,
+    /// The timeout of one call, before the time for the replica's size is added.
     within: Duration,
     small: Semaphore,
     large: Semaphore,
@@ -60,8 +61,8 @@ impl ReplicaSender {
         Self {
             peer: connections.connect(id),
             within: connections.timeouts().replication,
-            small: Semaphore::new(MAX_SMALL_COPIES),
-            large: Semaphore::new(MAX_LARGE_COPIES),
+            small: Semaphore::new(MAX_SMALL_IN_FLIGHT),
+            large: Semaphore::new(MAX_LARGE_IN_FLIGHT),
             is_supported: AtomicBool::new(true),
         }
     }

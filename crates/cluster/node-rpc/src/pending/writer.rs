@@ -21,8 +21,8 @@ use tokio::{
 use super::replica_sender::ReplicaSender;
 use crate::{Connections, Peer, proto};
 
-/// A call has fewer than twice as many keys, which is below the service's limit of 1 MiB with the
-/// longest names.
+/// The most keys in one query. A call takes queries until it has this many keys, so it has fewer
+/// than twice as many. That fits the service's limit of 1 MiB even with the longest instance names.
 pub(super) const MAX_KEYS_PER_QUERY: usize = 1024;
 
 /// The most queries that wait for the next call. Further callers wait for a place.
@@ -32,7 +32,7 @@ const MAX_QUEUED_QUERIES: usize = 4096;
 pub(super) struct QueryResponse {
     /// The positions of the pending keys in the query, each with how long it has been pending.
     pub(super) found: Vec<(usize, PendingAge)>,
-    /// The generation of the node that answered.
+    /// The generation of the node that answered, which increases when it restarts or rejoins.
     pub(super) generation: u64,
 }
 
@@ -44,14 +44,14 @@ struct PendingQuery {
 
 /// Another node with `--write_back`. Its task ends when this is dropped.
 pub(crate) struct WriterClient {
-    pub(crate) copies: ReplicaSender,
+    pub(crate) replica_sender: ReplicaSender,
     id: MemberId,
     queries: mpsc::Sender<PendingQuery>,
     /// Not the peer's usual breaker, which opens after timeouts short enough to hit a node that is
     /// merely busy.
     breaker: Arc<Breaker>,
     within: Duration,
-    has_finished: Arc<AtomicBool>,
+    has_ended_write_back: Arc<AtomicBool>,
 }
 
 impl WriterClient {
@@ -60,11 +60,18 @@ impl WriterClient {
         let peer = connections.connect(id);
         let within = connections.timeouts().pending;
         let (queries, queue) = mpsc::channel(MAX_QUEUED_QUERIES);
-        let has_finished = Arc::new(AtomicBool::new(false));
-        let calls = send_all(peer, queue, within, Arc::clone(&has_finished));
+        let has_ended_write_back = Arc::new(AtomicBool::new(false));
+        let calls = send_all(peer, queue, within, Arc::clone(&has_ended_write_back));
         group.spawn_until_stop("pending lookups", calls);
-        let copies = ReplicaSender::new(connections, id);
-        Self { copies, id: id.clone(), queries, breaker: Arc::default(), within, has_finished }
+        let replica_sender = ReplicaSender::new(connections, id);
+        Self {
+            replica_sender,
+            id: id.clone(),
+            queries,
+            breaker: Arc::default(),
+            within,
+            has_ended_write_back,
+        }
     }
 
     pub(crate) const fn id(&self) -> &MemberId {
@@ -73,12 +80,13 @@ impl WriterClient {
 
     /// Whether the node last answered that it is no writer any more: nothing is pending there, and
     /// nothing will be.
-    pub(super) fn has_finished(&self) -> bool {
-        self.has_finished.load(Ordering::Relaxed)
+    pub(super) fn has_ended_write_back(&self) -> bool {
+        self.has_ended_write_back.load(Ordering::Relaxed)
     }
 
-    /// Queries by a call that starts after this one. Returns `None` if the call fails or the
-    /// circuit breaker is open.
+    /// Asks which of `keys` are pending. The query never joins a call that is already in flight, so
+    /// the response reflects every write that was acknowledged before. Returns `None` if the call
+    /// fails or the circuit breaker is open.
     pub(super) async fn query(&self, keys: &Arc<[proto::PendingKey]>) -> Option<QueryResponse> {
         let permit = self.breaker.enter(Instant::now())?;
         let (reply, answered) = oneshot::channel();
@@ -96,11 +104,12 @@ impl WriterClient {
     }
 }
 
+/// Sends the queued queries, many to a call, until the client is dropped.
 async fn send_all(
     peer: Peer,
     mut queue: mpsc::Receiver<PendingQuery>,
     within: Duration,
-    has_finished: Arc<AtomicBool>,
+    has_ended_write_back: Arc<AtomicBool>,
 ) {
     while let Some(first) = queue.recv().await {
         let mut keys = first.keys.to_vec();
@@ -120,7 +129,7 @@ async fn send_all(
             .await
         {
             Ok(proto::FindPendingResponse { found, is_writer, generation }) => {
-                has_finished.store(!is_writer, Ordering::Relaxed);
+                has_ended_write_back.store(!is_writer, Ordering::Relaxed);
                 distribute(found, generation, batch);
             }
             Err(error) => {
@@ -139,6 +148,8 @@ fn distribute(mut found: Vec<proto::FoundPending>, generation: u64, batch: Vec<P
         let end = start + keys.len();
         let part = std::iter::from_fn(|| found.next_if(|found| (found.index as usize) < end));
         let part = part.map(|proto::FoundPending { index, age_us, copy_age_us }| {
+            // `copy_age_us` is set for a replica. Neither age is set for an entry that has waited
+            // for minutes, or over a restart.
             let since = match (age_us, copy_age_us) {
                 (Some(age_us), _) => PendingAge::Recently(Duration::from_micros(age_us)),
                 (None, Some(age_us)) => PendingAge::Copied(Duration::from_micros(age_us)),

@@ -75,16 +75,17 @@ pub(super) enum BatchedRead {
     /// Not verified yet.
     Found(Bytes),
     Missing,
-    /// As [`PeerRead::Unreachable`].
+    /// The peer was unreachable or too slow. Try another node.
     Unreachable,
-    /// As [`PeerRead::Failed`].
+    /// The peer could not serve the blob. Fall back to the bucket.
     Failed,
 }
 
 /// How a read goes on after the attempt to share a call.
 pub(super) enum Batched<'a> {
     Done(PeerRead),
-    /// The read needs a call of its own. Keep the guard until that call is answered.
+    /// The read needs a call of its own. Keep the guard, if any, until that call is answered: the
+    /// batcher counts such calls, and starts batching when several are in flight.
     Single(Option<SingleCall<'a, ReadBatchKey>>),
 }
 
@@ -145,9 +146,9 @@ impl InstanceTier {
         peer: &MemberId,
         scope: PeerScope,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> Batched<'_> {
-        if !wanted.is_all() || digest.size_bytes() > MAX_BATCHED_BYTES {
+        if !options.is_all() || digest.size_bytes() > MAX_BATCHED_BYTES {
             return Batched::Single(None);
         }
         let reads = &self.tier.batches.reads;
@@ -179,7 +180,7 @@ impl InstanceTier {
                     encoding: Encoding::Identity,
                     content: Content::Bytes(bytes),
                 };
-                verified(peer, blob, digest, wanted).await
+                verified(peer, blob, digest, options).await
             }
             BatchedRead::Missing => {
                 add(&counters.misses, 1);
@@ -190,8 +191,8 @@ impl InstanceTier {
         })
     }
 
-    /// Asks another owner for the names of the nodes that hold a blob. Returns none if the owner
-    /// fails.
+    /// Asks another owner for the names of the nodes that hold a blob. The list is empty if the
+    /// owner fails.
     pub(super) async fn locate(&self, owner: &MemberId, digest: Digest) -> Vec<String> {
         let tier = &self.tier;
         let batch_key = LocateBatchKey { owner: owner.clone(), instance: self.instance.clone() };
@@ -217,6 +218,8 @@ struct BatchSender {
 }
 
 impl BatchSender {
+    /// Returns the results in the order of `digests`. Blobs beyond the end of the list are read
+    /// again singly.
     async fn read(self, batch_key: ReadBatchKey, digests: Vec<Digest>) -> Vec<BatchedRead> {
         let ReadBatchKey { peer, scope, instance, function } = batch_key;
         let timeouts = self.connections.timeouts();
@@ -253,7 +256,8 @@ impl BatchSender {
         }
     }
 
-    /// A node of an older release answers only for the first digest.
+    /// Returns the locations of each digest. A node of an older release answers only for the first,
+    /// so the others are then queried singly.
     async fn locate(self, batch_key: LocateBatchKey, digests: Vec<Digest>) -> Vec<Vec<String>> {
         let LocateBatchKey { owner, instance } = batch_key;
         let mut encoded = digests.iter().copied().map(wire::digest);

@@ -27,7 +27,7 @@ impl PeerTier {
     ) -> bool {
         let view = self.current_view();
         for peer in self.writers.replica_targets(&view, MAX_PEERS_TRIED) {
-            match peer.copies.send(view.me(), instance, digest, data.clone()).await {
+            match peer.replica_sender.send(view.me(), instance, digest, data.clone()).await {
                 Ok(()) => {
                     add(&self.counters.copies, 1);
                     return true;
@@ -75,6 +75,8 @@ impl ReplicaPeers for PeerTier {
         digest: Digest,
         local: &dyn Cas,
     ) -> bool {
+        // A blob that is known to be in the bucket needs no replica. `unknown` returns the digests
+        // that the existence cache cannot confirm.
         let is_in_bucket =
             Arc::clone(&self.bucket).existence(instance).unknown(&[digest]).is_empty();
         is_in_bucket || self.replicate(instance, digest, ReplicaData::Blob(local)).await
@@ -89,8 +91,8 @@ impl ReplicaPeers for PeerTier {
         self.replicate(instance, action, ReplicaData::Result(result.encode_to_vec().into())).await
     }
 
-    async fn origin_state(&self, origin: &ReplicaOrigin, copy: &QueueEntry) -> OriginState {
-        self.writers.original(&self.current_view(), origin, copy).await
+    async fn origin_state(&self, origin: &ReplicaOrigin, replica: &QueueEntry) -> OriginState {
+        self.writers.origin_state(&self.current_view(), origin, replica).await
     }
 
     async fn is_uploaded(&self, instance: &InstanceName, digest: Digest) -> Result<bool> {

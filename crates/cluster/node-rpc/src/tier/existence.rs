@@ -33,8 +33,8 @@ impl InstanceTier {
     /// Asks the owners which blobs are missing, and returns those without
     /// duplicates. Falls back to the bucket for an owner that fails.
     pub(super) async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        if self.tier.has_index() {
-            return self.missing_everywhere(digests).await;
+        if self.tier.has_pack_index() {
+            return self.neither_pending_nor_stored(digests).await;
         }
         let mut seen = HashSet::with_capacity(digests.len());
         // Only the digests that this node does not already know to be in the bucket.
@@ -67,7 +67,7 @@ impl InstanceTier {
         function: Function,
         digests: Vec<Digest>,
     ) -> Result<Vec<Digest>> {
-        let Some(owner) = owner else { return self.missing_everywhere(&digests).await };
+        let Some(owner) = owner else { return self.neither_pending_nor_stored(&digests).await };
         match self.find_missing_at(&owner, function, &digests).await {
             Ok(missing) => Ok(missing),
             Err(error) => {
@@ -76,7 +76,7 @@ impl InstanceTier {
                 }
                 add(&self.tier.counters.fallbacks, 1);
                 tracing::debug!(%owner, %error, "Existence check at the owner failed; using the bucket");
-                self.missing_everywhere(&digests).await
+                self.neither_pending_nor_stored(&digests).await
             }
         }
     }

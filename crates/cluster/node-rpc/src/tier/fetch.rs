@@ -43,9 +43,9 @@ impl InstanceTier {
         &self,
         owner: &MemberId,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> PeerRead {
-        let _single = match self.get_batched(owner, PeerScope::AllTiers, digest, wanted).await {
+        let _single = match self.get_batched(owner, PeerScope::AllTiers, digest, options).await {
             Batched::Done(read) => return read,
             Batched::Single(guard) => guard,
         };
@@ -57,14 +57,14 @@ impl InstanceTier {
                     permits,
                     PeerScope::AllTiers,
                     digest,
-                    wanted,
+                    options,
                     self.timeouts().owner_first_byte,
                 )
                 .await
             }
             // A breaker is open. If it is only the bucket breaker, the owner's disk is still
             // readable, but a miss there is not authoritative.
-            Err(_) => match self.get_from_peer_disk(owner, digest, wanted).await {
+            Err(_) => match self.get_from_peer_disk(owner, digest, options).await {
                 PeerRead::Missing => PeerRead::Failed,
                 outcome => outcome,
             },
@@ -76,9 +76,9 @@ impl InstanceTier {
         &self,
         location: &MemberId,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> PeerRead {
-        let _single = match self.get_batched(location, PeerScope::DiskOnly, digest, wanted).await {
+        let _single = match self.get_batched(location, PeerScope::DiskOnly, digest, options).await {
             Batched::Done(read) => return read,
             Batched::Single(guard) => guard,
         };
@@ -90,7 +90,7 @@ impl InstanceTier {
                     permits,
                     PeerScope::DiskOnly,
                     digest,
-                    wanted,
+                    options,
                     self.timeouts().peer_disk_first_byte,
                 )
                 .await
@@ -102,23 +102,30 @@ impl InstanceTier {
         }
     }
 
-    /// Reads a pending blob from the disk of its writer. No other source has it, so this ignores
-    /// open breakers and waits as long as for an owner.
+    /// Reads a pending blob from the disk of the node that has yet to upload it. No other source
+    /// has it, so this ignores open breakers and waits as long as for an owner.
     pub(super) async fn get_from_writer(
         &self,
         writer: &MemberId,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> PeerRead {
-        let _single = match self.get_batched(writer, PeerScope::DiskOnly, digest, wanted).await {
+        let _single = match self.get_batched(writer, PeerScope::DiskOnly, digest, options).await {
             Batched::Done(read @ (PeerRead::Found(_) | PeerRead::Missing)) => return read,
             Batched::Done(PeerRead::Unreachable | PeerRead::Failed) => None,
             Batched::Single(guard) => guard,
         };
         let peer = self.tier.peer(writer);
         let within = self.timeouts().pending;
-        self.get_from_peer(&peer, peer.force_permits(), PeerScope::DiskOnly, digest, wanted, within)
-            .await
+        self.get_from_peer(
+            &peer,
+            peer.force_permits(),
+            PeerScope::DiskOnly,
+            digest,
+            options,
+            within,
+        )
+        .await
     }
 
     async fn get_from_peer(
@@ -127,19 +134,20 @@ impl InstanceTier {
         permits: BreakerPermits,
         scope: PeerScope,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
         within: Duration,
     ) -> PeerRead {
         let counters = &self.tier.counters;
         add(&counters.reads, 1);
-        let outcome =
-            peer.server_streaming(permits, scope, READ, self.request(digest, wanted), within).await;
+        let outcome = peer
+            .server_streaming(permits, scope, READ, self.request(digest, options), within)
+            .await;
         match outcome {
             Ok((first, incoming)) => {
                 add(&counters.hits, 1);
                 let first = first.map_or_else(Bytes::new, |piece: ReadChunk| piece.data);
-                let blob = self.blob(first, incoming, scope, digest, wanted);
-                verified(&peer.id, blob, digest, wanted).await
+                let blob = self.blob(first, incoming, scope, digest, options);
+                verified(&peer.id, blob, digest, options).await
             }
             Err(CallError::Refused(status)) if status.code() == Code::NotFound => {
                 add(&counters.misses, 1);
@@ -162,11 +170,11 @@ impl InstanceTier {
         }
     }
 
-    fn request(&self, digest: Digest, wanted: ReadOptions) -> ReadRequest {
+    fn request(&self, digest: Digest, options: ReadOptions) -> ReadRequest {
         let instance = self.instance.clone();
         let compressor = Compressor::Identity;
         let resource = BlobResource { instance, compressor, digest };
-        let range = wanted.within(digest.size_bytes());
+        let range = options.within(digest.size_bytes());
         let size_bytes = digest.size_bytes();
         // A limit of 0 means unlimited, so an empty range is requested at the end of the blob.
         let (offset, limit) = match (range.is_empty(), range.end == size_bytes) {
@@ -188,17 +196,18 @@ impl InstanceTier {
         incoming: ResponseStream<ReadChunk>,
         scope: PeerScope,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> Blob {
         add(&self.tier.counters.bytes, first.len() as u64);
         let size_bytes = digest.size_bytes();
-        let range = wanted.within(digest.size_bytes());
+        let range = options.within(digest.size_bytes());
         let content = if first.len() as u64 == range.end - range.start {
             Content::Bytes(first)
         } else {
-            let shared = self.clone();
+            let instance_tier = self.clone();
             Content::Stream(
-                PeerStream { shared, scope, digest, incoming, range, rest: None }.stream(first),
+                PeerStream { instance_tier, scope, digest, incoming, range, rest: None }
+                    .stream(first),
             )
         };
         Blob { size_bytes, encoding: Encoding::Identity, content }
@@ -207,7 +216,7 @@ impl InstanceTier {
 
 /// A blob that is being streamed from a peer.
 struct PeerStream {
-    shared: InstanceTier,
+    instance_tier: InstanceTier,
     scope: PeerScope,
     digest: Digest,
     incoming: ResponseStream<ReadChunk>,
@@ -234,10 +243,10 @@ impl PeerStream {
             if self.range.is_empty() {
                 return Ok(None);
             }
-            match self.incoming.next(self.shared.timeouts().idle).await {
+            match self.incoming.next(self.instance_tier.timeouts().idle).await {
                 Ok(Some(piece)) if piece.data.is_empty() => {}
                 Ok(Some(piece)) => {
-                    add(&self.shared.tier.counters.bytes, piece.data.len() as u64);
+                    add(&self.instance_tier.tier.counters.bytes, piece.data.len() as u64);
                     return Ok(Some(self.consume(piece.data)));
                 }
                 Ok(None) => {
@@ -253,13 +262,15 @@ impl PeerStream {
         let digest = self.digest;
         let offset = self.range.start;
         tracing::debug!(%digest, offset, why, "Peer read was interrupted; resuming from the bucket");
-        add(&self.shared.tier.counters.resumed, 1);
+        add(&self.instance_tier.tier.counters.resumed, 1);
         let part = ReadOptions::part(offset, Some(self.range.end - offset));
         let rest = match self.scope {
-            PeerScope::AllTiers => self.shared.get_pending_or_stored(digest, part).await,
-            // The peer may be the blob's writer. The client resumes, so that this read cannot loop.
-            PeerScope::DiskOnly => match self.shared.bucket.get(digest, part).await {
-                Err(Error::Missing(_)) if self.shared.tier.writers.has_others() => {
+            PeerScope::AllTiers => self.instance_tier.get_pending_or_stored(digest, part).await,
+            // The blob may be pending on the very peer that failed, so asking for pending writes
+            // again could loop. Read only the bucket, and report a miss as unavailable, which makes
+            // the client retry.
+            PeerScope::DiskOnly => match self.instance_tier.bucket.get(digest, part).await {
+                Err(Error::Missing(_)) if self.instance_tier.tier.writers.has_others() => {
                     Err(Error::unavailable(format!("reading {digest}"), io::Error::other(why)))
                 }
                 rest => rest,

@@ -18,17 +18,17 @@ const MAX_LOCATIONS_TRIED: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct OwnedCas {
-    pub(super) shared: InstanceTier,
+    pub(super) instance_tier: InstanceTier,
 }
 
 impl OwnedCas {
     /// Reads a blob from the location in this node's hints, or else from locations that the
     /// digest's other owners know.
-    async fn get_from_locations(&self, digest: Digest, wanted: ReadOptions) -> Option<Blob> {
-        let InstanceTier { tier, instance, .. } = &self.shared;
+    async fn get_from_locations(&self, digest: Digest, options: ReadOptions) -> Option<Blob> {
+        let InstanceTier { tier, instance, .. } = &self.instance_tier;
         let mut tried: Vec<MemberId> = Vec::new();
         if let Some(location) = tier.hinted_location(instance, digest) {
-            if let Some(blob) = self.try_location(&location, digest, wanted).await {
+            if let Some(blob) = self.try_location(&location, digest, options).await {
                 return Some(blob);
             }
             tried.push(location);
@@ -39,7 +39,7 @@ impl OwnedCas {
                     return None;
                 }
                 if !tried.contains(&location) {
-                    if let Some(blob) = self.try_location(&location, digest, wanted).await {
+                    if let Some(blob) = self.try_location(&location, digest, options).await {
                         return Some(blob);
                     }
                     tried.push(location);
@@ -53,12 +53,16 @@ impl OwnedCas {
         &self,
         location: &MemberId,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> Option<Blob> {
-        match self.shared.get_from_peer_disk(location, digest, wanted).await {
+        match self.instance_tier.get_from_peer_disk(location, digest, options).await {
             PeerRead::Found(blob) => Some(blob),
             PeerRead::Missing => {
-                self.shared.tier.hints.remove(&self.shared.instance, digest, &location.name);
+                self.instance_tier.tier.hints.remove(
+                    &self.instance_tier.instance,
+                    digest,
+                    &location.name,
+                );
                 None
             }
             PeerRead::Unreachable | PeerRead::Failed => None,
@@ -67,8 +71,8 @@ impl OwnedCas {
 
     /// Asks another owner which nodes hold a blob.
     async fn locations_known_to(&self, owner: &MemberId, digest: Digest) -> Vec<MemberId> {
-        let locations = self.shared.locate(owner, digest).await;
-        let view = self.shared.tier.view.borrow();
+        let locations = self.instance_tier.locate(owner, digest).await;
+        let view = self.instance_tier.tier.view.borrow();
         let names = locations.iter().take(MAX_LOCATIONS_TRIED);
         names.filter_map(|name| wire::other_member(&view, name).cloned()).collect()
     }
@@ -77,34 +81,38 @@ impl OwnedCas {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for OwnedCas {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
         if !digest.is_empty()
-            && let Some(blob) = self.get_from_locations(digest, wanted).await
+            && let Some(blob) = self.get_from_locations(digest, options).await
         {
             return Ok(blob);
         }
-        self.shared.get_pending_or_stored(digest, wanted).await
+        self.instance_tier.get_pending_or_stored(digest, options).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.shared.write_and_hint(digest, self.shared.bucket.put(digest, source)).await
+        self.instance_tier
+            .write_and_hint(digest, self.instance_tier.bucket.put(digest, source))
+            .await
     }
 
     async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
-        self.shared.write_and_hint(digest, self.shared.bucket.put_verified(digest, stream)).await
+        self.instance_tier
+            .write_and_hint(digest, self.instance_tier.bucket.put_verified(digest, stream))
+            .await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        self.shared.missing_everywhere(digests).await
+        self.instance_tier.neither_pending_nor_stored(digests).await
     }
 
     fn verifies_reads(&self) -> bool {
-        self.shared.bucket.verifies_reads()
+        self.instance_tier.bucket.verifies_reads()
     }
 }
 
 impl fmt::Display for OwnedCas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "holders({})", self.shared.bucket)
+        write!(f, "holders({})", self.instance_tier.bucket)
     }
 }

@@ -22,9 +22,9 @@ pub(super) async fn verified(
     peer: &MemberId,
     blob: Blob,
     digest: Digest,
-    wanted: ReadOptions,
+    options: ReadOptions,
 ) -> PeerRead {
-    match verify_read(blob, digest, wanted).await {
+    match verify_read(blob, digest, options).await {
         Ok(blob) => PeerRead::Found(blob),
         Err(error) => {
             tracing::warn!(%peer, %digest, %error, "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory");

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::{InstanceTier, peer_read::PeerRead};
 use crate::pending::{PendingEntry, PendingLookup};
 
-/// How many nodes with the same pending blob or result are read before the bucket.
+/// If a blob or result is pending on several nodes, at most this many of them are read.
 const MAX_WRITERS_READ: usize = 3;
 
 /// From this size on, a PUT and a GET cost less than moving the blob between zones, at Amazon's
@@ -32,10 +32,10 @@ impl InstanceTier {
     pub(super) async fn get_pending_or_stored(
         &self,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> Result<Blob> {
         if digest.is_empty() || !self.tier.writers.has_others() {
-            return self.bucket.get(digest, wanted).await;
+            return self.bucket.get(digest, options).await;
         }
         let PendingLookup { entries, mut unresponsive } =
             self.pending(EntryKind::Blob, &[digest]).await;
@@ -44,21 +44,22 @@ impl InstanceTier {
             entries.into_iter().filter_map(|it| Some((it.node?, it.since))).collect();
         // This node's zone first, and an original before its replica.
         writers.sort_by_key(|(writer, since)| (view.is_in_other_zone(writer), *since));
+        // A large blob that only other zones have is cheaper to get through the bucket.
         if let Some((nearest, _)) = writers.first()
             && view.is_in_other_zone(nearest)
             && digest.size_bytes() >= MIN_THROUGH_BUCKET_BYTES
-            && let Some(blob) = Box::pin(self.get_through_bucket(nearest, digest, wanted)).await
+            && let Some(blob) = Box::pin(self.get_through_bucket(nearest, digest, options)).await
         {
             return Ok(blob);
         }
         for (writer, _) in writers.into_iter().take(MAX_WRITERS_READ) {
-            match self.get_from_writer(&writer, digest, wanted).await {
+            match self.get_from_writer(&writer, digest, options).await {
                 PeerRead::Found(blob) => return Ok(blob),
                 PeerRead::Missing => {}
                 PeerRead::Unreachable | PeerRead::Failed => unresponsive = Some(writer),
             }
         }
-        match (self.bucket.get(digest, wanted).await, unresponsive) {
+        match (self.bucket.get(digest, options).await, unresponsive) {
             (Err(Error::Missing(_)), Some(writer)) => {
                 let why = format!("it may be pending on {}, which does not answer", writer.name);
                 Err(Error::unavailable(format!("reading {digest}"), io::Error::other(why)))
@@ -73,13 +74,14 @@ impl InstanceTier {
         &self,
         writer: &MemberId,
         digest: Digest,
-        wanted: ReadOptions,
+        options: ReadOptions,
     ) -> Option<Blob> {
         let writers = &self.tier.writers;
+        // This circuit breaker keeps a slow bucket from delaying every such read.
         let permit = writers.requested_uploads.enter(Instant::now())?;
         let read = async {
             writers.request_upload(writer, &self.instance, digest).await.ok()?;
-            self.bucket.get(digest, wanted).await.ok()
+            self.bucket.get(digest, options).await.ok()
         };
         let Ok(blob) = timeout(self.timeouts().through_bucket, read).await else {
             permit.failed(Instant::now());
@@ -90,7 +92,10 @@ impl InstanceTier {
     }
 
     /// Returns the blobs that are neither pending on a node nor in the bucket.
-    pub(super) async fn missing_everywhere(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
+    pub(super) async fn neither_pending_nor_stored(
+        &self,
+        digests: &[Digest],
+    ) -> Result<Vec<Digest>> {
         if !self.tier.writers.has_others() && !self.tier.writers.is_writer() {
             return self.existence.find_missing(digests).await;
         }
@@ -110,15 +115,15 @@ impl InstanceTier {
 /// An action cache layer that serves the newest result that is pending on any node.
 #[derive(Debug)]
 pub(super) struct WithPendingResults {
-    pub(super) shared: InstanceTier,
+    pub(super) instance_tier: InstanceTier,
     /// Includes this node's pending results.
     pub(super) results: Arc<dyn ActionCache>,
 }
 
 impl WithPendingResults {
     async fn get_newest(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        let InstanceTier { tier, instance, .. } = &self.shared;
-        let mut entries = self.shared.pending(EntryKind::Result, &[action]).await.entries;
+        let InstanceTier { tier, instance, .. } = &self.instance_tier;
+        let mut entries = self.instance_tier.pending(EntryKind::Result, &[action]).await.entries;
         entries.sort_by_key(|entry| entry.since);
         entries.truncate(MAX_WRITERS_READ);
         let read = |PendingEntry { node, since, .. }| async move {
@@ -130,6 +135,7 @@ impl WithPendingResults {
         };
         let pending = join_all(entries.into_iter().map(read)).await.into_iter().flatten();
         match pending.min_by_key(|(result, _)| Reverse(write_time::of(result))) {
+            // The stored result may be newer still; `newest` compares the two.
             Some((result, since)) => Ok(Some(since.newest(result, self.results.get(action)).await)),
             // Nothing was pending, or the writer has uploaded the result meanwhile.
             None => self.results.get(action).await,
@@ -141,7 +147,7 @@ impl WithPendingResults {
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for WithPendingResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        if !self.shared.tier.writers.has_others() {
+        if !self.instance_tier.tier.writers.has_others() {
             return self.results.get(action).await;
         }
         Box::pin(self.get_newest(action)).await

@@ -16,7 +16,7 @@ use super::{InstanceTier, Owner, peer_read::PeerRead};
 
 #[derive(Debug)]
 pub(super) struct RemoteOwnedCas {
-    pub(super) shared: InstanceTier,
+    pub(super) instance_tier: InstanceTier,
     /// The store that this node serves to peers.
     pub(super) own: Arc<dyn Cas>,
 }
@@ -24,26 +24,28 @@ pub(super) struct RemoteOwnedCas {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for RemoteOwnedCas {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
         if digest.is_empty() {
-            return self.shared.bucket.get(digest, wanted).await;
+            return self.instance_tier.bucket.get(digest, options).await;
         }
-        for owner in self.shared.tier.owners(digest) {
+        for owner in self.instance_tier.tier.owners(digest) {
+            // This node is next if it is the second owner and the first is unreachable, or if the
+            // view has just changed.
             let Owner::Other(owner) = owner else {
                 let blob = self
                     .own
-                    .get(digest, ReadOptions { prefer: Encoding::Identity, ..wanted })
+                    .get(digest, ReadOptions { prefer: Encoding::Identity, ..options })
                     .await?;
                 // This store guarantees verified reads, and a file from the disk is not verified
                 // yet.
-                return verify_read(blob, digest, wanted).await;
+                return verify_read(blob, digest, options).await;
             };
-            match self.shared.get_from_owner(&owner, digest, wanted).await {
+            match self.instance_tier.get_from_owner(&owner, digest, options).await {
                 PeerRead::Found(blob) => return Ok(blob),
                 PeerRead::Missing => {
                     // Otherwise the existence cache would make this node skip the next upload of
                     // the blob.
-                    self.shared.existence.record_missing(digest);
+                    self.instance_tier.existence.record_missing(digest);
                     return Err(Error::Missing(digest));
                 }
                 // Try the second owner, which received the same hints and never forwards the read
@@ -52,29 +54,33 @@ impl Cas for RemoteOwnedCas {
                 PeerRead::Failed => break,
             }
         }
-        add(&self.shared.tier.counters.fallbacks, 1);
-        self.shared.get_pending_or_stored(digest, wanted).await
+        add(&self.instance_tier.tier.counters.fallbacks, 1);
+        self.instance_tier.get_pending_or_stored(digest, options).await
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.shared.write_and_hint(digest, self.shared.bucket.put(digest, source)).await
+        self.instance_tier
+            .write_and_hint(digest, self.instance_tier.bucket.put(digest, source))
+            .await
     }
 
     async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
-        self.shared.write_and_hint(digest, self.shared.bucket.put_verified(digest, stream)).await
+        self.instance_tier
+            .write_and_hint(digest, self.instance_tier.bucket.put_verified(digest, stream))
+            .await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        self.shared.find_missing(digests).await
+        self.instance_tier.find_missing(digests).await
     }
 
     fn verifies_reads(&self) -> bool {
-        self.shared.bucket.verifies_reads()
+        self.instance_tier.bucket.verifies_reads()
     }
 }
 
 impl fmt::Display for RemoteOwnedCas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "owners({})", self.shared.bucket)
+        write!(f, "owners({})", self.instance_tier.bucket)
     }
 }

@@ -25,16 +25,17 @@ const UPDATE: &str = "/build.bazel.remote.execution.v2.ActionCache/UpdateActionR
 
 #[derive(Debug)]
 pub(super) struct RemoteOwnedResults {
-    pub(super) shared: InstanceTier,
+    pub(super) instance_tier: InstanceTier,
     /// The action cache that this node serves to peers.
     pub(super) own: Arc<dyn ActionCache>,
 }
 
 impl RemoteOwnedResults {
-    /// The node that has to be asked about an action, unless that is this one.
+    /// The node to ask about an action. `None` if this node answers itself, because it is the owner
+    /// or the bucket has a pack index.
     fn owner(&self, action: Digest) -> Option<MemberId> {
-        let tier = &self.shared.tier;
-        tier.owners(action).next().and_then(Owner::other).filter(|_| !tier.has_index())
+        let tier = &self.instance_tier.tier;
+        tier.owners(action).next().and_then(Owner::other).filter(|_| !tier.has_pack_index())
     }
 
     async fn get_from_owner(
@@ -43,18 +44,18 @@ impl RemoteOwnedResults {
         action: Digest,
     ) -> Result<Option<ActionResult>, CallError> {
         let request = GetActionResultRequest {
-            instance_name: self.shared.instance.to_string(),
+            instance_name: self.instance_tier.instance.to_string(),
             action_digest: Some(action.to_proto()),
             digest_function: function_code(action.function()) as i32,
             ..GetActionResultRequest::default()
         };
-        let peer = self.shared.tier.peer(owner);
+        let peer = self.instance_tier.tier.peer(owner);
         match peer
             .call(
                 peer.acquire_permits(WaitsFor::Bucket)?,
                 GET,
                 request,
-                self.shared.timeouts().result,
+                self.instance_tier.timeouts().result,
             )
             .await
         {
@@ -70,24 +71,24 @@ impl RemoteOwnedResults {
         result: ActionResult,
     ) -> Result<ActionResult, CallError> {
         let request = UpdateActionResultRequest {
-            instance_name: self.shared.instance.to_string(),
+            instance_name: self.instance_tier.instance.to_string(),
             action_digest: Some(action.to_proto()),
             action_result: Some(result),
             digest_function: function_code(action.function()) as i32,
             ..UpdateActionResultRequest::default()
         };
-        let peer = self.shared.tier.peer(owner);
+        let peer = self.instance_tier.tier.peer(owner);
         peer.call(
             peer.acquire_permits(WaitsFor::Bucket)?,
             UPDATE,
             request,
-            self.shared.timeouts().result,
+            self.instance_tier.timeouts().result,
         )
         .await
     }
 
-    fn fall_back(&self, owner: &MemberId, action: Digest, error: &CallError) {
-        let counters = &self.shared.tier.counters;
+    fn record_fallback(&self, owner: &MemberId, action: Digest, error: &CallError) {
+        let counters = &self.instance_tier.tier.counters;
         if matches!(error, CallError::Skipped) {
             add(&counters.skipped_by_breaker, 1);
         }
@@ -100,7 +101,7 @@ impl RemoteOwnedResults {
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for RemoteOwnedResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        let tier = &self.shared.tier;
+        let tier = &self.instance_tier.tier;
         let Some(owner) = self.owner(action) else {
             return self.own.get(action).await;
         };
@@ -108,14 +109,14 @@ impl ActionCache for RemoteOwnedResults {
         match self.get_from_owner(&owner, action).await {
             Ok(result) => Ok(result.map(Arc::new)),
             Err(error) => {
-                self.fall_back(&owner, action, &error);
-                self.shared.bucket_results.get(action).await
+                self.record_fallback(&owner, action, &error);
+                self.instance_tier.bucket_results.get(action).await
             }
         }
     }
 
     async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
-        let tier = &self.shared.tier;
+        let tier = &self.instance_tier.tier;
         let Some(owner) = self.owner(action) else {
             return self.own.put(action, result).await;
         };
@@ -124,8 +125,8 @@ impl ActionCache for RemoteOwnedResults {
             Ok(_) => Ok(()),
             // The owner may have stored the result, but writing it again is harmless.
             Err(error) => {
-                self.fall_back(&owner, action, &error);
-                self.shared.bucket_results.put(action, result).await
+                self.record_fallback(&owner, action, &error);
+                self.instance_tier.bucket_results.put(action, result).await
             }
         }
     }
@@ -133,6 +134,6 @@ impl ActionCache for RemoteOwnedResults {
 
 impl fmt::Display for RemoteOwnedResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "owners({})", self.shared.bucket_results)
+        write!(f, "owners({})", self.instance_tier.bucket_results)
     }
 }

@@ -111,8 +111,10 @@ struct LookupResult {
 pub(super) struct AcceptingTask {
     table: OperationTable,
     started: Instant,
+    /// The channel through which each operation's state reaches its clients' watches.
     states: HashMap<OperationId, watch::Sender<Arc<OperationState>>>,
-    watched: Arc<DroppedWatches>,
+    /// Collects the operations whose clients have dropped a watch.
+    dropped_watches: Arc<DroppedWatches>,
     /// Callers that wait for operations whose state is not known yet.
     waiters: HashMap<OperationId, Vec<Waiter>>,
     queued_lookups: VecDeque<OperationId>,
@@ -128,6 +130,7 @@ pub(super) struct AcceptingTask {
     /// Identifies this node in the ids of the operations that it accepts.
     tag: NodeTag,
     view: watch::Receiver<Arc<ClusterView>>,
+    /// Gives access to the local scheduler while this node is the leader.
     terms: Arc<SchedulerTerms>,
     transport: Arc<dyn Transport>,
     ids: Arc<dyn Ids>,
@@ -147,7 +150,7 @@ impl AcceptingTask {
             table: OperationTable::new(limits),
             started,
             states: HashMap::new(),
-            watched: Arc::default(),
+            dropped_watches: Arc::default(),
             waiters: HashMap::new(),
             queued_lookups: VecDeque::new(),
             lookups: FuturesUnordered::new(),
@@ -175,7 +178,7 @@ impl AcceptingTask {
                     Ok(()) => self.view_changed(),
                     Err(_) => return,
                 },
-                () = self.watched.client_left() => self.handle_dropped_watches(),
+                () = self.dropped_watches.client_left() => self.handle_dropped_watches(),
                 event = self.connection.next(has_pending_messages) => {
                     self.handle_event(event);
                     // Serve requests too, since the biased select would let a busy stream starve
@@ -343,14 +346,16 @@ impl AcceptingTask {
     }
 
     fn watch(&self, id: OperationId) -> Option<Watch> {
-        Some(Watch::new(self.states.get(&id)?.subscribe(), &self.watched))
+        Some(Watch::new(self.states.get(&id)?.subscribe(), &self.dropped_watches))
     }
 
+    /// Tells the table which operations have lost their last watcher.
     fn handle_dropped_watches(&mut self) {
         let now = self.now();
-        // A draining node ends the streams itself, and their clients move to other nodes.
+        // A draining node ends the streams itself, and their clients move to other nodes. So their
+        // operations must continue, and not be parked.
         let is_draining = self.view.borrow().own().properties.is_leaving;
-        for (id, absence) in self.watched.take_dropped() {
+        for (id, absence) in self.dropped_watches.take_dropped() {
             if self.states.get(&id).is_some_and(|states| states.receiver_count() == 0) {
                 self.table.unwatched(
                     now,

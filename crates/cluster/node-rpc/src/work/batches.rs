@@ -124,8 +124,8 @@ pub(super) fn state_bytes(state: &OperationState) -> usize {
         + discarded_bytes(&state.discarded_executions)
 }
 
-fn discarded_bytes(runs: &[DiscardedExecution]) -> usize {
-    runs.iter().map(|discarded| ITEM_BYTES + discarded.reason.len()).sum()
+fn discarded_bytes(executions: &[DiscardedExecution]) -> usize {
+    executions.iter().map(|discarded| ITEM_BYTES + discarded.reason.len()).sum()
 }
 
 /// The estimated encoded size of a submission. Clients control it, and an oversized message would

@@ -42,7 +42,8 @@ impl Transport for PeerTransport {
     }
 }
 
-/// The client for one node.
+/// The client for one node. Its calls ignore open circuit breakers (`force_permits`), because no
+/// other node could serve them.
 struct WorkClient {
     peer: Arc<Peer>,
     tasks: TaskGroup,
@@ -105,10 +106,10 @@ impl Work for WorkClient {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let (to, reports) = mpsc::channel(STREAM_CAPACITY);
-        let first = stream::iter(attach_messages(offer, holdings));
+        let first = stream::iter(attach_messages(offer, held_tasks));
         let permits = self.peer.force_permits();
         let path = "/bbb.peer.v1.Work/Worker";
         let messages = first.chain(encode_batches(reports));
@@ -158,25 +159,25 @@ impl Work for WorkClient {
 
 /// The first messages of a worker's stream, each of bounded size: its slots and platform, and the
 /// tasks that it still has from an earlier scheduler.
-fn attach_messages(offer: WorkerOffer, holdings: Vec<HeldTask>) -> Vec<proto::WorkerSays> {
+fn attach_messages(offer: WorkerOffer, held_tasks: Vec<HeldTask>) -> Vec<proto::WorkerSays> {
     let mut parts = vec![proto::Attach { offer: Some(offer.into()), ..proto::Attach::default() }];
     let mut bytes = 0;
-    for holding in holdings {
-        let mut holding_bytes = submission_bytes(&holding.task.submission);
-        if let HeldTaskState::Ended(outcome) = &holding.state {
-            holding_bytes += outcome_bytes(outcome);
+    for held_task in held_tasks {
+        let mut task_bytes = submission_bytes(&held_task.task.submission);
+        if let HeldTaskState::Ended(outcome) = &held_task.state {
+            task_bytes += outcome_bytes(outcome);
         }
-        bytes += holding_bytes;
+        bytes += task_bytes;
         if bytes > MAX_BYTES {
-            bytes = holding_bytes;
+            bytes = task_bytes;
             parts.push(proto::Attach::default());
         }
         if let Some(part) = parts.last_mut() {
-            part.holdings.push(holding.into());
+            part.holdings.push(held_task.into());
         }
     }
     if let Some(last) = parts.last_mut() {
-        // Tells the server that no further holdings follow.
+        // Tells the server that no further held tasks follow.
         last.is_whole = true;
     }
     let to_message = |attach| proto::WorkerSays { attach: Some(attach), reports: Vec::new() };

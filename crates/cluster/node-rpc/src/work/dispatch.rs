@@ -61,6 +61,7 @@ impl Default for WorkSettings {
 /// It implements [`Dispatch`] for local clients and the local worker, and [`Work`] for other nodes.
 pub struct ClusterDispatch {
     requests: mpsc::Sender<Request>,
+    /// Runs the local scheduler while this node is the leader.
     terms: Arc<SchedulerTerms>,
     view: watch::Receiver<Arc<ClusterView>>,
     transport: Arc<dyn Transport>,
@@ -208,19 +209,19 @@ impl Dispatch for ClusterDispatch {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError> {
         let scheduler = self.leader();
         let slots = offer.slots;
         // Only this node's own worker counts towards its load.
         let busy_slots =
             if is_external(&offer.name) { Arc::default() } else { Arc::clone(&self.busy_slots) };
-        let existing_tasks = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
+        let existing_tasks = u32::try_from(held_tasks.len()).unwrap_or(u32::MAX);
         let max_leases = offer.max_leases().saturating_add(existing_tasks);
         let opening = async {
             match self.peer_client(&scheduler) {
-                Some(node) => node.worker(offer, holdings).await,
-                None => self.terms.worker(offer, holdings).await,
+                Some(node) => node.worker(offer, held_tasks).await,
+                None => self.terms.worker(offer, held_tasks).await,
             }
         };
         let scheduler_changed = relay::scheduler_changed(self.view.clone(), scheduler.clone());
@@ -256,6 +257,8 @@ impl Dispatch for ClusterDispatch {
 }
 
 impl ClusterDispatch {
+    /// Gets the scheduler's snapshot. `scaled_pool` is the worker pool of the autoscaler that asks,
+    /// or `None` for any other caller.
     async fn snapshot_for(&self, scaled_pool: Option<String>) -> Result<Snapshot, DispatchError> {
         match self.call_scheduler(WorkRequest::Snapshot(scaled_pool)).await? {
             WorkResponse::Snapshot(snapshot) => Ok(snapshot),
@@ -273,9 +276,9 @@ impl Work for ClusterDispatch {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
-        self.terms.worker(offer, holdings).await
+        self.terms.worker(offer, held_tasks).await
     }
 
     async fn unary(&self, work_request: WorkRequest) -> Result<WorkResponse, WorkError> {
@@ -291,6 +294,8 @@ impl Work for ClusterDispatch {
                 return self.terms.unary(work_request).await;
             }
         };
+        // `Done` says whether the operation was known. If this node's table lacks it, the local
+        // scheduler may still have it.
         if is_known.map_err(stopped)? {
             Ok(WorkResponse::Done(true))
         } else if self.terms.scheduler().is_none() {

@@ -40,11 +40,11 @@ struct OperationsStream {
 
 /// One active watch.
 struct ActiveWatch {
-    /// The scheduler's id for the operation. It differs from the node's if a merged operation has
-    /// too many ids.
+    /// The scheduler's id for the operation. The scheduler merges equal actions into one operation,
+    /// and remembers only a limited number of their ids, so the node's id may be unknown to it.
     scheduler_id: OperationId,
-    /// Ends the watch. Dropping it does too, as when the node is gone and its clients may return
-    /// elsewhere.
+    /// Ends the watch, and says whether its client may return. Dropping the sender, as when the
+    /// node is gone, means that the client may return through another node.
     end: oneshot::Sender<Absence>,
 }
 

@@ -37,6 +37,8 @@ impl BusySlots {
         }
     }
 
+    /// A lease stops counting when it ends, and while its task waits for an image (`AwaitsImage`
+    /// with `true`), because that wait takes no slot.
     fn record_report(&mut self, report: &FromWorker) {
         match report {
             FromWorker::Done(lease, _)
@@ -93,6 +95,7 @@ pub(super) async fn forward(
             }
         }
     }
+    // The worker has sent its last report. Wait until either side closes.
     drop(to);
     tokio::select! {
         biased;

@@ -19,11 +19,11 @@ use super::{
     batches::{MAX_BYTES, MAX_MESSAGE_BYTES, decode_batches, encode_batches, state_bytes},
 };
 
-/// How long a worker may take to send its offer and holdings.
+/// How long a worker may take to send its offer and the tasks that it still has.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of holdings of an attaching worker.
-const MAX_HOLDINGS: usize = 4 * MAX_SLOTS as usize;
+/// The most tasks that an attaching worker may bring from an earlier scheduler.
+const MAX_HELD_TASKS: usize = 4 * MAX_SLOTS as usize;
 
 /// Implements `bbb.peer.v1.Work`.
 pub struct WorkService {
@@ -75,10 +75,10 @@ impl work_server::Work for WorkService {
     ) -> Result<Response<Self::WorkerStream>, Status> {
         let mut messages = request.into_inner();
         let attached = time::timeout(ATTACH_TIMEOUT, read_attachment(&mut messages)).await;
-        let (offer, holdings) = attached.map_err(|_| {
+        let (offer, held_tasks) = attached.map_err(|_| {
             Status::deadline_exceeded("the worker's stream did not start with its offer")
         })??;
-        let ends = self.work.worker(offer, holdings).await.map_err(to_status)?;
+        let ends = self.work.worker(offer, held_tasks).await.map_err(to_status)?;
         let reader = decode_batches(messages, ends.to, self.tasks.stop());
         self.tasks.spawn("worker message reader", reader);
         Ok(Response::new(encode_batches(ends.from).map(Ok).boxed()))
@@ -154,7 +154,7 @@ async fn read_attachment(
     messages: &mut Streaming<proto::WorkerSays>,
 ) -> Result<(WorkerOffer, Vec<HeldTask>), Status> {
     let mut offer = None;
-    let mut holdings = Vec::new();
+    let mut held_tasks = Vec::new();
     loop {
         let message = messages.message().await?;
         let attach = message.and_then(|message| message.attach);
@@ -162,15 +162,15 @@ async fn read_attachment(
         if let Some(offered) = attach.offer {
             offer = Some(read(offered).map_err(malformed)?);
         }
-        for holding in attach.holdings {
-            holdings.push(read(holding).map_err(malformed)?);
+        for held_task in attach.holdings {
+            held_tasks.push(read(held_task).map_err(malformed)?);
         }
-        if holdings.len() > MAX_HOLDINGS {
+        if held_tasks.len() > MAX_HELD_TASKS {
             return Err(Status::invalid_argument("the worker reports more tasks than the limit"));
         }
         if attach.is_whole {
             let offer = offer.ok_or_else(|| malformed(Malformed("offer")))?;
-            return Ok((offer, holdings));
+            return Ok((offer, held_tasks));
         }
     }
 }

@@ -138,8 +138,8 @@ impl OperationTable {
         let is_mergeable = submission.may_merge();
         // A submission carries its small blobs. A long queue drops them to bound its memory.
         let blobs = submission.blobs.for_queue_length(self.unfinished());
-        let stored = Some(Box::new(Submission { blobs, ..submission }));
-        let seq = self.insert(id, EntryState::Open { state: Arc::clone(&state), stored });
+        let resubmission = Some(Box::new(Submission { blobs, ..submission }));
+        let seq = self.insert(id, EntryState::Open { state: Arc::clone(&state), resubmission });
         if is_mergeable {
             self.mergeable.insert(key, seq);
         }
@@ -161,7 +161,7 @@ impl OperationTable {
             && let Some(key) = self.entry(id).and_then(TableEntry::key)
         {
             // New submissions must not merge with a cancelled operation.
-            self.unmerge(&key, seq);
+            self.stop_merging(&key, seq);
         }
         self.change(id, |entry| entry.is_cancelled = true)
     }
@@ -233,7 +233,7 @@ impl OperationTable {
         }
         match &entry.entry_state {
             EntryState::LookingUp { .. } => self.lookups -= 1,
-            EntryState::Open { state, .. } => self.unmerge(&Arc::clone(&state.key), seq),
+            EntryState::Open { state, .. } => self.stop_merging(&Arc::clone(&state.key), seq),
             EntryState::Ended { at, bytes, .. } => {
                 self.ended.remove(&(*at, seq));
                 self.ended_bytes -= bytes;
@@ -242,7 +242,7 @@ impl OperationTable {
         self.effects.push(TableEffect::Forget(entry.id));
     }
 
-    fn unmerge(&mut self, key: &Arc<ActionKey>, seq: Seq) {
+    fn stop_merging(&mut self, key: &Arc<ActionKey>, seq: Seq) {
         if self.mergeable.get(key) == Some(&seq) {
             self.mergeable.remove(key);
         }

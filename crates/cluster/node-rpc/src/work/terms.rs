@@ -119,15 +119,16 @@ impl SchedulerTerms {
     pub(super) async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
         let scheduler = self.term()?.scheduler;
-        let link = scheduler.attach(offer, holdings).await.map_err(work_error)?;
-        let (to, from) = link.into_channels();
+        let connection = scheduler.attach(offer, held_tasks).await.map_err(work_error)?;
+        let (to, from) = connection.into_channels();
         Ok(StreamEnds { to, from })
     }
 
-    /// Answers a request from the local scheduler's state.
+    /// Answers a request from the local scheduler's state. `Done` says whether the scheduler knew
+    /// the operation.
     pub(super) async fn unary(&self, request: WorkRequest) -> Result<WorkResponse, WorkError> {
         let scheduler = self.term()?.scheduler;
         match request {

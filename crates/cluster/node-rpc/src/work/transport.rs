@@ -47,8 +47,9 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
     /// it did not respond.
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError>;
 
-    /// Attaches a worker with its holdings and opens its stream. If the caller drops only its
-    /// sender, the scheduler reads all reports and then closes the stream.
+    /// Attaches a worker with the tasks that it still has from an earlier connection, and opens its
+    /// stream. If the caller drops only its sender, the scheduler reads all reports and then closes
+    /// the stream.
     ///
     /// # Errors
     /// [`WorkError::NotScheduler`] if the node is not the scheduler, [`WorkError::Full`] if it has
@@ -57,7 +58,7 @@ pub trait Work: Send + Sync + fmt::Debug + 'static {
     async fn worker(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError>;
 
     /// Sends a request that the node answers without contacting another node.

@@ -23,7 +23,7 @@ pub(super) struct TableEntry {
     pub(super) entry_state: EntryState,
     /// When the last local watcher left; `None` while there is one.
     pub(super) unwatched_at: Option<Duration>,
-    /// Why the last local watcher left.
+    /// Whether the client of the last local watcher may return, or has left for good.
     pub(super) absence: Absence,
     /// Whether a client asked to cancel the operation.
     pub(super) is_cancelled: bool,
@@ -31,7 +31,8 @@ pub(super) struct TableEntry {
     pub(super) is_forgotten: bool,
     /// When to retry the submission or lookup. Nothing is sent before then.
     pub(super) retry_at: Option<Duration>,
-    /// The number of consecutive refusals.
+    /// How often in a row the scheduler has refused the operation or not known it. It sets the
+    /// backoff.
     pub(super) retries: u32,
     /// The entry's current timer.
     pub(super) due: Option<Duration>,
@@ -57,7 +58,7 @@ pub(super) enum EntryState {
         /// The last known state.
         state: Arc<OperationState>,
         /// The data needed to resubmit; `None` if only another node has it.
-        stored: Option<Box<Submission>>,
+        resubmission: Option<Box<Submission>>,
     },
     /// The operation has ended.
     Ended {
@@ -120,7 +121,7 @@ impl TableEntry {
     }
 
     pub(super) fn can_resubmit(&self) -> bool {
-        matches!(self.entry_state, EntryState::Open { stored: Some(_), .. })
+        matches!(self.entry_state, EntryState::Open { resubmission: Some(_), .. })
     }
 
     /// Whether the entry can be removed: the operation has ended and `Forget` was sent.
@@ -132,11 +133,12 @@ impl TableEntry {
     /// priority and the stricter rule about cached results.
     pub(super) fn merge(&mut self, other: &Submission) {
         self.unwatched_at = None;
-        if let EntryState::Open { stored: Some(stored), .. } = &mut self.entry_state
-            && (other.priority < stored.priority || stored.accepts_cached && !other.accepts_cached)
+        if let EntryState::Open { resubmission: Some(resubmission), .. } = &mut self.entry_state
+            && (other.priority < resubmission.priority
+                || resubmission.accepts_cached && !other.accepts_cached)
         {
-            stored.priority = stored.priority.min(other.priority);
-            stored.accepts_cached &= other.accepts_cached;
+            resubmission.priority = resubmission.priority.min(other.priority);
+            resubmission.accepts_cached &= other.accepts_cached;
             // Resubmit to pass on the change.
             self.sent.interest = Interest::Unsent;
         }
@@ -151,8 +153,8 @@ impl TableEntry {
     /// Stores the submission from the accepting node, so that this node can resubmit it. The table
     /// has `unfinished` other operations, which decides whether the inline blobs are kept.
     pub(super) fn adopt(&mut self, submission: Option<Box<Submission>>, unfinished: usize) {
-        if let EntryState::Open { stored, .. } = &mut self.entry_state {
-            *stored = submission.map(|submission| {
+        if let EntryState::Open { resubmission, .. } = &mut self.entry_state {
+            *resubmission = submission.map(|submission| {
                 let blobs = submission.blobs.for_queue_length(unfinished);
                 Box::new(Submission { blobs, ..*submission })
             });
@@ -189,7 +191,7 @@ impl TableEntry {
         }
         match &mut self.entry_state {
             EntryState::Open { state: before, .. } => *before = state,
-            _ => self.entry_state = EntryState::Open { state, stored: None },
+            _ => self.entry_state = EntryState::Open { state, resubmission: None },
         }
         None
     }
@@ -203,14 +205,15 @@ impl TableEntry {
         let is_watched = self.unwatched_at.is_none();
         let message = match (&self.entry_state, self.sent.interest) {
             (EntryState::Ended { .. }, _) => None,
-            (EntryState::Open { state, stored: Some(stored) }, Interest::Unsent) => {
+            (EntryState::Open { state, resubmission: Some(resubmission) }, Interest::Unsent) => {
                 let known = Some(Box::new(self.resume_state(state, is_member)));
-                let is_retry = stored.is_retry || self.last_attempt_by.is_some();
-                let submission = Submission { is_retry, known, ..Submission::clone(stored) };
+                let is_retry = resubmission.is_retry || self.last_attempt_by.is_some();
+                let submission = Submission { is_retry, known, ..Submission::clone(resubmission) };
                 Some((ToScheduler::Submit(Box::new(submission)), Interest::Watched))
             }
             (_, Interest::Unsent) => Some((ToScheduler::Watch(id), Interest::Watched)),
-            // If only the absence has changed, the next call sends the new one in an `Unwatch`.
+            // A client watches again, or `absence` has changed. Only the `Unwatch` of an active
+            // watch can report the latter, so watch now; the next call sends the `Unwatch`.
             (_, Interest::Unwatched(sent)) if is_watched || sent != self.absence => {
                 Some((ToScheduler::Watch(id), Interest::Watched))
             }
@@ -258,6 +261,7 @@ impl TableEntry {
     }
 }
 
+/// The execution in progress; `None` if no command has started in this attempt.
 fn current_execution(stage: &Stage) -> Option<Execution> {
     let Stage::Executing { worker, progress, since, attempt_id, .. } = stage else { return None };
     let state = match progress {

@@ -49,9 +49,10 @@ impl OperationTable {
     pub(in crate::work) fn found(&self, id: OperationId) -> Option<FoundOperation> {
         let entry = self.entry(id)?;
         match &entry.entry_state {
-            EntryState::Open { state, stored: Some(stored) } => {
-                Some(FoundOperation { state: Arc::clone(state), submission: Some(stored.clone()) })
-            }
+            EntryState::Open { state, resubmission: Some(resubmission) } => Some(FoundOperation {
+                state: Arc::clone(state),
+                submission: Some(resubmission.clone()),
+            }),
             EntryState::Ended { state, .. } => {
                 Some(FoundOperation { state: Arc::clone(state), submission: None })
             }
@@ -69,6 +70,7 @@ impl OperationTable {
         found: Option<FoundOperation>,
         may_resubmit: bool,
     ) {
+        // How long after connecting to a scheduler a failed lookup is still retried.
         let recovery_time = if may_resubmit { RECOVERY_TIME } else { WORKER_RECOVERY_TIME };
         let Some(&seq) = self.by_id.get(&id) else { return };
         let Some(entry) = self.entries.get_mut(&seq).or_bug() else { return };

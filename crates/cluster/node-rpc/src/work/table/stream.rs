@@ -104,7 +104,7 @@ impl OperationTable {
         if let Some(result_bytes) = ended_with {
             self.ended.insert((now, seq));
             self.ended_bytes += result_bytes;
-            self.unmerge(&state.key, seq);
+            self.stop_merging(&state.key, seq);
         }
         self.effects.push(TableEffect::Publish(state));
         self.update_timer(seq);
