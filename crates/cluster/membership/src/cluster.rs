@@ -38,7 +38,7 @@ mod tests;
 /// It includes connecting, during which each lost packet costs a second.
 pub const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most bytes that an [`PacketCipher`] may add to a packet.
+/// The most bytes that a [`PacketCipher`] may add to a packet.
 pub const MAX_SEAL_BYTES: usize = 112;
 const _: () = assert!(Sealer::OVERHEAD_BYTES <= MAX_SEAL_BYTES);
 
@@ -55,7 +55,7 @@ const MAX_EVENTS: usize = 4_096;
 /// How long leaving may take.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Seals and verifies gossip packets.
+/// Seals (encrypts and authenticates) gossip packets, and opens those of other nodes.
 pub trait PacketCipher: Send + 'static {
     /// The datagram that carries `packet`: at most [`MAX_SEAL_BYTES`] longer.
     fn seal(&mut self, packet: &[u8]) -> Vec<u8>;
@@ -106,7 +106,7 @@ impl MembershipHandle {
     pub fn start(
         me: MemberId,
         socket: UdpSocket,
-        envelope: impl PacketCipher,
+        cipher: impl PacketCipher,
         introduce: Arc<dyn Introduce>,
         own_properties: OwnProperties,
         tasks: &TaskGroup,
@@ -126,7 +126,7 @@ impl MembershipHandle {
         )));
         let gossip = Gossip::new(node, rand::random(), Duration::ZERO);
         let gossip_task =
-            GossipTask { gossip, socket, envelope, candidates, leave, live: live_sender, start };
+            GossipTask { gossip, socket, cipher, candidates, leave, live: live_sender, start };
         let introduction_task = IntroductionTask {
             live,
             introduction_events,

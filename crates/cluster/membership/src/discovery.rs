@@ -1,7 +1,7 @@
 //! Discovery: how a node finds the gossip addresses of other nodes.
 //!
 //! A discovery method only offers candidate addresses to gossip. A node there must still prove that
-//! it has the cluster key, so a wrong, stale or forged address costs only a few probes.
+//! it has the cluster key, so a wrong, stale or forged address costs only a few packets.
 //!
 //! Each method works alone or together with the others. Each keeps running, more slowly, once the
 //! node has peers, so that partitions heal. Methods retry after failures, throttle their warnings,

@@ -5,10 +5,10 @@
 //! go in; packets to send come out. It has no clock, socket or task, so a simulation can run it
 //! under loss, delay, partitions and crashes.
 //!
-//! On top of foca it adds [`Hello`] probes of discovered addresses and of ring [`Neighbours`],
-//! direct queries to suspects, and a rate limit on rejoins. A node that was declared down rejoins
-//! with a higher [`MemberId::generation`], whereas a suspect only raises SWIM's incarnation number.
-//! foca's members include nodes that the `ClusterView` has not admitted.
+//! On top of foca it adds probes ([`Hello`] packets that ask for a reply) of discovered addresses
+//! and of ring [`Neighbours`], direct queries to suspects, and a rate limit on rejoins. A node that
+//! was declared down rejoins with a higher [`MemberId::generation`], whereas a suspect only raises
+//! SWIM's incarnation number. foca's members include nodes that the `ClusterView` has not admitted.
 //!
 //! Guarantees:
 //! - An unresponsive member is removed within seconds; a slow or lossy one is not.
@@ -68,9 +68,10 @@ pub(crate) struct Gossip {
     foca: Foca<GossipId, PostcardCodec, StdRng, NoCustomBroadcast>,
     effects: Effects,
     neighbours: Neighbours,
+    /// Addresses to probe at which no member is known: discovered ones, and those that went down.
     unconfirmed: UnconfirmedPeers,
     suspects: Suspects,
-    renewals: RejoinLimiter,
+    rejoin_limiter: RejoinLimiter,
     /// This node's generation at its start, and the value of `now` at that time.
     first_generation: (u64, Duration),
     next_round: Duration,
@@ -115,7 +116,7 @@ impl Gossip {
             neighbours: Neighbours::new(now),
             unconfirmed: UnconfirmedPeers::default(),
             suspects: Suspects::default(),
-            renewals: RejoinLimiter::new(now),
+            rejoin_limiter: RejoinLimiter::new(now),
             next_round: now,
             syncs_left: 0,
             rng,
@@ -201,7 +202,8 @@ impl Gossip {
     }
 
     /// Whether the timer belongs to a suspicion that no longer holds. Such timers must be dropped:
-    /// foca 2.0 would still send `TurnUndead`, forcing a healthy member into a new generation.
+    /// foca 2.0 would still tell the healthy member that it is down (`TurnUndead`), forcing it into
+    /// a new generation.
     fn is_refuted(&self, timer: &Timer<GossipId>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.foca.iter_members().any(|member| {
@@ -282,17 +284,18 @@ impl Gossip {
             self.unconfirmed.forget(source);
         }
         self.neighbours.record_hello(&hello.from, self.effects.now);
-        // `known` describes this node only if it names this node's address.
+        // The sender has seen a newer generation at this node's address, or has declared this one
+        // down. Either way it would ignore this node until it rejoins.
         if let Some(known) = hello.known.filter(|known| known.gossip == self.me().gossip)
             && (known.generation > self.me().generation
                 || known.is_down && known.generation == self.me().generation)
         {
-            self.renew(known.generation);
+            self.rejoin_above(known.generation);
         }
         if hello.wants_reply {
             self.send_hello(from.gossip, HelloKind::Reply);
         }
-        match self.known(from.gossip) {
+        match self.known_generation(from.gossip) {
             // The sender is already a member.
             Some(known) if known.generation == from.generation && !known.is_down => {}
             // The sender needs a new generation. The next hello tells it so.
@@ -300,7 +303,8 @@ impl Gossip {
                 self.unconfirmed.add_discovered(from.gossip, self.effects.now);
             }
             _ => {
-                // The announcement may be lost, so keep probing until the sender is a member.
+                // foca's announcement (a request to join) may be lost, so keep probing until the
+                // sender is a member.
                 self.unconfirmed.add_advertised(from.gossip, source.ip(), self.effects.now);
                 let outcome = self.foca.announce(hello.from, &mut self.effects);
                 log_error("announcement", from.gossip, outcome);
@@ -332,7 +336,7 @@ impl Gossip {
         } else {
             // The suspect is another identity that used this address.
             if suspect_id.generation >= me.generation {
-                self.renew(suspect_id.generation);
+                self.rejoin_above(suspect_id.generation);
             }
             self.send_hello(suspicion.from.id().gossip, HelloKind::Reply);
         }
@@ -371,8 +375,11 @@ impl Gossip {
 
     fn send_hello(&mut self, address: SocketAddr, kind: HelloKind) {
         let wants_reply = kind == HelloKind::Probe;
-        let hello =
-            Hello { from: self.foca.identity().clone(), known: self.known(address), wants_reply };
+        let hello = Hello {
+            from: self.foca.identity().clone(),
+            known: self.known_generation(address),
+            wants_reply,
+        };
         self.effects.outbox.push((address, Packet::Hello(hello).encode()));
     }
 
@@ -380,7 +387,7 @@ impl Gossip {
     ///
     /// The generation is at least the current time, so a node that rejoins ranks as younger than
     /// the nodes that stayed.
-    fn renew(&mut self, seen: u64) {
+    fn rejoin_above(&mut self, seen: u64) {
         // Generations are Unix milliseconds, so the first one serves as the origin of a clock.
         let (first, at) = self.first_generation;
         let lived_ms = u64::try_from(self.effects.now.saturating_sub(at).as_millis());
@@ -389,7 +396,7 @@ impl Gossip {
         let above = seen.max(self.me().generation).max(now_ms);
         let renewed = self.foca.identity().renewed(above.saturating_add(1));
         if GossipId::try_from(renewed.id().clone()).is_err()
-            || !self.renewals.allow(self.effects.now)
+            || !self.rejoin_limiter.allow(self.effects.now)
         {
             return;
         }
@@ -412,7 +419,7 @@ impl Gossip {
         }
         if self.effects.is_defunct && !self.is_leaving {
             // No peer has named a generation to exceed.
-            self.renew(0);
+            self.rejoin_above(0);
         }
         if std::mem::take(&mut self.effects.has_changed) {
             self.has_changed = true;
@@ -430,7 +437,7 @@ impl Gossip {
     }
 
     /// The generation that this node has seen at an address, live or down.
-    fn known(&self, address: SocketAddr) -> Option<KnownGeneration> {
+    fn known_generation(&self, address: SocketAddr) -> Option<KnownGeneration> {
         let member =
             self.foca.iter_membership_state().find(|member| member.id().id().gossip == address)?;
         Some(KnownGeneration {

@@ -154,8 +154,9 @@ pub struct KeyRing(Arc<KeyRingData>);
 struct KeyRingData {
     cluster_name: String,
     tag: ClusterTag,
-    is_open: bool,
-    /// The key id of an open cluster with this name.
+    is_keyless: bool,
+    /// The key id of a cluster with this name and no key. It lets a refusal say that the sender has
+    /// no key.
     keyless_key_id: KeyId,
     keys: Vec<RootKey>,
     mismatches: AtomicU64,
@@ -174,22 +175,26 @@ impl KeyRing {
             check_last_key(&keys[..count])?;
         }
         let roots = keys.iter().map(|key| RootKey::new(cluster_name, key.0.as_bytes())).collect();
-        Ok(Self::of(cluster_name, roots, false))
+        Ok(Self::of(cluster_name, roots, /* is_keyless */ false))
     }
 
     /// Creates the ring of a cluster without a key. Anyone who knows the cluster name can derive
     /// it.
     pub fn keyless(cluster_name: &str) -> Self {
-        Self::of(cluster_name, vec![RootKey::new(cluster_name, KEYLESS_SECRET)], true)
+        Self::of(
+            cluster_name,
+            vec![RootKey::new(cluster_name, KEYLESS_SECRET)],
+            /* is_keyless */ true,
+        )
     }
 
-    fn of(cluster_name: &str, keys: Vec<RootKey>, is_open: bool) -> Self {
-        let open = RootKey::new(cluster_name, KEYLESS_SECRET);
+    fn of(cluster_name: &str, keys: Vec<RootKey>, is_keyless: bool) -> Self {
+        let keyless_root = RootKey::new(cluster_name, KEYLESS_SECRET);
         Self(Arc::new(KeyRingData {
             cluster_name: cluster_name.to_owned(),
-            tag: ClusterTag(*open.derive(b"cluster tag")),
-            is_open,
-            keyless_key_id: open.id,
+            tag: ClusterTag(*keyless_root.derive(b"cluster tag")),
+            is_keyless,
+            keyless_key_id: keyless_root.id,
             keys,
             mismatches: AtomicU64::new(0),
         }))
@@ -206,7 +211,7 @@ impl KeyRing {
 
     /// Whether the cluster has no key, so that any host that reaches it can join.
     pub fn is_keyless(&self) -> bool {
-        self.0.is_open
+        self.0.is_keyless
     }
 
     /// `--cluster_name`, which is part of every derived key.
@@ -234,7 +239,7 @@ impl fmt::Debug for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyRing")
             .field("cluster_name", &self.0.cluster_name)
-            .field("is_open", &self.0.is_open)
+            .field("is_open", &self.0.is_keyless)
             .field("keys", &self.0.keys.len())
             .finish()
     }
@@ -264,6 +269,7 @@ impl fmt::Display for KeyId {
 pub(crate) struct RootKey {
     pub(crate) id: KeyId,
     cluster_name: String,
+    /// HKDF's pseudorandom key, extracted from the secret.
     pseudorandom: Zeroizing<[u8; 32]>,
 }
 

@@ -4,7 +4,7 @@
 //! leaves, only its own share of the keys moves.
 //!
 //! Each zone has its own owners, so that reads between nodes stay within it. Preemptible members
-//! own keys only in a zone without others.
+//! own keys only if all members of their zone are preemptible.
 
 use crate::{ClusterView, MemberId};
 

@@ -93,7 +93,8 @@ pub struct Sealer {
     ring: KeyRing,
     /// Never empty. The first key seals, and any can open.
     keys: Vec<(KeyId, XChaCha20Poly1305)>,
-    boot: u64,
+    /// Random for each sealer. Receivers detect replays by this id and the counter.
+    boot_id: u64,
     counter: AtomicU64,
     replays: Mutex<ReplayFilter>,
 }
@@ -180,7 +181,7 @@ impl Sealer {
             purpose,
             ring: ring.clone(),
             keys,
-            boot: rand::random(),
+            boot_id: rand::random(),
             counter: AtomicU64::new(0),
             replays: Mutex::default(),
         }
@@ -198,7 +199,7 @@ impl Sealer {
         packet.extend_from_slice(&id.0);
         packet.extend_from_slice(&nonce);
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
-        for number in [self.boot, counter, unix_ms(now)] {
+        for number in [self.boot_id, counter, unix_ms(now)] {
             packet.extend_from_slice(&number.to_le_bytes());
         }
         packet.extend_from_slice(payload);
@@ -226,12 +227,12 @@ impl Sealer {
         }
         let opened = known.find_map(|(_, cipher)| packet.decrypt(cipher));
         let mut secret = opened.ok_or(UnsealError::Forged)?;
-        let [boot, counter, sealed_ms] = stamp(&secret).ok_or(UnsealError::Forged)?;
+        let [boot_id, counter, sealed_ms] = stamp(&secret).ok_or(UnsealError::Forged)?;
         secret.drain(..STAMP_BYTES);
         self.check_time(unix_ms(now), sealed_ms)?;
         if self.purpose.opens_once() {
             let mut replays = self.replays.lock().unwrap_or_else(PoisonError::into_inner);
-            if !replays.admit(boot, counter, sealed_ms) {
+            if !replays.admit(boot_id, counter, sealed_ms) {
                 return Err(UnsealError::Replayed);
             }
         }

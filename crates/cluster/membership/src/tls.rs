@@ -40,7 +40,7 @@ pub const NODE_ALPN: &[u8] = b"bbb-node/1";
 pub struct NodeTls {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    is_open: bool,
+    is_keyless: bool,
 }
 
 impl NodeTls {
@@ -71,7 +71,7 @@ impl NodeTls {
         Ok(Self {
             server: Arc::new(server(roots.clone(), &leaf_resolver, &clock, &provider)?),
             client: Arc::new(client(roots, leaf_resolver, clock, provider)?),
-            is_open: ring.is_keyless(),
+            is_keyless: ring.is_keyless(),
         })
     }
 
@@ -97,13 +97,13 @@ impl NodeTls {
     /// A client may learn only at its first read that its certificate was rejected (RFC 8446,
     /// section 4.4.2.4), so pass read errors too.
     pub fn explain(&self, error: &(dyn std::error::Error + 'static)) -> String {
-        explain::explain(error, self.is_open)
+        explain::explain(error, self.is_keyless)
     }
 }
 
 impl fmt::Debug for NodeTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeTls").field("is_open", &self.is_open).finish_non_exhaustive()
+        f.debug_struct("NodeTls").field("is_open", &self.is_keyless).finish_non_exhaustive()
     }
 }
 

@@ -24,6 +24,8 @@ impl ClusterView {
         let zone = me.properties.zone.clone();
         let mut members: Vec<Member> = others.into_iter().chain([me]).collect();
         members.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
+        // Each zone has its own owners, so that reads stay within it. Preemptible members may
+        // vanish with their caches, so they own keys only if the zone has no others.
         let eligible = || {
             members
                 .iter()
@@ -39,7 +41,7 @@ impl ClusterView {
     }
 
     /// Makes this the view that follows `previous`: it remembers the members that are gone.
-    pub(crate) fn after(self, previous: &Self) -> Self {
+    pub(crate) fn with_departures_since(self, previous: &Self) -> Self {
         let departures = departure::record(&previous.departures, previous.others(), &self.members);
         Self { departures, ..self }
     }
@@ -90,8 +92,9 @@ impl ClusterView {
     /// not leaving, and then those that are not preemptible.
     ///
     /// Joining nodes have later generations, so the leader changes only when it leaves, is lost, or
-    /// is preemptible. This assumes that clock skew, which sealing limits to minutes, is less than
-    /// its uptime. A lost node rejoins with a new generation.
+    /// is preemptible. A generation is a start time, so this assumes that clocks differ by less
+    /// than the leader's uptime. Gossip refuses packets from clocks that are minutes off. A lost
+    /// node rejoins with a new generation.
     pub fn leader(&self) -> &Member {
         let seniority = |Member { id, properties }: &&Member| {
             (properties.is_leaving, properties.is_preemptible, id.generation)
@@ -129,8 +132,10 @@ mod tests {
     fn remembers_who_left_and_who_died() {
         let view = |others: Vec<Member>| ClusterView::new(member("me", 1, false), others);
         let all = view(vec![member("a", 1, true), member("b", 1, false), member("c", 1, false)]);
-        let fewer = view(vec![member("b", 1, false), member("c", 1, false)]).after(&all);
-        let restarted = view(vec![member("b", 2, false), member("c", 1, false)]).after(&fewer);
+        let fewer =
+            view(vec![member("b", 1, false), member("c", 1, false)]).with_departures_since(&all);
+        let restarted =
+            view(vec![member("b", 2, false), member("c", 1, false)]).with_departures_since(&fewer);
         let departures = restarted.departures().iter().map(|it| (&*it.id.name, it.was_announced));
         assert_eq!(departures.collect::<Vec<_>>(), [("b", false), ("a", true)]);
     }

@@ -21,7 +21,8 @@ use crate::{IntroduceError, Member, MemberId, MemberProperties, SMALL_CLUSTER_PA
 /// The shortest pause between two introductions to a member.
 const MIN_PAUSE: Duration = Duration::from_secs(4);
 
-/// The longest pause grows by this with each live node.
+/// The longest pause between introductions to one member grows by this with each live node, which
+/// keeps their total rate constant.
 const PAUSE_PER_NODE: Duration = Duration::from_secs(2);
 
 /// The backoff for an unreachable node.
@@ -61,7 +62,7 @@ struct LiveNode {
     /// Whether our properties changed after the running introduction was sent.
     sent_stale_properties: bool,
     /// Whether the refusal or unreachability has been logged.
-    is_logged: bool,
+    is_failure_logged: bool,
 }
 
 impl Admission {
@@ -127,10 +128,10 @@ impl Admission {
             Ok(properties) => node.admit(id, properties, now, jitter),
             Err(IntroduceError::Unreachable(error)) => node.record_failure(id, &*error, now),
             Err(IntroduceError::Refused(reason)) => {
-                if !node.is_logged || node.properties.is_some() {
+                if !node.is_failure_logged || node.properties.is_some() {
                     tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster");
                 }
-                node.is_logged = true;
+                node.is_failure_logged = true;
                 node.properties = None;
                 node.due = now + REFUSED_RETRY_INTERVAL;
             }
@@ -204,12 +205,13 @@ impl LiveNode {
             failures: 0,
             is_in_flight: false,
             sent_stale_properties: false,
-            is_logged: false,
+            is_failure_logged: false,
         }
     }
 
+    /// Whether the node is neither unreachable nor refused. Otherwise it keeps its retry schedule.
     const fn is_answering(&self) -> bool {
-        self.failures == 0 && !self.is_logged
+        self.failures == 0 && !self.is_failure_logged
     }
 
     fn make_due(&mut self, now: Duration) {
@@ -226,7 +228,7 @@ impl LiveNode {
         self.last_success = now;
         self.due = now + MIN_PAUSE + self.longest_pause.saturating_sub(MIN_PAUSE).mul_f64(jitter);
         self.failures = 0;
-        self.is_logged = false;
+        self.is_failure_logged = false;
     }
 
     /// Records a failed introduction.
@@ -250,8 +252,8 @@ impl LiveNode {
             return;
         }
         self.properties = None;
-        if !self.is_logged {
-            self.is_logged = true;
+        if !self.is_failure_logged {
+            self.is_failure_logged = true;
             tracing::warn!(
                 node = %id, port = %id.port, error,
                 "Node not admitted: it gossips, but its port gave no answer for {grace_period:?}. \

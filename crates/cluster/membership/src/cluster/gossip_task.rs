@@ -28,7 +28,7 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct GossipTask<E> {
     pub(super) gossip: Gossip,
     pub(super) socket: UdpSocket,
-    pub(super) envelope: E,
+    pub(super) cipher: E,
     /// Gossip addresses from discovery.
     pub(super) candidates: mpsc::Receiver<SocketAddr>,
     /// Requests to leave the cluster. The task replies once it has announced the departure.
@@ -89,7 +89,7 @@ impl<E: PacketCipher> GossipTask<E> {
             };
             if bytes > MAX_DATAGRAM_BYTES {
                 tracing::debug!(%source, "Dropped an oversized gossip datagram");
-            } else if let Some(packet) = self.envelope.open(source, &buffer[..bytes]) {
+            } else if let Some(packet) = self.cipher.open(source, &buffer[..bytes]) {
                 self.gossip.receive(source, &packet, self.start.elapsed());
             }
         }
@@ -99,7 +99,7 @@ impl<E: PacketCipher> GossipTask<E> {
     /// Sends queued packets without waiting. Gossip tolerates loss, so failed sends are dropped.
     fn flush(&mut self) {
         for (to, packet) in self.gossip.take_outbox() {
-            let datagram = self.envelope.seal(&packet);
+            let datagram = self.cipher.seal(&packet);
             if let Err(error) = self.socket.try_send_to(&datagram, to) {
                 tracing::debug!(%to, %error, "Failed to send a gossip packet");
             }

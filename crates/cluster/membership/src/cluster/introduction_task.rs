@@ -36,10 +36,14 @@ pub(super) enum IntroductionEvent {
 /// The state whose changes are sent to all members without waiting for the regular interval.
 #[derive(PartialEq)]
 struct UrgentState {
+    /// Increases when this node rejoins after being declared down.
     generation: u64,
+    /// The version of the other data that introductions carry; see [`Introduce::revision`].
     revision: u64,
+    /// One bit for each kind of health finding.
     findings: u64,
     has_bucket_faults: bool,
+    /// The fingerprint of the policy file.
     policy: Option<u64>,
 }
 
@@ -77,7 +81,7 @@ impl IntroductionTask {
                 Some((id, outcome)) = running.next() => {
                     admission.introduced(&id, outcome, self.start.elapsed(), rand::random());
                 }
-                Some(notice) = self.introduction_events.recv() => apply(notice, &mut admission, self.start.elapsed()),
+                Some(event) = self.introduction_events.recv() => apply(event, &mut admission, self.start.elapsed()),
                 Ok(()) = self.is_leaving.changed() => admission.make_all_due(self.start.elapsed()),
                 _ = load.tick() => is_load_due = true,
                 () = until(due) => {}
@@ -126,8 +130,9 @@ impl IntroductionTask {
     /// Publishes the view if it changed. Load changes count only with `is_load_due`.
     fn publish(&self, view: ClusterView, is_load_due: bool) {
         self.view.send_if_modified(|known| {
-            // A departure always makes the view due, so none is logged twice.
-            let view = view.after(known);
+            // This logs the members that are gone. A view that lacks a member is always published,
+            // so no departure is logged twice.
+            let view = view.with_departures_since(known);
             let is_due =
                 if is_load_due { **known != view } else { differs_in_more_than_load(known, &view) };
             if is_due {
@@ -138,8 +143,8 @@ impl IntroductionTask {
     }
 }
 
-fn apply(notice: IntroductionEvent, admission: &mut Admission, now: Duration) {
-    match notice {
+fn apply(event: IntroductionEvent, admission: &mut Admission, now: Duration) {
+    match event {
         IntroductionEvent::Properties(id, properties) => {
             admission.update_properties(&id, *properties, now)
         }

@@ -113,6 +113,7 @@ impl BucketDiscovery {
             write_attempted.notify_one();
             let pause = if outcome.is_ok() { WRITE_INTERVAL } else { WRITE_RETRY_DELAY };
             report(outcome, &throttle, "write this node's entry to the bucket");
+            // The pause is the same whether the node is alone or has peers.
             if context.wait(pause, pause).await.is_break() {
                 return;
             }
@@ -130,7 +131,8 @@ impl BucketDiscovery {
         // A node that advertises no address, or an invalid contact, writes no entry.
         let Some(contact) = contact.gossip().and_then(|_| contact.encode()) else { return Ok(()) };
         let key = EntryName::of(&me.name, me.generation).key(&self.prefix);
-        // A new generation changes the key, so the previous entry must be deleted.
+        // The key includes the node's generation, which changes when it rejoins, so the previous
+        // entry must be deleted.
         let old = written.replace(key.clone()).filter(|old| *old != key);
         let sealed = self.sealer.seal(SystemTime::now(), &contact);
         with_timeout(self.store.put(&key, PutPayload::from(sealed))).await?;
@@ -157,8 +159,8 @@ impl BucketDiscovery {
         }
     }
 
-    /// Lists entries, offers a sample of the unknown nodes and deletes a sample of the expired
-    /// entries.
+    /// Lists entries, passes the addresses of a sample of the unknown nodes to gossip, and deletes
+    /// a sample of the expired entries.
     async fn read(
         &self,
         context: &DiscoveryContext,

@@ -17,13 +17,14 @@ pub(super) const MAX_CONTACT_BYTES: usize = 512;
 
 /// A node's identity and gossip address.
 ///
-/// A contact does not change membership; the receiver only probes the address. Decoding ignores
-/// trailing bytes, so later versions can append fields.
+/// A contact does not change membership; the receiver only sends gossip to the address. Decoding
+/// ignores trailing bytes, so later versions can append fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Contact {
     /// Whether a receiver that does not know the sender should reply.
     pub(super) wants_reply: bool,
     name: Arc<str>,
+    /// Increases when the node restarts or rejoins.
     generation: u64,
     gossip: SocketAddr,
 }

@@ -1,5 +1,6 @@
 //! `--join`: discovery through a list of hosts that may be members. The list is resolved
-//! periodically, and each address that is not a member's is offered to gossip, which probes it.
+//! periodically, and each address that is not a member's is offered to gossip, which tries to
+//! contact it.
 
 use std::{collections::BTreeSet, fmt, net::SocketAddr, sync::Arc, time::Duration};
 

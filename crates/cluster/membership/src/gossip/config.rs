@@ -1,7 +1,7 @@
 //! The timing and fan-out of gossip, and the configuration of foca, the SWIM library.
 //!
-//! They suit a data centre or region. A killed node is removed everywhere within 5 s, and no member
-//! flaps at 20% packet loss and 100 ms latency. `sim.rs` tests both.
+//! The values suit a data centre or region. A killed node is removed everywhere within 5 s, and no
+//! member flaps at 20% packet loss and 100 ms latency. `sim.rs` tests both.
 
 use std::{num::NonZero, time::Duration};
 
@@ -9,15 +9,15 @@ use foca::{Config, PeriodicParams};
 
 use super::packet::MAX_PACKET_BYTES;
 
-/// How often foca probes a member. Neighbour monitoring is faster; this covers what it misses, such
-/// as neighbours dying together.
+/// How often foca probes a member. The monitoring of ring neighbours (`neighbours.rs`) is faster;
+/// this covers what it misses, such as neighbours dying together.
 const PROBE_PERIOD: Duration = Duration::from_millis(1_000);
 
 /// Timeout before indirect probes start, above a 200 ms round trip. Their four hops, 400 ms at
 /// worst, still fit in the period.
 const PROBE_ROUND_TRIP: Duration = Duration::from_millis(300);
 
-/// Number of indirect probes, and of members notified directly of a refutation, renewal or
+/// Number of indirect probes, and of members notified directly of a refutation, rejoin or
 /// departure.
 const FAN_OUT: NonZero<usize> = NonZero::new(4).unwrap();
 
@@ -38,7 +38,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a down member is remembered, so that stale updates cannot revive it.
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(600);
 
-/// How often suspects are queried and unconfirmed peers are probed.
+/// How often suspects are queried and addresses without a known member are probed.
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// foca's configuration.

@@ -82,7 +82,7 @@ impl Neighbours {
         self.watched.iter().map(|watched| watched.node.clone()).collect()
     }
 
-    /// Records a hello from `node`.
+    /// Records a hello (a probe or its reply) from `node`, which proves it alive.
     pub(super) fn record_hello(&mut self, node: &GossipId, now: Duration) {
         if let Some(watched) = self.watched.iter_mut().find(|watched| watched.node == *node) {
             watched.last_hello = now;
@@ -90,7 +90,8 @@ impl Neighbours {
         }
     }
 
-    /// Restarts all timeouts after this node has stalled.
+    /// Restarts all timeouts after this node was stopped or starved of CPU, because it could not
+    /// hear its neighbours meanwhile.
     pub(super) fn reset_timeouts(&mut self, now: Duration) {
         for watched in &mut self.watched {
             watched.last_hello = now;
@@ -117,6 +118,8 @@ impl Neighbours {
                         updates.push(Member::new(watched.node.clone(), incarnation, State::Down));
                     }
                 }
+                // Not suspected yet, or the neighbour has refuted the suspicion by raising its SWIM
+                // incarnation number. The timeout starts anew.
                 _ => {
                     watched.suspected = Some((incarnation, now));
                     updates.push(Member::new(watched.node.clone(), incarnation, State::Suspect));

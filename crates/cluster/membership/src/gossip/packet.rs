@@ -1,8 +1,8 @@
 //! Gossip packets: one byte for the kind, then the body.
 //!
 //! Most packets are those of foca, the SWIM library. Two more kinds probe an address and query a
-//! suspect directly. The caller seals and unseals packets. Parsing never panics, whatever a key
-//! holder sends.
+//! suspect directly. The caller seals and unseals packets. Parsing never panics, whatever a node
+//! with the cluster key sends.
 
 use std::net::SocketAddr;
 
@@ -30,13 +30,15 @@ pub(crate) enum Packet<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) from: GossipId,
-    /// The sender's record of the destination address.
+    /// What the sender knows of the node at the destination address; `None` if it has seen none
+    /// there. From this the receiver learns that it must rejoin.
     pub(crate) known: Option<KnownGeneration>,
     /// Whether the receiver should reply with a hello.
     pub(crate) wants_reply: bool,
 }
 
-/// The newest generation that a node has seen at an address.
+/// The newest generation that a node has seen at an address. A node takes a higher generation when
+/// it restarts or rejoins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KnownGeneration {
     pub(crate) gossip: SocketAddr,

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-/// Renewals allowed in a burst. A healing partition needs one or two.
+/// Rejoins allowed in a burst. A healing partition needs one or two.
 const BURST: u32 = 8;
 
 const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A token bucket. It keeps two nodes that force each other to renew from flooding the network.
+/// A token bucket. It keeps two nodes that force each other to rejoin from flooding the network.
 #[derive(Debug)]
 pub(super) struct RejoinLimiter {
     tokens: u32,

@@ -12,7 +12,8 @@ use super::identity::GossipId;
 /// raised the suspicion has decided, and its update must have been lost.
 const OVERDUE_AFTER: Duration = Duration::from_millis(4_000);
 
-/// The incarnation and start time of each current suspicion. Bounded by the number of members.
+/// The incarnation and start time of each current suspicion. A member refutes one by raising its
+/// incarnation number, so a new number restarts the timeout. Bounded by the number of members.
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
     since: HashMap<SocketAddr, (u16, Duration)>,
@@ -40,7 +41,8 @@ impl Suspects {
         overdue
     }
 
-    /// Restarts all timeouts after this node has stalled.
+    /// Restarts all timeouts after this node was stopped or starved of CPU, because it could not
+    /// hear refutations meanwhile.
     pub(super) fn reset_timeouts(&mut self) {
         self.since.clear();
     }

@@ -1,5 +1,5 @@
-//! Schedules gossip's probes of addresses at which no member is known: those from discovery, and
-//! those of members that went down.
+//! Schedules gossip's probes (packets that ask for a reply) of addresses at which no member is
+//! known: those from discovery, and those of members that went down.
 //!
 //! Each is probed until it becomes a member. A discovered address is probed for a few seconds,
 //! since discovery will offer it again. A former member is probed for hours with backoff, so that

@@ -29,7 +29,8 @@ const WORDS_SHARE: f64 = 0.6;
 /// hexadecimal digits.
 const REPEAT_CHARS: usize = 5;
 
-/// No shorter part of a secret has [`MIN_BITS`].
+/// Shorter parts of a secret are not scored: even at 6 bits a character they cannot reach
+/// [`MIN_BITS`].
 const MIN_PART_BYTES: usize = 22;
 
 /// How many of a UUID's 32 digits count as random.

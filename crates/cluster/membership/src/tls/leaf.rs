@@ -80,8 +80,8 @@ impl LeafResolver {
         if let Some(now_secs) = now_secs.filter(|now| !leaf.is_fresh(*now)) {
             match issue(&self.issuer, &self.provider, now_secs) {
                 Ok(made) => *leaf = made,
-                // The old certificate may be valid for half a day more. After that, peers report
-                // it.
+                // The old certificate may be valid for half a day more. After that, peers refuse it
+                // and log that it has expired.
                 Err(error) => {
                     tracing::warn!(%error, "Failed to renew the node certificate; using the previous one");
                 }

@@ -18,7 +18,8 @@ pub(super) const STALE_AFTER: Duration = Duration::from_secs(2 * 60);
 pub(super) const EXPIRED_AFTER: Duration = Duration::from_secs(10 * 60);
 /// The largest object that can be an entry.
 pub(super) const MAX_ENTRY_BYTES: u64 = 1024;
-/// Length limit of the node name within an entry name. It is there for people browsing the bucket.
+/// Length limit of the node name within an entry name. The node name is included only for people
+/// browsing the bucket.
 const MAX_STEM_CHARS: usize = 48;
 /// Hexadecimal digits per number in an entry name.
 const NUMBER_DIGITS: usize = 16;
@@ -119,7 +120,8 @@ pub(super) fn classify(
     );
     let mut classified = ClassifiedEntries::default();
     for (name, meta) in entries.iter().filter(|(name, _)| *name != me) {
-        // No member has this name, or the member is of an earlier generation.
+        // No member has this name, or the member is of an earlier generation. Of several fresh
+        // entries with one name, only the latest generation is worth reading.
         let is_newer = known.get(&name.hash).is_none_or(|known| name.generation > *known);
         if age(meta) > EXPIRED_AFTER {
             classified.expired.push(meta.location.clone());

@@ -9,14 +9,16 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Beyond this rate the kernel's buffer fills and drops packets at no cost to the node.
+/// Packets read per second. Beyond this rate the kernel's buffer fills and drops packets at no cost
+/// to the node.
 const READ_PER_SECOND: u32 = 20_000;
 /// Decryption costs a few microseconds per packet.
 const DECRYPTS_PER_SECOND: u32 = 1_000;
-/// Packets decrypted per second for each source slot.
+/// Packets decrypted per second for each of the [`SOURCE_BUCKETS`].
 const DECRYPTS_PER_SOURCE: u32 = 100;
-/// Number of source slots. Addresses map to slots by a hash with a random key.
-const SOURCE_SLOTS: usize = 256;
+/// How many token buckets the sources share. An address picks one by a hash with a random key, so
+/// memory is fixed and a sender cannot choose whose bucket it drains.
+const SOURCE_BUCKETS: usize = 256;
 /// Replies per second. A new node gets one reply from each member.
 const REPLIES_PER_SECOND: u32 = 20;
 
@@ -64,7 +66,7 @@ impl RateLimits {
         Self {
             read: TokenBucket::new(READ_PER_SECOND, now),
             decrypted: TokenBucket::new(DECRYPTS_PER_SECOND, now),
-            by_source: vec![TokenBucket::new(DECRYPTS_PER_SOURCE, now); SOURCE_SLOTS],
+            by_source: vec![TokenBucket::new(DECRYPTS_PER_SOURCE, now); SOURCE_BUCKETS],
             replies: TokenBucket::new(REPLIES_PER_SECOND, now),
             hasher: RandomState::new(),
         }
@@ -81,8 +83,8 @@ impl RateLimits {
             IpAddr::V4(v4) => u64::from(v4.to_bits()),
             IpAddr::V6(v6) => (v6.to_bits() >> 64) as u64,
         };
-        let slot = self.hasher.hash_one(source) as usize % SOURCE_SLOTS;
-        self.by_source[slot].take(now) && self.decrypted.take(now)
+        let index = self.hasher.hash_one(source) as usize % SOURCE_BUCKETS;
+        self.by_source[index].take(now) && self.decrypted.take(now)
     }
 
     pub(super) fn allow_reply(&mut self, now: Instant) -> bool {

@@ -49,34 +49,34 @@ impl Networks {
     /// # Errors
     /// If the operating system cannot list them.
     pub(super) fn of_host() -> io::Result<Self> {
-        let mut links: BTreeMap<u32, NetworkInterface> = BTreeMap::new();
+        let mut interfaces: BTreeMap<u32, NetworkInterface> = BTreeMap::new();
         for interface in getifs::interfaces()? {
             let flags = interface.flags();
             if flags.contains(Flags::UP) {
-                let link = NetworkInterface {
+                let nic = NetworkInterface {
                     index: interface.index(),
                     is_loopback: flags.contains(Flags::LOOPBACK),
                     is_multicast: flags.contains(Flags::MULTICAST),
                     ..NetworkInterface::default()
                 };
-                links.insert(link.index, link);
+                interfaces.insert(nic.index, nic);
             }
         }
         for network in getifs::interface_addrs()? {
-            let Some(link) = links.get_mut(&network.index()) else { continue };
+            let Some(nic) = interfaces.get_mut(&network.index()) else { continue };
             match network.addr() {
-                IpAddr::V4(v4) => link.v4.push((v4, network.prefix_len())),
-                IpAddr::V6(_) => link.has_v6 = true,
+                IpAddr::V4(v4) => nic.v4.push((v4, network.prefix_len())),
+                IpAddr::V6(_) => nic.has_v6 = true,
             }
         }
-        Ok(Self(links.into_values().collect()))
+        Ok(Self(interfaces.into_values().collect()))
     }
 
     /// The broadcast addresses of all networks but loopback, at most [`MAX_INTERFACES`].
     pub(super) fn broadcasts(&self) -> impl Iterator<Item = Ipv4Addr> {
-        let external = self.0.iter().filter(|link| !link.is_loopback);
+        let external = self.0.iter().filter(|nic| !nic.is_loopback);
         external
-            .flat_map(|link| &link.v4)
+            .flat_map(|nic| &nic.v4)
             .filter_map(|network| broadcast(*network))
             .take(MAX_INTERFACES)
     }
@@ -84,27 +84,27 @@ impl Networks {
     /// The index and one address of each interface with IPv4 where groups can be joined, at most
     /// [`MAX_INTERFACES`].
     pub(super) fn multicast_interfaces_v4(&self) -> impl Iterator<Item = (u32, Ipv4Addr)> {
-        let multicast = self.0.iter().filter(|link| link.is_multicast);
-        multicast.filter_map(|link| Some((link.index, link.v4.first()?.0))).take(MAX_INTERFACES)
+        let multicast = self.0.iter().filter(|nic| nic.is_multicast);
+        multicast.filter_map(|nic| Some((nic.index, nic.v4.first()?.0))).take(MAX_INTERFACES)
     }
 
     /// Interfaces with IPv6 where groups can be joined, at most [`MAX_INTERFACES`]; only that of
     /// `scope` if it is not 0.
     pub(super) fn multicast_interfaces_v6(&self, scope: u32) -> impl Iterator<Item = u32> {
-        let multicast = self.0.iter().filter(|link| link.is_multicast && link.has_v6);
+        let multicast = self.0.iter().filter(|nic| nic.is_multicast && nic.has_v6);
         multicast
-            .map(|link| link.index)
+            .map(|nic| nic.index)
             .filter(move |index| scope == 0 || *index == scope)
             .take(MAX_INTERFACES)
     }
 
     pub(super) fn reach(&self, address: Ipv4Addr) -> Reach {
         let networks =
-            self.0.iter().flat_map(|link| link.v4.iter().map(move |network| (link, *network)));
+            self.0.iter().flat_map(|nic| nic.v4.iter().map(move |network| (nic, *network)));
         let mut reach = Reach::Unknown;
-        for (link, network) in networks {
+        for (nic, network) in networks {
             if broadcast(network) == Some(address) {
-                return if link.is_loopback { Reach::Loopback } else { Reach::Network };
+                return if nic.is_loopback { Reach::Loopback } else { Reach::Network };
             }
             if network.0 == address {
                 reach = Reach::OneHost;
@@ -125,23 +125,23 @@ mod tests {
     use super::*;
 
     fn host() -> Networks {
-        let link = |index, address: &str, prefix| NetworkInterface {
+        let nic = |index, address: &str, prefix| NetworkInterface {
             index,
             is_multicast: true,
             v4: vec![(address.parse().unwrap(), prefix)],
             ..NetworkInterface::default()
         };
         Networks(vec![
-            NetworkInterface { is_loopback: true, is_multicast: false, ..link(1, "127.0.0.1", 8) },
-            NetworkInterface { has_v6: true, ..link(2, "10.1.2.3", 16) },
-            NetworkInterface { is_multicast: false, ..link(3, "192.168.7.9", 32) },
+            NetworkInterface { is_loopback: true, is_multicast: false, ..nic(1, "127.0.0.1", 8) },
+            NetworkInterface { has_v6: true, ..nic(2, "10.1.2.3", 16) },
+            NetworkInterface { is_multicast: false, ..nic(3, "192.168.7.9", 32) },
             NetworkInterface {
                 index: 4,
                 is_multicast: true,
                 has_v6: true,
                 ..NetworkInterface::default()
             },
-            link(5, "192.168.1.5", 31),
+            nic(5, "192.168.1.5", 31),
         ])
     }
 

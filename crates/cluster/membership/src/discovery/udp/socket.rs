@@ -163,8 +163,8 @@ fn destinations(target: &UdpTarget, networks: &Networks) -> Vec<(OutgoingInterfa
         SocketAddr::V6(v6) => {
             // A link-local group is distinct on each interface; the scope id selects one.
             let on = |index| SocketAddrV6::new(*v6.ip(), v6.port(), 0, index);
-            let links = networks.multicast_interfaces_v6(v6.scope_id());
-            links.map(|index| (OutgoingInterface::V6(index), on(index).into())).collect()
+            let interfaces = networks.multicast_interfaces_v6(v6.scope_id());
+            interfaces.map(|index| (OutgoingInterface::V6(index), on(index).into())).collect()
         }
         SocketAddr::V4(v4) if target.is_limited_broadcast() => {
             let own = networks.broadcasts();

@@ -68,7 +68,8 @@ impl UdpTarget {
         self.0.ip().is_multicast()
     }
 
-    /// Whether the target is 255.255.255.255. Sending to it directly would need a default route.
+    /// Whether the target is 255.255.255.255. Sending to it directly would need a default route, so
+    /// announcements go to each network's own broadcast address instead.
     pub(super) fn is_limited_broadcast(&self) -> bool {
         self.0.ip() == Ipv4Addr::BROADCAST
     }

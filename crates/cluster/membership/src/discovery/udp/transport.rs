@@ -25,7 +25,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct TargetState {
     target: UdpTarget,
-    /// The reach at the last refresh.
+    /// Which hosts the target reached at the last refresh; `None` before the first.
     reach: Option<Reach>,
     listen_warning: Throttle,
     send_warning: Throttle,
@@ -74,7 +74,8 @@ impl Transport {
             // The runtime is shutting down.
             Ok(Err(_)) => return,
         }
-        let mut wanted: BTreeMap<ListenerKey, BTreeSet<(IpAddr, u32)>> = BTreeMap::new();
+        let mut groups_by_listener: BTreeMap<ListenerKey, BTreeSet<(IpAddr, u32)>> =
+            BTreeMap::new();
         for state in &mut self.targets {
             let target = state.target;
             let listeners = &mut self.listeners;
@@ -87,9 +88,9 @@ impl Transport {
             {
                 state.warn_cannot_listen(&error);
             }
-            wanted.entry(socket).or_default().extend(groups(&target, &self.networks));
+            groups_by_listener.entry(socket).or_default().extend(groups(&target, &self.networks));
         }
-        for (socket, groups) in wanted {
+        for (socket, groups) in groups_by_listener {
             let Some(listener) = self.listeners.get_mut(&socket) else { continue };
             let (joined, last_error) = listener.set_groups(&groups);
             for state in self.targets.iter_mut().filter(|state| state.target.is_multicast()) {
@@ -115,6 +116,7 @@ impl Transport {
             let Some(sender) = self.senders.get(&state.target.address().is_ipv6()) else {
                 continue;
             };
+            // The number of packets sent, and the last error. One sent packet is a success.
             match sender.announce(&state.target, &self.networks, packet).await {
                 (0, Some(error)) => state.warn_cannot_send(&error),
                 (0, None) => state
