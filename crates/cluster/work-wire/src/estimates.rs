@@ -31,9 +31,9 @@ impl From<proto::Estimate> for Estimate {
 }
 
 impl From<Measurement> for proto::Measurement {
-    fn from(Measurement { has_passed, run_time: run, cpu, memory_bytes }: Measurement) -> Self {
+    fn from(Measurement { has_passed, run_time, cpu, memory_bytes }: Measurement) -> Self {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Self { has_passed, run_ms: ms(run), cpu_ms: ms(cpu), memory_bytes }
+        Self { has_passed, run_ms: ms(run_time), cpu_ms: ms(cpu), memory_bytes }
     }
 }
 

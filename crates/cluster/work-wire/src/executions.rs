@@ -1,5 +1,5 @@
 //! Converts the scheduler's records of executions, and the results of health probes, to and from
-//! protobuf.
+//! protobuf. The released messages call an execution a `Run`.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use super::{
 use crate::proto::{self, probed::Ending, run::State};
 
 impl From<&Execution> for proto::Run {
-    fn from(run: &Execution) -> Self {
-        let state = match run.state {
+    fn from(execution: &Execution) -> Self {
+        let state = match execution.state {
             ExecutionState::Running => State::Running,
             ExecutionState::Overdue => State::Overdue,
             ExecutionState::Ended => State::Ended,
@@ -23,9 +23,9 @@ impl From<&Execution> for proto::Run {
             ExecutionState::Failed => State::Failed,
         };
         Self {
-            worker: run.worker.to_string(),
-            attempt_id: attempt(run.attempt_id),
-            started_us: time_us(run.started),
+            worker: execution.worker.to_string(),
+            attempt_id: attempt(execution.attempt_id),
+            started_us: time_us(execution.started),
             state: state.into(),
         }
     }
@@ -50,8 +50,8 @@ impl Read<proto::Run> for Execution {
 }
 
 impl From<&DiscardedExecution> for proto::DiscardedRun {
-    fn from(DiscardedExecution { execution: run, at, reason }: &DiscardedExecution) -> Self {
-        Self { run: Some(run.into()), at_us: time_us(*at), reason: reason.clone() }
+    fn from(DiscardedExecution { execution, at, reason }: &DiscardedExecution) -> Self {
+        Self { run: Some(execution.into()), at_us: time_us(*at), reason: reason.clone() }
     }
 }
 

@@ -18,7 +18,8 @@ pub use operations::{FoundOperation, FromScheduler, ToScheduler};
 pub use read::{Malformed, Read, read, read_digest, required};
 pub use write::{Write, digest, id, outcome_bytes};
 
-/// The value of [`proto::Hello::protocol`].
+/// The version of the protocol between nodes and external workers, sent in
+/// [`proto::Hello::protocol`]. A node refuses any other.
 pub const EXTERNAL_PROTOCOL: u32 = 1;
 
 /// How many outputs a worker may send inline in the report of its outcome. That saves a round trip

@@ -14,7 +14,8 @@ pub enum ToScheduler {
     Submit(Box<Submission>),
     /// Watch an operation, which another node may have submitted.
     Watch(OperationId),
-    /// The operation has no watchers left on this node.
+    /// The operation has no watchers left on this node. [`Absence`] says whether their clients may
+    /// return.
     Unwatch(OperationId, Absence),
     /// Cancel the operation.
     Cancel(OperationId),

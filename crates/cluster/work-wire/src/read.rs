@@ -1,4 +1,6 @@
-//! Decodes and validates the messages of `work.proto` into the scheduler's domain types.
+//! Decodes and validates the messages of `work.proto` into the scheduler's domain types. The
+//! messages keep their released names: a `Saying` is an item of the stream between an accepting
+//! node and the scheduler, an `Order` goes to a worker, and a `Report` comes from one.
 
 use std::{
     sync::Arc,
@@ -315,6 +317,8 @@ impl Read<proto::Report> for FromWorker {
     fn read(message: proto::Report) -> Result<Self, Malformed> {
         use proto::report::Report;
         let lease = Lease(message.lease);
+        // Newer kinds of report are optional fields, and are checked first. They come with a
+        // placeholder in `report`, for older schedulers.
         if let Some(text) = message.activity {
             return Ok(Self::Activity(lease, text.into()));
         }
@@ -327,8 +331,8 @@ impl Read<proto::Report> for FromWorker {
         if let Some(slots) = message.slots {
             return Ok(Self::Slots(slots));
         }
-        if let Some(run) = message.measurement {
-            return Ok(Self::Ran(lease, run.into()));
+        if let Some(measurement) = message.measurement {
+            return Ok(Self::Ran(lease, measurement.into()));
         }
         Ok(match message.report.ok_or(Malformed("report"))? {
             Report::Progress(progress) => Self::Progress(lease, read(progress)?),

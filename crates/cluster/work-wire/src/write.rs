@@ -1,4 +1,6 @@
-//! Encodes the scheduler's domain types as the messages of `work.proto`.
+//! Encodes the scheduler's domain types as the messages of `work.proto`. Released names differ from
+//! ours in places: `Run` is an execution, `PoolState` an action queue, and `Saying` an item of the
+//! stream between an accepting node and the scheduler.
 
 use std::time::{Duration, SystemTime};
 
@@ -37,7 +39,7 @@ pub(crate) fn attempt(attempt: AttemptId) -> Bytes {
 
 /// A domain type that is encoded as the message `M`.
 pub trait Write<M> {
-    /// Returns `None` for a heartbeat.
+    /// Encodes the value. Returns `None` for a heartbeat, which is sent as a message without items.
     fn write(self) -> Option<M>;
 }
 
@@ -70,6 +72,7 @@ fn properties(platform: &Platform) -> Vec<proto::Property> {
     platform.iter().map(property).collect()
 }
 
+/// `None` stands for the default restrictions.
 fn restrictions(restrictions: &Restrictions) -> Option<proto::Restrictions> {
     let &Restrictions { ref scope, shares, no_network, may_run_containers } = restrictions;
     let scope = scope.as_deref().unwrap_or_default().to_owned();
@@ -95,6 +98,7 @@ impl From<Demand> for proto::Demand {
     }
 }
 
+/// Leaves out the secret's value.
 impl std::fmt::Debug for proto::Secret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.name)
@@ -104,6 +108,8 @@ impl std::fmt::Debug for proto::Secret {
 impl From<&Submission> for proto::Submission {
     fn from(submission: &Submission) -> Self {
         let part = |part: &InputPart| proto::InputPart { key: part.key, bytes: part.bytes };
+        // These properties have a field of their own, which a scheduler of 0.2.0 ignores. In the
+        // requirement, they would make it find no worker.
         let (exclusive_devices, requirement) = (properties(&submission.requirement).into_iter())
             .partition(|property| property.name == bbb_scheduler::EXCLUSIVE_DEVICE);
         Self {
@@ -121,10 +127,10 @@ impl From<&Submission> for proto::Submission {
             demand: Some(submission.demand.into()),
             inputs: submission.inputs.iter().map(part).collect(),
             blobs: submission.blobs.all().to_vec(),
-            registry_login: submission.registry_credentials.as_deref().map(|login| {
+            registry_login: submission.registry_credentials.as_deref().map(|credentials| {
                 proto::ClientLogin {
-                    username: login.username.clone(),
-                    password: login.password.clone(),
+                    username: credentials.username.clone(),
+                    password: credentials.password.clone(),
                 }
             }),
             secrets: (submission.secrets.expose().iter().cloned())
@@ -288,13 +294,13 @@ impl From<WorkerOffer> for proto::Offer {
 }
 
 impl From<HeldTask> for proto::HeldTask {
-    fn from(holding: HeldTask) -> Self {
+    fn from(held_task: HeldTask) -> Self {
         use proto::held_task::State;
-        let state = match holding.state {
+        let state = match held_task.state {
             HeldTaskState::Held(progress) => State::Held(proto::Progress::from(progress).into()),
             HeldTaskState::Ended(outcome) => State::Ended(outcome.into()),
         };
-        Self { task: Some(holding.task.into()), state: Some(state) }
+        Self { task: Some(held_task.task.into()), state: Some(state) }
     }
 }
 
@@ -311,6 +317,8 @@ impl From<Outcome> for proto::Outcome {
 impl Write<proto::Report> for FromWorker {
     fn write(self) -> Option<proto::Report> {
         use proto::report::Report;
+        // Newer kinds of report go in optional fields. An older scheduler would refuse a message
+        // without `report`, so they come with a harmless `Progress`.
         let mut message = proto::Report::default();
         let (lease, report) = match self {
             Self::Alive => return None,
@@ -330,8 +338,8 @@ impl Write<proto::Report> for FromWorker {
                 message.slots = Some(slots);
                 (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
             }
-            Self::Ran(lease, run) => {
-                message.measurement = Some(run.into());
+            Self::Ran(lease, measurement) => {
+                message.measurement = Some(measurement.into());
                 (lease.0, Report::Progress(proto::Progress::Uploading.into()))
             }
             Self::Progress(lease, progress) => {
@@ -418,17 +426,17 @@ impl From<WorkerState> for proto::WorkerState {
 }
 
 impl From<QueueState> for proto::PoolState {
-    fn from(pool: QueueState) -> Self {
+    fn from(queue: QueueState) -> Self {
         Self {
-            requirement: properties(&pool.requirement),
-            demand: Some(pool.demand.into()),
-            queued: pool.queued as u64,
-            executing: pool.executing as u64,
-            without_slot: pool.without_slot as u64,
-            oldest_wait_us: us(pool.oldest_wait),
-            slots: pool.slots,
-            wanted_slots: pool.wanted_slots,
-            is_asleep: pool.is_asleep,
+            requirement: properties(&queue.requirement),
+            demand: Some(queue.demand.into()),
+            queued: queue.queued as u64,
+            executing: queue.executing as u64,
+            without_slot: queue.without_slot as u64,
+            oldest_wait_us: us(queue.oldest_wait),
+            slots: queue.slots,
+            wanted_slots: queue.wanted_slots,
+            is_asleep: queue.is_asleep,
         }
     }
 }
