@@ -22,7 +22,8 @@ pub(crate) struct AuthenticatedWorker {
     pub(crate) identity: Identity,
     pub(crate) rule: Arc<WorkRule>,
     pub(crate) client: Client,
-    /// Its credential is checked again while it stays attached.
+    /// The request headers with the worker's token, which is checked again while the worker stays
+    /// attached.
     headers: HeaderMap,
 }
 
@@ -46,10 +47,12 @@ impl AuthenticatedWorker {
         Ok(Self { identities, identity: identity.clone(), rule: Arc::clone(rule), client, headers })
     }
 
-    /// Checks the credential again. A check that cannot be made changes nothing.
+    /// Checks the credential again. If it cannot be checked now, as while its issuer is down, the
+    /// worker stays attached.
     ///
     /// # Errors
     /// UNAVAILABLE if only the rule or the identity has changed, so that the worker attaches anew.
+    /// UNAUTHENTICATED or PERMISSION_DENIED if it may no longer work.
     pub(crate) async fn reauthenticate(&self, gate: &Gate) -> Result<(), Status> {
         match gate.authenticator().authenticate(&self.headers, &self.client).await {
             Ok(caller) if *work_rule(&caller)?.1 != self.rule => {
@@ -72,13 +75,14 @@ impl AuthenticatedWorker {
         Some(Self { headers, ..self.clone() })
     }
 
-    /// The time that is left to its token, if that will soon expire.
+    /// The time until the worker's token expires; `None` unless that is soon.
     pub(crate) fn expiring_in(&self) -> Option<Duration> {
         self.identities.expiring_in(&self.headers)
     }
 
-    /// The offer as the scheduler gets it. The name ends in the identity, so no worker can displace
-    /// that of another.
+    /// Rewrites the worker's offer (its name, slots and platform) for the scheduler. A worker
+    /// replaces an attached one of the same name, so the name gets the identity as a suffix: no
+    /// worker can then displace one of another identity.
     pub(crate) fn offer(&self, requested: WorkerOffer) -> Result<WorkerOffer, Status> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if !(1..=MAX_NAME_BYTES).contains(&requested.name.len())
@@ -101,10 +105,13 @@ impl AuthenticatedWorker {
                 "the rule for {identity} does not list the pool {pool:?} of --pool or --platform"
             ))
         })?;
-        let is_own = |name: &str| {
+        let worker_may_set = |name: &str| {
             !["Pool", WORKER, ADMITTED_BY].iter().any(|it| name.eq_ignore_ascii_case(it))
         };
-        let platform = (requested.platform.iter().filter(|(name, _)| is_own(name)))
+        // The scheduler routes by these properties, so the rule decides them, not the worker.
+        // `TAKES_SECRETS` attracts actions with secrets, `ADMITTED_BY` limits the worker to the
+        // actions that its rule admits, and `DEDICATED` to those that name its pool.
+        let platform = (requested.platform.iter().filter(|(name, _)| worker_may_set(name)))
             .filter(|pair| self.rule.gets_secrets || *pair != TAKES_SECRETS)
             .chain(pools.into_iter().map(|pool| ("Pool", pool)))
             .chain(self.rule.restriction().map(|id| (ADMITTED_BY, id)))
@@ -120,7 +127,8 @@ impl AuthenticatedWorker {
             slots: requested.slots.min(MAX_SLOTS),
             max_slots: requested.max_slots.min(MAX_SLOTS),
             prefetch: requested.prefetch.min(MAX_PREFETCH),
-            // Warming would read the inputs of actions for which the worker has no lease.
+            // Warming the worker's cache would read the inputs of actions for which the worker has
+            // no lease.
             can_warm: false,
             ..requested
         })
@@ -132,7 +140,8 @@ impl AuthenticatedWorker {
     pub(crate) fn may_run(&self, offered: &Platform, task: &Task) -> bool {
         let submission = &task.submission;
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();
-        // Probes and rechecks have the routing of the action that they repeat.
+        // Probes and rechecks run in scopes of their own, which no rule lists. They keep the
+        // platform requirement of the action that they repeat, so checking that is enough.
         let is_repeated = submission.key.restrictions.is_check();
         offered.refusal_reason(&submission.requirement).is_none()
             && (submission.secrets.is_empty() || self.rule.gets_secrets)

@@ -9,14 +9,16 @@ use bbb_worker::Coordinator as _;
 
 use crate::Gateway;
 
-/// The lookup's timeout. It is short, because a peer may serve the whole blob while the bucket is
-/// down.
+/// The lookup's timeout. It is short, because the lookup needs the bucket, and while that is down
+/// the worker may still get the whole blob from a node's disk.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// The most chunk digests that fit into a message.
 const MAX_CHUNKS: usize = 200_000;
 
 impl Gateway {
+    /// Returns `None` if the pack index lists no chunks for the blob, the lookup fails or is slow,
+    /// or the list is too long. The worker then downloads the whole blob.
     pub(crate) async fn chunks(
         &self,
         task: &Task,

@@ -27,6 +27,7 @@ pub(crate) struct RelayedFindings {
 }
 
 impl RelayedFindings {
+    /// Replaces the findings that the worker has reported, cut to the limits.
     pub(crate) fn receive(&mut self, reported: &WorkerFindings) {
         let cut = |text: &str| text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned();
         let reported = reported.iter().take(MAX_REPORTED);
@@ -41,6 +42,7 @@ impl RelayedFindings {
 }
 
 impl Gateway {
+    /// The findings about a worker that only this node can detect.
     pub(crate) fn findings(
         &self,
         worker: &AuthenticatedWorker,
@@ -58,6 +60,7 @@ impl Gateway {
     }
 
     /// Whether the worker would ask for a default image that this node does not pull for it.
+    /// `offer.tools` is the worker's default image, or else a fingerprint of its host's tools.
     pub(crate) fn refuses_default_image(&self, offer: &WorkerOffer) -> bool {
         offer.tools.starts_with(IMAGE_SCHEME) && self.default_image.as_ref() != Some(&offer.tools)
     }

@@ -1,5 +1,6 @@
 //! Resolves and pulls container images on behalf of an external worker. Only this node calls the
-//! registry, so the worker never sees the operator's or a header's credentials.
+//! registry, so the worker never sees the registry credentials of the operator, or those that a
+//! client sent in a header.
 
 use bbb_reapi::{Action, Command, Properties};
 use bbb_registry::{ImageRequest, PullError};
@@ -12,9 +13,11 @@ use tokio::sync::watch;
 use crate::Gateway;
 
 impl Gateway {
+    /// Resolves the image that the worker asks for. With `needs_layers`, also pulls its layers into
+    /// the CAS.
     pub(crate) async fn image(&self, task: &Task, question: ImageQuestion) -> Answer {
         let answer = async {
-            let pull = self.pull(task, &question).await?;
+            let pull = self.authorized_request(task, &question).await?;
             let image = self.images.resolve(&pull).await?;
             if question.needs_layers {
                 self.images.fetch_layers(&pull, &image, &watch::Sender::default()).await?;
@@ -35,10 +38,14 @@ impl Gateway {
         }
     }
 
-    /// Refuses any image but the action's and the default, because the operator's credentials may
-    /// give access to others. An action with Docker may pull whatever its client could name as an
-    /// action's image.
-    async fn pull(&self, task: &Task, question: &ImageQuestion) -> Result<ImageRequest, PullError> {
+    /// Builds the request for the registry, with the action's credentials. Refuses any image but
+    /// the action's and the default, because the operator's credentials may give access to others.
+    /// An action with Docker may pull whatever its client could name as an action's image.
+    async fn authorized_request(
+        &self,
+        task: &Task,
+        question: &ImageQuestion,
+    ) -> Result<ImageRequest, PullError> {
         let ImageQuestion { reference, architecture, .. } = question.clone();
         let properties = self.properties(task).await?;
         let credentials = match properties.options().ok().and_then(|options| options.image) {
@@ -63,6 +70,7 @@ impl Gateway {
         })
     }
 
+    /// Reads the platform properties of the task's action.
     async fn properties(&self, task: &Task) -> Result<Properties, PullError> {
         let key = &task.submission.key;
         let cas = self.member.instances.get(&key.instance).cas;

@@ -18,8 +18,9 @@ use crate::admission::AuthenticatedWorker;
 /// Other nodes add the allowed clock skew.
 const TICKET_LIFETIME: Duration = Duration::from_secs(15);
 
-/// How often tickets are renewed. The rest of their lifetime allows for a break.
-pub(crate) const RENEW_EVERY: Duration = Duration::from_secs(3);
+/// How often tickets are renewed. The rest of their lifetime lets a worker keep reading during a
+/// short disconnection.
+pub(crate) const RENEW_TICKETS_EVERY: Duration = Duration::from_secs(3);
 
 /// How long after its ticket has expired a task can be adopted. A worker retains an outcome for two
 /// minutes.
@@ -31,9 +32,11 @@ const MAX_ALLOWED_LAYERS: usize = 256;
 /// A task that a worker has.
 pub(crate) struct LeasedTask {
     pub(crate) task: Arc<Task>,
-    /// The layers of the images that it has asked for, the latest image first.
+    /// The image layers that the task's ticket may read besides its inputs, those of the latest
+    /// image first.
     layers: Vec<BlobKey>,
-    /// Set once its command runs.
+    /// The live stdout and stderr that this node serves for the worker; `None` until the command
+    /// runs.
     pub(crate) logs: Option<RelayedLogs>,
     /// Whether its command has ended.
     pub(crate) is_uploading: bool,
@@ -53,9 +56,9 @@ impl LeasedTask {
         }
     }
 
-    /// The task that `worker` has got from any node, with its progress. `None` if it is forged or
-    /// too old.
-    pub(crate) fn of_holding(
+    /// Restores a task that a reconnecting worker presents, which any node may have sealed. Also
+    /// returns the task with its progress, for the scheduler. `None` if it is forged or too old.
+    pub(crate) fn from_sealed(
         worker: &AuthenticatedWorker,
         holding: &proto::SealedHolding,
     ) -> Option<(Self, HeldTask)> {
@@ -79,7 +82,7 @@ impl LeasedTask {
         self.layers.extend(earlier);
     }
 
-    /// A fresh ticket. `None` while the cluster's secret is missing.
+    /// A fresh ticket. `None` while this node lacks the cluster's secret, which signs tickets.
     pub(crate) fn ticket(&self, worker: &AuthenticatedWorker) -> Option<proto::LeaseTicket> {
         let key = &self.task.submission.key;
         let ticket = Ticket {

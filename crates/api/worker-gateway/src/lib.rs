@@ -4,8 +4,8 @@
 //! A worker is not trusted. This node attaches to the scheduler in its place, and so is its
 //! coordinator:
 //! - It gives the worker's offer the name and the pools that the policy allows (`admission`).
-//! - It passes on only the tasks that the worker's rule admits, without secrets, and issues their
-//!   tickets (`leases`).
+//! - It passes on only the tasks that the worker's rule admits, without registry credentials, and
+//!   issues their tickets (`leases`).
 //! - It takes a result only for a lease that is in force, and decides where it is cached
 //!   (`results`).
 //!

@@ -28,9 +28,11 @@ const MAX_TEXT_BYTES: usize = 4 << 10;
 /// A task's end, as its worker reports it.
 pub(crate) struct ReportedOutcome {
     pub(crate) outcome: Outcome,
+    /// The worker's claims about the execution, such as whether it was hermetic. They decide
+    /// whether the result is cached, and in which scope.
     pub(crate) facts: proto::RunFacts,
     /// The contents of outputs that are not stored yet.
-    pub(crate) enclosed: Vec<Bytes>,
+    pub(crate) inline_outputs: Vec<Bytes>,
     pub(crate) logs: Option<RelayedLogs>,
 }
 
@@ -43,7 +45,7 @@ impl ReportedOutcome {
     /// provenance, worker name and `cached_result`.
     pub(crate) async fn accept(
         self,
-        member: &NodeCoordinator,
+        coordinator: &NodeCoordinator,
         writer: ResultWriter<'_>,
         task: &Task,
     ) -> Outcome {
@@ -56,19 +58,19 @@ impl ReportedOutcome {
                 }
             },
         };
-        let has_status = response.status.as_ref().is_some_and(|status| status.code != 0);
+        let has_error = response.status.as_ref().is_some_and(|status| status.code != 0);
         if let Some(result) = &mut response.result {
             Provenance::remove(result);
             writer.name.clone_into(&mut result.execution_metadata.get_or_insert_default().worker);
-            let facts = &facts(self.facts, task, !has_status && result.exit_code == 0);
+            let facts = &checked_facts(self.facts, task, !has_error && result.exit_code == 0);
             let execution = FinishedExecution { task, facts, result };
-            if let Err(why) = store(member, writer, execution, self.enclosed).await {
+            if let Err(why) = store(coordinator, writer, execution, self.inline_outputs).await {
                 return Outcome::Failed(why);
             }
             if let Some(logs) = self.logs {
                 end_logs(logs, task, result);
             }
-        } else if !has_status {
+        } else if !has_error {
             return Outcome::Failed(
                 "the worker's response has neither a result nor an error".into(),
             );
@@ -77,35 +79,37 @@ impl ReportedOutcome {
     }
 }
 
-/// Stores the inline outputs and the result. Like those of a member, they share one write if there
-/// are no others.
+/// Stores the inline outputs and the result. Normally the outputs are stored first, so that no
+/// result names a missing blob. If all outputs are inline and the bucket has packs, both are
+/// written concurrently, so that they can share one request to the bucket.
 async fn store(
-    member: &NodeCoordinator,
+    coordinator: &NodeCoordinator,
     writer: ResultWriter<'_>,
     execution: FinishedExecution<'_>,
-    enclosed: Vec<Bytes>,
+    inline_outputs: Vec<Bytes>,
 ) -> Result<(), String> {
-    let bytes: u64 = enclosed.iter().map(|it| it.len() as u64).sum();
-    if enclosed.len() > MAX_INLINE_OUTPUTS || bytes > MAX_INLINE_OUTPUT_BYTES {
+    let bytes: u64 = inline_outputs.iter().map(|it| it.len() as u64).sum();
+    if inline_outputs.len() > MAX_INLINE_OUTPUTS || bytes > MAX_INLINE_OUTPUT_BYTES {
         return Err("the worker has enclosed too many outputs".into());
     }
     let function = execution.task.submission.key.action.function();
-    let digests: Vec<_> = enclosed.iter().map(|it| Digest::of(function, it)).collect();
+    let digests: Vec<_> = inline_outputs.iter().map(|it| Digest::of(function, it)).collect();
     let result = execution.result;
     let mut outputs = (result.output_files.iter().map(|file| &file.digest))
         .chain([&result.stdout_digest, &result.stderr_digest].into_iter().filter(|it| it.is_some()))
         .map(|it| required_digest(function, "output", it.as_ref()));
-    let stores = member.stores(execution.task);
-    let is_one_write = member.records_with_outputs()
+    let stores = coordinator.stores(execution.task);
+    let is_one_write = coordinator.records_with_outputs()
         && stores.index().is_some()
         && result.output_directories.is_empty()
         && outputs
             .all(|it| it.is_ok_and(|digest| digest.size_bytes() == 0 || digests.contains(&digest)));
-    let puts = digests.iter().zip(enclosed).map(|(it, bytes)| stores.cas.put(*it, bytes.into()));
+    let puts =
+        digests.iter().zip(inline_outputs).map(|(it, bytes)| stores.cas.put(*it, bytes.into()));
     let storing =
         try_join_all(puts).map_err(|it| format!("cannot store an output: {}", with_causes(&it)));
     let recording =
-        |outputs| member.record_of(writer, execution, outputs).map_err(|it| with_causes(&it));
+        |outputs| coordinator.record_of(writer, execution, outputs).map_err(|it| with_causes(&it));
     if is_one_write {
         return try_join(storing, recording(UploadState::InFlight)).await.map(drop);
     }
@@ -114,7 +118,7 @@ async fn store(
 }
 
 /// The facts that the worker claims, corrected where the task or the result contradicts them.
-fn facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> ExecutionFacts {
+fn checked_facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> ExecutionFacts {
     let submission = &task.submission;
     let warm = claimed.warm.map(|proto::WarmRun { tool, is_reused, follows_edit }| {
         PersistentExecution { tool: truncated(&tool).to_owned(), is_reused, follows_edit }
@@ -124,15 +128,20 @@ fn facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> ExecutionFa
         is_cacheable: claimed.is_cacheable && has_passed && submission.mergeable,
         had_network: claimed.had_network,
         was_denied_network: claimed.was_denied_network && submission.key.restrictions.no_network,
+        // A hermetic result may be shared beyond its scope. The network, a device (`runs_once`) or
+        // a persistent worker (`warm`) can influence it in ways that the action's digest does not
+        // cover.
         is_hermetic: claimed.is_hermetic
             && !claimed.had_network
             && !submission.runs_once
             && warm.is_none(),
         warm,
+        // Only a member's sandbox records read sets.
         recording: None,
     }
 }
 
+/// Ends the live logs with the digests of the stored stdout and stderr.
 fn end_logs(logs: RelayedLogs, task: &Task, result: &ActionResult) {
     let function = task.submission.key.action.function();
     let digests = [&result.stdout_digest, &result.stderr_digest]

@@ -1,8 +1,8 @@
 //! The gRPC stream of one external worker: checks and relays messages between it and the scheduler,
 //! renews its tickets, and answers its requests for images, chunk lists and shortcut bans.
 //!
-//! Leases end with the stream. The worker then attaches again, to any node, and shows the sealed
-//! tasks that it still has.
+//! Leases end with the stream. The worker then attaches again, to any node, and presents the tasks
+//! that it still has, as copies that a node has sealed (encrypted) against forgery.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -27,18 +27,18 @@ use crate::{
     Gateway,
     admission::AuthenticatedWorker,
     findings::RelayedFindings,
-    leases::{LeasedTask, RENEW_EVERY},
+    leases::{LeasedTask, RENEW_TICKETS_EVERY},
     results::{ReportedOutcome, truncated},
 };
 
-/// A worker that is silent for this many heartbeats is lost. One large message may take some on a
-/// slow connection.
+/// A worker that is silent for this many heartbeats is lost. On a slow connection, one large
+/// message may take several heartbeats.
 const LOST_AFTER_BEATS: u32 = 5;
 
-/// The same while a result is on its way, which may have megabytes.
+/// Replaces [`LOST_AFTER_BEATS`] while a result, which may have megabytes, is on its way.
 const LOST_AFTER_BEATS_OF_UPLOAD: u32 = 30;
 
-const MAX_HOLDINGS: usize = 4 * MAX_SLOTS as usize;
+const MAX_HELD_TASKS: usize = 4 * MAX_SLOTS as usize;
 
 /// Messages to the worker for each lease: its orders and answers. A worker that lets more pile up
 /// is lost.
@@ -57,15 +57,17 @@ pub(crate) struct Session {
     scheduler: WorkerConnection,
     outgoing: mpsc::Sender<Outgoing>,
     leases: HashMap<Lease, LeasedTask>,
-    /// The tasks from an earlier connection that the scheduler has not answered yet.
-    unclaimed: HashMap<OperationId, LeasedTask>,
-    /// Results that are being cached, and questions that are being answered.
+    /// The tasks from an earlier connection for which the scheduler has sent neither `Keep` nor
+    /// `Abandon` yet.
+    awaiting_adoption: HashMap<OperationId, LeasedTask>,
+    /// Results that are being cached, and questions (the worker's requests) that are being
+    /// answered.
     pending: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// How many of those are questions.
     open_questions: usize,
     /// Heartbeats since the worker's last message.
     silent_heartbeats: u32,
-    renewed_at: time::Instant,
+    tickets_renewed_at: time::Instant,
     findings: RelayedFindings,
     /// Renewed credentials that the next heartbeat verifies.
     authorization: Option<String>,
@@ -90,22 +92,23 @@ impl Session {
                 hello.protocol
             )));
         }
-        if hello.holdings.len() > MAX_HOLDINGS {
+        if hello.holdings.len() > MAX_HELD_TASKS {
             return Err(Status::invalid_argument("the worker reports more tasks than the limit"));
         }
         let mut offer = worker.offer(required("offer", hello.offer).map_err(malformed)?)?;
-        // A command that has started has its image, whatever this node's default is.
-        let for_started = offer.platform.clone();
+        // `WRONG_DEFAULT_IMAGE` keeps away the actions that need the default image. A command that
+        // has started already has its image, so it is checked without that mark.
+        let platform_for_started = offer.platform.clone();
         if gateway.refuses_default_image(&offer) {
             offer.platform = offer.platform.with([WRONG_DEFAULT_IMAGE]);
         }
-        let (unclaimed, holdings): (HashMap<_, _>, Vec<_>) = (hello.holdings.iter())
-            .filter_map(|holding| LeasedTask::of_holding(&worker, holding))
+        let (awaiting_adoption, holdings): (HashMap<_, _>, Vec<_>) = (hello.holdings.iter())
+            .filter_map(|holding| LeasedTask::from_sealed(&worker, holding))
             .filter(|(leased, holding)| match holding.state {
                 HeldTaskState::Held(Progress::Fetching) => {
                     worker.may_run(&offer.platform, &leased.task)
                 }
-                _ => worker.may_run(&for_started, &leased.task),
+                _ => worker.may_run(&platform_for_started, &leased.task),
             })
             .map(|(leased, holding)| ((leased.task.operation, leased), holding))
             .unzip();
@@ -114,7 +117,7 @@ impl Session {
         let scheduler = gateway.dispatch.attach(offer.clone(), holdings).await;
         let welcome = proto::Welcome {
             name: offer.name.clone(),
-            known: unclaimed.keys().copied().map(bbb_work_wire::id).collect(),
+            known: awaiting_adoption.keys().copied().map(bbb_work_wire::id).collect(),
             findings: Some(gateway.findings(&worker, &offer).into()),
         };
         let session = Self {
@@ -127,11 +130,11 @@ impl Session {
             offer,
             outgoing,
             leases: HashMap::new(),
-            unclaimed,
+            awaiting_adoption,
             pending: FuturesUnordered::new(),
             open_questions: 0,
             silent_heartbeats: 0,
-            renewed_at: time::Instant::now(),
+            tickets_renewed_at: time::Instant::now(),
             findings: RelayedFindings::default(),
             authorization: None,
         };
@@ -148,7 +151,7 @@ impl Session {
         tracing::info!(worker, reason, "An external worker has detached");
         if let Err(status) = ended {
             if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
-                self.return_all();
+                self.return_all_leases();
             }
             let _ = self.outgoing.try_send(Err(status));
         }
@@ -172,7 +175,8 @@ impl Session {
                     self.forward_to_worker(order.ok_or_else(|| Status::unavailable("the scheduler has changed"))?)?;
                 }
                 message = incoming.message() => {
-                    // An error of the stream is no verdict on the worker's credential.
+                    // Always UNAVAILABLE: `run` would take some other codes for a revoked
+                    // credential.
                     let message = message.map_err(|error| Status::unavailable(error.message()))?;
                     let Some(message) = message else { return Ok(()) };
                     self.silent_heartbeats = 0;
@@ -205,17 +209,18 @@ impl Session {
             self.report(FromWorker::Findings(all))?;
         }
         let mut tickets = Vec::new();
-        if self.renewed_at.elapsed() >= RENEW_EVERY {
-            self.renewed_at = time::Instant::now();
+        if self.tickets_renewed_at.elapsed() >= RENEW_TICKETS_EVERY {
+            self.tickets_renewed_at = time::Instant::now();
             let valid = self.leases.values().filter(|leased| !leased.is_revoked);
             tickets.extend(valid.filter_map(|leased| leased.ticket(&self.worker)));
         }
+        // A message without a body is the heartbeat.
         self.send(None, tickets)
     }
 
     /// Ends the work of a worker that has lost its permission, so that its actions need not wait
     /// for it.
-    fn return_all(&mut self) {
+    fn return_all_leases(&mut self) {
         self.scheduler.report(FromWorker::Draining);
         for lease in std::mem::take(&mut self.leases).into_keys() {
             self.scheduler.report(FromWorker::Returned(lease));
@@ -237,7 +242,7 @@ impl Session {
                 Err(_) => return self.report(FromWorker::Probed(lease, ProbeResult::NotRun)),
             },
             ToWorker::Keep(lease, operation) => {
-                let Some(leased) = self.unclaimed.remove(&operation) else {
+                let Some(leased) = self.awaiting_adoption.remove(&operation) else {
                     return self.report(FromWorker::Returned(lease));
                 };
                 let ticket = leased.ticket(&self.worker);
@@ -245,7 +250,7 @@ impl Session {
                 (order, ticket)
             }
             ToWorker::Abandon(operation) => {
-                self.unclaimed.remove(&operation);
+                self.awaiting_adoption.remove(&operation);
                 (order, None)
             }
             ToWorker::Revoke(lease) => {
@@ -258,6 +263,8 @@ impl Session {
         self.send(order.write().map(to_external::Message::Order), Vec::from_iter(ticket))
     }
 
+    /// Records a lease if the worker may run the task. Returns the task without registry
+    /// credentials, and its first ticket.
     fn grant(
         &mut self,
         lease: Lease,
@@ -307,7 +314,7 @@ impl Session {
         &mut self,
         report: FromWorker,
         facts: proto::RunFacts,
-        enclosed: Vec<Bytes>,
+        inline_outputs: Vec<Bytes>,
     ) -> Result<(), Status> {
         let lease = match report {
             FromWorker::Alive => return Ok(()),
@@ -331,7 +338,8 @@ impl Session {
                 return self.report(FromWorker::Returned(lease));
             }
             FromWorker::Done(_, outcome) => {
-                let reported = ReportedOutcome { outcome, facts, enclosed, logs: leased.logs };
+                let reported =
+                    ReportedOutcome { outcome, facts, inline_outputs, logs: leased.logs };
                 self.accept(lease, leased.task, reported);
                 return Ok(());
             }
@@ -355,6 +363,7 @@ impl Session {
         self.report(report)
     }
 
+    /// Starts to validate and cache an outcome. [`Self::finish`] then reports it to the scheduler.
     fn accept(&self, lease: Lease, task: Arc<Task>, reported: ReportedOutcome) {
         let member = Arc::clone(&self.gateway.member);
         let worker = Arc::clone(&self.worker);
@@ -379,9 +388,10 @@ impl Session {
         }
         let gateway = Arc::clone(&self.gateway);
         let answering = match question.ok_or_else(|| malformed(Malformed("question")))? {
+            // Whether the tool is banned as a persistent worker.
             question::Question::IsCold(proto::ToolQuestion { tool, scope }) => async move {
-                let is_cold = gateway.member.is_tool_banned(&tool, &scope).await;
-                Completion::Question(id, None, answer::Answer::IsCold(is_cold))
+                let is_banned = gateway.member.is_tool_banned(&tool, &scope).await;
+                Completion::Question(id, None, answer::Answer::IsCold(is_banned))
             }
             .boxed(),
             question::Question::Image(question) => {
@@ -407,6 +417,8 @@ impl Session {
         Ok(())
     }
 
+    /// Sends a cached outcome to the scheduler, or an answer to the worker. An image comes with a
+    /// new ticket that covers its layers.
     fn finish(&mut self, finished: Completion) -> Result<(), Status> {
         let (id, lease, answer) = match finished {
             Completion::Result(lease, outcome) => {
