@@ -1,8 +1,8 @@
 //! [`LeasedBlobs`]: the CAS as one task of an external worker sees it. Reads go through the local
 //! cache, and calls to the cluster carry the lease's ticket.
 //!
-//! All leases share the cache and its in-flight downloads. Only the cluster's CAS decides what is
-//! stored.
+//! All leases share the cache and its in-flight downloads. Existence checks always go to the
+//! cluster, because a blob in the local cache may be missing there.
 
 use std::{fmt, io, path::Path, sync::Arc};
 
@@ -35,7 +35,9 @@ pub(crate) struct LeasedBlobs {
     pub(crate) files: Arc<dyn LocalFiles>,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) fetches: Arc<Fetches>,
-    pub(crate) origins: Arc<ChunkOrigins>,
+    /// Remembers which cached blob contains each chunk, so that a similar large blob can be
+    /// assembled without downloading all of it.
+    pub(crate) chunk_origins: Arc<ChunkOrigins>,
 }
 
 impl LeasedBlobs {
@@ -46,18 +48,22 @@ impl LeasedBlobs {
         let (call, is_joined) =
             self.fetches.join_or_start((self.lease.instance.clone(), digest), work);
         match call.await {
-            // The lease of the other task may have ended.
+            // The shared download used another task's ticket, whose lease may have ended. Retry
+            // with this task's.
             Err(_) if is_joined => self.download(digest).await,
             done => done.map_err(|error| error.duplicate()),
         }
     }
 
     async fn download(&self, digest: Digest) -> Result<()> {
-        let content =
-            match self.origins.assemble(digest, Arc::clone(&self.local), self.clone()).await {
-                Some(content) => content,
-                None => self.transfers.download(&self.lease, digest).await?,
-            };
+        let content = match self
+            .chunk_origins
+            .assemble(digest, Arc::clone(&self.local), self.clone())
+            .await
+        {
+            Some(content) => content,
+            None => self.transfers.download(&self.lease, digest).await?,
+        };
         let source = match content {
             Content::Bytes(bytes) => bytes.into(),
             content => {
@@ -67,11 +73,13 @@ impl LeasedBlobs {
         self.local.put(digest, source).await
     }
 
-    /// Leaves an output for the report of the outcome, or else uploads it.
+    /// Keeps a small output to be sent inline with the task's outcome. Uploads it instead if the
+    /// local cache refuses it, or that report has no room left.
     async fn put_small(&self, digest: Digest, bytes: Bytes) -> Result<()> {
-        let enclose = |task: &mut TaskState| task.enclosed.add(digest, &bytes, &self.local);
+        let add_inline =
+            |task: &mut TaskState| task.inline_outputs.add(digest, &bytes, &self.local);
         if self.local.put(digest, bytes.clone().into()).await.is_ok()
-            && self.cluster.with_task(self.lease.operation, enclose) == Some(true)
+            && self.cluster.with_task(self.lease.operation, add_inline) == Some(true)
         {
             return Ok(());
         }
@@ -96,7 +104,7 @@ impl Cas for LeasedBlobs {
             Err(error) => return Err(error),
         };
         match cached {
-            // The local cache is too small to keep it.
+            // The local cache is too small to keep the blob, so read it straight from the cluster.
             Err(Error::Missing(_) | Error::Full { .. }) if wanted.is_all() => {
                 let content = self.transfers.download(&self.lease, digest).await?;
                 verify_read(whole(digest, content), digest, wanted).await
@@ -106,6 +114,7 @@ impl Cas for LeasedBlobs {
     }
 
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
+        // An upload may be retried, so its source must be readable more than once.
         let output = match (&source.content, source.encoding) {
             (SourceContent::Bytes(bytes), Encoding::Identity) => LocalBlob::Bytes(bytes.clone()),
             (SourceContent::File(file), _) => LocalBlob::File(file.path().to_owned()),
@@ -120,11 +129,11 @@ impl Cas for LeasedBlobs {
             return self.put_small(digest, read_small(&output, digest).await?).await;
         }
         self.transfers.upload(&self.lease, digest, output).await?;
-        // The next action is likely to read it.
+        // Cache the output too, because the next action is likely to read it.
         if let Err(error) = self.local.put(digest, source).await {
             tracing::debug!(%digest, %error, "Failed to keep an output in the local cache");
         }
-        self.origins.remember(digest, self).await;
+        self.chunk_origins.remember(digest, self).await;
         Ok(())
     }
 

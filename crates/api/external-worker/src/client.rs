@@ -28,14 +28,17 @@ use tokio::{
 
 use crate::{findings::Findings, inline_outputs::InlineOutputs};
 
-/// How long a question is repeated. By then the scheduler has given the task to another worker.
+/// How long a question (a request to the node over the stream) is retried. By then the scheduler
+/// has given the task to another worker.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// A task whose ticket has not been renewed for this long cannot be adopted any more.
+/// A task whose ticket has not been renewed for this long is forgotten, because no node would take
+/// it over after a reconnect any more.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(150);
 
-/// Nodes accept an issuer's token for 30 s after its end, so this is in time for the shortest.
+/// Nodes accept an OpenID token for 30 s after its expiry, so this interval renews even the
+/// shortest-lived token in time.
 const RENEW_CREDENTIALS_EVERY: Duration = Duration::from_secs(15);
 
 /// How many questions may wait for a stream.
@@ -62,11 +65,14 @@ pub(crate) struct ClusterClient {
 /// The state that an external worker keeps for a task, besides the task itself.
 pub(crate) struct TaskState {
     pub(crate) ticket: String,
+    /// The node's encrypted copy of the task. After a reconnect, it proves to any node that the
+    /// worker was given the task.
     pub(crate) sealed: Bytes,
-    /// Set when its command has run.
+    /// What the node needs to know to cache the result, such as whether the execution was hermetic.
+    /// `None` until the command has run.
     pub(crate) facts: Option<proto::RunFacts>,
-    pub(crate) enclosed: InlineOutputs,
-    /// Its stdout and stderr, while they grow.
+    pub(crate) inline_outputs: InlineOutputs,
+    /// The files of the command's stdout and stderr; `None` unless it is running.
     pub(crate) logs: Option<[PathBuf; 2]>,
     renewed_at: Instant,
 }
@@ -102,10 +108,12 @@ impl ClusterClient {
         }
     }
 
+    /// Records that the cluster has refused the worker for good, which makes the worker exit.
     pub(crate) fn refuse(&self, why: String) {
         self.refusal.send_replace(Some(why));
     }
 
+    /// Waits for such a refusal, and returns its reason.
     pub(crate) async fn refused(&self) -> String {
         let mut refusal = self.refusal.subscribe();
         refusal.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
@@ -117,8 +125,8 @@ impl ClusterClient {
             let Ok(operation) = read(operation) else { continue };
             let renewed_at = Instant::now();
             let task = tasks.entry(operation).or_insert_with(|| {
-                let (ticket, sealed, facts, enclosed, logs) = Default::default();
-                TaskState { ticket, sealed, facts, enclosed, logs, renewed_at }
+                let (ticket, sealed, facts, inline_outputs, logs) = Default::default();
+                TaskState { ticket, sealed, facts, inline_outputs, logs, renewed_at }
             });
             (task.ticket, task.renewed_at) = (ticket, renewed_at);
             if !sealed_task.is_empty() {
@@ -131,7 +139,8 @@ impl ClusterClient {
         lock(&self.tasks).retain(|_, task| task.renewed_at.elapsed() < FORGOTTEN_AFTER);
     }
 
-    /// Reads or changes what is known of a task.
+    /// Reads or changes what is known of a task. Returns `None` if the task is unknown or
+    /// forgotten.
     pub(crate) fn with_task<T>(
         &self,
         operation: OperationId,

@@ -28,7 +28,7 @@ pub(crate) struct RemoteCoordinator {
     disk: Arc<Disk>,
     transfers: Arc<Transfers>,
     fetches: Arc<Fetches>,
-    origins: Arc<ChunkOrigins>,
+    chunk_origins: Arc<ChunkOrigins>,
     trees: Arc<TreeCache>,
 }
 
@@ -47,7 +47,9 @@ impl RemoteCoordinator {
             disk,
             transfers,
             fetches: Arc::default(),
-            origins: Arc::new(ChunkOrigins::new(TiersSettings::default().chunk_origins_bytes)),
+            chunk_origins: Arc::new(ChunkOrigins::new(
+                TiersSettings::default().chunk_origins_bytes,
+            )),
             trees: Arc::new(TreeCache::new(trees_bytes)),
         }
     }
@@ -61,7 +63,7 @@ impl RemoteCoordinator {
             lease: LeaseKey { operation: task.operation, instance },
             transfers: Arc::clone(&self.transfers),
             fetches: Arc::clone(&self.fetches),
-            origins: Arc::clone(&self.origins),
+            chunk_origins: Arc::clone(&self.chunk_origins),
         })
     }
 }
@@ -84,16 +86,18 @@ impl Coordinator for RemoteCoordinator {
         Some(self.blobs(task))
     }
 
-    /// An external worker reads no results.
+    /// Always `None`, because an external worker may not read the action cache.
     async fn earlier_outcome(&self, _: &Task) -> Option<Outcome> {
         None
     }
 
+    /// This worker writes no result, so it has no write to share with the outputs.
     fn records_with_outputs(&self) -> bool {
         false
     }
 
-    /// The facts travel with the report of the outcome, which has the result.
+    /// Only keeps the facts that decide how the result may be cached. The stream sends them with
+    /// the outcome, and the node caches the result.
     async fn record(&self, execution: FinishedExecution<'_>, _: UploadState) -> Result<(), Error> {
         let ExecutionFacts {
             is_cacheable, had_network, was_denied_network, is_hermetic, warm, ..
@@ -107,7 +111,8 @@ impl Coordinator for RemoteCoordinator {
         Ok(())
     }
 
-    /// Without an answer the tool counts as banned, because a plain execution is always correct.
+    /// Asks the node whether the tool is banned as a persistent worker (`IsCold`). Without an
+    /// answer the tool counts as banned, because a plain execution is always correct.
     async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool {
         let question = proto::ToolQuestion { tool: tool.to_owned(), scope: scope.to_owned() };
         self.cluster.request(Question::IsCold(question)).await != Answer::IsCold(false)
@@ -129,7 +134,7 @@ struct GrowingLogs {
 }
 
 impl LiveLogs for GrowingLogs {
-    /// The node ends the logs with the digests in the result.
+    /// Does nothing: the node ends the logs with the digests in the result.
     fn end(self: Box<Self>, _: Digest, _: Digest) {}
 }
 

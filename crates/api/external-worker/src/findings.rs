@@ -13,7 +13,7 @@ const CHECK_DISK_EVERY: Duration = Duration::from_secs(1);
 pub(crate) struct Findings(watch::Sender<WorkerFindings>);
 
 impl Findings {
-    /// Sets the finding of this kind, or clears it.
+    /// Sets the finding of this kind, or clears it if `cause` is `None`.
     pub(crate) fn report(&self, finding: &str, cause: Option<&String>) {
         self.0.send_if_modified(|all| {
             let before = match cause {
@@ -29,8 +29,8 @@ impl Findings {
         });
     }
 
-    /// Subscribes to changes. The current findings count as one, because each stream begins without
-    /// any.
+    /// Subscribes to changes. The receiver sees the current findings as its first change, because
+    /// the node of a new stream knows none of them.
     pub(crate) fn changes(&self) -> watch::Receiver<WorkerFindings> {
         let mut changes = self.0.subscribe();
         changes.mark_changed();

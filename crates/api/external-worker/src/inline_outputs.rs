@@ -37,6 +37,8 @@ impl InlineOutputs {
         fits
     }
 
+    /// The outputs' contents, for one report. Fails if a repeated report needs one that the local
+    /// cache has evicted.
     pub(crate) fn contents(&mut self) -> impl Future<Output = Result<Vec<Bytes>>> + use<> {
         let reads = self.blobs.iter_mut().map(|blob| {
             let (digest, bytes, local) = (blob.digest, blob.bytes.take(), Arc::clone(&blob.local));
@@ -67,15 +69,15 @@ mod tests {
         let local = disk.cas(&InstanceName::default());
         let blobs = [200 << 10, 100 << 10, 5].map(|len| Bytes::from(vec![7; len]));
         let digests = blobs.each_ref().map(|it| Digest::of(Function::Sha256, it));
-        let mut enclosed = InlineOutputs::default();
-        let fits = [0, 1, 2].map(|at| enclosed.add(digests[at], &blobs[at], &local));
+        let mut inline_outputs = InlineOutputs::default();
+        let fits = [0, 1, 2].map(|at| inline_outputs.add(digests[at], &blobs[at], &local));
         assert_eq!(fits, [true, false, true]);
         let expected = [&blobs[0], &blobs[2]];
-        assert!(enclosed.contents().await.unwrap().iter().eq(expected));
-        assert!(enclosed.contents().await.is_err());
+        assert!(inline_outputs.contents().await.unwrap().iter().eq(expected));
+        assert!(inline_outputs.contents().await.is_err());
         for at in [0, 2] {
             local.put(digests[at], blobs[at].clone().into()).await.unwrap();
         }
-        assert!(enclosed.contents().await.unwrap().iter().eq(expected));
+        assert!(inline_outputs.contents().await.unwrap().iter().eq(expected));
     }
 }

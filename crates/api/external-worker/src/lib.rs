@@ -30,10 +30,12 @@ use crate::{client::ClusterClient, coordinator::RemoteCoordinator, stream::Diall
 /// Small blobs share calls, so this many are asked for at once. `transfers` bounds the large ones.
 const CONCURRENT_BLOBS: usize = 1024;
 
-/// Each output that waits for its call is in memory.
+/// How many outputs of an action are uploaded at once. It is lower, because each waits in memory
+/// for its call.
 const CONCURRENT_OUTPUTS: usize = 128;
 
-/// Sending this much takes about as long as a round trip.
+/// Outputs up to this total size are uploaded without `FindMissingBlobs`, whose round trip would
+/// take about as long as sending them.
 const UNASKED_UPLOAD_BYTES: u64 = 256 << 10;
 
 /// How long killed actions, and the last reports, may take.
@@ -64,6 +66,7 @@ impl ExternalWorker {
         disk: Arc<Disk>,
         trees_bytes: u64,
     ) -> Arc<dyn Coordinator> {
+        // The configured concurrency now limits only the large blobs, which are streamed.
         let streams = std::mem::replace(&mut settings.download_concurrency, CONCURRENT_BLOBS);
         settings.upload_concurrency = CONCURRENT_OUTPUTS;
         settings.unasked_upload_bytes = UNASKED_UPLOAD_BYTES;
@@ -85,18 +88,19 @@ impl ExternalWorker {
         self.cluster.findings.report(kind, cause);
     }
 
-    /// Asks the node that holds the lease for an image.
+    /// Asks the coordinator to resolve or pull a task's image.
     pub async fn image(&self, question: ImageQuestion) -> Answer {
         self.cluster.request(Question::Image(question)).await
     }
 
-    /// Attaches once without slots, and leaves. Returns the name that the node gives the worker.
+    /// Tests the connection for `doctor`: attaches once without slots, and leaves. Returns the name
+    /// that the node gives the worker.
     ///
     /// # Errors
     /// One line that says why the worker could not attach, or would get no actions.
     pub async fn check(&self, offer: WorkerOffer) -> anyhow::Result<String> {
         const SUFFIX: &str = ".doctor";
-        // Under the worker's own name, this would displace it.
+        // Attaching under the worker's own name would displace a running worker.
         let name = format!("{}{SUFFIX}", offer.name);
         let offer = WorkerOffer { name, slots: 0, max_slots: 0, is_draining: true, ..offer };
         let (connection, welcome) = self
@@ -128,8 +132,9 @@ impl ExternalWorker {
         let offer = WorkerOffer { process_id: Some(rand::random()), ..offer };
         self.tasks
             .spawn_until_stop("login", Arc::clone(&self.cluster).renew_credentials_periodically());
-        let killed = TaskGroup::new("killed");
-        let executor = Killable { executor, stop: killed.stop() };
+        // This group has no tasks. Its stop signal kills the running actions.
+        let kill_switch = TaskGroup::new("killed");
+        let executor = Killable { executor, stop: kill_switch.stop() };
         Slots::through(offer, Arc::new(self.dialler()), Arc::new(executor))
             .with_drain_timeout(drain)
             .start(tasks);
@@ -146,16 +151,17 @@ impl ExternalWorker {
             failure = tasks.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
             failure = self.tasks.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
         };
-        killed.shut_down(Duration::ZERO).await;
-        // The slots wait for a scheduler to take their last outcomes, which none may do now.
-        let is_idle = async {
+        kill_switch.shut_down(Duration::ZERO).await;
+        // Wait only until the actions have ended. The one task that remains is the worker loop,
+        // which waits for a scheduler to take its last outcomes, and there may be no scheduler now.
+        let actions_ended = async {
             while tasks.len() > 1 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
         tokio::select! {
             _ = tasks.shut_down(STOP_GRACE) => {}
-            () = is_idle => {}
+            () = actions_ended => {}
         }
         self.tasks.shut_down(STOP_GRACE).await;
         outcome
@@ -166,7 +172,8 @@ impl ExternalWorker {
     }
 }
 
-/// Ends all its tasks at `stop`. Without a sandbox, their processes would outlive the worker's.
+/// An executor that cancels all its actions at `stop`. Without a sandbox, their processes would
+/// otherwise outlive the worker's.
 #[derive(Debug)]
 struct Killable<E> {
     executor: E,

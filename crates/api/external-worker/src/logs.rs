@@ -61,7 +61,8 @@ impl SentLogs {
         for (log @ SentLog { operation, is_stderr, bytes }, data) in
             reading.await.unwrap_or_default()
         {
-            // Once a command has ended, another may reuse its files.
+            // Once a command has ended, another may reuse its files. So drop the data unless the
+            // command was still running after the read.
             if path(&log).is_some() {
                 self.logs
                     .retain(|other| (other.operation, other.is_stderr) != (operation, is_stderr));
@@ -78,7 +79,8 @@ impl SentLogs {
     }
 }
 
-/// `None` if nothing is new. Without a sandbox, the action may have replaced the file with a
+/// Reads the next piece of a log; `None` if nothing is new or the read fails. It neither follows
+/// symlinks nor blocks, because an action without a sandbox may have replaced the file with a
 /// symlink or FIFO.
 fn read(path: &Path, offset: u64) -> Option<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;

@@ -1,5 +1,6 @@
 //! Opens the gRPC stream `ExternalWorkers.Attach` to a node, and relays between it and the worker
-//! loop: tasks come in, and reports, live logs and questions go out.
+//! loop: tasks come in, and reports, live logs and questions (requests for images, chunk lists and
+//! shortcut bans) go out.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -38,7 +39,8 @@ use crate::{
 
 const ATTACH: &str = "/bbb.peer.v1.ExternalWorkers/Attach";
 
-/// Just below the time after which the slots give up an attempt, so that the reason is known.
+/// Just below the worker loop's own timeout for attaching, so that this one fires first and its
+/// reason is logged.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(4800);
 
 /// Messages that wait for the connection.
@@ -66,10 +68,12 @@ pub(crate) struct AttachFailure {
 
 #[derive(PartialEq, Eq)]
 enum FailureKind {
+    /// Retried.
     Transient,
-    /// A wrong address, certificate or version. In a worker that has been attached, this may be a
-    /// captive portal or a node in an upgrade.
+    /// A wrong address, certificate or version. It stops a worker that has never been attached. Any
+    /// other retries, because the cause may be a captive portal or a node in an upgrade.
     Mismatch,
+    /// The node rejects the worker's token or offer, which stops the worker.
     Refused,
 }
 
@@ -78,9 +82,9 @@ impl Attach for Dialler {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError> {
-        let opened = self.open(offer, holdings).await;
+        let opened = self.open(offer, held_tasks).await;
         let history = &mut *lock(&self.history);
         let AttachFailure { message, kind } = match opened {
             Ok((connection, proto::Welcome { name, findings, .. })) => {
@@ -112,13 +116,16 @@ impl Dialler {
     pub(crate) async fn open(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<(WorkerConnection, proto::Welcome), AttachFailure> {
-        let max_leases = offer.max_leases().saturating_add(holdings.len() as u32);
+        let max_leases = offer.max_leases().saturating_add(held_tasks.len() as u32);
         let hello = proto::Hello {
             protocol: EXTERNAL_PROTOCOL,
             offer: Some(offer.into()),
-            holdings: holdings.iter().filter_map(|holding| self.sealed(holding)).collect(),
+            holdings: held_tasks
+                .iter()
+                .filter_map(|held_task| self.proof_of_lease(held_task))
+                .collect(),
         };
         let (outgoing, queued) = mpsc::channel(MAX_QUEUED);
         let opened = time::timeout(OPEN_TIMEOUT, self.call(hello, queued)).await;
@@ -129,11 +136,12 @@ impl Dialler {
         });
         let (welcome, incoming) = opened.map_err(|status| self.failure(&status))?;
         let (connection, end) = WorkerConnection::pair(max_leases);
+        // The node lists the held tasks whose proofs it has accepted. The worker abandons the rest.
         let known: HashSet<OperationId> =
             welcome.known.iter().cloned().filter_map(|id| read(id).ok()).collect();
-        for holding in holdings.iter().filter(|it| !known.contains(&it.task.operation)) {
+        for held_task in held_tasks.iter().filter(|it| !known.contains(&it.task.operation)) {
             // The channel has room for a message about each held task.
-            let _ = end.to_worker.try_send(ToWorker::Abandon(holding.task.operation));
+            let _ = end.to_worker.try_send(ToWorker::Abandon(held_task.task.operation));
         }
         let relay = Relay {
             cluster: Arc::clone(&self.cluster),
@@ -167,7 +175,9 @@ impl Dialler {
         }
     }
 
-    fn sealed(&self, HeldTask { task, state }: &HeldTask) -> Option<proto::SealedHolding> {
+    /// The ticket and the node's encrypted copy of a task, which prove to any node that this worker
+    /// was given it. `None` if the worker has forgotten them.
+    fn proof_of_lease(&self, HeldTask { task, state }: &HeldTask) -> Option<proto::SealedHolding> {
         let progress = match state {
             HeldTaskState::Held(progress) => *progress,
             HeldTaskState::Ended(_) => Progress::Uploading,
@@ -260,6 +270,7 @@ impl Relay {
                     }
                     continue;
                 }
+                // A message without a body is a heartbeat.
                 Some(to_external::Message::Welcome(_)) | None => {
                     self.cluster.forget_old_tasks();
                     ToWorker::Alive
@@ -277,7 +288,8 @@ impl Relay {
         Ok(())
     }
 
-    /// Ends with the worker's reports, or with the connection.
+    /// Sends reports, questions, renewed credentials, findings and logs. Returns `None` when the
+    /// worker's reports or the connection end; the `Option` only serves `?`.
     async fn send(
         &self,
         mut reports: mpsc::Receiver<FromWorker>,
@@ -320,6 +332,8 @@ impl Relay {
         }
     }
 
+    /// Encodes a report, and starts or stops following its task's logs. An outcome also gets its
+    /// inline outputs, and the facts by which the node caches the result.
     async fn message(&self, mut report: FromWorker, logs: &mut SentLogs) -> FromExternal {
         let mut ended = None;
         match &report {
@@ -337,10 +351,12 @@ impl Relay {
         }
         let mut message = FromExternal::default();
         if let FromWorker::Done(_, outcome @ Outcome::Decided(_)) = &mut report {
-            let parts = |task: &mut TaskState| (task.facts.clone(), task.enclosed.contents());
+            let parts = |task: &mut TaskState| (task.facts.clone(), task.inline_outputs.contents());
             match ended.and_then(|operation| self.cluster.with_task(operation, parts)) {
                 Some((facts, contents)) => match contents.await {
-                    Ok(enclosed) => (message.facts, message.enclosed) = (facts, enclosed),
+                    Ok(inline_outputs) => {
+                        (message.facts, message.enclosed) = (facts, inline_outputs)
+                    }
                     Err(error) => {
                         *outcome = Outcome::Failed(format!(
                             "an output has left the worker's cache: {error}"

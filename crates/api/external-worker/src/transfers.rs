@@ -23,7 +23,8 @@ use crate::client::ClusterClient;
 const MAX_BATCHED_BYTES: u64 = 256 << 10;
 const STORING: &str = "storing a blob in the cluster";
 
-/// A node ends the stream of a worker that has too many open questions.
+/// Limits the requests for chunk lists in flight, because a node ends the stream of a worker that
+/// has too many unanswered ones.
 const CONCURRENT_QUESTIONS: usize = 16;
 const CHUNKS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -89,6 +90,7 @@ impl Transfers {
     ) -> Result<Content> {
         let permit = Arc::clone(&self.downloads).acquire_owned().await.map_err(|_| unanswered())?;
         let pieces = lease.cas(&self.cluster).read_range(digest, range).await?.into_stream();
+        // The stream owns the permit, so the download counts until the stream is dropped.
         let holding_permit = pieces.inspect(move |_| {
             let _held = &permit;
         });
@@ -132,7 +134,7 @@ impl Transfers {
             .map_err(|it| unavailable(STORING, &it))
     }
 
-    /// All `digests` have one function.
+    /// Asks the cluster which blobs it lacks. All `digests` must have the same digest function.
     pub(crate) async fn find_missing(
         &self,
         lease: &LeaseKey,

@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use super::{LeaseKey, STORING, unavailable};
 
-/// With its last blob, a batch stays below the 1 MiB that nginx allows a request by default.
+/// A batch can exceed `bytes` by its last blob, of up to 256 KiB. It then still stays below the 1
+/// MiB that nginx allows a request by default.
 const LIMITS: BatchLimits = BatchLimits { calls: 8, requests: 256, bytes: 640 << 10 };
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -39,6 +40,7 @@ impl BatchKey for WriteBatchKey {
         LIMITS
     }
 
+    /// The size that counts against the batch's limit. For a write, it is that of the request.
     fn response_bytes((digest, _): &(Digest, Bytes)) -> u64 {
         digest.size_bytes()
     }
