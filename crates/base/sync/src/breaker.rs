@@ -54,7 +54,7 @@ impl Breaker {
     }
 
     /// Returns a permit for a long-running call. It never becomes the trial, which would block
-    /// other calls.
+    /// other calls until it ends. `None` while the circuit is open and no trial is due.
     pub fn enter_long_running(self: &Arc<Self>, now: Instant) -> Option<Permit> {
         let state = lock(&self.0);
         let allows_calls = state.open_until.is_none_or(|until| now >= until);
