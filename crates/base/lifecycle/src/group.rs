@@ -16,6 +16,7 @@ pub struct TaskGroup {
     name: &'static str,
     tracker: TaskTracker,
     stop: Stop,
+    /// Names the task that has panicked; `None` while none has.
     failed: Arc<watch::Sender<Option<String>>>,
 }
 
@@ -88,6 +89,7 @@ impl TaskGroup {
         // No field may be called `name`: the JSON log uses that key for the name of the span.
         let span = tracing::info_span!("task", group, task = name);
         let task = guarded.instrument(span);
+        // Only the simulation sets a host, which wraps tasks so that it can suspend or kill them.
         match host::current() {
             None => self.tracker.spawn(task),
             Some(host) => self.tracker.spawn(host.wrap_task(Box::pin(task))),
