@@ -15,7 +15,7 @@ use bbb_sync::lock;
 use futures::future::BoxFuture;
 use tokio::{sync::oneshot, task::yield_now};
 
-/// How many callers of an idle queue make calls of their own.
+/// How many unbatched calls may be in flight for one key before further requests are batched.
 const MAX_SINGLE_CALLS: usize = 4;
 
 /// The most requests that wait in one queue. Further callers make calls of their own.
@@ -28,7 +28,7 @@ pub struct BatchLimits {
     pub calls: usize,
     /// Requests in one call.
     pub requests: usize,
-    /// The total size of the responses to one call.
+    /// A call takes no further request once its expected responses have this total size.
     pub bytes: u64,
 }
 
@@ -46,8 +46,8 @@ pub trait BatchKey: Clone + Eq + Hash + Send + Sync + 'static {
     fn response_bytes(request: &Self::Request) -> u64;
 }
 
-/// Makes one call, and returns the responses in the order of the requests. The last ones may be
-/// absent.
+/// Makes one call, and returns the responses in the order of the requests. If the list is shorter,
+/// the remaining callers get `None`.
 type BatchCall<K> = dyn Fn(K, Vec<<K as BatchKey>::Request>) -> BoxFuture<'static, Vec<<K as BatchKey>::Response>>
     + Send
     + Sync;
@@ -67,7 +67,8 @@ struct BatchQueue<K: BatchKey> {
     single_calls: usize,
     /// The tasks that make this queue's shared calls, one at a time each.
     tasks: usize,
-    /// Whether a task is about to take its first requests.
+    /// Whether a task is about to take its first requests. No further task starts meanwhile, so
+    /// that a burst of requests shares one call.
     is_task_starting: bool,
 }
 
@@ -191,7 +192,8 @@ impl<K: BatchKey> QueueTask<K> {
             let (batch, needs_task) = self.batcher.update(&self.key, |queue| {
                 queue.is_task_starting &= !is_first;
                 let batch = queue.take_batch(limits);
-                // Under the same lock, so that no request is left without a task.
+                // A task without a batch ends. It is uncounted under the same lock, so that no
+                // request is left without a task.
                 queue.tasks -= usize::from(batch.is_empty());
                 (batch, queue.count_new_task(limits))
             });
