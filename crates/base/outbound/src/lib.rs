@@ -32,13 +32,14 @@ pub fn http_client(
         if is_direct { builder.no_proxy() } else { builder }
     };
     match builder().build() {
-        // The certificates are loaded where they exist, because a proxy or a redirect may use TLS.
+        // Building fails on a machine without CA certificates, which plain HTTP does not need. They
+        // are still tried first, because a proxy or a redirect may use TLS.
         Err(_) if url.scheme() == "http" => builder().tls_certs_only([]).build(),
         built => built,
     }
 }
 
-/// Encodes a URL's user and password for Basic authentication (RFC 7617).
+/// Encodes a URL's user and password for Basic authentication (RFC 7617). `None` if it has neither.
 pub fn basic_auth_header(url: &Url) -> Option<HeaderValue> {
     if url.username().is_empty() && url.password().is_none() {
         return None;

@@ -8,7 +8,8 @@ use hyper_util::client::proxy::matcher::Matcher;
 pub struct NoProxy(Matcher);
 
 impl NoProxy {
-    /// All hosts in the syntax of `hyper-util` and `reqwest`, whose `*` matches no address.
+    /// All hosts in the syntax of `hyper-util` and `reqwest`, whose `*` matches only names, so that
+    /// IP addresses need the two networks.
     pub const ALL_HOSTS: &str = "*,0.0.0.0/0,::/0";
 
     /// Returns `None` if the variables of this process list nothing.

@@ -53,7 +53,8 @@ const NODE_CONVENTION: Convention = Convention {
     is_loopback_direct: false,
 };
 
-/// As curl reads them, except for loopback: a proxy would take `localhost` for itself.
+/// As curl reads them, except that loopback is reached directly: a proxy would connect to its own
+/// `localhost`.
 const CLIENT_CONVENTION: Convention = Convention {
     http: &["http_proxy", "all_proxy", "ALL_PROXY"],
     https: &["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"],
