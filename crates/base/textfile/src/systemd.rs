@@ -16,7 +16,8 @@ pub struct SystemdVariable {
 }
 
 /// The variables that systemd sets from a file, by name. `text` must not be
-/// [decoded](crate::decode), because systemd knows no byte-order mark.
+/// [decoded](crate::decode), because that would remove a byte-order mark, which systemd takes as a
+/// part of the first line.
 pub fn systemd_variables(text: &str) -> BTreeMap<String, SystemdVariable> {
     let mut reader = EnvironmentFileReader { rest: text.chars().peekable(), line: 1 };
     let mut variables = BTreeMap::new();
@@ -25,6 +26,7 @@ pub fn systemd_variables(text: &str) -> BTreeMap<String, SystemdVariable> {
         let line = reader.line;
         match reader.rest.peek() {
             None => return variables,
+            // Skips a comment.
             Some('#' | ';') => _ = reader.unquoted(),
             Some(_) => {
                 let name: String =
