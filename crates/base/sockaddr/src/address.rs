@@ -413,7 +413,8 @@ fn size_v6(prefix: u8) -> String {
     }
 }
 
-/// `number` must have at most 32 bits and a sign, as in go-sockaddr.
+/// [`SockAddr::math`] for IPv4. Returns `None` if `number` is out of range: 0 to 32 for a mask, and
+/// 32 bits plus a sign for an offset, as in go-sockaddr.
 fn math_v4(operation: &str, ip: Ipv4Addr, prefix: u8, number: i64) -> Option<SockAddr> {
     let bits = ip.to_bits();
     let mask = mask_v4(prefix);

@@ -109,6 +109,7 @@ impl<'t> Evaluator<'t> {
         Ok(flow)
     }
 
+    /// Evaluates a `{{ … }}` and prints its value, unless it sets a variable.
     fn action(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<(), OffsetError> {
         let value = self.pipeline(dot, pipeline)?;
         if !pipeline.variables.is_empty() {
@@ -161,8 +162,9 @@ impl<'t> Evaluator<'t> {
         };
         let mut count = 0;
         for item in items {
+            // A fixed cost for each iteration, so that an empty loop reaches the limit too.
             self.charge(8)?;
-            self.set_item(&branch.pipeline, count, &item);
+            self.bind_range_variables(&branch.pipeline, count, &item);
             count += 1;
             let flow = self.walk(&item, &branch.body)?;
             self.variables.truncate(scope);
@@ -176,7 +178,7 @@ impl<'t> Evaluator<'t> {
         Ok(())
     }
 
-    fn set_item(&mut self, pipeline: &'t Pipeline, index: usize, item: &Value) {
+    fn bind_range_variables(&mut self, pipeline: &'t Pipeline, index: usize, item: &Value) {
         let index = Value::Int(length(index));
         let values = match pipeline.variables.len() {
             2 => vec![index, item.clone()],
@@ -184,7 +186,7 @@ impl<'t> Evaluator<'t> {
             _ => Vec::new(),
         };
         for (name, value) in pipeline.variables.iter().zip(values) {
-            self.set(name, value, pipeline.declares);
+            self.set_variable(name, value, pipeline.declares);
         }
     }
 
@@ -206,7 +208,9 @@ impl<'t> Evaluator<'t> {
         Ok(())
     }
 
-    fn set(&mut self, name: &'t str, value: Value, declares: bool) {
+    /// Declares a variable (`:=`) if `declares` is set, and otherwise assigns to the innermost one
+    /// of that name.
+    fn set_variable(&mut self, name: &'t str, value: Value, declares: bool) {
         let variable = self.variables.iter_mut().rev().find(|(known, _)| *known == name);
         match variable {
             Some((_, variable)) if !declares => *variable = value,
@@ -218,7 +222,7 @@ impl<'t> Evaluator<'t> {
     fn pipeline(&mut self, dot: &Value, pipeline: &'t Pipeline) -> Result<Value, OffsetError> {
         let value = self.commands(dot, pipeline)?;
         if let Some(name) = pipeline.variables.first() {
-            self.set(name, value.clone(), pipeline.declares);
+            self.set_variable(name, value.clone(), pipeline.declares);
         }
         Ok(value)
     }
@@ -350,7 +354,8 @@ fn members(value: Value, fields: &[String]) -> Result<Value, String> {
     fields.iter().try_fold(value, |value, field| value.member(field, &[]))
 }
 
-/// An upper bound on the steps of a call, excluding its result.
+/// An upper bound on the steps of a call, excluding its result. A value's weight is roughly its
+/// printed length.
 fn cost(function: Function, arguments: &[Value], host: &Interfaces) -> u64 {
     let argument_weight: u64 = arguments.iter().map(Value::weight).sum();
     let addresses = host.addresses().len() as u64;

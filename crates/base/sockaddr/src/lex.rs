@@ -104,7 +104,8 @@ impl Lexer<'_> {
         }
     }
 
-    /// Skips a comment, if there is one, and returns whether to trim the text after it.
+    /// Skips a comment, and returns whether to trim the text after it. `None` if no comment starts
+    /// here.
     fn comment(&mut self, open_at: usize) -> Result<Option<bool>, OffsetError> {
         // After a trim marker, one white space character precedes the comment.
         let after_marker = self.rest().strip_prefix(SPACE).filter(|_| self.at > open_at + 2);

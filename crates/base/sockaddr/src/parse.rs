@@ -28,7 +28,7 @@ pub(crate) fn parse(tokens: &[Token]) -> Result<ParsedTemplate, OffsetError> {
         variables: vec!["$".to_owned()],
         defined: BTreeMap::new(),
         nesting: 0,
-        in_range: 0,
+        range_depth: 0,
     };
     let (body, terminator) = parser.nodes()?;
     match terminator {
@@ -54,7 +54,7 @@ struct Parser<'t> {
     defined: BTreeMap<String, Vec<Node>>,
     nesting: usize,
     /// How many `range` blocks enclose the next token, within its own template.
-    in_range: usize,
+    range_depth: usize,
 }
 
 impl Parser<'_> {
@@ -170,8 +170,8 @@ impl Parser<'_> {
         }
     }
 
-    /// An action that is neither `end` nor `else`. `None` for a `define`, which goes to
-    /// `self.defined` instead.
+    /// Parses an action (Go's term for `{{ … }}`) that is neither `end` nor `else`. `None` for a
+    /// `define`, which goes to `self.defined` instead.
     fn action(&mut self) -> Result<Option<Node>, OffsetError> {
         let at = self.at();
         let keyword = match self.peek_word() {
@@ -187,14 +187,14 @@ impl Parser<'_> {
             "if" => Ok(Some(Node::If(self.branch(&keyword)?))),
             "with" => Ok(Some(Node::With(self.branch(&keyword)?))),
             "range" => {
-                self.in_range += 1;
+                self.range_depth += 1;
                 let branch = self.branch(&keyword);
-                self.in_range -= 1;
+                self.range_depth -= 1;
                 Ok(Some(Node::Range(branch?)))
             }
             "break" | "continue" => {
                 self.close(&keyword)?;
-                if self.in_range == 0 {
+                if self.range_depth == 0 {
                     return Err(OffsetError::new(
                         at,
                         format!("{{{{{keyword}}}}} outside of a range"),
@@ -254,10 +254,10 @@ impl Parser<'_> {
     fn definition(&mut self, at: usize, name: &str, keyword: &str) -> Result<(), OffsetError> {
         self.nest()?;
         let outer = std::mem::replace(&mut self.variables, vec!["$".to_owned()]);
-        let in_range = std::mem::take(&mut self.in_range);
+        let range_depth = std::mem::take(&mut self.range_depth);
         let (body, terminator) = self.nodes()?;
         self.variables = outer;
-        self.in_range = in_range;
+        self.range_depth = range_depth;
         self.nesting -= 1;
         match terminator {
             Terminator::End => {}
@@ -412,7 +412,7 @@ impl Parser<'_> {
             Some(Word::Variable(name)) => {
                 return Err(OffsetError::new(at, format!("undefined variable {name:?}")));
             }
-            Some(Word::Name(name)) => named(at, &name)?,
+            Some(Word::Name(name)) => constant_or_function(at, &name)?,
             Some(Word::LeftParen) => return self.parenthesized(at),
             _ => return Err(self.error_here(format!("unexpected {}", self.describe()))),
         };
@@ -447,7 +447,7 @@ impl Parser<'_> {
     }
 }
 
-fn named(at: usize, name: &str) -> Result<Term, OffsetError> {
+fn constant_or_function(at: usize, name: &str) -> Result<Term, OffsetError> {
     match name {
         "true" => Ok(Term::Bool(true)),
         "false" => Ok(Term::Bool(false)),

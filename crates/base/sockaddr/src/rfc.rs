@@ -123,7 +123,8 @@ pub(crate) fn known() -> impl Iterator<Item = u64> {
     RFCS.iter().map(|(number, _)| *number).filter(|number| *number != NOT_FORWARDABLE)
 }
 
-/// Unlike a network that a user writes, `::ffff:0:0/96` stays an IPv6 network here.
+/// Unlike a network that a user writes, `::ffff:0:0/96` stays an IPv6 network here. Converted to
+/// IPv4, it would match every address.
 fn block_of(text: &str) -> Option<SockAddr> {
     let (ip, prefix) = text.split_once('/')?;
     let prefix = prefix.parse().ok()?;

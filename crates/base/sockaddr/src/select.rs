@@ -26,7 +26,7 @@ pub(crate) enum AddressClass {
     Public,
 }
 
-/// `GetDefaultInterfaces`
+/// `GetDefaultInterfaces`: the addresses of the interface that has the default route.
 pub(crate) fn default_interfaces(host: &Interfaces) -> Addresses {
     let of_default =
         |entry: &&InterfaceAddress| Some(entry.interface.name.as_str()) == host.default_interface();
