@@ -56,14 +56,17 @@ impl BuildEvents {
             instances: Arc::clone(instances),
             cluster,
         });
-        let upkeep = BuildMaintenance::start(
+        let maintenance = BuildMaintenance::start(
             builds.clone(),
             host,
             retention(settings),
             &groups.event_maintenance,
         );
         let redaction = redaction(settings);
-        Ok(Self { ingest: Ingest::new(upkeep, redaction, stream_bytes, &groups.services), builds })
+        Ok(Self {
+            ingest: Ingest::new(maintenance, redaction, stream_bytes, &groups.services),
+            builds,
+        })
     }
 }
 
@@ -86,11 +89,14 @@ fn spool(settings: &Settings) -> anyhow::Result<Spool> {
     })
 }
 
+/// How long builds are kept, and how often the CAS blobs that they refer to are marked as used so
+/// that they last as long. `renew_every` is `None` if the blobs last anyway.
 fn retention(settings: &Settings) -> Retention {
     let keep = settings.events.keep;
     let renew_every = match &settings.bucket {
-        // A blob stays for half of `--expire_after` from its last use. Under a size limit it
-        // competes with all others.
+        // A blob is sure to stay only for half of `--expire_after` from its last use, so it needs
+        // renewal if builds are kept longer. Under `--bucket_size` it can be evicted sooner, so it
+        // is renewed as often as on a disk.
         Some(bucket) => {
             let by_age =
                 bucket.expire_after.filter(|after| *after / 2 < keep).map(|after| after / 4);

@@ -9,7 +9,9 @@ pub(crate) const REMEDY: &str = "Run the worker as root on the machine itself, n
     Linux 5.19 or later and --cache_dir on ext4, XFS or Btrfs. The systemd service needs the \
     drop-in containers.conf.";
 
-/// Starts a sandbox like `strict` whose commands can run containers. The error says why not.
+/// Starts a sandbox whose commands can run containers. `strict` is the configuration of the usual
+/// sandbox; its FUSE layers (`top_layers`) are turned off here. The error is a reason for the
+/// operator.
 pub(crate) async fn start_sandbox(strict: Config) -> Result<LinuxSandbox, String> {
     let config = Config { containers: true, top_layers: false, ..strict };
     let sandbox = bbb_sandbox::start(config).await.map_err(|error| with_causes(&error))?;

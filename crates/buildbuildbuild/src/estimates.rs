@@ -40,8 +40,9 @@ pub(crate) fn scheduler_factory(limits: Limits, store: Arc<dyn ObjectStore>) -> 
 struct EstimatesSaver {
     scheduler: Arc<Scheduler>,
     store: Arc<dyn ObjectStore>,
-    /// The version of the history that is stored. `None` until the object was read, which a write
-    /// would otherwise replace.
+    /// The version of the estimates (`History`) that was saved last; 0 before the first save.
+    /// `None` until the object has been read. Nothing is saved until then, because that would
+    /// overwrite unread estimates.
     saved_version: Option<u64>,
 }
 

@@ -7,7 +7,7 @@ use crate::flags::{ClusterFlags, Settings};
 /// Warns if unauthenticated remote clients can run commands.
 pub(crate) fn open_executor_warning(settings: &Settings, bound: SocketAddr) -> Option<String> {
     let guarded = settings.access.needs_credential() || settings.has_client_ca();
-    let open = settings.takes_actions() && !guarded && !bound.ip().is_loopback();
+    let open = settings.accepts_actions() && !guarded && !bound.ip().is_loopback();
     let machines = match settings.worker_slots {
         0 => "the machines of this cluster",
         _ => "this machine",

@@ -45,8 +45,8 @@ async fn handle(
         _ => return (StatusCode::BAD_REQUEST, "give one of build=ID and user=NAME\n".into()),
     };
     let (kind, name) = query[0];
-    // A failed request may have removed a part. The name of a user must not outlive the request in
-    // the audit table.
+    // A failed request is audited too, because it may have removed some data. The audit row omits a
+    // user's name, which would otherwise stay recorded there.
     if !matches!(outcome, Ok(false)) {
         let detail =
             if kind == "build" { format!("the build {name}") } else { "a user".to_owned() };
@@ -78,8 +78,8 @@ struct RecordedData {
 }
 
 impl RecordedData {
-    /// A build has events and no rows if its node records none. All builds with this invocation id
-    /// are deleted.
+    /// Deletes all builds with this invocation id. Events are also looked up directly, because a
+    /// node with `--insight_keep=0` stores events but no rows.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {
         let id = bbb_rows::InvocationAttemptId::parse(id).invocation;
         let had_events = self.events.get(id).await?.is_some();

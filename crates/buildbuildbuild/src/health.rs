@@ -62,9 +62,10 @@ pub(crate) struct NodeHealth {
     view: Option<watch::Receiver<Arc<ClusterView>>>,
     /// This node's own findings, by the id of their kind.
     diagnoses: Arc<Mutex<BTreeMap<&'static str, Diagnosis>>>,
+    /// The findings and slots of the cluster's workers, from the scheduler.
     fleet: Arc<Mutex<Fleet>>,
     /// When the latest finished round of [`bucket::watch`] began. `None` without a bucket.
-    bucket_round_began: Option<watch::Sender<Instant>>,
+    bucket_check_began: Option<watch::Sender<Instant>>,
     identities: Option<Arc<Identities>>,
 }
 
@@ -90,7 +91,7 @@ impl NodeHealth {
             view: peers.as_ref().map(|peers| peers.view.clone()),
             diagnoses: Arc::default(),
             fleet: Arc::default(),
-            bucket_round_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
+            bucket_check_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
             identities,
         };
         let watching = disk::watch(disk, bucket.is_some(), this.clone());
@@ -153,7 +154,8 @@ impl NodeHealth {
         let first = kinds::ALL.iter().find(|kind| diagnoses.contains_key(kind.id));
         self.healthz.set(first.map(|kind| kind.state).unwrap_or_default());
         drop(diagnoses);
-        // The log escapes quotes, which would break a command in the diagnosis's own remedy.
+        // Log the kind's general remedy. The diagnosis's own may contain a shell command, which the
+        // log's escaping of quotes would break.
         let FindingKind { id: finding, remedy, .. } = *kind;
         match diagnosis.map(|diagnosis| diagnosis.cause) {
             None => tracing::info!(finding, "Health finding cleared"),
@@ -176,7 +178,7 @@ impl NodeHealth {
     pub(crate) async fn refresh(&self) {
         self.healthz.query();
         let requested_at = Instant::now();
-        let Some(round_began) = self.bucket_round_began.as_ref() else { return };
+        let Some(round_began) = self.bucket_check_began.as_ref() else { return };
         if !self.has(&kinds::BUCKET_FAILING) {
             let mut round_began = round_began.subscribe();
             let is_known = |at: &Instant| *at >= requested_at || self.has(&kinds::BUCKET_FAILING);
@@ -188,6 +190,7 @@ impl NodeHealth {
 
     /// The findings of all members and workers, the most important first.
     pub(crate) fn findings(&self) -> Vec<Finding> {
+        // A query keeps the bucket's check running for a while.
         self.healthz.query();
         findings::merge(
             &self.name,
@@ -207,7 +210,7 @@ impl NodeHealth {
         lock(&self.diagnoses).contains_key(kind.id)
     }
 
-    /// This node's own findings, as it advertises them to other members.
+    /// This node's own findings, as the bit set that it gossips to other members.
     pub(crate) fn bits(&self) -> u64 {
         kinds::ALL.iter().filter(|kind| self.has(kind)).map(|kind| kind.bit).sum()
     }
@@ -230,7 +233,8 @@ impl NodeHealth {
         self.view.as_ref().map(|view| Arc::clone(&view.borrow()))
     }
 
-    /// `slots` are those of this node and of external workers.
+    /// `slots` are those of this node and of external workers. `refusals` counts the actions that
+    /// no worker matched.
     fn check_workers(&self, workers: &mut WorkerCheck, slots: u64, refusals: u64) {
         let mut sample = WorkerSample { slots, refusals, others_refuse: false };
         for member in self.view().iter().flat_map(|view| view.others()) {
@@ -239,7 +243,8 @@ impl NodeHealth {
             sample.others_refuse |= findings::advertises(&properties.load, &kinds::REFUSED_ACTIONS);
         }
         let verdict = workers.update(Instant::now(), sample);
-        // In this order a node is never `refused actions` on its way to or from `no worker`.
+        // `NO_WORKER` is set first and cleared last, so that `/healthz` does not briefly show the
+        // lesser state `refused actions` between the two calls.
         if verdict.no_worker.is_some() {
             self.report(&kinds::NO_WORKER, verdict.no_worker);
             self.report(&kinds::REFUSED_ACTIONS, verdict.refused_actions);
@@ -250,8 +255,8 @@ impl NodeHealth {
     }
 }
 
-/// Calls `report` with the findings that a member's sandbox and an external worker's have in
-/// common.
+/// Calls `report` after each of the sandbox's tests of a bridge network, with the cause if actions
+/// must share the host's ports instead. Nodes and external workers both use it.
 pub(crate) fn watch_sandbox(
     worker: &WorkerCapabilities,
     tasks: &TaskGroup,

@@ -121,7 +121,7 @@ async fn log_out(
     let client = bbb_port::client::of(&headers, &extensions);
     match gate.authenticator().authenticate(&headers, &client).await {
         Ok(caller) => identities.sign_out(&caller, &headers).await.map_err(http_error),
-        // The login has ended already.
+        // The token is no longer valid, so there is nothing to revoke.
         Err(Error::Invalid(_)) => Ok(()),
         Err(fault) => Err(http_error(fault)),
     }

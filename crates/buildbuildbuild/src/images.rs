@@ -94,12 +94,12 @@ async fn handle(
 fn parse(query: &[(String, String)], headers: &HeaderMap) -> anyhow::Result<ImageRequest> {
     let value =
         |wanted| query.iter().find(|(name, _)| name == wanted).map_or("", |(_, value)| value);
-    let login = registry_credentials(headers)?;
+    let credentials = registry_credentials(headers)?;
     Ok(ImageRequest {
         instance: value("instance").parse::<InstanceName>()?,
         reference: value("image").to_owned(),
         architecture: ARCHITECTURE.to_owned(),
-        credentials: login.map(|it| PullCredentials {
+        credentials: credentials.map(|it| PullCredentials {
             username: it.username.clone(),
             password: it.password.clone(),
         }),

@@ -72,7 +72,7 @@ pub fn run(
     files.extend(hash.map(|hash| (POLICY_FILE, POLICY.replace("HASH", &hash.to_string()))));
     if settings.cluster.is_some() {
         let suits_all = |setting: &RawSetting| {
-            !MACHINE_FLAGS.contains(&&*setting.name) || is_generic(&setting.value)
+            !MACHINE_FLAGS.contains(&&*setting.name) || suits_every_machine(&setting.value)
         };
         files.push(("other-machines.env", env_file(&flags, &inherited, suits_all)?));
     }
@@ -98,8 +98,8 @@ fn with_init_defaults(sources: &Sources, policy: Option<&Path>) -> anyhow::Resul
     let is_cluster = has(&["bucket"]);
     let additions = [
         (!has(&["worker_slots"]), "worker_slots", "auto".to_owned()),
-        // As in the package's file, which this one replaces. Actions without a sandbox could read
-        // these secrets.
+        // Require the sandbox, as the Debian package's settings do. Without one, actions could read
+        // the secrets in the generated files.
         (!has(&["sandbox"]), "sandbox", "namespaces".to_owned()),
         (
             !has(&["required_header", "tls_client_ca"]),
@@ -112,7 +112,8 @@ fn with_init_defaults(sources: &Sources, policy: Option<&Path>) -> anyhow::Resul
             policy.unwrap_or(Path::new("")).to_string_lossy().into_owned(),
         ),
         (is_cluster && !has(&["secret_key", "secret_key_file"]), "secret_key", secret()),
-        // Broadcasts do not cross subnets, and clouds drop them.
+        // Discover nodes through the bucket, because the default UDP broadcasts do not cross
+        // subnets, and clouds drop them.
         (is_cluster && !has(&["join", "autojoin_s3"]), "autojoin_s3", "members".to_owned()),
         (is_cluster && !has(&["expire_after"]), "expire_after", "30d".to_owned()),
     ];
@@ -142,7 +143,7 @@ fn absolute(RawSetting { name, value, .. }: &RawSetting) -> anyhow::Result<Strin
 }
 
 /// Whether an address means the same on every machine.
-fn is_generic(value: &str) -> bool {
+fn suits_every_machine(value: &str) -> bool {
     value.contains("{{")
         || value.parse().is_ok_and(|address: std::net::IpAddr| address.is_unspecified())
 }
@@ -162,7 +163,8 @@ fn env_file(
                 0 => String::new(),
                 earlier => format!("_{}", earlier + 1),
             };
-        // An empty variable counts as unset.
+        // An empty `--autojoin_udp` means off, but an empty variable counts as unset, so write
+        // `false`.
         let value = if setting.name == "autojoin_udp" && setting.value.is_empty() {
             "false"
         } else {
@@ -194,7 +196,7 @@ fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
 /// With a policy file, the required header is for administrators, and developers get `token`.
 fn bazelrc(settings: &Settings, token: Option<&str>) -> String {
     let server = settings.grpc_url(settings.listen);
-    let role = if settings.takes_actions() { "executor" } else { "cache" };
+    let role = if settings.accepts_actions() { "executor" } else { "cache" };
     let mut options = vec![
         format!("--remote_{role}={server}"),
         format!("--jobs={}", (2 * settings.worker_slots).max(50)),

@@ -55,13 +55,14 @@ impl Insight {
         let objects = object_folder(bucket, disk, &format!("{FOLDER}/{VERSION}"))
             .context("cannot use the folder for recorded rows (--cache_dir); check its permissions and free space")?;
         let store = RowArchive::new(Arc::clone(&objects));
-        let half = usize::try_from(memory_bytes.max(MIN_MEMORY_BYTES) / 2)?;
-        let (recorder, receiver) = Recorder::new(&settings.node_name, half);
+        // The recorder and the row writer each get half of the memory.
+        let buffer_bytes = usize::try_from(memory_bytes.max(MIN_MEMORY_BYTES) / 2)?;
+        let (recorder, receiver) = Recorder::new(&settings.node_name, buffer_bytes);
         let recorder = if settings.insight_keep.is_zero() { Recorder::off() } else { recorder };
-        let row_writer = RowWriter::new(store.clone(), recorder.clone(), half);
+        let row_writer = RowWriter::new(store.clone(), recorder.clone(), buffer_bytes);
         if recorder.is_on() {
             row_writer.spawn_writer(receiver, tasks);
-            Compactor::new(store.clone()).spawn(schedule(settings.insight_keep), tasks);
+            Compactor::new(store.clone()).spawn(compaction_schedule(settings.insight_keep), tasks);
         }
         let folder = disk.dir().join(FOLDER);
         let max_bytes = settings.cache_size_bytes / DISK_SHARE;
@@ -109,7 +110,8 @@ pub(crate) fn object_folder(
     Ok(Arc::new(PrefixStore::new(files.with_fsync(true).with_automatic_cleanup(true), root)))
 }
 
-fn schedule(keep: Duration) -> CompactionSchedule {
+/// Hourly compaction of the row archive. `COMPACTION` shortens the waits only in tests.
+fn compaction_schedule(keep: Duration) -> CompactionSchedule {
     let hourly = CompactionSchedule::hourly(keep);
     CompactionSchedule {
         pass_every: COMPACTION.shorten(hourly.pass_every),

@@ -12,7 +12,7 @@ const NOISY_LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_util", "reqwest", "rustls", "tonic", "tower"];
 
 /// `fuser` warns of every kind of request that is refused on purpose, and of each reply to a killed
-/// action.
+/// action, so its log is turned off.
 const WITHOUT_FUSER: &str = "fuser=off";
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
@@ -88,7 +88,7 @@ fn translate_released(directives: &str) -> Vec<String> {
     // Two targets may translate to one path. The longer one must come last to win.
     levels.sort_by_key(|(target, _)| target.len());
     let translated = levels.into_iter().flat_map(|(target, level)| {
-        // The modules of the bucket have moved twice.
+        // Translate twice, because the modules of the bucket have moved twice.
         let paths = current_paths(target)
             .flat_map(|path| current_paths(&path).collect::<Vec<_>>().into_iter().chain([path]));
         paths.map(move |path| format!("{path}={level}"))
@@ -96,8 +96,8 @@ fn translate_released(directives: &str) -> Vec<String> {
     translated.collect()
 }
 
-/// The paths that have the lines which `target` selected in a released version, unless `target`
-/// still selects them.
+/// Today's paths of the modules that `target` selected in a released version. Paths that `target`
+/// still matches are left out.
 fn current_paths(target: &str) -> impl Iterator<Item = String> {
     RELEASED_PATHS.into_iter().filter_map(move |(released, current)| {
         if released.starts_with(target) {

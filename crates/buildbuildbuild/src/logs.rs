@@ -42,6 +42,7 @@ impl NodeLogs {
         let instances = Arc::clone(instances);
         let local =
             LocalLogs::start(node_name, written.clone(), instances, stores, tasks, leaving)?;
+        // Has the disk store recreate the folder if another program deletes it.
         disk.keep_folder(&written, |_| Ok(()))?;
         let all: Arc<dyn Logs> = match membership {
             Some(membership) => Arc::new(membership.cluster_logs(&local)),

@@ -49,8 +49,9 @@ fn main() -> ExitCode {
 /// Sets up glibc's allocator, before the first thread starts.
 fn tune_allocator() {
     bbb_sandbox::limit_malloc_arenas();
-    // Lets the arenas keep blocks of this size. Otherwise every large call returns its buffers to
-    // the kernel, and the next one takes a fault for each page.
+    // Freeing one block of this size raises glibc's dynamic mmap threshold, so the arenas keep such
+    // blocks. Otherwise every large call returns its buffers to the kernel, and the next one takes
+    // a fault for each page.
     drop(std::hint::black_box(Vec::<u8>::with_capacity(REUSED_BLOCK_BYTES)));
 }
 

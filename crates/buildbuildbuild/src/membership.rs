@@ -43,6 +43,7 @@ pub(crate) struct Membership {
     cluster: MembershipHandle,
     connections: Arc<Connections>,
     tier: Arc<PeerTier>,
+    /// The handshake in which nodes exchange their properties and check that they share a bucket.
     introductions: Arc<Introductions>,
     tls: NodeTls,
     ring: KeyRing,
@@ -82,8 +83,9 @@ impl AdvertisedProperties {
 }
 
 impl Membership {
-    /// Starts gossip in `gossip` and peer connections in `peers`. `listening` is the node's TCP
-    /// address. Discovery starts later, in [`Self::start_discovery`].
+    /// Starts gossip and the peer connections, in the task groups `gossip` and `peers`. `listening`
+    /// is the node's TCP address. `hints_bytes` is the memory for hints about which node caches a
+    /// blob. Discovery starts later, in [`Self::start_discovery`].
     ///
     /// The node writes a mark object to the bucket, and names it when it introduces itself to a
     /// peer. The peer thereby checks that both use the same bucket.
@@ -120,13 +122,13 @@ impl Membership {
             .await
             .context("cannot write this node's mark to the bucket")?;
         let connections = Connections::new(tls.client(), NodeTls::server_name(), peers);
-        let writers = bbb_node_rpc::WriteBackNodes::new(Arc::clone(&connections), peers);
+        let write_back_nodes = bbb_node_rpc::WriteBackNodes::new(Arc::clone(&connections), peers);
         let introductions = Introductions::new(
             Arc::clone(bucket),
             mark,
             Arc::clone(&own),
             Arc::clone(&connections),
-            Arc::clone(&writers),
+            Arc::clone(&write_back_nodes),
         );
         let envelope = GossipEnvelope {
             sealer: Sealer::new(&ring, SealPurpose::Gossip),
@@ -147,7 +149,7 @@ impl Membership {
             Arc::clone(bucket) as _,
             cluster.view(),
             Arc::clone(&connections),
-            writers,
+            write_back_nodes,
             peers,
         );
         Ok(Self { cluster, connections, tier, introductions, tls, ring, bound, advertised })
@@ -176,11 +178,11 @@ impl Membership {
             let list = BucketDiscovery::new(bucket.objects(), bucket.key(key).as_ref(), &self.ring);
             methods.push(("autojoin s3", Box::new(list)));
         }
-        for (name, way) in methods {
-            tracing::info!("Looking for other nodes by {way}");
+        for (name, discovery) in methods {
+            tracing::info!("Looking for other nodes by {discovery}");
             let context =
                 DiscoveryContext::new(self.cluster.view(), self.cluster.candidates(), tasks.stop());
-            tasks.spawn(name, async move { way.run(context).await });
+            tasks.spawn(name, async move { discovery.run(context).await });
         }
         Ok(())
     }
@@ -197,12 +199,12 @@ impl Membership {
         ClusterDispatch::start(settings, self.cluster.view(), transport, scheduler)
     }
 
-    /// Forwards asset fetches to their owners.
+    /// Forwards each asset fetch to the node that owns the asset.
     pub(crate) fn asset_forwarder(&self) -> AssetForwarder {
         AssetForwarder(SharedAssets::new(self.cluster.view(), Arc::clone(&self.connections)))
     }
 
-    /// Forwards pulls of images to their owners.
+    /// Forwards each image pull to the node that owns the image.
     pub(crate) fn cluster_images(&self, local: Registries) -> SharedImages {
         SharedImages::new(local, self.cluster.view(), Arc::clone(&self.connections))
     }

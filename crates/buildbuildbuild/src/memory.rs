@@ -25,7 +25,7 @@ pub(crate) struct MemorySplit {
     pub(crate) fetches_bytes: u64,
     /// Blobs from other nodes: on their way to the disk, or kept until they are read again.
     pub(crate) peers_bytes: u64,
-    /// Blob location hints.
+    /// Hints about which nodes cache a blob.
     pub(crate) hints_bytes: u64,
     /// Results recently read from the bucket.
     pub(crate) results_bytes: u64,
@@ -39,8 +39,8 @@ pub(crate) struct MemorySplit {
     pub(crate) events_bytes: u64,
 }
 
-/// A node with the embedded store alone.
-const EMBEDDED: MemorySplit = MemorySplit {
+/// The shares, not yet bytes, of a node with only its disk.
+const WITHOUT_BUCKET: MemorySplit = MemorySplit {
     requests_bytes: 11,
     node_requests_bytes: 0,
     uploads_bytes: 6,
@@ -58,7 +58,7 @@ const EMBEDDED: MemorySplit = MemorySplit {
     events_bytes: 1,
 };
 
-/// A node with a bucket.
+/// The shares of a node with a bucket.
 const WITH_BUCKET: MemorySplit = MemorySplit {
     requests_bytes: 5,
     node_requests_bytes: 1,
@@ -79,8 +79,8 @@ const WITH_BUCKET: MemorySplit = MemorySplit {
 
 impl MemorySplit {
     /// The split of a node without a bucket.
-    pub(crate) const fn embedded(memory_bytes: u64) -> Self {
-        EMBEDDED.scaled_to(memory_bytes)
+    pub(crate) const fn without_bucket(memory_bytes: u64) -> Self {
+        WITHOUT_BUCKET.scaled_to(memory_bytes)
     }
 
     /// The split of a node with a bucket.
@@ -103,7 +103,7 @@ impl MemorySplit {
         self.blobs_bytes - self.history_bytes() - self.compressed_bytes()
     }
 
-    /// The part of `peers_bytes` for small blobs that were read once.
+    /// The part of `peers_bytes` for small blobs from other nodes that were read only once so far.
     pub(crate) const fn first_reads_bytes(self) -> u64 {
         self.peers_bytes / 4
     }
@@ -161,7 +161,7 @@ impl MemorySplit {
 }
 
 const _: () = assert!(
-    EMBEDDED.sum() == TOTAL_SHARES && WITH_BUCKET.sum() == TOTAL_SHARES,
+    WITHOUT_BUCKET.sum() == TOTAL_SHARES && WITH_BUCKET.sum() == TOTAL_SHARES,
     "the memory shares must add up to the total"
 );
 
@@ -207,7 +207,9 @@ mod tests {
             folders.push(reapi::DirectoryNode { name: format!("package-{number:05}"), digest });
         }
         let root = store(Vec::new(), folders).await;
-        for split in [MemorySplit::embedded(MEMORY_BYTES), MemorySplit::with_bucket(MEMORY_BYTES)] {
+        for split in
+            [MemorySplit::without_bucket(MEMORY_BYTES), MemorySplit::with_bucket(MEMORY_BYTES)]
+        {
             let cache = Arc::new(TreeCache::new(split.trees_bytes));
             let trees = Trees::new(InstanceName::default(), Arc::clone(&cas), cache);
             assert_eq!(trees.subtree(root).await.unwrap().totals().files, 25_000);

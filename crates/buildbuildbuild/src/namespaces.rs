@@ -112,7 +112,8 @@ fn obstacles(error: &StartError, read_proc: &dyn Fn(&str) -> String) -> Vec<Obst
         StartError::Setup { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
             restrictions(read_proc)
         }
-        // `/proc` is first mounted for a trial, and a seccomp filter can kill the launcher.
+        // Restrictions can cause these errors too: a masked `/proc` first fails the sandbox's test
+        // command (`Trial`), and a seccomp filter can kill the launcher (`Ended`).
         StartError::Trial(_) | StartError::Ended => restrictions(read_proc),
         _ => Vec::new(),
     }

@@ -83,6 +83,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     .await?;
     load_sources(&stores, scheduler, &health).spawn_sampler(load, &groups.gossip);
     let port = dependencies.port(gate, web_ui_router, client_tls, &groups);
+    // `_backlog` keeps the socket open until the exit, so late clients queue and are not refused.
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
         groups: &groups,
@@ -129,7 +130,7 @@ async fn open_bucket_until_signal(
 fn memory_split(settings: &Settings) -> MemorySplit {
     match settings.bucket {
         Some(_) => MemorySplit::with_bucket(settings.memory_bytes),
-        None => MemorySplit::embedded(settings.memory_bytes),
+        None => MemorySplit::without_bucket(settings.memory_bytes),
     }
 }
 

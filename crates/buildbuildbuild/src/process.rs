@@ -23,7 +23,8 @@ pub fn conceal_secrets(flags: &Flags) {
     let is_secret_variable = |name: &str, value: &str| {
         let sets =
             |setting: &&RawSetting| matches!(&setting.origin, Origin::Variable(it) if it == name);
-        // A variable that a flag overrides is not among the given values.
+        // A variable that the command line overrides is not in `secrets`, so variables are also
+        // judged by their names.
         let is_header = name.to_ascii_uppercase().contains("HEADER");
         let is_cloud_key = CloudVariable::named(name).is_some_and(|(_, kind)| kind.is_secret());
         secrets.iter().any(sets)
@@ -52,8 +53,8 @@ pub(crate) fn threads() -> u64 {
 }
 
 fn proc_status_field(field: &str) -> Option<u64> {
-    let proc_status_field = std::fs::read_to_string("/proc/self/status").ok()?;
-    let value = proc_status_field.lines().find_map(|line| line.strip_prefix(field))?;
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix(field))?;
     value.split_whitespace().next()?.parse().ok()
 }
 

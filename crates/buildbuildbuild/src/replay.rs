@@ -17,14 +17,15 @@ use crate::namespaces::NamespaceRefusal;
 /// How often the command's output is passed on.
 const COPY_EVERY: Duration = Duration::from_millis(50);
 
-/// An implementation of [`bbb_client::ImageRunner`].
+/// Runs the command in its image, and returns its exit code. It is a [`bbb_client::ImageRunner`].
 pub fn in_image(action: ImageCommand) -> BoxFuture<'static, anyhow::Result<i32>> {
     async move {
         let outcome = tokio::select! {
             outcome = run(&action) => outcome,
             _ = ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         };
-        // An overlay leaves folders that `TempDir` cannot enter.
+        // An overlay leaves folders that `TempDir` cannot enter, so it could not delete them
+        // itself.
         let _ = bbb_sandbox::remove_tree(action.scratch.path());
         outcome
     }

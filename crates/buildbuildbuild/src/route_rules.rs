@@ -8,14 +8,15 @@ use bbb_grpc::{
     RouteRule,
 };
 
-/// A route that is missing here is for administrators only, and fails a test.
+/// `Everywhere` requires the right in all REAPI instances. A route that is missing here is for
+/// administrators only, and fails a test.
 pub(crate) static RULES: &[RouteRule] = &[
     (Method::GET, "/access/whoami", Everywhere(Rights::NONE)),
     (Method::GET, "/access/login", Everywhere(Rights::NONE)),
     (Method::DELETE, "/access/login", Everywhere(Rights::NONE)),
     (Method::GET, "/metrics", Everywhere(Rights::METRICS)),
     (Method::GET, "/api/v1/scale", Everywhere(Rights::METRICS)),
-    // These name users, targets and hosts.
+    // These show users, targets and hosts, so they need the same right as the web UI.
     (Method::GET, "/cluster", Everywhere(Rights::PAGES)),
     (Method::GET, "/status", Everywhere(Rights::PAGES)),
     (Method::GET, "/status.json", Everywhere(Rights::PAGES)),

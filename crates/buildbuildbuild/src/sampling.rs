@@ -22,7 +22,7 @@ use crate::{
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(60);
 const IDLE_PERIOD: Duration = Duration::from_secs(3600);
-/// The most worker pools in one period. Clients can invent their names.
+/// The most worker pools in one period. The limit is needed because clients can name any pool.
 const MAX_POOLS: usize = 256;
 
 /// The parts of a node that are sampled.

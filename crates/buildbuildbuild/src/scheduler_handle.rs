@@ -67,7 +67,7 @@ impl SchedulerHandle {
     /// False if the scheduler does not answer.
     pub(crate) async fn has_stranded_actions(&self) -> bool {
         let snapshot = self.dispatch().snapshot().await.unwrap_or_default();
-        snapshot.queues.iter().any(|pool| pool.queued > 0 && pool.slots == 0 && !pool.is_asleep)
+        snapshot.queues.iter().any(|queue| queue.queued > 0 && queue.slots == 0 && !queue.is_asleep)
     }
 
     /// The scheduler's state, if this node runs it.
@@ -96,8 +96,9 @@ pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
     for queue in &snapshot.queues {
         let load =
             loads.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
-        // Workers take more actions than they have slots. A leader of an earlier release does not
-        // report which of them wait.
+        // Workers lease more actions than they have slots, and those that wait for a slot count as
+        // queued. A leader of an earlier release does not report `without_slot`, so the number is
+        // also capped at the slots.
         let running = (queue.executing.saturating_sub(queue.without_slot) as u64).min(queue.slots);
         load.running += running;
         load.queued += (queue.queued + queue.executing) as u64 - running;

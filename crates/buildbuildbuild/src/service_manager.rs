@@ -24,7 +24,7 @@ pub(crate) fn notify_ready(scheduler: Option<SchedulerHandle>, tasks: &TaskGroup
         let feeding = async {
             loop {
                 // This answers only if the runtime and the task that holds the node's operations
-                // are alive.
+                // are alive. If either hangs, the watchdog is not fed, and systemd ends the node.
                 if let Some(scheduler) = &scheduler {
                     scheduler.local_work().await;
                 }

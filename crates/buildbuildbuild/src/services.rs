@@ -61,7 +61,7 @@ pub(crate) struct ServiceDependencies<'a> {
     pub(crate) bucket: Option<&'a Arc<Bucket>>,
     pub(crate) tiers: Option<&'a Arc<Tiers>>,
     pub(crate) instances: &'a Arc<Instances>,
-    pub(crate) member: &'a Arc<NodeCoordinator>,
+    pub(crate) coordinator: &'a Arc<NodeCoordinator>,
     pub(crate) scheduler: &'a SchedulerHandle,
     pub(crate) offer: &'a WorkerOffer,
     pub(crate) health: &'a NodeHealth,
@@ -101,7 +101,7 @@ impl ServiceDependencies<'_> {
     pub(crate) fn port(
         &self,
         gate: Gate,
-        site: Option<Router>,
+        web_ui: Option<Router>,
         client_tls: Option<Arc<ClientTls>>,
         groups: &TaskGroups,
     ) -> Port {
@@ -117,7 +117,7 @@ impl ServiceDependencies<'_> {
             .with_service(self.gateway(gate, groups).into_server())
             .with_operator_routes(routes, route_rules::RULES)
             .with_other_protocol(Arc::new(tool_caches::ToolCacheProtocol(tool_caches)))
-            .with_web_ui(site);
+            .with_web_ui(web_ui);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
             .with_open_files(crate::open_files::limit());
@@ -125,7 +125,7 @@ impl ServiceDependencies<'_> {
             port = port.with_client_tls(tls);
         }
         if let Some((membership, tiers)) = self.cluster {
-            // Other nodes upload nothing.
+            // Other nodes upload nothing, so their upload budget is 0.
             let budgets = Budgets::new(memory.node_requests_bytes, 0);
             let mut services = self.peer_services(&budgets, membership, tiers);
             if let SchedulerHandle::Cluster(dispatch) = self.scheduler {
@@ -174,7 +174,7 @@ impl ServiceDependencies<'_> {
         Gateway {
             gate,
             dispatch: self.scheduler.dispatch(),
-            member: Arc::clone(self.member),
+            member: Arc::clone(self.coordinator),
             images: Arc::clone(&self.images.shared),
             default_image: self.settings.images.default.clone(),
             tasks: groups.scheduler.clone(),
@@ -206,7 +206,7 @@ impl ServiceDependencies<'_> {
                 let BackingStore { cas, results } = store_of(name);
                 let trees = Arc::new(TreeCache::new(0));
                 let trees = Arc::new(Trees::new(name.clone(), Arc::clone(&cas), trees));
-                // No service for peers reads records.
+                // `records` only fills the field: no service for peers reads it.
                 Stores { cas, action_cache: results, records: disk.records(name), trees }
             })
         };
@@ -219,10 +219,10 @@ impl ServiceDependencies<'_> {
         }));
         let shared = Gate::for_nodes(Arc::new(shared));
         let local_cache = Gate::for_nodes(Arc::new(local_cache));
-        // A batch that a peer asks of this owner holds reply memory while it waits for the disk of
-        // a blob's location. With one budget for both, two nodes could wait for each other. Only
-        // this budget's share for replies is used, and that is as large as the share of `budgets`
-        // for gzip, which nodes do not send.
+        // `/near` needs a budget of its own. A peer's batch read holds reply memory here while this
+        // node reads from another node's `/near`, so with one budget two nodes could deadlock. This
+        // costs no extra memory: `/near` uses only its share for replies, which equals the share of
+        // `budgets` for gzip, and nodes never send gzip.
         let local_budgets = Budgets::new(self.memory.node_requests_bytes / 2, 0);
         let accepts_pushes = false;
         Services::for_nodes(

@@ -27,8 +27,8 @@ pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
 const MIN_GRACE: Duration = Duration::from_secs(1);
 
 /// How long open calls may delay the exit while actions are queued that no worker is left to run.
-/// The scheduler fails such actions after 30 s.
-const MAX_STALL: Duration = Duration::from_secs(20);
+/// The scheduler fails such actions after 30 s, so this node must exit and restart before then.
+const MAX_QUEUE_STALL: Duration = Duration::from_secs(20);
 
 /// How often conditions without a notification are checked.
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -46,7 +46,7 @@ pub(crate) struct Shutdown<'a> {
     pub(crate) port: Drain,
     pub(crate) drain_timeout: Duration,
     /// Whether the cluster had external workers when the drain began. They can reconnect to any
-    /// other node.
+    /// other node, so a member without slots then counts as having workers.
     pub(crate) has_external_workers: OnceLock<bool>,
 }
 
@@ -109,14 +109,15 @@ impl Shutdown<'_> {
         tokio::select! {
             _ = timeout_at(deadline, self.port.finish_operations()) => {}
             () = poll_until(|| !self.has_other_workers()) => {}
-            // Some operations may suit only this node's worker, and fail unless it is back soon.
+            // Some operations may suit only this node's worker, and fail unless the node restarts
+            // soon, so stop waiting for them.
             () = worker_stopped.then(|_| self.actions_stranded()) => {}
         }
     }
 
-    /// Resolves after `MAX_STALL` at the earliest, when no worker can run some queued action.
+    /// Resolves after `MAX_QUEUE_STALL` at the earliest, when no worker can run some queued action.
     async fn actions_stranded(&self) {
-        sleep(MAX_STALL).await;
+        sleep(MAX_QUEUE_STALL).await;
         while !self.scheduler.has_stranded_actions().await {
             sleep(POLL_SCHEDULER_EVERY).await;
         }
@@ -134,10 +135,11 @@ impl Shutdown<'_> {
         let _ = timeout(time_left(deadline) / 2, poll_until(|| !tiers.is_writing_back())).await;
     }
 
-    /// Resolves when queued actions should no longer wait for this node to restart. That is after
-    /// `MAX_STALL`, while this node has unfinished operations and no other node has a worker.
+    /// Resolves when the drain should be cut short, because queued actions need this node to
+    /// restart: `MAX_QUEUE_STALL` has passed, this node has unfinished operations, and no other
+    /// node has a worker.
     async fn queue_stalled(&self) {
-        sleep(MAX_STALL).await;
+        sleep(MAX_QUEUE_STALL).await;
         while self.has_other_workers() || self.scheduler.local_work().await.accepted == 0 {
             sleep(POLL_EVERY).await;
         }

@@ -108,7 +108,7 @@ fn last_lines(settings: &Settings) -> impl Iterator<Item = String> {
 
 /// Where clients find the node, and what they need.
 fn client_line(settings: &Settings, bound: SocketAddr) -> String {
-    let role = if settings.takes_actions() { "executor" } else { "cache" };
+    let role = if settings.accepts_actions() { "executor" } else { "cache" };
     let header = settings
         .access
         .client_header()
@@ -154,7 +154,7 @@ fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) ->
 
 /// The bucket and its retention.
 fn bucket_line(bucket: &BucketFlags) -> String {
-    // Another node's longer --expire_after wins.
+    // The text says "at least", because another node's longer `--expire_after` would win.
     let how_long = match (bucket.expire_after, bucket.size_bytes) {
         (age, Some(size_bytes)) => format!(
             "for at least {} after it was last written or looked up, and longer within {},",

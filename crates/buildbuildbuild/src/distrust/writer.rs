@@ -45,6 +45,8 @@ async fn handle(
     let entry = |name: &str| {
         identities.writers().all().into_iter().find(|it| it.kind == kind && it.name == name)
     };
+    // Only identities have short forms, such as `ci` for `token:ci`. A DELETE that names an
+    // existing entry exactly is not expanded, so that every entry can be withdrawn.
     let is_literal = !is_identity || method == Method::DELETE && entry(typed).is_some();
     let name = &if is_literal { typed.to_owned() } else { identities.full_name(typed) };
     let before = (method == Method::PUT).then(|| parse_body(&body)).transpose()?;
@@ -70,15 +72,15 @@ async fn handle(
     let state = entry(name)
         .as_ref()
         .map_or_else(|| format!("The {kind} {name:?} has no cutoff of its own."), describe_writer);
-    let others = if method.is_safe() { "" } else { " Other nodes follow within 10 s." };
-    let users = match affected_builds(&index, kind, name).await {
+    let propagation_note = if method.is_safe() { "" } else { " Other nodes follow within 10 s." };
+    let builds_text = match affected_builds(&index, kind, name).await {
         (false, _) if !is_known().await => format!(
             "Warning: the name matches nothing that is recorded, so check the spelling of the {kind}. \
              Records take some seconds to arrive, old ones are not searched, and --insight_keep=0 keeps none.\n"
         ),
         (_, lines) => lines,
     };
-    Ok(format!("{state}{others}\n{users}"))
+    Ok(format!("{state}{propagation_note}\n{builds_text}"))
 }
 
 fn parse_writer(query: &[(String, String)]) -> Result<(WriterKind, &str), HttpError> {

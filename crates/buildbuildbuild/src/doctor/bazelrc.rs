@@ -62,7 +62,8 @@ fn own_url(settings: &Settings) -> String {
     format!("{scheme}://{}", settings.client_address(settings.listen))
 }
 
-/// Another host or port may be a load balancer, which may also end TLS.
+/// Checks the scheme and the port of a server URL. Another port gets only a warning and no TLS
+/// check, because it may belong to a load balancer that terminates TLS.
 fn check_url(check: &mut Check<'_>, flag: &str, text: &str, settings: &Settings) {
     let fix = format!("Use --{flag}={}", own_url(settings));
     // Without a scheme, Bazel uses TLS.
@@ -98,7 +99,8 @@ fn check_credentials(check: &mut Check<'_>, options: &BazelOptions, settings: &S
         );
     }
     let access = &settings.access;
-    // Only a running node knows which tokens are valid.
+    // With `--policy` the headers are not checked, because only a running node knows which tokens
+    // are valid.
     let Some(header) = access.header().filter(|_| access.policy.is_none()) else { return };
     let name = &header.name;
     // A credential helper supplies headers that are not in the file.
@@ -141,7 +143,7 @@ fn check_execution(check: &mut Check<'_>, options: &BazelOptions, settings: &Set
     if options.last("remote_executor").is_none() {
         return;
     }
-    if !settings.takes_actions() {
+    if !settings.accepts_actions() {
         let what = "--remote_executor is set, but the node has no slots and no cluster";
         check.error(
             what,

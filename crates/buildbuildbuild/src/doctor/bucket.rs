@@ -22,7 +22,8 @@ const MIN_BYTES_PER_S: f64 = 10e6;
 /// Gossip refuses packets some minutes beyond this, and S3 refuses requests at 15 minutes.
 const MAX_CLOCK_OFFSET_S: f64 = 30.0;
 
-/// Returns `None` if the bucket cannot be read.
+/// Checks the bucket, and returns what the later check of the exec root needs to know about it.
+/// Returns `None` if the bucket cannot be read or denies a permission.
 pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) -> Option<ExecRootState> {
     let mut check = findings.for_check("bucket");
     let cloud = flags.location.cloud();

@@ -104,6 +104,8 @@ pub(super) fn check_disk(mut check: Check<'_>, settings: &Settings) {
     }
 }
 
+/// Starts a real sandbox in a temporary folder, and reports which features work. `unit` is the
+/// systemd unit that runs these settings, if there is one.
 pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, unit: Option<&Unit>) {
     // `check_disk` has already reported an unwritable folder.
     let Ok(scratch) = scratch_folder(&settings.cache_dir) else { return };
@@ -112,14 +114,14 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
             report_sandbox(&mut check, &sandbox);
             report_limits(&mut check, sandbox.probe(), unit);
             report_network(&mut check, sandbox.probe(), settings.sandbox_network);
-            report_bridge(&mut check, &sandbox).await;
+            report_bridge_network(&mut check, &sandbox).await;
             if settings.actions.containers {
-                let lacks_units_cgroups =
+                let lacks_service_cgroups =
                     unit.is_some() && sandbox.probe().cgroup_version.is_none();
                 report_containers(
                     &mut check,
                     settings.sandbox_config(scratch.path()),
-                    lacks_units_cgroups,
+                    lacks_service_cgroups,
                 )
                 .await;
             }
@@ -140,12 +142,12 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
             check.error(what, "The node does not start.", fix);
         }
     }
-    let kills_together = match unit {
+    let group_oom_kill_cause = match unit {
         Some(unit) => (!unit.has("OOMPolicy", "continue"))
             .then(|| "the unit lacks OOMPolicy=continue".to_owned()),
         None => bbb_sandbox::oom_group_file().map(|file| format!("{} is set", file.display())),
     };
-    if let Some(cause) = kills_together {
+    if let Some(cause) = group_oom_kill_cause {
         check.warning(
             cause,
             "If actions exhaust the memory, the node and all its actions are killed.",
@@ -155,10 +157,10 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
     let _ = bbb_sandbox::remove_tree(scratch.path());
 }
 
-async fn report_containers(check: &mut Check<'_>, strict: Config, lacks_units_cgroups: bool) {
+async fn report_containers(check: &mut Check<'_>, strict: Config, lacks_service_cgroups: bool) {
     match containers::start_sandbox(strict).await {
         Ok(_) => check.ok("the namespaces, mounts and cgroups of --sandbox_containers work"),
-        Err(_) if lacks_units_cgroups => check.warning(
+        Err(_) if lacks_service_cgroups => check.warning(
             "--sandbox_containers was not tried, because doctor cannot create cgroups here",
             "The service may not start.",
             "Run doctor with sudo systemd-run --scope -p Delegate=yes.",
@@ -171,11 +173,11 @@ async fn report_containers(check: &mut Check<'_>, strict: Config, lacks_units_cg
     }
 }
 
-fn report_network(check: &mut Check<'_>, probe: &SandboxFeatures, is_on_by_default: bool) {
+fn report_network(check: &mut Check<'_>, features: &SandboxFeatures, is_on_by_default: bool) {
     let reach = "whatever this machine reaches, its cloud role included";
-    if probe.forbids_network {
+    if features.forbids_network {
         check.ok("no action can use the host network");
-    } else if probe.mode == Mode::None || is_on_by_default {
+    } else if features.mode == Mode::None || is_on_by_default {
         check.warning(
             format!("all actions reach {reach}"),
             "Any client that may execute can use internal services, and the bucket if the machine's role may.",
@@ -188,7 +190,7 @@ fn report_network(check: &mut Check<'_>, probe: &SandboxFeatures, is_on_by_defau
     }
 }
 
-async fn report_bridge(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
+async fn report_bridge_network(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
     if sandbox.probe().forbids_network || sandbox.probe().mode == Mode::None {
         return;
     }
@@ -203,9 +205,9 @@ async fn report_bridge(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
 }
 
 fn report_sandbox(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
-    let probe = sandbox.probe();
+    let features = sandbox.probe();
     let consequence = "Actions can read and change all that the node can, including the cache.";
-    match (probe.mode, sandbox.namespace_error()) {
+    match (features.mode, sandbox.namespace_error()) {
         (Mode::None, None) => {
             check.warning(
                 "--sandbox=none turns the sandbox off",
@@ -217,11 +219,11 @@ fn report_sandbox(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
             let NamespaceRefusal { cause, remedy } = NamespaceRefusal::diagnose(error);
             check.warning(format!("namespaces are unavailable: {cause}"), consequence, remedy);
         }
-        _ => check.ok(format!("namespaces work; actions run as {}", probe.actor)),
+        _ => check.ok(format!("namespaces work; actions run as {}", features.actor)),
     }
-    match &probe.overlay_refused {
+    match &features.overlay_refused {
         None => check.ok("overlays work"),
-        Some(_) if probe.mode == Mode::None => {}
+        Some(_) if features.mode == Mode::None => {}
         Some(why) => check.warning(
             format!("overlays are unavailable: {why}"),
             "Actions with many inputs start slowly.",
@@ -230,9 +232,10 @@ fn report_sandbox(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
     }
 }
 
-fn report_limits(check: &mut Check<'_>, probe: &SandboxFeatures, unit: Option<&Unit>) {
-    let version = probe.cgroup_version.filter(|_| probe.limits.memory == Enforced::Action);
-    // systemd delegates only cgroup v2 to a user.
+fn report_limits(check: &mut Check<'_>, features: &SandboxFeatures, unit: Option<&Unit>) {
+    let version = features.cgroup_version.filter(|_| features.limits.memory == Enforced::Action);
+    // `doctor` runs outside the unit, so with cgroup v2 the unit's delegation decides, not what
+    // works here. systemd does not delegate cgroup v1 to a user.
     let has_v2_memory = std::fs::read_to_string("/sys/fs/cgroup/cgroup.controllers")
         .is_ok_and(|it| it.contains("memory"));
     let version = match unit {
@@ -263,7 +266,7 @@ fn scratch_folder(cache_dir: &Path) -> io::Result<TempDir> {
 /// Measures the write throughput in bytes per second, including `fsync`.
 fn write_speed(folder: &Path) -> io::Result<f64> {
     let mut mib = vec![0_u8; 1 << 20];
-    // Some file systems compress.
+    // Random data, because a compressing file system would write zeros too fast.
     rand::fill(&mut mib[..]);
     let began = Instant::now();
     let mut file = File::create(folder.join("speed"))?;

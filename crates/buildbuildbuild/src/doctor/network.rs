@@ -120,13 +120,13 @@ fn report_bind(check: &mut Check<'_>, bound: io::Result<()>, address: SocketAddr
 
 fn report_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterResponse) {
     let node = &page.node;
-    let running = format!("the node {} runs at {address}", node.name);
+    let running_node = format!("the node {} runs at {address}", node.name);
     // If the page has findings, `check_health` reports those instead of the state.
     match node.health.as_deref().filter(|health| *health != "ok" && page.findings.is_empty()) {
-        None => check.ok(running),
+        None => check.ok(running_node),
         Some(health) => check.warning(
             format!(
-                "{running}, and reports: {health}. {}",
+                "{running_node}, and reports: {health}. {}",
                 node.problem.as_deref().unwrap_or_default()
             ),
             "Builds that use it may fail or be slow.",
@@ -154,10 +154,11 @@ pub(super) async fn check_peers(
     settings: &Settings,
     cluster: &ClusterFlags,
     named: &[HostPort],
-    running: Option<&ClusterResponse>,
+    running_node: Option<&ClusterResponse>,
 ) {
-    let members =
-        running.iter().flat_map(|page| page.members.iter().filter(|it| it.name != page.node.name));
+    let members = running_node
+        .iter()
+        .flat_map(|page| page.members.iter().filter(|it| it.name != page.node.name));
     let mut peers: Vec<_> = members.map(|member| member.address.clone()).collect();
     peers.extend(named.iter().map(ToString::to_string));
     if peers.is_empty() {
@@ -188,7 +189,7 @@ pub(super) async fn check_peers(
     };
     let probes = join_all(peers.iter().map(|peer| probe_peer(settings, &tls, peer))).await;
     for (peer, probe) in peers.iter().zip(probes) {
-        report_peer(findings, peer, probe, running);
+        report_peer(findings, peer, probe, running_node);
     }
 }
 
@@ -217,7 +218,7 @@ fn report_peer(
     findings: &mut Findings,
     peer: &str,
     probe: PeerProbe,
-    running: Option<&ClusterResponse>,
+    running_node: Option<&ClusterResponse>,
 ) {
     let mut check = findings.for_check("peers");
     let consequence = "The two nodes do not share their cache and their work.";
@@ -232,7 +233,7 @@ fn report_peer(
         }
         PeerProbe::Trusted(page) => page,
     };
-    match running.zip(page.as_ref()).map(|(own, peer)| (own.lists(peer), peer.lists(own))) {
+    match running_node.zip(page.as_ref()).map(|(own, peer)| (own.lists(peer), peer.lists(own))) {
         None => check.ok(format!("{peer} answers, and has the same key")),
         Some((true, true)) => check.ok(format!("{peer} and this node see each other")),
         Some((sees_peer, is_seen)) => {
@@ -253,7 +254,8 @@ fn report_peer(
 /// Fetches `/cluster` from this machine, or from a peer that has proved to know the cluster's key.
 async fn fetch_cluster(settings: &Settings, address: &str) -> Option<ClusterResponse> {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    // The certificate for clients names the cluster, not each node's address.
+    // The certificate for clients names the cluster, not each node's address, so it cannot be
+    // verified here.
     let client = reqwest::Client::builder().no_proxy().tls_danger_accept_invalid_certs(true);
     let scheme = if settings.tls.is_some() { "https" } else { "http" };
     let mut request = client.build().ok()?.get(format!("{scheme}://{address}/cluster"));

@@ -17,10 +17,10 @@ use crate::{
 };
 
 const NAME: &str = "buildbuildbuild.service";
-const EDIT: &str = "Run `systemctl edit buildbuildbuild`, and add below [Service]:";
+const EDIT_UNIT_ADVICE: &str = "Run `systemctl edit buildbuildbuild`, and add below [Service]:";
 
 /// The options that name writable folders, each with the folder that its values are relative to.
-const WRITABLE: [(&str, &str); 5] = [
+const WRITABLE_OPTIONS: [(&str, &str); 5] = [
     ("ReadWritePaths", "/"),
     ("BindPaths", "/"),
     ("StateDirectory", "/var/lib"),
@@ -95,14 +95,14 @@ impl Unit {
             check.error(
                 format!("the unit makes {} read-only", folder.display()),
                 "The service does not start.",
-                format!("{EDIT} ReadWritePaths={}", folder.display()),
+                format!("{EDIT_UNIT_ADVICE} ReadWritePaths={}", folder.display()),
             );
         }
         for device in settings.actions.all_devices().iter().filter(|it| !self.allows_device(it)) {
             check.error(
                 format!("the unit withholds {}", device.display()),
                 "The service does not start, or its actions cannot open the device.",
-                format!("{EDIT} {}", device_options(device).join(" and ")),
+                format!("{EDIT_UNIT_ADVICE} {}", device_options(device).join(" and ")),
             );
         }
     }
@@ -119,12 +119,13 @@ impl Unit {
         // `ProtectSystem=` leaves `/dev` out, and with it `/dev/shm`.
         self.has("ProtectSystem", "strict")
             && !is_below(folder, "/dev")
-            && !WRITABLE.iter().any(|(property, base)| self.covers(property, base, folder))
+            && !WRITABLE_OPTIONS.iter().any(|(property, base)| self.covers(property, base, folder))
     }
 
     fn allows_device(&self, device: &Path) -> bool {
         let is_visible = self.has("PrivateDevices", "no") || self.binds(device);
-        // The devices of a class, such as `char-drm`, are not looked up.
+        // The devices of a class, such as `char-drm`, are not looked up, so any class but that of
+        // the clock is assumed to include `device`.
         let has_class =
             self.values("DeviceAllow").any(|it| it.starts_with("char-") && it != "char-rtc");
         let is_unrestricted =

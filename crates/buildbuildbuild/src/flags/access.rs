@@ -26,8 +26,8 @@ pub struct AccessFlags {
     pub certificate_writers: Vec<String>,
     /// The policy file (`--policy`). It is read when the node starts.
     pub policy: Option<PathBuf>,
-    /// One of this many cache hits, reuses and warm results is run again; 0 for none
-    /// (`--recheck_every`).
+    /// One in this many cache hits, reused results and results of persistent workers is checked by
+    /// running its action again; 0 for none (`--recheck_every`).
     pub recheck_every: usize,
 }
 
@@ -37,6 +37,8 @@ impl AccessFlags {
             texts.iter().map(|text| parse_header(flag, text)).collect()
         };
         let ActionFlags { persistent_workers, reuse, .. } = ActionFlags::parse(flags)?;
+        // Rechecks are on by default with a policy file, and with the two shortcuts whose results
+        // they verify.
         let rechecks = flags.policy.is_some() || persistent_workers > 0 || reuse.is_some();
         let access = Self {
             writers: headers("required_header", &flags.required_header)?,

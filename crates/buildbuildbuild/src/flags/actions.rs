@@ -39,7 +39,8 @@ const STANDARD_DEVICES: [&str; 13] = [
 pub struct ActionFlags {
     /// Character devices below `/dev` that actions may ask for; sorted.
     pub devices: Vec<PathBuf>,
-    /// The devices that come with counted resources; none of them is in `devices`.
+    /// The devices, such as GPUs, that `--platform` lists as a resource to divide among actions;
+    /// none of them is in `devices`.
     pub resource_devices: Vec<PathBuf>,
     /// `--exec_root`. With `None`, the cache's stored setting decides.
     pub exec_root: Option<ExecRootChoice>,

@@ -57,6 +57,8 @@ pub fn parse_in(
     } else {
         Sources::default()
     };
+    // An external worker's connection flags, such as `--server`, belong to the subcommand, so their
+    // `BBB_` variables are added separately.
     if is_for_node && rest.first().is_some_and(|name| name == "worker" || name == "doctor") {
         let variables = environment.clone().into_iter().chain(sources.variables.clone()).collect();
         rest.extend(bbb_client::flags_from_variables(&server_flags(), &rest, &variables));
@@ -140,7 +142,7 @@ impl SplitArgs {
                 break;
             }
             let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-                // The action of `bucket`.
+                // `bucket` takes a positional argument: `check` or `upgrade`.
                 if line.rest.first().is_some_and(|subcommand| subcommand == "bucket") {
                     line.rest.push(word);
                     continue;

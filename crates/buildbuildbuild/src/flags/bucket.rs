@@ -25,7 +25,8 @@ pub struct BucketFlags {
     pub virtual_hosted_style: bool,
     /// Whether blobs are written as zstd frames.
     pub compress: bool,
-    /// Twice the time for which an unused entry is sure to be retained. `None` disables expiry.
+    /// `--expire_after`. An unused entry is sure to be retained for half of this time. `None`
+    /// disables expiry.
     pub expire_after: Option<Duration>,
     /// The size beyond which the least recently used entries expire.
     pub size_bytes: Option<u64>,

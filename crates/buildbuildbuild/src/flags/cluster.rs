@@ -54,11 +54,13 @@ impl ClusterFlags {
 
 const DEFAULT_NAME: &str = "default_cluster";
 const DEFAULT_BIND_PORT: &str = "7946";
-/// IPv6 has no broadcast, and `attr` fails on such an address.
+/// The default of `--autojoin_udp`: a go-sockaddr template for the private network's broadcast
+/// address. It selects IPv4, because `attr "broadcast"` fails on an IPv6 address.
 const DEFAULT_UDP: &str =
     r#"{{ GetPrivateInterfaces | include "type" "IPv4" | attr "broadcast" }}:9876"#;
 
-/// Resolves the cluster flags. `listen` is the value of `--listen`, if given.
+/// Resolves the cluster flags. `listen` is the value of `--listen`, if given. Returns `None` for a
+/// standalone node.
 ///
 /// # Errors
 /// If a value is invalid, the key file is unreadable, or a flag requires a cluster that this node
@@ -220,7 +222,7 @@ fn secret_keys(flags: &Flags) -> Result<Vec<SecretKey>, FlagError> {
     keys.map_err(|error| FlagError::Other(format!("--{flag}: {error}")))
 }
 
-/// Nodes without a bucket have nothing to share.
+/// Refuses cluster flags on a node without a bucket, because a cluster shares its data through one.
 fn refuse_without_bucket(flags: &Flags) -> Result<(), FlagError> {
     match first_cluster_flag(flags) {
         Some(flag) => Err(FlagError::Contradiction(format!(

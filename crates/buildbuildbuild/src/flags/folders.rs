@@ -80,6 +80,7 @@ fn parse_cache_path(
             parent.display()
         ));
     }
+    // One cache must not be inside another. An equal path is only a repetition.
     match other_caches.iter().find(|other| other.starts_with(&path) != path.starts_with(other)) {
         Some(other) => Err(format!("overlaps with {}", other.display())),
         None => Ok(path),

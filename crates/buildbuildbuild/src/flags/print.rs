@@ -15,7 +15,7 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
         |name: &str| effective_value(name, settings, machine).map(|it| without_secret(name, &it));
     let mut lines = Vec::new();
     for RawSetting { name, value, origin } in &sources.flag_values {
-        // A file cannot contain these two.
+        // These two flags do not belong in a `--config` file, so they are printed as comments.
         let comment = if ["config", "print_config"].contains(&&**name) { "# " } else { "" };
         lines.push(format!("# From {origin}:\n{comment}{name}={}", without_secret(name, value)));
         let is_relative = name == "cache_dir" && !value.starts_with('/');
@@ -99,12 +99,12 @@ pub(crate) fn without_secret(flag: &str, value: &str) -> String {
         // A pattern to redact may be the secret itself.
         ("secret_key" | "redact", _) => HIDDEN.to_owned(),
         _ if is_secret_variable(flag) => HIDDEN.to_owned(),
-        // The key itself, in the place of its path.
+        // The user has put the JSON key itself where its path belongs.
         ("GOOGLE_APPLICATION_CREDENTIALS", _) if value.contains("private_key") => HIDDEN.to_owned(),
         ("required_header" | "read_only_header" | "otlp_header", Some((name, _))) => {
             format!("{name}={HIDDEN}")
         }
-        // The `@` before a digest does not end a `user:password`.
+        // The rule for URLs below would mistake `name@sha256:...` for `user:password@host`.
         ("default_image", _) => bbb_platform::redacted("", value).to_owned(),
         ("platform", Some((name, value))) => {
             format!("{name}={}", bbb_platform::redacted(name, value))

@@ -59,7 +59,8 @@ pub struct Settings {
     pub memory_bytes: u64,
     /// Concurrent actions, 0 for none.
     pub worker_slots: usize,
-    /// Whether that number follows the load, from one for each core (`--worker_slots=auto`).
+    /// Whether the number of slots adapts to the load, starting at one for each core
+    /// (`--worker_slots=auto`).
     pub has_auto_slots: bool,
     /// The machine's zone, worker pools, and whether it is preemptible.
     pub placement: PlacementFlags,
@@ -273,7 +274,7 @@ impl Settings {
     }
 
     /// Whether the node accepts actions, to run locally or on other nodes.
-    pub(crate) const fn takes_actions(&self) -> bool {
+    pub(crate) const fn accepts_actions(&self) -> bool {
         self.worker_slots > 0 || self.cluster.is_some()
     }
 
@@ -391,8 +392,8 @@ fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, FlagError> {
     let Some(text) = flags.cache_size.as_deref() else {
         return cache_size::default_bytes(cache_dir).map_err(unknown_space);
     };
-    // The default is half of what was free at first start. What is free now shrinks as the cache
-    // fills.
+    // A percentage refers to the space that was free at the first start, which is twice the
+    // recorded default. The space that is free now would shrink as the cache fills.
     let half = if text.contains('%') {
         cache_size::default_bytes(cache_dir).map_err(unknown_space)?
     } else {

@@ -21,7 +21,8 @@ const PREFIX: &str = "BBB_";
 /// Variables that set no flag, but belong in the settings of an external worker. The systemd unit
 /// reads the last.
 const WORKER_VARIABLES: [&str; 2] = ["BBB_TOKEN", "BBB_COMMAND"];
-/// Shorter names resemble some flag by chance.
+/// An unknown variable with a shorter name is not reported as a misspelling, because it would
+/// resemble some flag by chance.
 const MIN_COMPARED_BYTES: usize = 6;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -143,8 +144,9 @@ impl Sources {
         let mut found = Vec::new();
         for (variable, value) in environment.iter().filter(|(_, value)| !value.trim().is_empty()) {
             let Some(name) = variable.strip_prefix(PREFIX) else {
-                // A line in the style of `--config`, which systemd has passed on. Names of one word
-                // are too common.
+                // A variable such as `cache_dir` is probably a `--config` line that systemd has
+                // passed on, so warn. Names of one word, such as `port`, may belong to other
+                // programs.
                 if variable.contains('_') && specs.iter().any(|flag| flag.name == *variable) {
                     self.warn_ignored(variable, variable);
                 }
@@ -171,8 +173,9 @@ impl Sources {
         self.notes.push(format!("the variable {variable} is ignored; did you mean {meant}?"));
     }
 
-    /// The environment has precedence. If it has the same value, the program has restarted itself
-    /// with the file's.
+    /// Adds a variable from `--config`, unless the environment has another value. An equal value is
+    /// attributed to the file, because `main` re-executes the program with the file's variables in
+    /// its environment.
     fn add_library_variable(&mut self, new: RawSetting) {
         self.variables.insert(new.name.clone(), new.value.clone());
         match self.library_variables.iter_mut().find(|setting| setting.name == new.name) {
@@ -203,7 +206,7 @@ impl Sources {
             }
             let unprefixed = name.strip_prefix(PREFIX);
             let name = unprefixed.unwrap_or(name);
-            // The rest of a malformed line may be a secret.
+            // The rest of a malformed line may be a secret, so errors quote only its first word.
             let word = name.split([' ', '\t', ':']).next().unwrap_or_default();
             let (flag, value) = match (flag_named(word, specs), value) {
                 (None, None) => return refuse("write NAME=VALUE".to_owned()),

@@ -12,8 +12,8 @@ use super::{NodeHealth, UPDATE_EVERY, kinds};
 const BUCKET_TRUSTED_FOR: Duration = Duration::from_secs(4);
 /// How long a check of the bucket may retry.
 pub(crate) const BUCKET_CHECK_DEADLINE: Duration = Duration::from_secs(4);
-/// How long after a request for the health state, or a failed request, the bucket is checked.
-/// Otherwise an idle node sends no requests, which cost money.
+/// The bucket is checked only for this long after a health query or a failed bucket request, or
+/// while it is failing. Requests cost money, so an idle node sends none.
 const BUCKET_WATCHED_FOR: Duration = Duration::from_secs(60);
 
 /// Reports what the bucket store last learned of the bucket's settings. Sends no request.
@@ -51,7 +51,8 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
             health.report(&kinds::BUCKET_FAILING, bucket.problem(BUCKET_CHECK_DEADLINE).await);
             last_check = Some(Instant::now());
         }
-        if let Some(round_began) = &health.bucket_round_began {
+        // Wakes `NodeHealth::refresh`, which waits for a round that began after its call.
+        if let Some(round_began) = &health.bucket_check_began {
             round_began.send_replace(began);
         }
     }

@@ -15,14 +15,16 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// fails builds.
 const MIN_RETENTION: Duration = Duration::from_mins(15);
 
-/// Reports on `disk` until it is dropped. In front of a bucket, early eviction loses nothing.
+/// Reports on `disk` until the future is dropped. Early eviction is reported only without a bucket,
+/// because with one it loses nothing.
 pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth) {
     let mut retention = RetentionCheck::default();
     loop {
         let sampled = Arc::clone(&disk);
         let sample = move || (sampled.findings(), sampled.stats());
         if let Ok((found, stats)) = bbb_sync::spawn_blocking(sample).await {
-            // A new finding comes first, so that the node is not `ok` between two of them.
+            // Set the current problems before clearing the others, so that the node is not briefly
+            // `ok` when one replaces another.
             for problem in found.keys().chain(&DiskProblem::ALL) {
                 if let Some(kind) = kinds::by_id(problem.id()) {
                     health.report(kind, found.get(problem).cloned());

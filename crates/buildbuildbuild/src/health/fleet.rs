@@ -66,8 +66,11 @@ impl Fleet {
     fn of(workers: &[WorkerState]) -> Self {
         let active = workers.iter().filter(|worker| !worker.draining).map(|worker| &worker.offer);
         let external = active.clone().filter(|offer| is_external(&offer.name));
-        let with_tools = active.clone().filter(|it| !it.platform.contains(WRONG_DEFAULT_IMAGE));
-        let taken_out =
+        // A worker with the wrong default image gets no action without an image, so its tools are
+        // not compared.
+        let using_default_tools =
+            active.clone().filter(|it| !it.platform.contains(WRONG_DEFAULT_IMAGE));
+        let quarantined =
             workers.iter().filter_map(|it| Some((&it.offer.name, it.quarantine_reason.as_ref()?)));
         let causes = |kind: &FindingKind| {
             let cause =
@@ -77,9 +80,9 @@ impl Fleet {
         Self {
             external_slots: external.map(|offer| u64::from(offer.slots)).sum(),
             leader_findings: vec![
-                (&kinds::TOOLS_DIFFER, tools::difference(with_tools)),
+                (&kinds::TOOLS_DIFFER, tools::difference(using_default_tools)),
                 (&kinds::MIXED_ARCHITECTURES, tools::mixed_architectures(active)),
-                (&kinds::WORKER_OUT, joined(named_causes(taken_out))),
+                (&kinds::WORKER_OUT, joined(named_causes(quarantined))),
             ],
             worker_findings: WORKER_KINDS.iter().map(|kind| (kind.id, causes(kind))).collect(),
         }

@@ -29,8 +29,8 @@ impl Severity {
 /// A kind of problem.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FindingKind {
-    /// Its bit in [`Load::findings`](bbb_membership::Load::findings). Other releases read it, so it
-    /// is never reused.
+    /// Its bit in [`bbb_membership::MemberLoad::findings`], which members gossip. Other releases
+    /// read it, so it is never reused.
     pub(super) bit: u64,
     /// Its name in JSON and in metrics.
     pub(crate) id: &'static str,

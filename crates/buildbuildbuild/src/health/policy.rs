@@ -42,8 +42,8 @@ pub(super) async fn watch(health: NodeHealth) {
     }
 }
 
-/// Describes the groups of members with the same fingerprint, the largest first. Earlier releases
-/// advertise none.
+/// Describes the groups of members with the same fingerprint, the largest first. Returns `None` if
+/// all agree. Members of earlier releases advertise no fingerprint, and are left out.
 fn describe_differences<'a>(
     members: impl Iterator<Item = (&'a str, Option<u64>)>,
 ) -> Option<String> {

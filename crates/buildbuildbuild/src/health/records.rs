@@ -1,5 +1,6 @@
-//! The health check for stored tokens, cutoffs and shortcut bans that another program has deleted,
-//! such as a lifecycle rule. Unlike cache entries, no build can recreate them.
+//! The health check for stored tokens and records of withdrawn results (distrust cutoffs and
+//! shortcut bans) that another program has deleted, such as a lifecycle rule. Unlike cache entries,
+//! no build can recreate them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,8 +9,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{NodeHealth, kinds::RECORDS_DELETED};
 
-/// A check asks the bucket only while something is distrusted.
+/// Frequent checks are cheap: they send bucket requests only while a cutoff or a ban exists.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// How long the finding stays after the last loss.
 const REPORT_FOR: Duration = Duration::from_hours(24);
 
 /// Reports until the future is dropped.

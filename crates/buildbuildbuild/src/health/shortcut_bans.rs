@@ -28,6 +28,8 @@ pub(super) async fn watch(bans: Arc<ShortcutBans>, health: NodeHealth) {
             let is_advertised = health.view().is_some_and(|view| {
                 view.others().any(|member| advertises(&member.properties.load, kind))
             });
+            // Another member gossips a finding that this node lacks, so load its ban. An idle node
+            // would not read the list otherwise.
             if is_advertised && !health.has(kind) {
                 bans.refresh_if_old().await;
             }

@@ -16,7 +16,8 @@ const MAX_NAMED: usize = 4;
 pub(super) fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> Option<String> {
     let mut by_platform = BTreeMap::<Vec<_>, BTreeMap<&str, Vec<&str>>>::new();
     for offer in offers.filter(|offer| !offer.tools.is_empty()) {
-        // Workers that differ only in these still get the same actions.
+        // Workers that differ only in these properties can still get the same actions, so the
+        // grouping ignores them.
         let labels = offer.platform.iter().filter(|pair @ (name, _)| {
             ![DEVICE, ADMITTED_BY, ISA, USE_ENTRYPOINT].contains(name)
                 && counted::named(name).is_none()
@@ -30,11 +31,12 @@ pub(super) fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> O
             .or_default()
             .push(&offer.name);
     }
-    let pool = by_platform.into_values().find(|pool| pool.len() > 1)?;
-    let groups = pool.iter().take(MAX_NAMED).map(|(tools, names)| match names.len() - 1 {
-        0 => format!("{} has {tools}", names[0]),
-        others => format!("{} and {others} more have {tools}", names[0]),
-    });
+    let names_by_tools = by_platform.into_values().find(|by_tools| by_tools.len() > 1)?;
+    let groups =
+        names_by_tools.iter().take(MAX_NAMED).map(|(tools, names)| match names.len() - 1 {
+            0 => format!("{} has {tools}", names[0]),
+            others => format!("{} and {others} more have {tools}", names[0]),
+        });
     Some(groups.collect::<Vec<_>>().join("; "))
 }
 
@@ -51,7 +53,8 @@ pub(super) fn mixed_architectures<'a>(
                 .map(|(_, value)| value)
         };
         let Some(architecture) = value(ARCH) else { continue };
-        // A Mac gets no action that names neither its system nor its pool.
+        // A Mac gets no action that names neither its system nor its pool, so in the default pool
+        // Macs are compared only with each other.
         let is_mac = platform.satisfies((OS_FAMILY, "macos"));
         for pool in platform.served_pools() {
             let key = (pool, is_mac && pool.is_empty(), value(ADMITTED_BY));

@@ -9,7 +9,8 @@ use crate::flags::format_duration;
 
 /// How long a refused action counts, unless a worker joins.
 const REFUSAL_COUNTS_FOR: Duration = Duration::from_mins(10);
-/// The scheduler lets actions wait this long for a worker that restarts.
+/// The scheduler lets actions wait this long for a worker that restarts, so a shorter absence is
+/// not reported.
 const RESTART_WITHIN: Duration = Duration::from_secs(30);
 /// After this long without workers and without refused actions, the cluster counts as a cache.
 const LOSS_COUNTS_FOR: Duration = Duration::from_hours(1);
@@ -25,7 +26,7 @@ pub(super) struct WorkerSample {
     pub(super) others_refuse: bool,
 }
 
-/// The causes of the two findings.
+/// The causes of the two findings. `None` means that the finding does not apply.
 #[derive(Debug)]
 pub(super) struct WorkerFindings {
     pub(super) no_worker: Option<String>,

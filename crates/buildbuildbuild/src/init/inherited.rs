@@ -20,7 +20,9 @@ pub(super) struct InheritedVariables {
     pub(super) variables: Vec<(String, String)>,
     /// The variables to fill in, if the bucket needs credentials that are not among them.
     pub(super) missing_keys: Vec<&'static str>,
+    /// Google or Azure; `None` for any other bucket, and without one.
     cloud: Option<Cloud>,
+    /// The variables that are not copied, because they work only for this user or for some hours.
     left_out: Vec<String>,
 }
 
@@ -38,8 +40,9 @@ impl InheritedVariables {
             .is_some_and(|bucket| matches!(bucket.location, BucketLocation::S3 { .. }));
         let cloud = settings.bucket.as_ref().and_then(|bucket| bucket.location.cloud());
         let mut this = Self { cloud, ..Self::default() };
-        // The values in force, which may come from the profile. Unlike `--endpoint`, the variable
-        // may have a path or the bucket's name.
+        // Copy the endpoint and the region in force, which may come from the user's AWS profile.
+        // The endpoint stays an AWS variable, because unlike `--endpoint` it may contain a path or
+        // the bucket's name.
         for (name, flag, value) in [
             ("AWS_ENDPOINT_URL", &flags.endpoint, &machine.aws_endpoint),
             ("BBB_REGION", &flags.region, &machine.aws_region),
@@ -102,13 +105,13 @@ impl InheritedVariables {
             ));
         }
         if !self.missing_keys.is_empty() {
-            let login = match self.cloud {
+            let user_credentials = match self.cloud {
                 Some(Cloud::Google) => "gcloud login",
                 Some(Cloud::Azure) => "Azure CLI login",
                 None => "AWS profile",
             };
             notes.push(format!(
-                "the service cannot read your {login}. Unless the machine has a role, put the bucket's keys into the files"
+                "the service cannot read your {user_credentials}. Unless the machine has a role, put the bucket's keys into the files"
             ));
         }
         let names_account = |(name, _): &(String, String)| {

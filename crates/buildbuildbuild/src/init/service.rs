@@ -24,7 +24,7 @@ const STATE_DIRECTORY: &str = "/var/lib/buildbuildbuild";
 /// Where files go that the service cannot read in their place.
 const COPIES_FOLDER: &str = "/etc/buildbuildbuild";
 /// The unit shows the service empty folders in place of these.
-const HIDDEN: [&str; 3] = ["/tmp", "/var/tmp", "/etc/default"];
+const HIDDEN_FOLDERS: [&str; 3] = ["/tmp", "/var/tmp", "/etc/default"];
 
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_SEARCH: u32 = 0o001;
@@ -112,7 +112,8 @@ impl SystemdService {
             vec!["id buildbuildbuild || useradd --system --user-group buildbuildbuild".to_owned()];
         for folder in &self.writable {
             lines.push(format!("install -d -o buildbuildbuild {}", quoted(folder)));
-            // The instructions start a node by hand first, which creates files in it.
+            // The instructions start a node by hand first, which leaves files of another user in
+            // the folder. The service's user must own them.
             if !has_foreign_files(folder) {
                 lines.push(format!("chown -R buildbuildbuild: {}", quoted(folder)));
             }
@@ -126,7 +127,8 @@ impl SystemdService {
         for (variable, path) in &self.unreadable {
             let copy =
                 format!("{COPIES_FOLDER}/{}", variable.trim_start_matches("BBB_").to_lowercase());
-            // On another machine `dir` has another absolute path.
+            // On another machine `dir` has another absolute path, so its files are named through
+            // `dir` as it was given.
             let path = path.strip_prefix(&absolute_dir).map_or(path.clone(), |name| dir.join(name));
             lines.push(format!("install -D -m 640 -g buildbuildbuild {} {copy}", quoted(&path)));
             lines.push(format!("sed -i 's|^{variable}=.*|{variable}={copy}|' {SETTINGS_FILE}"));
@@ -183,7 +185,7 @@ pub(crate) fn device_options(device: &Path) -> [String; 2] {
 /// The folder above `path` that the unit hides, or that the service's user may not enter.
 fn inaccessible_ancestor(path: &Path) -> Option<PathBuf> {
     let is_inaccessible = |folder: &&Path| {
-        HIDDEN.iter().any(|hidden| *folder == Path::new(hidden))
+        HIDDEN_FOLDERS.iter().any(|hidden| *folder == Path::new(hidden))
             || folder.exists()
                 && !allows_others(folder, OTHERS_SEARCH)
                 && *folder != Path::new(STATE_DIRECTORY)

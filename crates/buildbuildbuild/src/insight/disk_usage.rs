@@ -55,8 +55,8 @@ impl DiskUsage {
         }
     }
 
-    /// Returns the size of the folder afterwards. Events and rows are each entitled to half of the
-    /// limit.
+    /// Deletes the oldest events and rows beyond the limit, and returns the size of the folder
+    /// afterwards. Events and rows are each entitled to half of the limit.
     fn trim(&self) -> u64 {
         let bytes = size(&self.folder);
         if bytes <= self.max_bytes {

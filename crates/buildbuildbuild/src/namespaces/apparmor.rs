@@ -18,7 +18,8 @@ pub(super) fn command_to_allow(binary: &Path) -> String {
 
 /// Each binary gets a profile of its own, so that allowing one does not lock out another.
 fn profile_name(binary: &Path) -> String {
-    // Of two profiles for one path, AppArmor may attach neither.
+    // Use the packaged profile's name, so that it is replaced. If two profiles name one path,
+    // AppArmor may attach neither.
     if PACKAGED_PATHS.map(Path::new).contains(&binary) {
         return "buildbuildbuild".to_owned();
     }

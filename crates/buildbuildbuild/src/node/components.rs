@@ -43,7 +43,8 @@ use crate::{
 pub(super) struct Components {
     pub(super) scheduler: SchedulerHandle,
     pub(super) instances: Arc<Instances>,
-    pub(super) member: Arc<NodeCoordinator>,
+    /// Stores the results and logs of this node's worker and of external workers.
+    pub(super) coordinator: Arc<NodeCoordinator>,
     pub(super) offer: WorkerOffer,
     pub(super) logs: NodeLogs,
     pub(super) images: NodeImages,
@@ -51,6 +52,7 @@ pub(super) struct Components {
     pub(super) tracker: Tracker,
     rechecks: Arc<Rechecks>,
     build_events: BuildEvents,
+    /// Finds the causes of cache misses.
     explainer: Explainer,
     assets: Assets,
 }
@@ -82,7 +84,7 @@ impl Components {
         let explainer = explainer(settings, stores, &instances, &build_events, &tracker, groups);
         let (assets, images) = start_downloads(settings, stores, &instances, groups)?;
         Ok(Self {
-            member: Arc::new(coordinator(
+            coordinator: Arc::new(coordinator(
                 name,
                 stores,
                 &instances,
@@ -118,7 +120,7 @@ impl Components {
             bucket: stores.bucket.as_ref(),
             tiers: stores.storage.tiers(),
             instances: &self.instances,
-            member: &self.member,
+            coordinator: &self.coordinator,
             scheduler: &self.scheduler,
             offer: &self.offer,
             health,
@@ -166,19 +168,19 @@ fn start_tracking(
         stores.identities.clone(),
     );
     let shortcut_bans = Arc::clone(&stores.distrust.shortcut_bans);
-    let withdraw = move |writer: &_, row: &_| shortcut_bans.ban_shortcut_of(writer, row);
+    let on_wrong_result = move |writer: &_, row: &_| shortcut_bans.ban_shortcut_of(writer, row);
     rechecks.spawn(
         settings.access.recheck_every,
         reruns,
         scheduler.dispatch(),
         stores.insight.recorder.clone(),
-        withdraw,
+        on_wrong_result,
         &groups.recording,
     );
     (tracker, rechecks, instances)
 }
 
-/// Starts to record the load of this node and its pools at intervals.
+/// Starts to record the load of this node and of the worker pools at intervals.
 fn start_sampling(
     stores: &NodeStores,
     scheduler: &SchedulerHandle,
@@ -310,12 +312,14 @@ pub(super) fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
         ),
         tools: if slots > 0 { host_tools(Path::new("/usr")) } else { String::new() },
         prefetch: default_prefetch(slots),
+        // 0 means that the number of slots is fixed.
         max_slots: if settings.has_auto_slots {
             (slots * MAX_SLOTS_PER_CORE).min(MAX_SLOTS)
         } else {
             0
         },
         is_preemptible: settings.placement.is_preemptible,
+        // This release understands the scheduler's messages `Warm` and `Probe`.
         can_warm: true,
         can_probe: true,
         gives_network: settings.sandbox_network,

@@ -27,6 +27,7 @@ pub(super) fn coordinator(
     NodeCoordinator {
         name: name.to_owned(),
         instances: Arc::clone(instances),
+        // Without write-back, results go straight to the bucket.
         direct_results: direct_results(stores, instances),
         files: Some(Box::new(move |instance| storage.local_files(instance))),
         logs: Some(Arc::clone(&logs.local)),
@@ -34,6 +35,8 @@ pub(super) fn coordinator(
             rechecks: Arc::clone(rechecks),
             shortcut_bans,
         })),
+        // With write-back, results do not wait for the bucket, so the read sets that are recorded
+        // for reuse are written in the background too.
         background_history: has_write_back.then(|| BackgroundHistory::new(tasks)),
     }
 }
@@ -54,10 +57,10 @@ impl ToolChecks for PersistentWorkerChecks {
     fn record_result(
         &self,
         submission: &Submission,
-        run: &PersistentExecution,
+        execution: &PersistentExecution,
         result: &ActionResult,
     ) {
-        let PersistentExecution { ref tool, is_reused, follows_edit } = *run;
+        let PersistentExecution { ref tool, is_reused, follows_edit } = *execution;
         self.rechecks.offer_warm(WarmResult { submission, result, tool, is_reused, follows_edit });
     }
 }

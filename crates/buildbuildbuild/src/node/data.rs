@@ -48,7 +48,7 @@ pub(super) struct NodeStores {
 #[derive(Clone)]
 pub(super) enum Storage {
     /// The disk of this machine alone.
-    Embedded(Arc<Disk>),
+    DiskOnly(Arc<Disk>),
     /// The disk in front of a bucket.
     Tiered(Arc<Disk>, Arc<Tiers>),
 }
@@ -65,6 +65,8 @@ impl NodeStores {
         let membership = join_cluster(settings, bound, bucket.as_ref(), memory, groups).await?;
         let is_new_folder = bucket.is_none() && !Disk::exists(&settings.cache_dir);
         let disk = open_disk(settings, memory, &groups.disk).await?;
+        // A new cache defaults to the unique exec root path. An existing one keeps its path, on
+        // which its results depend.
         let exec_root = CacheExecRoot::open(
             bucket.as_ref(),
             &settings.cache_dir,
@@ -88,7 +90,7 @@ impl NodeStores {
                     tiers(&disk, bucket, tier, settings, memory, &groups.tiers).await?,
                 )
             }
-            None => Storage::Embedded(Arc::clone(&disk)),
+            None => Storage::DiskOnly(Arc::clone(&disk)),
         };
         let audit =
             Audit::new(&settings.node_name, insight.recorder.clone(), insight.row_writer.clone());
@@ -100,7 +102,7 @@ impl NodeStores {
             &groups.bucket,
         )
         .await?;
-        let stored = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
+        let cutoff_store = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
         let shortcut_bans = start_shortcut_bans(bucket.as_ref(), &disk, &groups.bucket)
             .context("cannot use the folder for cold tools (--cache_dir)")?;
         let folders = [crate::identities::FOLDER, crate::estimates::FOLDER, ShortcutBans::FOLDER];
@@ -108,7 +110,7 @@ impl NodeStores {
         let distrust = Distrust::start(
             settings.distrust_results_before,
             settings.actions.reuse == Some(ReuseMode::On),
-            stored,
+            cutoff_store,
             writers,
             shortcut_bans,
             exec_root,
@@ -151,16 +153,16 @@ pub(super) async fn open_bucket(
     memory: MemorySplit,
     tasks: &TaskGroup,
 ) -> anyhow::Result<Arc<Bucket>> {
-    let usual = flags.settings();
+    let defaults = flags.settings();
     let bucket = BucketSettings {
-        deadline: crate::speedup::TIMEOUTS.shorten(usual.deadline),
+        deadline: crate::speedup::TIMEOUTS.shorten(defaults.deadline),
         concurrency: settings.download_concurrency,
         buffer_bytes: memory.bucket_bytes,
         index_bytes: memory.index_bytes,
         records_bytes: memory.results_bytes - memory.chunk_origins_bytes(),
         initial_setting: (settings.actions.exec_root != Some(ExecRootChoice::Build))
             .then_some(EXEC_ROOT_SETTING),
-        ..usual
+        ..defaults
     };
     let bucket = Bucket::open(bucket, tasks).await?;
     if bucket.format() != Format::Two {
@@ -175,8 +177,8 @@ pub(super) async fn open_bucket(
     Ok(bucket)
 }
 
-/// Puts the local cache in front of the bucket. In a cluster, remote-owned blobs are read through
-/// their owners.
+/// Puts the local cache in front of the bucket. In a cluster, a blob that another node owns is read
+/// through that node.
 async fn tiers(
     disk: &Arc<Disk>,
     bucket: Arc<Bucket>,
@@ -220,28 +222,28 @@ async fn tiers(
 impl Storage {
     pub(super) fn tiers(&self) -> Option<&Arc<Tiers>> {
         match self {
-            Self::Embedded(_) => None,
+            Self::DiskOnly(_) => None,
             Self::Tiered(_, tiers) => Some(tiers),
         }
     }
 
     fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
         match self {
-            Self::Embedded(disk) => disk.cas(instance),
+            Self::DiskOnly(disk) => disk.cas(instance),
             Self::Tiered(_, tiers) => tiers.cas(instance),
         }
     }
 
     fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
         match self {
-            Self::Embedded(disk) => disk.action_cache(instance),
+            Self::DiskOnly(disk) => disk.action_cache(instance),
             Self::Tiered(_, tiers) => tiers.action_cache(instance),
         }
     }
 
     pub(super) fn local_files(&self, instance: &InstanceName) -> Arc<dyn LocalFiles> {
         match self {
-            Self::Embedded(disk) => disk.local_files(instance),
+            Self::DiskOnly(disk) => disk.local_files(instance),
             Self::Tiered(disk, tiers) => tiers.local_files(instance, disk.local_files(instance)),
         }
     }
@@ -307,8 +309,8 @@ pub(super) fn instances(
     }))
 }
 
-/// The stores of `instances`, with results that go straight to the bucket. `None` if the disk
-/// acknowledges writes.
+/// The stores of `instances`, with results that go straight to the bucket. `None` without a bucket,
+/// or if the write-back queue is in use.
 pub(super) fn direct_results(
     stores: &NodeStores,
     instances: &Arc<Instances>,

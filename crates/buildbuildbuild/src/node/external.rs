@@ -33,7 +33,7 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     let url = server.url();
     let external = ExternalWorker::new(server)?;
     let groups = TaskGroups::new();
-    let memory = MemorySplit::embedded(settings.memory_bytes);
+    let memory = MemorySplit::without_bucket(settings.memory_bytes);
     let disk = open_disk(&settings, memory, &groups.disk).await?;
     settings.remember_node_name();
     let for_images = external.clone();

@@ -29,8 +29,8 @@ use crate::{
     terminated::RetryTerminated,
 };
 
-/// Without a bucket, outputs are only moved. The disk store does that in batches, which this keeps
-/// full.
+/// Without a bucket, an upload only moves the output into the disk store. The store does that in
+/// batches, and this many concurrent uploads keep the batches full.
 const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 
 /// How a worker reaches its cluster: directly within a node, or over an external worker's
@@ -55,21 +55,22 @@ pub(super) struct StartedWorker<E> {
 pub(super) async fn start(
     settings: &Settings,
     NodeStores { disk, storage, memory, .. }: &NodeStores,
-    Components { member, scheduler, offer, images, .. }: &Components,
+    Components { coordinator, scheduler, offer, images, .. }: &Components,
     groups: &TaskGroups,
 ) -> anyhow::Result<WorkerCapabilities> {
-    let coordinator = |worker: &mut bbb_worker::Settings| {
-        // The one flag bounds the transfers to a bucket in both directions.
+    let make_coordinator = |worker: &mut bbb_worker::Settings| {
+        // Despite its name, `--download_concurrency` bounds the transfers to a bucket in both
+        // directions.
         worker.upload_concurrency = match storage.tiers() {
             Some(_) => settings.download_concurrency,
             None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),
         };
         worker.can_refetch = storage.tiers().is_some();
-        Arc::clone(member) as Arc<dyn Coordinator>
+        Arc::clone(coordinator) as Arc<dyn Coordinator>
     };
     let source = Arc::clone(&images.shared);
     let cluster = ClusterAccess {
-        coordinator: &coordinator,
+        coordinator: &make_coordinator,
         image_source: Arc::new(move |_| Arc::clone(&source)),
     };
     let worker = start_executor(settings, disk, *memory, offer, cluster, groups).await?;
@@ -92,19 +93,22 @@ pub(super) async fn start_executor(
     let folder = disk.dir().join("actions");
     let images_folder = disk.dir().join("images");
     let sandbox = start_sandbox(settings, &folder, &images_folder).await?;
+    // If another program deletes these folders, the disk store recreates them without an inherited
+    // group or ACL.
     for folder in [&folder, &images_folder] {
         disk.keep_folder(folder, bbb_worker::stop_inheritance)
             .context("the worker's folder was deleted during the start (--cache_dir)")?;
     }
     let docker = start_docker(settings, &folder, &images_folder, &cluster.image_source).await?;
-    let probe = sandbox.probe().clone();
+    let features = sandbox.probe().clone();
     let namespace_refusal = sandbox.namespace_error().map(NamespaceRefusal::diagnose);
     let bridge_trials = sandbox.bridge_trials();
-    let images = start_images(settings, &probe, cluster.image_source, images_folder, disk, groups)?;
+    let images =
+        start_images(settings, &features, cluster.image_source, images_folder, disk, groups)?;
     let (layers, layer_refused) = layer_settings(settings, disk, &sandbox).await;
     let mut worker = worker_settings(settings, &folder, offer, memory);
     let coordinator = (cluster.coordinator)(&mut worker);
-    let is_isolated = probe.mode == Mode::Namespaces && !settings.sandbox_network;
+    let is_isolated = features.mode == Mode::Namespaces && !settings.sandbox_network;
     let offer = WorkerOffer { is_isolated, ..offer_with_images(offer, images.as_ref()) };
     let local = LocalExecutor::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?
@@ -122,7 +126,7 @@ pub(super) async fn start_executor(
     );
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
     let capabilities = WorkerCapabilities {
-        probe,
+        probe: features,
         namespace_refusal,
         bridge_trials,
         staging_choice,
@@ -136,13 +140,13 @@ pub(super) async fn start_executor(
 /// images need.
 fn start_images(
     settings: &Settings,
-    probe: &SandboxFeatures,
+    features: &SandboxFeatures,
     image_source: Arc<SourceOf>,
     folder: PathBuf,
     disk: &Arc<Disk>,
     groups: &TaskGroups,
 ) -> anyhow::Result<Option<Images>> {
-    Ok(match (&probe.overlay_refused, &settings.images.default) {
+    Ok(match (&features.overlay_refused, &settings.images.default) {
         (Some(why), Some(_)) => {
             anyhow::bail!("--default_image needs namespaces and overlays: {why}")
         }
@@ -195,10 +199,11 @@ async fn layer_settings(
         );
         return (LayerSettings::default(), Some(reason));
     }
-    // Without a bucket, all inputs are on this machine.
+    // Without a bucket, all inputs are on this machine, so lazy fetching would gain nothing.
     let is_lazy = settings.actions.lazy_inputs && settings.bucket.is_some();
     let lazy = is_lazy.then(|| Arc::clone(disk) as _);
-    // What a command reads from a cache is not recorded, so its result could not be reused.
+    // What a command reads from a `--sandbox_cache` is not recorded, so its result could not be
+    // reused.
     let records = settings.actions.reuse.is_some() && settings.folders.caches.is_empty();
     (LayerSettings { records, lazy, counts: Arc::default() }, None)
 }
@@ -249,7 +254,7 @@ async fn start_sandbox(
     folder: &Path,
     images: &Path,
 ) -> anyhow::Result<LinuxSandbox> {
-    // The sandbox opens its folders once, at its start.
+    // The sandbox opens its folders once, at its start, so they must exist before.
     for folder in [folder, images] {
         std::fs::create_dir_all(folder).context(
             "cannot create the worker's folder (--cache_dir); check its permissions and free space",

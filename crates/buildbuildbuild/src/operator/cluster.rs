@@ -129,8 +129,8 @@ fn member(member: &Member) -> Value {
     })
 }
 
-/// Its keys differ from a member's, so that scripts that search the page for members do not count
-/// it.
+/// A node that has left the cluster or was lost. Its keys differ from a member's, so that scripts
+/// that search the page for members do not count it.
 fn departure(Departure { id, at, was_announced }: &Departure) -> Value {
     json!({
         "node": &*id.name,
@@ -145,9 +145,9 @@ fn add_scheduler_state(work: &mut Value, snapshot: &Snapshot) {
     work["completed"] = snapshot.completed.into();
     work["granted"] = snapshot.granted.into();
     work["waited_seconds"] = snapshot.waited.as_secs_f64().into();
-    let mut pools: Vec<&QueueState> = snapshot.queues.iter().collect();
-    pools.sort_by_key(|action_queue| std::cmp::Reverse(action_queue.queued));
-    work["pools"] = pools.into_iter().take(MAX_SHOWN).map(action_queue).collect();
+    let mut queues: Vec<&QueueState> = snapshot.queues.iter().collect();
+    queues.sort_by_key(|action_queue| std::cmp::Reverse(action_queue.queued));
+    work["pools"] = queues.into_iter().take(MAX_SHOWN).map(action_queue).collect();
     work["workers"] = snapshot.workers.iter().take(MAX_SHOWN).map(worker).collect();
 }
 

@@ -1,7 +1,8 @@
 //! The route `/metrics`, for Prometheus. A test keeps the table in `docs/reference/metrics.md`
 //! equal to the help texts here.
 //!
-//! Names that begin with `buildbuildbuild_` are older than those with `bbb_`, and stay.
+//! Names that begin with `buildbuildbuild_` are older than those with `bbb_`, and stay because
+//! released metrics are not renamed.
 
 mod cache;
 mod work;
@@ -25,14 +26,14 @@ use crate::{
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
     let own = node.scheduler.local_work().await;
-    let scheduled = node.scheduler.snapshot_if_leader().await;
+    let leader_snapshot = node.scheduler.snapshot_if_leader().await;
     let mut scrape = Scrape::default();
     health(&mut scrape, &node);
     node.calls.add_to(&mut scrape);
     cache::add(&mut scrape, &node);
     node.tool_caches.add_metrics(&mut scrape);
     node.telemetry.metrics.add_to(&mut scrape);
-    work::add(&mut scrape, &node.offer, own, scheduled.as_ref());
+    work::add(&mut scrape, &node.offer, own, leader_snapshot.as_ref());
     node.worker_metrics.add_to(&mut scrape);
     build_events(&mut scrape, &node);
     recording(&mut scrape, &node);

@@ -58,7 +58,8 @@ fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
         .queues
         .iter()
         .filter(|queue| pools(queue.requirement.iter()).next().unwrap_or_default() == pool);
-    // A leader of an earlier release does not report `wanted_slots`.
+    // A leader of an earlier release reports `wanted_slots` as 0. Each action then counts as one
+    // slot.
     let wanted = |queue: &QueueState| match queue.wanted_slots {
         0 => (queue.queued + queue.executing) as u64,
         wanted => wanted,

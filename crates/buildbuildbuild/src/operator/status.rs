@@ -38,6 +38,7 @@ struct StatusData {
     findings: Vec<Finding>,
     /// The builds of the last hour; `None` while the index does not answer.
     builds: Option<Vec<Build>>,
+    /// Some of the actions that are queued or running now.
     live: Vec<LiveAction>,
     scheduler_snapshot: Result<Snapshot, String>,
 }
@@ -284,7 +285,7 @@ fn cache(builds: &[Build]) -> Vec<String> {
     )]
 }
 
-/// Only build events name the user.
+/// The user of a build. Only build events name one, so without them the build tool stands in.
 fn user(build: &Build) -> String {
     let name = match (&*build.row.user_name, &*build.row.tool) {
         ("", "") => "an unnamed client".to_owned(),

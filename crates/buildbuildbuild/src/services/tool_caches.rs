@@ -47,7 +47,8 @@ pub(crate) fn start(
             .cluster
             .map(|(membership, _)| Arc::new(PeerPendingBlobs(Arc::clone(membership.tier()))) as _),
         memory: budgets.request_memory(),
-        // A body lies on the disk until its digest is known.
+        // A body lies on the disk until its digest is known, so it must fit there even with a
+        // bucket.
         max_body_bytes: max_blob_bytes(node.settings).min(node.settings.cache_size_bytes / 2),
         client_results: node.settings.client_results,
         recorder: node.insight.recorder.clone(),
@@ -76,6 +77,7 @@ impl BucketState for WatchedBucket {
         self.bucket.recent_attempts().fails_writes()
     }
 
+    /// A health query makes the node check the bucket for a while, which keeps `is_down` current.
     fn watch(&self) {
         self.health.healthz.query();
     }

@@ -22,6 +22,7 @@ pub(crate) const FUSE_REMEDY: &str = "Load the module (modprobe fuse), and let t
 /// The flag to name, and the remedy, for a sandbox that does not start.
 pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'static str, String) {
     match error {
+        // `Show` means that actions cannot access a configured device or host folder.
         StartError::Show { what, .. } if what.contains(": /dev/") => (
             "--sandbox_device",
             "Let a group other than root read and write the device, and add the node's user to that group unless it is root.".into(),
@@ -56,7 +57,8 @@ pub struct WorkerCapabilities {
     pub probe: SandboxFeatures,
     /// Why actions have no sandbox, unless `--sandbox=none` has asked for that.
     pub(crate) namespace_refusal: Option<NamespaceRefusal>,
-    /// See [`bbb_sandbox::Launched::bridge_trials`].
+    /// The outcome of the sandbox's latest test of a bridge network, which gives an action ports of
+    /// its own. `None` before the first test.
     pub(crate) bridge_trials: tokio::sync::watch::Receiver<Option<Result<(), String>>>,
     /// How inputs are staged.
     pub staging_choice: StagingChoice,
@@ -113,10 +115,10 @@ impl WorkerCapabilities {
     fn limits(&self, settings: &Settings) -> String {
         let Enforcement { memory, processes, cpu } = self.probe.limits;
         let all = [("memory", memory), ("processes", processes), ("processors", cpu)];
-        // The worker never uses per-process limits: they would hit programs that reserve more
-        // memory than they use.
-        let scopes = [(true, "per action"), (false, "not at all")];
-        let scopes = scopes.into_iter().filter_map(|(is_limited, how)| {
+        // A limit that works only per process is shown as none. The worker never uses such limits,
+        // because they would hit programs that reserve more memory than they use.
+        let phrases = [(true, "per action"), (false, "not at all")];
+        let phrases = phrases.into_iter().filter_map(|(is_limited, how)| {
             let names = all
                 .iter()
                 .filter(|(_, each)| (*each == Enforced::Action) == is_limited)
@@ -124,8 +126,8 @@ impl WorkerCapabilities {
             let names: Vec<_> = names.collect();
             (!names.is_empty()).then(|| format!("{} {how}", join_names(&names)))
         });
-        let scopes = scopes.collect::<Vec<_>>().join(", ");
-        let groups = match self.probe.cgroup_version {
+        let phrases = phrases.collect::<Vec<_>>().join(", ");
+        let cgroups = match self.probe.cgroup_version {
             Some(version) => format!("cgroup v{version}"),
             None => "cgroups are unavailable".to_owned(),
         };
@@ -137,7 +139,7 @@ impl WorkerCapabilities {
             (_, true) => "all actions can use the host network (--sandbox_network)",
             (_, false) => "no network unless an action sets network=on",
         };
-        format!("limits {scopes} ({groups}); {network}")
+        format!("limits {phrases} ({cgroups}); {network}")
     }
 
     fn images(&self, settings: &Settings) -> String {

@@ -43,7 +43,7 @@ const CREDENTIALS_IN_HOME: [&str; 9] = [
     "~/.netrc",
 ];
 
-/// The files with secrets that the flags name.
+/// The files to hide that flags name: keys, registry credentials, the policy and `--config`.
 pub(super) fn named_by(flags: &Flags) -> Vec<PathBuf> {
     let files = [
         &flags.secret_key_file,
@@ -69,7 +69,8 @@ const SECRET_SETTINGS: [&str; 6] = [
     "AWS_SESSION_TOKEN",
 ];
 
-/// The files with keys or other secrets: those that flags name, and `--config` if it has one.
+/// The files whose permissions `doctor` checks: keys, registry credentials, and `--config` if it
+/// contains a secret.
 pub(super) fn secret_files(flags: &Flags) -> Vec<PathBuf> {
     let settings = flags.sources.flag_values.iter().chain(&flags.sources.library_variables);
     let is_cloud_key =

@@ -49,7 +49,7 @@ fn scheduler(scrape: &mut Scrape, snapshot: &Snapshot) {
     scrape.counter("buildbuildbuild_granted_total", help, snapshot.granted as f64);
     let help = "Total queue time of the leased tasks. Scheduling node only.";
     scrape.counter("buildbuildbuild_waited_seconds_total", help, snapshot.waited.as_secs_f64());
-    let longest = snapshot.queues.iter().map(|pool| pool.oldest_wait).max().unwrap_or_default();
+    let longest = snapshot.queues.iter().map(|queue| queue.oldest_wait).max().unwrap_or_default();
     let help = "Queue time of the oldest queued operation. Scheduling node only.";
     scrape.gauge("buildbuildbuild_oldest_wait_seconds", help, longest.as_secs_f64());
     scrape.counters(
@@ -72,32 +72,32 @@ fn queues(scrape: &mut Scrape, snapshot: &Snapshot) {
     // series.
     scrape.gauges("bbb_queue_actions", help, ["pool"], queued.chain([([""], 0.0)]));
 
-    let pools = longest(&snapshot.queues);
+    let longest_queues = longest(&snapshot.queues);
     let mut add = |name, help, value: fn(&QueueState) -> f64| {
-        let samples = pools.iter().map(|(label, pool)| ([label.as_str()], value(pool)));
+        let samples = longest_queues.iter().map(|(label, queue)| ([label.as_str()], value(queue)));
         scrape.gauges(name, help, ["pool"], samples);
     };
     let help = "Queued operations by their requirements. Scheduling node only.";
-    add("buildbuildbuild_pool_queued_operations", help, |pool| pool.queued as f64);
+    add("buildbuildbuild_pool_queued_operations", help, |queue| queue.queued as f64);
     let help = "Slots of the workers that meet the requirements; a worker may count several times. Scheduling node only.";
-    add("buildbuildbuild_pool_slots", help, |pool| pool.slots as f64);
+    add("buildbuildbuild_pool_slots", help, |queue| queue.slots as f64);
     let help = "Queue time of the oldest operation with the requirements. Scheduling node only.";
-    add("buildbuildbuild_pool_oldest_wait_seconds", help, |pool| pool.oldest_wait.as_secs_f64());
+    add("buildbuildbuild_pool_oldest_wait_seconds", help, |queue| queue.oldest_wait.as_secs_f64());
 }
 
 /// Merges the queues that have the same requirements, and keeps the longest.
-fn longest(pools: &[QueueState]) -> Vec<(String, QueueState)> {
+fn longest(queues: &[QueueState]) -> Vec<(String, QueueState)> {
     let mut merged = BTreeMap::new();
-    for pool in pools {
+    for queue in queues {
         let add = |sum: &mut QueueState| {
-            sum.queued += pool.queued;
-            sum.slots += pool.slots;
-            sum.oldest_wait = sum.oldest_wait.max(pool.oldest_wait);
+            sum.queued += queue.queued;
+            sum.slots += queue.slots;
+            sum.oldest_wait = sum.oldest_wait.max(queue.oldest_wait);
         };
-        merged.entry(requirements(pool)).and_modify(add).or_insert_with(|| pool.clone());
+        merged.entry(requirements(queue)).and_modify(add).or_insert_with(|| queue.clone());
     }
     let mut merged: Vec<_> = merged.into_iter().collect();
-    merged.sort_by_key(|(_, pool)| Reverse(pool.queued));
+    merged.sort_by_key(|(_, queue)| Reverse(queue.queued));
     merged.truncate(MAX_POOLS);
     merged
 }
@@ -108,14 +108,14 @@ fn pool_name(platform: &Platform) -> &str {
 }
 
 /// A queue's requirements as text, without secrets.
-pub(in crate::operator) fn requirements(pool: &QueueState) -> String {
-    let properties = pool.requirement.redacted().map(|(name, value)| format!("{name}={value}"));
+pub(in crate::operator) fn requirements(queue: &QueueState) -> String {
+    let properties = queue.requirement.redacted().map(|(name, value)| format!("{name}={value}"));
     let mut parts: Vec<_> = properties.collect();
-    if pool.demand.millicpus > 0 {
-        parts.push(format!("cpus={}", pool.demand.millicpus as f64 / 1000.0));
+    if queue.demand.millicpus > 0 {
+        parts.push(format!("cpus={}", queue.demand.millicpus as f64 / 1000.0));
     }
-    if pool.demand.memory_bytes > 0 {
-        parts.push(format!("memory={}", pool.demand.memory_bytes));
+    if queue.demand.memory_bytes > 0 {
+        parts.push(format!("memory={}", queue.demand.memory_bytes));
     }
     parts.join(",")
 }
