@@ -15,7 +15,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    /// The server of a link to a page. `None` if `text` is no link.
+    /// The server of a link to a page. `None` if `text` is not an HTTP or HTTPS link.
     ///
     /// # Errors
     /// If it begins like a link but has no valid host and port.
@@ -30,8 +30,8 @@ impl Address {
     }
 
     /// The value of a flag such as `--remote_cache`, by Bazel's rules: TLS unless the scheme says
-    /// otherwise, and the ports of HTTP. `None` for a Unix socket, and for an HTTP cache below a
-    /// path, such as a bucket.
+    /// otherwise, and port 443 or 80 unless the value has one. `None` for a Unix socket, and for an
+    /// HTTP cache below a path, such as a bucket.
     pub(crate) fn of_bazel_flag(value: &str) -> Option<Self> {
         let scheme = if value.contains("://") { "" } else { "grpcs://" };
         let url: Url = format!("{scheme}{value}").parse().ok()?;

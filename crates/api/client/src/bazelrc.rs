@@ -53,7 +53,7 @@ pub(crate) fn read_with_imports(
             ));
         }
         let imported = workspace.join(name.trim_start_matches("%workspace%/"));
-        // A pipe or a terminal would never end.
+        // Only regular files are imported, because reading a pipe or a terminal might never end.
         if imported.exists() && !imported.is_file() {
             continue;
         }
@@ -80,6 +80,8 @@ fn read_text(path: &Path) -> Result<String, String> {
 pub struct BazelOptions {
     values: BTreeMap<String, Vec<String>>,
     config: Option<String>,
+    /// The configs that are expanded already, so that a cycle ends. `None` stands for the lines
+    /// without a config.
     applied: BTreeSet<Option<String>>,
 }
 
@@ -104,7 +106,7 @@ impl BazelOptions {
         configs.map(|config| Self::with(lines, config)).collect()
     }
 
-    /// The `--config` that is assumed.
+    /// The `--config` for which these options were computed; `None` for a build without one.
     pub fn config(&self) -> Option<&str> {
         self.config.as_deref()
     }

@@ -60,25 +60,25 @@ impl CacheClient {
     /// Downloads each blob once, and replaces its files. No file is ever seen half written.
     pub(crate) async fn download(
         &self,
-        wanted: &HashMap<Digest, Vec<Destination>>,
+        destinations: &HashMap<Digest, Vec<Destination>>,
         progress: &Progress,
     ) -> anyhow::Result<()> {
-        progress.expect_bytes(wanted.keys().map(Digest::size_bytes).sum());
+        progress.expect_bytes(destinations.keys().map(Digest::size_bytes).sum());
         let fetch = async |batch: Vec<Digest>| {
             if let [digest] = *batch
                 && digest.size_bytes() > MAX_BATCHED_BYTES
             {
-                return self.stream_to(digest, &wanted[&digest], progress).await;
+                return self.stream_to(digest, &destinations[&digest], progress).await;
             }
             for (digest, bytes) in self.read_batch(&batch).await? {
-                for destination in &wanted[&digest] {
+                for destination in &destinations[&digest] {
                     destination.replace_with(&mut &*bytes)?;
                 }
                 progress.advance(digest.size_bytes());
             }
             Ok(())
         };
-        let batches = batches(wanted.keys().copied());
+        let batches = batches(destinations.keys().copied());
         stream::iter(batches).map(fetch).buffer_unordered(CONCURRENT_CALLS).try_collect().await
     }
 
@@ -194,17 +194,17 @@ fn batches(digests: impl IntoIterator<Item = Digest>) -> Vec<Vec<Digest>> {
     let (large, small): (Vec<_>, Vec<_>) =
         digests.into_iter().partition(|digest| digest.size_bytes() > MAX_BATCHED_BYTES);
     let mut batches: Vec<_> = large.into_iter().map(|digest| vec![digest]).collect();
-    let mut free_bytes = 0;
+    let mut room_in_batch = 0;
     for digest in small {
         let bytes = digest.size_bytes() + OVERHEAD_BYTES;
-        match batches.last_mut().filter(|_| bytes <= free_bytes) {
+        match batches.last_mut().filter(|_| bytes <= room_in_batch) {
             Some(batch) => batch.push(digest),
             None => {
                 batches.push(vec![digest]);
-                free_bytes = BATCH_BYTES;
+                room_in_batch = BATCH_BYTES;
             }
         }
-        free_bytes -= bytes;
+        room_in_batch -= bytes;
     }
     batches
 }

@@ -105,10 +105,12 @@ struct ClusterArgs {
     server: ServerArgs,
 }
 
+/// The record of one `cache save`: its key, paths and tree. A cache entry consists of all saves
+/// under one key.
 type Saved = bbb_tool_wire::files::SavedTree<SavedPaths>;
 
 /// Why an entry cannot be restored here without harm. It is found before anything is written, and
-/// makes a miss.
+/// the restore then reports a miss.
 #[derive(Debug)]
 struct RestoreConflict(String);
 
@@ -178,7 +180,7 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
         options.leave_out(&format!("{path:?} is not in {}", directory.display()))?;
     }
     paths.retain(|path| !is_absent(path));
-    let blobs = options.connect().await?;
+    let client = options.connect().await?;
     let progress = Progress::new("Saving");
     let mut left_out = BTreeSet::new();
     let mut rescans = 0;
@@ -193,10 +195,11 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
         let encoded = attributes::encode(scan.metadata.values());
         let attributes = Digest::of(Function::Sha256, &encoded);
         scan.blobs.insert(attributes, LocalBlob::Bytes(encoded.into()));
-        let Err(error) = blobs.upload(&scan.blobs, &progress).await else {
+        let Err(error) = client.upload(&scan.blobs, &progress).await else {
             break (scan, attributes);
         };
-        // The node refuses a file that no longer has its hash.
+        // The node refuses a file that changed after it was hashed. If that can explain the error,
+        // the scan is repeated without the changed files.
         let changed = scan.changed_files(directory);
         if changed.is_empty() || is_unavailable(&error) || is_denied(&error) {
             return Err(error);
@@ -213,9 +216,13 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
         paths,
         content_bytes: scan.content_bytes,
     };
-    blobs.post(TOOL, "save", &saved).await?;
-    let [all, moved] = [scan.content_bytes, progress.done_bytes()].map(size);
-    Ok(format!("saved {:?}: {} files, {all}; uploaded {moved}\n", saved.key, scan.files.len()))
+    client.post(TOOL, "save", &saved).await?;
+    let [all, transferred] = [scan.content_bytes, progress.done_bytes()].map(size);
+    Ok(format!(
+        "saved {:?}: {} files, {all}; uploaded {transferred}\n",
+        saved.key,
+        scan.files.len()
+    ))
 }
 
 fn changed_files_message(files: &BTreeSet<PathBuf>) -> String {
@@ -239,7 +246,8 @@ fn check_paths(scan: &TreeScan, directory: &Path, paths: &SavedPaths) -> anyhow:
     Ok(())
 }
 
-/// `None` for a miss.
+/// Returns the line to print, or `None` for a miss. `named` has the paths on the command line, and
+/// is empty to restore all.
 async fn restore(
     key: &str,
     named: SavedPaths,
@@ -247,19 +255,23 @@ async fn restore(
     options: &FolderArgs,
 ) -> anyhow::Result<Option<String>> {
     let directory = &options.directory;
-    let blobs = options.connect().await?;
-    let mut saves = look_up(&blobs, key, &named, fallbacks).await?;
-    // Nodes up to f8e1ca7f ignore the paths.
+    let client = options.connect().await?;
+    let mut saves = look_up(&client, key, &named, fallbacks).await?;
+    // Nodes of release 0.1.0 ignore the requested paths, so a save of other paths is discarded
+    // here.
     if !named.is_empty() && paths_of(&saves) != named {
         saves.clear();
     }
     let is_hit = |saves: &[Saved]| saves.last().is_some_and(|latest| latest.key == key);
-    // A save with `--best_effort` lacks the paths that were absent, and is stored under the others.
+    // A save with `--best_effort` lacks the paths that were absent, so the lookup by all named
+    // paths misses it. Look for saves of a subset of those paths too.
     if options.best_effort && named.iter().count() > 1 && !is_hit(&saves) {
-        let mut parts = look_up(&blobs, key, &SavedPaths::from_iter([]), fallbacks).await?;
-        parts.retain(|saved| saved.paths.iter().all(|it| named.iter().any(|own| own == it)));
-        if saves.is_empty() || is_hit(&parts) {
-            saves = parts;
+        let mut partial_saves =
+            look_up(&client, key, &SavedPaths::from_iter([]), fallbacks).await?;
+        partial_saves
+            .retain(|saved| saved.paths.iter().all(|it| named.iter().any(|own| own == it)));
+        if saves.is_empty() || is_hit(&partial_saves) {
+            saves = partial_saves;
         }
     }
     let Some(Saved { key: found_key, .. }) = saves.last() else { return Ok(None) };
@@ -267,26 +279,29 @@ async fn restore(
     let locations = all.locate(directory, &named)?;
     let local = TreeScan::of(directory, &all)?;
     let progress = Progress::new("Restoring");
-    let contents = contents::read(&blobs, &saves, &local, &progress).await?;
-    let written = restore::write(&blobs, &contents, &locations, &local, &progress).await?;
+    let contents = contents::read(&client, &saves, &local, &progress).await?;
+    let written = restore::write(&client, &contents, &locations, &local, &progress).await?;
     // A save that lacks some of the named paths is only a fallback: those paths may have been
     // absent, or never part of the save.
     let is_whole = named.iter().all(|path| all.cover(path));
     let outcome = if found_key == key && is_whole { "hit" } else { "fallback" };
     let content_bytes = contents.values().map(contents::SavedItem::size_bytes).sum();
-    let [all, moved] = [content_bytes, progress.done_bytes()].map(size);
-    Ok(Some(format!("{outcome} {found_key:?}: {all}; wrote {written} files, downloaded {moved}\n")))
+    let [all, transferred] = [content_bytes, progress.done_bytes()].map(size);
+    Ok(Some(format!(
+        "{outcome} {found_key:?}: {all}; wrote {written} files, downloaded {transferred}\n"
+    )))
 }
 
-/// The saves that the node finds, oldest first. Without `paths`, all of one key.
+/// The saves that the node finds, oldest first. If `paths` is empty, they are all saves of the
+/// matching key.
 async fn look_up(
-    blobs: &CacheClient,
+    client: &CacheClient,
     key: &str,
     paths: &SavedPaths,
     fallbacks: &[String],
 ) -> anyhow::Result<Vec<Saved>> {
-    let wanted = RestoreRequest { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
-    let found = blobs.post(TOOL, "restore", &wanted).await?;
+    let request = RestoreRequest { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
+    let found = client.post(TOOL, "restore", &request).await?;
     let found: Option<RestoreResponse<SavedPaths>> =
         serde_json::from_str(&found).context(INVALID_ENTRY)?;
     Ok(found.into_iter().flat_map(|it| it.earlier.into_iter().chain([it.latest])).collect())

@@ -28,10 +28,11 @@ use crate::{
 
 const MAX_TEXT_BYTES: usize = 128 << 20;
 
-/// An HTTP/2 connection, which opens when a call needs it, and the headers and limits of each call.
+/// An HTTP/2 connection, which opens when a call needs it, and the headers and retry policy of its
+/// calls.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// Use it only within [`Connection::retrying`].
+    /// Has no timeouts of its own, so use it only within [`Connection::retrying`].
     pub(crate) channel: Channel,
     pub(crate) headers: HeaderMap,
     pub(crate) traffic: ByteCounter,
@@ -151,7 +152,8 @@ impl Connection {
         }
     }
 
-    /// The channel, for a stream that has heartbeats instead of limits.
+    /// The channel, without timeouts or retries, for a long-lived stream that detects failures by
+    /// its own heartbeats.
     pub fn into_channel(self) -> Channel {
         self.channel
     }

@@ -19,7 +19,7 @@ use crate::{
     workspace::Workspace,
 };
 
-const BUILD_EVENTS: &str = "/google.devtools.build.v1.PublishBuildEvent";
+const BUILD_EVENT_SERVICE_PATH: &str = "/google.devtools.build.v1.PublishBuildEvent";
 const MAX_REQUEST_BYTES: u64 = 1 << 20;
 
 /// Reads the request from stdin and returns the response. A host without stored credentials gets no
@@ -50,9 +50,10 @@ pub(crate) async fn run() -> anyhow::Result<String> {
 fn credentials_for(uri: &Uri) -> anyhow::Result<Option<StoredCredentials>> {
     let Some(host) = uri.host() else { return Ok(None) };
     // For build events, Bazel's server passes the variables of the first job that it has served.
-    // But the current folder is the workspace, in which one job runs at a time.
+    // But the current folder is the workspace, in which one job runs at a time, so the folder
+    // identifies the job.
     let credentials = match uri.path() {
-        BUILD_EVENTS => StoredCredentials::read_for_current_checkout(host)?,
+        BUILD_EVENT_SERVICE_PATH => StoredCredentials::read_for_current_checkout(host)?,
         _ => StoredCredentials::read(host)?,
     };
     let Some(credentials) = credentials else { return Ok(None) };
@@ -60,7 +61,7 @@ fn credentials_for(uri: &Uri) -> anyhow::Result<Option<StoredCredentials>> {
         return Ok(Some(credentials));
     }
     // Bazel writes `https` for every gRPC server, also for one without TLS. So only the port and
-    // `.bazelrc` tell.
+    // `.bazelrc` show whether the token would travel unencrypted.
     let port = uri.port_u16().unwrap_or(443);
     if matches!(uri.scheme_str(), Some("http" | "grpc")) || !credentials.allows_port(port) {
         warn(&format!("the login for {host} needs TLS, on a port to which you have logged in"));
@@ -69,7 +70,7 @@ fn credentials_for(uri: &Uri) -> anyhow::Result<Option<StoredCredentials>> {
     // For `grpc://HOST`, Bazel names no port, as for port 443, and connects to port 80.
     let is_port = |it: &Address| it.port == port || (uri.port().is_none() && it.port == 80);
     let is_plain = |it: &Address| !it.is_tls && it.host.eq_ignore_ascii_case(host) && is_port(it);
-    if Workspace::here().names(is_plain) {
+    if Workspace::here().names_server(is_plain) {
         warn(&format!("the login for {host} needs TLS, but .bazelrc has grpc:// for that host"));
         return Ok(None);
     }

@@ -17,8 +17,8 @@ use tempfile::NamedTempFile;
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(crate) path: PathBuf,
-    /// `None` for the mode and the time of any new file.
-    pub(crate) stamp: Option<ModeAndMtime>,
+    /// With `None`, the file gets the default mode and the current time.
+    pub(crate) mode_and_mtime: Option<ModeAndMtime>,
 }
 
 /// The permission bits and the modification time of a file or folder.
@@ -37,15 +37,16 @@ impl Destination {
 
     /// An empty file for [`Self::persist`].
     pub(crate) fn temporary(&self) -> anyhow::Result<NamedTempFile> {
-        let mode = Permissions::from_mode(if self.stamp.is_some() { 0o600 } else { 0o666 });
+        let mode =
+            Permissions::from_mode(if self.mode_and_mtime.is_some() { 0o600 } else { 0o666 });
         let folder = self.path.parent().unwrap_or(Path::new("."));
         let file = tempfile::Builder::new().permissions(mode).tempfile_in(folder);
         file.with_context(|| cannot_write(&self.path))
     }
 
     pub(crate) fn persist(&self, file: NamedTempFile) -> anyhow::Result<()> {
-        if let Some(stamp) = self.stamp {
-            stamp.apply(file.as_file()).with_context(|| cannot_write(&self.path))?;
+        if let Some(mode_and_mtime) = self.mode_and_mtime {
+            mode_and_mtime.apply(file.as_file()).with_context(|| cannot_write(&self.path))?;
         }
         file.persist(&self.path).map(drop).with_context(|| cannot_write(&self.path))
     }

@@ -72,8 +72,10 @@ struct Session {
     /// The file that tells later commands of an outage. A job runs Go many times, and only the
     /// first should wait.
     outage: OutageMark,
-    reads: FailureLatch,
-    writes: FailureLatch,
+    /// A failed lookup stops both lookups and uploads.
+    all_calls_latch: FailureLatch,
+    /// A failed upload stops only uploads, so a read-only caller still gets hits.
+    uploads_latch: FailureLatch,
     counts: Mutex<HitStats>,
 }
 
@@ -87,7 +89,8 @@ struct FailureLatch {
 struct HitStats {
     local_hits: u64,
     remote_hits: u64,
-    /// When each action was missed. Go works on it until its `put`.
+    /// When each action was missed. The time from then until its `put` is reported as the action's
+    /// build time.
     misses: HashMap<String, Instant>,
 }
 
@@ -103,8 +106,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         local,
         connection: None.into(),
         args,
-        reads: FailureLatch::new("the cluster's cache"),
-        writes: FailureLatch::new("uploads"),
+        all_calls_latch: FailureLatch::new("the cluster's cache"),
+        uploads_latch: FailureLatch::new("uploads"),
         counts: Mutex::default(),
     });
     let (lookups, queued_lookups) = mpsc::channel(MAX_QUEUED);
@@ -172,7 +175,7 @@ impl Session {
     }
 
     async fn look_up(&self, batch: Vec<Lookup>) {
-        let found = self.reads.run(self.recording_outage(self.fetch(&batch))).await;
+        let found = self.all_calls_latch.run(self.recording_outage(self.fetch(&batch))).await;
         let mut found = found.unwrap_or_default().into_iter();
         for (id, action) in batch {
             let output = found.next().flatten().filter(|output| output.action == action);
@@ -192,39 +195,39 @@ impl Session {
 
     /// Returns the output of each action, with its blob in the local copy.
     async fn fetch(&self, batch: &[Lookup]) -> anyhow::Result<Vec<Option<Output>>> {
-        let blobs = self.blobs().await?;
+        let client = self.client().await?;
         let actions: Vec<_> = batch.iter().map(|(_, action)| action).collect();
         let outputs: Vec<Option<Output>> =
-            serde_json::from_str(&blobs.post(TOOL, "lookup", &actions).await?)?;
-        let mut wanted = HashMap::new();
+            serde_json::from_str(&client.post(TOOL, "lookup", &actions).await?)?;
+        let mut downloads = HashMap::new();
         for output in outputs.iter().flatten() {
             let digest = output.blob.digest()?;
             if !self.local.use_blob(digest) {
                 let path = self.local.blob_path(digest);
-                wanted.insert(digest, vec![Destination { path, stamp: None }]);
+                downloads.insert(digest, vec![Destination { path, mode_and_mtime: None }]);
             }
         }
-        blobs.download(&wanted, &Progress::default()).await?;
+        client.download(&downloads, &Progress::default()).await?;
         Ok(outputs)
     }
 
     async fn upload(&self, batch: Vec<Output>) {
         let stored = async {
-            let blobs = self.blobs().await?;
+            let client = self.client().await?;
             let mut files = HashMap::new();
             for output in &batch {
                 let digest = output.blob.digest()?;
                 files.insert(digest, LocalBlob::File(self.local.blob_path(digest)));
             }
-            blobs.upload(&files, &Progress::default()).await?;
-            blobs.post(TOOL, "store", &batch).await?;
+            client.upload(&files, &Progress::default()).await?;
+            client.post(TOOL, "store", &batch).await?;
             // Lookups may work while the bucket is down, so only a write shows that an outage is
             // over.
             self.outage.clear();
             Ok(())
         };
-        let stored = async { Ok(self.writes.run(self.recording_outage(stored)).await) };
-        self.reads.run(stored).await;
+        let stored = async { Ok(self.uploads_latch.run(self.recording_outage(stored)).await) };
+        self.all_calls_latch.run(stored).await;
     }
 
     async fn recording_outage<T>(
@@ -238,21 +241,26 @@ impl Session {
         })
     }
 
-    async fn blobs(&self) -> anyhow::Result<CacheClient> {
+    /// The client for the next call. After a recent outage, it waits only briefly and does not
+    /// retry.
+    async fn client(&self) -> anyhow::Result<CacheClient> {
         let mut connection = self.connection.lock().await;
-        let blobs = match &*connection {
-            Some((made, blobs)) if made.elapsed() < RECONNECT_EVERY => blobs,
+        let client = match &*connection {
+            Some((made, client)) if made.elapsed() < RECONNECT_EVERY => client,
             _ => {
-                let blobs = CacheClient {
+                let client = CacheClient {
                     connection: self.args.server.connect_with(RetryPolicy::BEST_EFFORT).await?,
                     instance: self.args.instance.clone(),
                 };
-                &connection.insert((Instant::now(), blobs)).1
+                &connection.insert((Instant::now(), client)).1
             }
         };
-        let policy =
-            if self.outage.is_recent() { RetryPolicy::PROBE } else { RetryPolicy::BEST_EFFORT };
-        Ok(CacheClient { connection: blobs.connection.with_policy(policy), ..blobs.clone() })
+        let policy = if self.outage.is_recent() {
+            RetryPolicy::OUTAGE_CHECK
+        } else {
+            RetryPolicy::BEST_EFFORT
+        };
+        Ok(CacheClient { connection: client.connection.with_policy(policy), ..client.clone() })
     }
 
     fn counts(&self) -> std::sync::MutexGuard<'_, HitStats> {
@@ -282,8 +290,8 @@ impl FailureLatch {
     }
 }
 
-/// Drops a time in the future. It is from a clock that is ahead, and would outlast
-/// `go clean -testcache`.
+/// Resets a creation time in the future to 0. Such a time is from a clock that is ahead, and would
+/// outlast `go clean -testcache`.
 fn without_future_time(output: Output) -> Output {
     if output.made_at_ns > now_ns() { Output { made_at_ns: 0, ..output } } else { output }
 }

@@ -17,7 +17,7 @@ const HEDGE_AFTER: Backoff = Backoff::new(Duration::from_secs(5), Duration::from
 const MAX_ATTEMPTS: u32 = 4;
 /// A call waits this many times as long while other calls make progress, because they may fill a
 /// slow network.
-const BUSY_FACTOR: u32 = 8;
+const BUSY_CONNECTION_FACTOR: u32 = 8;
 const TICK: Duration = Duration::from_secs(1);
 
 /// The outcome of the first attempt that ends. An attempt that streams counts its bytes in the
@@ -26,26 +26,26 @@ pub(crate) async fn hedged<T, F: Future<Output = anyhow::Result<T>>>(
     connection: &ByteCounter,
     attempt: impl Fn(ByteCounter) -> F,
 ) -> anyhow::Result<T> {
-    let own = ByteCounter::default();
+    let call_traffic = ByteCounter::default();
     let mut attempts = FuturesUnordered::new();
     for number in 0..MAX_ATTEMPTS {
-        attempts.push(attempt(own.clone()));
+        attempts.push(attempt(call_traffic.clone()));
         tokio::select! {
             biased;
             Some(outcome) = attempts.next() => return outcome,
-            () = stalls_for(HEDGE_AFTER.delay(number), &own, connection) => {}
+            () = stalls_for(HEDGE_AFTER.delay(number), &call_traffic, connection) => {}
         }
     }
     Err(CallError::Unavailable(format!("no answer to {MAX_ATTEMPTS} attempts")).into())
 }
 
-async fn stalls_for(limit: Duration, own: &ByteCounter, connection: &ByteCounter) {
-    let mut has_moved = own.progress_check();
+async fn stalls_for(limit: Duration, call_traffic: &ByteCounter, connection: &ByteCounter) {
+    let mut has_moved = call_traffic.progress_check();
     let mut have_others_moved = connection.progress_check();
     let mut stall = Duration::ZERO;
     while stall < limit {
         sleep(TICK).await;
-        stall += if have_others_moved() { TICK / BUSY_FACTOR } else { TICK };
+        stall += if have_others_moved() { TICK / BUSY_CONNECTION_FACTOR } else { TICK };
         if has_moved() {
             stall = Duration::ZERO;
         }
@@ -66,12 +66,12 @@ mod tests {
         let connection = ByteCounter::default();
         let began = Instant::now();
         let starts = RefCell::new(Vec::new());
-        let attempt = async |own: ByteCounter| {
+        let attempt = async |call_traffic: ByteCounter| {
             let number = starts.borrow().len();
             starts.borrow_mut().push(began.elapsed().as_secs());
             for _ in 0..seconds[number] {
                 sleep(TICK).await;
-                own.add(own_rate);
+                call_traffic.add(own_rate);
                 connection.add(own_rate + other_rate);
             }
             Ok(number)

@@ -44,13 +44,15 @@ pub(crate) struct ResolvedImage {
     pub(crate) environment: Vec<(String, String)>,
     /// The image's entry point, if the node knows it.
     pub(crate) entrypoint: Option<Vec<String>>,
-    /// The exec root of the node's cache. A node of 0.2.0 names none.
+    /// The default path at which the cluster's actions see their exec root. A node of release 0.2.0
+    /// does not report it.
     pub(crate) exec_root: Option<String>,
 }
 
 /// Runs the subcommand and prints its output.
 ///
-/// # Errors If the node cannot be reached, or the image cannot be pulled.
+/// # Errors
+/// If the node cannot be reached, or the image cannot be pulled.
 pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let connection = args.server.or_inferred(None)?.connect().await?;
     let instance = args.instance.unwrap_or_default();
@@ -65,7 +67,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// People copy references from `docker pull` lines.
+/// Adds `docker://` if the scheme is missing, as it is in references copied from `docker pull`
+/// lines.
 pub(crate) fn with_scheme(image: &str) -> String {
     let image = image.trim();
     if image.contains("://") { image.to_owned() } else { format!("{IMAGE_SCHEME}{image}") }

@@ -84,27 +84,28 @@ pub(crate) async fn run(
     Ok(format!("{rights}For Bazel: --credential_helper={host}={}\n", program.display()))
 }
 
-/// Ends the login at the cluster if it is a person's, and removes it from this machine.
+/// Removes the stored credentials from this machine. If they are a person's sign-in, the cluster
+/// also revokes the token.
 ///
 /// # Errors
-/// If there is none, or the node cannot be reached.
+/// If no credentials are stored, or the node cannot be reached.
 pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result<String> {
     let (host, _) = server.host_and_origin()?;
-    let login = StoredCredentials::read_own(&host)?
+    let credentials = StoredCredentials::read_own(&host)?
         .with_context(|| format!("you are not signed in to {host}"))?;
-    let outcome = match login.source {
+    let outcome = match credentials.source {
         TokenSource::Token(_) => {
             async { server.connect().await?.text(Method::DELETE, PATH).await.map(drop) }.await
         }
         TokenSource::File(_) | TokenSource::Github { .. } => Ok(()),
     };
-    login.remove()?;
+    credentials.remove()?;
     wait_for_helper_cache_expiry(Instant::now()).await;
     outcome.context("the token is gone from this machine, but works until it expires")?;
     Ok(format!("Signed out of {host}.\n"))
 }
 
-/// In a job, waits until Bazel's server no longer uses what the credential helper has answered
+/// In a CI job, waits until Bazel's server no longer uses what the credential helper has answered
 /// before `time`.
 async fn wait_for_helper_cache_expiry(time: Instant) {
     if ci_job::id().is_some() {
@@ -114,13 +115,14 @@ async fn wait_for_helper_cache_expiry(time: Instant) {
 
 /// Returns a token once a person has confirmed it.
 async fn sign_in_with_browser(mut connection: Connection, origin: &str) -> anyhow::Result<String> {
-    let pages = connection.get_text(PATH).await?;
-    let pages = if pages.is_empty() { origin } else { &pages };
+    // The node answers with the web UI's public URL, or with an empty text if it has none.
+    let web_ui_url = connection.get_text(PATH).await?;
+    let web_ui_url = if web_ui_url.is_empty() { origin } else { &web_ui_url };
     let sha256 = |bytes: &[u8]| Digest::of(Function::Sha256, bytes).hex().to_string();
     let token = format!("bbb_{}", sha256(&rand::random::<[u8; 32]>()));
     let hash = sha256(token.as_bytes());
     print(&format!(
-        "Open this link on any machine, and confirm the code {}:\n{pages}/login/terminal/{hash}\n",
+        "Open this link on any machine, and confirm the code {}:\n{web_ui_url}/login/terminal/{hash}\n",
         &hash[..CODE_DIGITS]
     ));
     connection.headers = bearer(&token)?;

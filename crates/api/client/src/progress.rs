@@ -13,6 +13,7 @@ const REDRAW_EVERY: Duration = Duration::from_millis(100);
 /// Counts the bytes of a transfer. The default draws nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
+    /// `None` if no bar is drawn.
     label: Option<&'static str>,
     state: Mutex<State>,
 }
@@ -21,7 +22,7 @@ pub(crate) struct Progress {
 struct State {
     done_bytes: u64,
     total_bytes: u64,
-    drawn: Option<Instant>,
+    last_drawn: Option<Instant>,
 }
 
 impl Progress {
@@ -38,10 +39,10 @@ impl Progress {
         let mut state = self.state();
         state.done_bytes += bytes;
         let Some(label) = self.label else { return };
-        if state.drawn.is_some_and(|drawn| drawn.elapsed() < REDRAW_EVERY) {
+        if state.last_drawn.is_some_and(|last_drawn| last_drawn.elapsed() < REDRAW_EVERY) {
             return;
         }
-        state.drawn = Some(Instant::now());
+        state.last_drawn = Some(Instant::now());
         let filled = (state.done_bytes * WIDTH / state.total_bytes.max(1)).min(WIDTH);
         let bar = "#".repeat(filled as usize) + &"-".repeat((WIDTH - filled) as usize);
         let [done, total] = [state.done_bytes, state.total_bytes].map(size);
@@ -59,7 +60,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.state().drawn.is_some() {
+        if self.state().last_drawn.is_some() {
             let _closed = write!(io::stderr(), "\r\x1b[K");
         }
     }

@@ -71,11 +71,11 @@ impl RemoteCas {
 
 #[tonic::async_trait]
 impl Cas for RemoteCas {
-    async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
-        if !wanted.is_all() {
+    async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
+        if !options.is_all() {
             return Err(unsupported());
         }
-        verify_read(self.read_range(digest, 0..digest.size_bytes()).await?, digest, wanted).await
+        verify_read(self.read_range(digest, 0..digest.size_bytes()).await?, digest, options).await
     }
 
     async fn put(&self, _: Digest, _: Source) -> Result<()> {

@@ -128,7 +128,7 @@ impl RemoteCommand<'_> {
             requests: [command, action].map(blob).into(),
             ..Default::default()
         };
-        // `Execute` reports a blob that was not stored.
+        // The status of each blob is not checked, because `Execute` reports a missing blob anyway.
         let mut client = ContentAddressableStorageClient::new(connection.channel.clone());
         client.batch_update_blobs(connection.request(request)).await.map_err(error_from_status)?;
         Ok(action_digest)

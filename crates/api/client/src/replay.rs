@@ -29,7 +29,7 @@ pub use self::in_image::{ImageCommand, ImageRunner};
 use crate::{digest, remote_cas::RemoteCas, server::ServerArgs};
 
 const CONCURRENT_READS: usize = 32;
-/// A few messages can describe a tree of any size.
+/// Bounds the input tree, because a few `Directory` messages can describe a tree of any size.
 const MAX_ENTRIES: usize = 2_000_000;
 
 /// The command line of `replay`.
@@ -183,7 +183,8 @@ impl Inputs {
         let needed = parents
             .chain([command.working_directory.clone()])
             .map(|path| PathBuf::from(path.as_str()));
-        // A directory at or below an input link is left to that link.
+        // A directory at or below an input symlink is not created, because it would take the
+        // symlink's place.
         let needed =
             needed.filter(|path| !self.links.iter().any(|(link, _)| path.starts_with(link)));
         for path in self.directories.iter().cloned().chain(needed) {

@@ -58,7 +58,8 @@ pub(crate) enum CallError {
 }
 
 impl RetryPolicy {
-    /// Longer than a node retries a failing bucket, so that the node's reason arrives.
+    /// Waits longer than a node retries a failing bucket, so that the user sees the node's error
+    /// and not a timeout.
     pub(crate) const DEFAULT: Self = Self {
         max_wait: Duration::from_secs(60),
         max_retries: 5,
@@ -67,9 +68,11 @@ impl RetryPolicy {
     };
     /// For a request that the node works on for minutes before it answers.
     pub(crate) const LONG: Self = Self { max_wait: Duration::from_secs(180), ..Self::DEFAULT };
-    /// For a log, whose reader outlasts a slow restart.
+    /// For following a log. Only time limits the retries, so that the reader outlasts a node's slow
+    /// restart.
     pub(crate) const LOG_FOLLOWING: Self = Self { max_retries: u32::MAX, ..Self::DEFAULT };
-    /// For an external worker, whose action is lost with its transfer.
+    /// For an external worker. It retries for longer, because a failed transfer wastes the whole
+    /// attempt of its action.
     pub(crate) const WORKER: Self = Self {
         max_wait: Duration::from_secs(90),
         retry_for: Duration::from_secs(60),
@@ -80,7 +83,7 @@ impl RetryPolicy {
     pub(crate) const BEST_EFFORT: Self =
         Self { max_wait: Duration::from_secs(6), hedges: false, ..Self::DEFAULT };
     /// For finding out whether a known outage is over.
-    pub(crate) const PROBE: Self =
+    pub(crate) const OUTAGE_CHECK: Self =
         Self { max_wait: Duration::from_secs(1), max_retries: 0, ..Self::BEST_EFFORT };
 
     /// Runs `attempt` until it succeeds, fails for good, or has used up the limits.
@@ -287,7 +290,10 @@ mod tests {
             run(RetryPolicy::LOG_FOLLOWING, async |_, _| down()).await,
             ("down".into(), 18, 29.0)
         );
-        assert_eq!(run(RetryPolicy::PROBE, async |_, _| down()).await, ("down".into(), 1, 0.0));
+        assert_eq!(
+            run(RetryPolicy::OUTAGE_CHECK, async |_, _| down()).await,
+            ("down".into(), 1, 0.0)
+        );
         let denied = async |_, _: &ByteCounter| Err(CallError::Denied("no".into()).into());
         assert_eq!(run(RetryPolicy::DEFAULT, denied).await, ("no".into(), 1, 0.0));
     }

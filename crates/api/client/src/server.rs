@@ -22,7 +22,7 @@ const SERVER_VARIABLE: &str = "BBB_SERVER";
 const TOKEN_VARIABLE: &str = "BBB_TOKEN";
 const DEFAULT_SERVER: &str = "grpc://127.0.0.1:1234";
 const DEFAULT_PORT: u16 = 1234;
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCAL_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How to reach a node. Every subcommand that is a client has these flags.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -49,7 +49,7 @@ pub struct ServerArgs {
 enum ServerSource {
     #[default]
     Flag,
-    /// The first argument, where an address without a port means HTTP's.
+    /// The first argument, where an address without a port and without TLS means port 80.
     Argument,
     Link,
     Bazelrc,
@@ -66,8 +66,8 @@ impl ServerArgs {
         Ok(Self { server: Some(server), source: ServerSource::Argument, ..self })
     }
 
-    /// Without `--server`, takes the server of `link` if that is one. Without `BBB_SERVER` either,
-    /// takes Bazel's.
+    /// Without `--server`, infers the server from `link` if that is a web UI link, or else from
+    /// `.bazelrc` unless `BBB_SERVER` is set.
     pub(crate) fn or_inferred(mut self, link: Option<&str>) -> anyhow::Result<Self> {
         if self.is_given() {
             return Ok(self);
@@ -79,25 +79,28 @@ impl ServerArgs {
         let workspace = Workspace::here();
         let has_secret = !self.header.is_empty() || self.tls.has_client_key();
         let source = if link.is_some() { ServerSource::Link } else { ServerSource::Bazelrc };
-        let found = link.or_else(|| server_from_bazelrc(&workspace, has_secret, has_local_node));
-        let Some(found) = found else { return Ok(self) };
-        if !self.address().is_ok_and(|named| named.is_same(&found)) {
+        let inferred = link.or_else(|| server_from_bazelrc(&workspace, has_secret, has_local_node));
+        let Some(inferred) = inferred else { return Ok(self) };
+        if !self.address().is_ok_and(|named| named.is_same(&inferred)) {
             if source == ServerSource::Bazelrc {
                 anyhow::ensure!(
                     !has_secret,
-                    "--header and --tls_client_key are not sent to a server that only .bazelrc names; if they are for it, add --server={found}"
+                    "--header and --tls_client_key are not sent to a server that only .bazelrc names; if they are for it, add --server={inferred}"
                 );
-                warn(&format!("using {found} from .bazelrc"));
+                warn(&format!("using {inferred} from .bazelrc"));
             }
-            self.server = Some(found.to_string());
+            self.server = Some(inferred.to_string());
             self.source = source;
         }
         // A repository that chooses the CA can impersonate the host, so its `--tls_certificate` is
         // not used with the user's own credentials.
-        if !has_secret && self.stored_credentials()?.is_none() && self.variable_token().is_none() {
-            let first = workspace.headers_for_inferred(&found).into_iter().next();
+        if !has_secret
+            && self.stored_credentials()?.is_none()
+            && self.token_from_environment().is_none()
+        {
+            let first = workspace.headers_for_inferred(&inferred).into_iter().next();
             *self.bazel_headers = first.map(|it| it.headers).unwrap_or_default();
-            self.tls.or_certificate(workspace.certificate_for(&found));
+            self.tls.or_certificate(workspace.certificate_for(&inferred));
         }
         Ok(self)
     }
@@ -151,12 +154,12 @@ impl ServerArgs {
     /// sent without TLS.
     pub(crate) fn stored_credentials(&self) -> anyhow::Result<Option<StoredCredentials>> {
         let Address { host, port, is_tls } = self.address()?;
-        let login = StoredCredentials::read(&host)?.filter(|login| is_tls || !login.needs_tls);
-        Ok(login.filter(|login| !self.is_inferred() || login.allows_port(port)))
+        let stored = StoredCredentials::read(&host)?.filter(|stored| is_tls || !stored.needs_tls);
+        Ok(stored.filter(|stored| !self.is_inferred() || stored.allows_port(port)))
     }
 
     /// The user's credential. Stored credentials take precedence over `BBB_TOKEN`, so that a pull
-    /// request keeps its scope beside a shared secret.
+    /// request's job stays in its own scope even if the CI system sets a shared token for all jobs.
     pub(crate) async fn headers(&self) -> anyhow::Result<HeaderMap> {
         if !self.header.is_empty() {
             let parse = |header: &String| {
@@ -167,10 +170,11 @@ impl ServerArgs {
             return headers.context("--header: use NAME=VALUE");
         }
         let server = self.address()?;
-        if let Some(login) = self.stored_credentials()? {
-            let token = login.source.token().await?;
-            if self.variable_token().is_some_and(|variable| variable != token) {
-                // An external worker comes here at each renewal.
+        if let Some(stored) = self.stored_credentials()? {
+            let token = stored.source.token().await?;
+            if self.token_from_environment().is_some_and(|variable| variable != token) {
+                // Warns only once, because an external worker calls this whenever it renews its
+                // credential.
                 static WARNING: Once = Once::new();
                 let host = server.host;
                 let text = format!(
@@ -180,7 +184,7 @@ impl ServerArgs {
             }
             return bearer(&token);
         }
-        if let Some(token) = self.variable_token() {
+        if let Some(token) = self.token_from_environment() {
             return bearer(&token).context(TOKEN_VARIABLE);
         }
         if variable(TOKEN_VARIABLE).is_some() {
@@ -192,7 +196,7 @@ impl ServerArgs {
     }
 
     /// `BBB_TOKEN` names no host, so it is for the server that the user names.
-    fn variable_token(&self) -> Option<String> {
+    fn token_from_environment(&self) -> Option<String> {
         variable(TOKEN_VARIABLE).filter(|_| !self.is_inferred())
     }
 }
@@ -211,11 +215,11 @@ fn server_from_bazelrc(
         return None;
     }
     let usual = workspace.default_server();
-    let is_sure = usual.is_some() && workspace.has_workspace_file && !has_secret;
+    let is_clearly_meant = usual.is_some() && workspace.has_workspace_file && !has_secret;
     let servers = usual.map_or_else(|| workspace.servers_of_configs(), |it| vec![it]);
     match &servers[..] {
         [] => None,
-        [only] if is_sure || only.to_string() == DEFAULT_SERVER || !has_local_node() => {
+        [only] if is_clearly_meant || only.to_string() == DEFAULT_SERVER || !has_local_node() => {
             Some(only.clone())
         }
         _ => {
@@ -227,7 +231,7 @@ fn server_from_bazelrc(
 }
 
 fn has_local_node() -> bool {
-    TcpStream::connect_timeout(&([127, 0, 0, 1], DEFAULT_PORT).into(), PROBE_TIMEOUT).is_ok()
+    TcpStream::connect_timeout(&([127, 0, 0, 1], DEFAULT_PORT).into(), LOCAL_NODE_TIMEOUT).is_ok()
 }
 
 /// An empty variable counts as unset.

@@ -31,13 +31,14 @@ pub(crate) const TOKEN_CACHE_TTL: Duration = Duration::from_mins(1);
 /// five days.
 const MAX_JOB_AGE: Duration = Duration::from_hours(7 * 24);
 
-/// The content of a login's file.
+/// The content of `HOST.json`, or of a CI job's `ID.json`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct StoredCredentials {
     pub(crate) source: TokenSource,
     /// Whether `login` reached the node with TLS.
     pub(crate) needs_tls: bool,
-    /// The ports on which logins to this host have found TLS. Clients up to f8e1ca7f store none.
+    /// The ports on which logins to this host have found TLS. Release 0.1.0 stored none, so an
+    /// empty set allows every port.
     #[serde(default)]
     tls_ports: BTreeSet<u16>,
     #[serde(skip)]
@@ -70,8 +71,9 @@ impl StoredCredentials {
             return Ok(Some(own));
         }
         let Ok(path) = path(host, None) else { return Ok(None) };
-        // Clients up to f8e1ca7f leave the credentials of another job there.
-        Ok(Self::at(path)?.filter(|login| !matches!(login.source, TokenSource::Github { .. })))
+        // Release 0.1.0 wrote a job's GitHub credentials to the user's file. They belong to another
+        // job, so they are ignored.
+        Ok(Self::at(path)?.filter(|stored| !matches!(stored.source, TokenSource::Github { .. })))
     }
 
     /// The credentials that [`StoredCredentials::write`] would replace.
@@ -85,10 +87,11 @@ impl StoredCredentials {
         let latest = || {
             let own = path(host, Some(ci_job::id()?)).ok()?;
             let here = env::current_dir().ok()?;
-            let marks = here.ancestors().filter_map(|folder| latest_path(host, folder).ok());
+            let job_files =
+                here.ancestors().filter_map(|folder| latest_job_file(host, folder).ok());
             let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
-            let mark = marks.max_by_key(|mark| modified(mark))?;
-            fs::read_to_string(&mark).ok().filter(|_| modified(&mark) >= modified(&own))
+            let job_file = job_files.max_by_key(|job_file| modified(job_file))?;
+            fs::read_to_string(&job_file).ok().filter(|_| modified(&job_file) >= modified(&own))
         };
         latest().map_or_else(|| Self::read(host), |job| Self::read_for_job(host, job))
     }
@@ -103,7 +106,7 @@ impl StoredCredentials {
         let job = ci_job::id();
         let path = path(host, job.clone())?;
         let earlier = Self::read_own(host).ok().flatten().filter(|_| tls_port.is_some());
-        let login = Self {
+        let stored = Self {
             source,
             needs_tls: tls_port.is_some(),
             tls_ports: earlier.into_iter().flat_map(|it| it.tls_ports).chain(tls_port).collect(),
@@ -111,17 +114,18 @@ impl StoredCredentials {
         };
         if job.is_some() {
             let is_old = |file: &PathBuf| age(file).is_some_and(|age| age > MAX_JOB_AGE);
-            let old = files_beside(&login.path).into_iter().filter(is_old);
-            for file in old.chain([login.token_path()]) {
+            let old = files_beside(&stored.path).into_iter().filter(is_old);
+            for file in old.chain([stored.token_path()]) {
                 let _absent = fs::remove_file(file);
             }
         }
-        write_secret(&login.path, &serde_json::to_vec(&login)?)?;
+        write_secret(&stored.path, &serde_json::to_vec(&stored)?)?;
         let Some(checkout) = ci_job::checkout() else { return Ok(()) };
-        let mark = latest_path(host, &checkout)?;
-        // Where no job has ever logged in, nothing reads it.
-        if mark.parent().is_some_and(Path::is_dir) {
-            write_secret(&mark, job.unwrap_or_default().as_bytes())?;
+        let job_file = latest_job_file(host, &checkout)?;
+        // `HOST.jobs` exists only once a CI job has logged in. Before that, no `.latest` file is
+        // needed.
+        if job_file.parent().is_some_and(Path::is_dir) {
+            write_secret(&job_file, job.unwrap_or_default().as_bytes())?;
         }
         Ok(())
     }
@@ -140,7 +144,8 @@ impl StoredCredentials {
     /// A token that may be [`TOKEN_CACHE_TTL`] old, so that GitHub is not asked each time that
     /// Bazel asks.
     pub(crate) async fn recent_token(&self) -> anyhow::Result<String> {
-        // The user's login gets no token file, because only a job's `login` removes it.
+        // Only GitHub's tokens are cached, and only in a CI job: elsewhere, a new `login` would not
+        // remove the stale token file.
         if !matches!(self.source, TokenSource::Github { .. }) || ci_job::id().is_none() {
             return self.source.token().await;
         }
@@ -161,13 +166,14 @@ impl StoredCredentials {
 
     fn at(path: PathBuf) -> anyhow::Result<Option<Self>> {
         let context = || format!("cannot read {}; run login again", path.display());
-        let login: Self = match fs::read(&path) {
+        let stored: Self = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).with_context(context)?,
-            // A service often has the home of another user, or none.
+            // A service often has the home of another user, or none, so an inaccessible file counts
+            // as absent.
             Err(error) if is_absent(&error) => return Ok(None),
             Err(error) => return Err(error).with_context(context),
         };
-        Ok(Some(Self { path, ..login }))
+        Ok(Some(Self { path, ..stored }))
     }
 }
 
@@ -217,13 +223,13 @@ fn path(host: &str, job: Option<String>) -> anyhow::Result<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
     let settings = settings.context("neither XDG_CONFIG_HOME nor HOME is set")?;
-    // A host that `Uri` has parsed holds no slash.
+    // A host that `Uri` has parsed holds no slash, so it is safe as a file name.
     let host = host.to_ascii_lowercase();
     let name = job.map_or(format!("{host}.json"), |job| format!("{host}.jobs/{job}.json"));
     Ok(settings.join("buildbuildbuild/logins").join(name))
 }
 
-fn latest_path(host: &str, checkout: &Path) -> anyhow::Result<PathBuf> {
+fn latest_job_file(host: &str, checkout: &Path) -> anyhow::Result<PathBuf> {
     let hash = Digest::of(Function::Sha256, checkout.as_os_str().as_encoded_bytes()).hex();
     Ok(path(host, Some(hash.to_string()))?.with_extension("latest"))
 }
@@ -237,7 +243,7 @@ fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let write = || {
         let folder = path.parent().context("it has no folder")?;
         fs::create_dir_all(folder)?;
-        // Only its owner can read a temporary file.
+        // A temporary file has mode 0600, which keeps the secret private after the rename too.
         let mut file = tempfile::NamedTempFile::new_in(folder)?;
         file.write_all(content)?;
         anyhow::Ok(file.persist(path).map(drop)?)

@@ -38,8 +38,8 @@ impl StreamReader {
         Self { offset: range.start.cast_signed(), end, ..Self::new(connection, resource_name) }
     }
 
-    /// The next piece, which is empty for a log's heartbeat, or `None` at the end. Each has the
-    /// limits of a call.
+    /// The next piece, which is empty for a log's heartbeat, or `None` at the end. The timeout and
+    /// the retry count start anew for each piece.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let piece = match self.end {
             Some(end) if self.offset >= end => None,

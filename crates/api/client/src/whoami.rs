@@ -23,7 +23,7 @@ pub struct Args {
     server: ServerArgs,
 }
 
-/// Headers that a client may send beside the login.
+/// Headers that a client may send beside the stored credentials.
 #[derive(Debug)]
 struct ExtraHeaders {
     /// Who sends them, as the start of a sentence.
@@ -31,7 +31,8 @@ struct ExtraHeaders {
     headers: HeaderMap,
 }
 
-/// Returns the node's explanation, and each other one that it gives with the headers of Bazel.
+/// Returns the node's explanation, followed by each different explanation that it gives for Bazel's
+/// headers.
 ///
 /// # Errors
 /// If the node cannot be reached, or the credential is not valid.
@@ -39,7 +40,7 @@ pub(crate) async fn run(Args { server }: Args) -> anyhow::Result<String> {
     let server = server.or_inferred(None)?;
     let mut connection = server.connect().await?;
     let mut text = connection.get_text(PATH).await?;
-    let login = login_headers(&server).await.unwrap_or_default();
+    let stored_headers = headers_of_stored_credentials(&server).await.unwrap_or_default();
     let (workspace, address) = (Workspace::here(), server.address()?);
     let of_bazel = if server.is_inferred() {
         workspace.headers_for_inferred(&address)
@@ -47,14 +48,14 @@ pub(crate) async fn run(Args { server }: Args) -> anyhow::Result<String> {
         workspace.headers_for_explicit(&address)
     };
     let mut extra_headers: Vec<_> = of_bazel.into_iter().map(ExtraHeaders::from).collect();
-    if !login.is_empty() && !connection.headers.contains_key(http::header::AUTHORIZATION) {
+    if !stored_headers.is_empty() && !connection.headers.contains_key(http::header::AUTHORIZATION) {
         let source = "A client that sends your --header".to_owned();
         extra_headers.insert(0, ExtraHeaders { source, headers: connection.headers.clone() });
     }
-    let beside = if login.is_empty() { "" } else { " beside your login" };
+    let beside = if stored_headers.is_empty() { "" } else { " beside your login" };
     let mut answers = vec![text.clone()];
     for ExtraHeaders { source, mut headers } in extra_headers {
-        for (name, value) in &login {
+        for (name, value) in &stored_headers {
             headers.append(name, value.clone());
         }
         connection.headers = headers;
@@ -66,14 +67,15 @@ pub(crate) async fn run(Args { server }: Args) -> anyhow::Result<String> {
             answers.push(answer);
         }
     }
-    if !login.is_empty() && answers.len() > 1 {
+    if !stored_headers.is_empty() && answers.len() > 1 {
         text += "\nBazel sends the login only if it has --credential_helper.\n";
     }
     Ok(text)
 }
 
-/// A login that does not work must not fail a command that was given `--header`.
-async fn login_headers(server: &ServerArgs) -> Option<HeaderMap> {
+/// `None` if there are none or they cannot be read: broken stored credentials must not fail a
+/// command that was given `--header`.
+async fn headers_of_stored_credentials(server: &ServerArgs) -> Option<HeaderMap> {
     bearer(&server.stored_credentials().ok()??.source.token().await.ok()?).ok()
 }
 

@@ -13,7 +13,8 @@ use crate::{
     server::ServerArgs,
 };
 
-/// Pings find a connection that a sleep or a NAT has cut. The answer may queue behind an upload.
+/// Pings find a connection that a sleep or a NAT has cut. Their timeout is long, because a ping may
+/// queue behind an upload.
 const PING_EVERY: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -71,7 +72,7 @@ impl WorkerServer {
     /// The worker's credential.
     ///
     /// # Errors
-    /// If it is malformed, or a login cannot be renewed.
+    /// If it is malformed, or the stored credentials give no current token.
     pub async fn headers(&self) -> anyhow::Result<HeaderMap> {
         self.0.headers().await
     }

@@ -41,7 +41,8 @@ pub(crate) struct Workspace {
     pub(crate) problem: Option<String>,
 }
 
-/// The values of one flag for headers.
+/// The headers that one of [`HEADER_FLAGS`] sets, in builds with `config` or (for `None`) without
+/// any.
 pub(crate) struct BazelHeaders {
     pub(crate) config: Option<String>,
     pub(crate) flag: &'static str,
@@ -91,8 +92,8 @@ impl Workspace {
         all
     }
 
-    /// Whether a flag, with any `--config`, has Bazel connect to a server that `is_meant`.
-    pub(crate) fn names(&self, is_meant: impl Fn(&Address) -> bool) -> bool {
+    /// Whether a flag, with any `--config`, has Bazel connect to a server that `is_meant` accepts.
+    pub(crate) fn names_server(&self, is_meant: impl Fn(&Address) -> bool) -> bool {
         let variants = BazelOptions::of_each_config(&self.lines);
         variants.iter().flat_map(servers).any(|it| is_meant(&it))
     }
@@ -106,7 +107,8 @@ impl Workspace {
     }
 
     /// The headers for a server that the user has named: those for any port of its host, or all if
-    /// no file names a server. Those for TLS must not travel without it.
+    /// no file names a server. Headers meant for a TLS server are never returned for a server
+    /// without TLS.
     pub(crate) fn headers_for_explicit(&self, server: &Address) -> Vec<BazelHeaders> {
         let variants = BazelOptions::of_each_config(&self.lines);
         let names_none =
@@ -133,7 +135,8 @@ fn servers(options: &BazelOptions) -> impl Iterator<Item = Address> {
     SERVER_FLAGS.iter().filter_map(|flag| Address::of_bazel_flag(options.last(flag)?))
 }
 
-/// The different headers of the flags whose servers `is_meant`.
+/// The distinct header sets in `variants`. A flag counts only if `is_meant` accepts the servers to
+/// which Bazel would send its headers.
 fn headers(variants: &[BazelOptions], is_meant: impl Fn(&[Address]) -> bool) -> Vec<BazelHeaders> {
     let mut all = Vec::<BazelHeaders>::new();
     for options in variants {

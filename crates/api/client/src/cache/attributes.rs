@@ -24,7 +24,7 @@ pub(super) const PERMISSIONS: u32 = 0o777;
 /// The attributes of one file, folder or symlink.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Attributes {
-    pub(super) stamp: ModeAndMtime,
+    pub(super) mode_and_mtime: ModeAndMtime,
     /// The index of an earlier item that is the same file.
     pub(super) hard_link: Option<usize>,
 }
@@ -67,9 +67,11 @@ pub(super) fn decode(blob: &[u8], count: usize) -> Option<Vec<Attributes>> {
     let items = StoredList::decode(blob).ok().filter(|list| list.items.len() == count)?.items;
     let parse = |(index, item): (usize, StoredItem)| {
         let modified = SystemTime::UNIX_EPOCH + Duration::from_nanos(item.modified_ns);
-        let stamp = ModeAndMtime { mode: item.mode & PERMISSIONS, modified };
+        let mode_and_mtime = ModeAndMtime { mode: item.mode & PERMISSIONS, modified };
         let hard_link = item.hard_link.map(|first| first as usize);
-        hard_link.is_none_or(|first| first < index).then_some(Attributes { stamp, hard_link })
+        hard_link
+            .is_none_or(|first| first < index)
+            .then_some(Attributes { mode_and_mtime, hard_link })
     };
     items.into_iter().enumerate().map(parse).collect()
 }
@@ -87,14 +89,14 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let folder = tempfile::tempdir().unwrap();
         std::fs::hard_link(&file, folder.path().join("twin")).unwrap();
-        let stamp = ModeAndMtime {
+        let mode_and_mtime = ModeAndMtime {
             mode: 0o640,
             modified: SystemTime::UNIX_EPOCH + Duration::from_nanos(7),
         };
-        stamp.apply(file.as_file()).unwrap();
+        mode_and_mtime.apply(file.as_file()).unwrap();
         let blob = encode([&file.as_file().metadata().unwrap(); 2].into_iter());
         assert_eq!(blob, b"\x0a\x05\x08\x07\x10\xa0\x03\x0a\x07\x08\x07\x10\xa0\x03\x18\x00");
-        let expected = [None, Some(0)].map(|hard_link| Attributes { stamp, hard_link });
+        let expected = [None, Some(0)].map(|hard_link| Attributes { mode_and_mtime, hard_link });
         assert_eq!(decode(&blob, 2).unwrap(), expected);
     }
 
@@ -102,6 +104,6 @@ mod tests {
     fn refuses_a_wrong_count_or_link_and_drops_set_user_id() {
         assert_eq!(decode(b"\x0a\x00", 2), None);
         assert_eq!(decode(b"\x0a\x02\x18\x00", 1), None);
-        assert_eq!(decode(b"\x0a\x03\x10\xff\x1f", 1).unwrap()[0].stamp.mode, 0o777);
+        assert_eq!(decode(b"\x0a\x03\x10\xff\x1f", 1).unwrap()[0].mode_and_mtime.mode, 0o777);
     }
 }

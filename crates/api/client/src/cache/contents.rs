@@ -17,7 +17,8 @@ use crate::{
     blobs::CacheClient, destination::ModeAndMtime, progress::Progress, remote_cas::LocalBlob,
 };
 
-/// A small tree can name the same directory so often that it would never end.
+/// Bounds the expanded tree. A few `Directory` messages that name the same child many times can
+/// describe a tree of any size.
 const MAX_ITEMS: usize = 5_000_000;
 
 /// Everything at or below the saved paths. The parent of an item is a folder among them, or lies
@@ -27,7 +28,7 @@ pub(super) type Contents = BTreeMap<PathBuf, SavedItem>;
 pub(super) struct SavedItem {
     pub(super) kind: SavedItemKind,
     /// `None` if the save has no attributes.
-    pub(super) stamp: Option<ModeAndMtime>,
+    pub(super) mode_and_mtime: Option<ModeAndMtime>,
     /// An earlier path that was the same file. A later save may have replaced it.
     pub(super) hard_link: Option<PathBuf>,
 }
@@ -58,6 +59,8 @@ pub(super) async fn read(
             reader.add_attributes(blob.digest().context(INVALID_ENTRY)?, &mut contents).await?;
         }
         all.retain(|path, _| !saved.paths.cover(path));
+        // If this save lies inside an earlier one, every path between the two must be a folder.
+        // Otherwise the restore could write through a saved symlink.
         for parent in saved.paths.outermost().flat_map(|path| path.ancestors().skip(1)) {
             if parent.ancestors().any(|it| all.contains_key(it)) {
                 let item =
@@ -73,7 +76,7 @@ pub(super) async fn read(
 
 impl SavedItem {
     fn new(kind: SavedItemKind) -> Self {
-        Self { kind, stamp: None, hard_link: None }
+        Self { kind, mode_and_mtime: None, hard_link: None }
     }
 
     pub(super) fn size_bytes(&self) -> u64 {
@@ -91,6 +94,8 @@ struct TreeReader<'a> {
 }
 
 impl TreeReader<'_> {
+    /// Lists a tree level by level. `earlier_items`, the count from earlier saves, counts against
+    /// [`MAX_ITEMS`].
     async fn tree(&self, root: Digest, earlier_items: usize) -> anyhow::Result<Contents> {
         let mut items = Vec::new();
         let mut level = vec![(PathBuf::new(), root)];
@@ -127,7 +132,7 @@ impl TreeReader<'_> {
         let list = attributes::decode(&messages[&digest], contents.len()).context(INVALID_ENTRY)?;
         let (paths, items): (Vec<_>, Vec<_>) = contents.iter_mut().unzip();
         for (item, attributes) in items.into_iter().zip(list) {
-            item.stamp = Some(attributes.stamp);
+            item.mode_and_mtime = Some(attributes.mode_and_mtime);
             item.hard_link = attributes.hard_link.map(|first| paths[first].clone());
         }
         Ok(())

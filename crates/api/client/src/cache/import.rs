@@ -118,7 +118,8 @@ async fn copy(
     kind: &str,
     node: &CacheClient,
 ) -> anyhow::Result<CopyOutcome> {
-    // In a folder, the hash is followed by a size and a random text.
+    // On a local disk, bazel-remote appends a size and a random suffix to the hash, so only the
+    // start of the name is used.
     let name = object.location.filename().unwrap_or_default();
     let Some(hash) = name.get(..64).filter(|hash| hash.bytes().all(|it| it.is_ascii_hexdigit()))
     else {
@@ -126,7 +127,8 @@ async fn copy(
     };
     let bazel_cache_path =
         |kind| format!("/{}/{kind}/{hash}", node.instance_segment()).replace("//", "/");
-    // bazel-remote's own header is a frame that zstd skips.
+    // Blobs in `cas.v2` are compressed unless their name ends in `.v1`. bazel-remote's header is a
+    // skippable zstd frame, so it needs no parsing.
     let is_compressed = folder == "cas.v2" && !name.ends_with(".v1");
     let put = async |path: String| {
         node.connection.retrying(|| put(store, object, is_compressed, node, &path)).await
@@ -149,7 +151,7 @@ async fn copy(
     }
 }
 
-/// ccache fills its 40 digits up to 64 by repeating them.
+/// ccache pads its keys of 40 digits to 64 by repeating the first 24.
 fn is_ccache_key(hash: &str) -> bool {
     hash[40..] == hash[..24]
 }

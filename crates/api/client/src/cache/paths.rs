@@ -81,7 +81,7 @@ impl SavedPaths {
 }
 
 impl RestoreLocations {
-    /// `None` unless the paths cover `path`.
+    /// The absolute path to which `path` is restored. `None` if it is not at or below a saved path.
     pub(super) fn of(&self, path: &Path) -> Option<PathBuf> {
         let (outermost, location) = path.ancestors().find_map(|it| self.0.get_key_value(it))?;
         Some(location.iter().chain(path.strip_prefix(outermost).ok()?).collect())

@@ -1,8 +1,9 @@
 //! The last step of `cache restore`: writes a cache entry's files as tar would extract them. Only
 //! files that differ from the local ones are downloaded, and files outside the entry stay.
 //!
-//! The entry is not trusted. Each of its folders is made a real one, files are renamed into place,
-//! and symbolic links come last. So nothing is written outside the saved paths.
+//! The entry is not trusted. A local symlink in the place of one of its folders is replaced by a
+//! real folder, files are renamed into place, and symbolic links come last. So nothing is written
+//! outside the saved paths.
 //!
 //! All files are downloaded before the first is replaced, so a cluster that fails halfway leaves no
 //! mixed folder.
@@ -59,7 +60,7 @@ struct StagedDownloads {
 /// The steps of a restore, in their order. Paths are absolute.
 #[derive(Default)]
 struct RestorePlan<'a> {
-    /// Empty folders in the place of a file or link.
+    /// Empty local folders to remove, because the entry has a file or symlink in their place.
     empty_folders: Vec<PathBuf>,
     /// Parents first.
     folders: Vec<(PathBuf, ModeAndMtime)>,
@@ -70,7 +71,7 @@ struct RestorePlan<'a> {
     downloads: HashMap<Digest, Vec<Destination>>,
     /// Pairs of a hard link's path and its original.
     hard_links: Vec<(PathBuf, PathBuf)>,
-    links: Vec<(PathBuf, &'a str, SystemTime)>,
+    symlinks: Vec<(PathBuf, &'a str, SystemTime)>,
 }
 
 /// Returns how many files got a new content.
@@ -86,8 +87,10 @@ pub(super) async fn write(
     progress: &Progress,
 ) -> anyhow::Result<usize> {
     let mut plan = RestorePlan::new(contents, locations, local)?;
-    for (path, stamp) in plan.folders.iter().filter(|(path, _)| !plan.new_folders.contains(path)) {
-        make_writable_folder(path, stamp.mode).with_context(|| cannot_write(path))?;
+    for (path, mode_and_mtime) in
+        plan.folders.iter().filter(|(path, _)| !plan.new_folders.contains(path))
+    {
+        make_writable_folder(path, mode_and_mtime.mode).with_context(|| cannot_write(path))?;
     }
     let mut staged = StagedDownloads::default();
     for destination in plan.downloads.values_mut().flatten() {
@@ -104,33 +107,35 @@ fn replace(
     staged: StagedDownloads,
     locations: &RestoreLocations,
 ) -> anyhow::Result<()> {
-    // No folder is removed after this.
+    // Folders are removed only in this first step, so no symlink can take the place of a folder
+    // that later steps write into.
     for path in &plan.empty_folders {
         fs::remove_dir(path).with_context(|| cannot_write(path))?;
     }
     for path in locations.parents() {
         fs::create_dir_all(path).with_context(|| cannot_write(path))?;
     }
-    for (path, stamp) in &plan.folders {
-        make_writable_folder(path, stamp.mode).with_context(|| cannot_write(path))?;
+    for (path, mode_and_mtime) in &plan.folders {
+        make_writable_folder(path, mode_and_mtime.mode).with_context(|| cannot_write(path))?;
     }
-    for (path, stamp) in &plan.unchanged {
-        stamp_file(path, *stamp).with_context(|| cannot_write(path))?;
+    for (path, mode_and_mtime) in &plan.unchanged {
+        set_file_attributes(path, *mode_and_mtime).with_context(|| cannot_write(path))?;
     }
     for (file, path) in &staged.files {
         fs::rename(file, path).with_context(|| cannot_write(path))?;
     }
-    // Removing the temporary folders changes the times of their parents.
+    // Removing the temporary folders changes the mtimes of their parents, so it must happen before
+    // those mtimes are set.
     drop(staged);
     for (path, original) in &plan.hard_links {
         // Some file systems have no hard links.
         let _stays_a_copy = hard_link(path, original);
     }
-    for (path, target, modified) in &plan.links {
-        link(path, target, *modified).with_context(|| cannot_write(path))?;
+    for (path, target, modified) in &plan.symlinks {
+        replace_with_symlink(path, target, *modified).with_context(|| cannot_write(path))?;
     }
-    for (path, stamp) in plan.folders.iter().rev() {
-        stamp_folder(path, *stamp).with_context(|| cannot_write(path))?;
+    for (path, mode_and_mtime) in plan.folders.iter().rev() {
+        set_folder_attributes(path, *mode_and_mtime).with_context(|| cannot_write(path))?;
     }
     Ok(())
 }
@@ -188,28 +193,29 @@ impl<'a> RestorePlan<'a> {
                 anyhow::ensure!(path.read_dir()?.next().is_none(), RestoreConflict(reason()));
                 plan.empty_folders.push(path.clone());
             }
-            let mode = match (item.stamp, &item.kind, folder) {
+            let mode = match (item.mode_and_mtime, &item.kind, folder) {
                 (Some(saved), ..) => saved.mode & allowed_if_saved,
                 (None, SavedItemKind::Folder, Some(current)) => current.mode() & PERMISSIONS,
                 (None, SavedItemKind::File { is_executable: false, .. }, _) => 0o666 & allowed,
                 (None, ..) => allowed,
             };
             let modified =
-                item.stamp.map_or(SystemTime::UNIX_EPOCH + UNKNOWN_TIME, |it| it.modified);
-            let stamp = ModeAndMtime { mode, modified };
+                item.mode_and_mtime.map_or(SystemTime::UNIX_EPOCH + UNKNOWN_TIME, |it| it.modified);
+            let mode_and_mtime = ModeAndMtime { mode, modified };
             match &item.kind {
                 SavedItemKind::Folder => {
                     plan.new_folders.extend(folder.is_none().then(|| path.clone()));
-                    plan.folders.push((path, stamp));
+                    plan.folders.push((path, mode_and_mtime));
                 }
-                SavedItemKind::Symlink(target) => plan.links.push((path, target, modified)),
+                SavedItemKind::Symlink(target) => plan.symlinks.push((path, target, modified)),
                 SavedItemKind::File { digest, .. } => {
                     let original = original_of(item, contents).and_then(|it| locations.of(it));
                     plan.hard_links.extend(original.map(|original| (path.clone(), original)));
                     if local.files.get(relative) == Some(digest) {
-                        plan.unchanged.push((path, stamp));
+                        plan.unchanged.push((path, mode_and_mtime));
                     } else {
-                        let destination = Destination { path, stamp: Some(stamp) };
+                        let destination =
+                            Destination { path, mode_and_mtime: Some(mode_and_mtime) };
                         plan.downloads.entry(*digest).or_default().push(destination);
                     }
                 }
@@ -222,7 +228,7 @@ impl<'a> RestorePlan<'a> {
 /// The path that `item` is a hard link to, if the entry has the same file there.
 fn original_of<'a>(item: &SavedItem, contents: &'a Contents) -> Option<&'a PathBuf> {
     let (path, original) = contents.get_key_value(item.hard_link.as_ref()?)?;
-    (original.kind == item.kind && original.stamp == item.stamp).then_some(path)
+    (original.kind == item.kind && original.mode_and_mtime == item.mode_and_mtime).then_some(path)
 }
 
 /// The umask can be read only by setting it. No other thread creates files meanwhile.
@@ -243,25 +249,31 @@ fn make_writable_folder(path: &Path, mode: u32) -> io::Result<()> {
     }
 }
 
-fn stamp_file(path: &Path, stamp: ModeAndMtime) -> anyhow::Result<()> {
+fn set_file_attributes(path: &Path, mode_and_mtime: ModeAndMtime) -> anyhow::Result<()> {
     let mut file = File::open(path)?;
     let current = file.metadata()?;
-    if current.mode() & PERMISSIONS == stamp.mode && current.modified()? == stamp.modified {
+    if current.mode() & PERMISSIONS == mode_and_mtime.mode
+        && current.modified()? == mode_and_mtime.modified
+    {
         return Ok(());
     }
-    // Another name of the file may be a source, whose time must stay.
-    if current.nlink() == 1 && stamp.apply(&file).is_ok() {
+    // A file with several hard links is replaced by a copy, because another of its names may be a
+    // source file, whose mtime must not change.
+    if current.nlink() == 1 && mode_and_mtime.apply(&file).is_ok() {
         return Ok(());
     }
-    Destination { path: path.to_owned(), stamp: Some(stamp) }.replace_with(&mut file)
+    Destination { path: path.to_owned(), mode_and_mtime: Some(mode_and_mtime) }
+        .replace_with(&mut file)
 }
 
-fn stamp_folder(path: &Path, stamp: ModeAndMtime) -> io::Result<()> {
+fn set_folder_attributes(path: &Path, mode_and_mtime: ModeAndMtime) -> io::Result<()> {
     let folder = File::open(path)?;
-    // Set-group-ID decides the group of new files in a shared folder.
-    let mode = stamp.mode | (folder.metadata()?.mode() & 0o7000);
-    match (ModeAndMtime { mode, ..stamp }).apply(&folder) {
-        // A mounted volume is often writable but belongs to another user.
+    // The folder keeps its special bits, because setgid decides the group of new files in a shared
+    // folder.
+    let mode = mode_and_mtime.mode | (folder.metadata()?.mode() & 0o7000);
+    match (ModeAndMtime { mode, ..mode_and_mtime }).apply(&folder) {
+        // A mounted volume is often writable but belongs to another user, so it keeps its mode and
+        // mtime.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         applied => applied,
     }
@@ -276,7 +288,7 @@ fn hard_link(path: &Path, original: &Path) -> io::Result<()> {
 
 /// Never replaces a folder, so no later step can be led through the link, even where names ignore
 /// case.
-fn link(path: &Path, target: &str, modified: SystemTime) -> io::Result<()> {
+fn replace_with_symlink(path: &Path, target: &str, modified: SystemTime) -> io::Result<()> {
     remove_file(path)?;
     symlink(target, path)?;
     let time = Timespec::try_from(since_epoch(modified)).map_err(io::Error::other)?;

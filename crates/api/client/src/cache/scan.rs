@@ -37,7 +37,7 @@ pub(super) struct TreeScan {
 /// Walks the folders below `base`.
 struct DirectoryWalker<'a> {
     base: &'a Path,
-    left_out: &'a BTreeSet<PathBuf>,
+    excluded: &'a BTreeSet<PathBuf>,
     found: BTreeMap<PathBuf, Metadata>,
     vanished: BTreeSet<PathBuf>,
 }
@@ -54,15 +54,15 @@ impl TreeScan {
         Self::without(base, paths, &BTreeSet::new())
     }
 
-    /// Like [`TreeScan::of`], as if the files `left_out` did not exist.
+    /// Like [`TreeScan::of`], as if the files `excluded` did not exist.
     pub(super) fn without(
         base: &Path,
         paths: &SavedPaths,
-        left_out: &BTreeSet<PathBuf>,
+        excluded: &BTreeSet<PathBuf>,
     ) -> anyhow::Result<Self> {
         let mut root = TreeNode::Folder(BTreeMap::new());
         let mut walker =
-            DirectoryWalker { base, left_out, found: BTreeMap::new(), vanished: BTreeSet::new() };
+            DirectoryWalker { base, excluded, found: BTreeMap::new(), vanished: BTreeSet::new() };
         for path in paths.outermost().filter(|path| base.join(path).symlink_metadata().is_ok()) {
             let Some(listed) = walker.list(path)? else { continue };
             let mut node = &mut root;
@@ -147,7 +147,7 @@ impl DirectoryWalker<'_> {
     /// `None` for a socket, a pipe, a device, and what is gone or left out. Adds all else to
     /// `found`.
     fn list(&mut self, relative: &Path) -> anyhow::Result<Option<TreeNode>> {
-        if self.left_out.contains(relative) {
+        if self.excluded.contains(relative) {
             return Ok(None);
         }
         match self.list_existing(relative) {

@@ -25,14 +25,14 @@ const MAX_UNUSED: Duration = Duration::from_hours(5 * 24);
 const TRIM_EVERY: Duration = Duration::from_hours(24);
 /// A file's time is its last use, to this precision.
 const TOUCH_EVERY: Duration = Duration::from_hours(1);
-/// How long after a failed call the commands only probe the cluster.
+/// How long after a failed call later Go commands use a short timeout and no retries.
 const OUTAGE_TTL: Duration = Duration::from_mins(2);
 const FOLDERS: [&str; 2] = ["actions", "blobs"];
 
 pub(super) struct LocalCache(PathBuf);
 
-/// A file whose time is that of a cluster's last outage. If it cannot be written, the next command
-/// waits again.
+/// A file whose time is that of a cluster's last outage. If it cannot be written, the next Go
+/// command waits for the full timeout again.
 pub(super) struct OutageMark(PathBuf);
 
 impl OutageMark {
@@ -40,8 +40,8 @@ impl OutageMark {
         age(&self.0).is_some_and(|age| age < OUTAGE_TTL)
     }
 
-    /// A failed probe does not renew the mark, or a cluster that is only slow would never be used
-    /// again.
+    /// Records an outage. A recent mark is not renewed: calls have a short timeout while it lasts,
+    /// so a cluster that is only slow would never be used again.
     pub(super) fn set(&self) {
         if !self.is_recent() {
             let _waits_again = fs::write(&self.0, "\n");
@@ -83,7 +83,8 @@ impl LocalCache {
     /// Stores the description of an output whose blob is here, and returns the blob's file.
     pub(super) fn put(&self, output: &Output) -> anyhow::Result<PathBuf> {
         let path = self.0.join("actions").join(&output.action);
-        Destination { path, stamp: None }.replace_with(&mut &*serde_json::to_vec(output)?)?;
+        Destination { path, mode_and_mtime: None }
+            .replace_with(&mut &*serde_json::to_vec(output)?)?;
         Ok(self.blob_path(output.blob.digest()?))
     }
 

@@ -126,7 +126,7 @@ impl Response {
 
     /// Writes one line to stdout, which no other thread interrupts.
     pub(super) fn send(&self) {
-        // `LocalCache::open` has checked that paths are text.
+        // `LocalCache::open` has checked that paths are UTF-8, so serializing cannot fail.
         crate::print(&(serde_json::to_string(self).unwrap_or_default() + "\n"));
     }
 }

@@ -76,8 +76,8 @@ impl RemoteCas {
     }
 }
 
-/// The messages of one upload. The compiler cannot prove a call `Send` whose stream is made of
-/// closures.
+/// The messages of one upload. This is a named type because, with a stream built from closures, the
+/// compiler cannot prove that the call's future is `Send`.
 struct WriteRequests {
     /// Sent in the first message only.
     resource_name: String,

@@ -43,8 +43,9 @@ pub struct ImageCommand {
     pub scratch: tempfile::TempDir,
 }
 
-/// Has the node pull the image that `--image` or the action names. Warns and returns `None` if only
-/// the action names one and it cannot be pulled: workers may offer such a name for their own tools.
+/// Has the node pull the image that `--image` or the action names. `None` means that the command
+/// runs with this machine's tools. A failed pull of the action's own image is only a warning,
+/// because workers may use the image name as a mere label for their installed tools.
 pub(super) async fn find(
     cas: &RemoteCas,
     flag: Option<&str>,

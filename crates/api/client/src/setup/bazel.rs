@@ -114,8 +114,8 @@ impl WorkspaceFiles {
         anyhow::ensure!(folder.is_dir() || !folder.exists(), "{package} is a file; {advice}");
         let name = ["BUILD.bazel", "BUILD"].into_iter().find(|it| folder.join(it).is_file());
         let build = UserFile::read(root, &format!("{package}/{}", name.unwrap_or("BUILD.bazel")))?;
-        // A new BUILD file would also take the folder's files out of the globs of the package
-        // above.
+        // A folder with the user's own files is refused: a new BUILD file would take the folder's
+        // files out of the globs of the package above.
         let is_used = fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some());
         anyhow::ensure!(
             build.has_block() || !is_used,

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context as _;
 
-// Workspaces contain these lines, so they cannot change.
+// Users' files already contain these markers, so their text must never change.
 const BEGIN: &str = "# BEGIN buildbuildbuild setup";
 const END: &str = "# END buildbuildbuild setup";
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -127,7 +127,8 @@ fn find_block(bytes: &[u8]) -> anyhow::Result<Option<Range<usize>>> {
     }
 }
 
-/// A full disk leaves the old content. The mode stays, because a `.bazelrc` may hold a token.
+/// Replaces the file by a rename, so that a full disk leaves the old content. The mode stays,
+/// because a `.bazelrc` may hold a token.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;

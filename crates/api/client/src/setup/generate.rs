@@ -41,16 +41,18 @@ impl RemoteBuildConfig<'_> {
         let Self { server, origin, package, .. } = self;
         let platform = format!("//{package}:linux");
         let mut lines = vec![
-            // Bazel would combine the executor with a cache that another line names.
+            // The cache is set too, or Bazel would combine the executor with a cache that another
+            // line names.
             format!("--remote_executor={server} --remote_cache={server}"),
             format!("--bes_backend={server} --bes_results_url={origin}/i/"),
             "--incompatible_strict_action_env --jobs=200".to_owned(),
-            // The host is an execution platform too, whose actions would run remotely without the
-            // image.
+            // The host platform is replaced because it is an execution platform too, whose actions
+            // would otherwise run remotely without the image.
             format!(
                 "--platforms={platform} --host_platform={platform} --extra_execution_platforms={platform}"
             ),
-            // These name the output folders, which are in the key of each action.
+            // These name the output folders, which are in the key of each action. Fixed values let
+            // different clients share results.
             format!("--cpu={0} --host_cpu={0}", self.tools.cpu.flag),
         ];
         if !self.instance.is_empty() {

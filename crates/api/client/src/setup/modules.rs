@@ -19,7 +19,8 @@ const MAX_FILES: usize = 256;
 
 /// The direct dependencies of a workspace.
 pub(super) struct BazelModules {
-    /// `None` beside only a `WORKSPACE`, for which Bazel defines both repositories itself.
+    /// `MODULE.bazel`, or `None` if there is only a `WORKSPACE`. Bazel then defines `platforms` and
+    /// `rules_cc` itself, so nothing is added.
     file: Option<UserFile>,
     /// The name of each module's repository.
     repositories: BTreeMap<String, String>,

@@ -60,6 +60,7 @@ pub(super) async fn run(
 }
 
 impl ImageTools {
+    /// Reads the script's `KEY=VALUE` lines. Its other lines form the error message if it failed.
     pub(super) fn parse(exit_code: i32, output: &str) -> anyhow::Result<Self> {
         anyhow::ensure!(!output.is_empty(), "its /bin/sh does not start, and Bazel needs a shell");
         let mut facts = Vec::new();
