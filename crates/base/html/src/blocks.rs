@@ -30,7 +30,8 @@ pub fn empty(title: &str, next_step: impl Render) -> Markup {
 pub fn command(text: &str) -> Markup {
     html! { div.command {
         pre tabindex="0" {
-            // Browsers would break a line between an option's dashes and its name.
+            // Browsers would break a line between an option's dashes and its name, so each option
+            // gets a span that keeps it together.
             @for piece in text.split_inclusive([' ', '\n']) {
                 @let (word, space) = piece.split_at(piece.trim_end().len());
                 @if word.trim_start_matches('\'').starts_with('-') { span { (word) } (space) } @else { (piece) }

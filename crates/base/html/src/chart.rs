@@ -24,7 +24,7 @@ pub const CSS: Asset = crate::asset!("chart.css");
 const MAX_LABELS: usize = 8;
 /// The part of its column that a bar covers.
 const BAR_WIDTH: f64 = 0.7;
-/// The indexes of an extent's edges.
+/// Indexes into the pair of values that [`Chart::extent`] returns.
 const LOWER: usize = 0;
 const UPPER: usize = 1;
 
@@ -35,7 +35,8 @@ pub enum Mark {
     Bars(usize),
     /// A line through the values, which breaks at a gap.
     Line(usize),
-    /// The area up from the preceding series that is no line, under this name in the legend.
+    /// The area between this series and the nearest earlier series that is not a `Line`. The text
+    /// is its name in the legend.
     Band(&'static str),
     /// Like `Band`, but lighter.
     OuterBand(&'static str),
@@ -95,7 +96,7 @@ impl<'a> Chart<'a> {
         Self { links, ..self }
     }
 
-    /// Draws a rule before each of these columns.
+    /// Draws a vertical line before each of these columns.
     pub fn marked(self, columns: impl IntoIterator<Item = usize>) -> Self {
         Self { marked: columns.into_iter().collect(), ..self }
     }

@@ -27,7 +27,7 @@ pub fn plural(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
-/// `87%`. Only all is `100%`, and only nothing is `0%`.
+/// `87%`. A share that merely rounds to 100% or 0% is shown as `>99%` or `<1%`.
 pub fn percent(part: u64, whole: u64) -> String {
     if whole == 0 {
         return NONE.to_owned();
@@ -81,7 +81,7 @@ pub fn bytes(size: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut value = size as f64;
     let mut unit = 0;
-    // This limit and the next keep the rounded number below 1000, and without a decimal from 100.
+    // The limits 999.5 and 99.95 keep the number at three digits after rounding.
     while value >= 999.5 {
         value /= 1024.0;
         unit += 1;
@@ -92,7 +92,8 @@ pub fn bytes(size: u64) -> String {
 
 /// The first eight characters of a hash or an id.
 pub fn short(id: &str) -> &str {
-    // The ids of Pants are `pants_run_TIME_RANDOM`.
+    // The ids of Pants are `pants_run_TIME_RANDOM`. They all begin alike, so the random part is
+    // used.
     let id = id.strip_prefix("pants_run_").and_then(|rest| rest.rsplit('_').next()).unwrap_or(id);
     id.char_indices().nth(8).map_or(id, |(end, _)| &id[..end])
 }

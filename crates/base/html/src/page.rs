@@ -117,7 +117,7 @@ pub struct Page {
     meta: Vec<Markup>,
     actions: Vec<Markup>,
     tabs: Markup,
-    findings: Markup,
+    headlines: Markup,
     body: Markup,
     assets: Vec<Asset>,
     live: bool,
@@ -154,8 +154,8 @@ impl Page {
 
     /// Appends to the page's headlines and notices, which stand above all [`body`](Self::body)
     /// content, filters included.
-    pub fn headlines(mut self, findings: impl Render) -> Self {
-        findings.render_to(&mut self.findings.0);
+    pub fn headlines(mut self, headlines: impl Render) -> Self {
+        headlines.render_to(&mut self.headlines.0);
         self
     }
 
@@ -180,10 +180,10 @@ impl Page {
     }
 
     /// The whole HTML document.
-    pub fn document(&self, frame: &LayoutContext<'_>) -> String {
+    pub fn document(&self, layout: &LayoutContext<'_>) -> String {
         let document = html! {
             (DOCTYPE)
-            html lang="en" data-theme=(frame.theme.name()) {
+            html lang="en" data-theme=(layout.theme.name()) {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
@@ -198,25 +198,25 @@ impl Page {
                     }
                 }
                 body {
-                    (self.top_bar(frame))
+                    (self.top_bar(layout))
                     main #main data-live[self.live] {
-                        div.stack { (frame.banners) }
-                        (self.heading(frame))
-                        div.stack { (self.findings) }
+                        div.stack { (layout.banners) }
+                        (self.heading(layout))
+                        div.stack { (self.headlines) }
                         (self.body)
                     }
-                    (footer(frame))
+                    (footer(layout))
                 }
             }
         };
         document.into_string()
     }
 
-    fn top_bar(&self, frame: &LayoutContext<'_>) -> Markup {
-        let query = frame.url.get("q").filter(|_| frame.url.path() == "/search");
-        let is_open = |(nav, ..): &(Nav, &str, &str)| {
+    fn top_bar(&self, layout: &LayoutContext<'_>) -> Markup {
+        let query = layout.url.get("q").filter(|_| layout.url.path() == "/search");
+        let may_open = |(nav, ..): &(Nav, &str, &str)| {
             !matches!(
-                (frame.reader, nav),
+                (layout.reader, nav),
                 (AccessLevel::Restricted { .. }, Nav::Cluster | Nav::Capacity)
             )
         };
@@ -224,9 +224,9 @@ impl Page {
             header.top {
                 a.skip.button href="#main" { "Skip to content" }
                 a.brand href="/" { img src=(ICON.url()) alt="" width="18" height="18"; "buildbuildbuild" }
-                @if frame.reader != AccessLevel::SharedBuildOnly {
+                @if layout.reader != AccessLevel::SharedBuildOnly {
                     nav aria-label="Main" {
-                        @for (nav, label, path) in NAVIGATION.into_iter().filter(is_open) {
+                        @for (nav, label, path) in NAVIGATION.into_iter().filter(may_open) {
                             a href=(path) aria-current=[(nav == self.nav).then_some("true")] { (label) }
                         }
                     }
@@ -240,11 +240,11 @@ impl Page {
         }
     }
 
-    fn heading(&self, frame: &LayoutContext<'_>) -> Markup {
+    fn heading(&self, layout: &LayoutContext<'_>) -> Markup {
         html! {
             header.heading {
                 div.title {
-                    @if !self.crumbs.is_empty() && frame.reader != AccessLevel::SharedBuildOnly {
+                    @if !self.crumbs.is_empty() && layout.reader != AccessLevel::SharedBuildOnly {
                         nav.crumbs aria-label="Parents" { @for crumb in &self.crumbs { (crumb) } }
                     }
                     h1 { (self.title) }
@@ -257,20 +257,20 @@ impl Page {
     }
 }
 
-fn footer(frame: &LayoutContext<'_>) -> Markup {
+fn footer(layout: &LayoutContext<'_>) -> Markup {
     html! {
         footer.bottom {
-            span { (frame.served_by) }
+            span { (layout.served_by) }
             span #connection role="status" {}
-            @if frame.has_json { a href=(frame.url.json()) { "JSON" } }
-            @if matches!(frame.reader, AccessLevel::SignedIn | AccessLevel::Restricted { is_signed_in: true }) {
+            @if layout.has_json { a href=(layout.url.json()) { "JSON" } }
+            @if matches!(layout.reader, AccessLevel::SignedIn | AccessLevel::Restricted { is_signed_in: true }) {
                 form method="post" action="/logout" { button.plain { "Sign out" } }
             }
             form.segmented method="post" action="/theme" aria-label="Theme" {
-                input type="hidden" name="next" value=(frame.url);
+                input type="hidden" name="next" value=(layout.url);
                 @for theme in Theme::ALL {
                     button name="theme" value=(theme.name())
-                        aria-current=[(theme == frame.theme).then_some("true")] { (theme.name()) }
+                        aria-current=[(theme == layout.theme).then_some("true")] { (theme.name()) }
                 }
             }
         }

@@ -42,7 +42,7 @@ impl Unit<'_> {
 /// The vertical axis of a chart.
 pub(super) struct Scale<'a> {
     unit: Unit<'a>,
-    /// The value of 1 on the axis.
+    /// The data value that the axis labels as 1, such as 1e6 microseconds on an axis in seconds.
     base: f64,
     /// The unit symbol after each label.
     symbol: &'static str,
