@@ -57,35 +57,36 @@ impl Visitor {
         }
     }
 
-    /// The holder of a share link, if its `token` opens the build with the id `build`.
+    /// The visitor who presents a share link, if its `token` opens the build with the id `build`.
     pub(crate) fn from_share_link(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
         let caller = gate.authenticator().authenticate_share_link(token, build, now)?;
         Some(Self { gate: gate.clone(), caller, rejection: None })
     }
 
     /// How much of the site the visitor may open.
-    pub(crate) fn reader(&self) -> AccessLevel {
+    pub(crate) fn access_level(&self) -> AccessLevel {
         let credential = self.caller.credential();
         let is_signed_in =
             matches!(credential, Credential::Session(_) | Credential::TokenSession(_));
         match credential {
             Credential::ShareLink => AccessLevel::SharedBuildOnly,
-            _ if self.only_instances().is_some() => AccessLevel::Restricted { is_signed_in },
-            _ if !self.has_everywhere(Rights::PAGES) => AccessLevel::SharedBuildOnly,
+            _ if self.limited_to_instances().is_some() => AccessLevel::Restricted { is_signed_in },
+            _ if !self.has_right_in_all_instances(Rights::PAGES) => AccessLevel::SharedBuildOnly,
             _ if is_signed_in => AccessLevel::SignedIn,
             _ => AccessLevel::Unrestricted,
         }
     }
 
     /// Whether the visitor has `right` in all instances.
-    pub(crate) fn has_everywhere(&self, right: Rights) -> bool {
+    pub(crate) fn has_right_in_all_instances(&self, right: Rights) -> bool {
         self.gate.policy().rights_everywhere(&self.caller).allows_any(right)
     }
 
-    /// The instances whose pages the visitor may see, if those are some but not all.
-    pub(crate) fn only_instances(&self) -> Option<InstanceSet> {
+    /// The instances whose pages the visitor may see, if those are some but not all. `None` means
+    /// either all instances or none.
+    pub(crate) fn limited_to_instances(&self) -> Option<InstanceSet> {
         let is_limited = self.gate.policy().rights_anywhere(&self.caller).allows_any(Rights::PAGES)
-            && !self.has_everywhere(Rights::PAGES);
+            && !self.has_right_in_all_instances(Rights::PAGES);
         Some(self.caller.identity().filter(|_| is_limited)?.instances_with(Rights::PAGES))
     }
 
@@ -106,7 +107,7 @@ impl Visitor {
 
     /// The token of a share link that is valid until `expires`, in Unix seconds. `None` if the
     /// pages need no sign-in.
-    pub(crate) fn share(&self, build: &str, expires: u64) -> Option<String> {
+    pub(crate) fn share_link_token(&self, build: &str, expires: u64) -> Option<String> {
         self.gate.authenticator().share_link_token(&self.caller, build, expires)
     }
 }
@@ -115,7 +116,9 @@ impl BrowserAccess {
     /// Whether pages that need no sign-in may be served under this host name.
     ///
     /// A web site can point its own name at 127.0.0.1 (DNS rebinding), and so read a node that
-    /// relies on listening on loopback. It can do that only with a name from the public DNS.
+    /// relies on listening on loopback. It can do that only with a name from the public DNS, so
+    /// names without a dot, `*.localhost`, IP addresses and the configured public host are allowed.
+    /// With TLS, the certificate prevents the attack.
     pub(crate) fn allows_host(&self, host: &Authority) -> bool {
         if !self.loopback || self.tls {
             return true;

@@ -17,10 +17,10 @@ use crate::request::{PageRequest, PageResult};
 use crate::routes::Routes;
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.by_instance("/a/{function}/{hash}/{size}", overview::page);
-    routes.by_instance("/a/{function}/{hash}/{size}/inputs", inputs);
+    routes.get_filtered_by_instance("/a/{function}/{hash}/{size}", overview::page);
+    routes.get_filtered_by_instance("/a/{function}/{hash}/{size}/inputs", inputs);
     routes.get("/a/{function}/{hash}/{size}/why", why::page);
-    routes.by_instance("/a/{function}/{hash}/{size}/runs", runs::page);
+    routes.get_filtered_by_instance("/a/{function}/{hash}/{size}/runs", runs::page);
     routes.get("/why", why_text::report_misses);
 }
 

@@ -30,27 +30,36 @@ use crate::routes::Routes;
 
 pub(crate) fn routes(routes: &mut Routes) {
     routes.asset(bbb_html::chart::CSS);
-    routes.by_instance("/trends", build_times::page);
-    routes.by_instance("/summary", summary::page);
-    routes.by_instance("/tests", |request| test_history::page(request, test_history::GRID));
-    routes.by_instance("/tests/slow", |request| test_history::page(request, test_history::SLOWEST));
-    routes.by_instance("/tests/timeouts", |request| {
+    routes.get_filtered_by_instance("/trends", build_times::page);
+    routes.get_filtered_by_instance("/summary", summary::page);
+    routes.get_filtered_by_instance("/tests", |request| {
+        test_history::page(request, test_history::GRID)
+    });
+    routes.get_filtered_by_instance("/tests/slow", |request| {
+        test_history::page(request, test_history::SLOWEST)
+    });
+    routes.get_filtered_by_instance("/tests/timeouts", |request| {
         test_history::page(request, test_history::NEAR_TIMEOUT)
     });
-    routes.by_instance("/tests/stable", |request| {
+    routes.get_filtered_by_instance("/tests/stable", |request| {
         test_history::page(request, test_history::NEVER_FAILED)
     });
-    routes.by_instance("/tests/flaky", flaky::ranking);
-    routes.by_instance("/tests/flaky/logs", flaky::logs);
-    routes.by_instance("/cache", |request| cache::page(request, cache::OVERVIEW));
-    routes.by_instance("/cache/targets", |request| cache::page(request, cache::TARGETS));
-    routes.by_instance("/cache/determinism", |request| cache::page(request, cache::DETERMINISM));
-    routes.by_instance("/cache/evictions", |request| cache::page(request, cache::EVICTIONS));
-    routes.by_instance("/cache/tools", tool_caches::page);
-    routes.by_instance("/cost", cost::usage);
-    routes.by_instance("/cost/savings", cost::savings);
+    routes.get_filtered_by_instance("/tests/flaky", flaky::ranking);
+    routes.get_filtered_by_instance("/tests/flaky/logs", flaky::logs);
+    routes.get_filtered_by_instance("/cache", |request| cache::page(request, cache::OVERVIEW));
+    routes
+        .get_filtered_by_instance("/cache/targets", |request| cache::page(request, cache::TARGETS));
+    routes.get_filtered_by_instance("/cache/determinism", |request| {
+        cache::page(request, cache::DETERMINISM)
+    });
+    routes.get_filtered_by_instance("/cache/evictions", |request| {
+        cache::page(request, cache::EVICTIONS)
+    });
+    routes.get_filtered_by_instance("/cache/tools", tool_caches::page);
+    routes.get_filtered_by_instance("/cost", cost::usage);
+    routes.get_filtered_by_instance("/cost/savings", cost::savings);
     routes.get("/capacity", capacity::page);
-    routes.by_instance("/data", data::query);
-    routes.by_instance("/data/tables", data::tables);
+    routes.get_filtered_by_instance("/data", data::query);
+    routes.get_filtered_by_instance("/data/tables", data::tables);
     routes.get("/data/tools", data::tools);
 }

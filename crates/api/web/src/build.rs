@@ -3,7 +3,8 @@
 //!
 //! A build has two sources, and either may be absent: the client's build events, and the rows that
 //! the cluster recorded for its requests. `invocation` joins them, `frame` draws the heading, and
-//! each tab has a module. A route that is `shareable` also opens by a share link.
+//! each tab has a module. A `get_shareable` route also opens by a share link, which grants access
+//! to one build without a sign-in.
 
 mod action_list;
 mod attachment;
@@ -48,24 +49,24 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.asset(frame::CSS);
     routes.asset(timing::SCRIPT);
     routes.asset(timing::CANVAS_SCRIPT);
-    routes.shareable("/i/{id}", with_build(overview::page));
-    routes.shareable("/invocation/{id}", with_build(overview::page));
-    routes.shareable("/i/{id}.md", markdown_report::page);
-    routes.shareable("/invocation/{id}.md", markdown_report::page);
-    routes.shareable("/i/{id}/log", with_build(log::console));
-    routes.shareable("/i/{id}/log/raw", with_build(log::download));
-    routes.shareable("/i/{id}/targets", with_build(targets::page));
-    routes.shareable("/i/{id}/tests", with_build(test_list::page));
-    routes.shareable("/i/{id}/test", with_build(test_detail::page));
-    routes.shareable("/i/{id}/actions", with_build(action_list::page));
-    routes.shareable("/i/{id}/actions/{hash}", with_build(action_list::open));
-    routes.shareable("/i/{id}/timing", with_build(timing::page));
-    routes.shareable("/i/{id}/timeline", with_build(timing::chart_data));
-    routes.shareable("/i/{id}/cache", with_build(cache::page));
-    routes.shareable("/i/{id}/files", with_build(files::page));
-    routes.shareable("/i/{id}/files/{hash}", with_build(log::file));
-    routes.shareable("/i/{id}/files/{hash}/raw", with_build(files::download));
-    routes.shareable("/i/{id}/details", with_build(details::page));
+    routes.get_shareable("/i/{id}", with_build(overview::page));
+    routes.get_shareable("/invocation/{id}", with_build(overview::page));
+    routes.get_shareable("/i/{id}.md", markdown_report::page);
+    routes.get_shareable("/invocation/{id}.md", markdown_report::page);
+    routes.get_shareable("/i/{id}/log", with_build(log::console));
+    routes.get_shareable("/i/{id}/log/raw", with_build(log::download));
+    routes.get_shareable("/i/{id}/targets", with_build(targets::page));
+    routes.get_shareable("/i/{id}/tests", with_build(test_list::page));
+    routes.get_shareable("/i/{id}/test", with_build(test_detail::page));
+    routes.get_shareable("/i/{id}/actions", with_build(action_list::page));
+    routes.get_shareable("/i/{id}/actions/{hash}", with_build(action_list::open));
+    routes.get_shareable("/i/{id}/timing", with_build(timing::page));
+    routes.get_shareable("/i/{id}/timeline", with_build(timing::chart_data));
+    routes.get_shareable("/i/{id}/cache", with_build(cache::page));
+    routes.get_shareable("/i/{id}/files", with_build(files::page));
+    routes.get_shareable("/i/{id}/files/{hash}", with_build(log::file));
+    routes.get_shareable("/i/{id}/files/{hash}/raw", with_build(files::download));
+    routes.get_shareable("/i/{id}/details", with_build(details::page));
     routes.get("/i/{id}/vs", with_build(candidates::page));
     routes.get("/i/{id}/vs/{other}", compare::page);
     routes.get("/g/{group}", group::page);

@@ -51,7 +51,7 @@ struct BuildListView {
 }
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.by_instance("/i", page);
+    routes.get_filtered_by_instance("/i", page);
 }
 
 /// The filter that the parameters of an address of this list describe.

@@ -68,8 +68,9 @@ pub(crate) fn tool_command(
     line + &format!("{}/{}", action.hex(), action.size_bytes())
 }
 
-/// The address of the gRPC services. The visitor's own is preferred, because it is known to work
-/// through port mappings and matches the certificate. A proxy may not forward gRPC, though.
+/// The address of the gRPC services. The address that the visitor used is preferred, because it is
+/// known to work through port mappings and matches the certificate. But an address without a port
+/// suggests a proxy, which may not forward gRPC, so the node's own address is used then.
 fn grpc_url(request: &PageRequest) -> String {
     let site = &request.site;
     let scheme = if site.access.tls { "grpcs" } else { "grpc" };

@@ -89,7 +89,7 @@ impl Excerpt {
         Self::of_lines(screen, merge_ranges(parts, 0..end), None)
     }
 
-    /// The lines with these ascending indexes.
+    /// The lines with these ascending indexes. `error` is the index of the line to highlight.
     pub(crate) fn of_lines(
         screen: &Screen,
         indexes: impl IntoIterator<Item = usize>,
@@ -150,8 +150,8 @@ pub(crate) fn is_read_whole(size_bytes: u64) -> bool {
 
 /// A blob, without its middle if it is long.
 pub(crate) async fn read_ends(cas: &dyn Cas, digest: Digest) -> bbb_store::Result<Vec<u8>> {
-    let read = async |wanted| -> bbb_store::Result<Vec<u8>> {
-        cas.get(digest, wanted).await?.into_stream().map_ok(Vec::from).try_concat().await
+    let read = async |options| -> bbb_store::Result<Vec<u8>> {
+        cas.get(digest, options).await?.into_stream().map_ok(Vec::from).try_concat().await
     };
     if is_read_whole(digest.size_bytes()) {
         return read(ReadOptions::ALL).await;

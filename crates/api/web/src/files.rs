@@ -8,7 +8,7 @@ pub(crate) use tree::DirectoryListing;
 use crate::routes::Routes;
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.by_instance("/tree/{function}/{hash}/{size}", tree::page);
-    routes.by_instance("/blob/{function}/{hash}/{size}", blob::page);
-    routes.by_instance("/raw/{function}/{hash}/{size}", blob::download);
+    routes.get_filtered_by_instance("/tree/{function}/{hash}/{size}", tree::page);
+    routes.get_filtered_by_instance("/blob/{function}/{hash}/{size}", blob::page);
+    routes.get_filtered_by_instance("/raw/{function}/{hash}/{size}", blob::download);
 }

@@ -15,8 +15,8 @@ use crate::listings::{build_link, first_non_empty};
 use crate::site::Site;
 use crate::urls;
 
-/// How many unfinished actions are searched for one. Running actions come first.
-pub(crate) const MAX_SEARCHED: usize = 5000;
+/// The most unfinished actions that a page reads from the scheduler. Running actions come first.
+pub(crate) const MAX_SEARCHED_ACTIONS: usize = 5000;
 /// How long a page waits for the scheduler, or for other data that it can do without.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
 
@@ -25,19 +25,19 @@ pub(crate) async fn list(site: &Site, limit: usize) -> Vec<LiveAction> {
     tokio::time::timeout(MAX_WAIT, site.tracker.live(None, None, limit)).await.unwrap_or_default()
 }
 
-/// Like [`list`], for the actions that `wanted` accepts.
+/// Like [`list`], for the actions that `filter` accepts.
 pub(crate) async fn search(
     site: &Site,
-    wanted: impl Fn(&OperationState) -> bool,
+    filter: impl Fn(&OperationState) -> bool,
     limit: usize,
 ) -> LiveActions {
-    let found = search_live(&*site.dispatch, wanted, limit);
+    let found = search_live(&*site.dispatch, filter, limit);
     tokio::time::timeout(MAX_WAIT, found).await.unwrap_or_default()
 }
 
 pub(crate) async fn find(site: &Site, address: &AddressedBlob) -> Option<LiveAction> {
     let digest = digest_text(&address.digest);
-    let mut actions = list(site, MAX_SEARCHED).await.into_iter();
+    let mut actions = list(site, MAX_SEARCHED_ACTIONS).await.into_iter();
     actions.find(|action| action.action == digest && action.instance == address.instance)
 }
 

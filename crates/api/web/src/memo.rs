@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 
-/// A build may load one action row for this many bytes of the memos' memory, within the next two
-/// bounds.
+/// The memory budget divided by this number limits the action rows that are loaded for one build.
+/// The next two constants clamp that limit.
 const CACHE_BYTES_PER_ROW: u64 = 32;
 /// Enough for 100,000 misses, each of which has a row for its lookup and one for its execution.
 const MIN_ROW_LIMIT: u64 = 200_000;
@@ -24,10 +24,11 @@ const MAX_ROW_LIMIT: u64 = 2_000_000;
 const MAX_ENTRIES: usize = 64;
 /// The most values of one kind that are computed at a time.
 const MAX_COMPUTING: usize = 2;
-/// A value of a running build is reused for this multiple of the time it took to compute.
-const REUSE_FACTOR: u32 = 10;
+/// An outdated value of a running build is still served for this multiple of the time it took to
+/// compute.
+const STALENESS_FACTOR: u32 = 10;
 /// The longest time for which an outdated value is reused.
-const MAX_REUSE: Duration = Duration::from_secs(10);
+const MAX_STALENESS: Duration = Duration::from_secs(10);
 
 /// The actions, timelines and parsed logs of the builds that were opened last.
 pub struct BuildMemos {
@@ -37,7 +38,8 @@ pub struct BuildMemos {
     pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::TestFinding>>,
     /// The action totals of each build that shares its invocation id with others.
     pub(crate) totals: Memo<bbb_row_index::ActionTotals>,
-    /// The values that the filters of the list of builds suggest. Has one entry.
+    /// The values that the filters of the list of builds suggest. Has an entry for each set of
+    /// instances that visitors may see.
     pub(crate) filter_values: Memo<bbb_row_index::FilterValues>,
     /// The most action rows of one build that are loaded.
     pub(crate) max_rows: u64,
@@ -51,7 +53,7 @@ impl BuildMemos {
             actions: Memo::new(2 * quarter, ActionSet::memory_bytes),
             timelines: Memo::new(quarter, Timeline::memory_bytes),
             logs: Memo::new(quarter, Screen::memory_bytes),
-            // Each is a few names, so `MAX_ENTRIES` bounds them.
+            // These values are small, so they get a weight of 0 and only `MAX_ENTRIES` bounds them.
             test_findings: Memo::new(0, |_| 0),
             totals: Memo::new(quarter, size_of_val),
             filter_values: Memo::new(0, |_| 0),
@@ -111,7 +113,8 @@ impl<V> Memo<V> {
         self.insert(MemoEntry {
             key: key.to_owned(),
             version: version.number,
-            reusable_until: Instant::now() + MAX_REUSE.min(started.elapsed() * REUSE_FACTOR),
+            reusable_until: Instant::now()
+                + MAX_STALENESS.min(started.elapsed() * STALENESS_FACTOR),
             bytes: (self.weigh)(&value),
             value: Arc::clone(&value),
         });
@@ -167,7 +170,7 @@ mod tests {
         let memo = Memo::new(100, |size| *size);
         assert_eq!(get(&memo, "a", 1, true, 1).await, 1);
         assert_eq!(get(&memo, "a", 2, true, 2).await, 1);
-        // Computing took 100 ms, so the value is reused for `REUSE_FACTOR` times that.
+        // Computing took 100 ms, so the value is reused for `STALENESS_FACTOR` times that.
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(get(&memo, "a", 2, true, 2).await, 2);
         assert_eq!(get(&memo, "a", 3, false, 3).await, 3);

@@ -42,13 +42,13 @@ pub(crate) struct PageRequest {
     /// The body of a POST request.
     pub(crate) body: Bytes,
     pub(crate) visitor: Visitor,
-    /// What the layout shows of the site.
-    pub(crate) reader: AccessLevel,
+    /// How much of the site the visitor may open.
+    pub(crate) access_level: AccessLevel,
     /// The decoded values of the route's placeholders.
     pub(crate) params: Vec<(&'static str, String)>,
     /// Whether the page at a URL is open to visitors who may see only some instances. The router
-    /// knows that.
-    pub(crate) is_by_instance: fn(&Url) -> bool,
+    /// supplies this function, because it has the table of routes.
+    pub(crate) is_filtered_by_instance: fn(&Url) -> bool,
 }
 
 impl PageRequest {
@@ -103,12 +103,12 @@ impl PageRequest {
     /// Whether the visitor may see less than the whole cluster: at most a shared build or some
     /// instances. A build's pages then reveal nothing about other builds.
     pub(crate) fn is_restricted(&self) -> bool {
-        matches!(self.reader, AccessLevel::SharedBuildOnly | AccessLevel::Restricted { .. })
+        matches!(self.access_level, AccessLevel::SharedBuildOnly | AccessLevel::Restricted { .. })
     }
 
     /// The instances that the visitor may see; `None` for the whole cluster.
     pub(crate) fn instances(&self) -> Option<InstanceSet> {
-        self.is_restricted().then(|| self.visitor.only_instances().unwrap_or_default())
+        self.is_restricted().then(|| self.visitor.limited_to_instances().unwrap_or_default())
     }
 
     /// The recorded rows that the visitor may see.
@@ -117,12 +117,12 @@ impl PageRequest {
         self.instances().map_or_else(|| index.clone(), |instances| index.restricted_to(instances))
     }
 
-    /// Whether the visitor may follow a link to this kind of page. A share link opens its build,
-    /// and no kind of page.
+    /// Whether the visitor may follow a link to this kind of page. Always false for a visitor with
+    /// only a share link, which is valid for one build and not for a kind of page.
     pub(crate) fn may_open(&self, url: &Url) -> bool {
-        match self.reader {
+        match self.access_level {
             AccessLevel::SharedBuildOnly => false,
-            AccessLevel::Restricted { .. } => (self.is_by_instance)(url),
+            AccessLevel::Restricted { .. } => (self.is_filtered_by_instance)(url),
             AccessLevel::Unrestricted | AccessLevel::SignedIn => true,
         }
     }
@@ -170,9 +170,10 @@ impl PageRequest {
                 .next()
                 .map(Theme::named)
                 .unwrap_or_default(),
-            reader: self.reader,
-            banners: html! { @if self.reader != AccessLevel::SharedBuildOnly { @for notice in self.site.notices() {
-                // The details are about the whole cluster.
+            reader: self.access_level,
+            banners: html! { @if self.access_level != AccessLevel::SharedBuildOnly { @for notice in self.site.notices() {
+                // A restricted visitor gets only the title, because the details are about the whole
+                // cluster.
                 @if self.is_restricted() { (banner(notice.tone, &notice.title, "")) } @else { (notice) }
             } } },
             served_by: if self.is_restricted() { "" } else { &served_by },

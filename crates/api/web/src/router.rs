@@ -61,7 +61,7 @@ pub fn router(site: Site) -> axum::Router {
 }
 
 /// Whether the page at `url` is open to visitors who may see only some instances.
-fn is_by_instance(url: &Url) -> bool {
+fn is_filtered_by_instance(url: &Url) -> bool {
     let audience = ROUTES.find(&Method::GET, url.path()).map(|(route, _)| route.audience);
     matches!(audience, Some(Audience::SomeInstances | Audience::ShareLinks))
 }
@@ -108,13 +108,13 @@ impl WebServer {
             host: uri.authority().cloned().or(host).unwrap_or(Authority::from_static("localhost")),
             url: Url::new(&format!("{path}?{}", uri.query().unwrap_or_default())),
             wants_json: path != uri.path(),
-            reader: visitor.reader(),
+            access_level: visitor.access_level(),
             visitor,
             headers,
             now,
             body: bytes::Bytes::new(),
             params: Vec::new(),
-            is_by_instance,
+            is_filtered_by_instance,
         };
         let result = timeout(MAX_ANSWER_TIME, self.dispatch(&method, &mut request, body)).await;
         let result = result.unwrap_or_else(|_| Err(busy("The page took too long")));
@@ -123,7 +123,7 @@ impl WebServer {
             response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
         }
         if !self.site.access.is_secure_context(&request.host) {
-            // Browsers ignore the header there, and log an error about it.
+            // Browsers ignore this header outside a secure context, and log an error about it.
             response.headers_mut().remove("cross-origin-opener-policy");
         }
         response
@@ -134,18 +134,21 @@ impl WebServer {
             return Ok(asset);
         }
         let access = &self.site.access;
-        let sees_some_instances = request.visitor.only_instances().is_some();
-        // A browser sends a credential to this host name only. Another site can make it send none.
-        let needs_no_credential = request.visitor.caller.credential() == Credential::None
+        let sees_some_instances = request.visitor.limited_to_instances().is_some();
+        // The `Host` check stops DNS rebinding. Such a request carries the attacker's host name and
+        // thus none of our cookies, so only anonymous access needs the check.
+        let has_anonymous_access = request.visitor.caller.credential() == Credential::None
             && (sees_some_instances || !request.is_restricted());
-        if needs_no_credential && !access.allows_host(&request.host) {
+        if has_anonymous_access && !access.allows_host(&request.host) {
             // The error page then shows no navigation, notices or node name.
-            request.reader = AccessLevel::SharedBuildOnly;
+            request.access_level = AccessLevel::SharedBuildOnly;
             return Err(forbidden("Unknown host name"));
         }
-        // The OpenID issuer posts to the callback from another origin. That POST only redirects.
-        let may_change = !method.is_safe() && request.url.path() != crate::single_sign_on::CALLBACK;
-        if may_change && !access.allows_origin(&request.headers, &request.host) {
+        // The OpenID issuer posts to the callback from another origin. That POST only redirects, so
+        // it is exempt from the CSRF check.
+        let needs_origin_check =
+            !method.is_safe() && request.url.path() != crate::single_sign_on::CALLBACK;
+        if needs_origin_check && !access.allows_origin(&request.headers, &request.host) {
             return Err(forbidden("The form came from another site"));
         }
         let Some((route, params)) = ROUTES.find(method, request.url.path()) else {
@@ -169,7 +172,7 @@ impl WebServer {
             Audience::Anyone => handle().await,
             Audience::Administrators => {
                 request.identities()?;
-                let is_admin = request.visitor.has_everywhere(Rights::ADMIN);
+                let is_admin = request.visitor.has_right_in_all_instances(Rights::ADMIN);
                 if is_admin { handle().await } else { session::refuse(request, Rights::ADMIN) }
             }
             _ if !request.is_restricted() => handle().await,
@@ -188,7 +191,8 @@ impl WebServer {
 fn asset(url: &Url) -> Option<Response> {
     let name = url.path().strip_prefix("/assets/")?;
     let asset = ROUTES.assets.iter().find(|asset| asset.name == name)?;
-    // During an upgrade, a page of another release may ask for its version of the file.
+    // During an upgrade, a page of another release may ask for its version of the file. The browser
+    // must not cache this node's version under that URL.
     let is_current = url.to_string() == asset.url();
     let caching = if is_current { "max-age=31536000, immutable" } else { "no-cache" };
     let headers = [(CONTENT_TYPE, asset.content_type()), (CACHE_CONTROL, caching)];
@@ -223,7 +227,7 @@ fn error_response(request: &PageRequest, error: &Error) -> Response {
     } else if request.wants_html() {
         let page = Page::new(Nav::None, &error.title).body(html! {
             p.muted { (error.detail) }
-            @if request.reader != AccessLevel::SharedBuildOnly {
+            @if request.access_level != AccessLevel::SharedBuildOnly {
                 div.row { a.button href="/i" { "All builds" } a.button href="/search" { "Search" } }
             }
         });
@@ -264,13 +268,13 @@ mod tests {
             ["GET /tokens", "POST /tokens", "POST /tokens/revoke"]
         );
         let blob = "{function}/{hash}/{size}";
-        let by_instance = "/i /t /t/case /search /a/_ /a/_/inputs /a/_/runs /tree/_ /blob/_ /raw/_ \
+        let get_filtered_by_instance = "/i /t /t/case /search /a/_ /a/_/inputs /a/_/runs /tree/_ /blob/_ /raw/_ \
             /trends /summary /tests /tests/slow /tests/timeouts /tests/stable /tests/flaky /tests/flaky/logs \
             /cache /cache/targets /cache/determinism /cache/evictions /cache/tools /cost /cost/savings \
             /data /data/tables";
         assert_eq!(
             of(Audience::SomeInstances),
-            by_instance
+            get_filtered_by_instance
                 .split(' ')
                 .map(|path| format!("GET {}", path.replace('_', blob)))
                 .collect::<Vec<_>>()

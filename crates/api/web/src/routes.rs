@@ -26,7 +26,7 @@ pub(crate) enum Audience {
     Anyone,
 }
 
-/// An `async fn(Visit) -> Answer`.
+/// An `async fn(PageRequest) -> PageResult`.
 pub(crate) trait Handler: Send + Sync + 'static {
     fn handle(&self, request: PageRequest) -> BoxFuture<'static, PageResult>;
 }
@@ -47,7 +47,8 @@ pub(crate) struct Route {
     /// `.md`.
     pub(crate) pattern: &'static str,
     pub(crate) audience: Audience,
-    /// Whether an operator needs it while the bucket is down and other pages hang.
+    /// Whether an operator needs it while the bucket is down and other pages hang. Such routes have
+    /// a concurrency limit of their own.
     pub(crate) is_essential: bool,
     pub(crate) handler: Box<dyn Handler>,
 }
@@ -63,18 +64,24 @@ pub(crate) struct Routes {
 type Params = Vec<(&'static str, String)>;
 
 impl Routes {
+    /// Adds a page for callers who may see all instances.
     pub(crate) fn get(&mut self, pattern: &'static str, handler: impl Handler) {
         self.add(Method::GET, pattern, Audience::AllInstances, handler);
     }
 
     /// Adds a page that a share link opens. It must show nothing but the build `{id}`.
-    pub(crate) fn shareable(&mut self, pattern: &'static str, handler: impl Handler) {
+    pub(crate) fn get_shareable(&mut self, pattern: &'static str, handler: impl Handler) {
         self.add(Method::GET, pattern, Audience::ShareLinks, handler);
     }
 
-    /// Adds a page that reads rows only through [`PageRequest::index`], and blobs only in instances
-    /// that it asks the gate about.
-    pub(crate) fn by_instance(&mut self, pattern: &'static str, handler: impl Handler) {
+    /// Adds a page that is also open to callers who may see only some instances. Its handler must
+    /// read rows only through [`PageRequest::index`], and blobs only in instances that it asks the
+    /// gate about.
+    pub(crate) fn get_filtered_by_instance(
+        &mut self,
+        pattern: &'static str,
+        handler: impl Handler,
+    ) {
         self.add(Method::GET, pattern, Audience::SomeInstances, handler);
     }
 

@@ -58,7 +58,7 @@ impl SearchMatch {
 }
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.by_instance("/search", page);
+    routes.get_filtered_by_instance("/search", page);
 }
 
 async fn page(request: PageRequest) -> PageResult {
@@ -109,8 +109,8 @@ async fn exact_or_partial_matches(request: &PageRequest, text: &str) -> Result<V
     Ok(matches)
 }
 
-/// The targets with this name; or else those with a label, and the builds with a description, that
-/// contains it.
+/// The targets whose name is `text`. If there are none, the targets whose label contains `text`,
+/// and the builds that mention it.
 async fn partial_matches(request: &PageRequest, text: &str) -> Result<Vec<SearchMatch>> {
     let LabelMatches { named, partial } = request.index().labels_matching(text).await?;
     let target = |label: &String| SearchMatch::new("target", label, urls::target(label));
@@ -159,7 +159,7 @@ async fn recorded_action(request: &PageRequest, hash: &str) -> Result<Option<Sea
 
 /// The unfinished action with this hash or operation id.
 async fn in_progress(request: &PageRequest, id: &str) -> Option<SearchMatch> {
-    let mut actions = live::list(&request.site, live::MAX_SEARCHED).await;
+    let mut actions = live::list(&request.site, live::MAX_SEARCHED_ACTIONS).await;
     if let Some(instances) = request.instances() {
         actions.retain(|action| instances.contains(&action.instance));
     }
@@ -181,7 +181,8 @@ async fn blobs_with_digest(
         let recent = request.index().builds(&BuildFilter::default(), None, RECENT_BUILDS).await?;
         recent.builds.into_iter().map(|build| build.row.instance).chain([String::new()]).collect()
     };
-    // Tools print BLAKE3 digests without the function, and they look like SHA-256.
+    // Tools print BLAKE3 digests without the function, and they look like SHA-256, so both are
+    // tried.
     let as_blake3 = Digest::from_raw(Function::Blake3, digest.hash(), digest.size_bytes());
     let digests: BTreeSet<_> = as_blake3.into_iter().chain([digest]).collect();
     let mut matches = Vec::new();

@@ -36,8 +36,8 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/share/{id}", share);
 }
 
-/// Runs `handler` for a restricted visitor who has a share link for the build `{id}` or may see
-/// some instances, and refuses any other.
+/// Runs `handler` for a visitor who may not see the whole cluster, but has a share link for the
+/// build `{id}` or may see some instances, and refuses any other.
 pub(crate) async fn serve_restricted(request: &PageRequest, handler: &dyn Handler) -> PageResult {
     let with_share_token = |token: &str| {
         let visitor =
@@ -58,7 +58,7 @@ pub(crate) async fn serve_restricted(request: &PageRequest, handler: &dyn Handle
     if let Some(authorized) = cookie_tokens().find_map(with_share_token) {
         return handler.handle(authorized).await;
     }
-    if request.visitor.only_instances().is_some() {
+    if request.visitor.limited_to_instances().is_some() {
         return handler.handle(request.clone()).await;
     }
     refuse(request, Rights::PAGES)
@@ -115,15 +115,15 @@ fn header_name(request: &PageRequest) -> &str {
 
 fn sign_in_form(request: &PageRequest, next: &Url, problem: Option<&str>) -> Response {
     let identities = request.identities().ok();
-    let has_issuer = identities.is_some_and(|identities| identities.has_sign_in());
+    let has_single_sign_on = identities.is_some_and(|identities| identities.has_sign_in());
     let page = Page::new(Nav::None, "Sign in").body(html! {
         form.stack.narrow method="post" action="/login" {
             @if let Some(problem) = problem { (banner(Tone::Bad, problem, "")) }
-            @if has_issuer {
+            @if has_single_sign_on {
                 a.button.primary href=(Url::new("/login/start").with("next", next)) { "Use single sign-on" }
             }
             p.muted {
-                @if has_issuer { "Or enter" } @else { "Enter" }
+                @if has_single_sign_on { "Or enter" } @else { "Enter" }
                 " the value that your build tool sends to this cluster. With Bazel, look for "
                 code { "--remote_header" } " in your " code { ".bazelrc" } "."
             }
@@ -132,7 +132,7 @@ fn sign_in_form(request: &PageRequest, next: &Url, problem: Option<&str>) -> Res
                 span { @if identities.is_some() { "Token" } @else { "Value of " (header_name(request)) } }
                 input type="password" name="value" autocomplete="current-password" required autofocus;
             }
-            button.primary[!has_issuer] { "Sign in" }
+            button.primary[!has_single_sign_on] { "Sign in" }
         }
     });
     (StatusCode::UNAUTHORIZED, request.html(&page)).into_response()
@@ -153,6 +153,8 @@ async fn sign_in(request: PageRequest) -> PageResult {
     let caller = &request.visitor.caller;
     let typed = request.field("value");
     let expires = request.now + (DAY * SESSION_DAYS).as_secs();
+    // The typed text is tried as the value of the node's required header, then as a token. A node
+    // that has neither needs no sign-in.
     let session = match (gate.authenticator().sign_in(&typed, expires), request.identities()) {
         (Some(session), _) => {
             gate.audit()
@@ -224,7 +226,7 @@ async fn share(request: PageRequest) -> PageResult {
     }
     let access = &request.site.access;
     let expires = request.now + (DAY * days).as_secs();
-    let token = request.visitor.share(id, expires);
+    let token = request.visitor.share_link_token(id, expires);
     let path = urls::build(id).with("share", token.as_deref().unwrap_or_default());
     let link = ShareLink {
         url: format!("{}{path}", access.base_url(&request.host)),

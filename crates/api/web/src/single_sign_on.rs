@@ -19,11 +19,11 @@ use crate::request::{PageRequest, PageResult};
 use crate::routes::{Audience, Routes};
 
 /// Holds the secret of a sign-in and, after a dot, the page to return to.
-const ATTEMPT_COOKIE: &str = "bbb_sign_in";
+const PENDING_SIGN_IN_COOKIE: &str = "bbb_sign_in";
 /// How long a person may take at the issuer.
-const ATTEMPT_LIFETIME: Duration = Duration::from_mins(15);
+const PENDING_SIGN_IN_LIFETIME: Duration = Duration::from_mins(15);
 pub(crate) const CALLBACK: &str = "/login/callback";
-/// The most of one field of an issuer's form that is passed on in an address.
+/// Each field that the issuer posts is cut to this length before it goes into the redirect's URL.
 const MAX_FIELD_BYTES: usize = 8 << 10;
 
 pub(crate) fn routes(routes: &mut Routes) {
@@ -41,8 +41,11 @@ fn callback_url(request: &PageRequest) -> String {
 async fn start(request: PageRequest) -> PageResult {
     let (url, secret) = request.identities()?.begin_sign_in(&callback_url(&request)).await?;
     let next = utf8_percent_encode(request.url.get("next").unwrap_or("/"), NON_ALPHANUMERIC);
-    let cookie =
-        request.site.access.cookie(ATTEMPT_COOKIE, &format!("{secret}.{next}"), ATTEMPT_LIFETIME);
+    let cookie = request.site.access.cookie(
+        PENDING_SIGN_IN_COOKIE,
+        &format!("{secret}.{next}"),
+        PENDING_SIGN_IN_LIFETIME,
+    );
     Ok(([(SET_COOKIE, cookie)], Redirect::to(&url)).into_response())
 }
 
@@ -58,10 +61,10 @@ async fn posted_callback(request: PageRequest) -> PageResult {
 }
 
 async fn callback(request: PageRequest) -> PageResult {
-    let mut attempt = cookies(&request.headers, ATTEMPT_COOKIE);
-    let secret = attempt.next().unwrap_or_default();
+    let mut cookie_parts = cookies(&request.headers, PENDING_SIGN_IN_COOKIE);
+    let secret = cookie_parts.next().unwrap_or_default();
     let next =
-        Url::new(&percent_decode_str(attempt.next().unwrap_or_default()).decode_utf8_lossy());
+        Url::new(&percent_decode_str(cookie_parts.next().unwrap_or_default()).decode_utf8_lossy());
     let identities = request.identities()?;
     let caller = &request.visitor.caller;
     let parameter = |name| request.url.get(name);
@@ -85,7 +88,7 @@ async fn callback(request: PageRequest) -> PageResult {
     let access = &request.site.access;
     let cookies = AppendHeaders([
         (SET_COOKIE, access.cookie(SESSION_COOKIE, &session, lifetime)),
-        (SET_COOKIE, access.cookie(ATTEMPT_COOKIE, "", Duration::ZERO)),
+        (SET_COOKIE, access.cookie(PENDING_SIGN_IN_COOKIE, "", Duration::ZERO)),
     ]);
     Ok((cookies, request.redirect(&next)?).into_response())
 }

@@ -31,17 +31,19 @@ struct TargetHistory {
     tests: RowPage<TestRow>,
     builds: RowPage<TargetRow>,
     actions: RowPage<ActionRow>,
-    /// The builds among `tests` that ran the test, or for another target the runs among `actions`.
+    /// The bars of the chart: for a test, one for each build that ran it; for any other target, one
+    /// for each execution in `actions`.
     runs: Vec<TimedResult>,
-    /// Empty without `--reuse`.
+    /// Inputs that caused cache misses although no action of the target reads them. Empty without
+    /// `--reuse`.
     unread_inputs: Vec<UnreadInput>,
     #[serde(rename = "conclusions")]
     headlines: Vec<Headline>,
 }
 
 pub(crate) fn routes(routes: &mut Routes) {
-    routes.by_instance("/t", page);
-    routes.by_instance("/t/case", case::page);
+    routes.get_filtered_by_instance("/t", page);
+    routes.get_filtered_by_instance("/t/case", case::page);
 }
 
 /// Expands the short forms of a Bazel label: `//a/b`, `a/b:b` and `@//a/b:b` are `//a/b:b`.
@@ -53,7 +55,7 @@ pub(crate) fn full_label(typed: &str) -> String {
             let package = label.trim_end_matches('/');
             format!("{package}:{}", crate::listings::file_name(package))
         }
-        // Other tools have targets like `app:build`.
+        // Other tools have targets like `app:build`, which must stay as they are.
         (false, true) if label.starts_with(':') || label.contains('/') => format!("//{label}"),
         _ => label.to_owned(),
     }
@@ -75,7 +77,7 @@ async fn page(request: PageRequest) -> PageResult {
     let mut unread_inputs = Vec::new();
     if request.site.has_reuse {
         let rows = index.target_actions(label, before, unread::MAX_ROWS).await?;
-        unread_inputs = unread::among(&request, &rows).await?;
+        unread_inputs = unread::find_inputs(&request, &rows).await?;
     }
     let tests = RowPage::new(tests, PAGE_ROWS, |row| row.ts);
     let actions = RowPage::of_actions(actions, PAGE_ROWS);

@@ -18,7 +18,8 @@ pub(crate) fn label(status: CaseStatus) -> (Tone, &'static str) {
 
 /// The case without secrets and escape sequences.
 pub(crate) fn redacted(case: &TestCase, secrets: &Secrets) -> TestCase {
-    // XML 1.0 has no escape character, so pytest spells it out.
+    // XML 1.0 has no escape character, so pytest writes `#x1B`. It is turned back into ESC, so that
+    // the colour codes are removed.
     let plain = |text: &str| {
         let screen = secrets.screen(text.replace("#x1B[", "\x1b[").as_bytes());
         screen.text().trim_matches('\n').trim_end().to_owned()

@@ -24,7 +24,8 @@ pub(crate) fn routes(routes: &mut Routes) {
 
 /// A link to the page, for those who may open it.
 pub(crate) fn link(request: &PageRequest) -> Markup {
-    let is_open = request.identities().is_ok() && request.visitor.has_everywhere(Rights::ADMIN);
+    let is_open =
+        request.identities().is_ok() && request.visitor.has_right_in_all_instances(Rights::ADMIN);
     html! { @if is_open { a.button href="/tokens" { "Tokens" } } }
 }
 

@@ -107,7 +107,7 @@ fn header_or_session_makes_a_member() {
     let gate = protected();
     let token = gate.authenticator().sign_in("a=b", 100).unwrap();
     let cookie = format!("other=é; bbb_session={token}");
-    let reader = |name, value: &str, now| visitor(&gate, &headers(name, value), now).reader();
+    let reader = |name, value: &str, now| visitor(&gate, &headers(name, value), now).access_level();
     assert_eq!(reader("x-key", "a=b", 0), AccessLevel::Unrestricted);
     assert_eq!(reader("x-key", "a=c", 0), AccessLevel::SharedBuildOnly);
     assert_eq!(reader("cookie", &cookie, 99), AccessLevel::SignedIn);
@@ -128,8 +128,9 @@ async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
     assert!(visitor(&gate, &HeaderMap::new(), 0).stores(&instance).is_err());
     let writer = visitor(&gate, &headers("x-key", "a=b"), 0);
     let guest =
-        Visitor::from_share_link(&gate, &writer.share("one", 9).unwrap(), "one", 0).unwrap();
-    assert_eq!(guest.reader(), AccessLevel::SharedBuildOnly);
+        Visitor::from_share_link(&gate, &writer.share_link_token("one", 9).unwrap(), "one", 0)
+            .unwrap();
+    assert_eq!(guest.access_level(), AccessLevel::SharedBuildOnly);
     for visitor in [writer, guest] {
         let cas = visitor.stores(&instance).unwrap().cas;
         let put = cas.put(Digest::empty(Function::Sha256), Vec::new().into()).await;

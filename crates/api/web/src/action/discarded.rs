@@ -25,7 +25,7 @@ const EXECUTIONS_PER_PAGE: usize = 8;
 pub(super) struct DiscardedExecutions {
     /// Latest first.
     items: Vec<DiscardedExecution>,
-    /// The parameter `before` that shows earlier ones.
+    /// The query parameter `before` of the next page; `None` on the last page.
     next: Option<Timestamp>,
 }
 
@@ -69,7 +69,7 @@ impl DiscardedExecutions {
 
     pub(super) fn draw(&self, viewed: &ViewedAction) -> Markup {
         html! {
-            @for run in &self.items { (run.draw()) }
+            @for execution in &self.items { (execution.draw()) }
             @if let Some(next) = self.next {
                 p { a href=(viewed.url.join("runs").with("before", next.0)) { "Earlier discarded runs" } }
             }
@@ -79,21 +79,21 @@ impl DiscardedExecutions {
 
 impl DiscardedExecution {
     fn draw(&self) -> Markup {
-        let run = &self.run.0;
-        let (tone, state) = match run.state {
+        let row = &self.run.0;
+        let (tone, state) = match row.state {
             RunState::Failed => (Tone::Bad, "Failed"),
             RunState::Overdue => (Tone::Warn, "Ran far longer than usual"),
             RunState::Passed => (Tone::Good, "Passed"),
             RunState::Running => (Tone::Neutral, "Had not ended"),
             RunState::Ended | RunState::Unknown => (Tone::Neutral, "Outcome not known"),
         };
-        let build = (!run.invocation.is_empty()).then(
-            || html! { a href=(urls::build(&run.invocation)) { (format::short(&run.invocation)) } },
+        let build = (!row.invocation.is_empty()).then(
+            || html! { a href=(urls::build(&row.invocation)) { (format::short(&row.invocation)) } },
         );
         let details = KeyValues::new()
             .row("Command", status(tone, state))
-            .row("Discarded after", format::micros(run.total_us))
-            .row("Reason", &run.reason)
+            .row("Discarded after", format::micros(row.total_us))
+            .row("Reason", &row.reason)
             .optional("Build", build);
         let streams = [("Standard error", &self.stderr), ("Standard output", &self.stdout)];
         let content = html! { div.stack {
@@ -102,8 +102,8 @@ impl DiscardedExecution {
             @if self.stderr.is_empty() && self.stdout.is_empty() { p.muted { "No output was found for this run." } }
         } };
         section_with(
-            &format!("Discarded run on {}", run.worker),
-            format::time(run.ts.0 / 1000),
+            &format!("Discarded run on {}", row.worker),
+            format::time(row.ts.0 / 1000),
             content,
         )
     }
@@ -111,7 +111,7 @@ impl DiscardedExecution {
 
 /// A banner for the Overview tab, if the selected build had discarded executions of the action.
 pub(super) async fn notice(request: &PageRequest, viewed: &ViewedAction) -> Result<Markup> {
-    let Some(selected) = viewed.row.as_ref().filter(|run| run.outcome.ran()) else {
+    let Some(selected) = viewed.row.as_ref().filter(|row| row.outcome.ran()) else {
         return Ok(html! {});
     };
     let rows = rows(request, viewed, None).await?;

@@ -116,8 +116,9 @@ impl OutputTail {
         Self { tail: secrets.output(tail), size_bytes, ..Self::default() }
     }
 
-    /// The first error, unless the output is so short that its own section shows that at once.
-    pub(super) fn hidden_error(&self) -> Option<&Excerpt> {
+    /// The excerpt around the first error, to show at the top of the page. `None` if no error was
+    /// recognized, or if the excerpt would only repeat the whole output.
+    pub(super) fn buried_error(&self) -> Option<&Excerpt> {
         self.first_error.as_ref().filter(|excerpt| excerpt.is_partial)
     }
 

@@ -57,8 +57,8 @@ struct ResultProvenance {
 
 impl ResultProvenance {
     fn of(viewed: &ViewedAction) -> Self {
-        // If the selected execution failed, a cached result belongs to another execution. The
-        // failure's details say the same.
+        // If the selected execution failed, a cached result belongs to another execution, so its
+        // provenance is not shown.
         let result =
             viewed.result.as_ref().filter(|_| !viewed.row.as_ref().is_some_and(ActionRow::failed));
         let text =
@@ -101,11 +101,11 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     request.respond(&overview, |overview| draw(&viewed, overview, &discarded, offset))
 }
 
-fn failure_reason(run: &ActionRow) -> Option<String> {
+fn failure_reason(row: &ActionRow) -> Option<String> {
     const CANCELLED: u64 = 1;
-    let ActionRow { mnemonic, status, exit_code, message: details, .. } = run;
+    let ActionRow { mnemonic, status, exit_code, message: details, .. } = row;
     let failure = ActionFailure { mnemonic, status: *status, exit_code: *exit_code, details };
-    (run.failed() && run.status != CANCELLED).then(|| failure.sentence())
+    (row.failed() && row.status != CANCELLED).then(|| failure.sentence())
 }
 
 async fn read_stdout_and_stderr(
@@ -128,8 +128,8 @@ async fn read_stdout_and_stderr(
     let [(stdout_digest, stdout_raw), (stderr_digest, stderr_raw)] =
         match (&viewed.row, &viewed.result) {
             // If the selected execution failed, a cached result belongs to another execution.
-            (Some(run), result) if run.failed() || result.is_none() => {
-                [of_row(&run.stdout), of_row(&run.stderr)]
+            (Some(row), result) if row.failed() || result.is_none() => {
+                [of_row(&row.stdout), of_row(&row.stderr)]
             }
             (_, Some(result)) => [
                 (of_result(result.stdout_digest.as_ref()), &result.stdout_raw[..]),
@@ -148,7 +148,7 @@ fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Markup, offs
     viewed.page("").live(viewed.is_pending()).body(html! {
         @if let Some(cause) = &view.failure { div.stack {
             (banner(Tone::Bad, cause, ""))
-            @if let Some(error) = view.stderr.hidden_error().or(view.stdout.hidden_error()) { (error) }
+            @if let Some(error) = view.stderr.buried_error().or(view.stdout.buried_error()) { (error) }
         } }
         (discarded)
         @if view.conflict.is_some() {
@@ -157,7 +157,7 @@ fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Markup, offs
             }))
         }
         @if let Some(action) = view.live { (progress(action)) }
-        @if let Some(run) = &viewed.row { div.stack { (reuse::notice(run)) (resource_figures(run)) } }
+        @if let Some(row) = &viewed.row { div.stack { (reuse::notice(row)) (resource_figures(row)) } }
         (view.stderr.draw("Standard error"))
         (view.stdout.draw("Standard output"))
         @if let Some(action) = view.action {
@@ -193,32 +193,32 @@ fn progress(action: &LiveAction) -> Markup {
     }
 }
 
-fn resource_figures(run: &ActionRow) -> Markup {
+fn resource_figures(row: &ActionRow) -> Markup {
     let known = |value, show: fn(u64) -> String| {
         if value > 0 { show(value) } else { format::NONE.to_owned() }
     };
-    let figures = match run.outcome {
+    let figures = match row.outcome {
         Outcome::Miss | Outcome::Uploaded | Outcome::Unknown => return html! {},
         Outcome::Hit | Outcome::Merged => Figures::new()
-            .figure("Answered in", format::micros(run.total_us), "")
-            .figure("Run time saved", known(run.saved_us, format::micros), ""),
+            .figure("Answered in", format::micros(row.total_us), "")
+            .figure("Run time saved", known(row.saved_us, format::micros), ""),
         Outcome::Executed => Figures::new()
-            .figure("Total time", format::micros(run.total_us), "")
-            .figure("CPU time", known(run.cpu_us, format::micros), "")
-            .figure("Peak memory", known(run.max_rss_bytes, format::bytes), ""),
+            .figure("Total time", format::micros(row.total_us), "")
+            .figure("CPU time", known(row.cpu_us, format::micros), "")
+            .figure("Peak memory", known(row.max_rss_bytes, format::bytes), ""),
     };
-    let exit_code = run.exit_code.map_or_else(|| format::NONE.to_owned(), |code| code.to_string());
-    let status = html! { @if run.status != 0 { "gRPC status " (run.status) } };
+    let exit_code = row.exit_code.map_or_else(|| format::NONE.to_owned(), |code| code.to_string());
+    let status = html! { @if row.status != 0 { "gRPC status " (row.status) } };
     let phases = [
-        ("Queue", run.queue_us),
-        ("Fetch", run.fetch_us),
-        ("Run", run.exec_us),
-        ("Upload", run.upload_us),
+        ("Queue", row.queue_us),
+        ("Fetch", row.fetch_us),
+        ("Run", row.exec_us),
+        ("Upload", row.upload_us),
     ];
     html! {
         div.stack {
             (figures.figure("Exit code", exit_code, status))
-            @if run.outcome == Outcome::Executed { (stacked_bar(&phases, format::micros)) }
+            @if row.outcome == Outcome::Executed { (stacked_bar(&phases, format::micros)) }
         }
     }
 }
@@ -245,17 +245,17 @@ fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Marku
 
 fn details(viewed: &ViewedAction, made_with: &ResultProvenance) -> KeyValues {
     let mut pairs = KeyValues::new();
-    if let Some(run) = viewed.row.as_ref().filter(|run| run.outcome == Outcome::Executed) {
+    if let Some(row) = viewed.row.as_ref().filter(|row| row.outcome == Outcome::Executed) {
         let inputs = format!(
             "{}, {}",
-            format::plural(run.input_files, "file"),
-            format::bytes(run.input_bytes)
+            format::plural(row.input_files, "file"),
+            format::bytes(row.input_bytes)
         );
         pairs = pairs
-            .row("Worker", html! { @if !run.worker.is_empty() { a href=[viewed.sees_cluster.then(|| urls::node(&run.worker))] { (run.worker) } } })
-            .row("Attempts", run.attempts)
-            .optional("Expected", scheduler_estimate(run))
-            .optional("Queued because", (run.queue_cause != QueueCause::Unknown).then(|| run.queue_cause.doc()))
+            .row("Worker", html! { @if !row.worker.is_empty() { a href=[viewed.sees_cluster.then(|| urls::node(&row.worker))] { (row.worker) } } })
+            .row("Attempts", row.attempts)
+            .optional("Expected", scheduler_estimate(row))
+            .optional("Queued because", (row.queue_cause != QueueCause::Unknown).then(|| row.queue_cause.doc()))
             .row("Inputs", html! { a href=(viewed.url.join("inputs")) { (inputs) } });
     }
     if let Some(action) = &viewed.action {
@@ -281,15 +281,16 @@ fn variables(variables: &[Variable]) -> Markup {
 }
 
 /// The scheduler's estimate of run time and memory, and the basis of that estimate.
-fn scheduler_estimate(run: &ActionRow) -> Option<String> {
-    let basis = match &*run.estimate_basis {
+fn scheduler_estimate(row: &ActionRow) -> Option<String> {
+    let basis = match &*row.estimate_basis {
         "" => return None,
         "action" => "its earlier runs".to_owned(),
         basis => format!("other actions of its {basis}"),
     };
-    let after = run.estimated_path_us.saturating_sub(run.estimated_us);
-    let path = (after > 0).then(|| format!("; actions of {} wait for it", format::micros(after)));
+    let dependents_us = row.estimated_path_us.saturating_sub(row.estimated_us);
+    let path = (dependents_us > 0)
+        .then(|| format!("; actions of {} wait for it", format::micros(dependents_us)));
     let (time, memory) =
-        (format::micros(run.estimated_us), format::bytes(run.estimated_memory_bytes));
+        (format::micros(row.estimated_us), format::bytes(row.estimated_memory_bytes));
     Some(format!("{time} and {memory}, from {basis}{}", path.unwrap_or_default()))
 }

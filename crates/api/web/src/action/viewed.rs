@@ -54,7 +54,8 @@ impl ViewedAction {
             loaded => Some(loaded?),
         };
         let mut row = select_row(request, &address, at, build).await?;
-        // A cache miss is only a lookup, and the execution after it may be in progress.
+        // A cache miss is only a lookup, and the execution after it may be in progress. So the
+        // scheduler is asked, unless the URL selects a request that has ended.
         let has_ended = row.as_ref().is_some_and(|row| row.outcome != Outcome::Miss);
         let mut live = None;
         if !has_ended || (at.is_none() && build.is_none()) {
@@ -81,7 +82,8 @@ impl ViewedAction {
         Ok(conflicts.into_iter().find(|conflict| conflict.instance == self.address.instance))
     }
 
-    /// Whether the request may still end. Its row arrives shortly after it has left the scheduler.
+    /// Whether the request's final row is still missing, so that the page should refresh. That row
+    /// arrives shortly after the action has left the scheduler.
     pub(super) fn is_pending(&self) -> bool {
         self.row.as_ref().is_none_or(|row| row.outcome == Outcome::Miss)
     }

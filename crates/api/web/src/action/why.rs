@@ -34,7 +34,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
             )?;
             bbb_action_diff::explain_against(cas, &request.site.redaction, other, digest).await?
         }
-        (None, Some(run)) => request.site.explainer.explain(run).await?,
+        (None, Some(row)) => request.site.explainer.explain(row).await?,
         (None, None) => Explanation::plain(
             MissReason::Unknown,
             "No finished request for this action is recorded yet.",
@@ -53,7 +53,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
 
 fn draw(request: &PageRequest, viewed: &ViewedAction, explanation: &WhyView<'_>) -> Page {
     let instance = &viewed.address.instance;
-    let was_cached = viewed.row.as_ref().is_some_and(|run| run.outcome == Outcome::Hit);
+    let was_cached = viewed.row.as_ref().is_some_and(|row| row.outcome == Outcome::Hit);
     let tone = if was_cached && explanation.diff.is_none() { Tone::Good } else { Tone::Info };
     let in_terminal = connect::tool_command(request, "why", instance, &viewed.address.digest);
     viewed.page("why").live(viewed.is_pending()).body(html! {

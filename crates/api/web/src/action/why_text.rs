@@ -39,7 +39,7 @@ struct MissReport {
     /// The number of misses for each reason.
     reasons: BTreeMap<&'static str, usize>,
     explained: Vec<ExplainedMiss>,
-    /// The first of the hits that are the results of other actions.
+    /// The first few hits that `--reuse` served from the result of another action.
     reused: Vec<ActionRow>,
 }
 
@@ -71,6 +71,8 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     let hits = rows.iter().filter(|row| row.outcome == Outcome::Hit).count();
     let reused: Vec<_> = rows.extract_if(.., |row| is_reused(row)).collect();
     let reused_actions: HashSet<_> = reused.iter().map(|row| &row.action).collect();
+    // A reused action can also have a row for its failed cache lookup, which must not count as a
+    // miss.
     rows.retain(|row| row.outcome.ran() || !reused_actions.contains(&row.action));
     let misses = misses(rows);
     let explainer = &request.site.explainer;

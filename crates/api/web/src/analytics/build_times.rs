@@ -29,7 +29,7 @@ const DIMENSIONS: [GroupingChoice<Dimension>; 6] = [
     GroupingChoice { key: "user", heading: "User", by: Dimension::User },
 ];
 const ROLES: [(&str, &str); 3] = [("", "Both"), ("ci", "CI"), ("local", "Local")];
-/// The names of `Waits::parts`.
+/// The parts of a build's time, in the order of `Times::mean.parts()`.
 const WAIT_LABELS: [&str; 6] = ["Queue", "Fetching", "Running", "Uploading", "Analysis", "Other"];
 
 pub(super) async fn page(request: PageRequest) -> PageResult {
@@ -43,10 +43,10 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     {
         return Err(Error::bad_request(format!("Cannot read role={role}: expected ci or local.")));
     }
-    let wanted = |GroupingChoice { key, by: dimension, .. }| {
+    let filter_of = |GroupingChoice { key, by: dimension, .. }| {
         Some((dimension, request.url.get(key)?.to_owned()))
     };
-    let selection = BuildSelection(DIMENSIONS.into_iter().filter_map(wanted).collect());
+    let selection = BuildSelection(DIMENSIONS.into_iter().filter_map(filter_of).collect());
     let filtered = !selection.0.is_empty();
     let report = request
         .index()
@@ -134,14 +134,14 @@ fn figures(total: &Times, builds: &Url, request: &PageRequest) -> Figures {
 
 fn charts(request: &PageRequest, report: &Report, builds: &Url) -> Markup {
     let Report { period, series, .. } = report;
-    let series = layout::since_first(series, |point| point.times.builds > 0);
+    let series = layout::skip_empty_start(series, |point| point.times.builds > 0);
     let daily = period.step_days == 1;
     let link = |day: Day| {
         if daily {
             request.url.with("day", day)
         } else {
-            // The default period is shown by day. It ends a week after the selected week, whose
-            // last day is `day + 6`.
+            // A week links to the default period, which is short enough to be shown by day. That
+            // period ends 7 days after the week's last day, `day + 6`.
             request.url.without("days").with("to", Day(day.0 + 13).min(period.to))
         }
     };
@@ -206,7 +206,7 @@ fn groups(
         let numbers = [count(times.builds), micros(times.p50_us), micros(times.p95_us)]
             .into_iter()
             .chain(shares);
-        // The list of builds cannot select those without a name.
+        // The list of builds cannot filter for an empty value, so that group gets no links.
         let url = (!name.is_empty()).then(|| builds.with(key, name));
         let shown = ROLES
             .iter()

@@ -34,7 +34,8 @@ pub(super) const EVICTIONS: Tab = Tab { headlines: cost_of_evictions, draw: evic
 
 pub(super) async fn page(request: PageRequest, Tab { headlines, draw }: Tab) -> PageResult {
     let period = parameters::period(&request)?;
-    // Ranking the targets is most of the work.
+    // Ranking the targets is most of the work, so the other tabs skip it by passing `None` as the
+    // filter.
     let shows_targets = request.wants_json || request.url.path().contains("/targets");
     let filter = shows_targets.then(|| parameters::filter(&request));
     let report =
@@ -85,7 +86,7 @@ fn cost_of_evictions(report: &Report) -> Vec<Headline> {
 
 fn overview(request: &PageRequest, report: &Report) -> Markup {
     let Report { total, series, .. } = report;
-    let series = layout::since_first(series, |point| point.hits + point.misses > 0);
+    let series = layout::skip_empty_start(series, |point| point.hits + point.misses > 0);
     let lookups = total.hits + total.misses;
     if lookups == 0 {
         return layout::nothing_recorded(request, "actions");

@@ -14,7 +14,8 @@ const REUSED_ACTIONS_SQL: &str = "SELECT ts, target, action, reuse, reused_from,
 const RECHECKS_SQL: &str = "SELECT ts, target, action, verdict, reused_from, paths FROM rechecks\n\
                         WHERE reused_from != '' ORDER BY ts DESC LIMIT 100";
 
-/// One sentence for each mode that was in use.
+/// Up to two sentences: one if reused results were served, and one if they were only compared with
+/// real executions.
 pub(super) fn headlines(reuse: &ReuseUsage) -> Vec<Headline> {
     let (tone, query) = match (reuse.wrong, unexplained(reuse)) {
         (0, 0) => (Tone::Good, REUSED_ACTIONS_SQL),

@@ -46,7 +46,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     })
 }
 
-/// The chosen pool, then the other one that lacks the most slots.
+/// Headlines for the chosen pool, and for the other one that lacks the most slots.
 fn headlines(report: &Report) -> Vec<Headline> {
     let is_chosen = |pool: &&Pool| report.pool.as_ref() == Some(&pool.name);
     let lacking = |pool: &&Pool| pool.load.slots_needed.saturating_sub(pool.load.slots);
@@ -58,7 +58,7 @@ fn headlines(report: &Report) -> Vec<Headline> {
     pools.map(|pool| headline(pool, report.wait_us)).collect()
 }
 
-/// Whether actions waited too long, or the pool had slots but fewer than the replay needed.
+/// Whether actions waited too long, or the pool had slots but fewer than the simulation needed.
 fn lacks_slots(load: &Load, AcceptableWait(wait_us): AcceptableWait) -> bool {
     load.queue_p95_us > wait_us || (1..load.slots_needed).contains(&load.slots)
 }
@@ -102,7 +102,7 @@ fn queued_builds(condition: &str) -> Url {
     ))
 }
 
-/// The builds that were under way during an hour since 1970.
+/// The builds that were under way during `hour`, which counts hours since the Unix epoch.
 fn builds_during(hour: i64) -> Url {
     queued_builds(&format!("started / {HOUR_US} <= {hour} AND ts / {HOUR_US} >= {hour}"))
 }

@@ -16,7 +16,8 @@ pub(super) fn hours(us: u64) -> String {
     if us == 0 { format::NONE.to_owned() } else { Unit::Hours.format(us as f64) }
 }
 
-/// Money if there is a cost, or else the main resource.
+/// The cost as money if prices are set. Otherwise the slot time, or the downloaded bytes if no slot
+/// was used.
 pub(super) fn amount(spending: &Spending, prices: Option<&Prices>) -> String {
     match spending.cost.zip(prices) {
         Some((cost, prices)) => Unit::Money(&prices.currency).format(cost),

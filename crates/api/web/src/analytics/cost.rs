@@ -259,7 +259,8 @@ fn figures(request: &PageRequest, report: &Report) -> Figures {
 
 fn chart(report: &Report) -> Markup {
     let Report { period, series, prices, .. } = report;
-    let series = layout::since_first(series, |point| point.spending.used != Resources::default());
+    let series =
+        layout::skip_empty_start(series, |point| point.spending.used != Resources::default());
     let (subject, unit) = prices
         .as_ref()
         .map_or(("Slot time", Unit::Hours), |it| ("Cost", Unit::Money(&it.currency)));

@@ -30,7 +30,7 @@ struct TablesView {
 struct TableView {
     name: &'static str,
     doc: &'static str,
-    /// `rows` and `bytes` are null for a restricted visitor.
+    /// `rows` and `bytes` are null for a visitor who may see only some instances.
     rows: Option<u64>,
     bytes: Option<u64>,
     columns: &'static [bbb_rows::Column],
@@ -83,8 +83,9 @@ pub(super) async fn tables(request: PageRequest) -> PageResult {
             counts.iter().find(|it| it.table == *table).map(|it| (it.rows, it.bytes)).unzip();
         TableView { name: table.name(), doc: table.doc(), rows, bytes, columns: table.columns() }
     };
-    let is_open = |table: &&bbb_rows::RowTable| !request.is_restricted() || is_by_instance(**table);
-    let tables = bbb_rows::RowTable::ALL.iter().filter(is_open).map(view).collect();
+    let is_visible =
+        |table: &&bbb_rows::RowTable| !request.is_restricted() || is_by_instance(**table);
+    let tables = bbb_rows::RowTable::ALL.iter().filter(is_visible).map(view).collect();
     request.respond(&TablesView { tables }, |view| {
         let extras = "The query box also has the table `builds`: one row for each build, with the columns of \
                           `invocations`. Parquet files also have the column `segment`: the journal object that a row came from.";
@@ -94,7 +95,8 @@ pub(super) async fn tables(request: PageRequest) -> PageResult {
 
 pub(super) async fn tools(request: PageRequest) -> PageResult {
     let location = &request.site.data_location;
-    // Most tools refuse to define a table that has no files.
+    // Most tools refuse to define a table that has no files, so empty tables are left out unless
+    // all are empty.
     let counts = request.index().counts().await?;
     let stored: Vec<_> = counts.iter().filter(|it| it.bytes > 0).map(|it| it.table).collect();
     let tools = sql_snippets::definitions(

@@ -71,7 +71,7 @@ pub(super) fn dates(period: Period) -> String {
 }
 
 /// Leaves out the time before the first data, so that a short history fills its chart.
-pub(super) fn since_first<T>(series: &[T], has_data: impl Fn(&T) -> bool) -> &[T] {
+pub(super) fn skip_empty_start<T>(series: &[T], has_data: impl Fn(&T) -> bool) -> &[T] {
     let first = series.iter().position(has_data).unwrap_or(0);
     &series[first.min(series.len().saturating_sub(MIN_CHART_COLUMNS))..]
 }

@@ -31,7 +31,7 @@ enum Initial {
 }
 
 /// `last_day` ends the period. `is_first` marks a report's first change: of the slowdowns that
-/// ended, only that one has causes.
+/// ended, only that one has its causes named in the sentence.
 pub(super) fn headline(change: &TimeChange, last_day: Day, is_first: bool) -> Headline {
     let (kind, tone) = match change {
         TimeChange { slower: false, .. } => ("no_slowdown", Tone::Info),
@@ -128,6 +128,8 @@ fn what_happened(change: &TimeChange, last_day: Day) -> String {
     }
 }
 
+/// Whether the start of the change is known to the day. `possible_days` has the earliest and the
+/// latest candidate.
 fn is_on_one_day(change: &TimeChange) -> bool {
     change.possible_days[0] == change.possible_days[1]
 }

@@ -72,7 +72,8 @@ pub(super) fn definitions(
         },
         SqlSnippet { name: "Spark", sql: each(&|table| spark(root, endpoint, table)) },
     ];
-    // ClickHouse and Spark name Azure's objects in forms of their own.
+    // ClickHouse and Spark name Azure's objects in forms of their own, so only DuckDB is offered
+    // for Azure.
     if root.starts_with("az://") {
         tools.truncate(1);
     }
@@ -101,7 +102,7 @@ impl<'a> Endpoint<'a> {
         // Pages never show credentials.
         let address = address.rsplit('@').next()?;
         let uri: http::Uri = format!("{scheme}://{address}").parse().ok()?;
-        // An IP address has no subdomains.
+        // An IP address has no subdomains, so the bucket must go into the path.
         let is_path_style = !server.virtual_hosted_style
             || uri.host()?.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
         let subdomain = format!("{}.", bucket_and_prefix(root).0);
@@ -165,7 +166,7 @@ fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> S
     )
 }
 
-/// Without the filter, Spark would also read a file that is still being written beside
+/// Without `pathGlobFilter`, Spark would also read a file that is still being written beside
 /// `day.parquet`.
 fn spark(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> String {
     let name = table.name();

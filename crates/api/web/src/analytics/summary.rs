@@ -95,7 +95,8 @@ fn headlines(report: &Report) -> Vec<Headline> {
             plural(week.times.builds, "build"),
             micros(week.times.p50_us)
         );
-        // A slowdown late in the week hardly moves its figures.
+        // A slowdown late in the week hardly moves its figures, so the week is called unchanged
+        // only if no slowdown was found either.
         let same = if is_active(previous) && change.is_none() {
             ", and no figure differs clearly from the week before"
         } else {

@@ -76,6 +76,7 @@ async fn read(request: &PageRequest, period: Period, tool: &Tool) -> Result<Tool
             days.end * MICROS_PER_DAY,
         )
     };
+    // One query returns both tables. A NULL identity marks the totals of a tool.
     let by_tool = sums_by("NULL", "tool", TOOLS.len() * 2);
     let by_identity = sums_by("coalesce(identity, '')", "tool, identity", MAX_IDENTITIES);
     let result = request.index().sql(&format!("{by_tool} UNION ALL {by_identity}")).await?;
@@ -90,7 +91,8 @@ async fn read(request: &PageRequest, period: Period, tool: &Tool) -> Result<Tool
     })
 }
 
-/// The visitor's own address, unless the pages have a port of their own.
+/// The base URL of the HTTP caches. It is the address that the visitor used, unless the web UI has
+/// a separate port.
 fn origin(request: &PageRequest) -> String {
     let site = &request.site;
     if site.endpoint.shares_port {

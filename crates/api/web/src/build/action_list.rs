@@ -69,7 +69,8 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     blocking(move || show(&request, &build, &explained, &unfinished)).await?
 }
 
-/// Redirects from the start of a hash, which is all that the timeline has, to the action.
+/// Redirects a click in the timeline chart, which knows only a prefix of the hash, to the action's
+/// page. A visitor who may not see the whole cluster gets the filtered list instead.
 pub(super) async fn open(request: PageRequest, build: Invocation) -> PageResult {
     let hash = request.param("hash").to_ascii_lowercase();
     if request.is_restricted() {

@@ -129,6 +129,7 @@ pub(super) async fn requested(request: &PageRequest, build: &Invocation) -> Resu
     let file = file.ok_or_else(unknown)?;
     if let Some((instance, _)) = file.blob() {
         // The page may show a copy that was parsed for another visitor, without reading the store.
+        // So this visitor's permission is checked here.
         request.visitor.stores(&instance)?;
     }
     Ok(file)
@@ -198,7 +199,8 @@ fn test_log_header(screen: &Screen) -> usize {
     if matching.count() == starts.len() { starts.len() } else { 0 }
 }
 
-/// The cases of an attempt, failures first. They are not redacted. The error is a sentence.
+/// Parses the `test.xml` of a test attempt, and puts failed cases first. The cases are not
+/// redacted. If some cannot be read, the report's `error` has a sentence for the visitor.
 pub(super) async fn report(
     visitor: &Visitor,
     attempt: Option<&TestAttempt>,

@@ -42,6 +42,7 @@ pub(super) fn draw(attempts: &[InvocationAttempt]) -> Markup {
     };
     let title = format!("Attempt {} of {}", position + 1, attempts.len());
     let is_retried = |attempt: &InvocationAttempt| attempt.status == BuildStatus::Retried;
+    // An attempt's id includes a start time only if that is needed to tell it from another attempt.
     let shares_id =
         attempts.iter().any(|attempt| InvocationAttemptId::parse(&attempt.id).start_ms.is_some());
     let detail = html! {

@@ -39,7 +39,8 @@ impl<'a> BazelErrors<'a> {
         let mut errors = Vec::new();
         let mut current: Option<BazelError<'a>> = None;
         for (index, line) in log.lines().map(|line| line.text()).enumerate() {
-            // The output of an action can have lines that look like Bazel's errors.
+            // The output of an action can have lines that look like Bazel's errors. There, only an
+            // error with a BUILD file location or a summary begins a new message.
             let in_output = current.as_ref().is_some_and(BazelError::is_of_action);
             let error = line
                 .strip_prefix(ERROR_PREFIX)
@@ -78,7 +79,8 @@ impl<'a> BazelErrors<'a> {
             self.0.iter().filter(|error| error.is_of_action() && error.text.contains(" failed: "));
         let mut found: Vec<_> =
             failures.filter(|it| names_label(it.text) || names_output(it.text)).collect();
-        // `Compiling lib/a.cc failed` is about `_objs/lib/a.pic.o`.
+        // `Compiling lib/a.cc failed` is about `_objs/lib/a.pic.o`, so sources and outputs are
+        // matched by their file stems.
         let stem = output.rsplit('/').next().and_then(|name| name.split('.').next()).unwrap_or("");
         let names_source = |it: &&BazelError<'_>| {
             let subject = it.text.split(" failed: ").next().unwrap_or("");
@@ -87,7 +89,8 @@ impl<'a> BazelErrors<'a> {
         if all.iter().filter(|other| other.label == action.label).count() > 1 {
             found.retain(|error| names_output(error.text) || names_source(error));
         }
-        // Bazel repeats an error for each target that it stops.
+        // Bazel repeats an error for each target that it stops, so several matches with the same
+        // reason are not ambiguous.
         found.first().copied().filter(|first| found.iter().all(|it| it.reason() == first.reason()))
     }
 

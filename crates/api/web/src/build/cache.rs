@@ -92,7 +92,8 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     let transfers =
         request.site.index.transfers_of(build.id()).await.map_err(Error::unavailable)?;
     let mut reused = Vec::new();
-    // Changed inputs reveal other builds, which a restricted visitor must not see.
+    // Changed inputs reveal other builds, which a restricted visitor (one with only a share link or
+    // some instances) must not see.
     if build.summary.actions.reused > 0 && !request.is_restricted() {
         let if_served = |row: ActionRow| (row.reuse == Reuse::Served).then_some(row);
         reused = request.site.index.map_actions_of(build.id(), if_served).await?;

@@ -234,7 +234,8 @@ fn miss_table(request: &PageRequest, build: &str, pairs: &[ActionPair<'_>]) -> T
         [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
     let mut table = Table::new("Misses", columns);
     for ActionPair { before, after } in pairs {
-        // The recorded reason refers to the latest similar action, which can be a third build's.
+        // The recorded reason refers to the latest similar action, which can be a third build's. So
+        // an extra link compares exactly these two actions.
         let against = labels::why_url(build, after).with("against", digest_text(&before.digest));
         let differs = after.outcome.ran() && before.digest != after.digest;
         table.row(&[

@@ -90,7 +90,7 @@ pub(super) fn results(before: &Invocation, after: &Invocation) -> Vec<Difference
 }
 
 /// The tests that took longer, in milliseconds, by how much. A cached result has the duration of
-/// another build's run.
+/// another build's test run, so cached tests are left out.
 pub(super) fn slower_tests(before: &Build, after: &Build) -> Vec<Difference<u64>> {
     let times = |build: &Build| {
         let is_cached = |attempt: &TestAttempt| attempt.cached_locally || attempt.cached_remotely;
@@ -144,7 +144,7 @@ pub(super) fn actions<'a>(before: &'a ActionSet, after: &'a ActionSet) -> Action
     changes
 }
 
-/// The time lost, if it counts as a slowdown. A time of 0 before is not known.
+/// The time lost, if it counts as a slowdown. A `before_us` of 0 means unknown, and gives `None`.
 fn slowdown(before_us: u64, after_us: u64) -> Option<u64> {
     let loss_us = after_us.checked_sub(before_us)?;
     (before_us > 0 && loss_us >= MIN_SLOWDOWN_US.max(before_us / 10)).then_some(loss_us)

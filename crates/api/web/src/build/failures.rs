@@ -147,9 +147,9 @@ impl<'a> FailureContext<'a> {
     async fn describe(&self, source: &FailureSource<'_>) -> Failure {
         match source {
             FailureSource::ActionEvent(action) => self.describe_action_event(action).await,
-            FailureSource::Test(test) => self.test(test).await,
+            FailureSource::Test(test) => self.describe_test(test).await,
             FailureSource::ActionRow(row) => self.describe_action_row(row).await,
-            FailureSource::Other => self.other(),
+            FailureSource::Other => self.describe_other(),
         }
     }
 
@@ -167,8 +167,8 @@ impl<'a> FailureContext<'a> {
         if let Some(copy) = console_error.and_then(|message| self.console_copy(message)) {
             let is_unreadable = output.iter().all(|output| output.text.is_empty());
             let has_output = action.stdout.is_some() || action.stderr.is_some();
-            // The event stream knew secrets that no page knows, such as those of the client's
-            // environment.
+            // The console copy replaces blobs that cannot be read. It also wins if it masks a
+            // secret: only the redaction of build events knew the client's environment.
             if copy.has_redaction || is_unreadable && has_output {
                 output = vec![copy.excerpt];
             }
@@ -187,7 +187,7 @@ impl<'a> FailureContext<'a> {
         }
     }
 
-    async fn test(&self, test: &Test) -> Failure {
+    async fn describe_test(&self, test: &Test) -> Failure {
         let Self { request, build, .. } = *self;
         let attempt = test_list::decisive_attempt(test).map(|index| &test.attempts[index]);
         let is_failed_test_row = |row: &&Action| {
@@ -265,7 +265,7 @@ impl<'a> FailureContext<'a> {
         }
     }
 
-    fn other(&self) -> Failure {
+    fn describe_other(&self) -> Failure {
         let events = &self.build.events;
         let problem = events.problems.first();
         let reason = problem.map_or(&events.exit_name, |problem| &problem.reason);
@@ -275,9 +275,9 @@ impl<'a> FailureContext<'a> {
         }
         let errors = self.errors.outside_of_actions();
         let lines = errors.iter().flat_map(|error| error.lines.clone()).take(EXCERPT_LINES);
-        let output = errors
-            .first()
-            .map(|first| self.in_log(Excerpt::of_lines(self.log, lines, Some(first.lines.start))));
+        let output = errors.first().map(|first| {
+            self.with_link_to_log(Excerpt::of_lines(self.log, lines, Some(first.lines.start)))
+        });
         let detail = problem.map_or(&events.failure, |problem| &problem.message);
         Failure {
             kind: "build",
@@ -318,11 +318,11 @@ impl<'a> FailureContext<'a> {
         lines.start = lines.clone().find(|&index| !text(index).is_empty())?;
         Some(ConsoleCopy {
             has_redaction: lines.clone().any(|index| text(index).contains(REDACTED)),
-            excerpt: self.in_log(Excerpt::of_failure(self.log, lines, EXCERPT_LINES)),
+            excerpt: self.with_link_to_log(Excerpt::of_failure(self.log, lines, EXCERPT_LINES)),
         })
     }
 
-    fn in_log(&self, excerpt: Excerpt) -> Excerpt {
+    fn with_link_to_log(&self, excerpt: Excerpt) -> Excerpt {
         let url = self.build.url("log").with("line", excerpt.line + 1);
         excerpt.with_source("log", Some(url))
     }
@@ -351,14 +351,15 @@ fn matching_row<'a>(
     let alike = || {
         rows.all.iter().rev().filter(|row| is_alike(&row.target, &row.mnemonic) && !row.cancelled())
     };
-    // The recorded output is the first by name, such as `a.d` for the primary output `a.o`.
+    // The recorded output is the first by name, such as `a.d` for the primary output `a.o`. So the
+    // paths are compared without their extensions.
     let stem = |path: &'_ str| path.rsplit_once('.').map_or(path, |parts| parts.0).to_owned();
     let same_output = alike().find(|row| {
         !row.output.is_empty() && stem(&action.primary_output).ends_with(&stem(&row.output))
     });
     let is_only_failure =
         all.iter().filter(|other| is_alike(&other.label, &other.mnemonic)).count() == 1;
-    // A shard that merely failed is no failed action for Bazel.
+    // Bazel reports a test as a failed action only if its execution gave a gRPC error.
     let explains =
         |row: &&Action| row.failed && (&*row.mnemonic != "TestRunner" || row.status != 0);
     same_output.or_else(|| alike().find(explains).filter(|_| is_only_failure))

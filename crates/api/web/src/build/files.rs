@@ -102,18 +102,18 @@ fn list(request: &PageRequest, build: &Invocation) -> Result<Paged<ListedFile>> 
     let events = &build.events;
     let search = TextFilter::of(request)?;
     let target = request.url.get("target");
-    let wanted = |label: &str| target.is_none_or(|target| target.eq_ignore_ascii_case(label));
-    let targets = events.targets.iter().filter(|target| wanted(&target.label));
+    let is_selected = |label: &str| target.is_none_or(|target| target.eq_ignore_ascii_case(label));
+    let targets = events.targets.iter().filter(|target| is_selected(&target.label));
     let outputs = events.files(targets.flat_map(|target| &target.outputs));
     let mut files: Vec<_> = outputs.map(|file| (String::new(), file)).collect();
     files.sort_by_key(|(_, file)| (&file.name, &file.uri));
     files.dedup();
-    for action in events.failed_actions.iter().filter(|action| wanted(&action.label)) {
+    for action in events.failed_actions.iter().filter(|action| is_selected(&action.label)) {
         files.extend(
             action.stdout.iter().chain(&action.stderr).map(|file| (action.label.clone(), file)),
         );
     }
-    for test in events.tests.iter().filter(|test| wanted(&test.label)) {
+    for test in events.tests.iter().filter(|test| is_selected(&test.label)) {
         for attempt in &test.attempts {
             let owner = match test.attempts.len() {
                 1 => test.label.clone(),

@@ -31,7 +31,8 @@ pub(super) enum Tab {
 #[derive(Serialize)]
 struct BuildPageView<'a, V> {
     build: &'a Invocation,
-    /// All attempts of the command, if there are several. A restricted visitor gets none.
+    /// All attempts of the command, if there are several. Empty for a visitor who may not see the
+    /// whole cluster.
     build_attempts: &'a [InvocationAttempt],
     #[serde(flatten)]
     view: &'a V,
@@ -50,7 +51,8 @@ pub(super) fn respond(
     request.respond(&framed, |_| draw(heading(request, build, build_attempts, tab)))
 }
 
-/// The page of a build that is not known. Bazel prints the link before it sends the first event.
+/// The page of a build that is not known. Bazel prints the link before it sends the first event, so
+/// the page refreshes until the build appears.
 pub(super) fn waiting(request: &PageRequest) -> PageResult {
     if request.wants_json {
         return Err(unknown(request.param("id")));

@@ -59,20 +59,20 @@ pub(super) struct Invocation {
 #[serde(rename_all = "snake_case")]
 pub(super) enum BuildSource {
     Events,
-    /// The build's row in the tables, which outlives its events.
+    /// The build's row in the row index, which outlives its events.
     Tables,
     /// The metadata of the client's requests.
     Requests,
 }
 
 impl Invocation {
-    /// The build `{id}` of a route. For a visitor who may see only some instances, a build with any
-    /// part in another is unknown: clients choose invocation ids, so one id can have events and
-    /// actions in several.
+    /// The build `{id}` of a route. For a visitor who may see only some instances, the result is
+    /// `None` if any part of the build is in another instance: clients choose invocation ids, so
+    /// one id can have events and actions in several.
     pub(super) async fn load_for(request: &PageRequest) -> Result<Option<Self>> {
         let site = &request.site;
         let found = Self::load(site, request.param("id")).await?;
-        let (Some(build), Some(visible)) = (&found, request.visitor.only_instances()) else {
+        let (Some(build), Some(visible)) = (&found, request.visitor.limited_to_instances()) else {
             return Ok(found);
         };
         if !visible.contains(&build.summary.instance) {
@@ -81,12 +81,12 @@ impl Invocation {
         let is_hidden = |state: &bbb_scheduler::OperationState| {
             *state.invocation == *build.id() && !visible.contains(state.key.instance.as_str())
         };
-        let has_live = !live::search(site, is_hidden, 1).await.actions.is_empty();
+        let has_hidden_live_action = !live::search(site, is_hidden, 1).await.actions.is_empty();
         let id = if build.indexed_id.is_empty() { build.id() } else { &build.indexed_id };
         let hidden = site
             .index
             .map_actions_of(id, move |row| (!visible.contains(&row.instance)).then_some(()));
-        let is_visible = hidden.await?.is_empty() && !has_live;
+        let is_visible = hidden.await?.is_empty() && !has_hidden_live_action;
         Ok(found.filter(|_| is_visible))
     }
 
@@ -165,7 +165,7 @@ impl Invocation {
         let ended = events.complete || events.outcome == Outcome::Abandoned;
         let live = !ended || now_ms.abs_diff(summary.end_ms()) < LATE_ROWS_GRACE_MS;
         if events.outcome == Outcome::Running && summary.start_ms > 0 {
-            // A long action sends no events.
+            // Bazel sends no events during a long action, so the duration is counted up to now.
             summary.duration_ms = now_ms.max(summary.end_ms()).abs_diff(summary.start_ms);
         }
         let omitted = [
@@ -238,7 +238,8 @@ impl Invocation {
     /// The version under which data derived from this build is cached. `number` must change when
     /// that data does.
     pub(super) fn version(&self, number: u64) -> DataVersion {
-        // Another attempt may take over the id.
+        // The start time is mixed in, because a later attempt with the same id must not get this
+        // one's cached data.
         let number = number ^ self.events.start_ms.rotate_left(32);
         DataVersion { number, growing: self.is_running() }
     }
@@ -281,23 +282,25 @@ impl Invocation {
     }
 }
 
-/// The attempt among `attempts` that has this id, or whose `events` these are. The index learns of
-/// an attempt after its events.
+/// The attempt among `attempts` that has this id, or whose `events` these are. `None` if the row
+/// index, which lags behind the events, does not have the attempt yet.
 fn find_own_attempt(
     attempts: &Attempts,
     id: &str,
     events: Option<&Build>,
 ) -> Option<bbb_row_index::Build> {
     let wanted = InvocationAttemptId::parse(id.trim());
+    // An empty command means that Bazel's first event is missing, so the start time cannot identify
+    // the attempt.
     let started = events.filter(|events| !events.command.is_empty() && events.start_ms > 0);
     let start_ms = started.map(|events| events.start_ms).or(wanted.start_ms);
     let is_own = |build: &&bbb_row_index::Build| {
-        let run = InvocationAttemptId::parse(&build.row.invocation);
+        let candidate = InvocationAttemptId::parse(&build.row.invocation);
         let is_same_attempt = match start_ms.filter(|_| !build.row.command.is_empty()) {
             Some(start_ms) => start_ms.try_into() == Ok(build.row.started.0 / 1000),
-            None => run.start_ms == wanted.start_ms,
+            None => candidate.start_ms == wanted.start_ms,
         };
-        is_same_attempt && run.invocation.eq_ignore_ascii_case(wanted.invocation)
+        is_same_attempt && candidate.invocation.eq_ignore_ascii_case(wanted.invocation)
     };
     attempts.builds.iter().find(is_own).cloned()
 }

@@ -162,7 +162,8 @@ pub(super) fn reason_key(reason: MissReason) -> &'static str {
     if reason == MissReason::Unknown { "unknown" } else { reason.as_str() }
 }
 
-/// Appends `main.c` of `//app:app`, or the label alone if the file only repeats it.
+/// Appends an action's file and target, as in "`main.c` of `//app:app`". The file is left out if it
+/// is unknown or only repeats the target's name.
 pub(super) fn name_action(sentence: Sentence, action: &Action) -> Sentence {
     let [name, detail] =
         [action.name(), action.detail()].map(|it| format::clip(&it, MAX_NAME_CHARS));

@@ -58,7 +58,7 @@ pub(super) async fn console(request: PageRequest, build: Invocation) -> PageResu
     let output = ViewedLog {
         name: "build.log".to_owned(),
         size_bytes: log.total_bytes(),
-        truncated: log.omitted_bytes > 0 && !reads_stored_log(&build),
+        truncated: log.omitted_bytes > 0 && !needs_full_log(&build),
         download: build.url("log").join("raw"),
     };
     blocking(move || show(&request, &build, Tab::Log, output, &screen)).await?
@@ -94,9 +94,9 @@ pub(super) async fn file(request: PageRequest, build: Invocation) -> PageResult 
 
 /// The console output as a terminal would show it.
 pub(super) async fn console_screen(site: &Site, build: &Invocation) -> Result<Arc<Screen>> {
-    let stored = reads_stored_log(build);
+    let reads_full_log = needs_full_log(build);
     let parse = async {
-        if stored {
+        if reads_full_log {
             let chunks = site.builds.full_log(build.id()).await.map_err(Error::unavailable)?;
             let chunks: Vec<_> = chunks.try_collect().await.map_err(Error::unavailable)?;
             return blocking(move || ansi::parse(&chunks.concat())).await;
@@ -112,13 +112,13 @@ pub(super) async fn console_screen(site: &Site, build: &Invocation) -> Result<Ar
         })
         .await
     };
-    let version = build.version(build.events.log.total_bytes() + u64::from(stored));
+    let version = build.version(build.events.log.total_bytes() + u64::from(reads_full_log));
     site.build_memos.logs.get(&format!("console {}", build.id()), version, parse).await
 }
 
 /// Whether to fetch the middle of a long log, of which `Build::log` keeps only the head and the
 /// tail.
-fn reads_stored_log(build: &Invocation) -> bool {
+fn needs_full_log(build: &Invocation) -> bool {
     let log = &build.events.log;
     log.omitted_bytes > 0 && log.total_bytes() <= MAX_VIEWED_BYTES && !build.is_running()
 }
@@ -184,7 +184,8 @@ fn toolbar(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Markup {
 }
 
 fn draw_lines(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Markup {
-    // Links are relative, because the path would be most of the page.
+    // Links are relative, because repeating the path on every line would make up most of the page's
+    // bytes.
     let base = unfiltered(url).to_string();
     let other_parameters =
         base.split_once('?').map(|(_, query)| format!("{query}&")).unwrap_or_default();

@@ -18,29 +18,30 @@ use crate::request::{PageRequest, PageResult};
 use crate::urls;
 
 /// The sizes of the four parts, which add up to 16 KiB. So no part can push out another.
-const VERDICT_BYTES: usize = 2 << 10;
+const STATUS_BYTES: usize = 2 << 10;
 const FAILURES_BYTES: usize = 9 << 10;
-const CONCLUSIONS_BYTES: usize = 2 << 10;
+const HEADLINES_BYTES: usize = 2 << 10;
 const NEXT_STEPS_BYTES: usize = 3 << 10;
 const MAX_FAILURES: usize = 5;
 /// The most output of one failure, and of one of its lines.
 const OUTPUT_BYTES: usize = 1500;
 const LINE_CHARS: usize = 200;
 
-/// Answers 202 instead of 200 while a later request may get more.
+/// Answers 202 instead of 200 while the report may still change, so that the subcommand `report`
+/// polls again.
 pub(super) async fn page(request: PageRequest) -> PageResult {
     let id = request.param("id");
     let build = Invocation::load_for(&request).await?.ok_or_else(|| frame::unknown(id))?;
     let view = overview::view(&request, &build, MAX_FAILURES).await?;
     let links = Links { base: request.site.access.base_url(&request.host) };
     let text = [
-        verdict(&build, &view, &links),
+        status_section(&build, &view, &links),
         failures(&view.failures.items, &links, request.is_restricted()),
         headlines(&view.headlines, &links, request.is_restricted()),
         next_steps(&build, &view, &links),
     ];
     let status = if is_final(&build) { StatusCode::OK } else { StatusCode::ACCEPTED };
-    // Some browsers would offer Markdown as a download.
+    // Some browsers would offer Markdown as a download, so browsers get it as plain text.
     let content_type = if request.wants_html() {
         "text/plain; charset=utf-8"
     } else {
@@ -59,10 +60,10 @@ fn is_final(build: &Invocation) -> bool {
     !build.live || events.complete && build.summary.action_count() >= reported
 }
 
-fn verdict(build: &Invocation, view: &BuildOverview, links: &Links) -> String {
+fn status_section(build: &Invocation, view: &BuildOverview, links: &Links) -> String {
     let summary = &build.summary;
     let origin = &summary.origin;
-    let mut document = Document::new(VERDICT_BYTES);
+    let mut document = Document::new(STATUS_BYTES);
     document.push(&format!(
         "## {}: {}",
         labels::build(summary.status).text,
@@ -104,7 +105,8 @@ fn failures(failures: &[Failure], links: &Links, is_restricted: bool) -> String 
         document.push(&code(&failure.message));
         document.push(&list(&failure.history, links, is_restricted));
         let output = output(failure);
-        // A third of the lines still holds the first error, with which the output begins.
+        // If the output does not fit, a third of its size is tried. That still holds the first
+        // error, with which the output begins.
         for bytes in [OUTPUT_BYTES, OUTPUT_BYTES / 3] {
             if output.is_empty() || document.push(&code_block("text", &shortened(&output, bytes))) {
                 break;
@@ -145,7 +147,7 @@ fn shortened(text: &str, limit_bytes: usize) -> String {
 }
 
 fn headlines(headlines: &[Headline], links: &Links, is_restricted: bool) -> String {
-    let mut document = Document::new(CONCLUSIONS_BYTES);
+    let mut document = Document::new(HEADLINES_BYTES);
     let block =
         |count| format!("### Findings\n\n{}", list(&headlines[..count], links, is_restricted));
     // Appends the longest list that fits.

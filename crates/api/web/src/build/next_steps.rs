@@ -15,7 +15,8 @@ use super::repeat::RepeatCommand;
 use crate::request::PageRequest;
 use crate::urls;
 
-/// More labels would not fit a command line everywhere. Repeating the build runs them all.
+/// With more failed tests, no command for them is offered, because it could exceed a system's limit
+/// for command lines.
 const MAX_REPEATED_TESTS: usize = 200;
 /// How far back a build that passed is looked for, and among how many.
 const MAX_AGE_MS: i64 = 30 * 86_400_000;
@@ -83,7 +84,7 @@ impl NextSteps {
 }
 
 /// Searches the build's branch, then the default branches; without a known branch, the user's own
-/// builds. A visitor with only a share link gets `None`.
+/// builds. A visitor who may not see the whole cluster gets `None`.
 async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBuild> {
     if request.is_restricted() || build.summary.command.is_empty() {
         return None;
@@ -105,7 +106,8 @@ async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBu
         };
         let found = request.site.index.builds(&filter, None, EXAMINED_BUILDS).await.ok()?.builds;
         let rows = found.into_iter().map(|found| found.row).filter(|row| row.invocation != this.id);
-        // An empty filter matches every value.
+        // An empty filter matches every value, but a build without a repository or branch should be
+        // compared only with another such build.
         let rows = rows.filter(|row| row.repo.is_empty() == origin.repo.is_empty());
         let rows = rows.filter(|row| row.branch.is_empty() == branch.is_empty());
         // The latest build of the same targets, or else the latest of any.

@@ -103,7 +103,8 @@ impl BuildOverview {
 }
 
 fn draw(request: &PageRequest, build: &Invocation, view: &BuildOverview) -> Markup {
-    // The log of a failed build ends with what the cards show.
+    // The log of a failed build ends with the errors that the failure cards already show, so it is
+    // left out.
     let shows_log = view.failures.total == 0 || build.summary.status != BuildStatus::Failed;
     html! {
         (failures::draw(request, &view.failures))
@@ -158,7 +159,7 @@ fn figures(build: &Invocation, view: &BuildOverview) -> Figures {
         link(&timing, format::millis(summary.duration_ms)),
         link(&timing, time(view.critical_path_ms.saturating_mul(1000), "critical path")),
     );
-    // These lists begin with what did not pass.
+    // These lists begin with what did not pass, so the links need no filter.
     if build.has_events() {
         let url = build.url("targets");
         let count = link(&url, format::count(view.targets.total));

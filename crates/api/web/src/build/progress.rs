@@ -20,7 +20,7 @@ use crate::site::Site;
 
 /// The rows of the table on the overview.
 const LISTED_ACTIONS: usize = 8;
-/// How much of the end of the log is searched for Bazel's count.
+/// How much of the end of the log is searched for Bazel's progress counter, such as `[12 / 34]`.
 const SEARCHED_LOG_BYTES: usize = 16 << 10;
 /// A client without events may wait for one action this long after its last recorded request.
 const MAX_SILENCE_MS: u64 = 6 * 3_600_000;
@@ -28,7 +28,7 @@ const MAX_SILENCE_MS: u64 = 6 * 3_600_000;
 /// The build's queued and running actions. An action that another build asked for first is not
 /// among them.
 pub(super) async fn read(site: &Site, build: &Invocation) -> LiveActions {
-    search(site, build, live::MAX_SEARCHED).await
+    search(site, build, live::MAX_SEARCHED_ACTIONS).await
 }
 
 /// The first few queued and running actions, for the overview.
@@ -41,8 +41,11 @@ async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
     // More cache misses than executions: some of those actions may still be queued or running.
     let has_open_lookups = totals.misses() > totals.executed + totals.merged + totals.uploaded
         && (Timestamp::now().0 / 1000).abs_diff(build.summary.end_ms()) < MAX_SILENCE_MS;
-    let may_run = build.is_running() || !build.has_events() && (build.live || has_open_lookups);
-    if !may_run {
+    // A build without events never reports its end, so recent activity has to show that it may
+    // still run.
+    let may_have_live_actions =
+        build.is_running() || !build.has_events() && (build.live || has_open_lookups);
+    if !may_have_live_actions {
         return LiveActions::default();
     }
     live::search(site, |state| *state.invocation == *build.id(), limit).await
@@ -108,6 +111,7 @@ fn waiting(unfinished: &LiveActions) -> Option<(Tone, Sentence)> {
     let action = as_actions(std::slice::from_ref(oldest)).pop()?;
     let named = |start: &str| labels::name_action(Sentence::new(start), &action);
     let age = live::age(oldest);
+    // `complete` is false if the scheduler's list may lack some of the build's actions.
     let at_least = if unfinished.complete { "" } else { "at least " };
     if oldest.has_no_worker {
         let count = format::plural(unmatched.count() as u64, "queued action");

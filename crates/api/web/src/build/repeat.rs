@@ -21,8 +21,9 @@ pub(super) struct RepeatCommand {
 impl RepeatCommand {
     /// The whole build. `None` while the command or the expression of a query is not known.
     pub(super) fn of_build(build: &Build) -> Option<Self> {
-        let has_file = build.explicit_options.iter().any(|option| names_patterns(option));
-        // The patterns of `cquery` and `aquery` are those that Bazel has found in the expression.
+        let has_file = build.explicit_options.iter().any(|option| names_pattern_file(option));
+        // The patterns of `cquery` and `aquery` are those that Bazel has found in the expression,
+        // so the original arguments are repeated instead.
         let words =
             if takes_arguments(&build.command) { &build.arguments } else { &build.patterns };
         if build.command.ends_with("query") && words.is_empty() && !has_file {
@@ -37,7 +38,7 @@ impl RepeatCommand {
         command: &'a str,
         labels: impl IntoIterator<Item = &'a String>,
     ) -> Option<Self> {
-        let options = build.explicit_options.iter().filter(|option| !names_patterns(option));
+        let options = build.explicit_options.iter().filter(|option| !names_pattern_file(option));
         Self::new(command, options, labels.into_iter())
     }
 
@@ -85,8 +86,9 @@ fn identifies_invocation(option: &str) -> bool {
         || INVOCATION_ID_OPTIONS.iter().any(|name| option.starts_with(name))
 }
 
-/// Bazel refuses these options beside patterns or an expression.
-fn names_patterns(option: &str) -> bool {
+/// Whether the option names a file with the target patterns or the query. Bazel then refuses them
+/// on the command line.
+fn names_pattern_file(option: &str) -> bool {
     option.starts_with("--target_pattern_file=") || option.starts_with("--query_file=")
 }
 
@@ -103,7 +105,7 @@ fn quote(word: &str) -> Cow<'_, str> {
     {
         return word.into();
     }
-    // A terminal acts on pasted control characters even between quotes.
+    // A terminal acts on pasted control characters even between quotes, so they are replaced.
     let word = word.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "\u{fffd}");
     format!("'{}'", word.replace('\'', r"'\''")).into()
 }

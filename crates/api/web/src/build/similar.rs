@@ -19,7 +19,8 @@ const MAX_COUNTED: usize = 10;
 /// Fewer builds do not show what is usual.
 const MIN_FOR_WARNING: usize = 5;
 
-/// Nothing for a restricted visitor, who must not learn of other builds.
+/// `None` if no similar build is found in time, or if the visitor may not see the whole cluster and
+/// so must not learn of other builds.
 pub(super) async fn headline(request: &PageRequest, build: &Invocation) -> Option<Headline> {
     let summary = &build.summary;
     if request.is_restricted() || summary.pattern.is_empty() {
@@ -46,7 +47,8 @@ fn describe<'a>(
     build: &BuildSummary,
     passed: impl Iterator<Item = &'a InvocationRow>,
 ) -> Option<(Tone, Sentence)> {
-    // A developer's build mostly reuses earlier work, and a CI job's may not.
+    // A developer's build mostly reuses earlier work, and a CI job's may not, so the role (CI or
+    // local) must match too.
     let similar = passed.filter(|row| {
         row.pattern == build.pattern
             // The query's filter by repository matches every build if the repository is empty.

@@ -28,8 +28,10 @@ const LOG_LINES: usize = 60;
 const PAGE_ROWS: usize = 20;
 /// The lines from each end of a trace.
 const TRACE_LINES: usize = 20;
-/// The test's action is looked for among this many of its target, up to this long after the build.
+/// How many of the target's action rows are searched for the test's action.
 const MAX_SEARCHED_ROWS: usize = 8;
+/// That search includes rows up to this long after the build's end, because the clocks of client
+/// and node may differ.
 const CLOCK_MARGIN_MS: i64 = 5000;
 
 #[derive(Serialize)]

@@ -28,11 +28,12 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 /// Findings are reused for up to this long, because the page of a running build refreshes every
 /// second.
 const CACHE_SECONDS: u64 = 10;
-/// A build that began earlier counts if it ended at most this much later.
+/// Test results recorded up to this long after this build's end are read too, because a build that
+/// began earlier may end later.
 const OVERLAP_MS: i64 = 15 * 60_000;
 
-/// Empty unless the test ran and failed, and for a restricted visitor, who may know nothing of
-/// other builds.
+/// Empty unless the test failed or timed out. Also empty for a visitor who may not see the whole
+/// cluster, because the sentences reveal other builds.
 pub(super) async fn headlines(
     request: &PageRequest,
     build: &Invocation,
@@ -100,7 +101,8 @@ async fn read(
     let mut rows = site.index.test_history(&test.label, Some(before), limit).await?;
     let has_older = rows.len() == limit;
     if let Some(cut) = rows.last().filter(|_| has_older).map(|row| row.ts) {
-        // The limit may have cut off the shard that failed.
+        // The limit may have cut off the failed shard of the oldest result, which would then look
+        // like a pass. So that result is dropped.
         rows.retain(|row| row.ts != cut);
     }
     let test = test.clone();
@@ -193,7 +195,7 @@ fn at_commit(start: Sentence, verdict: &TestVerdict) -> Sentence {
     }
 }
 
-/// ` 2 hours before this build (cached).`
+/// The end of a sentence about an earlier result, such as ` 2 hours before this build (cached).`
 fn circumstances(verdict: &TestVerdict, test: &FailedTest) -> String {
     let time = match test.build.started.micros_since(verdict.build.started) / 60_000_000 {
         0 => "less than a minute".to_owned(),

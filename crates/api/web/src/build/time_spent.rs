@@ -49,7 +49,8 @@ pub(super) fn of_timeline(
     timeline: &Timeline,
 ) -> Option<Headline> {
     let spent = timeline.time_spent.as_ref()?;
-    // The time of an action without a row would pass for time outside of the cluster.
+    // Without Bazel's profile, an action whose row is missing would look like idle time. No
+    // headline is better than a wrong one.
     if !spent.has_profile && lacks_rows(build, request.site.build_memos.max_rows) {
         return None;
     }

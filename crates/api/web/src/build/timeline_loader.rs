@@ -29,7 +29,8 @@ pub(super) async fn load(
 ) -> Result<Arc<Timeline>> {
     let actions = build.actions(site).await?;
     let file = build.events.profile();
-    // Each term only grows, so the sum changes whenever one of them does.
+    // The cache version is the number of rows plus the milestones reached. Each term only grows, so
+    // the sum changes whenever one of them does.
     let milestones = [
         file.is_some(),
         !build.is_running(),
@@ -38,8 +39,8 @@ pub(super) async fn load(
     ];
     let mut version = build.version(actions.rows + milestones.map(u64::from).iter().sum::<u64>());
     if !unfinished.is_empty() {
-        // The bars of unfinished actions grow. The time in microseconds exceeds every count of
-        // rows.
+        // The bars of unfinished actions grow with time, so the time is the version. In
+        // microseconds, it is too large to collide with a version from above.
         version = DataVersion { number: Timestamp::now().0.unsigned_abs(), growing: true };
     }
     let compute = async {
@@ -76,7 +77,8 @@ pub(super) async fn load(
     site.build_memos.timelines.get(build.id(), version, compute).await
 }
 
-/// Spans quote the commands and addresses of repository rules. Most names occur many times.
+/// Masks secrets in span names, which quote the commands and URLs of repository rules. Most names
+/// occur many times, so each is redacted only once.
 fn redact(profile: &mut Profile, redaction: &Arc<Redaction>) {
     let mut redacted_names = HashMap::new();
     for span in profile.spans.iter_mut().chain(&mut profile.critical_path) {

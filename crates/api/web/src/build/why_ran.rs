@@ -26,8 +26,8 @@ use crate::{diff, urls};
 pub(super) const MAX_ANALYSIS_WAIT: Duration = Duration::from_secs(5);
 /// How long a browser waits. Its page then refreshes until the answer is there.
 const BROWSER_WAIT: Duration = Duration::from_millis(250);
-/// A build with more requests takes longer than that, so a browser gets only an answer that is
-/// ready.
+/// The analysis of a build with more action rows takes longer than [`BROWSER_WAIT`], so a browser
+/// gets only an answer that is ready.
 const MAX_AWAITED_ROWS: u64 = 5000;
 const LARGE_BUILD_BROWSER_WAIT: Duration = Duration::from_millis(10);
 /// The kind of the headline that stands in while the analysis runs.
@@ -35,7 +35,8 @@ const PENDING: &str = "why_pending";
 /// How many causes of a group its row names.
 const LISTED_CAUSES: usize = 5;
 
-/// The actions of a build with the reasons that all nodes agree on.
+/// The actions of a build with their miss reasons. The node that records an action gives a
+/// provisional reason, which the analysis may correct.
 pub(super) struct ExplainedActions {
     pub(super) actions: Arc<ActionSet>,
     /// `None` while the analysis runs. The reasons are then those that the recording nodes gave.
@@ -98,7 +99,7 @@ pub(super) fn cause_headlines(
         let text = Sentence::new("Why actions ran is not known yet.");
         return vec![Headline { kind: PENDING, tone: Tone::Waiting, text, url: evidence(None) }];
     };
-    let cause_headlines = |finding: MissSentence<'_>| Headline {
+    let to_headline = |finding: MissSentence<'_>| Headline {
         kind: match finding.group {
             Some(group) if group.causes.is_empty() => "why_reason",
             Some(_) => "why_cause",
@@ -111,7 +112,7 @@ pub(super) fn cause_headlines(
             SentencePiece::Name(name) => text.name(name),
         }),
     };
-    misses.findings(wording).into_iter().map(cause_headlines).collect()
+    misses.findings(wording).into_iter().map(to_headline).collect()
 }
 
 /// The list of the actions of a group.

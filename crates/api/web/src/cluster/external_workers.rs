@@ -26,7 +26,7 @@ pub(super) struct ExternalWorker {
     pub(super) slots: u32,
     pub(super) busy_slots: u32,
     draining: bool,
-    /// Why the scheduler has taken the worker out of service.
+    /// Why the scheduler has quarantined the worker; `None` if it is in service.
     trouble: Option<String>,
     pools: Vec<String>,
     /// Without secrets.

@@ -26,7 +26,8 @@ pub(super) fn of_cluster(state: &ClusterState) -> Headline {
     }
 }
 
-/// `None` while the scheduler does not answer, which a notice says.
+/// `None` while the scheduler does not answer, because a warning banner then takes the headline's
+/// place.
 pub(super) fn of_queue(state: &ClusterState) -> Option<Headline> {
     let (tone, slot_usage) = slot_usage(state)?;
     let (initial, rest) = slot_usage.split_at_checked(1)?;
@@ -102,6 +103,8 @@ fn slot_usage(state: &ClusterState) -> Option<(Tone, String)> {
         is_or_are(state.queued),
         format::millis(wait_ms)
     );
+    // `pools` are the action queues. One that is asleep waits for an autoscaler, so its lack of
+    // workers is not an error.
     let unmatched: u64 = state
         .pools
         .iter()

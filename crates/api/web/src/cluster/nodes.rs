@@ -61,7 +61,8 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         ClusterState::read(&request.site).await;
     findings.retain(|finding| finding.nodes.iter().any(|it| it == name));
     let is_here = |state: &OperationState| matches!(&state.stage, Stage::Executing { worker, .. } if **worker == *name);
-    let actions = async { live::search(&request.site, is_here, live::MAX_SEARCHED).await.actions };
+    let actions =
+        async { live::search(&request.site, is_here, live::MAX_SEARCHED_ACTIONS).await.actions };
     if let Some(worker) = external_workers.into_iter().find(|worker| worker.name == name) {
         return request.respond(
             &WorkerView { worker, findings, actions: actions.await },

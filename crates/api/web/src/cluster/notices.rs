@@ -14,11 +14,12 @@ const LONG_WAIT_MS: u64 = 60_000;
 const MAX_NAMED: usize = 3;
 
 /// All banners of the front page. A notice from the scheduler or from recent builds is more
-/// specific than a health finding of the same kind, and replaces that finding.
+/// specific than a health finding of the same kind, and replaces that finding. `refused` is the
+/// notice about a recent build that found no matching worker.
 pub(super) fn of_cluster(state: &ClusterState, refused: Option<Notice>) -> Vec<Notice> {
     let mut specific = of_queue(state);
     specific.extend(refused);
-    specific.extend(state.workers_out.iter().take(MAX_NAMED).map(|(name, why)| Notice {
+    specific.extend(state.quarantined_workers.iter().take(MAX_NAMED).map(|(name, why)| Notice {
         kind: "worker_out",
         tone: Tone::Warn,
         title: format!("The worker {name} is taken out: {why}"),
@@ -67,6 +68,8 @@ pub(super) fn of_queue(state: &ClusterState) -> Vec<Notice> {
     }]
 }
 
+/// A notice if the queue waits for an autoscaler (it is "asleep"), has no matching worker, or is
+/// slow.
 fn of_action_queue(queue: &ActionQueueSummary) -> Option<Notice> {
     let actions = format::plural(queue.queued, "queued action");
     if queue.is_asleep {

@@ -17,8 +17,9 @@ use crate::site::Notice;
 
 const WINDOW_US: i64 = 30 * 60 * 1_000_000;
 const MAX_LISTED_BUILDS: usize = 100;
-/// How many of them have their rows read, and how many actions each of those may have.
+/// How many recent builds with failed actions have their rows read.
 const MAX_READ_BUILDS: usize = 5;
+/// A build with more actions is skipped, to keep the front page fast.
 const MAX_ACTIONS: u64 = 20_000;
 
 /// Caches the worker pool that a build's refused action requested, so that a page refresh does not
@@ -29,6 +30,7 @@ pub(super) struct RefusalMemo(Mutex<HashMap<MemoKey, Option<String>>>);
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct MemoKey {
     invocation: String,
+    /// Part of the key, so that a build is read again when another of its actions fails.
     failed_actions: u64,
 }
 

@@ -16,7 +16,7 @@ use crate::site::{Finding, NodeSummary, Site};
 /// Bounds each read, so that the cluster's pages load while the scheduler or the bucket hangs.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
 /// How many action queues are shown: first those without workers, then the longest queues.
-const MAX_POOLS: usize = 100;
+const MAX_ACTION_QUEUES: usize = 100;
 
 /// The nodes and the queue at one moment.
 #[derive(Default, Serialize)]
@@ -31,11 +31,12 @@ pub(super) struct ClusterState {
     /// Actions that workers have, including those that they prepare ahead of a free slot.
     pub(super) running: u64,
     pub(super) queued: u64,
+    /// The action queues. `pools` is their released JSON key.
     pub(super) pools: Vec<ActionQueueSummary>,
-    /// The workers that the scheduler has taken out, each with why. The front page's JSON lists
-    /// these under `attention`.
+    /// The name of each quarantined worker, and the reason. The front page's JSON lists these under
+    /// `attention`.
     #[serde(skip)]
-    pub(super) workers_out: Vec<(String, String)>,
+    pub(super) quarantined_workers: Vec<(String, String)>,
 }
 
 /// One action queue: the unfinished actions that need the same kind of worker.
@@ -68,13 +69,13 @@ impl ClusterState {
             node.slots = worker.map_or(node.slots, |worker| worker.offer.slots);
             node.busy_slots = worker.map_or(0, |worker| worker.busy);
         }
-        let workers_out = snapshot
+        let quarantined_workers = snapshot
             .workers
             .iter()
             .filter_map(|it| Some((it.offer.name.clone(), it.quarantine_reason.clone()?)));
         let mut pools: Vec<_> = snapshot.queues.iter().map(ActionQueueSummary::from).collect();
-        pools.sort_by_key(|pool| (pool.slots > 0, Reverse(pool.queued)));
-        pools.truncate(MAX_POOLS);
+        pools.sort_by_key(|queue| (queue.slots > 0, Reverse(queue.queued)));
+        pools.truncate(MAX_ACTION_QUEUES);
         let external = snapshot.workers.iter().filter(|worker| is_external(&worker.offer.name));
         Self {
             nodes,
@@ -84,7 +85,7 @@ impl ClusterState {
             running: snapshot.executing as u64,
             queued: snapshot.queued as u64,
             pools,
-            workers_out: workers_out.collect(),
+            quarantined_workers: quarantined_workers.collect(),
         }
     }
 
@@ -120,23 +121,23 @@ impl ActionQueueSummary {
 }
 
 impl From<&QueueState> for ActionQueueSummary {
-    fn from(pool: &QueueState) -> Self {
-        let properties = pool.requirement.redacted();
+    fn from(queue: &QueueState) -> Self {
+        let properties = queue.requirement.redacted();
         let mut asks_for: Vec<_> =
             properties.map(|(name, value)| format!("{name}={value}")).collect();
-        if pool.demand.millicpus > 0 {
-            asks_for.push(format!("cpus={}", pool.demand.millicpus as f64 / 1000.0));
+        if queue.demand.millicpus > 0 {
+            asks_for.push(format!("cpus={}", queue.demand.millicpus as f64 / 1000.0));
         }
-        if pool.demand.memory_bytes > 0 {
-            asks_for.push(format!("memory={}", format::bytes(pool.demand.memory_bytes)));
+        if queue.demand.memory_bytes > 0 {
+            asks_for.push(format!("memory={}", format::bytes(queue.demand.memory_bytes)));
         }
         Self {
             asks_for,
-            running: pool.executing as u64,
-            queued: pool.queued as u64,
-            slots: pool.slots,
-            oldest_wait_ms: pool.oldest_wait.as_millis() as u64,
-            is_asleep: pool.is_asleep,
+            running: queue.executing as u64,
+            queued: queue.queued as u64,
+            slots: queue.slots,
+            oldest_wait_ms: queue.oldest_wait.as_millis() as u64,
+            is_asleep: queue.is_asleep,
         }
     }
 }

@@ -61,7 +61,8 @@ fn notice(row: &RecheckRow) -> Option<Notice> {
             ),
             None,
         ),
-        // Shortcut bans are already shown as health findings.
+        // The first two lead to shortcut bans, which are already shown as health findings. The
+        // other two blame nobody.
         Verdict::SuspectTool
         | Verdict::WrongReuse
         | Verdict::Nondeterministic

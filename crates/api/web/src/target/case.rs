@@ -86,10 +86,11 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let mut budget = ReadBudget { reports: MAX_REPORTS, bytes: MAX_BYTES };
     let (mut builds, next) = choose_builds(RowPage::new(rows, MAX_ROWS, |row| row.ts), shard);
     let wanted = WantedCase { suite, name, secrets: Secrets::of(&request.site) };
-    // A case usually stays in its shard.
+    // A case usually stays in its shard, so that shard is read first, and the others only for
+    // builds in which the case was not found.
     read(&request, &wanted, &mut builds, &mut budget, |row| row.shard == shard).await;
     read(&request, &wanted, &mut builds, &mut budget, |_| true).await;
-    let runs: Vec<_> = builds.iter().filter_map(BuildReports::run).collect();
+    let runs: Vec<_> = builds.iter().filter_map(BuildReports::case_result).collect();
     let view = CaseHistory {
         label,
         suite: wanted.suite,
@@ -105,11 +106,13 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
 /// The latest builds whose reports of `shard` fit into the budget, and where the next page begins.
 fn choose_builds(rows: RowPage<TestRow>, shard: u64) -> (Vec<BuildReports>, Option<Timestamp>) {
     let mut budget = ReadBudget { reports: MAX_REPORTS, bytes: MAX_BYTES };
-    let mut ran: Vec<_> =
+    let mut results: Vec<_> =
         rows.rows.into_iter().map(|AllColumns(row)| row).filter(|row| !row.cached).collect();
-    ran.sort_by(|a, b| (b.ts, &b.invocation, &b.config).cmp(&(a.ts, &a.invocation, &a.config)));
+    results.sort_by(|a, b| (b.ts, &b.invocation, &b.config).cmp(&(a.ts, &a.invocation, &a.config)));
     let mut builds: Vec<BuildReports> = Vec::new();
-    for attempts in ran.chunk_by(|a, b| (&a.invocation, &a.config) == (&b.invocation, &b.config)) {
+    for attempts in
+        results.chunk_by(|a, b| (&a.invocation, &a.config) == (&b.invocation, &b.config))
+    {
         let row = attempts[0].clone();
         let fits = attempts.iter().filter(|row| row.shard == shard).all(|row| budget.take(row));
         let last = builds.last().map(|build| build.row.ts);
@@ -133,7 +136,8 @@ async fn read(
     let mut reads = Vec::new();
     for build in builds.iter_mut().filter(|build| build.found.is_empty()) {
         let rows: Vec<_> = build.unread.extract_if(.., |row| is_chosen(row)).collect();
-        // Some of the attempts could give another result than all of them.
+        // The chosen reports of a build count only if all can be read, because a subset could make
+        // a flaky case look passed or failed.
         if rows.iter().all(|row| budget.take(row)) {
             reads.push(async move {
                 for row in &rows {
@@ -195,11 +199,11 @@ impl WantedCase {
 }
 
 impl BuildReports {
-    fn run(&self) -> Option<CaseResult> {
-        let ran: Vec<_> =
+    fn case_result(&self) -> Option<CaseResult> {
+        let results: Vec<_> =
             self.found.iter().filter(|(status, _)| *status != CaseStatus::Skipped).collect();
-        let duration_ms = ran.iter().map(|(_, duration_ms)| *duration_ms).max()?;
-        let all = |status| ran.iter().all(|(actual, _)| *actual == status);
+        let duration_ms = results.iter().map(|(_, duration_ms)| *duration_ms).max()?;
+        let all = |status| results.iter().all(|(actual, _)| *actual == status);
         let outcome = if all(CaseStatus::Passed) {
             ResultStatus::Passed
         } else if all(CaseStatus::Failed) {

@@ -37,12 +37,18 @@ pub(super) struct UnreadInput {
 }
 
 /// `rows` has the latest first. The inputs that caused the most misses come first.
-pub(super) async fn among(request: &PageRequest, rows: &[ActionRow]) -> Result<Vec<UnreadInput>> {
+pub(super) async fn find_inputs(
+    request: &PageRequest,
+    rows: &[ActionRow],
+) -> Result<Vec<UnreadInput>> {
     let mut inputs = count_changes(rows);
-    let mut shapes = HashSet::new();
+    // A row's `shape` is a hash that stays the same when only the action's inputs change.
+    let mut seen_actions = HashSet::new();
     let answered = rows.iter().filter(|row| row.outcome != Outcome::Miss).enumerate();
     let actions: Vec<_> = answered
-        .filter(|(index, row)| shapes.insert((row.shape, &row.output)) || *index < LATEST_ROWS)
+        .filter(|(index, row)| {
+            seen_actions.insert((row.shape, &row.output)) || *index < LATEST_ROWS
+        })
         .collect();
     for batch in actions.chunks(CONCURRENT_READS) {
         if inputs.is_empty() {
@@ -67,7 +73,8 @@ async fn read_set(request: &PageRequest, row: &ActionRow) -> Result<Option<ReadS
 
 fn count_changes(rows: &[ActionRow]) -> Vec<UnreadInput> {
     let mut inputs = BTreeMap::<&str, UnreadInput>::new();
-    // A row has all changes since its original execution, also those that earlier rows have had.
+    // A row lists all changes since the execution that it could reuse, so later rows repeat them.
+    // Each version of an input is counted only once.
     let mut counted = HashSet::new();
     for row in rows.iter().rev() {
         let mut versions = row.unread_versions.lines();
