@@ -115,7 +115,7 @@ async fn wait_for_helper_cache_expiry(time: Instant) {
 
 /// Returns a token once a person has confirmed it.
 async fn sign_in_with_browser(mut connection: Connection, origin: &str) -> anyhow::Result<String> {
-    // The node answers with the web UI's public URL, or with an empty text if it has none.
+    // The node answers with the web UI's URL, or with an empty body if the web UI is on this port.
     let web_ui_url = connection.get_text(PATH).await?;
     let web_ui_url = if web_ui_url.is_empty() { origin } else { &web_ui_url };
     let sha256 = |bytes: &[u8]| Digest::of(Function::Sha256, bytes).hex().to_string();
