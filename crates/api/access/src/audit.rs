@@ -11,9 +11,9 @@ use tokio::time::timeout;
 
 use crate::{caller::Caller, rights::Rights};
 
-/// For how many clients refusals are throttled at a time.
-const MAX_THROTTLED: usize = 4096;
-/// Details quote clients, and are cut to this length.
+/// The most clients whose refusals are throttled at one time.
+const MAX_THROTTLED_CLIENTS: usize = 4096;
+/// A row's detail can contain text from the client, so it is cut to this length.
 const MAX_DETAIL_BYTES: usize = 1024;
 /// How long a request waits for its row to be stored. The row stays queued afterwards.
 const MAX_WAIT: Duration = Duration::from_secs(3);
@@ -34,7 +34,7 @@ impl Audit {
     /// Records for the node with this name, unless `recorder` is off.
     pub fn new(node: &str, recorder: Recorder, writer: RowWriter) -> Self {
         let is_on = recorder.is_on();
-        let refusals = Cache::new(MAX_THROTTLED);
+        let refusals = Cache::new(MAX_THROTTLED_CLIENTS);
         Self(is_on.then(|| Arc::new(AuditState { node: node.into(), recorder, writer, refusals })))
     }
 
@@ -52,6 +52,7 @@ impl Audit {
         let key = (caller.name().to_owned(), caller.address, needed);
         let Ok(throttle) =
             state.refusals.get_or_insert_with(&key, || Ok::<_, Infallible>(Arc::default()));
+        // `left_out` counts the refusals that the throttle has suppressed since the last row.
         if let Some(left_out) = throttle.admit() {
             let row = state.row(caller, AuditEvent::Refused, reason);
             state.recorder.record(AuditRow { instance: instance.to_owned(), left_out, ..row });

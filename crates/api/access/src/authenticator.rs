@@ -87,8 +87,8 @@ impl Authenticator {
     /// basic authentication.
     ///
     /// # Errors
-    /// Only with a policy file: if a token or the certificate is not valid, or that cannot be found
-    /// out.
+    /// Only with a policy file: if a token or the certificate is not valid, or cannot be verified
+    /// because its issuer or the token store does not answer.
     pub async fn authenticate(
         &self,
         headers: &HeaderMap,
@@ -108,6 +108,7 @@ impl Authenticator {
         Ok(caller)
     }
 
+    /// Verifies the ticket with which an external worker proves that it holds a lease.
     fn valid_ticket(&self, caller: &Caller, text: &[u8]) -> Result<Ticket, Error> {
         let worker = caller.identity().filter(|identity| identity.work_rule().is_some());
         let ticket = (self.identities.as_ref().zip(worker))
@@ -154,7 +155,8 @@ impl Authenticator {
         let Some(identities) = &self.identities else { return Ok(caller) };
         identities.check_certificate(client)?;
         let token = match caller.credential {
-            // A proxy in front of the pages may add a token of its own.
+            // A signed-in browser's tokens are ignored, because a proxy in front of the web UI may
+            // add one of its own.
             Credential::Session(_) => None,
             _ => self.chosen_token(identities, headers, client).await?,
         };
@@ -163,8 +165,9 @@ impl Authenticator {
             let secret = self.secrets.iter().find(|secret| secret.id == id);
             return Ok(Caller { identity: secret.map(|it| Arc::clone(&it.identity)), ..caller });
         }
-        let (credential, identity) =
-            identities.identify(token.or_else(|| token_headers::header(headers)), client).await?;
+        let (credential, identity) = identities
+            .identify(token.or_else(|| token_headers::fallback_value(headers)), client)
+            .await?;
         Ok(Caller { credential, identity: Some(identity), ..caller })
     }
 
@@ -208,10 +211,10 @@ impl Authenticator {
     pub fn authenticate_share_link(&self, token: &str, build: &str, now: u64) -> Option<Caller> {
         let accepts =
             |secret: &SharedSecret| secret.key.accepts(token, TokenPurpose::Build(build), now);
-        let is_of_cluster =
+        let is_signed_by_cluster =
             |all: &Arc<Identities>| all.accepts(token, TokenPurpose::Build(build), now);
         let is_valid = self.web_ui_secrets().iter().any(accepts)
-            || self.identities.as_ref().is_some_and(is_of_cluster);
+            || self.identities.as_ref().is_some_and(is_signed_by_cluster);
         is_valid.then(|| web_ui_caller_with(Credential::ShareLink))
     }
 
@@ -268,8 +271,9 @@ fn sent_header(secrets: &[SharedSecret], headers: &HeaderMap) -> Option<Credenti
 
 /// The configured header whose value the request has as its token.
 fn sent_as_token(secrets: &[SharedSecret], headers: &HeaderMap) -> Option<Credential> {
-    let token =
-        token_headers::token(token_headers::header(headers).filter(|_| !secrets.is_empty())?)?;
+    let token = token_headers::token(
+        token_headers::fallback_value(headers).filter(|_| !secrets.is_empty())?,
+    )?;
     Some(Credential::Header(secrets.iter().find(|it| it.header.has_value(&token))?.id))
 }
 

@@ -48,8 +48,8 @@ pub enum Credential {
     TokenSession(TokenHash),
     /// A client certificate alone.
     Certificate,
-    /// The token of a share link, which opens one build. The web UI shows nothing but that build's
-    /// data for it.
+    /// The token of a share link. The web UI shows this caller only the one build that the link
+    /// names.
     ShareLink,
     /// The certificate of another node of the cluster.
     Node,

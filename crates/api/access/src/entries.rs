@@ -7,8 +7,8 @@
 //! | `token-HASH.json` | a [`StoredToken`]. Deleting it revokes the token |
 //! | `revoked-HASH.json` | the same without a person's claims, written before a token is deleted. It tells a revocation from a loss, and outlasts a restored backup. |
 //! | `secret-RANDOM.json` | a key that signs sessions and share links |
-//! | `distrust-NUMBER-RANDOM.json` | a [`DistrustedWriter`]. Of those with the same writer, the last name counts |
-//! | `changed` | random digits, rewritten after each change of the others |
+//! | `distrust-NUMBER-RANDOM.json` | a [`DistrustedWriter`]. Of the objects for one writer, the one whose name sorts last is in force |
+//! | `changed` | random digits, rewritten after each change of the others, so that nodes can poll one object instead of listing all |
 
 use std::{fmt, time::UNIX_EPOCH};
 
@@ -121,9 +121,10 @@ pub(crate) struct StoredToken {
     pub(crate) name: String,
     pub(crate) created: u64,
     pub(crate) created_by: String,
+    /// `None` if the token never expires.
     pub(crate) expires: Option<u64>,
-    /// For the kinds other than `Named`. The rules are applied to it at each use, so a changed
-    /// policy applies at once.
+    /// `None` for a named token. The policy's rules are applied to these claims at each use, so a
+    /// changed policy applies at once.
     pub(crate) person: Option<Person>,
 }
 

@@ -34,13 +34,14 @@ struct GateState {
     authenticator: Authenticator,
     policy: Box<dyn Policy>,
     audit: Audit,
-    /// The name that uploaded results get in their provenance. With `None` they are stored as they
-    /// come.
+    /// This node's name, for the provenance of uploaded results. With `None`, no provenance is
+    /// attached.
     node: Option<String>,
     writable: Arc<Instances>,
     /// The same stores behind the read-only layer, which is built once for an instance and not for
     /// each call.
     read_only: Instances,
+    /// The inputs of leased actions, which are the blobs that external workers may read.
     leased_inputs: Arc<InputsCache>,
 }
 
@@ -50,9 +51,9 @@ impl Gate {
         Self::with_policy(Authenticator::new(&rules), rules, instances)
     }
 
-    /// Guards `instances` for the clients of the node `node`: by the policy file of `identities` if
-    /// there is one, beside which the headers of `rules` keep their rights, and otherwise by
-    /// `rules` alone.
+    /// Guards `instances` for the clients of the node named `node`. With `identities`, the policy
+    /// file decides, and the headers of `rules` keep their rights too. Without it, `rules` alone
+    /// decide.
     pub fn for_clients(
         node: &str,
         rules: AccessRules,
@@ -139,14 +140,16 @@ impl Gate {
             let scoped = Scoped::new(stores.action_cache, Arc::clone(&name), scope.lifetime);
             stores.action_cache = Arc::new(WithoutRemoved { scoped, scope: name, removals });
         }
+        // This caller's actions are denied the network. Such results can be cached under a separate
+        // key, which `WithOffline` looks up too.
         if rights.allows_any(Rights::EXECUTE) && !rights.allows_any(Rights::NETWORK) {
             stores.action_cache = Arc::new(WithOffline(stores.action_cache));
         }
         Ok(stores)
     }
 
-    /// The removals of single results in `instance`. They are read-only unless `caller` is an
-    /// administrator there.
+    /// The handle for removing single results from `instance`. Unless `caller` is an administrator
+    /// there, it can only look up removals.
     ///
     /// # Errors
     /// If `caller` may neither read nor administer the instance.

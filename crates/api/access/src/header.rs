@@ -56,8 +56,9 @@ impl RequiredHeader {
         value.as_bytes().ct_eq(self.value.as_bytes()).into()
     }
 
-    /// Whether `value`, of any header, is the secret, or carries a secret that looks like a token
-    /// of the cluster.
+    /// Whether `value`, of any header, is this secret, so that it must not be verified as a token.
+    /// A secret that itself begins with `bbb_` is also recognised after `Bearer` or in basic
+    /// authentication.
     pub(crate) fn is_carried_by(&self, value: &[u8]) -> bool {
         bool::from(value.ct_eq(self.value()))
             || self.value().starts_with(TOKEN_PREFIX.as_bytes())

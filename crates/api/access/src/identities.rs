@@ -67,8 +67,9 @@ pub struct Identities {
     policy: Mutex<Arc<PolicyFile>>,
     /// Grows after each change of `policy`.
     policy_version: AtomicU64,
-    /// Why the file on the disk is not the one in force.
+    /// Why the changed policy file failed to load. `None` if its latest version is in force.
     refusal: Mutex<Option<String>>,
+    /// The stored tokens, signing keys and distrusted writers.
     registry: Arc<AccessStore>,
     /// The OIDC issuers by URL. They and their keys outlive changes of the policy.
     issuers: Mutex<HashMap<String, Arc<Issuer>>>,
@@ -83,13 +84,15 @@ pub struct Identities {
 #[derive(Clone)]
 struct CachedIdentity {
     identity: Arc<Identity>,
+    /// The entry is stale once [`Identities::version`] differs from this.
     version: u64,
+    /// When the credential must be verified again.
     until: u64,
 }
 
 impl Identities {
-    /// Reads the policy file at `path` and the entries in `store`, and follows both in `tasks`. If
-    /// `store` is a bucket, `disk` keeps copies of the entries whose loss matters.
+    /// Reads the policy file at `path` and the entries in `store`, and keeps both current in
+    /// `tasks`. If `store` is a bucket, `disk` keeps copies of the entries whose loss matters.
     ///
     /// # Errors
     /// If the file is wrong or either cannot be read.
@@ -130,7 +133,7 @@ impl Identities {
 
     /// The distrusted writers, which stay current.
     pub fn writers(&self) -> DistrustedWriters {
-        DistrustedWriters::followed_in(Arc::clone(&self.registry))
+        DistrustedWriters::refreshed_in_background(Arc::clone(&self.registry))
     }
 
     /// A number other than 0 that is equal on nodes whose policies in force have the same content.
@@ -138,7 +141,7 @@ impl Identities {
         self.policy().fingerprint
     }
 
-    /// Whether a rule grants `work`.
+    /// Whether a rule grants the right `work`, which external workers need.
     pub fn admits_workers(&self) -> bool {
         self.policy().work_rules().next().is_some()
     }
@@ -176,8 +179,9 @@ impl Identities {
         self.registry.version() + self.policy_version.load(Ordering::Acquire)
     }
 
-    /// Who sends a request with the token `header`, or else with the client's certificate, or else
-    /// with neither. A token that is wrong is refused, and does not count as none.
+    /// Identifies the caller by the token in `header`. Without a token, the client's certificate
+    /// decides, and without that the caller is anonymous. An invalid token is an error, and never
+    /// falls back to the other two.
     pub(crate) async fn identify(
         &self,
         header: Option<&[u8]>,

@@ -9,7 +9,7 @@ use crate::{rights::Rights, work_rule::WorkRule};
 
 /// The name of a caller who has shown no credential.
 pub(crate) const ANONYMOUS: &str = "anonymous";
-/// The kinds of identities that are no issuers.
+/// The values of `KIND` in `KIND:NAME` that do not name an OIDC issuer.
 pub(crate) const BUILT_IN_KINDS: [&str; 3] = ["token", "certificate", "header"];
 
 /// Prefixes `token:` to a name without a kind. A pattern such as `git*` may be the start of a kind,
@@ -32,7 +32,8 @@ pub struct Identity {
     /// A grant for each rule that matches the credential. The first grant that covers an instance
     /// decides there.
     pub(crate) grants: Vec<Grant>,
-    /// The lines of the other rules for the credential's issuer, each with why it does not match.
+    /// For `whoami`: the line numbers of rules that could concern this credential but grant it
+    /// nothing, each with the reason.
     pub(crate) skipped: Vec<(usize, String)>,
 }
 
@@ -59,7 +60,8 @@ pub struct Allowance {
     pub weight: u32,
     /// The most actions that it runs at once; 0 for no limit.
     pub max_slots: u32,
-    /// A more urgent priority, which is a lower number, counts as this one.
+    /// The most urgent REAPI priority (the lowest number) that it may use. More urgent requests are
+    /// clamped to it.
     pub highest_priority: i32,
 }
 
@@ -73,8 +75,8 @@ impl Allowance {
 pub struct Scope {
     /// Not empty.
     pub name: Arc<str>,
-    /// Whether results that the client could influence only through the action's digest are stored
-    /// for all clients.
+    /// Whether hermetic results are stored for all clients despite the scope. The client can
+    /// influence those only through the action's digest.
     pub shares: bool,
     /// Whether its actions run only on external workers.
     pub is_external_only: bool,
@@ -131,6 +133,7 @@ impl Identity {
 
     /// The rights that it has in every instance.
     pub fn rights_everywhere(&self) -> Rights {
+        // The list ends at a grant for all instances. Without one, some instance has no grant.
         if !self.grants.last().is_some_and(Grant::covers_all) {
             return Rights::NONE;
         }

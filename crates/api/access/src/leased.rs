@@ -37,12 +37,13 @@ impl Weighter<(InstanceName, Digest), InputKeys> for InputsWeight {
 
 impl InputsCache {
     pub(crate) fn new() -> Arc<Self> {
-        // So few items make one shard, in which a single action may take most of the memory.
+        // With an estimate of only 32 items the cache has a single shard, so that one large action
+        // may use most of its memory.
         Arc::new(Self(Cache::with_weighter(32, CACHE_BYTES, InputsWeight)))
     }
 
-    /// `stores` as the worker with `ticket` sees them. The trees need no layer, because no call for
-    /// workers reads them.
+    /// `stores` as the worker with `ticket` sees them. `trees` needs no restriction, because no
+    /// call for workers reads it.
     pub(crate) fn leased(self: &Arc<Self>, stores: Stores, ticket: Arc<Ticket>) -> Stores {
         Stores {
             action_cache: Arc::new(DenyAll),

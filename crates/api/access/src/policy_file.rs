@@ -55,7 +55,9 @@ pub struct PolicyFile {
 pub(crate) struct IssuerSettings {
     pub(crate) url: String,
     pub(crate) audience: String,
+    /// Builds the identity's name from a token's claims, as in `{repository}@{actor}`.
     name: Template,
+    /// Set for GitHub Actions or GitLab CI, whose jobs get their scope by built-in logic.
     preset: Option<Preset>,
     line: usize,
 }
@@ -76,11 +78,14 @@ struct Rule {
     selector: Selector,
     instances: Arc<[String]>,
     rights: Rights,
+    /// Builds the scope's name. With `None`, callers have no scope unless a preset chooses one.
     scope: Option<Template>,
     allowance: Allowance,
+    /// Whether the scope's hermetic results are stored for all clients.
     shares: bool,
     is_external_only: bool,
     pool: Option<Arc<str>>,
+    /// Set if the rule is for external workers.
     work: Option<Arc<WorkRule>>,
 }
 
@@ -137,8 +142,8 @@ impl PolicyFile {
             };
             match self.scope_of(rule, subject, &identity.name) {
                 Ok(scope) => grant.scope = scope,
-                // The rule still decides its instances: neither a missing scope nor a later rule
-                // may take its place.
+                // The scope cannot be computed. The grant stays, without rights, because dropping
+                // the scope or falling through to a later rule could allow more.
                 Err(why) => {
                     grant.rights = Rights::NONE;
                     identity.skipped.push((rule.line, why));
@@ -150,6 +155,7 @@ impl PolicyFile {
                 break;
             }
         }
+        // A rule is undecided if it needs a claim that the issuer has left out of the token.
         self.limit_by_undecided_rules(subject, &mut identity);
         Ok(identity)
     }
@@ -163,9 +169,9 @@ impl PolicyFile {
     /// of `[sign_in]` has made for another audience is not: a proxy in front of the nodes signs in
     /// the same people, and passes its token on.
     pub(crate) fn is_for_cluster(&self, claims: &Claims) -> bool {
-        let has_audience = |wanted: &str| match claims.get("aud") {
-            Some(serde_json::Value::Array(values)) => values.iter().any(|it| it == wanted),
-            value => value.is_some_and(|it| it == wanted),
+        let has_audience = |required: &str| match claims.get("aud") {
+            Some(serde_json::Value::Array(values)) => values.iter().any(|it| it == required),
+            value => value.is_some_and(|it| it == required),
         };
         self.issuers.iter().any(|(name, issuer)| {
             let is_for_people = self.sign_in.as_ref().is_some_and(|it| it.issuer == *name);
@@ -194,6 +200,8 @@ impl PolicyFile {
         checked_name(name).map_err(|why| Error::Invalid(format!("the credential's name {why}")))
     }
 
+    /// The scope to which `rule` confines `subject`, or `None` if it is not confined. The error
+    /// says why the scope's name cannot be built.
     fn scope_of(
         &self,
         rule: &Rule,
@@ -206,7 +214,7 @@ impl PolicyFile {
         let name = match (&rule.selector, claims) {
             (Selector::Issuer { name, repository: Some(repository), .. }, Some(claims)) => {
                 let Some(job) = repository.untrusted_job(claims)? else { return Ok(None) };
-                shares &= job.may_share;
+                shares &= job.may_share_hermetic_results;
                 reason = job.reason;
                 format!("{name}/{}", job.scope)
             }
@@ -236,10 +244,10 @@ impl Selector {
             (Self::Anyone, _) => Ok(true),
             (Self::Token(patterns), Subject::Token(name))
             | (Self::Certificate(patterns), Subject::Certificate(name)) => Ok(any(patterns, name)),
-            (Self::Issuer { name, claims: wanted, .. }, Subject::Claims(issuer, claims))
+            (Self::Issuer { name, claims: required, .. }, Subject::Claims(issuer, claims))
                 if name == issuer =>
             {
-                claims::check(wanted, claims).map(|()| true)
+                claims::check(required, claims).map(|()| true)
             }
             _ => Ok(false),
         }

@@ -69,27 +69,27 @@ pub(crate) struct AccessStore {
     has_tokens: bool,
     /// The time of the last listing, and the stamp that was read before it.
     last_listing: Mutex<Option<(Instant, Option<Vec<u8>>)>>,
-    /// Locked from a request to the publication of its outcome, so that a slow listing cannot undo
-    /// a newer change.
+    /// Stays locked from a request to the store until `snapshot` reflects its outcome, so that a
+    /// slow listing cannot undo a newer change.
     objects: tokio::sync::Mutex<EntryList>,
     snapshot: Mutex<Arc<AccessSnapshot>>,
     /// Grows after each change of `snapshot`.
     version: AtomicU64,
     /// The start and the outcome of the last attempt to catch up.
-    listed: watch::Sender<(Instant, Result<(), Error>)>,
-    listing_wanted: Notify,
+    last_poll: watch::Sender<(Instant, Result<(), Error>)>,
+    poll_requested: Notify,
     losses: Mutex<Vec<String>>,
 }
 
 impl AccessStore {
-    /// Reads all entries, and stores a secret if there is none.
+    /// Reads all entries, and stores a signing key if there is none.
     pub(crate) async fn open(
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
     ) -> Result<Self, Error> {
         let registry = Self::new(store, disk, /* has_tokens */ true);
         registry.list().await?;
-        registry.ensure_secret().await?;
+        registry.ensure_signing_key().await?;
         Ok(registry)
     }
 
@@ -106,13 +106,13 @@ impl AccessStore {
             objects: SyncedList::new(EntryRules { has_tokens }, store, disk).into(),
             snapshot: Mutex::default(),
             version: AtomicU64::new(0),
-            listed: watch::Sender::new((Instant::now(), Ok(()))),
-            listing_wanted: Notify::new(),
+            last_poll: watch::Sender::new((Instant::now(), Ok(()))),
+            poll_requested: Notify::new(),
             losses: Mutex::default(),
         }
     }
 
-    async fn ensure_secret(&self) -> Result<(), Error> {
+    async fn ensure_signing_key(&self) -> Result<(), Error> {
         if self.has_tokens && self.snapshot().keys.is_empty() {
             let name = format!("secret-{}.json", random_hex::<8>());
             self.put(name, AccessEntry::Secret(random_hex::<32>())).await?;
@@ -138,10 +138,10 @@ impl AccessStore {
         loop {
             sleep(MIN_CHECK_INTERVAL).await;
             let _ =
-                timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, self.listing_wanted.notified()).await;
+                timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, self.poll_requested.notified()).await;
             let started = Instant::now();
             let outcome = self.list_if_changed().await;
-            let (_, before) = self.listed.send_replace((started, outcome.clone()));
+            let (_, before) = self.last_poll.send_replace((started, outcome.clone()));
             if let (Ok(()), Err(error)) = (before, outcome) {
                 tracing::warn!(%error, "Failed to read the stored tokens; keeping the known ones");
             }
@@ -151,11 +151,11 @@ impl AccessStore {
     /// Waits until the copy has all that the store holds now. Needs [`Self::run`].
     pub(crate) async fn catch_up(&self) -> Result<Arc<AccessSnapshot>, Error> {
         let requested_at = Instant::now();
-        self.listing_wanted.notify_one();
-        let mut listed = self.listed.subscribe();
-        match timeout(MAX_WAIT, listed.wait_for(|(started, _)| *started >= requested_at)).await {
-            Ok(Ok(listed)) => {
-                let (_, outcome) = &*listed;
+        self.poll_requested.notify_one();
+        let mut last_poll = self.last_poll.subscribe();
+        match timeout(MAX_WAIT, last_poll.wait_for(|(started, _)| *started >= requested_at)).await {
+            Ok(Ok(last_poll)) => {
+                let (_, outcome) = &*last_poll;
                 outcome.clone().map(|()| self.snapshot())
             }
             _ => Err(no_answer()),
@@ -197,12 +197,14 @@ impl AccessStore {
             .is_none_or(|(at, known)| *known != stamp || at.elapsed() > LIST_INTERVAL);
         if is_due {
             self.list().await?;
-            self.ensure_secret().await?;
+            self.ensure_signing_key().await?;
             *lock(&self.last_listing) = Some((Instant::now(), stamp));
         }
         Ok(())
     }
 
+    /// Reloads all entries, then repairs the store: writes back deleted entries that must stay in
+    /// force, and deletes revoked tokens that a backup has brought back.
     async fn list(&self) -> Result<(), Error> {
         let mut objects = self.objects.lock().await;
         let pulled = objects.pull().await;
@@ -236,7 +238,8 @@ impl AccessStore {
                     AccessEntry::Token(token @ StoredToken { kind: TokenKind::Named, .. }),
                     Some(hash),
                 ) => {
-                    // A listing can miss a revocation that is written while it runs.
+                    // A listing can miss a revocation that is written while it runs, so look for
+                    // one before reporting the token as lost.
                     if let Ok(Some(_)) = self.store.get(&hash.revocation_name()).await {
                         continue;
                     }
@@ -286,13 +289,15 @@ impl AccessStore {
                 AccessEntry::Distrust(writer) => {
                     let mut writer = writer.clone();
                     if writer.kind == WriterKind::Identity {
-                        // Earlier releases stored the name of a token as it was typed.
+                        // Earlier releases stored the name of a token as it was typed, perhaps
+                        // without `token:`.
                         writer.name = qualified_name(&writer.name);
                     }
                     distrusted.insert((writer.kind, writer.name.clone()), writer);
                 }
             }
         }
+        // Each writer's last entry has won. A cutoff of 0 there withdraws the distrust.
         snapshot.distrusted = distrusted.into_values().filter(|it| it.before_ns > 0).collect();
         *lock(&self.snapshot) = Arc::new(snapshot);
         self.version.fetch_add(1, Ordering::Release);
@@ -304,7 +309,8 @@ fn unavailable(error: bbb_synced_list::Error) -> Error {
         return no_answer();
     }
     tracing::info!(error = with_causes(&error), "A request to the store of tokens failed");
-    // The cause can name the bucket, and clients without a credential get this message.
+    // The cause can name the bucket, and unauthenticated clients get this error, so the cause is
+    // only logged.
     Error::Unavailable("the store of tokens is unavailable".to_owned())
 }
 

@@ -11,9 +11,9 @@ use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_store::{ActionCache, ActionResult, Provenance, Result, Scoped};
 
-/// The scope of tombstones and markers. It is stored. No policy can give it to a client, because of
-/// the control character.
-const REMOVED: &str = "\tremoved";
+/// The scope of tombstones and markers. The name is part of stored data, so it must not change. No
+/// policy can give it to a client, because of the control character.
+const REMOVED_SCOPE: &str = "\tremoved";
 
 /// The removals of one instance.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ impl Removals {
     /// Whether a result of this writer stands for a removal. The node's action cache must report it
     /// as a miss.
     pub fn is_tombstone(writer: &Provenance) -> bool {
-        writer.scope == REMOVED
+        writer.scope == REMOVED_SCOPE
     }
 
     /// Removes all present results of `key`, and returns whether there was a shared one. Later
@@ -46,11 +46,12 @@ impl Removals {
         let found = self.shared.get(key).await?;
         let mut marker = ActionResult::default();
         Provenance::default().attach(&mut marker);
-        self.shared.put(Scoped::key(REMOVED, key), marker).await?;
-        // Earlier releases serve a tombstone, and Bazel runs an action again whose cached result is
-        // a failure.
+        self.shared.put(Scoped::key(REMOVED_SCOPE, key), marker).await?;
+        // Earlier releases serve a tombstone like any result. Its exit code of 1 then makes Bazel
+        // run the action again.
         let mut tombstone = ActionResult { exit_code: 1, ..ActionResult::default() };
-        Provenance { scope: REMOVED.to_owned(), ..Provenance::default() }.attach(&mut tombstone);
+        Provenance { scope: REMOVED_SCOPE.to_owned(), ..Provenance::default() }
+            .attach(&mut tombstone);
         self.shared.put(key, tombstone).await?;
         Ok(found.is_some())
     }
@@ -61,7 +62,7 @@ impl Removals {
     /// If the store fails.
     pub async fn is_removed(&self, key: Digest, result: &ActionResult) -> Result<bool> {
         let written_ms = |result| Provenance::of(result).map_or(0, |it| it.written_ms);
-        let marker = self.shared.get(Scoped::key(REMOVED, key)).await?;
+        let marker = self.shared.get(Scoped::key(REMOVED_SCOPE, key)).await?;
         Ok(marker.as_deref().is_some_and(|marker| written_ms(result) <= written_ms(marker)))
     }
 }
@@ -71,9 +72,11 @@ impl Removals {
 impl ActionCache for WithoutRemoved {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let Some(result) = self.scoped.get(action).await? else { return Ok(None) };
-        let is_own = Provenance::of(&result)
+        // `scoped` can also return the shared result, which the tombstone covers. Only the scope's
+        // own results need the marker.
+        let is_of_this_scope = Provenance::of(&result)
             .is_some_and(|it| *it.reused.map_or(it.scope, |reused| reused.scope) == *self.scope);
-        if is_own && self.removals.is_removed(action, &result).await? {
+        if is_of_this_scope && self.removals.is_removed(action, &result).await? {
             return self.removals.shared.get(action).await;
         }
         Ok(Some(result))

@@ -1,6 +1,6 @@
 //! [`Ticket`]: an external worker's proof of a lease. A load balancer sends each call to any node,
-//! so the proof travels with the call. The worker's coordinator renews it until the lease ends.
-//! `ticket_header.rs` encodes it.
+//! so the proof travels with the call. The node to which the worker is connected renews it until
+//! the lease ends. `ticket_header.rs` encodes it.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub struct Ticket {
     pub instance: InstanceName,
     /// The digest of the `Action` message.
     pub action: Digest,
-    /// The layers of its image.
+    /// The layers of the action's container image, which the worker may read too.
     pub layers: Vec<BlobKey>,
     /// In Unix seconds, by this node's clock.
     pub expires: u64,

@@ -18,10 +18,11 @@ use crate::{
 /// How far the clocks of two nodes may differ. Gossip has the same limit.
 const MAX_CLOCK_SKEW: Duration = Duration::from_mins(2);
 
-/// Marks the tickets of this process, which need no allowance for another clock.
-static THIS_ISSUER: LazyLock<u64> = LazyLock::new(rand::random);
+/// A random id in the tickets that this process issues. Their expiry is by this clock, so it needs
+/// no margin for clock skew.
+static THIS_PROCESS_ID: LazyLock<u64> = LazyLock::new(rand::random);
 
-/// Nodes of different releases exchange this message.
+/// Nodes of different releases exchange this message, so its tags must not change.
 #[derive(prost::Message)]
 struct EncodedTicket {
     #[prost(bytes, tag = "1")]
@@ -45,7 +46,7 @@ struct EncodedTicket {
 impl EncodedTicket {
     /// The latest time on this node's clock at which the issuer's clock can reach `expires`.
     fn expires_here(&self) -> u64 {
-        let skew = if self.issuer == *THIS_ISSUER { Duration::ZERO } else { MAX_CLOCK_SKEW };
+        let skew = if self.issuer == *THIS_PROCESS_ID { Duration::ZERO } else { MAX_CLOCK_SKEW };
         self.expires + skew.as_secs()
     }
 }
@@ -62,7 +63,7 @@ impl Ticket {
             size_bytes: self.action.size_bytes(),
             layers: self.layers.iter().flat_map(|layer| layer.0).collect(),
             expires: self.expires,
-            issuer: *THIS_ISSUER,
+            issuer: *THIS_PROCESS_ID,
         };
         Some(URL_SAFE_NO_PAD.encode(identities.seal(
             SealedKind::Ticket,
@@ -94,7 +95,7 @@ mod tests {
     #[test]
     fn only_the_ticket_of_another_node_gets_two_more_minutes() {
         let ticket = |issuer| EncodedTicket { expires: 1000, issuer, ..EncodedTicket::default() };
-        assert_eq!(ticket(*THIS_ISSUER).expires_here(), 1000);
-        assert_eq!(ticket(!*THIS_ISSUER).expires_here(), 1120);
+        assert_eq!(ticket(*THIS_PROCESS_ID).expires_here(), 1000);
+        assert_eq!(ticket(!*THIS_PROCESS_ID).expires_here(), 1120);
     }
 }

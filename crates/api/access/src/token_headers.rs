@@ -51,7 +51,7 @@ pub(crate) fn cluster_token(headers: &HeaderMap) -> Option<String> {
 }
 
 /// The value that is meant as a token, for a request in which none was recognised.
-pub(crate) fn header(headers: &HeaderMap) -> Option<&[u8]> {
+pub(crate) fn fallback_value(headers: &HeaderMap) -> Option<&[u8]> {
     let value = headers.get(&TOKEN_HEADER_NAME).or_else(|| headers.get(AUTHORIZATION))?;
     Some(value.as_bytes())
 }

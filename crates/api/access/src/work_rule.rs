@@ -10,8 +10,8 @@ const DEFAULT_POOL: &str = "default";
 /// The part of a rule with the right `work` that is about workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkRule {
-    /// Depends only on whom the rule is for, so that queued actions outlast other edits of the
-    /// file.
+    /// Queued actions carry the ids of the rules that admit them. The id depends only on the
+    /// credentials that the rule selects, so it stays valid across other edits of the file.
     pub(crate) id: String,
     /// Patterns of [`InstanceSet`].
     pub(crate) instances: Arc<[String]>,

@@ -16,8 +16,8 @@ use tokio::time::sleep;
 
 use crate::{Error, entries::DistrustedWriter, registry::AccessStore};
 
-/// The store does not repeat failed requests, and a single fault must not keep a node from
-/// starting.
+/// How often the first read is retried. The store itself does not retry, and a single fault must
+/// not keep a node from starting.
 const START_RETRIES: u32 = 8;
 const START_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 
@@ -25,7 +25,7 @@ const START_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 pub struct DistrustedWriters {
     registry: Arc<AccessStore>,
     /// Whether [`Identities`](crate::Identities) keeps the copy current.
-    is_followed: bool,
+    is_refreshed_in_background: bool,
 }
 
 impl DistrustedWriters {
@@ -47,11 +47,11 @@ impl DistrustedWriters {
             sleep(START_BACKOFF.jittered(retries)).await;
             retries += 1;
         }
-        Ok(Self { registry, is_followed: false })
+        Ok(Self { registry, is_refreshed_in_background: false })
     }
 
-    pub(crate) const fn followed_in(registry: Arc<AccessStore>) -> Self {
-        Self { registry, is_followed: true }
+    pub(crate) const fn refreshed_in_background(registry: Arc<AccessStore>) -> Self {
+        Self { registry, is_refreshed_in_background: true }
     }
 
     /// Catches up with the other nodes, unless that happens in the background.
@@ -59,10 +59,11 @@ impl DistrustedWriters {
     /// # Errors
     /// If the store fails. The known list stays in force.
     pub async fn refresh(&self) -> Result<(), Error> {
-        if self.is_followed { Ok(()) } else { self.registry.list_if_changed().await }
+        if self.is_refreshed_in_background { Ok(()) } else { self.registry.list_if_changed().await }
     }
 
-    /// The time before which the results and assets of `writer` are not trusted.
+    /// The time before which the results and assets of `writer` are not trusted; the Unix epoch if
+    /// all are trusted.
     pub fn cutoff_for(&self, writer: &Provenance) -> SystemTime {
         let snapshot = self.registry.snapshot();
         let cutoffs = snapshot.distrusted.iter().filter(|it| it.matches(writer));

@@ -2,8 +2,8 @@
 //!
 //! Bazel sends the headers of a `.bazelrc` in addition to the token of a CI job or a person. The
 //! order of precedence is: a token in `Authorization`, a token in another header, a shared secret
-//! such as `--required_header`, the client certificate. A value that is no token of the cluster or
-//! of its issuers takes no precedence, because proxies use `Authorization` too.
+//! such as `--required_header`, the client certificate. Only tokens of the cluster or of its OIDC
+//! issuers take part in this choice, because proxies put their own values into `Authorization` too.
 
 use bbb_telemetry::Client;
 use http::HeaderMap;
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How many ignored tokens `whoami` names.
-const MAX_NAMED: usize = 4;
+const MAX_NAMED_TOKENS: usize = 4;
 
 impl Authenticator {
     /// Describes, for `whoami`, the credentials of a request that were ignored in favour of the one
@@ -30,7 +30,7 @@ impl Authenticator {
     ) -> Vec<String> {
         let Some(identities) = &self.identities else { return Vec::new() };
         let mut unused = Vec::new();
-        for token in self.tokens(identities, headers).take(1 + MAX_NAMED) {
+        for token in self.tokens(identities, headers).take(1 + MAX_NAMED_TOKENS) {
             let name = name_of(identities, token, client).await;
             if name != caller.name() {
                 unused.push(format!("{name} in the header {}", token.header));
@@ -68,7 +68,7 @@ impl Authenticator {
             })
             .collect();
         for other in same_rank {
-            Box::pin(refuse_unless_equal(identities, [first, other], client)).await?;
+            Box::pin(refuse_unless_same_identity(identities, [first, other], client)).await?;
         }
         Ok(Some(first.value))
     }
@@ -88,7 +88,7 @@ impl Authenticator {
     }
 }
 
-async fn refuse_unless_equal(
+async fn refuse_unless_same_identity(
     identities: &Identities,
     [one, other]: [TokenHeader<'_>; 2],
     client: &Client,

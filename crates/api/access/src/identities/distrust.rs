@@ -9,7 +9,7 @@ use crate::{
     entries::{DistrustedWriter, WriterKind},
 };
 
-/// Every cache hit is compared with all distrusted writers.
+/// Every cache hit is compared with all distrusted writers, so their number is limited.
 const MAX_DISTRUSTED: usize = 1000;
 
 impl Identities {
@@ -30,6 +30,7 @@ impl Identities {
             (None, None) => {
                 return Err(Error::Invalid(format!("the {kind} {name:?} is not distrusted")));
             }
+            // An entry with the cutoff 0 withdraws the earlier one.
             (None, Some(_)) => 0,
             (Some(_), None) if snapshot.distrusted.len() >= MAX_DISTRUSTED => {
                 return Err(Error::Invalid(format!(

@@ -11,7 +11,7 @@ use crate::{
     token_headers,
 };
 
-/// A token is expiring in the last quarter of its lifetime, within these bounds.
+/// The warning period is the last quarter of a token's lifetime, clamped to these bounds.
 const MIN_NOTICE: Duration = Duration::from_mins(10);
 const MAX_NOTICE: Duration = Duration::from_hours(14 * 24);
 

@@ -17,6 +17,8 @@ impl Identities {
         let policy = self.policy();
         let issuers = policy.issuers.keys().map(String::as_str);
         let mut kinds = issuers.chain(BUILT_IN_KINDS).chain([ANONYMOUS]);
+        // A pattern such as `ci*` means tokens, unless it could be the start of a kind of identity,
+        // as `git*` is for an issuer called `github`.
         match typed.strip_suffix('*') {
             Some(start) if !start.contains(':') && !kinds.any(|kind| kind.starts_with(start)) => {
                 format!("token:{typed}")

@@ -19,7 +19,7 @@ use crate::{
     token_headers,
 };
 
-/// A further sign-in of one person ends the oldest.
+/// The most sessions and `login` tokens of one person. A further sign-in revokes the oldest.
 const MAX_SIGN_INS: usize = 20;
 const MAX_CLAIMS_BYTES: usize = 32 << 10;
 
@@ -61,8 +61,8 @@ impl Identities {
         let policy = self.policy();
         let (settings, issuer) = sign_in_settings(&policy)?;
         let attempt = SignInAttempt(secret);
-        // Anybody can write a link to this address, so the parameters are not quoted before this
-        // check.
+        // Anybody can write a link to this address, so no error message may show the parameters
+        // until `state` has proved that this browser began the sign-in.
         if secret.is_empty() || parameter("state") != Some(&attempt.state()) {
             return Err(Error::invalid("this browser did not begin the sign-in, or took too long"));
         }
@@ -109,8 +109,9 @@ impl Identities {
         self.session_of(visitor)?.expires
     }
 
-    /// Makes the token with this hash stand for `visitor`. It ends with the session, because the
-    /// issuer is not asked again.
+    /// Gives the identity of `visitor` to the token with this hash, which `login` has generated in
+    /// a terminal. The token expires when the browser session does, because the issuer is not asked
+    /// again.
     ///
     /// # Errors
     /// If `visitor` has not signed in at the issuer, if the token exists, or the store fails.
@@ -132,7 +133,8 @@ impl Identities {
         Ok(())
     }
 
-    /// Ends the session of a person, or the login whose token is in `headers`. A named token stays.
+    /// Ends the session of a person, or revokes the `login` token in `headers`. A token that an
+    /// administrator has created stays valid.
     ///
     /// # Errors
     /// If the store fails.

@@ -19,8 +19,8 @@ use crate::{
     signed_token::TokenPurpose,
 };
 
-/// Every node holds all tokens in memory, and lists them after each change. Expired ones do not
-/// count.
+/// Every node holds all tokens in memory, and lists them after each change, so the number of
+/// unexpired tokens is limited.
 pub(super) const MAX_TOKENS: usize = 10_000;
 
 /// A stored token, without its secret. Times are in Unix milliseconds.
@@ -180,8 +180,8 @@ impl Identities {
     pub(crate) async fn session(&self, cookie: &str, now: u64) -> Option<Caller> {
         let (hash, signed) = cookie.split_once('_')?;
         let hash = TokenHash::parse(hash)?;
-        // The lookup comes first, because it also learns the secret of a node that has just
-        // started.
+        // The lookup comes first, because an unknown token reloads the store. That also loads the
+        // signing key of a node that has just started, which may have signed the cookie.
         let (identity, _) = self.identify_token(hash).await.ok()?;
         let caller = Caller::new(Interface::WebUi, Credential::TokenSession(hash));
         self.accepts(signed, TokenPurpose::TokenSession(hash), now)
@@ -196,8 +196,8 @@ impl Identities {
         self.registry.snapshot().keys.iter().any(|key| key.accepts(signed, purpose, now))
     }
 
-    /// The identity of a token, and when that expires. An unknown one may have just been made on
-    /// another node.
+    /// The identity of a token, and when that expires. An unknown token may have just been created
+    /// on another node, so the store is reloaded before it is refused.
     pub(super) async fn identify_token(&self, hash: TokenHash) -> Result<(Identity, u64), Error> {
         let policy = self.policy();
         if let Some(name) = policy.tokens.get(&hash) {

@@ -20,8 +20,8 @@ const CASE_INSENSITIVE_CLAIMS: [&str; 2] = ["email", "upn"];
 const SCOPE_INDEPENDENT_RIGHTS: Rights = Rights::READER.with(Rights::ADMIN);
 
 /// Checks that each claim matches one of its patterns. The error describes the first that does not.
-pub(super) fn check(wanted: &[(String, Vec<Pattern>)], claims: &Claims) -> Result<(), String> {
-    for (name, patterns) in wanted {
+pub(super) fn check(required: &[(String, Vec<Pattern>)], claims: &Claims) -> Result<(), String> {
+    for (name, patterns) in required {
         return Err(match claim(claims, name) {
             Ok(values) if matches(name, patterns, &values) => continue,
             Ok(values) => format!("the claim {name} is {values:?}"),
@@ -50,7 +50,9 @@ impl PolicyFile {
         for rule in self.rules.iter().filter(|rule| rule.is_undecided(subject)) {
             let scope = self.scope_of(rule, subject, &identity.name);
             let mut is_limited = false;
-            for grant in identity.grants.iter_mut().filter(|grant| rule.may_replace(grant)) {
+            for grant in identity.grants.iter_mut().filter(|grant| rule.could_override(grant)) {
+                // Whether the grant confines results at least as strictly as the undecided rule
+                // would. If not, the grant loses the rights that store results.
                 let is_as_confined = match (&scope, &grant.scope) {
                     (Ok(None), _) => true,
                     (Ok(Some(own)), Some(other)) => {
@@ -76,7 +78,7 @@ impl PolicyFile {
 
 impl Rule {
     fn is_undecided(&self, subject: Subject<'_>) -> bool {
-        let (Selector::Issuer { name, claims: wanted, .. }, Subject::Claims(issuer, claims)) =
+        let (Selector::Issuer { name, claims: required, .. }, Subject::Claims(issuer, claims)) =
             (&self.selector, subject)
         else {
             return false;
@@ -85,17 +87,17 @@ impl Rule {
             claim(claims, name)
                 .map_or_else(ClaimError::is_unknown, |it| matches(name, patterns, &it))
         };
-        name == issuer && check(wanted, claims).is_err() && wanted.iter().all(may_match)
+        name == issuer && check(required, claims).is_err() && required.iter().all(may_match)
     }
 
     /// Whether this rule comes before that of `grant`, and has an instance in common with it.
-    fn may_replace(&self, grant: &Grant) -> bool {
+    fn could_override(&self, grant: &Grant) -> bool {
         let covers =
             |one: &str, other: &str| InstanceSet::matches(one, other.trim_end_matches('*'));
-        let is_shared = |own: &String| {
+        let overlaps_grant = |own: &String| {
             grant.instances.iter().any(|other| covers(own, other) || covers(other, own))
         };
-        grant.line >= Some(self.line) && self.instances.iter().any(is_shared)
+        grant.line >= Some(self.line) && self.instances.iter().any(overlaps_grant)
     }
 }
 

@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-/// `text` is valid TOML. The result is never 0.
+/// `text` is valid TOML. The result is never 0, which a node without a policy file advertises.
 pub(super) fn fingerprint(text: &str) -> u64 {
     let mut content = toml::from_str::<Value>(text).unwrap_or_else(|_| json!(text));
     content.sort_all_objects();

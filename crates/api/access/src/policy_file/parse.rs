@@ -42,7 +42,7 @@ pub struct PolicyError {
 }
 
 impl PolicyFile {
-    /// Parses a file as any editor saves it.
+    /// Parses the file's bytes, in any encoding that `bbb-textfile` accepts.
     ///
     /// # Errors
     /// The first problem.
@@ -221,8 +221,8 @@ fn selector(
     let raw = table.get_ref();
     let preset = raw.issuer.as_ref().map(|name| named_issuer(name, issuers)).transpose()?;
     let preset = preset.and_then(|issuer| issuer.preset);
-    let of_preset = raw.repository_id.as_ref().or(raw.trusted_branches.as_ref());
-    if let Some(key) = of_preset.filter(|_| preset.is_none()) {
+    let preset_only_key = raw.repository_id.as_ref().or(raw.trusted_branches.as_ref());
+    if let Some(key) = preset_only_key.filter(|_| preset.is_none()) {
         return Err(error_at(key, "this key needs an issuer with a preset"));
     }
     if let Some(key) = raw.trust_child_pipelines.as_ref().filter(|_| preset != Some(Preset::Gitlab))
@@ -244,13 +244,16 @@ fn selector(
     }
 }
 
+/// The selector of a rule for an OIDC issuer. `preset` is set for GitHub Actions and GitLab CI,
+/// where the rule must name its repository.
 fn issuer_selector(
     raw: &RawRule,
     name: &Spanned<String>,
     preset: Option<Preset>,
 ) -> Result<Selector, SpannedError> {
-    let claims = raw.claims.iter().flat_map(|(claim, wanted)| nested_claims(claim.clone(), wanted));
-    let claims = claims.map(|(claim, wanted)| Ok((claim, patterns(&wanted)?)));
+    let claims =
+        raw.claims.iter().flat_map(|(claim, required)| nested_claims(claim.clone(), required));
+    let claims = claims.map(|(claim, required)| Ok((claim, patterns(&required)?)));
     let mut claims = claims.collect::<Result<Vec<_>, _>>()?;
     let mut repository = None;
     if let Some(preset) = preset {
@@ -280,11 +283,12 @@ fn issuer_selector(
 }
 
 /// TOML reads `a.b = "c"` as a table, where the author means the claim `a.b`.
-fn nested_claims(name: String, wanted: &Spanned<Value>) -> Vec<(String, Spanned<Value>)> {
-    let Some(table) = wanted.get_ref().as_table().filter(|table| !table.is_empty()) else {
-        return vec![(name, wanted.clone())];
+fn nested_claims(name: String, required: &Spanned<Value>) -> Vec<(String, Spanned<Value>)> {
+    let Some(table) = required.get_ref().as_table().filter(|table| !table.is_empty()) else {
+        return vec![(name, required.clone())];
     };
-    let inner = table.iter().map(|(key, value)| (key, Spanned::new(wanted.span(), value.clone())));
+    let inner =
+        table.iter().map(|(key, value)| (key, Spanned::new(required.span(), value.clone())));
     inner.flat_map(|(key, value)| nested_claims(format!("{name}.{key}"), &value)).collect()
 }
 

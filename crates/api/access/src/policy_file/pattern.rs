@@ -37,8 +37,8 @@ impl Pattern {
         self.0 == "*"
     }
 
-    /// Whether it matches every text that `other` matches. Only its own `*` can match that of
-    /// `other`.
+    /// Whether it matches every text that `other` matches. Treating `other` as plain text is
+    /// enough, because a `*` in it can be matched only by this pattern's `*`.
     pub(super) fn covers(&self, other: &Self) -> bool {
         self.matches(&other.0)
     }
@@ -74,7 +74,7 @@ impl Template {
         self.0.iter().filter_map(|(_, name)| name.as_deref()).filter(|name| *name != IDENTITY)
     }
 
-    /// The text, which is never empty, or which claim it lacks.
+    /// Fills in the placeholders. The result is never empty; the error names an unusable claim.
     pub(super) fn render(&self, claims: Option<&Claims>, identity: &str) -> Result<String, String> {
         let mut text = String::new();
         for (literal, name) in &self.0 {

@@ -1,8 +1,8 @@
 //! Lints a valid policy file for rules that are shadowed, can never match or grant too much. The
 //! node logs the warnings, and `doctor` prints them.
 //!
-//! These are warnings and not errors, because some are meant, and because files of earlier releases
-//! must keep loading.
+//! These are warnings and not errors, because such a rule may be intended, and because files of
+//! earlier releases must keep loading.
 
 mod exposure;
 mod mistake;
@@ -51,6 +51,8 @@ impl PolicyFile {
 
     fn unusable_credentials(&self) -> Vec<(usize, Mistake)> {
         let mut found = Vec::new();
+        // An error from `matches` means that the rule is for this issuer but for other claims,
+        // which is enough here.
         let has_rule =
             |subject| self.rules.iter().any(|rule| rule.selector.matches(subject).unwrap_or(true));
         for (name, line) in &self.token_lines {

@@ -17,20 +17,21 @@ use crate::{
     entries::{AccessEntry, TokenKind, now},
 };
 
-/// The first sweep waits as long, so that a rolling upgrade ends first: 0.2.0 reports these
-/// deletions as losses.
+/// Also the delay before the first sweep, so that a rolling upgrade can end first: a node of
+/// release 0.2.0 would report these deletions as lost entries.
 const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
 /// How long entries outlast their expiry, so that clients are told that their token has expired.
-/// Clocks differ by less.
-const KEEP_NAMED: Duration = Duration::from_hours(7 * 24);
-const KEEP_SIGN_IN: Duration = Duration::from_hours(1);
+/// Both times also exceed the clock skew between nodes.
+const KEEP_NAMED_TOKEN_FOR: Duration = Duration::from_hours(7 * 24);
+const KEEP_SIGN_IN_FOR: Duration = Duration::from_hours(1);
 
-/// Other changes, such as a revocation, wait for at most this many deletes.
+/// The list's lock is released after this many deletes, so that a revocation need not wait for the
+/// whole sweep.
 const MAX_DELETES_AT_ONCE: usize = 256;
 
 impl AccessStore {
-    /// Never returns.
+    /// Deletes expired entries periodically. Never returns.
     pub(crate) async fn run_sweeps(&self) {
         loop {
             sleep(SWEEP_INTERVAL).await;
@@ -42,7 +43,8 @@ impl AccessStore {
         if due_for_deletion(&*self.objects.lock().await, now).is_empty() {
             return Ok(());
         }
-        // With the earlier of both clocks, one clock that runs ahead deletes nothing early.
+        // Read the store's clock from the modification time of a freshly written object. Using the
+        // earlier of that clock and this node's, nothing is deleted early if one runs ahead.
         self.write_stamp().await?;
         let stamped = self.store.last_modified(CHANGE_STAMP).await.map_err(unavailable)?;
         let now = now.min(stamped.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
@@ -62,7 +64,8 @@ impl AccessStore {
 fn due_for_deletion(objects: &EntryList, now: u64) -> Vec<String> {
     let due_for_deletion = objects.entries().iter().filter(|(_, entry)| {
         let AccessEntry::Token(token) = entry else { return false };
-        let keep = if token.kind == TokenKind::Named { KEEP_NAMED } else { KEEP_SIGN_IN };
+        let keep =
+            if token.kind == TokenKind::Named { KEEP_NAMED_TOKEN_FOR } else { KEEP_SIGN_IN_FOR };
         token.has_expired(now.saturating_sub(keep.as_secs()))
     });
     due_for_deletion.map(|(name, _)| name.clone()).take(MAX_DELETES_AT_ONCE).collect()

@@ -15,7 +15,8 @@ use crate::{
 };
 
 impl AccessStore {
-    /// Revokes a token or a sign-in.
+    /// Revokes a token or a sign-in: stores a revocation record without the person's claims, then
+    /// deletes the token's object.
     pub(crate) async fn delete_token(&self, hash: TokenHash) -> Result<(), Error> {
         let name = hash.object_name();
         let mut objects = self.objects.lock().await;
@@ -27,7 +28,8 @@ impl AccessStore {
         self.delete(&mut objects, vec![name]).await
     }
 
-    /// Deletes the tokens that a backup has brought back, which earlier releases would accept.
+    /// Deletes the revoked tokens that a backup has brought back. This release refuses them anyway,
+    /// but nodes of earlier releases would accept them.
     pub(super) async fn delete_revived(&self, objects: &mut EntryList) -> Result<(), Error> {
         let tokens = objects.entries().keys().filter_map(|name| TokenHash::of_object(name));
         let revived =

@@ -9,11 +9,12 @@ use crate::entries::{AccessEntry, TokenHash, TokenKind, now};
 
 pub(super) type EntryList = SyncedList<EntryRules>;
 
-/// The name of the object that gets new random digits after each change of the others.
+/// The name of the object that gets new random digits after each change of the others. Nodes poll
+/// it to notice changes; it is not an entry.
 pub(super) const CHANGE_STAMP: &str = "changed";
 
-/// Begins the name of a token's copy. Without a bucket the folder is the store, and the copy must
-/// not count as a token.
+/// Begins the file name of a token's disk copy. If the node later starts without a bucket, the same
+/// folder becomes its store, and the copy must not count as a valid token there.
 const TOKEN_COPY_PREFIX: &str = "known-";
 
 pub(super) struct EntryRules {
@@ -36,8 +37,8 @@ impl ListRules for EntryRules {
         is_distrust(name) || self.has_tokens && name != CHANGE_STAMP
     }
 
-    /// Distrusted writers and revocations stay in force without their objects, because an unmounted
-    /// share looks like a deletion.
+    /// Distrusted writers and revocations stay in force without their objects, because a bucket on
+    /// a network file system looks empty while it is unmounted.
     fn survives_deletion(name: &str, entry: &AccessEntry) -> bool {
         match entry {
             AccessEntry::Token(token) => is_revocation(name) && !token.has_expired(now()),
@@ -45,14 +46,17 @@ impl ListRules for EntryRules {
         }
     }
 
+    /// The entries to copy to the disk, by file name: the distrusts in force, the revocations, and
+    /// the named tokens, whose copies serve only to notice their loss.
     fn copies(entries: &Entries<Self>) -> BTreeMap<String, &AccessEntry> {
         let writers = entries.iter().filter_map(|(name, entry)| match entry {
             AccessEntry::Distrust(writer) => Some(((writer.kind, &writer.name), name)),
             _ => None,
         });
         let latest: BTreeMap<_, _> = writers.collect();
-        let wanted = entries.iter().filter_map(|(name, entry)| match entry {
-            // A withdrawal that came back after a loss could undo a newer distrust.
+        let to_copy = entries.iter().filter_map(|(name, entry)| match entry {
+            // An entry that withdraws a distrust (`before_ns` is 0) is not copied: restoring it
+            // later could undo a newer distrust.
             AccessEntry::Distrust(writer) => {
                 let is_in_force =
                     writer.before_ns > 0 && latest[&(writer.kind, &writer.name)] == name;
@@ -64,7 +68,7 @@ impl ListRules for EntryRules {
             }
             _ => None,
         });
-        wanted.collect()
+        to_copy.collect()
     }
 
     fn original_of(file: &str) -> Option<&str> {
@@ -74,8 +78,8 @@ impl ListRules for EntryRules {
 }
 
 /// Whether the token has a revocation record, even an unreadable one. A record that has just
-/// vanished counts too: `must_stay` drops it if the token has expired, but this node's clock may be
-/// wrong.
+/// vanished counts too: `survives_deletion` drops it if the token has expired, but this node's
+/// clock may be wrong.
 pub(super) fn is_revoked(objects: &EntryList, hash: TokenHash) -> bool {
     let name = hash.revocation_name();
     objects.entries().contains_key(&name)

@@ -36,7 +36,8 @@ pub(super) fn rule(
     if matches!(selector, Selector::Anyone) {
         return Err(error_at(&raw.rights, "a rule for anyone cannot grant work"));
     }
-    // An action that escapes its sandbox gets the worker's credential.
+    // An action that escapes its sandbox gets the worker's credential, so that credential must have
+    // no other right.
     if rights != Rights::WORK {
         return Err(error_at(&raw.rights, "a rule that grants work can grant nothing else"));
     }
@@ -72,6 +73,8 @@ pub(super) fn is_external_only(raw: &RawRule, has_scope: bool) -> Result<bool, S
     }
 }
 
+/// The worker pool in which all actions of the rule's clients must run. `None` if the rule names
+/// none, or the default pool.
 pub(super) fn assigned_pool(
     raw: &RawRule,
     rights: Rights,
@@ -81,8 +84,9 @@ pub(super) fn assigned_pool(
     if rights.allows_any(Rights::WORK) {
         return Err(error_at(key, "this key is for clients; that for workers is pools"));
     }
-    // The pool is not in the action's digest, so its results need a scope. It also needs external
-    // workers, because a recheck may repeat a member's action on any other member.
+    // An assigned pool is not in the action's digest, so only a scope keeps its results apart from
+    // those of other pools. Its workers must be external, because an action that ran on a node may
+    // be rechecked on any other node.
     if !is_external_only {
         return Err(error_at(key, "pool needs a scope and workers = \"external\""));
     }
@@ -107,8 +111,8 @@ fn name_list(key: &Spanned<Value>, has_patterns: bool) -> Result<Vec<String>, Sp
     if names.is_empty() { Err(error_at(key, "the list is empty")) } else { Ok(names) }
 }
 
-/// A short name for the credentials that a rule is for. Nodes of different releases must agree on
-/// it.
+/// A short name for the credentials that a rule is for. Actions and workers are matched by it, so
+/// nodes of different releases must compute the same one.
 fn id(selector: &Selector) -> String {
     let mut fields = Vec::new();
     match selector {

@@ -7,7 +7,7 @@ use crate::{
     rights::Rights,
 };
 
-/// The issuers beside those of the presets at which anybody can get a token.
+/// The OIDC issuers, besides GitHub and GitLab, at which anybody can get a token.
 const OTHER_PUBLIC_ISSUERS: [&str; 2] =
     ["https://agent.buildkite.com", "https://accounts.google.com"];
 
@@ -43,7 +43,8 @@ const OWNER_CLAIMS: [&str; 24] = [
 /// What the claim `sub` of CI jobs has before the owner's name.
 const SUBJECT_PREFIXES: [&str; 3] = ["repo:", "project_path:", "organization:"];
 
-/// The claims by which a rule can tell a forge's pull requests from its other jobs.
+/// The claims by which a rule can tell the pull requests of a forge (GitHub or GitLab) from its
+/// other jobs.
 const JOB_CLAIMS: [&str; 8] = [
     "sub",
     "event_name",
@@ -55,7 +56,7 @@ const JOB_CLAIMS: [&str; 8] = [
     "environment",
 ];
 
-/// The worst way in which `rule` is too wide.
+/// The warning for the worst way in which `rule` is too permissive, or `None` if it is not.
 pub(super) fn of(file: &PolicyFile, rule: &Rule) -> Option<Mistake> {
     let writes_for_all = rule.rights.allows_any(Rights::UPLOAD) && rule.scope.is_none();
     let is_admin = rule.rights.allows_any(Rights::ADMIN);
@@ -80,15 +81,16 @@ pub(super) fn of(file: &PolicyFile, rule: &Rule) -> Option<Mistake> {
         Selector::Issuer { name, claims, repository: None } => {
             let issuer = file.issuers.get(name)?;
             let is_for_people = file.sign_in.as_ref().is_some_and(|it| it.issuer == *name);
+            // A self-hosted forge is recognised by an issuer table with the same URL and a preset.
             let is_forge = is_public_forge(issuer)
                 || !is_for_people
                     && file.issuers.values().any(|it| it.preset.is_some() && it.url == issuer.url);
-            let limits = |names: &[&str], is_narrow: fn(&Pattern) -> bool| {
+            let restricts_one_of = |names: &[&str], is_narrow: fn(&Pattern) -> bool| {
                 let mut among = claims.iter().filter(|(claim, _)| names.contains(&&**claim));
                 among.any(|(_, patterns)| patterns.iter().all(is_narrow))
             };
             if (is_forge || OTHER_PUBLIC_ISSUERS.contains(&&*issuer.url))
-                && !limits(&OWNER_CLAIMS, names_an_owner)
+                && !restricts_one_of(&OWNER_CLAIMS, names_an_owner)
                 && rule.rights != Rights::NONE
             {
                 (
@@ -98,7 +100,7 @@ pub(super) fn of(file: &PolicyFile, rule: &Rule) -> Option<Mistake> {
             } else if is_forge
                 && !is_for_people
                 && writes_for_all
-                && !limits(&JOB_CLAIMS, |it| !it.text().ends_with(":*") && !it.is_any())
+                && !restricts_one_of(&JOB_CLAIMS, |it| !it.text().ends_with(":*") && !it.is_any())
             {
                 (
                     "every job that this rule matches uploads results that everybody uses, also that of a pull request",

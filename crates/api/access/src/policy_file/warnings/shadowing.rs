@@ -27,7 +27,8 @@ impl PolicyFile {
 
 /// Names an earlier rule that shadows `rule` and satisfies `is_relevant`.
 fn describe(rule: &Rule, earlier: &[Rule], is_relevant: impl Fn(&Rule) -> bool) -> Option<String> {
-    // The last of the rules that together take all of `selector` in the rule's instances.
+    // If earlier rules match all of `selector` in every instance of `rule`, returns the line of the
+    // last relevant one.
     let shadowed_by = |selector: &Selector| {
         let shadowing = rule.instances.iter().map(|instance| {
             earlier.iter().find(|it| {
@@ -64,6 +65,8 @@ fn includes(patterns: &[String], pattern: &str) -> bool {
 }
 
 impl Rule {
+    /// Whether this rule is more permissive in any respect: rights, scope, sharing of results,
+    /// trusted branches, choice of workers, slots, or the actions that a worker gets.
     fn allows_more_than(&self, other: &Self) -> bool {
         let max_slots = |rule: &Self| match rule.allowance.max_slots {
             0 => u32::MAX,
@@ -117,7 +120,7 @@ impl Selector {
             | (Self::Certificate(wide), Self::Certificate(narrow)) => all(wide, narrow),
             (Self::Issuer { name, claims, .. }, Self::Issuer { name: same, claims: given, .. }) => {
                 let is_implied = |(claim, wide): &(String, Vec<Pattern>)| {
-                    // Every token has a subject.
+                    // Every token has the claim `sub`, so `sub = "*"` excludes nobody.
                     claim == "sub" && wide.iter().any(Pattern::is_any)
                         || given.iter().any(|(it, narrow)| it == claim && all(wide, narrow))
                 };
