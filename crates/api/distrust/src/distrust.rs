@@ -38,10 +38,11 @@ pub struct Distrust {
     store: Mutex<CutoffStore>,
     cutoff_in_force: watch::Sender<SystemTime>,
     is_shared: bool,
-    /// Whether results that came from reuse are served (`--reuse=on`).
+    /// Whether results are served that were reused from an action with the same read set
+    /// (`--reuse=on`).
     serves_reused: bool,
     refresh: RefreshTrigger,
-    /// The banned persistent workers and banned reuse.
+    /// The persistent workers, and the commands' reuse, that are banned after a wrong result.
     pub shortcut_bans: Arc<ShortcutBans>,
     /// The identities, scopes and nodes that have a cutoff of their own.
     pub writers: DistrustedWriters,
@@ -118,11 +119,13 @@ impl Distrust {
     /// the operator. Store errors are ignored: they have a health finding of their own, and the
     /// next call retries.
     pub async fn restore_if_deleted(&self) -> Option<String> {
+        // Without a bucket there is no refresh task, so the exec root's setting is restored here.
         if !self.is_shared {
             let _repeated_later = self.exec_root.refresh().await;
         }
         let store = self.store.lock().await;
         let cutoff = *self.cutoff_in_force.borrow();
+        // No stored cutoff is in force, so there is nothing to restore.
         if cutoff == self.flag_cutoff {
             return None;
         }
@@ -183,7 +186,8 @@ impl Distrust {
 
     async fn reload_cutoff(&self) -> anyhow::Result<()> {
         let store = self.store.lock().await;
-        // A missing object withdraws nothing: an unmounted share looks the same.
+        // A missing object leaves the cutoff in force, because the bucket may be a network file
+        // system that is just not mounted.
         if let Some(stored) = store.read().await? {
             self.publish(stored, None);
         }
@@ -214,11 +218,13 @@ impl Distrust {
 #[async_trait::async_trait]
 impl CacheStateSource for Distrust {
     async fn cache_state(&self) -> CacheState {
-        let general = self.current().await.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let of_writers = self.writers.all().into_iter().map(|writer| writer.before_ns);
+        let general_cutoff = self.current().await.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let writer_cutoffs = self.writers.all().into_iter().map(|writer| writer.before_ns);
         CacheState {
             has_unique_exec_root: self.exec_root.is_unique(),
-            trust_epoch: of_writers.fold(general.as_nanos() as u64, u64::max),
+            // The latest of all cutoffs. When it changes, workers stop using files that they have
+            // kept from earlier actions.
+            trust_epoch: writer_cutoffs.fold(general_cutoff.as_nanos() as u64, u64::max),
         }
     }
 }
@@ -234,6 +240,8 @@ impl TrustCutoff for Distrust {
         self.writers.cutoff_for(writer)
     }
 
+    /// Whether a result is a miss whatever its age: it was executed at another exec root, came from
+    /// disabled or banned reuse, marks a removal, or came from a banned persistent worker.
     async fn is_withdrawn(&self, writer: &Provenance) -> bool {
         if writer.is_executed() && writer.has_unique_exec_root != self.exec_root.is_unique() {
             return true;

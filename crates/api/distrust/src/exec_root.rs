@@ -2,7 +2,8 @@
 //! in outputs, so only results that were executed at the current one are served.
 //!
 //! The setting is stored beside the results. A cache without it uses `/build`. A cache with it uses
-//! the unique path `/bbb-exec-root`, and never goes back.
+//! the unique path `/bbb-exec-root`, and never goes back. That path is safer, because some Bazel
+//! rules replace the exec root's text wherever it occurs, and `/build` also occurs by chance.
 
 use std::{
     path::Path,
@@ -76,6 +77,8 @@ impl CacheExecRoot {
 
     /// Follows another node that has changed the exec root, or stores a deleted setting again.
     pub(crate) async fn refresh(&self) -> anyhow::Result<()> {
+        // `/build` can be changed at any time. The unique path is final, so it needs only a rare
+        // check for deletion.
         if !self.is_unique() || lock(&self.verified_at).elapsed() >= VERIFY_EVERY {
             self.synchronize().await?;
             *lock(&self.verified_at) = Instant::now();

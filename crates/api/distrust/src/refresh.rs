@@ -15,8 +15,8 @@ pub const MAX_STALENESS: Duration = Duration::from_secs(5);
 /// for one.
 const REFRESH_AGE: Duration = Duration::from_secs(4);
 
-/// How long a lookup waits for a refresh. Results that await write-back must stay readable while
-/// the bucket is down.
+/// How long a lookup waits for a refresh. It then goes on with the stale value, because results
+/// that await write-back must stay readable while the bucket is down.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Lets lookups wake, and wait for, the one task that refreshes a value.
@@ -24,7 +24,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 pub(crate) struct RefreshTrigger {
     /// When a refresh last ended, or a lookup gave up waiting for one.
     checked_at: watch::Sender<Option<Instant>>,
-    wanted: Notify,
+    requested: Notify,
 }
 
 impl RefreshTrigger {
@@ -34,7 +34,7 @@ impl RefreshTrigger {
         if !self.is_due() {
             return;
         }
-        self.wanted.notify_one();
+        self.requested.notify_one();
         let mut checked_at = self.checked_at.subscribe();
         let refreshed = checked_at.wait_for(|at| at.is_some_and(|at| at.elapsed() < MAX_STALENESS));
         if timeout(MAX_WAIT, refreshed).await.is_err() {
@@ -45,7 +45,7 @@ impl RefreshTrigger {
     /// Waits until a refresh is requested and due.
     pub(crate) async fn until_requested(&self) {
         loop {
-            self.wanted.notified().await;
+            self.requested.notified().await;
             if self.is_due() {
                 return;
             }

@@ -75,13 +75,15 @@ struct BanListRules;
 impl ListRules for BanListRules {
     type Entry = Evidence;
 
+    /// An unreadable object is still a ban, because its name alone decides.
     fn parse(_name: &str, bytes: &[u8]) -> Option<Evidence> {
         Some(serde_json::from_slice(bytes).unwrap_or_default())
     }
 }
 
 impl ShortcutBans {
-    /// The folder of the bans, in the bucket and in `--cache_dir`.
+    /// The folder of the bans, in the bucket and in `--cache_dir`. Stored names and messages call a
+    /// banned tool "cold".
     pub const FOLDER: &str = "cold-tools/v1";
 
     /// Follows the bans in `store` in a task of `tasks`. If `store` is in a bucket, `disk` keeps
@@ -98,8 +100,8 @@ impl ShortcutBans {
         bans
     }
 
-    /// Whether `tool` must run as a plain command for `scope`, which is empty for none. Its warm
-    /// results are then cache misses.
+    /// Whether `tool` must run as a plain command for `scope`, which is empty for none. The results
+    /// of its persistent workers are then cache misses.
     pub async fn bans_persistent_worker(&self, tool: &str, scope: &str) -> bool {
         self.is_banned(tool, scope).await
     }
@@ -119,8 +121,8 @@ impl ShortcutBans {
             || names.iter().any(|name| state.known.contains_key(name))
     }
 
-    /// Bans the shortcut that gave the wrong result of `writer`: on this node at once, and on other
-    /// nodes once the ban is stored.
+    /// Bans the shortcut that `writer`, the provenance of a wrong result, names: on this node at
+    /// once, and on other nodes once the ban is stored.
     pub fn ban_shortcut_of(&self, writer: &Provenance, row: &RecheckRow) {
         let name = match &writer.reused {
             Some(reused) => object_name(&reused.command, &reused.scope),
