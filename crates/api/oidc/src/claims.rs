@@ -19,13 +19,14 @@ pub enum ClaimError {
     /// The issuer has none for this subject.
     #[error("is missing")]
     Missing,
-    /// The address may be somebody else's.
+    /// The issuer has not verified the email address, so it may be somebody else's.
     #[error("is an address that the issuer has not verified")]
     Unverified,
-    /// Microsoft Entra does this with more than 200 groups.
+    /// The claim exists, but is not in the token. Microsoft Entra omits `groups` for a person with
+    /// more than 200 groups.
     #[error("is not known, because the issuer leaves it out of tokens if it has too many values")]
     LeftOut,
-    /// The UserInfo endpoint might have had it.
+    /// The token lacks the claim, and the UserInfo endpoint, which might have had it, failed.
     #[error("is not known, because the issuer's UserInfo endpoint failed at the sign-in")]
     NoUserInfo,
 }
@@ -43,13 +44,13 @@ impl ClaimError {
 /// # Errors
 /// If the claim is absent, or is an address that the issuer calls unverified.
 pub fn claim(claims: &Claims, name: &str) -> Result<Vec<String>, ClaimError> {
-    let denies = |proof: &&str| {
+    let says_unverified = |proof: &&str| {
         let answer = claims.get(*proof).and_then(text);
         answer.is_some_and(|answer| !answer.eq_ignore_ascii_case("true") && answer != "1")
     };
     match find(claims, name) {
         None | Some(Value::Null) => Err(why_absent(claims, name)),
-        Some(_) if name == "email" && EMAIL_VERIFIED_CLAIMS.iter().any(denies) => {
+        Some(_) if name == "email" && EMAIL_VERIFIED_CLAIMS.iter().any(says_unverified) => {
             Err(ClaimError::Unverified)
         }
         Some(Value::Array(values)) => Ok(values.iter().filter_map(text).collect()),

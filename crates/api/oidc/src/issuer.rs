@@ -26,7 +26,7 @@ use crate::{Claims, Error, fetch, signature};
 pub const LEEWAY_SECONDS: u64 = 30;
 /// After this time keys are read again, so that one that the issuer has withdrawn stops working.
 const KEYS_MAX_AGE: Duration = Duration::from_mins(10);
-/// How soon a failed read is repeated without a token that needs it.
+/// How soon the background refresh repeats a failed read of the keys.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// The least time between two reads, however many tokens name unknown keys.
 const MIN_READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ pub(crate) struct DiscoveryDocument {
     pub(crate) userinfo_endpoint: Option<String>,
     #[serde(default)]
     pub(crate) claims_supported: Value,
-    /// An extension by which AD FS is recognised.
+    /// Only Microsoft's AD FS sets this. A sign-in then skips the UserInfo endpoint.
     pub(crate) access_token_issuer: Option<Value>,
 }
 
@@ -172,8 +172,8 @@ impl Issuer {
             None => {}
         }
         let started = Instant::now();
-        // A caller that goes away cancels the read. The next one must still keep the interval, and
-        // read itself.
+        // Record a failure in advance, in case this future is dropped during the read. The next
+        // caller then still waits for the interval, and makes a read of its own.
         *last_read =
             Some((requested_at, Err(Error::Unavailable(format!("{} has not answered", self.url)))));
         let outcome = self.read().await.map(|new| *lock(&self.metadata) = Some(Arc::new(new)));

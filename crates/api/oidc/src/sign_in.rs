@@ -155,8 +155,9 @@ impl Issuer {
         access_token: &str,
         claims: &mut Claims,
     ) -> Result<(), Error> {
-        // The endpoint of AD FS has only the claim `sub`, and refuses the tokens for any resource
-        // but itself.
+        // Skip the request for Microsoft's AD FS, which alone sets `access_token_issuer`. Its
+        // UserInfo endpoint has only the claim `sub`, and refuses access tokens for other
+        // resources.
         let endpoint = discovery.userinfo_endpoint.as_ref();
         let Some(endpoint) = endpoint.filter(|_| discovery.access_token_issuer.is_none()) else {
             return Ok(());
@@ -176,7 +177,8 @@ impl Issuer {
                     tracing::warn!(issuer = self.url, %error, left_out, "Failed to read the UserInfo of a person; using only the ID token");
                 }
                 // Some issuers put the address into the token, and say only at this endpoint that
-                // it is unverified.
+                // it is unverified. Without that answer the address cannot be trusted, so it is
+                // dropped.
                 let mut announced = discovery.claims_supported.as_array().into_iter().flatten();
                 if announced.any(|it| it == "email_verified")
                     && !claims.contains_key("email_verified")
@@ -227,7 +229,8 @@ async fn exchange_code(
         else {
             return response.json();
         };
-        // The issuer has accepted the client, and a code must not be used twice.
+        // `invalid_grant` means that the issuer has accepted the client's secret. There is no
+        // second attempt then, because a code must not be used twice.
         let is_final = refusal.error == "invalid_grant";
         refusals.push(refusal.to_string());
         if is_final {
