@@ -49,6 +49,7 @@ fn run() -> anyhow::Result<()> {
     );
     let runtime = Runtime::new().context("cannot start the runtime")?;
     let result = match command {
+        // `None`: without the Linux sandbox, `replay` has no runner for container images.
         CommandLine::Client(command) => runtime.block_on(command.run(None)),
         CommandLine::Worker(args) => runtime.block_on(worker::run(*args)),
         CommandLine::Completions(args) => {
@@ -61,7 +62,7 @@ fn run() -> anyhow::Result<()> {
     result
 }
 
-/// For `bbb worker`, the flags that only variables set.
+/// For `bbb worker`, turns `BBB_` variables into the flags that the command line lacks.
 fn worker_flags_from_environment() -> Vec<String> {
     let words: Vec<_> =
         env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();

@@ -70,6 +70,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         capacity,
         tools: host_tools(Path::new("/usr")),
         prefetch: default_prefetch(slots),
+        // This release understands the scheduler's message `Probe`.
         can_probe: true,
         ..WorkerOffer::of(name.as_str(), slots)
     };
@@ -124,6 +125,7 @@ fn settings(name: &str, disk: &Arc<Disk>) -> anyhow::Result<Settings> {
     if let Err(error) = stop_inheritance(&folder) {
         tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs");
     }
+    // Has the disk store recreate the folder if another program deletes it.
     disk.keep_folder(&folder, stop_inheritance)
         .context("the worker's folder was deleted during the start (--cache_dir)")?;
     machine::check_not_noexec(&folder).context(

@@ -54,7 +54,8 @@ pub(super) fn cache_dir() -> Option<PathBuf> {
 }
 
 /// The host name with a random suffix, which `cache_dir` remembers until the next boot. Clones of a
-/// virtual machine can have the same disk, host name and hardware id.
+/// virtual machine can have the same disk, host name and hardware id, so only the boot id tells
+/// them apart.
 pub(super) fn default_name(cache_dir: &Path) -> String {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy();
@@ -90,7 +91,8 @@ pub(super) fn check_not_noexec(folder: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(file.path(), rustix::fs::Access::EXEC_OK)?)
 }
 
-/// A process on macOS starts with a soft limit of 256, and without a hard limit.
+/// Raises the soft limit on open files, which is only 256 on macOS. It cannot simply become the
+/// hard limit, because macOS sets none.
 pub(super) fn set_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     // On failure the inherited limit stays.
