@@ -73,7 +73,8 @@ pub(crate) struct Measurement {
     pub(crate) failures: FailureCounts,
     /// CPU time of the server, if its process is known.
     pub(crate) server: Option<CpuUsed>,
-    /// CPU time of the `--through` node, if its PID is known.
+    /// CPU time of the second node from which some workloads read (`--through`), if its PID is
+    /// known.
     pub(crate) through: Option<CpuUsed>,
     /// Total CPU time of the `--also_pid` processes, if any.
     pub(crate) also: Option<Duration>,
@@ -134,7 +135,8 @@ pub(crate) async fn measure(
     let next = Arc::new(AtomicU64::new(0));
     let share = u64::from(WARM_UP_SHARE);
     let warm_up = MeasurementLimits {
-        // A multiple of the concurrency, because the merge workload groups calls by index.
+        // A multiple of the concurrency, because the workload `merge` sends the same action in each
+        // group of `concurrency` consecutive calls.
         calls: limits.calls / share / limits.concurrency as u64 * limits.concurrency as u64,
         duration: limits.duration / WARM_UP_SHARE,
         ..limits

@@ -119,7 +119,7 @@ fn selected(args: &Args, specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<Workloa
         }
     }
     // An exact name selects only that workload, even if it is a prefix of others.
-    let wanted = |spec: &WorkloadSpec| {
+    let is_named = |spec: &WorkloadSpec| {
         args.only.iter().any(|name| {
             if specs.iter().any(|other| other.name == *name) {
                 spec.name == *name
@@ -129,7 +129,7 @@ fn selected(args: &Args, specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<Workloa
         })
     };
     let is_selected: Vec<bool> =
-        specs.iter().map(|spec| args.only.is_empty() || wanted(spec)).collect();
+        specs.iter().map(|spec| args.only.is_empty() || is_named(spec)).collect();
     Ok(specs
         .into_iter()
         .zip(is_selected)
@@ -137,7 +137,8 @@ fn selected(args: &Args, specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<Workloa
         .collect())
 }
 
-/// Connects to all servers that are asked for.
+/// Connects to all servers that the flags name. With `--ceiling`, also starts a minimal server
+/// without storage, whose results are this machine's upper bound; it runs until it is dropped.
 async fn targets(
     args: &Args,
     tls: Option<TlsConnector>,
@@ -250,10 +251,10 @@ async fn measure_workload(
             order.reverse();
         }
         for index in order {
-            let sample = driver::measure(supported[index], spec.workload.as_ref(), limits)
+            let measurement = driver::measure(supported[index], spec.workload.as_ref(), limits)
                 .await
                 .with_context(|| format!("{} on {}", spec.name, supported[index].label))?;
-            all[index].runs.push(sample);
+            all[index].runs.push(measurement);
         }
     }
     Ok(all)

@@ -100,8 +100,8 @@ impl BlobSource {
         self.function
     }
 
-    /// A unique tail.
-    pub(crate) fn unique_tail(&self) -> [u8; TAIL_BYTES] {
+    /// A line that no server has seen, for a blob's tail or an action's salt.
+    pub(crate) fn unique_line(&self) -> [u8; TAIL_BYTES] {
         let mut text = [0; TAIL_BYTES];
         let count = self.next_tail.fetch_add(1, Ordering::Relaxed);
         let line = format!("{:016x}{count:015x}\n", self.session);
@@ -111,7 +111,7 @@ impl BlobSource {
 
     /// A unique blob of one line.
     pub(crate) fn unique_blob(&self) -> Blob {
-        Blob::whole(self.function, Bytes::copy_from_slice(&self.unique_tail()))
+        Blob::whole(self.function, Bytes::copy_from_slice(&self.unique_line()))
     }
 
     /// The first `size` bytes of the matching buffer, which grows as needed.
@@ -165,7 +165,7 @@ pub(crate) struct BlobTemplate {
 impl BlobTemplate {
     /// A unique blob.
     pub(crate) fn blob(&self) -> Blob {
-        let tail = Bytes::copy_from_slice(&self.source.unique_tail());
+        let tail = Bytes::copy_from_slice(&self.source.unique_line());
         let mut hasher = self.hasher.clone();
         hasher.update(&tail);
         let digest = digest::finish(hasher);

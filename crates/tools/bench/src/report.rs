@@ -70,35 +70,36 @@ const METRICS: [Metric; 14] = [
 ];
 
 impl Metrics {
-    /// Computes the metrics of one run. CPU time is divided by successful calls only, so failures
-    /// raise it.
-    pub(crate) fn of(run: &Measurement) -> Self {
-        let successful = run.latency.count();
+    /// Computes the metrics of one measurement. CPU time is divided by successful calls only, so
+    /// failures raise it.
+    pub(crate) fn of(measurement: &Measurement) -> Self {
+        let successful = measurement.latency.count();
         if successful == 0 {
             return Self::default();
         }
-        let wall = run.wall.as_secs_f64();
+        let wall = measurement.wall.as_secs_f64();
         let share = |time: Duration| Some(time.as_secs_f64() / wall);
         let per_call = |time: Duration| Some(time.as_secs_f64() * 1e3 / successful as f64);
-        let server = run.server.map(|used| used.total());
-        let through = run.through.map(|used| used.total());
-        let through_and_also = through.unwrap_or_default() + run.also.unwrap_or_default();
+        let server = measurement.server.map(|used| used.total());
+        let through = measurement.through.map(|used| used.total());
+        let through_and_also = through.unwrap_or_default() + measurement.also.unwrap_or_default();
         let all = server.map(|server| server + through_and_also);
-        let unrelated = all.map(|all| run.machine.saturating_sub(all).saturating_sub(run.client));
+        let unrelated = all
+            .map(|all| measurement.machine.saturating_sub(all).saturating_sub(measurement.client));
         Self {
             per_second: Some(successful as f64 / wall),
-            p50_ms: run.latency.quantile_ms(0.50),
-            p95_ms: run.latency.quantile_ms(0.95),
-            p99_ms: run.latency.quantile_ms(0.99),
+            p50_ms: measurement.latency.quantile_ms(0.50),
+            p95_ms: measurement.latency.quantile_ms(0.95),
+            p99_ms: measurement.latency.quantile_ms(0.99),
             cpu_ms: server.and_then(per_call),
-            own_cpu_ms: run.server.and_then(|used| per_call(used.own)),
+            own_cpu_ms: measurement.server.and_then(|used| per_call(used.own)),
             through_ms: through.and_then(per_call),
-            also_ms: run.also.and_then(per_call),
+            also_ms: measurement.also.and_then(per_call),
             all_ms: all.filter(|_| through.is_some()).and_then(per_call),
-            client_ms: per_call(run.client),
-            bytes_per_second: (run.bytes > 0).then(|| run.bytes as f64 / wall),
+            client_ms: per_call(measurement.client),
+            bytes_per_second: (measurement.bytes > 0).then(|| measurement.bytes as f64 / wall),
             server_busy: server.and_then(share),
-            client_busy: share(run.client),
+            client_busy: share(measurement.client),
             other_busy: unrelated.and_then(share),
         }
     }
@@ -108,7 +109,8 @@ impl Metrics {
         let all: Vec<Self> = runs.iter().map(Self::of).collect();
         let mut medians = Self::default();
         for (_, metric) in METRICS {
-            *metric(&mut medians) = median(all.iter().filter_map(|run| *metric(&mut run.clone())));
+            *metric(&mut medians) =
+                median(all.iter().filter_map(|measurement| *metric(&mut measurement.clone())));
         }
         medians
     }
@@ -122,9 +124,9 @@ impl Metrics {
 }
 
 impl Series {
-    /// Failures in all runs.
+    /// Failures in all measurements.
     pub(crate) fn failures(&self) -> u64 {
-        self.runs.iter().map(|run| run.failures.total()).sum()
+        self.runs.iter().map(|measurement| measurement.failures.total()).sum()
     }
 
     /// One line of the table.
@@ -155,11 +157,12 @@ impl Series {
     /// Failures and notes to print below the table line.
     pub(crate) fn remarks(&self) -> Vec<String> {
         let mut all = crate::failure::FailureCounts::default();
-        self.runs.iter().for_each(|run| all.merge(&run.failures));
+        self.runs.iter().for_each(|measurement| all.merge(&measurement.failures));
         let failed = all
             .classes()
             .map(|(class, count, message)| format!("    {count} times {class}, first: {message}"));
-        let notes: Vec<&str> = self.runs.iter().filter_map(|run| run.remark.as_deref()).collect();
+        let notes: Vec<&str> =
+            self.runs.iter().filter_map(|measurement| measurement.remark.as_deref()).collect();
         let notes = (!notes.is_empty()).then(|| format!("    {}", notes.join("; ")));
         failed.chain(notes).chain(self.other_cpu()).collect()
     }
@@ -175,18 +178,18 @@ impl Series {
     }
 
     fn json(&self) -> Value {
-        let run = |run: &Measurement| {
+        let measurement = |measurement: &Measurement| {
             json!({
-                "figures": Metrics::of(run).json(),
-                "calls": run.latency.count(),
-                "seconds": run.wall.as_secs_f64(),
-                "bytes": run.bytes,
-                "server_own_cpu_seconds": run.server.map(|used| used.own.as_secs_f64()),
-                "server_children_cpu_seconds": run.server.map(|used| used.children.as_secs_f64()),
-                "failures": run.failures.classes()
+                "figures": Metrics::of(measurement).json(),
+                "calls": measurement.latency.count(),
+                "seconds": measurement.wall.as_secs_f64(),
+                "bytes": measurement.bytes,
+                "server_own_cpu_seconds": measurement.server.map(|used| used.own.as_secs_f64()),
+                "server_children_cpu_seconds": measurement.server.map(|used| used.children.as_secs_f64()),
+                "failures": measurement.failures.classes()
                     .map(|(class, count, first)| json!({"class": class, "count": count, "first": first}))
                     .collect::<Vec<_>>(),
-                "remark": run.remark,
+                "remark": measurement.remark,
             })
         };
         json!({
@@ -194,7 +197,7 @@ impl Series {
             "concurrency": self.concurrency,
             "server": self.server,
             "medians": Metrics::medians(&self.runs).json(),
-            "runs": self.runs.iter().map(run).collect::<Vec<_>>(),
+            "runs": self.runs.iter().map(measurement).collect::<Vec<_>>(),
         })
     }
 }
@@ -237,8 +240,8 @@ pub(crate) fn header() -> String {
 /// this many pairs all favour the same one is 1 in 16.
 const MIN_PAIRS: usize = 5;
 
-/// Median and range of the run-by-run ratio `first / second`. A star marks a difference that every
-/// one of enough pairs shows.
+/// Median and range of the ratio `first / second` over the pairs of measurements. A star means that
+/// there are at least [`MIN_PAIRS`] pairs, and all favour the same server.
 pub(crate) fn ratios(first: &Series, second: &Series) -> Option<String> {
     let mut line = format!("    {} / {}:", first.server, second.server);
     let mut known = false;

@@ -62,11 +62,13 @@ pub(crate) struct Target {
     pub(crate) label: String,
     /// Its process, if it is on this machine and was named.
     pub(crate) pid: Option<u32>,
-    /// False for the ceiling server, which stores nothing, so its reads cannot be verified.
+    /// False for the minimal server of `--ceiling`, which stores nothing, so its reads cannot be
+    /// verified.
     pub(crate) has_storage: bool,
-    /// Another node of its cluster.
+    /// Another node of its cluster (`--through`), from which workloads read what they wrote to this
+    /// one.
     pub(crate) through: Option<Box<Target>>,
-    /// The `--also_pid` processes.
+    /// Further processes whose CPU time is reported (`--also_pid`).
     pub(crate) also: Vec<u32>,
     pub(crate) client: Client,
     pub(crate) request_settings: RequestSettings,
@@ -155,9 +157,9 @@ impl Target {
             missing.extend(self.find_missing(digests).await?.into_iter().map(|d| d.hash));
         }
         // `remove` is true once for each hash, so a repeated blob is uploaded once.
-        let wanted: Vec<&Blob> =
+        let to_upload: Vec<&Blob> =
             blobs.iter().filter(|blob| missing.remove(&blob.digest.hash)).collect();
-        let (small, large): (Vec<&Blob>, Vec<&Blob>) = wanted
+        let (small, large): (Vec<&Blob>, Vec<&Blob>) = to_upload
             .into_iter()
             .partition(|blob| blob.len() + BATCH_ENTRY_BYTES <= self.features.batch_bytes);
         for batch in self.batches(&small) {

@@ -195,7 +195,7 @@ pub(crate) struct DataScanner {
     /// The bytes read so far of a prefix, tag or varint.
     partial: Vec<u8>,
     /// Bytes left of the message that is being scanned.
-    message: usize,
+    message_bytes_left: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -225,14 +225,14 @@ impl DataScanner {
     ) -> Result<(), Failure> {
         while !piece.is_empty() {
             if let ScanState::Bytes { left, payload } = self.state {
-                let run = left.min(piece.len());
-                let (bytes, rest) = piece.split_at(run);
+                let count = left.min(piece.len());
+                let (bytes, rest) = piece.split_at(count);
                 if payload {
                     sink(bytes)?;
                 }
                 piece = rest;
-                self.consume(run)?;
-                let left = left - run;
+                self.consume(count)?;
+                let left = left - count;
                 self.state = ScanState::Bytes { left, payload };
                 if left == 0 {
                     self.next_field();
@@ -257,7 +257,7 @@ impl DataScanner {
         self.partial.push(byte);
         if self.state == ScanState::Prefix {
             if let Ok(prefix) = <[u8; PREFIX_BYTES]>::try_from(self.partial.as_slice()) {
-                self.message = message_length(prefix)?;
+                self.message_bytes_left = message_length(prefix)?;
                 self.next_field();
             }
             return Ok(());
@@ -278,7 +278,7 @@ impl DataScanner {
             ScanState::Tag => self.start_field(number),
             ScanState::Length { payload } => {
                 let left = usize::try_from(number).unwrap_or(usize::MAX);
-                self.bytes(left, payload);
+                self.start_field_bytes(left, payload);
                 Ok(())
             }
             ScanState::Varint | ScanState::Prefix | ScanState::Bytes { .. } => {
@@ -293,15 +293,15 @@ impl DataScanner {
         self.partial.clear();
         match number & 7 {
             WIRE_VARINT => self.state = ScanState::Varint,
-            WIRE_I64 => self.bytes(8, /* payload */ false),
+            WIRE_I64 => self.start_field_bytes(8, /* payload */ false),
             WIRE_LEN => self.state = ScanState::Length { payload: number == u64::from(DATA_TAG) },
-            WIRE_I32 => self.bytes(4, /* payload */ false),
+            WIRE_I32 => self.start_field_bytes(4, /* payload */ false),
             kind => return Err(Failure::bad_response(format!("unsupported wire type {kind}"))),
         }
         Ok(())
     }
 
-    fn bytes(&mut self, left: usize, payload: bool) {
+    fn start_field_bytes(&mut self, left: usize, payload: bool) {
         self.partial.clear();
         self.state = ScanState::Bytes { left, payload };
         if left == 0 {
@@ -311,12 +311,12 @@ impl DataScanner {
 
     fn next_field(&mut self) {
         self.partial.clear();
-        self.state = if self.message == 0 { ScanState::Prefix } else { ScanState::Tag };
+        self.state = if self.message_bytes_left == 0 { ScanState::Prefix } else { ScanState::Tag };
     }
 
     fn consume(&mut self, bytes: usize) -> Result<(), Failure> {
-        self.message = self
-            .message
+        self.message_bytes_left = self
+            .message_bytes_left
             .checked_sub(bytes)
             .ok_or_else(|| Failure::bad_response("a field that is longer than its message"))?;
         Ok(())

@@ -80,7 +80,7 @@ pub(super) fn action_results(source: &BlobSource, count: usize) -> ActionResults
     let action = |_| Action {
         command_digest: Some(command.digest.clone()),
         input_root_digest: Some(root.digest.clone()),
-        salt: source.unique_tail().to_vec(),
+        salt: source.unique_line().to_vec(),
         ..Action::default()
     };
     let actions: Vec<Blob> = (0..count)
@@ -110,11 +110,11 @@ pub(super) async fn update(
     same_outputs(&reply, result)
 }
 
-fn same_outputs(reply: &ActionResult, wanted: &ActionResult) -> Result<(), Failure> {
+fn same_outputs(reply: &ActionResult, expected: &ActionResult) -> Result<(), Failure> {
     let digests = |result: &ActionResult| -> Vec<Option<Digest>> {
         result.output_files.iter().map(|file| file.digest.clone()).collect()
     };
-    if digests(reply) == digests(wanted) && reply.stdout_raw == wanted.stdout_raw {
+    if digests(reply) == digests(expected) && reply.stdout_raw == expected.stdout_raw {
         return Ok(());
     }
     Err(Failure::bad_response("the result differs from the one written"))
@@ -131,15 +131,15 @@ pub(super) fn request(target: &Target, action: &Digest) -> Bytes {
     request.encode_to_vec().into()
 }
 
-/// GetActionResult of an encoded request; the answer must have the outputs of `wanted`.
+/// GetActionResult of an encoded request; the answer must have the outputs of `expected`.
 pub(super) async fn get(
     target: &Target,
     request: &Bytes,
-    wanted: &ActionResult,
+    expected: &ActionResult,
 ) -> Result<(), Failure> {
     let body = crate::wire::RequestBody::encoded(request)?;
     let reply = target.client.call(GET, body).await?.only_message().await?;
-    same_outputs(&crate::client::decode(reply)?, wanted)
+    same_outputs(&crate::client::decode(reply)?, expected)
 }
 
 struct Get(Arc<ActionResults>);
@@ -192,7 +192,7 @@ impl Workload for Miss {
 #[async_trait]
 impl PreparedWorkload for Miss {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
-        let action = self.0.function().digest(&self.0.unique_tail());
+        let action = self.0.function().digest(&self.0.unique_line());
         match get(target, &request(target, &action), &ActionResult::default()).await {
             Err(Failure::Status { code: Code::NotFound, .. }) => Ok(0),
             Err(failure) => Err(failure),
@@ -225,7 +225,7 @@ impl PreparedWorkload for Update {
         let results = &self.action_results.results;
         let (action, result) = &results[index as usize % results.len()];
         // Make each result unique so that the server cannot skip the write.
-        let stdout_raw = self.source.unique_tail().to_vec();
+        let stdout_raw = self.source.unique_line().to_vec();
         update(target, action, &ActionResult { stdout_raw, ..result.clone() }).await?;
         Ok(0)
     }

@@ -112,6 +112,7 @@ impl Transfer {
 struct Write(Transfer);
 
 struct WriteCalls {
+    /// Generates unique blobs of one size.
     template: BlobTemplate,
     /// Set when blobs go compressed.
     frames: Option<FrameCompressor>,
@@ -184,6 +185,7 @@ impl PreparedWorkload for ReadCalls {
 pub(super) async fn read_identity(target: &Target, blob: &Blob) -> Result<(), Failure> {
     let mut offset = 0;
     scan(target, IDENTITY, blob, |data| {
+        // The minimal server of `--ceiling` stores nothing and returns zeros.
         if target.has_storage {
             blob.expect_at(offset, data)?;
         }

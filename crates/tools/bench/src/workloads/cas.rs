@@ -145,10 +145,10 @@ fn compare_missing(
 ) -> Result<(), Failure> {
     let mut found: Vec<&str> =
         reply.missing_blob_digests.iter().map(|digest| digest.hash.as_str()).collect();
-    let mut wanted: Vec<&str> = digests.iter().map(|digest| digest.hash.as_str()).collect();
+    let mut expected: Vec<&str> = digests.iter().map(|digest| digest.hash.as_str()).collect();
     found.sort_unstable();
-    wanted.sort_unstable();
-    if found == wanted {
+    expected.sort_unstable();
+    if found == expected {
         Ok(())
     } else {
         Err(Failure::bad_response("the response lists digests that were not requested"))

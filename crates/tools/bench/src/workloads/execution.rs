@@ -32,25 +32,25 @@ pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> 
         WorkloadSpec::new(
             "execute-inputs-1000",
             "action with 1,000 input files, one of them changed",
-            inputs::Inputs::new(&factory, 1_000, 0),
+            inputs::Inputs::new(&factory, /* files */ 1_000, /* outputs */ 0),
         )
         .calls(300),
         WorkloadSpec::new(
             "execute-inputs-10000",
             "action with 10,000 input files, one of them changed",
-            inputs::Inputs::new(&factory, 10_000, 0),
+            inputs::Inputs::new(&factory, /* files */ 10_000, /* outputs */ 0),
         )
         .calls(100),
         WorkloadSpec::new(
             "execute-outputs-1000",
             "as execute-inputs-1000, and writes 201 new files",
-            inputs::Inputs::new(&factory, 1_000, 201),
+            inputs::Inputs::new(&factory, /* files */ 1_000, /* outputs */ 201),
         )
         .calls(100),
         WorkloadSpec::new(
             "execute-outputs-10000",
             "as execute-inputs-10000, and writes 201 new files",
-            inputs::Inputs::new(&factory, 10_000, 201),
+            inputs::Inputs::new(&factory, /* files */ 10_000, /* outputs */ 201),
         )
         .calls(100),
         WorkloadSpec::new(

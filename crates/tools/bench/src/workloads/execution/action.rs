@@ -48,7 +48,7 @@ impl ActionFactory {
         self.blob(&Action {
             command_digest: Some(command.digest.clone()),
             input_root_digest: Some(root.clone()),
-            salt: self.source.unique_tail().to_vec(),
+            salt: self.source.unique_line().to_vec(),
             platform: self.platform.clone(),
             ..Action::default()
         })

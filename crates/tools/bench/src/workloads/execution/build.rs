@@ -24,7 +24,7 @@ pub(super) struct Build(pub(super) ActionFactory);
 
 struct BuildCalls {
     factory: ActionFactory,
-    template: BlobTemplate,
+    source_template: BlobTemplate,
     command: Blob,
     headers: Vec<Blob>,
 }
@@ -42,15 +42,15 @@ impl Workload for Build {
         let headers: Vec<Blob> = (0..HEADERS).map(|_| factory.source.unique_blob()).collect();
         target.upload(&headers).await?;
         target.upload(std::slice::from_ref(&command)).await?;
-        let template = factory.source.template(Compressibility::Half, SOURCE_BYTES);
-        Ok(Arc::new(BuildCalls { factory: factory.clone(), template, command, headers }))
+        let source_template = factory.source.template(Compressibility::Half, SOURCE_BYTES);
+        Ok(Arc::new(BuildCalls { factory: factory.clone(), source_template, command, headers }))
     }
 }
 
 #[async_trait]
 impl PreparedWorkload for BuildCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
-        let source = self.template.blob();
+        let source = self.source_template.blob();
         let node = |name: String, blob: &Blob| FileNode {
             name,
             digest: Some(blob.digest.clone()),
