@@ -27,24 +27,25 @@ const REPORTS_PER_LEASE: usize = 8;
 /// Channel capacity for reports that concern no lease.
 const SPARE_REPORTS: usize = 8;
 
-/// Messages to the worker per lease: one of `Execution`, `Keep` or `Abandon`, one `Recall` and one
+/// Messages to the worker per lease: one of `Run`, `Keep` or `Abandon`, one `Recall` and one
 /// `Revoke`.
 const MESSAGES_PER_LEASE: usize = 3;
 
 /// Maximum number of leases that a connection is sized for, covering slots, prefetched tasks and
-/// holdings.
+/// tasks held from an earlier connection.
 const MAX_LEASES: u32 = 4 * MAX_SLOTS;
 
 /// Channel capacity for messages to the worker that concern no lease.
 const SPARE_MESSAGES: usize = 8;
 
-/// The worker's end of a connection. Poll [`order`](Self::recv) continuously, even while all slots
+/// The worker's end of a connection. Poll [`Self::recv`] continuously, even while all slots
 /// are busy: it sends the heartbeats and receives revocations.
 #[derive(Debug)]
 pub struct WorkerConnection {
-    orders: mpsc::Receiver<ToWorker>,
+    from_scheduler: mpsc::Receiver<ToWorker>,
     reports: mpsc::Sender<FromWorker>,
-    /// An activity is sent only while fewer reports than this are queued.
+    /// An activity (a status text for people) is sent only while fewer reports than this are
+    /// queued.
     activity_backlog_limit: usize,
     heartbeat: Interval,
     /// Heartbeats since the last message from the scheduler.
@@ -62,21 +63,22 @@ pub struct SchedulerEnd {
 
 impl WorkerConnection {
     /// Creates a connection for up to `max_leases` concurrent leases: the sum of slots, prefetched
-    /// tasks and holdings. Must be called within a runtime.
+    /// tasks and tasks held from an earlier connection. Must be called within a runtime.
     pub fn pair(max_leases: u32) -> (Self, SchedulerEnd) {
         let max_leases = max_leases.min(MAX_LEASES) as usize;
-        let (order, orders) = mpsc::channel(MESSAGES_PER_LEASE * max_leases + SPARE_MESSAGES);
+        let (to_worker, from_scheduler) =
+            mpsc::channel(MESSAGES_PER_LEASE * max_leases + SPARE_MESSAGES);
         let (report, reports) = mpsc::channel(REPORTS_PER_LEASE * max_leases + SPARE_REPORTS);
         let mut heartbeat = time::interval(HEARTBEAT_EVERY);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let link = Self {
-            orders,
+        let connection = Self {
+            from_scheduler,
             reports: report,
             activity_backlog_limit: max_leases,
             heartbeat,
             silent_heartbeats: 0,
         };
-        (link, SchedulerEnd { to_worker: order, reports })
+        (connection, SchedulerEnd { to_worker, reports })
     }
 
     /// Waits for the scheduler's next message. Returns `None` if the scheduler is gone, was silent
@@ -88,11 +90,11 @@ impl WorkerConnection {
             // process reset the silence counter.
             tokio::select! {
                 biased;
-                order = self.orders.recv() => {
+                message = self.from_scheduler.recv() => {
                     self.silent_heartbeats = 0;
-                    match order? {
+                    match message? {
                         ToWorker::Alive => {}
-                        order => return Some(order),
+                        message => return Some(message),
                     }
                 }
                 _ = self.heartbeat.tick() => {
@@ -133,9 +135,9 @@ impl WorkerConnection {
     /// for as long as a scheduler may be silent. Merely dropping the connection can lose the last
     /// reports.
     pub async fn close(self) {
-        let Self { mut orders, reports, .. } = self;
+        let Self { mut from_scheduler, reports, .. } = self;
         drop(reports);
-        let closed = async { while orders.recv().await.is_some() {} };
+        let closed = async { while from_scheduler.recv().await.is_some() {} };
         if time::timeout(HEARTBEAT_EVERY * LOST_AFTER_BEATS, closed).await.is_err() {
             tracing::debug!("The scheduler did not confirm the worker's last reports");
         }
@@ -143,15 +145,14 @@ impl WorkerConnection {
 
     /// Returns the raw channels, for a transport that forwards them to a remote worker.
     pub fn into_channels(self) -> (mpsc::Sender<FromWorker>, mpsc::Receiver<ToWorker>) {
-        (self.reports, self.orders)
+        (self.reports, self.from_scheduler)
     }
 
     /// Sends a heartbeat unless there is a backlog. The remaining channel capacity is reserved for
     /// reports about leases.
     fn send_heartbeat(&self) {
         let unread = self.reports.max_capacity() - self.reports.capacity();
-        // One spare place is left for `FromWorker::Draining`, the only other report that concerns
-        // no lease.
+        // One spare place is left for `FromWorker::Draining`, which concerns no lease either.
         if unread < SPARE_REPORTS - 1 {
             self.report(FromWorker::Alive);
         }
@@ -165,20 +166,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delivers_orders_and_reports_until_the_other_end_is_dropped() {
-        let (mut link, mut end) = WorkerConnection::pair(1);
+        let (mut connection, mut end) = WorkerConnection::pair(1);
         end.to_worker.send(ToWorker::Recall(Lease(1))).await.unwrap();
-        assert_eq!(link.recv().await, Some(ToWorker::Recall(Lease(1))));
-        assert!(link.report(FromWorker::Returned(Lease(1))));
+        assert_eq!(connection.recv().await, Some(ToWorker::Recall(Lease(1))));
+        assert!(connection.report(FromWorker::Returned(Lease(1))));
         assert_eq!(end.reports.recv().await, Some(FromWorker::Returned(Lease(1))));
         drop(end);
-        assert!(link.recv().await.is_none());
-        assert!(!link.report(FromWorker::Draining));
+        assert!(connection.recv().await.is_none());
+        assert!(!connection.report(FromWorker::Draining));
     }
 
     #[tokio::test(start_paused = true)]
     async fn polled_link_sends_heartbeats() {
-        let (mut link, mut end) = WorkerConnection::pair(1);
-        let poll = async { link.recv().await.is_some() };
+        let (mut connection, mut end) = WorkerConnection::pair(1);
+        let poll = async { connection.recv().await.is_some() };
         let receive = async {
             for _ in 0..3 {
                 assert_eq!(end.reports.recv().await, Some(FromWorker::Alive));
@@ -190,25 +191,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scheduler_that_falls_silent_is_lost() {
-        let (mut link, end) = WorkerConnection::pair(1);
+        let (mut connection, end) = WorkerConnection::pair(1);
         end.to_worker.send(ToWorker::Alive).await.unwrap();
         let began = time::Instant::now();
-        assert!(link.recv().await.is_none());
+        assert!(connection.recv().await.is_none());
         let after = began.elapsed();
         assert!(after >= Duration::from_secs(4) && after < Duration::from_secs(6), "{after:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn process_pause_does_not_count_as_scheduler_silence() {
-        let (mut link, end) = WorkerConnection::pair(1);
+        let (mut connection, end) = WorkerConnection::pair(1);
         end.to_worker.send(ToWorker::Alive).await.unwrap();
-        let early = time::timeout(Duration::from_secs(2), link.recv()).await;
+        let early = time::timeout(Duration::from_secs(2), connection.recv()).await;
         assert!(early.is_err(), "{early:?}");
         time::advance(Duration::from_secs(3600)).await;
         end.to_worker.send(ToWorker::Recall(Lease(1))).await.unwrap();
-        assert_eq!(link.recv().await, Some(ToWorker::Recall(Lease(1))));
+        assert_eq!(connection.recv().await, Some(ToWorker::Recall(Lease(1))));
         time::advance(Duration::from_secs(3600)).await;
-        let early = time::timeout(Duration::from_secs(2), link.recv()).await;
+        let early = time::timeout(Duration::from_secs(2), connection.recv()).await;
         assert!(early.is_err(), "{early:?}");
     }
 }

@@ -146,6 +146,8 @@ pub struct Core {
     finished_bytes: usize,
     /// How many operations are leased or await their worker.
     executing: usize,
+    /// How many operations are kept out of their queues, because their clients have left or their
+    /// identity is at its slot limit.
     parked: usize,
     queues: BTreeMap<QueueId, ActionQueue>,
     queue_ids: HashMap<QueueKey, QueueId>,
@@ -156,10 +158,12 @@ pub struct Core {
     hints: OfferedHints,
     restarts: Restarts,
     locality: Locality,
+    /// The most used inputs, with which new workers warm their caches.
     hot_parts: HotParts,
     history: History,
-    /// The shares with unfinished operations, by name.
+    /// The fair-share state of each identity with unfinished operations.
     shares: HashMap<Arc<str>, ShareState>,
+    /// Actions that have passed, for use as probes.
     known_good: KnownGood,
     /// The health checks in progress, by suspect worker.
     health_checks: BTreeMap<WorkerId, HealthCheck>,

@@ -56,7 +56,7 @@ pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError>;
 
     /// Summarizes the scheduler's state for status pages and autoscalers.

@@ -57,6 +57,7 @@ enum Request {
     Attach(WorkerOffer, Vec<HeldTask>, Reply<Result<WorkerConnection, DispatchError>>),
     /// Carries the worker pool if an autoscaler asks.
     Snapshot(Option<String>, Reply<Snapshot>),
+    /// Carries the version that the caller already has.
     History(u64, Reply<Option<History>>),
     Restore(Box<History>, Reply<()>),
 }
@@ -109,7 +110,8 @@ impl Scheduler {
         tokio::select! {
             biased;
             response = response => response.map_err(|_| DispatchError::Stopped),
-            // A request that is sent just as the receiver is dropped stays in the channel.
+            // A request that is sent just as the receiver is dropped stays in the channel, and
+            // would never be answered.
             () = self.inbox.closed() => Err(DispatchError::Stopped),
         }
     }
@@ -140,9 +142,9 @@ impl Dispatch for Scheduler {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError> {
-        self.call(|reply| Request::Attach(offer, holdings, reply)).await?
+        self.call(|reply| Request::Attach(offer, held_tasks, reply)).await?
     }
 
     async fn snapshot(&self) -> Result<Snapshot, DispatchError> {
@@ -173,9 +175,9 @@ struct Driver {
     /// The latest published state of each operation id. Its receivers are the watches.
     states: BTreeMap<OperationId, watch::Sender<Arc<OperationState>>>,
     /// Collects the ids of dropped watches.
-    watched: Arc<DroppedWatches>,
+    dropped_watches: Arc<DroppedWatches>,
     /// The channel to each attached worker.
-    orders: BTreeMap<WorkerId, mpsc::Sender<ToWorker>>,
+    to_workers: BTreeMap<WorkerId, mpsc::Sender<ToWorker>>,
     reports: SelectAll<BoxStream<'static, Report>>,
     last_worker: u64,
 }
@@ -190,8 +192,8 @@ impl Driver {
             last_tick: began,
             last_heartbeat: began,
             states: BTreeMap::new(),
-            watched: Arc::default(),
-            orders: BTreeMap::new(),
+            dropped_watches: Arc::default(),
+            to_workers: BTreeMap::new(),
             reports: SelectAll::new(),
             last_worker: 0,
         }
@@ -208,7 +210,7 @@ impl Driver {
                 Some((id, report)) = self.reports.next(), if !self.reports.is_empty() => {
                     self.on_report(id, report);
                 }
-                () = self.watched.client_left() => self.handle_dropped_watches(),
+                () = self.dropped_watches.client_left() => self.handle_dropped_watches(),
                 request = requests.recv() => match request {
                     Some(request) => self.serve(request),
                     None => return,
@@ -253,7 +255,7 @@ impl Driver {
 
     fn handle_dropped_watches(&mut self) {
         let now = self.now();
-        for (id, absence) in self.watched.take_dropped() {
+        for (id, absence) in self.dropped_watches.take_dropped() {
             if self.states.get(&id).is_some_and(|states| states.receiver_count() == 0) {
                 self.core.unwatched(now, id, absence);
             }
@@ -263,10 +265,10 @@ impl Driver {
     /// Sends heartbeats. Skips workers with a backlog, because the remaining channel capacity is
     /// reserved for messages about leases.
     fn send_heartbeats(&self) {
-        for orders in self.orders.values() {
-            if orders.max_capacity() - orders.capacity() < HEARTBEAT_BACKLOG {
+        for channel in self.to_workers.values() {
+            if channel.max_capacity() - channel.capacity() < HEARTBEAT_BACKLOG {
                 // A disconnect is detected when the report stream ends.
-                let _ = orders.try_send(ToWorker::Alive);
+                let _ = channel.try_send(ToWorker::Alive);
             }
         }
     }
@@ -279,7 +281,7 @@ impl Driver {
         match report {
             Some(report) => self.core.on_report(self.now(), id, report),
             None => {
-                self.orders.remove(&id);
+                self.to_workers.remove(&id);
                 self.core.leave_worker(self.now(), id);
             }
         }
@@ -307,8 +309,8 @@ impl Driver {
                 self.apply_effects();
                 let _ = reply.send(());
             }
-            Request::Attach(offer, holdings, reply) => {
-                drop(reply.send(self.attach(now, offer, holdings)));
+            Request::Attach(offer, held_tasks, reply) => {
+                drop(reply.send(self.attach(now, offer, held_tasks)));
             }
             Request::Snapshot(pool, reply) => {
                 if let Some(pool) = pool {
@@ -336,7 +338,7 @@ impl Driver {
     }
 
     fn watch(&self, id: OperationId) -> Option<Watch> {
-        Some(Watch::new(self.states.get(&id)?.subscribe(), &self.watched))
+        Some(Watch::new(self.states.get(&id)?.subscribe(), &self.dropped_watches))
     }
 
     fn list(&self, filter: &OperationFilter, page: Page) -> Listing {
@@ -366,26 +368,26 @@ impl Driver {
         &mut self,
         now: Now,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError> {
-        let holding_count = u32::try_from(holdings.len()).unwrap_or(u32::MAX);
-        let max_leases = offer.max_leases().saturating_add(holding_count);
-        let (link, end) = WorkerConnection::pair(max_leases);
+        let held_count = u32::try_from(held_tasks.len()).unwrap_or(u32::MAX);
+        let max_leases = offer.max_leases().saturating_add(held_count);
+        let (connection, end) = WorkerConnection::pair(max_leases);
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
         tracing::info!(
             worker = offer.name,
             slots = offer.slots,
-            holds = holding_count,
+            holds = held_count,
             "Worker attached"
         );
         self.core
-            .join_worker(now, id, offer, holdings)
+            .join_worker(now, id, offer, held_tasks)
             .map_err(|full| DispatchError::Full(full.0))?;
-        self.orders.insert(id, end.to_worker);
+        self.to_workers.insert(id, end.to_worker);
         let reports = ReceiverStream::new(end.reports).map(move |report| (id, Some(report)));
         self.reports.push(reports.chain(stream::iter([(id, None)])).boxed());
-        Ok(link)
+        Ok(connection)
     }
 
     /// Applies the core's effects. A worker whose channel is full or closed counts as disconnected.
@@ -394,13 +396,13 @@ impl Driver {
             let mut disconnected = Vec::new();
             for effect in self.core.take_effects() {
                 match effect {
-                    Effect::Send(id, order) => {
-                        let orders = self.orders.get(&id);
-                        if orders.is_none_or(|orders| orders.try_send(order).is_err()) {
+                    Effect::Send(id, message) => {
+                        let channel = self.to_workers.get(&id);
+                        if channel.is_none_or(|channel| channel.try_send(message).is_err()) {
                             disconnected.push(id);
                         }
                     }
-                    Effect::Dismiss(id) => drop(self.orders.remove(&id)),
+                    Effect::Dismiss(id) => drop(self.to_workers.remove(&id)),
                     Effect::Publish(state) => self.publish(state),
                     Effect::Forget(id) => drop(self.states.remove(&id)),
                 }
@@ -409,7 +411,7 @@ impl Driver {
                 return;
             }
             for id in disconnected {
-                self.orders.remove(&id);
+                self.to_workers.remove(&id);
                 self.core.leave_worker(self.now(), id);
             }
         }

@@ -175,13 +175,13 @@ impl History {
     }
 
     /// Records an execution that has passed, had its slot for `slot_time`, and read the outputs of
-    /// the kinds `after`.
+    /// the kinds `predecessors`.
     pub(crate) fn learn(
         &mut self,
         action: Action<'_>,
         measured: Measurement,
         slot_time: Duration,
-        after: &[ActionKind],
+        predecessors: &[ActionKind],
     ) {
         let run_ms = millis(measured.run_time);
         let millicpus = (u64::from(millis(measured.cpu)) * 1000 / u64::from(run_ms.max(1)))
@@ -208,10 +208,10 @@ impl History {
         }
         let (instance, description) = action;
         if let Some(kind) = ActionKind::of_action(instance, description) {
-            after
+            predecessors
                 .iter()
                 .filter(|earlier| **earlier != kind)
-                .for_each(|earlier| self.link(*earlier, kind));
+                .for_each(|earlier| self.link_if_longer_path(*earlier, kind));
         }
     }
 
@@ -221,7 +221,7 @@ impl History {
         if let Some(&record) =
             ActionKind::of_action(instance, description).and_then(|kind| self.get(kind))
         {
-            // The next execution halves the difference again.
+            // If that is too much, the moving average lowers it again with later executions.
             self.put(KindStats { memory_mib: record.memory_mib.saturating_mul(2), ..record });
         }
     }
@@ -232,7 +232,7 @@ impl History {
 
     pub(crate) fn record_autoscaler_poll(&mut self, pool: &str, at: SystemTime) {
         let before = self.scaled_at(pool);
-        // Only a new minute is worth a write.
+        // Polls are frequent, so only the first of each minute makes the history be stored again.
         let minute =
             |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
         self.changes += u64::from(before.map(minute) != Some(minute(at)));
@@ -256,7 +256,7 @@ impl History {
         push_bounded(&mut self.worker_shapes, shape, MAX_WORKER_SHAPES);
     }
 
-    fn link(&mut self, earlier: ActionKind, later: ActionKind) {
+    fn link_if_longer_path(&mut self, earlier: ActionKind, later: ActionKind) {
         let Some(&record) = self.get(earlier) else { return };
         let path_ms = |kind| self.get(kind).map_or(0, |record| self.path_ms(record));
         if record.next != later.0 && path_ms(later) >= path_ms(ActionKind(record.next)) {

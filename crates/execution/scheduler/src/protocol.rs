@@ -46,7 +46,8 @@ pub struct WorkerOffer {
     pub can_warm: bool,
     /// Whether it understands [`ToWorker::Probe`].
     pub can_probe: bool,
-    /// A random number that tells two external workers of one name apart.
+    /// A random number that tells two external workers of one name apart. `None` if the worker
+    /// sends none.
     pub process_id: Option<u64>,
 }
 

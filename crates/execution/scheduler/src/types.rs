@@ -115,7 +115,7 @@ impl Platform {
     }
 
     /// Why a worker with these properties declines actions with `requirement`; see
-    /// [`bbb_platform::objection`].
+    /// [`bbb_platform::refusal_reason`].
     pub fn refusal_reason(&self, requirement: &Self) -> Option<&'static str> {
         bbb_platform::refusal_reason(self.iter(), requirement.iter())
     }
@@ -175,8 +175,8 @@ pub struct Submission {
     /// resource, Docker or secret.
     pub may_repeat: bool,
     /// Whether the command must not run again once it has ended: the action asks for the network or
-    /// a device. Nodes of 0.1.0 may set neither flag. Their actions are no probes, but are retried
-    /// after a loss, as in that version.
+    /// a device. Nodes of 0.1.0 may set neither this nor `may_repeat`. Their actions are not used
+    /// as probes, but are retried after a loss, as in that version.
     pub runs_once: bool,
     /// Whether the worker uses its FUSE input layer. The scheduler only passes this on.
     pub layer_use: LayerUse,
@@ -198,7 +198,7 @@ pub struct Submission {
 pub enum LayerUse {
     /// The worker decides.
     Auto,
-    /// Recording its reads would gain nothing.
+    /// Only for lazy inputs, because recording its reads would gain nothing.
     OnlyIfLazy,
     /// The execution is the plain one that a reused result is compared with.
     Never,
@@ -367,8 +367,9 @@ pub const IMAGE_PART_BYTES: u64 = 256 << 20;
 pub const TOOL_PART_BYTES: u64 = 128 << 20;
 
 impl InputPart {
-    /// Whether the part counts in a worker's [`Staged`](crate::Staged). A folder of just the size
-    /// of an image or a tool is taken for one.
+    /// Whether the part counts in a worker's [`Staged`](crate::Staged). Images and tools are
+    /// recognised only by their fixed sizes, so a folder of exactly such a size is mistaken for
+    /// one.
     pub(crate) const fn is_staged(&self) -> bool {
         !matches!(self.bytes, IMAGE_PART_BYTES | TOOL_PART_BYTES)
     }

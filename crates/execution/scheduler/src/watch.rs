@@ -34,7 +34,7 @@ pub struct Watch {
 struct DropNotice {
     id: OperationId,
     absence: Absence,
-    watched: Weak<DroppedWatches>,
+    dropped_watches: Weak<DroppedWatches>,
 }
 
 /// Collects the operation ids of dropped watches, one entry per watch.
@@ -45,14 +45,17 @@ pub struct DroppedWatches {
 }
 
 impl Watch {
-    /// Creates a watch that records its operation id in `watched` when it is dropped.
+    /// Creates a watch that records its operation id in `dropped_watches` when it is dropped.
     pub fn new(
         states: watch::Receiver<Arc<OperationState>>,
-        watched: &Arc<DroppedWatches>,
+        dropped_watches: &Arc<DroppedWatches>,
     ) -> Self {
         let id = states.borrow().id;
-        let notice =
-            DropNotice { id, absence: Absence::MayReturn, watched: Arc::downgrade(watched) };
+        let notice = DropNotice {
+            id,
+            absence: Absence::MayReturn,
+            dropped_watches: Arc::downgrade(dropped_watches),
+        };
         Self { states, notice }
     }
 
@@ -81,10 +84,10 @@ impl Watch {
 
 impl Drop for DropNotice {
     fn drop(&mut self) {
-        let Some(watched) = self.watched.upgrade() else { return };
-        lock(&watched.dropped).push((self.id, self.absence));
+        let Some(dropped_watches) = self.dropped_watches.upgrade() else { return };
+        lock(&dropped_watches.dropped).push((self.id, self.absence));
         if self.absence == Absence::Left {
-            watched.left.notify_one();
+            dropped_watches.left.notify_one();
         }
     }
 }

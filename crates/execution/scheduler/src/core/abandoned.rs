@@ -3,7 +3,7 @@
 //! A client that only lost its connection looks the same, so the operation is not cancelled at
 //! once. It is *parked*: it stays out of the queue, and returns to its old position when a client
 //! watches it again. A task that has a slot keeps it until other work waits for its worker, and at
-//! least for [`LEFT_GRACE`]. Parking is not an attempt.
+//! least for [`CLIENT_LEFT_GRACE`]. Parking is not an attempt.
 
 use std::sync::Arc;
 
@@ -12,13 +12,14 @@ use bbb_sync::OrBug as _;
 use super::{
     Core, Now,
     fair_queue::OperationSeq,
-    limits::{LEFT_GRACE, YIELD_CHECK_EVERY},
+    limits::{CLIENT_LEFT_GRACE, YIELD_CHECK_EVERY},
     operation::{Leased, Phase},
 };
 use crate::{Absence, OperationId, Progress};
 
 impl Core {
-    /// Records why an id has no watcher, or that it has one, and parks or resumes the operation.
+    /// Records why an id has no watcher, or with `None` that it has one, and parks or resumes the
+    /// operation.
     pub(super) fn set_absence(&mut self, now: Now, id: OperationId, absence: Option<Absence>) {
         let Some(&seq) = self.by_id.get(&id) else { return };
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
@@ -26,7 +27,7 @@ impl Core {
         let since = operation.timer.unwatched_since.unwrap_or(now.since_start);
         operation.timer.unwatched_since = (!operation.ids.are_watched()).then_some(since);
         let have_left = operation.ids.have_left();
-        let yields_at = operation.timer.yields_at.unwrap_or(now.since_start + LEFT_GRACE);
+        let yields_at = operation.timer.yields_at.unwrap_or(now.since_start + CLIENT_LEFT_GRACE);
         operation.timer.yields_at = have_left.then_some(yields_at);
         // A prefetched task waits at its worker for a slot, so parking it loses no work.
         let is_prefetched = |leased: Leased| {
@@ -56,7 +57,7 @@ impl Core {
         self.update_timer(seq);
     }
 
-    /// Parks an operation that was detached from its previous phase.
+    /// Parks an operation that has left its previous phase.
     pub(super) fn enter_parked(&mut self, now: Now, seq: OperationSeq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let Some(queue) = self.queues.get_mut(&operation.queue).or_bug() else { return };
@@ -71,7 +72,7 @@ impl Core {
 
     /// Takes an operation out of the queue, or from its worker.
     fn park(&mut self, now: Now, seq: OperationSeq) {
-        let leased = self.detach(now, seq);
+        let leased = self.leave_phase(now, seq);
         if let Some(leased) = leased {
             self.revoke(now, leased);
             if let Some(operation) = self.operations.get_mut(&seq).or_bug() {

@@ -78,9 +78,9 @@ pub(crate) struct ActionQueue {
     /// The operations that wait for a worker, in dispatch order.
     pub(crate) ready: FairQueue,
     /// Workers with a free slot for an operation of this queue.
-    pub(crate) free: BTreeSet<Load>,
+    pub(crate) with_free_slot: BTreeSet<Load>,
     /// Workers without a free slot that can prefetch an operation of this queue.
-    pub(crate) spare: BTreeSet<Load>,
+    pub(crate) with_prefetch_room: BTreeSet<Load>,
     /// Leases of its operations that wait for a slot at busy workers.
     pub(crate) prefetched: Prefetched,
     /// The prefetched leases that may be recalled for a free slot elsewhere.
@@ -93,7 +93,7 @@ pub(crate) struct ActionQueue {
     pub(crate) slots: u64,
     /// The number of unfinished operations.
     pub(crate) operations: usize,
-    /// How many of those are parked.
+    /// How many of those are parked: kept out of `ready`, as after their clients have left.
     pub(crate) parked: usize,
     /// When the queued operations fail for lack of a suitable worker.
     pub(crate) refuses_at: Option<Duration>,
@@ -117,8 +117,8 @@ impl ActionQueue {
         Self {
             key,
             ready: FairQueue::default(),
-            free: BTreeSet::new(),
-            spare: BTreeSet::new(),
+            with_free_slot: BTreeSet::new(),
+            with_prefetch_room: BTreeSet::new(),
             prefetched: Prefetched::default(),
             recallable: BTreeMap::new(),
             reserved: None,
@@ -152,11 +152,11 @@ impl ActionQueue {
         self.priority_bounds().min()
     }
 
-    /// Adds a worker to `free` or `spare`.
+    /// Adds a worker to `with_free_slot` or `with_prefetch_room`.
     pub(super) fn insert(&mut self, load: Load, vacancy: Option<Vacancy>) {
         match vacancy {
-            Some(Vacancy::Slot) => self.free.insert(load),
-            Some(Vacancy::Prefetch) => self.spare.insert(load),
+            Some(Vacancy::Slot) => self.with_free_slot.insert(load),
+            Some(Vacancy::Prefetch) => self.with_prefetch_room.insert(load),
             None => false,
         };
     }
@@ -198,7 +198,7 @@ impl Core {
                 worker.queues.push(id);
                 queue.worker_count += 1;
                 queue.slots += u64::from(worker.offer.slots);
-                if let Some(load) = worker.indexed {
+                if let Some(load) = worker.indexed_load {
                     queue.insert(load, worker.vacancy(id, &queue));
                 }
             }
@@ -218,8 +218,8 @@ impl Core {
         }
     }
 
-    /// Moves a detached operation to the queue whose key differs by `change`. At the limit on
-    /// queues it stays where it is.
+    /// Moves an operation to the queue whose key differs by `change`. Call it between `leave_phase`
+    /// and `enqueue`. At the limit on queues it stays where it is.
     pub(super) fn move_to_queue(&mut self, seq: OperationSeq, change: impl FnOnce(&mut QueueKey)) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let from = operation.queue;
@@ -294,7 +294,7 @@ impl Core {
         let queue = &self.queues[&id];
         let restarting =
             self.restarts.expected_until(now.since_start, &queue.key, self.workers.values());
-        // Such operations return to the excluded workers by themselves.
+        // Operations that exclude workers are not refused: their own timers lift the exclusion.
         let has_exclusions = !queue.key.excluded.is_empty() && queue.ready.len() > 0;
         let returning = has_exclusions.then(|| now.since_start + EXCLUSION_CHECK_EVERY);
         if let Some(until) = restarting.or(returning).or_else(|| self.asleep_until(now, queue))

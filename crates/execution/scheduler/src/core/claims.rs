@@ -25,8 +25,9 @@ impl Claims {
         Self { inventory, by_lease: BTreeMap::new(), reserved: Amounts::new() }
     }
 
-    /// Whether enough is free for a task with `requirement`. With `reserved_since`, the tasks from
-    /// that lease on must also leave enough for the reserved operation.
+    /// Whether enough is free for a task with `requirement`. With `reserved_since`, the worker is
+    /// reserved for a large operation, and the tasks from that lease on must also leave enough for
+    /// it.
     pub(super) fn admits(&self, requirement: &Platform, reserved_since: Option<Lease>) -> bool {
         let claim = self.inventory.claim(requirement.iter());
         self.inventory.fits(&claim, self.by_lease.values())

@@ -59,14 +59,15 @@ impl Core {
 /// The estimated demand for each resource that the client has not `declared`.
 ///
 /// Memory is rounded down by up to a fifth, because peaks seldom coincide and the node seldom uses
-/// all of its own. Estimates from other targets are ignored: two genrules have only their mnemonic
-/// in common.
+/// all the memory that is set aside for itself. Estimates from other targets are ignored: two
+/// genrules have only their mnemonic in common.
 pub(super) fn estimated_demand(estimate: Option<Estimate>, declared: Demand) -> Demand {
     let Some(estimate) = estimate.filter(Estimate::is_of_own_target) else {
         return Demand::default();
     };
     let memory_bytes = u64::from(estimate.memory_mib) << 20;
-    // Nearly two processors count as two.
+    // From 1.75 processors on, count two. The result is rounded down to a power of two, because
+    // each distinct demand needs its own action queue.
     let cpus = estimate.millicpus.saturating_add(250) / 1000;
     Demand {
         millicpus: if declared.millicpus == 0 && cpus >= MIN_CPUS {

@@ -42,8 +42,8 @@ impl Core {
         })
     }
 
-    /// Keeps a detached operation from `worker`, if another can run it. Once all workers have
-    /// failed it, only the latest stays excluded.
+    /// Excludes `worker` for an operation that is about to be queued again, if another worker can
+    /// run it. Once all workers have failed it, only the latest stays excluded.
     pub(super) fn exclude(&mut self, now: Now, seq: OperationSeq, worker: &Arc<str>) {
         let Some(key) = self.queue_key_of(seq).or_bug() else { return };
         let latest = BTreeSet::from([Arc::clone(worker)]);
@@ -75,7 +75,7 @@ impl Core {
             operation.timer.review_at = Some(now.since_start + EXCLUSION_CHECK_EVERY);
             return self.update_timer(seq);
         }
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         self.move_to_queue(seq, |key| key.excluded.clear());
         self.enqueue(now, seq);
     }

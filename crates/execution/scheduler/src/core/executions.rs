@@ -20,9 +20,9 @@ use crate::{
 impl Operation {
     /// Discards the current execution, if a command has started.
     pub(super) fn discard_execution(&mut self, now: Now, reason: &str) {
-        if let Some(run) = self.executions.current.take() {
+        if let Some(execution) = self.executions.current.take() {
             let reason = reason[..reason.floor_char_boundary(MAX_REASON_LEN)].to_owned();
-            self.add_discarded(DiscardedExecution { execution: *run, at: now.wall, reason });
+            self.add_discarded(DiscardedExecution { execution: *execution, at: now.wall, reason });
         }
     }
 
@@ -34,29 +34,30 @@ impl Operation {
             .iter()
             .map(|it| &it.execution)
             .chain(self.executions.current.as_deref());
-        if !known.any(|run| run.is_same(&discarded.execution))
+        if !known.any(|execution| execution.is_same(&discarded.execution))
             && self.executions.discarded.len() < MAX_DISCARDED_EXECUTIONS
         {
             self.executions.discarded.push(discarded);
         }
     }
 
-    /// Makes `run` the current execution. It may be a discarded one whose worker has returned.
-    pub(super) fn set_current_execution(&mut self, now: Now, run: Execution) {
-        if self.executions.current.as_ref().is_some_and(|current| current.is_same(&run)) {
+    /// Makes `execution` the current one. It may be a discarded one whose worker has
+    /// returned.
+    pub(super) fn set_current_execution(&mut self, now: Now, execution: Execution) {
+        if self.executions.current.as_ref().is_some_and(|current| current.is_same(&execution)) {
             return;
         }
         self.discard_execution(now, "an earlier run came back with its worker");
-        self.executions.discarded.retain(|discarded| !discarded.execution.is_same(&run));
-        self.executions.current = Some(Box::new(run));
+        self.executions.discarded.retain(|discarded| !discarded.execution.is_same(&execution));
+        self.executions.current = Some(Box::new(execution));
     }
 
     /// Updates the current execution. How a command has ended never changes.
     pub(super) fn set_execution_state(&mut self, state: ExecutionState) {
-        if let Some(run) = &mut self.executions.current
-            && !matches!(run.state, ExecutionState::Passed | ExecutionState::Failed)
+        if let Some(execution) = &mut self.executions.current
+            && !matches!(execution.state, ExecutionState::Passed | ExecutionState::Failed)
         {
-            run.state = state;
+            execution.state = state;
         }
     }
 }
@@ -73,13 +74,13 @@ impl Core {
         operation.executions.has_default_network =
             worker.offer.gives_network && !operation.spec.key.restrictions.no_network;
         let worker = Arc::clone(&worker.name);
-        let run = Execution {
+        let execution = Execution {
             worker,
             attempt_id: leased.attempt_id,
             started: now.wall,
             state: ExecutionState::Running,
         };
-        operation.set_current_execution(now, run);
+        operation.set_current_execution(now, execution);
         if leased.progress == Progress::Uploading {
             operation.set_execution_state(ExecutionState::Ended);
         }
@@ -91,8 +92,11 @@ impl Core {
     #[must_use]
     pub(super) fn discard_for_retry(&mut self, now: Now, seq: OperationSeq, reason: &str) -> bool {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
-        let has_ended =
-            operation.executions.current.as_ref().is_some_and(|run| run.state.has_ended());
+        let has_ended = operation
+            .executions
+            .current
+            .as_ref()
+            .is_some_and(|execution| execution.state.has_ended());
         operation.discard_execution(now, reason);
         if !has_ended || !operation.spec.runs_once && !operation.executions.has_default_network {
             return true;
@@ -101,8 +105,8 @@ impl Core {
             "the command has ended, but its result was lost ({reason}); it had the network or a device, \
              so the cluster does not run it again"
         );
-        // Clients retry after `Attempts`. That suits an action that had the network without asking
-        // for it.
+        // Clients resend an action after `Failure::Attempts`, but not after `Unsatisfiable`.
+        // Resending is acceptable only if the action had the network without asking for it.
         let failure = if operation.spec.runs_once {
             Failure::Unsatisfiable(why.into())
         } else {

@@ -49,8 +49,8 @@ pub(super) fn explain<'a>(
         let _ = write!(text, "{comma} it has {has} where {wanted} is asked for");
     }
     if text.len() == intro_len {
-        let objection = closest.platform.refusal_reason(requirement);
-        let _ = write!(text, " {}", objection.unwrap_or("it accepts no more tasks"));
+        let refusal = closest.platform.refusal_reason(requirement);
+        let _ = write!(text, " {}", refusal.unwrap_or("it accepts no more tasks"));
     }
     for (name, value) in unsatisfied(requirement, closest).map(original_property).take(MAX_NAMED) {
         if let Some(advice) = advice(name, value) {

@@ -69,7 +69,8 @@ pub(crate) struct FairQueue {
 #[derive(Debug, Default)]
 struct QueuedShare {
     usage: ShareUsage,
-    /// The next operation of each of its flows, with the default usage.
+    /// The next operation of each of its flows, with `usage` left at its default, because all flows
+    /// of a share have the same.
     heads: BTreeSet<Head>,
 }
 

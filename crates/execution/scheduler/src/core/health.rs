@@ -28,7 +28,7 @@ use crate::{ExecutionState, Measurement, Progress};
 
 /// A task is overdue when it has had its slot this much longer than twice the longest of its kind.
 pub(super) const OVERDUE_MARGIN: Duration = Duration::from_secs(2);
-/// For this long after a worker was cleared, overdue tasks start no health check.
+/// For this long after a worker was cleared of suspicion, overdue tasks start no health check.
 const QUIET_FOR: Duration = Duration::from_secs(30);
 /// The longest that a failure is held.
 const MAX_HOLD: Duration = Duration::from_mins(2);
@@ -186,12 +186,13 @@ impl Core {
         let reason = format!("worker {name} was taken out, because {trouble}");
         for seq in self.held_failures(&name).into_iter().chain(leased) {
             let Some(operation) = self.operations.get_mut(&seq).or_bug() else { continue };
+            // An action is no evidence for its own retry: it may simply be flaky.
             if operation.spec.may_repeat
                 && evidence.iter().any(|action| *action != operation.spec.key.action)
             {
                 operation.discard_execution(now, &reason);
                 operation.attempts.is_retry = true;
-                if let Some(leased) = self.detach(now, seq) {
+                if let Some(leased) = self.leave_phase(now, seq) {
                     self.revoke(now, leased);
                 }
                 self.enqueue(now, seq);

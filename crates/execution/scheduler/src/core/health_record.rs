@@ -19,8 +19,10 @@ pub(super) struct Health {
     /// The mnemonic of the last failure. A missing tool leaves other mnemonics alone, so their
     /// passes mean nothing.
     pub(super) mnemonic: Option<ActionKind>,
+    /// How many recent pauses ended with the worker being found healthy.
     pub(super) needless_pauses: u32,
     pub(super) cleared_at: Option<Duration>,
+    /// Whether the worker gets no tasks until its health check ends.
     pub(super) is_paused: bool,
     pub(super) quarantine: Option<Quarantine>,
 }

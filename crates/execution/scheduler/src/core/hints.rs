@@ -1,8 +1,8 @@
 //! Handles routing hints: platform properties that restrict the choice of worker only if some
 //! worker offers them.
 //!
-//! Other hints are removed before an operation's action queue is chosen, so a hint with many values
-//! (`persistentWorkerKey`) does not create many queues.
+//! Hints that no worker offers are removed before an operation's action queue is chosen, so a hint
+//! with many values (`persistentWorkerKey`) does not create many queues.
 
 use std::collections::BTreeSet;
 
@@ -49,6 +49,8 @@ impl OfferedHints {
             let narrowed = with(requirement, owned(hint));
             workers.any(|worker| can_run(worker, &narrowed)).then_some(narrowed)
         };
+        // These name an image or a user. If no worker offers the value as its own, any worker that
+        // can run images will do.
         for hint @ (name, value) in routed(Routing::IfOfferedElseObeyed) {
             requirement = narrowed(&requirement, hint)
                 .unwrap_or_else(|| with(&requirement, offered_or_obeyed(name, value)));

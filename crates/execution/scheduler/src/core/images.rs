@@ -62,6 +62,6 @@ impl Core {
             queue.prefetched.insert(lease, operation.priority, id);
         }
         self.fill_worker(now, id);
-        self.displace_after_takeover(id);
+        self.restore_priority_order(id);
     }
 }

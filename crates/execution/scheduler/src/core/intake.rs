@@ -46,8 +46,8 @@ impl Core {
         self.begin_event(now);
         let known = submission.known.as_mut();
         let id = known.as_ref().map_or(fresh_id, |known| known.id);
-        let held_by = known.and_then(|known| known.assigned_worker.take());
-        submission.is_retry |= held_by.is_some();
+        let last_worker = known.and_then(|known| known.assigned_worker.take());
+        submission.is_retry |= last_worker.is_some();
         // A submitter watches the id that it gets back.
         let is_watched = true;
         if let Some(&seq) = self.by_id.get(&id) {
@@ -57,7 +57,7 @@ impl Core {
         if submission.may_merge() {
             // The worker that last had the action may already have delivered its result under the
             // id of a merged submission.
-            let ended = held_by
+            let ended = last_worker
                 .as_deref()
                 .and_then(|worker| self.completed_by_worker(worker, &submission.key));
             if let Some(id) = ended {
@@ -73,7 +73,7 @@ impl Core {
             }
         }
         let seq = self.admit(now, id, submission, is_watched)?;
-        match held_by {
+        match last_worker {
             // An attached worker would already have reported the task, so only wait for an absent
             // one.
             Some(worker) if !self.worker_names.contains_key(&worker) => {
@@ -177,7 +177,8 @@ impl Core {
         Some(operation.ids.first())
     }
 
-    /// The queue of a new operation. At the limit on queues, the estimate is ignored.
+    /// The queue of a new operation. From half the limit on queues, the estimate and the preference
+    /// for non-preemptible workers are ignored, because both create further queues.
     fn queue_for(
         &mut self,
         submission: &Submission,
@@ -246,7 +247,7 @@ impl Core {
             let queue = operation.queue;
             self.publish(seq);
             self.review_reservations(now, queue);
-            self.displace_for(queue, most_urgent_before);
+            self.recall_less_urgent_for_queue(queue, most_urgent_before);
         }
         self.watched(now, id);
     }

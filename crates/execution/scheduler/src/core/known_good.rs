@@ -45,8 +45,8 @@ pub(super) struct KnownGood {
 }
 
 impl KnownGood {
-    /// Remembers an operation that has passed on an isolating worker, if it is short and safe to
-    /// repeat.
+    /// Remembers an operation that has passed on a worker that isolates the network, if it is short
+    /// and safe to repeat.
     pub(super) fn add(
         &mut self,
         operation: &Operation,
@@ -55,6 +55,7 @@ impl KnownGood {
     ) {
         // Registry credentials last only as long as their operation, and a persistent worker's run
         // time does not predict a cold start.
+        // An input part of `TOOL_PART_BYTES` stands for such a worker.
         let is_repeatable = operation.spec.may_repeat
             && operation.spec.registry_credentials.is_none()
             && operation.spec.inputs.iter().all(|part| part.bytes != TOOL_PART_BYTES);

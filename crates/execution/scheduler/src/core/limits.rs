@@ -53,7 +53,7 @@ pub(crate) const MAX_REASON_LEN: usize = 1024;
 pub(crate) const MAX_IDS: usize = 32;
 
 /// Maximum number of predecessors recorded for an action; see
-/// [`Submission::after`](crate::Submission::predecessors).
+/// [`Submission::predecessors`](crate::Submission::predecessors).
 pub(crate) const MAX_PREDECESSORS: usize = 32;
 
 /// Maximum number of queues. Every free slot causes a scan of all queues of its worker.
@@ -123,12 +123,13 @@ pub(crate) const UNWATCHED_GRACE: Duration = Duration::from_secs(60);
 
 /// How much of that time a task keeps its slot although other work waits, if its client has ended
 /// the stream, as after Ctrl-C. Covers a client that reconnects.
-pub(crate) const LEFT_GRACE: Duration = Duration::from_secs(3);
+pub(crate) const CLIENT_LEFT_GRACE: Duration = Duration::from_secs(3);
 
 /// How often such a task then checks whether other work waits for its slot.
 pub(crate) const YIELD_CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// How many flows without operations an action queue remembers, to know when they were last served.
+/// How many builds (flows of the fair queue) without operations an action queue remembers, to know
+/// when they were last served.
 pub(crate) const MAX_IDLE_FLOWS: usize = 256;
 
 /// How long a finished operation is retained.

@@ -39,7 +39,7 @@ impl Core {
             })
     }
 
-    /// Moves a detached operation that is to run again to the non-preemptible workers, if that
+    /// Moves an operation that is about to be queued again to the non-preemptible workers, if that
     /// makes a difference.
     pub(super) fn retry_on_non_preemptible(&mut self, seq: OperationSeq) {
         let Some(queue) =
@@ -54,7 +54,7 @@ impl Core {
 
     /// Opens a queued operation to preemptible workers.
     pub(super) fn allow_preemptible(&mut self, now: Now, seq: OperationSeq) {
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         self.move_to_queue(seq, |key| key.avoids_preemptible = false);
         self.enqueue(now, seq);
     }

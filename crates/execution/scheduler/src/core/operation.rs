@@ -24,8 +24,8 @@ use crate::{
     RegistryCredentials, Secrets, Stage, Submission, Task, history::Action,
 };
 
-/// A shorter critical path has the lowest rank. Above it each doubling has two ranks, so that
-/// similar actions keep their order.
+/// Critical paths shorter than this all get the lowest rank. Above it, each doubling adds only two
+/// ranks, so that actions with similar paths keep their order of arrival.
 const MIN_RANKED_MS: u32 = 1024;
 
 /// One action from its submission until its result is forgotten.
@@ -35,7 +35,8 @@ pub(super) struct Operation {
     pub(super) priority: i32,
     /// The build that it belongs to. Slots are shared fairly between builds.
     pub(super) flow: Arc<Flow>,
-    /// The latest activity, and the lease under which it was reported.
+    /// The worker's latest status text, such as an image pull, and the lease under which it was
+    /// reported.
     pub(super) activity: Option<Box<(Lease, Arc<str>)>>,
     pub(super) queue: QueueId,
     pub(super) phase: Phase,
@@ -64,9 +65,9 @@ pub(super) struct ActionSpec {
     pub(super) avoided_workers: Box<[String]>,
     /// See [`Submission::predecessors`].
     pub(super) predecessors: Box<[ActionKind]>,
-    /// See [`Submission::may_repeat`].
+    /// Whether a second execution can do no harm.
     pub(super) may_repeat: bool,
-    /// See [`Submission::runs_once`].
+    /// Whether the command must not run again once it has ended.
     pub(super) runs_once: bool,
     pub(super) layer_use: crate::LayerUse,
     /// See [`Submission::trust_epoch`].
@@ -95,7 +96,8 @@ pub(super) struct Attempts {
     pub(super) failed_on: Option<Arc<str>>,
     /// How often a worker failed before it started the command, without the cost of an attempt.
     pub(super) refusals: u32,
-    /// When the workers that its queue excludes may have it again; `None` while there are others.
+    /// When the workers that its queue excludes may have it again; `None` if they stay excluded for
+    /// as long as another worker exists.
     pub(super) excludes_until: Option<Duration>,
     /// How often a draining worker stopped the command.
     pub(super) drains: u32,

@@ -34,7 +34,7 @@ pub(super) fn peak_bytes_in(reason: &str) -> Option<u64> {
 }
 
 impl Core {
-    /// Raises the reservation of a detached operation after a failed attempt, if any attempt ran
+    /// Raises the reservation of an operation after a failed attempt, if any attempt ran
     /// out of memory.
     pub(super) fn reserve_memory_for_retry(&mut self, seq: OperationSeq, peak_bytes: Option<u64>) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
@@ -42,15 +42,15 @@ impl Core {
         let before = queue.key.retry_memory_bytes;
         let is_last = operation.attempts.failures.len() + 1 >= MAX_ATTEMPTS;
         let wanted = match peak_bytes {
-            // This failure was not for lack of memory. Only the last attempt after one that was
-            // gets more.
+            // This failure was not for lack of memory. The reservation then grows only for the last
+            // attempt, and only if an earlier one ran out of memory.
             None if before == 0 || !is_last => return,
-            // The action was still growing when it was killed.
+            // The action was still growing when it was killed, so it needs more than its peak.
             Some(peak) if !is_last => peak.saturating_add(peak / 2).max(before.saturating_mul(2)),
             // The last attempt gets all the memory of the largest suitable worker.
             _ => u64::MAX,
         };
-        let Some(most) = self.most_retry_memory(operation.queue) else { return };
+        let Some(most) = self.max_retry_memory(operation.queue) else { return };
         self.set_retry_memory(seq, round_up(wanted.max(1)).min(most));
     }
 
@@ -61,9 +61,9 @@ impl Core {
         else {
             return;
         };
-        let Some(most) = self.most_retry_memory(id) else { return };
+        let Some(most) = self.max_retry_memory(id) else { return };
         for seq in queue.ready.iter().collect::<Vec<_>>() {
-            self.detach(now, seq);
+            self.leave_phase(now, seq);
             self.set_retry_memory(seq, most);
             self.enqueue(now, seq);
         }
@@ -71,7 +71,7 @@ impl Core {
 
     /// The memory of the largest worker that offers what the queue's operations declare. It is
     /// rounded down, so that machines of nearly equal size all have it.
-    fn most_retry_memory(&self, id: QueueId) -> Option<u64> {
+    fn max_retry_memory(&self, id: QueueId) -> Option<u64> {
         let queue = self.queues.get(&id).or_bug()?;
         let suitable = self.workers.values().filter(|worker| {
             !worker.draining && can_run(&worker.offer, &queue.key.requirement, queue.key.demand)

@@ -32,16 +32,20 @@ impl Core {
         }
         let queue = self.queues.get(&operation.queue)?;
         // Workers with a free slot, or else those that can prefetch. They are sorted best first.
-        let candidates = if queue.free.is_empty() { &queue.spare } else { &queue.free };
+        let candidates = if queue.with_free_slot.is_empty() {
+            &queue.with_prefetch_room
+        } else {
+            &queue.with_free_slot
+        };
         let best = candidates.first()?;
-        let is_welcome = |load: &&Load| {
+        let is_not_avoided = |load: &&Load| {
             let worker = self.workers.get(&load.worker);
             worker.is_some_and(|worker| {
                 !operation.spec.avoided_workers.iter().any(|it| *it == *worker.name)
             })
         };
         if !operation.spec.avoided_workers.is_empty() && !operation.attempts.is_retry {
-            return Some(candidates.iter().find(is_welcome).unwrap_or(best).worker);
+            return Some(candidates.iter().find(is_not_avoided).unwrap_or(best).worker);
         }
         if operation.attempts.is_retry {
             let healthiest = candidates.iter().take_while(|load| load.failures <= best.failures);
@@ -49,7 +53,7 @@ impl Core {
         }
         let inputs = &operation.spec.inputs;
         let with_inputs = self.locality.workers_with(inputs).filter_map(|id| {
-            let load = self.workers.get(&id)?.indexed?;
+            let load = self.workers.get(&id)?.indexed_load?;
             let is_eligible = candidates.contains(&load)
                 && load.failures <= best.failures
                 && load.busy <= best.busy + LOCALITY_LOAD_MARGIN;
@@ -85,10 +89,10 @@ impl Core {
             self.mark_if_out_of_order(id, lease, seq);
             self.effects.push(Effect::Send(id, ToWorker::Run(lease, Box::new(task))));
             self.publish(seq);
-            self.unbind_in_queue_of(seq);
+            self.recall_last_urgent_in_queue_of(seq);
         }
         self.reindex_worker(id);
-        self.recall_for(id);
+        self.recall_for_idle_slots(id);
     }
 
     /// Records a grant at its worker. The fetch deadline is suspended while the task waits for a
@@ -110,6 +114,7 @@ impl Core {
             ..Grant::new(GrantState::For(seq), operation.queue, queue.need(), now)
         };
         if worker.takes_probes() && queue.worker_count > 1 {
+            // An overdue task starts a health check, which needs a second worker for comparison.
             operation.timer.review_at = Some(now.since_start + OVERDUE_MARGIN);
         }
         worker.claims.add(lease, &queue.key.requirement);
@@ -155,7 +160,7 @@ impl Core {
         }
         if awaited_image {
             // The worker serves that queue again, which may have more urgent work.
-            self.displace_at(id);
+            self.recall_less_urgent_at_worker(id);
         }
         Some(grant)
     }
@@ -180,20 +185,20 @@ impl Core {
         }
     }
 
-    /// Updates the worker's entries in its queues' sets of workers with a free slot (`free`) and of
-    /// workers that can only prefetch (`spare`).
+    /// Updates the worker's entries in its queues' sets of workers with a free slot
+    /// (`with_free_slot`) and of workers that can only prefetch (`with_prefetch_room`).
     pub(super) fn reindex_worker(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         let load = worker.has_vacancy().then(|| worker.load(id));
-        let before = std::mem::replace(&mut worker.indexed, load);
+        let before = std::mem::replace(&mut worker.indexed_load, load);
         if before.is_none() && load.is_none() {
             return;
         }
         for queue_id in &worker.queues {
             let Some(queue) = self.queues.get_mut(queue_id).or_bug() else { continue };
             if let Some(before) = before {
-                queue.free.remove(&before);
-                queue.spare.remove(&before);
+                queue.with_free_slot.remove(&before);
+                queue.with_prefetch_room.remove(&before);
             }
             if let Some(load) = load {
                 queue.insert(load, worker.vacancy(*queue_id, queue));
@@ -215,7 +220,7 @@ impl Core {
             leased.deadline = now.since_start.saturating_add(limit);
         }
         self.update_timer(seq);
-        self.unbind(grant.queue);
+        self.recall_last_urgent_tasks(grant.queue);
     }
 
     /// Picks a worker's next operation: the most urgent, or periodically the oldest (see
@@ -240,7 +245,7 @@ impl Core {
             let may_reserve = worker.reserved.is_none() && queue.reserved.is_none();
             if fits {
                 head = Some(head.map_or(first, |head| head.min(first)));
-            } else if may_reserve && queue.free.is_empty() {
+            } else if may_reserve && queue.with_free_slot.is_empty() {
                 too_large = too_large.into_iter().chain([(first, *queue_id)]).min();
             }
             if may_pick_oldest && (fits || may_reserve) {
@@ -277,7 +282,7 @@ impl Core {
     }
 
     /// Recalls prefetched tasks from busy workers to fill this worker's idle slots.
-    fn recall_for(&mut self, id: WorkerId) {
+    fn recall_for_idle_slots(&mut self, id: WorkerId) {
         while let Some(worker) = self.workers.get(&id)
             && worker.recalls < worker.free_slots()
         {

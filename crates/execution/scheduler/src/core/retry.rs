@@ -56,10 +56,11 @@ impl Core {
         worker: &Arc<str>,
     ) {
         if matches!(&outcome, Outcome::Failed(reason) if reason == TERMINATED)
-            && let Some(run) =
+            && let Some(execution) =
                 self.operations.get_mut(&seq).and_then(|it| it.executions.current.as_mut())
         {
-            run.state = ExecutionState::Running;
+            // The command did not end by itself, so even one with side effects may be retried.
+            execution.state = ExecutionState::Running;
         }
         match outcome {
             Outcome::Decided(result) => self.deliver(now, seq, result, worker),
@@ -88,14 +89,15 @@ impl Core {
     fn requeue_refused(&mut self, now: Now, seq: OperationSeq, worker: &Arc<str>) -> bool {
         let has_other = self.has_untried_worker(now, seq, worker);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
-        // Without a lease, the report of the start may be lost.
+        // If the worker was disconnected, the command may have started without a report, so only a
+        // leased task counts as refused.
         let is_refusal =
             matches!(operation.phase, Phase::Leased(_)) && operation.executions.current.is_none();
         if !is_refusal || !has_other || operation.attempts.refusals == MAX_REFUSALS {
             return false;
         }
         operation.attempts.refusals += 1;
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         self.exclude(now, seq, worker);
         self.enqueue(now, seq);
         true
@@ -144,7 +146,7 @@ impl Core {
             operation.attempts.is_retry = true;
             operation.attempts.drains = operation.attempts.drains.saturating_add(1);
         }
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         if has_begun {
             self.retry_on_non_preemptible(seq);
         }
@@ -194,7 +196,7 @@ impl Core {
         }
         operation.attempts.is_retry = true;
         operation.attempts.failed_on = Some(Arc::clone(worker));
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         self.reserve_memory_for_retry(seq, peak_bytes);
         if peak_bytes.is_none() {
             self.exclude(now, seq, worker);

@@ -27,7 +27,8 @@ const MAX_NAME_BYTES: usize = 256;
 type WorkerShape = (Platform, Demand);
 
 fn suits((platform, capacity): &WorkerShape, queue: &ActionQueue) -> bool {
-    // The worker pool's next worker may be of a later release than its last.
+    // The worker pool's next worker may be of a later release than its last, and so offer the exec
+    // root that those of 0.2.0 lack.
     let is_satisfied = |pair| pair == UNIQUE_EXEC_ROOT || platform.satisfies(pair);
     capacity.covers(queue.key.demand) && queue.key.requirement.iter().all(is_satisfied)
 }
@@ -43,7 +44,7 @@ impl Core {
     /// When to look again at an action queue without workers, if an autoscaler is about to start a
     /// worker that suits it.
     pub(super) fn asleep_until(&self, now: Now, queue: &ActionQueue) -> Option<Duration> {
-        let shapes = self.scaled_shapes(now, queue)?;
+        let shapes = self.autoscaled_worker_shapes(now, queue)?;
         let waited = self.operations.get(&queue.ready.oldest()?)?.age(now.since_start);
         // Until a worker of the pool has been seen, any property may be right.
         let may_suit = shapes.is_empty() || shapes.iter().any(|shape| suits(shape, queue));
@@ -53,7 +54,7 @@ impl Core {
     /// The workers that an autoscaler would start for an action queue and that do not suit it, to
     /// explain a refusal.
     pub(super) fn sleeping_workers(&self, now: Now, queue: &ActionQueue) -> Vec<WorkerOffer> {
-        let shapes = self.scaled_shapes(now, queue).into_iter().flatten();
+        let shapes = self.autoscaled_worker_shapes(now, queue).into_iter().flatten();
         let offer = |(platform, capacity): &WorkerShape| WorkerOffer {
             platform: platform.clone(),
             capacity: *capacity,
@@ -63,7 +64,7 @@ impl Core {
     }
 
     /// The workers that the queue's worker pool has had. `None` if no autoscaler looks after it.
-    fn scaled_shapes(&self, now: Now, queue: &ActionQueue) -> Option<Vec<&WorkerShape>> {
+    fn autoscaled_worker_shapes(&self, now: Now, queue: &ActionQueue) -> Option<Vec<&WorkerShape>> {
         let name = queue.key.requirement.pools().next().unwrap_or_default();
         let since_poll = now.wall.duration_since(self.history.scaled_at(name)?).unwrap_or_default();
         // A worker that is meant for other actions says nothing about the one that is being
@@ -78,7 +79,8 @@ impl Core {
             .then(|| self.history.worker_shapes.iter().filter(is_of_pool).collect())
     }
 
-    /// See [`QueueState::wanted_slots`](crate::QueueState::wanted_slots).
+    /// The slots that would finish the queue's operations within the target queue time, and at
+    /// least those in use.
     pub(super) fn wanted_slots(&self, now: Now, id: QueueId, queue: &ActionQueue) -> u64 {
         let waiting = queue.ready.len() + queue.prefetched.len();
         let running = self.slots_in_use(id, queue, waiting);
@@ -109,8 +111,8 @@ impl Core {
         (for_all.max(running.max(1) as f64) * self.slots_per_operation(id, queue)).ceil() as u64
     }
 
-    /// How many slots of its workers an action queue uses. Any more would have a full fleet grow,
-    /// however short its queue is.
+    /// How many slots of its workers an action queue uses. Overcounting would make an autoscaler
+    /// grow a fully busy pool, however short its queue is.
     fn slots_in_use(&self, id: QueueId, queue: &ActionQueue, waiting: usize) -> usize {
         let running = |worker: &Worker| {
             let grants = worker.grants.iter().filter(|(lease, _)| !worker.is_prefetched(**lease));

@@ -23,33 +23,33 @@ use crate::{
 };
 
 impl Core {
-    /// Adopts or completes the holdings of an attaching worker and answers each with `Keep` or
-    /// `Abandon`. Requeues operations that awaited the worker but are not among its holdings.
-    pub(super) fn take_over(&mut self, now: Now, worker_id: WorkerId, holdings: Vec<HeldTask>) {
+    /// Adopts or completes the held tasks of an attaching worker and answers each with `Keep` or
+    /// `Abandon`. Requeues operations that awaited the worker but are not among those tasks.
+    pub(super) fn take_over(&mut self, now: Now, worker_id: WorkerId, held_tasks: Vec<HeldTask>) {
         let worker_name = self.worker_name(worker_id);
-        let mut holdings = holdings;
+        let mut held_tasks = held_tasks;
         // Started tasks get the slots first. The stable sort otherwise preserves the worker's
         // order.
-        holdings.sort_by_key(|holding| std::cmp::Reverse(progress_of(&holding.state)));
-        for HeldTask { task, state } in holdings {
+        held_tasks.sort_by_key(|held| std::cmp::Reverse(progress_of(&held.state)));
+        for HeldTask { task, state } in held_tasks {
             let operation_id = task.operation;
             let attempt_id = task.attempt_id;
-            let is_adopted = match (self.operation_of_holding(now, &worker_name, task), state) {
+            let is_adopted = match (self.operation_of_held_task(now, &worker_name, task), state) {
                 (None, _) => false,
                 (Some(seq), HeldTaskState::Held(progress)) => {
                     self.adopt(now, worker_id, seq, (operation_id, attempt_id), progress)
                 }
                 (Some(seq), HeldTaskState::Ended(outcome)) => {
-                    self.apply_holding_outcome(now, seq, outcome, &worker_name, attempt_id);
+                    self.apply_held_task_outcome(now, seq, outcome, &worker_name, attempt_id);
                     false
                 }
             };
-            // For an ended holding, `Abandon` acknowledges the outcome.
+            // For a task that has ended, `Abandon` acknowledges the outcome.
             if !is_adopted {
                 self.effects.push(Effect::Send(worker_id, ToWorker::Abandon(operation_id)));
             }
         }
-        // Operations that still await this worker were not among its holdings.
+        // Operations that still await this worker were not among its held tasks.
         for seq in self.awaiting(&worker_name) {
             self.stop_awaiting(now, seq, "it reconnected without the task");
         }
@@ -87,7 +87,7 @@ impl Core {
 
     /// Moves an operation to the `Awaiting` phase.
     pub(super) fn wait_for_worker(&mut self, now: Now, seq: OperationSeq, awaiting: Awaiting) {
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         self.awaited.insert((Arc::clone(&awaiting.worker), seq));
         operation.phase = Phase::Awaiting(awaiting);
@@ -112,9 +112,9 @@ impl Core {
         }
     }
 
-    /// Finds the operation of a holding: by its id, or else an identical action to merge with. An
+    /// Finds the operation of a held task: by its id, or else an identical action to merge with. An
     /// unknown operation is created as awaiting `worker`. Returns `None` if a limit prevents that.
-    fn operation_of_holding(
+    fn operation_of_held_task(
         &mut self,
         now: Now,
         worker: &Arc<str>,
@@ -142,7 +142,7 @@ impl Core {
         let seq = self.admit(now, id, submission, is_watched).ok()?;
         let awaiting = Awaiting {
             worker: Arc::clone(worker),
-            // No time is needed: `take_over` adopts or completes the holding next.
+            // No time is needed: `take_over` adopts or completes the task next.
             until: now.since_start,
             was_leased: false,
             was_draining: false,
@@ -155,7 +155,7 @@ impl Core {
         Some(seq)
     }
 
-    /// Grants a new lease for a holding. Returns false if the operation has ended, is already
+    /// Grants a new lease for a held task. Returns false if the operation has ended, is already
     /// leased, or awaits another execution.
     fn adopt(
         &mut self,
@@ -172,14 +172,14 @@ impl Core {
             Phase::Awaiting(_) if operation.has_held_failure() => return false,
             // The command has started again on the worker that is awaited.
             Phase::Awaiting(_)
-                if operation.executions.current.as_ref().is_some_and(|run| run.worker != name) =>
+                if operation.executions.current.as_ref().is_some_and(|it| it.worker != name) =>
             {
                 return false;
             }
             Phase::Queued { .. } | Phase::Parked => now.wall,
             Phase::Awaiting(awaiting) => awaiting.since,
         };
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         let lease = self.next_lease();
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
         let deadline =
@@ -202,7 +202,7 @@ impl Core {
 
     /// Applies the outcome of a task that ended while its worker was disconnected. A failure counts
     /// only if that worker was awaited; otherwise the attempt has already been counted.
-    fn apply_holding_outcome(
+    fn apply_held_task_outcome(
         &mut self,
         now: Now,
         seq: OperationSeq,

@@ -25,7 +25,7 @@ use crate::{
 
 impl Core {
     /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its
-    /// clients have left or its share is at its limit.
+    /// clients have left or its identity is at its slot limit.
     pub(super) fn enqueue(&mut self, now: Now, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let usage = self.usage(&operation.flow.share);
@@ -54,8 +54,8 @@ impl Core {
             self.fill_worker(now, worker);
         }
         self.review_reservations(now, id);
-        self.displace_for(id, most_urgent_before);
-        self.unbind_ahead_of(seq);
+        self.recall_less_urgent_for_queue(id, most_urgent_before);
+        self.recall_last_urgent_ahead_of(seq);
     }
 
     /// Dequeues an operation and leases it to `worker`.
@@ -70,13 +70,13 @@ impl Core {
             self.granted += 1;
             self.waited += now.since_start.saturating_sub(since);
         }
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         let lease = self.next_lease();
         let operation = self.operations.get_mut(&seq)?;
         let progress = Progress::Fetching;
         let deadline =
             now.since_start.saturating_add(phase_limit(progress, operation.spec.timeout));
-        // A drain is no attempt, but the next execution needs logs of its own.
+        // The id names the logs, so it must also change after a drain, which uses up no attempt.
         let number = operation.attempt() + operation.executions.discarded.len() as u32;
         let attempt_id = AttemptId::granted(operation.ids.first(), number, now.wall);
         let leased = Leased { worker, lease, progress, since: now.wall, attempt_id, deadline };
@@ -103,13 +103,13 @@ impl Core {
 
     /// Moves an operation from its current phase to the queue. It keeps its age.
     pub(super) fn requeue(&mut self, now: Now, seq: OperationSeq) {
-        self.detach(now, seq);
+        self.leave_phase(now, seq);
         self.enqueue(now, seq);
     }
 
     /// Removes an operation from the bookkeeping of its current phase and returns its lease, if
     /// any. The caller must set the next phase immediately.
-    pub(super) fn detach(&mut self, now: Now, seq: OperationSeq) -> Option<Leased> {
+    pub(super) fn leave_phase(&mut self, now: Now, seq: OperationSeq) -> Option<Leased> {
         let operation = self.operations.get_mut(&seq)?;
         operation.timer.review_at = None;
         let queue = self.queues.get_mut(&operation.queue)?;
@@ -141,7 +141,7 @@ impl Core {
         leased
     }
 
-    /// Counts a leased or awaiting operation as executing. [`Core::detach`] undoes this.
+    /// Counts a leased or awaiting operation as executing. [`Core::leave_phase`] undoes this.
     pub(super) fn count_executing(&mut self, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         self.executing += 1;
@@ -159,7 +159,7 @@ impl Core {
         if self.operations.get(&seq).is_none_or(|operation| operation.has_ended()) {
             return;
         }
-        let leased = self.detach(now, seq);
+        let leased = self.leave_phase(now, seq);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         if self.mergeable.get(&operation.spec.key) == Some(&seq) {
             self.mergeable.remove(&operation.spec.key);

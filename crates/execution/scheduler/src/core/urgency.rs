@@ -4,7 +4,7 @@
 //! A worker starts a prefetched task as soon as a slot is free, without asking the scheduler. So
 //! when an operation has to wait, less urgent prefetched tasks are recalled ("displaced") from
 //! every worker that could run it, and those workers prefetch nothing less urgent until it has a
-//! slot. The last urgent tasks are recalled too ("unbound"), because they would wait for their own
+//! slot. The last urgent tasks are recalled too, because they would wait for their own
 //! worker while less urgent ones take the slots of others.
 //!
 //! Two exceptions prevent starvation: a task that overtook more urgent work because it had waited
@@ -49,7 +49,7 @@ impl Core {
     /// Displaces tasks from an action queue's workers if an operation more urgent than `before` now
     /// waits. `before` is the queue's most urgent waiting priority before the change; `None` skips
     /// the comparison.
-    pub(super) fn displace_for(&mut self, queue: QueueId, before: Option<i32>) {
+    pub(super) fn recall_less_urgent_for_queue(&mut self, queue: QueueId, before: Option<i32>) {
         let Some(priority) = self.queues.get(&queue).and_then(ActionQueue::most_urgent) else {
             return;
         };
@@ -61,13 +61,13 @@ impl Core {
             .values()
             .flat_map(|queue| queue.prefetched.workers_with_less_urgent(priority));
         for assigned_worker in assigned_workers.collect::<BTreeSet<_>>() {
-            self.displace_at(assigned_worker);
+            self.recall_less_urgent_at_worker(assigned_worker);
         }
     }
 
-    /// Unbinds urgent tasks in all queues if the operation `seq` is the first of its priority that
-    /// has to wait.
-    pub(super) fn unbind_ahead_of(&mut self, seq: OperationSeq) {
+    /// Recalls the last urgent prefetched tasks in all queues if the operation `seq` is the first
+    /// of its priority that has to wait.
+    pub(super) fn recall_last_urgent_ahead_of(&mut self, seq: OperationSeq) {
         let Some(operation) = self.operations.get(&seq) else { return };
         if self
             .queues
@@ -78,20 +78,24 @@ impl Core {
                 queue.prefetched.priority_bounds().any(|it| it < operation.priority)
             };
             let queues = self.queues.iter().filter(|(_, queue)| is_ahead(queue)).map(|(id, _)| *id);
-            queues.collect::<Vec<_>>().into_iter().for_each(|queue| self.unbind(queue));
+            queues
+                .collect::<Vec<_>>()
+                .into_iter()
+                .for_each(|queue| self.recall_last_urgent_tasks(queue));
         }
     }
 
-    /// Unbinds urgent tasks after the grant of the operation `seq` has shortened its queue.
-    pub(super) fn unbind_in_queue_of(&mut self, seq: OperationSeq) {
+    /// Recalls the last urgent prefetched tasks after the grant of the operation `seq` has
+    /// shortened its queue.
+    pub(super) fn recall_last_urgent_in_queue_of(&mut self, seq: OperationSeq) {
         if let Some(operation) = self.operations.get(&seq) {
-            self.unbind(operation.queue);
+            self.recall_last_urgent_tasks(operation.queue);
         }
     }
 
     /// Recalls an action queue's prefetched tasks if less urgent work is queued and they are too
     /// few to be prefetched again.
-    pub(super) fn unbind(&mut self, id: QueueId) {
+    pub(super) fn recall_last_urgent_tasks(&mut self, id: QueueId) {
         let Some(queue) = self.queues.get(&id).filter(|queue| queue.worker_count > 1) else {
             return;
         };
@@ -113,12 +117,12 @@ impl Core {
 
     /// Restores the order after a worker attached with prefetched tasks or resumed one, which may
     /// be more or less urgent than others.
-    pub(super) fn displace_after_takeover(&mut self, id: WorkerId) {
+    pub(super) fn restore_priority_order(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
         let queues: BTreeSet<_> = worker.prefetched().map(|(_, grant)| grant.queue).collect();
-        self.displace_at(id);
+        self.recall_less_urgent_at_worker(id);
         for queue in queues {
-            self.displace_for(queue, None);
+            self.recall_less_urgent_for_queue(queue, None);
         }
     }
 
@@ -135,7 +139,7 @@ impl Core {
     }
 
     /// Recalls the prefetched tasks of one worker that would start ahead of more urgent work.
-    pub(super) fn displace_at(&mut self, id: WorkerId) {
+    pub(super) fn recall_less_urgent_at_worker(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
         let prefetched: Vec<_> = worker.prefetched().collect();
         for (lease, grant) in prefetched {

@@ -14,7 +14,7 @@ const MIN_PART_BYTES: u64 = 1 << 20;
 /// At this many parts all counts are halved, and those that reach 0 are forgotten.
 const MAX_PARTS: usize = 256;
 
-/// A worker that has run for longer only reconnects.
+/// A worker with a longer uptime is only reconnecting, and needs no warming.
 const NEW_FOR: Duration = Duration::from_secs(30);
 
 /// The parts that were staged most often, by key.
@@ -41,7 +41,8 @@ impl HotParts {
             }
             let part = self.by_key.entry(key).or_insert(HotPart { uses: 0, bytes, task: None });
             part.uses += 1;
-            // A later task's other inputs are less likely to have expired.
+            // The task is replaced now and then, because a later task's other inputs are less
+            // likely to have expired.
             if part.uses > 1 && part.uses.is_power_of_two() {
                 let mut task = task();
                 // A client's registry credentials and secrets last only as long as its operation.

@@ -34,6 +34,7 @@ pub(super) struct Worker {
     pub(super) awaiting_image: BTreeMap<Lease, QueueId>,
     /// The total demand of the tasks that have a slot.
     used: Demand,
+    /// The counted resources, such as GPUs, that its tasks have.
     pub(super) claims: Claims,
     /// How many grants are retries of actions that ran out of memory.
     memory_retries: u32,
@@ -56,8 +57,9 @@ pub(super) struct Worker {
     pub(super) reserved: Option<ReservedFor>,
     /// The number of pending recalls (requests to return a prefetched task) on its behalf.
     pub(super) recalls: u32,
-    /// The worker's current key in the `free` and `spare` sets of its queues.
-    pub(super) indexed: Option<Load>,
+    /// The worker's current key in the `with_free_slot` and `with_prefetch_room` sets of its
+    /// queues.
+    pub(super) indexed_load: Option<Load>,
     pub(super) due: Deadline,
 }
 
@@ -175,7 +177,7 @@ impl Worker {
             granted_count: 0,
             reserved: None,
             recalls: 0,
-            indexed: None,
+            indexed_load: None,
             due: Deadline::default(),
         }
     }
@@ -206,7 +208,8 @@ impl Worker {
         (may_wait && fits).then_some(Vacancy::Prefetch)
     }
 
-    /// A worker that opens slots by itself may start a prefetched task before any other has ended.
+    /// Whether `demand` fits beside all running and prefetched tasks. A worker that opens slots by
+    /// itself may start a prefetched task before any other has ended.
     fn fits_beside_all(&self, demand: Demand) -> bool {
         let waiting = self.prefetched().map(|(_, grant)| grant.need.demand);
         self.has_resources_for(waiting.fold(demand, Demand::plus))
@@ -228,8 +231,8 @@ impl Worker {
         self.grants.len() - self.awaiting_image.len()
     }
 
-    /// Whether the worker can be the suspect or the control of a health check. Only isolated
-    /// commands are run again.
+    /// Whether the worker can run probes, for its own health check or another's. That needs network
+    /// isolation, because a probe repeats a command.
     pub(super) const fn takes_probes(&self) -> bool {
         self.offer.can_probe && self.offer.is_isolated && !self.draining
     }
@@ -346,7 +349,7 @@ impl Worker {
     }
 
     /// The earliest deadline for stopping a revoked task.
-    pub(super) fn revoked_by(&self) -> Option<Duration> {
+    pub(super) fn revocation_deadline(&self) -> Option<Duration> {
         let revoked = self.grants.values().filter_map(|grant| match grant.state {
             GrantState::For(_) => None,
             GrantState::Revoked { by } => Some(by),

@@ -43,7 +43,7 @@ impl Core {
         now: Now,
         id: WorkerId,
         mut offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<(), LimitReached> {
         self.begin_event(now);
         let name: Arc<str> = offer.name.as_str().into();
@@ -88,9 +88,9 @@ impl Core {
         self.workers.insert(id, worker);
         self.worker_names.insert(name, id);
         self.update_worker_timer(id);
-        self.take_over(now, id, holdings);
+        self.take_over(now, id, held_tasks);
         self.fill_worker(now, id);
-        self.displace_after_takeover(id);
+        self.restore_priority_order(id);
         self.warm(id);
         Ok(())
     }
@@ -165,7 +165,7 @@ impl Core {
             worker.begin(lease);
             self.clear_prefetched(grant.queue, lease);
             self.reindex_worker(id);
-            self.unbind(grant.queue);
+            self.recall_last_urgent_tasks(grant.queue);
         }
         if let GrantState::For(seq) = grant.state {
             self.progressed(now, seq, progress);
@@ -196,7 +196,7 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let now_at = now.since_start;
         if worker.last_seen.max(resumed_at) + LOST_AFTER <= now_at {
-            // Only the node that relays an external worker may be gone.
+            // A silent external worker may be alive, with only its relaying node gone.
             let loss = if is_external(&worker.name) {
                 Loss::MayReturn
             } else {
@@ -205,7 +205,7 @@ impl Core {
             self.effects.push(Effect::Dismiss(id));
             return self.lose_worker(now, id, loss);
         }
-        if worker.revoked_by().is_some_and(|by| by <= now_at) {
+        if worker.revocation_deadline().is_some_and(|by| by <= now_at) {
             self.effects.push(Effect::Dismiss(id));
             let why = Loss::Gone("it did not stop a revoked task");
             return self.lose_worker(now, id, why);
@@ -337,13 +337,13 @@ impl Core {
     fn leave_queues(&mut self, now: Now, id: WorkerId) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         self.hints.remove(id);
-        let indexed = worker.indexed.take();
+        let indexed = worker.indexed_load.take();
         let reserved = worker.reserved.take();
         for queue_id in std::mem::take(&mut worker.queues) {
             let Some(queue) = self.queues.get_mut(&queue_id).or_bug() else { continue };
             if let Some(load) = indexed {
-                queue.free.remove(&load);
-                queue.spare.remove(&load);
+                queue.with_free_slot.remove(&load);
+                queue.with_prefetch_room.remove(&load);
             }
             if reserved.is_some_and(|reserved| reserved.queue == queue_id) {
                 queue.reserved = None;
@@ -369,10 +369,15 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let lost_at = worker.last_seen.max(resumed_at) + LOST_AFTER;
         let check_due_at = self.health_checks.get(&id).map(|check| check.due_at);
-        let at = [check_due_at, worker.backoff_until, worker.revoked_by(), worker.health.due_at()]
-            .into_iter()
-            .flatten()
-            .fold(lost_at, Ord::min);
+        let at = [
+            check_due_at,
+            worker.backoff_until,
+            worker.revocation_deadline(),
+            worker.health.due_at(),
+        ]
+        .into_iter()
+        .flatten()
+        .fold(lost_at, Ord::min);
         self.timers.set(TimerOwner::Worker(id), &mut worker.due, Some(at));
     }
 }

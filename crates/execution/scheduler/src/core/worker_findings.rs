@@ -8,9 +8,11 @@ use crate::findings::{DUPLICATE_WORKER, WORKER_FAILING, WorkerFindings};
 
 /// This many faults in a row are a finding.
 const MIN_FAULTS: u32 = 3;
-/// A worker that has failed is chosen last, so it may get no task with which to clear the finding.
+/// The finding expires after this time. A worker that has failed is chosen last, so it may get no
+/// task with which to clear the finding.
 const FAULT_COUNTS_FOR: Duration = Duration::from_mins(5);
-/// A restarted worker is refused for a shorter time, until its old connection has timed out.
+/// A duplicate name is a finding once it has been refused for this long. A worker that has merely
+/// restarted is refused for less, until its old connection has timed out.
 const DUPLICATE_AFTER: Duration = Duration::from_secs(10);
 
 /// The evidence from which a worker's findings are built.
@@ -44,7 +46,8 @@ impl Worker {
             let cause = format!("{} faults in a row, the last: {reason}", self.failures);
             findings.insert(WORKER_FAILING.to_owned(), cause);
         }
-        // The successor of a draining worker waits for its name.
+        // No finding for a draining worker: the other process is its successor, waiting for the
+        // name.
         if let Some(refused) = self.observations.duplicate(now).filter(|_| !self.draining)
             && refused.start + DUPLICATE_AFTER <= refused.end
         {

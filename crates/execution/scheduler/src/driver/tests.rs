@@ -239,8 +239,8 @@ async fn worker_receives_a_heartbeat_every_second() {
     let mut driver = Driver::new(Limits::default(), Arc::new(SystemIds));
     let _link = driver.attach(driver.now(), offer(1), Vec::new()).unwrap();
     let (sender, mut receiver) = mpsc::channel(8);
-    let worker = *driver.orders.keys().next().unwrap();
-    driver.orders.insert(worker, sender);
+    let worker = *driver.to_workers.keys().next().unwrap();
+    driver.to_workers.insert(worker, sender);
     let (_inbox, requests) = mpsc::channel(1);
     let group = TaskGroup::new("test");
     let stop = group.stop();

@@ -8,7 +8,7 @@
 //! `decided()` is a final result.
 
 use super::super::{
-    limits::{LEFT_GRACE, UNWATCHED_GRACE, YIELD_CHECK_EVERY},
+    limits::{CLIENT_LEFT_GRACE, UNWATCHED_GRACE, YIELD_CHECK_EVERY},
     *,
 };
 use super::world::{World, decided, submission};
@@ -60,7 +60,7 @@ fn waiting_operations_do_not_start_and_are_cancelled_after_a_minute() {
 fn the_next_build_gets_the_slot_and_a_returning_client_its_result() {
     let (mut world, worker, ids) = interrupted(Absence::Left);
     let next = world.submit(submission(9, 0, 1)).unwrap();
-    world.wait_alive(LEFT_GRACE - YIELD_CHECK_EVERY);
+    world.wait_alive(CLIENT_LEFT_GRACE - YIELD_CHECK_EVERY);
     stop_revoked(&mut world);
     assert_eq!(operations_at(&world, worker), [ids[0], next], "its client may be reconnecting");
     world.wait_alive(YIELD_CHECK_EVERY);
@@ -81,7 +81,7 @@ fn the_same_action_from_the_next_build_keeps_the_run() {
     let (mut world, worker, [running, ..]) = interrupted(Absence::Left);
     world.submit(submission(9, 0, 1));
     world.submit_known(submission(0, 0, 1));
-    world.wait_alive(2 * LEFT_GRACE);
+    world.wait_alive(2 * CLIENT_LEFT_GRACE);
     stop_revoked(&mut world);
     assert_eq!(operations_at(&world, worker)[0], running);
 }

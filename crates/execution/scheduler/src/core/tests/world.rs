@@ -639,7 +639,8 @@ impl World {
         for (id, queue) in &core.queues {
             // With several priorities, a worker may decline to prefetch; see `core/urgency.rs`.
             let idle = queue.ready.len() == 0
-                || queue.free.is_empty() && (queue.spare.is_empty() || self.priorities.len() > 1);
+                || queue.with_free_slot.is_empty()
+                    && (queue.with_prefetch_room.is_empty() || self.priorities.len() > 1);
             assert!(idle, "a slot is idle, yet work waits");
             assert!(queue.worker_count > 0 || queue.ready.len() == 0 || queue.refuses_at.is_some());
             let worker_count = core.workers.values().filter(|worker| worker.queues.contains(id));
@@ -685,11 +686,14 @@ impl World {
                 let vacancy = worker.vacancy(*queue_id, queue);
                 let load = worker.load(*id);
                 assert_eq!(
-                    queue.free.contains(&load),
+                    queue.with_free_slot.contains(&load),
                     vacancy == Some(Vacancy::Slot),
                     "{worker:?}"
                 );
-                assert_eq!(queue.spare.contains(&load), vacancy == Some(Vacancy::Prefetch));
+                assert_eq!(
+                    queue.with_prefetch_room.contains(&load),
+                    vacancy == Some(Vacancy::Prefetch)
+                );
             }
             let recalled = core.workers.values().flat_map(|other| other.grants.values());
             let recalled = recalled.filter(|grant| grant.recalled_for == Some(*id)).count();
