@@ -8,11 +8,11 @@
 //! # Why a reused folder carries nothing over
 //! 1. No code of the node still uses it. Only `ActionFolder::drop` queues it, and blocking work
 //!    holds a reference.
-//! 2. No process still has it open. `run` forbids reuse before the command starts, and allows it
-//!    only after the sandbox reports the exit of a command that had neither the host network nor a
-//!    shared cache.
-//! 3. The action could change only the parts mounted for it. Without namespaces the pool has
-//!    size 0.
+//! 2. No process still has it open. `SandboxRunner::run` forbids reuse before the command starts,
+//!    and allows it only after the sandbox reports the exit of a command that had neither the host
+//!    network nor a shared cache.
+//! 3. The action could change only the parts mounted for it. Without namespaces that does not hold,
+//!    so the pool then has size 0.
 //! 4. `reset` empties or removes each part, and the folder enters the pool only if that succeeds.
 //! 5. One action gets it, because `SparePool::take` removes it from the pool. The pool starts
 //!    empty.
@@ -73,6 +73,7 @@ pub(crate) const TREES: &str = "trees";
 pub(crate) struct Cleaner {
     /// The worker's folder, which contains the folders of actions.
     parent: PathBuf,
+    /// The number that names the next folder.
     next: AtomicU64,
     queue: mpsc::Sender<UsedFolder>,
     spare: Arc<SparePool>,
@@ -81,7 +82,7 @@ pub(crate) struct Cleaner {
 /// The pool of emptied folders.
 #[derive(Debug)]
 struct SparePool {
-    /// The store's `damage_count` when the spare folders were last checked.
+    /// The store's count of lost writes and deleted files when the spare folders were last checked.
     damage_count: AtomicU64,
     /// Each folder with the parts that exist in it.
     folders: Mutex<Vec<(PathBuf, FolderParts)>>,
@@ -150,14 +151,14 @@ impl Cleaner {
             emptier.run(folders, stop).await;
         });
         tasks.spawn("cleanup of large folders", remove_all(large_folders));
-        // A name that was used before the restart may still wait for its removal.
+        // Folders of the previous process may still await removal, so numbers start from the pid.
         let next = AtomicU64::new(u64::from(std::process::id()) << 32);
         Ok(Self { parent, next, queue, spare })
     }
 
-    /// Discards the spare folders if the store's `damage_count` has changed, because other
-    /// programs' clean-up jobs may have deleted them for being empty.
-    pub(crate) fn check_spares(&self, damage_count: u64) {
+    /// Discards the spare folders if the store has noticed more lost or deleted files. The cause
+    /// may be another program's clean-up job, which would delete these empty folders too.
+    pub(crate) fn discard_spares_if_damaged(&self, damage_count: u64) {
         let mut spares = self.spare.folders.lock().unwrap_or_else(PoisonError::into_inner);
         if self.spare.damage_count.swap(damage_count, Ordering::Relaxed) != damage_count {
             for (path, _) in spares.drain(..) {
@@ -236,7 +237,7 @@ impl ActionFolder {
             } else {
                 fs::create_dir(&path)?;
                 // The action sees this mode, which the node's umask must not change. Staging sets
-                // the others.
+                // the modes of the other parts.
                 if *part == FolderPart::Temporary {
                     fs::set_permissions(path, fs::Permissions::from_mode(DIRECTORY_MODE))?;
                 }
@@ -252,7 +253,7 @@ impl ActionFolder {
     }
 
     /// The folder's space in the store.
-    pub(crate) fn claim(&self) -> &Arc<SpaceClaim> {
+    pub(crate) fn space_claim(&self) -> &Arc<SpaceClaim> {
         &self.claim
     }
 
@@ -278,7 +279,7 @@ impl ActionFolder {
     /// that the folder is moved to on drop.
     pub(crate) fn keep(&self, space_pin: Option<ExternalPin>) -> &Path {
         if let Some(space_pin) = space_pin {
-            // An action ends once.
+            // Cannot fail, because a folder is kept at most once.
             let _ = self.kept_space.set(space_pin);
         }
         self.is_kept.store(true, Ordering::Relaxed);

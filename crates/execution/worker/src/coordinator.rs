@@ -90,7 +90,7 @@ pub struct ExecutionFacts {
     pub is_hermetic: bool,
     /// Set if a persistent worker ran the action.
     pub warm: Option<PersistentExecution>,
-    /// The command's read set, if a member's sandbox has recorded it.
+    /// The command's read set, if it was recorded. External workers record none.
     pub recording: Option<Arc<Recording>>,
 }
 

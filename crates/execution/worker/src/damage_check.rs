@@ -10,7 +10,8 @@ use bbb_disk::ExternalEntries;
 
 use crate::error::Error;
 
-/// The store's count of lost writes before an action was staged.
+/// The store's count of lost writes before an action was staged. `None` on a worker without a disk
+/// store, where the check always passes.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskDamageCheck(Option<(Arc<dyn ExternalEntries>, u64)>);
 

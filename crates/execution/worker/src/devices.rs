@@ -2,7 +2,7 @@
 //!
 //! The scheduler counts these resources, so a task normally finds its devices free. It waits here
 //! only for a task that the scheduler does not count: one that is being killed after a failover, or
-//! any under a scheduler of 0.2.0.
+//! any task if the scheduler is of release 0.2.0, which counts no resources.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
@@ -54,7 +54,7 @@ impl Devices {
             let mut grant = None;
             self.assigned.send_if_modified(|assigned| {
                 grant = self.assign(&claim, assigned);
-                // Only a release can help another task.
+                // Wakes no waiting task, because only a release can help one.
                 false
             });
             if let Some(grant) = grant {

@@ -30,6 +30,7 @@ pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
 #[derive(Clone)]
 pub struct TaskReporter {
     notify: Arc<dyn Fn(TaskUpdate) + Send + Sync>,
+    /// `None` if the task never waits for a slot.
     has_slot: Option<watch::Receiver<bool>>,
 }
 

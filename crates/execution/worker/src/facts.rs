@@ -26,6 +26,8 @@ impl FinishedCommand {
             is_cacheable: has_succeeded && !self.exit.out_of_memory && !loaded.action.do_not_cache,
             had_network,
             was_denied_network: settings.network && !had_network && options.network.is_none(),
+            // Each of these could influence the result without being in the action's digest.
+            // `cache` is a `--sandbox_cache` folder, and `warm` a persistent worker.
             is_hermetic: sandbox.isolates_files
                 && !had_network
                 && !has_tag

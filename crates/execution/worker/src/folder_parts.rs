@@ -30,7 +30,7 @@ use crate::os;
 pub(crate) enum FolderPart {
     /// The input root when no overlay is used.
     Root,
-    /// The overlay's lowest layer, which has only names.
+    /// The overlay's lowest layer, which has only names and fixes the order of directory listings.
     Lower,
     /// The overlay's upper directory, which receives the action's writes.
     Upper,
@@ -142,7 +142,8 @@ fn clear_and_check(
     new: &InodeState,
     budget: &mut Budget,
 ) -> Result<bool, Incomplete> {
-    // The kernel may still be unmounting the overlay after the action has ended.
+    // The kernel may still be unmounting the overlay after the action has ended. Its folders are
+    // therefore never reused.
     if matches!(
         part,
         FolderPart::Upper | FolderPart::Work | FolderPart::ImageUpper | FolderPart::ImageWork
@@ -153,7 +154,7 @@ fn clear_and_check(
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         return match rustix::fs::openat(folder, name, flags, Mode::empty()) {
             Ok(file) => Ok(InodeState::of(&file)?.is_pristine_file(new)),
-            // A new file could be opened, so this one was changed.
+            // Opening an untouched file would succeed, so the action has changed this one.
             Err(_) => Ok(false),
         };
     }

@@ -18,7 +18,7 @@ use crate::{cleanup::TREES, os};
 /// If the folder has such a setting and the node may not change it.
 pub fn stop_inheritance(folder: &Path) -> io::Result<()> {
     reset(&File::open(folder)?)?;
-    // The only folder of an earlier process in which new inputs are staged.
+    // The folder of staged trees survives a restart, so it may have inherited these settings.
     match File::open(folder.join(TREES)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         trees => reset(&trees?),

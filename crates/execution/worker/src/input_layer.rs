@@ -17,8 +17,8 @@ use crate::{
     settings::Settings,
 };
 
-/// A failure is the command's own if it has waited for its inputs no longer than this. Tests set
-/// deadlines for single steps, so the length of the whole execution says nothing.
+/// A command that fails after waiting longer than this for lazy inputs is retried without the
+/// layer. The limit is not relative to its duration, because tests set deadlines for single steps.
 const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(10);
 
 /// The top overlay layer of one execution.
@@ -76,26 +76,27 @@ pub(crate) async fn run(
     let loaded = Arc::clone(&prepared.loaded);
     let inputs = Arc::clone(&prepared.inputs);
     // A command that could not read an input may still exit with 0. Dropping its future kills it.
-    let mut ran = tokio::select! {
+    let mut finished = tokio::select! {
         biased;
         failure = layer.serve_reads(&inputs) => return Err(loaded.staging_error(failure).await),
-        ran = runner.run(prepared) => ran?,
+        finished = runner.run(prepared) => finished?,
     };
     let ObservedReads { reads, waited } = layer.finish();
-    if (ran.exit.timed_out || ran.exit.status.code() != 0) && waited > NEGLIGIBLE_WAIT {
-        let how = if ran.exit.timed_out { "timed out" } else { "failed" };
+    if (finished.exit.timed_out || finished.exit.status.code() != 0) && waited > NEGLIGIBLE_WAIT {
+        let how = if finished.exit.timed_out { "timed out" } else { "failed" };
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
-        ran.retry_without_layer(why, settings)?;
+        finished.retry_without_layer(why, settings)?;
     }
-    let (has_linked_output, recording) = ran.record(reads, settings).await?;
-    ran.recording = recording.map(Arc::new);
-    if has_linked_output || ran.is_kept(settings) {
+    let (has_linked_output, recording) = finished.record(reads, settings).await?;
+    finished.recording = recording.map(Arc::new);
+    // Collecting such outputs, or keeping the exec root, needs inputs that are not fetched yet.
+    if has_linked_output || finished.is_kept(settings) {
         let fetching = async { Ok(inputs.fetch_all().await) };
         if let Err(error) = within("fetching inputs", settings.fetch_deadline, fetching).await? {
             return Err(loaded.staging_error(error).await);
         }
     }
-    Ok(ran)
+    Ok(finished)
 }
 
 impl FinishedCommand {
@@ -124,7 +125,7 @@ impl FinishedCommand {
         };
         let loaded = Arc::clone(&self.prepared.loaded);
         let has_passed = self.exit.status.code() == 0 && !self.exit.timed_out;
-        let tools = self.tools(settings).filter(|_| !loaded.options.forbids_reuse);
+        let tools = self.tools_identity(settings).filter(|_| !loaded.options.forbids_reuse);
         blocking("record the reads", move || {
             let has_linked_output = loaded.has_linked_output(&upper);
             loaded.add_own_reads(&mut reads);
@@ -147,8 +148,10 @@ impl FinishedCommand {
         .await
     }
 
-    /// See [`Recording::tools`]. `None` for an image that is named by a tag, which may move.
-    fn tools(&self, settings: &Settings) -> Option<String> {
+    /// Identifies the tools that the action's digest does not cover: the host's, or the default
+    /// image. Empty if the action pins its own image. `None` rules out reuse: the host's tools are
+    /// unknown, or the image is named by a tag, which may move.
+    fn tools_identity(&self, settings: &Settings) -> Option<String> {
         let is_pinned = |image: &&String| image.contains("@sha256:");
         match (&self.prepared.image, &self.prepared.loaded.options.image) {
             (None, _) => settings.host_tools.clone().filter(|tools| !tools.is_empty()),

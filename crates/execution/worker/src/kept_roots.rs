@@ -1,10 +1,11 @@
 //! Keeps the exec roots of finished actions on the disk for debugging, as
 //! [`Settings::keep`](crate::Settings::keep) selects.
 //!
-//! Overlay layers are merged into the folder `root`, where a plain exec root is too.
+//! The whole folder of the action is kept. Overlay layers are first merged into its subfolder
+//! `root`, so that the user finds the files in the same place however they were staged.
 //!
-//! Each kept root is an [`ExternalEntry`]: it counts against the store's limit and is evicted in
-//! LRU order together with blobs.
+//! Each kept root is registered with the disk store as an [`ExternalEntry`]. It thus counts against
+//! the store's limit and is evicted in LRU order together with blobs.
 
 use std::{
     collections::HashMap,
@@ -24,16 +25,16 @@ use crate::{
     error::{Error, blocking},
     folder_parts::FolderPart,
     run::FinishedCommand,
-    scratch::measure_unshared,
+    scratch::measure_with_links_in_full,
 };
 
 /// A worker's kept exec roots and their space in the store.
 #[derive(Debug)]
 pub(crate) struct KeptRoots {
     external_entries: Arc<dyn ExternalEntries>,
-    /// Keyed by path. An entry uses a few hundred bytes of memory and a few blocks in the store, so
-    /// the store's limit bounds the map.
-    all: Mutex<HashMap<PathBuf, ExternalEntry>>,
+    /// The store's entry for each kept root. The map needs no bound of its own, because every root
+    /// takes disk space, which the store limits.
+    by_path: Mutex<HashMap<PathBuf, ExternalEntry>>,
 }
 
 impl KeptRoots {
@@ -44,11 +45,12 @@ impl KeptRoots {
         external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
-        let roots = Arc::new(Self { external_entries, all: Mutex::default() });
-        let earlier = Arc::clone(&roots);
+        let roots = Arc::new(Self { external_entries, by_path: Mutex::default() });
+        let task_roots = Arc::clone(&roots);
         let stop = tasks.stop();
         tasks.spawn("kept exec roots", async move {
-            if let Some(Err(error)) = stop.until_requested(earlier.register_existing(&folder)).await
+            if let Some(Err(error)) =
+                stop.until_requested(task_roots.register_existing(&folder)).await
             {
                 tracing::warn!(
                     error = with_causes(&error),
@@ -59,6 +61,7 @@ impl KeptRoots {
         roots
     }
 
+    /// Reserves space for the roots in `folder`, and removes those that do not fit.
     async fn register_existing(self: &Arc<Self>, folder: &Path) -> Result<(), Error> {
         let paths = match fs::read_dir(folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -83,7 +86,8 @@ impl KeptRoots {
     ) -> Result<Option<ExternalPin>, Error> {
         let from = from.to_owned();
         let usage = blocking("measure an exec root", move || {
-            measure_unshared(&from).map_err(|error| Error::fault("measure an exec root", error))
+            measure_with_links_in_full(&from)
+                .map_err(|error| Error::fault("measure an exec root", error))
         })
         .await?;
         let external_entry =
@@ -94,8 +98,8 @@ impl KeptRoots {
             };
         let pin = external_entry.pin();
         if pin.is_some() {
-            let before = self.all().insert(path.to_owned(), external_entry);
-            drop(before);
+            let replaced = self.by_path().insert(path.to_owned(), external_entry);
+            drop(replaced);
         }
         Ok(pin)
     }
@@ -107,13 +111,13 @@ impl KeptRoots {
             if let Err(error) = remove_tree(&path) {
                 tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; delete it by hand to free its space");
             }
-            let removed = Weak::upgrade(&roots).and_then(|roots| roots.all().remove(&path));
+            let removed = Weak::upgrade(&roots).and_then(|roots| roots.by_path().remove(&path));
             drop(removed);
         })
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<PathBuf, ExternalEntry>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    fn by_path(&self) -> MutexGuard<'_, HashMap<PathBuf, ExternalEntry>> {
+        self.by_path.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -125,8 +129,9 @@ async fn remove_root(path: PathBuf) -> Result<(), Error> {
 }
 
 impl FinishedCommand {
-    /// Keeps the action's folder. Returns its path after the action has fully ended, or `None` if
-    /// the store is full.
+    /// Marks the action's folder as kept, and returns the path that it will be moved to when its
+    /// last reference is dropped. Returns `None`, and keeps nothing, if the store is full. Without
+    /// `roots`, the folder does not count against the store's limit.
     pub(crate) async fn keep(
         &self,
         roots: Option<&Arc<KeptRoots>>,
@@ -150,9 +155,9 @@ impl FinishedCommand {
         }
         let mut space_pin = None;
         if let Some(roots) = roots {
-            // Release all that was reserved while the action ran, so that the folder does not count
-            // twice.
-            folder.claim().release_all().await;
+            // Release the space that was reserved for the running command's writes, so that the
+            // folder does not count twice.
+            folder.space_claim().release_all().await;
             space_pin = roots.reserve_space(folder.path(), folder.kept_path()).await?;
             if space_pin.is_none() {
                 return Ok(None);
@@ -173,7 +178,8 @@ fn merge_layers(view: &ExecRootView, to: &Path) -> io::Result<()> {
             let path = at.join(name);
             let new = to.join(&path);
             match entry.kind {
-                // Other actions would see a second link to an input.
+                // Inputs are copied, because lower layers are shared: a hard link would change the
+                // link count that other actions see.
                 FileKind::File if matches!(entry.origin, Origin::Lower(_)) => {
                     fs::copy(entry.origin.path(), &new)?;
                     fs::File::open(new)?.set_modified(entry.modified)?;

@@ -31,10 +31,11 @@ impl FinishedCommand {
             let _folder = folder;
             Ok(has_linked_input(upper, &tree))
         };
-        if self.excess.is_some() || !blocking("look for links to inputs", search).await? {
+        if self.disk_excess.is_some() || !blocking("look for links to inputs", search).await? {
             return Ok(false);
         }
-        // The scheduler allows both executions together little more than one timeout.
+        // The scheduler allows both executions together little more than one timeout. A command
+        // with the network or a device may have side effects, which must not happen twice.
         let may_repeat = self.exit.usage.wall < loaded.task.submission.timeout / 2
             && !loaded.gets_network(settings.network)
             && !loaded.options.uses_devices_or_resources();
@@ -45,8 +46,8 @@ impl FinishedCommand {
     }
 }
 
-/// Whether an input has a second link in `upper`, to which linking copies it. Visits only
-/// directories that both have. Blocks.
+/// Whether an input has a second hard link. overlayfs copies a file up before linking it, so this
+/// searches `upper`, and only in directories that `inputs` has too. Blocks.
 fn has_linked_input(upper: PathBuf, inputs: &Subtree) -> bool {
     let mut pending = vec![(upper, inputs)];
     while let Some((folder, tree)) = pending.pop() {

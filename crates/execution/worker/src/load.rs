@@ -38,8 +38,8 @@ pub struct LoadedAction {
 }
 
 impl LoadedAction {
-    /// Whether the action gets the host's network without asking, on a worker where that is
-    /// `default`.
+    /// Whether the action gets the host's network without asking. `default` says whether the worker
+    /// grants that, and the client must have the permission too.
     pub(crate) fn gets_default_network(&self, default: bool) -> bool {
         default && !self.task.submission.key.restrictions.no_network
     }
@@ -78,6 +78,8 @@ impl LoadedAction {
             inputs.directories_to_make(&command.working_directory, &command.outputs)?;
         let properties = action.properties(&command);
         let mut options = properties.options()?;
+        // A worker can declare that its host already is the image or the user that the action
+        // names. The action then runs without switching to them.
         let mut is_image_provided = false;
         for (name, _) in properties.iter().filter(|pair| is_provided(offered.iter(), *pair)) {
             if name.eq_ignore_ascii_case(IMAGE) {
@@ -86,7 +88,8 @@ impl LoadedAction {
                 options.user = None;
             }
         }
-        // Another worker got the action because its operator declares that the host has Docker.
+        // A worker that starts no Docker daemons gets such an action only if its operator declares
+        // that the host has one.
         options.uses_docker &= offered.contains(CONTAINERS);
         let ignored_properties = (properties.iter().filter(|pair| !offered.satisfies(*pair)))
             .filter_map(|(name, value)| ignored(name, value))

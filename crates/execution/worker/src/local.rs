@@ -41,7 +41,8 @@ use crate::{
 /// The part of the store that staged trees may take. The rest is for outputs and new inputs.
 const STAGED_PERCENT: u64 = 70;
 
-/// Under half, so that staged trees do not evict the blobs that they are being copied from.
+/// The same if evicted blobs cannot be fetched again. Under half, so that staged trees do not evict
+/// the blobs that they are being copied from.
 const STAGED_PERCENT_OF_ONLY_STORE: u64 = 45;
 
 /// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the
@@ -152,13 +153,14 @@ impl LocalExecutor {
         Ok(self)
     }
 
-    /// Lets actions reuse the inodes of the tools among their inputs, which macOS has scanned
-    /// already.
+    /// Lets actions reuse the inodes of the tools among their inputs, because macOS scans each new
+    /// executable file before its first start.
     ///
     /// # Errors
     /// If their folder cannot be created.
     pub fn link_tools(&mut self, external_entries: Arc<dyn ExternalEntries>) -> io::Result<()> {
-        // The cleaner may still be removing the folder of an earlier process.
+        // The name is random, because the cleaner may still be removing the folder of an earlier
+        // process.
         let folder = self.settings.folder.join(format!("tools-{:x}", bbb_sync::random()));
         self.stager.staging.link_tools(folder, external_entries)
     }
@@ -249,35 +251,37 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             .coordinator
             .begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
-        let mut ran = self.run_command(prepared).await?;
-        if ran.needs_plain_rerun(settings).await? {
+        let mut finished = self.run_command(prepared).await?;
+        if finished.needs_plain_rerun(settings).await? {
             // Dropping the logs tells their readers that this execution was discarded.
             live_logs = None;
-            ran = Box::pin(self.rerun_without_overlay(ran, report)).await?;
+            finished = Box::pin(self.rerun_without_overlay(finished, report)).await?;
         }
-        ran.check_staging_limits(settings).await?;
-        // The next task need not wait for the upload.
-        ran.prepared.devices = None;
-        self.check_space_after_failure(&ran)
-            .inspect_err(|_| ran.prepared.folder.report_command_ended())?;
+        finished.check_staging_limits(settings).await?;
+        // Release the devices now, so that the next task need not wait for the upload.
+        finished.prepared.devices = None;
+        self.check_space_after_failure(&finished)
+            .inspect_err(|_| finished.prepared.folder.report_command_ended())?;
         let times = Times { fetched, ran: clock.now() };
-        report.ran(usage::measurement(&ran.exit));
+        report.ran(usage::measurement(&finished.exit));
         let worker = FinishContext {
             settings,
             coordinator: &*self.coordinator,
             kept_roots: self.kept_roots.as_ref(),
         };
-        let finishing = ran.finish(worker, self.capabilities, clock, times, live_logs);
+        let finishing = finished.finish(worker, self.capabilities, clock, times, live_logs);
         within("storing outputs", settings.upload_deadline, finishing).await
     }
 
     async fn take_devices(&self, loaded: &LoadedAction) -> Option<Arc<DeviceGrant>> {
-        // From the action, because a scheduler of 0.2.0 does not say which devices are exclusive.
+        // The claim is computed from the action and not from the task, because a scheduler of 0.2.0
+        // does not say which devices are exclusive.
         let claim = self.devices.claim(requirement(loaded.properties().iter(), &loaded.options));
         if claim.is_empty() { None } else { Some(Arc::new(self.devices.take(claim).await)) }
     }
 
-    /// Runs the command, with the worker's caches unless its inputs are its whole file system.
+    /// Runs the command, with the folders of `--sandbox_cache` unless its inputs are its whole file
+    /// system or it uses Docker.
     async fn run_command(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let mount_point = sandbox_config::mount_point(
             &prepared,
@@ -291,24 +295,25 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             prepared.cache = Some(caches.open(&prepared.loaded.task).await?);
         }
         let cache = prepared.cache.clone();
-        let ran = tokio::select! {
+        let finished = tokio::select! {
             biased;
-            ran = input_layer::run(&self.runner, prepared, &self.settings) => ran,
+            finished = input_layer::run(&self.runner, prepared, &self.settings) => finished,
             Some(overflow) = async { Some(cache.as_ref()?.overflow().await) } => Err(overflow),
         };
-        let lacked_space =
-            ran.as_ref().map_or_else(Error::is_out_of_space, |ran| ran.excess.is_some());
+        let lacked_space = finished
+            .as_ref()
+            .map_or_else(Error::is_out_of_space, |finished| finished.disk_excess.is_some());
         if let Some((caches, cache)) = caches.zip(cache).filter(|_| lacked_space) {
             caches.discard(&cache);
         }
-        ran
+        finished
     }
 
     /// Fails if the command failed while the disk was almost full, because a retry may then
     /// succeed.
-    fn check_space_after_failure(&self, ran: &FinishedCommand) -> Result<(), Error> {
-        if ran.exit.status.code() != 0
-            && ran.excess.is_none()
+    fn check_space_after_failure(&self, finished: &FinishedCommand) -> Result<(), Error> {
+        if finished.exit.status.code() != 0
+            && finished.disk_excess.is_none()
             && !DiskSample::of(&self.settings.folder)?.shortfall(0).is_zero()
         {
             let reason = "the command failed while the worker's disk was almost full";

@@ -27,7 +27,8 @@ pub struct NodeCoordinator {
     /// The node's stores.
     pub instances: Arc<Instances>,
     /// Stores whose action cache writes straight to the bucket, without checking that the outputs
-    /// are there.
+    /// are there. They take the results whose outputs are still being written. If `None`, each
+    /// result waits for its outputs.
     pub direct_results: Option<Arc<Instances>>,
     /// The files of an instance's blobs; see [`Coordinator::local_files`].
     pub files: Option<Box<FilesOf>>,
@@ -106,7 +107,7 @@ impl NodeCoordinator {
             let stores = direct.unwrap_or(&self.instances).get(&submission.key.instance);
             match stores.action_cache.put(writer.key(execution), writer.stored(execution)).await {
                 Ok(()) => {}
-                // The client could not use the result either.
+                // An output is missing, so the client could not use the result either.
                 Err(error @ bbb_store::Error::Incomplete(_)) => {
                     return Err(Error::fault("cache the result", error));
                 }

@@ -33,7 +33,7 @@ use crate::{
     error::{Error, blocking},
     folder_parts::FolderPart,
     kept_roots::KeptRoots,
-    run::{FinishedCommand, is_too_large},
+    run::{FinishedCommand, hit_file_size_limit},
     settings::Settings,
     times::{Clock, Times},
     upload::{Hashing, OutputBlobs, PartlyHashed, Upload, assemble},
@@ -68,31 +68,37 @@ impl FinishedCommand {
         live_logs: Option<Box<dyn LiveLogs>>,
     ) -> Result<Outcome, Error> {
         let uploads_from = clock.now();
-        let keeps = self.is_kept(settings);
+        let keeps_exec_root = self.is_kept(settings);
         let function = self.prepared.loaded.task.submission.key.action.function();
-        let hashing = Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps };
+        let hashing =
+            Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps_exec_root };
         let first = hashing.clone();
-        let (ran, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
+        let (finished, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
             let (scan, partly_hashed, is_truncated) = self.collect_and_hash(&first, sandbox)?;
             Ok((self, scan, partly_hashed, is_truncated))
         })
         .await?;
         let HashedOutputs { mut result, scan, streams, upload } =
-            ran.hash_outputs(settings, hashing, scan, partly_hashed).await?;
-        let status = ran.status(&scan);
-        let facts = &ran.facts(&status, settings, sandbox);
-        let describe = || Some(metadata(&ran, settings, clock, times, uploads_from));
-        let loaded = &ran.prepared.loaded;
+            finished.hash_outputs(settings, hashing, scan, partly_hashed).await?;
+        let status = finished.status(&scan);
+        let facts = &finished.facts(&status, settings, sandbox);
+        let describe = || Some(metadata(&finished, settings, clock, times, uploads_from));
+        let loaded = &finished.prepared.loaded;
         let task = &loaded.task;
-        let is_direct = coordinator.records_with_outputs()
+        // See step 1 at the top. Only a bucket with packs, and thus with an index, can take blobs
+        // and a result in one request.
+        let records_during_upload = coordinator.records_with_outputs()
             && loaded.stores.index().is_some()
-            && upload.is_one_step()
+            && upload.fits_one_request()
             && facts.is_cacheable;
         // If the store gets copies, the exec root retains its files, so no space moves to the
         // store.
-        let store = upload.store(&loaded.stores, (!keeps).then(|| &**ran.prepared.folder.claim()));
-        if is_direct {
-            ran.prepared.damage_check.check()?;
+        let store = upload.store(
+            &loaded.stores,
+            (!keeps_exec_root).then(|| &**finished.prepared.folder.space_claim()),
+        );
+        if records_during_upload {
+            finished.prepared.damage_check.check()?;
             result.execution_metadata = describe();
             if refused_if_too_large(&result).is_some() {
                 store.await?;
@@ -104,7 +110,7 @@ impl FinishedCommand {
             store.await?;
             result.execution_metadata = describe();
         }
-        ran.prepared.damage_check.check()?;
+        finished.prepared.damage_check.check()?;
         // A truncated log is dropped instead, so that readers see it as cut.
         if !is_truncated && let Some((live_logs, (stdout, stderr))) = live_logs.zip(streams) {
             live_logs.end(stdout, stderr);
@@ -113,13 +119,14 @@ impl FinishedCommand {
         if let Some(refused) = refused_if_too_large(&result) {
             return Ok(refused);
         }
-        if !is_direct {
+        if !records_during_upload {
             coordinator
                 .record(FinishedExecution { task, facts, result: &result }, UploadState::Stored)
                 .await?;
         }
-        let kept_path = if keeps { ran.keep_and_log(kept_roots).await? } else { None };
-        let message = ran.message(scan, facts, kept_path);
+        let kept_path =
+            if keeps_exec_root { finished.keep_and_log(kept_roots).await? } else { None };
+        let message = finished.message(scan, facts, kept_path);
         let response = reapi::ExecuteResponse {
             result: Some(result),
             status: Some(status),
@@ -184,7 +191,7 @@ impl FinishedCommand {
         hashing: &Hashing,
         sandbox: Capabilities,
     ) -> Result<(OutputScan, PartlyHashed, bool), Error> {
-        let (mut scan, is_truncated) = match self.excess {
+        let (mut scan, is_truncated) = match self.disk_excess {
             None => (self.scan(sandbox)?, false),
             // Discard the outputs, because there is no space for them.
             Some(_) => (OutputScan::default(), truncate_streams(&hashing.folder, sandbox)?),
@@ -247,8 +254,10 @@ impl FinishedCommand {
         if self.exit.out_of_memory {
             notes.push("the memory limit killed a process of the action".into());
         }
-        notes.extend(self.excess.map(|excess| format!("killed for writing too much: {excess}")));
-        if self.excess.is_none() && is_too_large(self.exit.status) {
+        notes.extend(
+            self.disk_excess.map(|excess| format!("killed for writing too much: {excess}")),
+        );
+        if self.disk_excess.is_none() && hit_file_size_limit(self.exit.status) {
             notes.push("a file may not become larger than the worker's --cache_size".into());
         }
         if facts.was_denied_network {
@@ -308,7 +317,7 @@ fn truncate_streams(folder: &ActionFolder, sandbox: Capabilities) -> Result<bool
 }
 
 fn metadata(
-    ran: &FinishedCommand,
+    finished: &FinishedCommand,
     settings: &Settings,
     clock: Clock,
     times: Times,
@@ -316,32 +325,33 @@ fn metadata(
 ) -> reapi::ExecutedActionMetadata {
     let at = |time| Some(to_timestamp(time));
     let now = clock.now();
-    let image = ran.prepared.image.as_ref().map(|image| image.pinned.as_str());
+    let image = finished.prepared.image.as_ref().map(|image| image.pinned.as_str());
     let texts = [
-        ("source", ran.prepared.loaded.command.source_file()),
+        ("source", finished.prepared.loaded.command.source_file()),
         ("image", image),
-        ("persistent_worker", ran.prepared.persistent_worker.as_deref()),
-        ("input_layer", ran.prepared.input_layer.as_ref().map(|_| "used")),
+        ("persistent_worker", finished.prepared.persistent_worker.as_deref()),
+        ("input_layer", finished.prepared.input_layer.as_ref().map(|_| "used")),
         (
             "sandbox_cache",
-            (ran.prepared.cache.as_ref()).map(|it| if it.is_shared { "shared" } else { "empty" }),
+            (finished.prepared.cache.as_ref())
+                .map(|it| if it.is_shared { "shared" } else { "empty" }),
         ),
         ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
     ];
-    let ran_from = ran.exit.started.clamp(times.fetched, times.ran);
+    let ran_from = finished.exit.started.clamp(times.fetched, times.ran);
     reapi::ExecutedActionMetadata {
         worker: settings.worker.clone(),
-        queued_timestamp: at(ran.prepared.loaded.task.queued_at.min(clock.started())),
+        queued_timestamp: at(finished.prepared.loaded.task.queued_at.min(clock.started())),
         worker_start_timestamp: at(clock.started()),
         input_fetch_start_timestamp: at(clock.started()),
         input_fetch_completed_timestamp: at(times.fetched),
         execution_start_timestamp: at(ran_from),
         execution_completed_timestamp: at(times.ran),
-        virtual_execution_duration: Some(to_duration(ran.exit.usage.wall)),
+        virtual_execution_duration: Some(to_duration(finished.exit.usage.wall)),
         output_upload_start_timestamp: at(uploads_from),
         output_upload_completed_timestamp: at(now),
         worker_completed_timestamp: at(now),
-        auxiliary_metadata: vec![usage::to_any(&ran.exit.usage, &texts)],
+        auxiliary_metadata: vec![usage::to_any(&finished.exit.usage, &texts)],
     }
 }
 

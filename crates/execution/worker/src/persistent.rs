@@ -41,7 +41,8 @@ use crate::{
     settings::Settings,
 };
 
-/// Gives actions with marked tools to persistent workers, and all others to a [`SandboxRunner`].
+/// Gives actions whose client has marked inputs as tools (`bazel_tool_input`) to persistent
+/// workers, and all others to a [`SandboxRunner`].
 pub struct PersistentRunner {
     pub(crate) plain: SandboxRunner,
     /// `None` if persistent workers are off.
@@ -101,12 +102,12 @@ impl Runner for PersistentRunner {
             self.serve(pool, &PersistentAction::of(&prepared, sandbox_config, sandbox).await?).await
         };
         match served.await {
-            Ok((Served { exit, note, warm }, kept)) => {
-                // The process now counts as idle, and no longer as the action's.
+            Ok((Served { exit, note, warm }, idle)) => {
+                // The process's memory now counts as that of an idle process, not as the action's.
                 drop(memory);
                 pool.count_action(Some(&warm));
-                if let Some(kept) = kept {
-                    pool.put(kept);
+                if let Some(idle) = idle {
+                    pool.put(idle);
                 }
                 prepared.set_persistent_worker_note(format!("used: {note}"));
                 Ok(FinishedCommand {
@@ -159,7 +160,7 @@ impl PersistentRunner {
         if let Some(mut process) = idle {
             let Err(reason) = process.resume(action).await else {
                 let (served, process) =
-                    self.call_or_kill(process, action, /* is_trial */ false).await?;
+                    self.call_or_kill(process, action, /* is_protocol_trial */ false).await?;
                 return Ok((
                     served,
                     process.map(|process| IdleProcess::new(permit, &action.key, process)),
@@ -168,12 +169,13 @@ impl PersistentRunner {
             tracing::debug!(%reason, "Replacing a persistent worker");
             process.end().await?;
         }
-        let is_trial = protocols.len() > 1;
+        // The tool's protocol is not known yet, so a failure may only mean a wrong guess.
+        let is_protocol_trial = protocols.len() > 1;
         let mut reasons = Vec::new();
         for protocol in protocols {
             let process =
                 WorkerProcess::start(&self.plain, &self.cleaner, action, protocol).await?;
-            match self.call_or_kill(process, action, is_trial).await {
+            match self.call_or_kill(process, action, is_protocol_trial).await {
                 Ok((served, process)) => {
                     if !served.exit.timed_out {
                         pool.record_protocol(&action.key, protocol);
@@ -183,7 +185,7 @@ impl PersistentRunner {
                         process.map(|process| IdleProcess::new(permit, &action.key, process)),
                     ));
                 }
-                Err(Declined::Because(reason)) if is_trial => {
+                Err(Declined::Because(reason)) if is_protocol_trial => {
                     reasons.push(format!("with {protocol}, {reason}"));
                 }
                 Err(declined) => return Err(declined),
@@ -200,9 +202,9 @@ impl PersistentRunner {
         &self,
         mut process: WorkerProcess,
         action: &PersistentAction<'_>,
-        is_trial: bool,
+        is_protocol_trial: bool,
     ) -> Result<(Served, Option<WorkerProcess>), Declined> {
-        match self.run_request(&mut process, action, is_trial).await {
+        match self.run_request(&mut process, action, is_protocol_trial).await {
             Ok(served) if !served.exit.timed_out => Ok((served, Some(process))),
             served => {
                 process.end().await?;
@@ -217,7 +219,7 @@ impl PersistentRunner {
         &self,
         process: &mut WorkerProcess,
         action @ PersistentAction { prepared, .. }: &PersistentAction<'_>,
-        is_trial: bool,
+        is_protocol_trial: bool,
     ) -> Result<Served, Declined> {
         const WHAT: &str = "store the outputs of a persistent worker";
         let warm = PersistentExecution {
@@ -226,11 +228,12 @@ impl PersistentRunner {
             follows_edit: process.changes.edited > 0,
         };
         let folder = &prepared.folder;
-        let monitored = self.plain.disk_monitor.begin(folder.path(), Arc::clone(folder.claim()));
+        let monitored =
+            self.plain.disk_monitor.begin(folder.path(), Arc::clone(folder.space_claim()));
         let started = SystemTime::now();
         let timeout = prepared.loaded.task.submission.timeout;
-        let reply = time::timeout(timeout, process.call(&action.request, is_trial)).await;
-        if let Some(excess) = monitored.found_full().await? {
+        let reply = time::timeout(timeout, process.call(&action.request, is_protocol_trial)).await;
+        if let Some(excess) = monitored.excess_if_disk_was_full().await? {
             return decline(excess.to_string());
         }
         let Ok(reply) = reply else {

@@ -36,16 +36,18 @@ pub struct PreparedAction {
     /// Lines for the message of the response.
     pub notes: Vec<String>,
     pub(crate) image: Option<StagedImage>,
-    /// The layer that the command is to run below.
+    /// The FUSE layer that records the command's reads or serves lazy inputs, if it has one.
     pub input_layer: Option<Arc<dyn InputLayer>>,
     /// Runs the command in the place of the worker's usual sandbox.
     pub sandbox: Option<Arc<dyn Sandbox>>,
     /// The staged files behind `root`.
     pub inputs: Arc<StagedInputs>,
-    /// For an action with a marked tool: whether a persistent worker ran it, and why not.
+    /// For an action that asks for a persistent worker: a text that says whether one ran it, or why
+    /// none did.
     pub(crate) persistent_worker: Option<String>,
     /// Set while the command runs, if it takes counted resources.
     pub(crate) devices: Option<Arc<DeviceGrant>>,
+    /// The folders of `--sandbox_cache`, if the command gets them.
     pub(crate) cache: Option<Arc<CacheGuard>>,
     pub(crate) folder: SharedFolder,
     pub(crate) damage_check: DiskDamageCheck,

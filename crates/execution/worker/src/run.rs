@@ -59,7 +59,7 @@ pub struct FinishedCommand {
     pub(crate) mount_point: PathBuf,
     pub(crate) exit: Exit,
     /// Set if the command wrote more than the available space.
-    pub(crate) excess: Option<DiskExcess>,
+    pub(crate) disk_excess: Option<DiskExcess>,
     /// Set if the machine ran out of memory on the last attempt. The client then gets this error
     /// together with the command's output, which shows what was killed.
     pub(crate) memory_fault: Option<String>,
@@ -77,7 +77,7 @@ impl FinishedCommand {
             prepared,
             mount_point,
             exit,
-            excess: None,
+            disk_excess: None,
             memory_fault: None,
             warm: None,
             recording: None,
@@ -93,7 +93,7 @@ impl FinishedCommand {
     /// is not.
     pub(crate) fn is_kept(&self, settings: &Settings) -> bool {
         let has_succeeded = self.exit.status.code() == 0 && !self.exit.timed_out;
-        settings.keep.keeps(has_succeeded) && self.excess.is_none()
+        settings.keep.keeps(has_succeeded) && self.disk_excess.is_none()
     }
 }
 
@@ -142,8 +142,8 @@ impl Runner for SandboxRunner {
         prepared.notes.extend(sandbox_config.fall_back_from_bridge(&**sandbox).await);
         let mount_point = sandbox_config.mount_point.clone();
         // Through a Unix socket on the host's network or in a shared cache, the action could pass
-        // open files to other processes.
-        let is_isolated = sandbox_config.network != Network::Host
+        // open files to other processes. They could then reach the next action in its folder.
+        let may_reuse_folder = sandbox_config.network != Network::Host
             && sandbox_config.caches.is_empty()
             && own_sandbox.is_none();
         let (alive, all_exited) = oneshot::channel();
@@ -160,24 +160,28 @@ impl Runner for SandboxRunner {
             .timeout
             .saturating_add(request.grace)
             .saturating_add(SANDBOX_GRACE);
-        let mut monitored =
-            self.disk_monitor.begin(prepared.folder.path(), Arc::clone(prepared.folder.claim()));
+        let mut monitored = self
+            .disk_monitor
+            .begin(prepared.folder.path(), Arc::clone(prepared.folder.space_claim()));
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive this call.
         prepared.folder.set_reusable(false);
-        let ran = tokio::select! {
+        let ended = tokio::select! {
             biased;
-            ran = tokio::time::timeout(limit, sandbox.run(request)) => ran,
+            ended = tokio::time::timeout(limit, sandbox.run(request)) => ended,
             // Dropping the sandbox's future kills the command.
             excess = monitored.exceeded() => return prepared.await_kill(excess, all_exited, started, mount_point).await,
         };
-        match ran {
+        match ended {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
-                prepared.folder.set_reusable(is_isolated);
+                prepared.folder.set_reusable(may_reuse_folder);
                 let excess = check_disk_usage(&exit, &monitored).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
-                Ok(FinishedCommand { excess, ..FinishedCommand::new(prepared, mount_point, exit) })
+                Ok(FinishedCommand {
+                    disk_excess: excess,
+                    ..FinishedCommand::new(prepared, mount_point, exit)
+                })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
                 if prepared.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
@@ -191,7 +195,7 @@ impl Runner for SandboxRunner {
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
                 // A command that has survived the kill of some process may have had all its
-                // effects.
+                // effects. The scheduler must know that before it decides on a retry.
                 let runs_once = prepared.loaded.task.submission.runs_once;
                 if matches!(exit.status, Status::Exited(code) if code == 0 || runs_once) {
                     prepared.folder.report_command_ended();
@@ -270,7 +274,7 @@ impl PreparedAction {
             return Err(Error::Late { phase: "killing the command", limit: SANDBOX_GRACE });
         }
         Ok(FinishedCommand {
-            excess: Some(excess),
+            disk_excess: Some(excess),
             ..FinishedCommand::new(self, mount_point, killed(started))
         })
     }
@@ -307,11 +311,11 @@ async fn check_disk_usage(
     monitored: &MonitoredAction,
 ) -> Result<Option<DiskExcess>, Error> {
     let has_failed = exit.status.code() != 0 && !exit.timed_out;
-    match monitored.found_full().await? {
+    match monitored.excess_if_disk_was_full().await? {
         Some(excess) if has_failed && excess.is_actions_fault() => Ok(Some(excess)),
         Some(excess) => Err(Error::RanOutOfSpace(excess.to_string())),
         // A sparse file can be too large without taking any space.
-        None if has_failed && is_too_large(exit.status) => {
+        None if has_failed && hit_file_size_limit(exit.status) => {
             Ok(Some(monitored.excess().await?).filter(DiskExcess::is_actions_fault))
         }
         None => Ok(None),
@@ -319,7 +323,7 @@ async fn check_disk_usage(
 }
 
 /// Whether the command was killed for exceeding the file size limit.
-pub(crate) fn is_too_large(status: Status) -> bool {
+pub(crate) fn hit_file_size_limit(status: Status) -> bool {
     const XFSZ: i32 = Signal::XFSZ.as_raw();
     // A shell reports a child's fatal signal as 128 plus its number.
     matches!(status, Status::Signaled(XFSZ)) || status == Status::Exited(128 + XFSZ)

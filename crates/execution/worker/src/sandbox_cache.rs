@@ -35,14 +35,15 @@ use crate::{
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 const PAUSE_PER_MEASURING: u32 = 20;
 
-/// A larger folder is replaced by an empty one. One that is always in use would never be evicted.
+/// A larger folder is replaced by an empty one, because a folder that is always in use would never
+/// be evicted.
 const MAX_PERCENT_OF_STORE: u64 = 50;
 
 /// All cache folders of a worker.
 #[derive(Debug)]
 pub(crate) struct SandboxCaches {
     /// Where commands see the subfolders.
-    points: Vec<PathBuf>,
+    mount_points: Vec<PathBuf>,
     parent: PathBuf,
     /// Numbers the folders. It starts at the current time, because the folders of the last process
     /// may still await their removal.
@@ -52,7 +53,7 @@ pub(crate) struct SandboxCaches {
     current: Mutex<HashMap<SharingKey, Arc<CacheFolder>>>,
     /// Held while a folder is created, so that the first actions with one key get the same one.
     creating: tokio::sync::Mutex<()>,
-    /// Each use until its folder has been measured after its end.
+    /// A clone of each guard, kept until its action has ended and the folder was measured again.
     unmeasured: Mutex<Vec<Arc<CacheGuard>>>,
     has_unmeasured: Notify,
 }
@@ -62,8 +63,9 @@ pub(crate) struct SandboxCaches {
 struct SharingKey {
     instance: InstanceName,
     restrictions: Restrictions,
+    /// Changes when an operator withdraws results, so that files from before are not used either.
     trust_epoch: u64,
-    /// See [`ExternalEntries::damage_count`].
+    /// Rises when the disk loses writes or files, which may have damaged the older folders.
     damage_count: u64,
 }
 
@@ -89,13 +91,13 @@ impl SandboxCaches {
     /// Keeps the folders in `parent`, which its owner empties at each start, and measures them in
     /// `tasks`.
     pub(crate) fn start(
-        points: Vec<PathBuf>,
+        mount_points: Vec<PathBuf>,
         parent: PathBuf,
         store: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
         let caches = Arc::new(Self {
-            points,
+            mount_points,
             parent,
             next_number: (UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).into(),
             store,
@@ -168,7 +170,7 @@ impl SandboxCaches {
             folder: folder.join(index.to_string()),
             point: point.clone(),
         };
-        self.points.iter().enumerate().map(mount).collect()
+        self.mount_points.iter().enumerate().map(mount).collect()
     }
 
     /// Gives the folder to no further action.

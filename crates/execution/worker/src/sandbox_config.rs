@@ -40,23 +40,27 @@ impl SandboxConfig {
 impl SandboxRunner {
     /// Fails if this worker cannot give the action the sandbox that it asks for.
     pub(crate) fn sandbox_config(&self, prepared: &PreparedAction) -> Result<SandboxConfig, Error> {
-        let probe = self.sandbox.probe();
+        let features = self.sandbox.probe();
         let options = &prepared.loaded.options;
-        if prepared.loaded.is_recheck() && !probe.capabilities.isolates_network {
+        if prepared.loaded.is_recheck() && !features.capabilities.isolates_network {
             let why = "a recheck must not have the network, and the worker has no namespaces";
             return Err(Error::Refused(why.into()));
         }
         Ok(SandboxConfig {
-            mount_point: mount_point(prepared, self.input_root.as_deref(), probe.capabilities)?,
+            mount_point: mount_point(prepared, self.input_root.as_deref(), features.capabilities)?,
             caches: prepared.cache.iter().flat_map(|cache| cache.mounts.clone()).collect(),
-            limits: action_limits(self.limits, options, probe.limits),
-            network: network(options, prepared.loaded.gets_default_network(self.network), probe)?,
+            limits: action_limits(self.limits, options, features.limits),
+            network: network(
+                options,
+                prepared.loaded.gets_default_network(self.network),
+                features,
+            )?,
         })
     }
 }
 
-/// Refuses an action that needs namespaces which the sandbox lacks. Before the start, that costs
-/// the action no attempt.
+/// Refuses an action that needs namespaces which the sandbox lacks. It is called before the command
+/// starts, so that the refusal costs the action no attempt.
 pub(crate) fn check_capabilities(
     prepared: &PreparedAction,
     input_root: Option<&Path>,
@@ -70,7 +74,7 @@ pub(crate) fn check_capabilities(
     mount_point(prepared, input_root, sandbox).map(drop)
 }
 
-/// Lowers the worker's `limits` to what the action asks for.
+/// Lowers the worker's `limits` to what the action asks for. A request of 0 means none.
 fn action_limits(limits: Limits, options: &ActionOptions, enforcement: Enforcement) -> Limits {
     let lower = |limit: Option<u64>, requested: u64| match requested {
         0 => limit,
@@ -92,11 +96,11 @@ fn action_limits(limits: Limits, options: &ActionOptions, enforcement: Enforceme
 fn network(
     options: &ActionOptions,
     default: bool,
-    probe: &SandboxFeatures,
+    features: &SandboxFeatures,
 ) -> Result<Network, Error> {
     let unable = |why: &str| Err(Error::Unable(why.to_owned()));
     match options.network {
-        Some(true) if probe.forbids_network => unable(
+        Some(true) if features.forbids_network => unable(
             "worker forbids the network (--platform=network=off), and the action asks for it",
         ),
         Some(true) if options.is_bridged => Ok(Network::Bridge),
@@ -105,8 +109,8 @@ fn network(
     }
 }
 
-/// The exec root's mount point: the action's choice, or else the worker's, or else that of the
-/// cache.
+/// The exec root's mount point: the action's choice, or else the worker's, or else the default that
+/// the cluster's cache uses, which the task's requirement states.
 pub(crate) fn mount_point(
     PreparedAction { loaded, image, .. }: &PreparedAction,
     default: Option<&Path>,

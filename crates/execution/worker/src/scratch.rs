@@ -20,7 +20,7 @@ mod pace;
 
 pub(crate) use claim::SpaceClaim;
 pub(crate) use excess::DiskExcess;
-pub(crate) use measure::{BLOCK_BYTES, measure, measure_unshared};
+pub(crate) use measure::{BLOCK_BYTES, measure, measure_with_links_in_full};
 pub(crate) use monitor::{DiskMonitor, MonitoredAction};
 
 /// The unique ID of a watched action.

@@ -207,11 +207,11 @@ impl WorkerLoop {
     fn on_connection_event(&mut self, event: ConnectionEvent) {
         match event {
             ConnectionEvent::Due => {
-                self.connection.attach(self.table.holdings(), self.table.is_draining());
+                self.connection.attach(self.table.held_tasks(), self.table.is_draining());
             }
             ConnectionEvent::Attached => {
                 self.table.attached();
-                // The offer has the number of slots at the start.
+                // The offer states the initial number of slots, so report the current one.
                 if self.auto.is_some() {
                     self.table.resize(self.table.usage().slots);
                 }

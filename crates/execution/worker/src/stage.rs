@@ -73,8 +73,8 @@ impl Stager for InputStager {
         // Hard links are cheaper than copies at any size, but an overlay is not.
         let is_cheaper_to_copy = self.staging.can_overlay(&loaded.inputs)
             && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
-        let may_share = !is_cheaper_to_copy && !loaded.options.plain_staging;
-        self.prepare(loaded, may_share, None, report).await
+        let may_share_layers = !is_cheaper_to_copy && !loaded.options.plain_staging;
+        self.prepare(loaded, may_share_layers, None, report).await
     }
 }
 
@@ -83,14 +83,14 @@ impl InputStager {
     pub(crate) fn start(
         settings: &Settings,
         coordinator: Arc<dyn Coordinator>,
-        probe: &SandboxFeatures,
+        features: &SandboxFeatures,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
-        // Reuse is safe if an action can only reach the parts mounted for it.
-        let spare = if probe.capabilities.isolates_files { settings.spare_folders } else { 0 };
+        // Reusing folders is safe if an action can only reach the parts mounted for it.
+        let spare = if features.capabilities.isolates_files { settings.spare_folders } else { 0 };
         // The cleaner creates the folder in which the staging methods are probed.
         let cleaner = Cleaner::start(settings.folder.clone(), spare, tasks)?;
-        let choice = StagingChoice::find(&settings.folder, probe, settings.hard_link_inputs);
+        let choice = StagingChoice::find(&settings.folder, features, settings.hard_link_inputs);
         Ok(Self {
             staging: Staging::new(choice),
             cleaner: Arc::new(cleaner),
@@ -120,7 +120,8 @@ impl InputStager {
         };
         // A failure that the layer may have caused needs a second attempt, without it.
         let has_fallback = !submission.runs_once && loaded.task.attempt == 1;
-        // A layer can spare an execution or a download as soon as one input may stay unread.
+        // A layer can spare an execution or a download only if some input may stay unread, which is
+        // unlikely for a single small file.
         let is_trivial = loaded.inputs.totals().files <= 1
             && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
         self.staging.can_overlay(&loaded.inputs)
@@ -129,29 +130,30 @@ impl InputStager {
             && !(loaded.options.plain_staging || needs_whole_tree || is_plain_wanted || is_trivial)
     }
 
-    /// Stages an action for which [`Self::allows_layer`] is true. With `ahead`, which must include
-    /// [`LoadedAction::add_own_reads`], other files stay unwritten, and the layer must hide them.
+    /// Stages an action for which [`Self::allows_layer`] is true. With `prefetch`, which must
+    /// include [`LoadedAction::add_own_reads`], only those files are written, and the layer must
+    /// serve the others on demand.
     ///
     /// # Errors
     /// As [`Stager::stage`].
     pub async fn stage_for_layer(
         &self,
         loaded: LoadedAction,
-        ahead: Option<ReadSet>,
+        prefetch: Option<ReadSet>,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
-        self.prepare(loaded, /* may_share */ true, ahead, report).await
+        self.prepare(loaded, /* may_share_layers */ true, prefetch, report).await
     }
 
     async fn prepare(
         &self,
         loaded: LoadedAction,
-        may_share: bool,
+        may_share_layers: bool,
         prefetch: Option<ReadSet>,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
         if let Some(store) = &self.store {
-            self.cleaner.check_spares(store.damage_count());
+            self.cleaner.discard_spares_if_damaged(store.damage_count());
         }
         within("fetching inputs", self.deadline, async {
             let task = &loaded.task;
@@ -162,7 +164,7 @@ impl InputStager {
                 tree: loaded.inputs.clone(),
                 directories: loaded.directories.clone(),
                 outputs: loaded.command.outputs.iter().map(|it| it.path.clone()).collect(),
-                may_share,
+                may_share: may_share_layers,
                 prefetch,
                 sources: BlobSources {
                     instance: task.submission.key.instance.clone(),
@@ -183,7 +185,8 @@ impl InputStager {
     }
 }
 
-/// The size of the inputs as the scheduler counts them, with a persistent worker among them.
+/// The size of the inputs as the scheduler counts them. A persistent worker adds a fixed size,
+/// which stands for the cost of starting it.
 fn needed_bytes(loaded: &LoadedAction) -> u64 {
     let tool_bytes = loaded.properties().get(PERSISTENT_WORKER_KEY).map_or(0, |_| TOOL_PART_BYTES);
     loaded.inputs.totals().bytes.saturating_add(tool_bytes)

@@ -39,10 +39,11 @@ const RENAME_HINT: &str = "if the command renames an input directory, which an o
                            a cross-device link, give it the platform property staging=plain";
 
 impl FinishedCommand {
-    /// Adds the remedy to the message of a command that an overlay or hard links may have failed.
+    /// Adds the remedy to the message of a command that may have failed because of an overlay or
+    /// hard links.
     ///
     /// # Errors
-    /// If the input layer may have failed it, so that it runs again without one.
+    /// If the input layer may have caused the failure. The task is then retried without the layer.
     pub(crate) async fn check_staging_limits(&mut self, settings: &Settings) -> Result<(), Error> {
         let is_overlay = matches!(self.prepared.root, ExecRoot::Overlay { .. });
         if self.exit.status.code() == 0 || !(is_overlay || self.prepared.inputs.are_hard_links()) {
@@ -61,9 +62,11 @@ impl FinishedCommand {
             .await?;
         if is_unreadable || self.exit.status.code() == Status::Signaled(Signal::BUS.as_raw()).code()
         {
+            // The staged files may be damaged, so later actions must not share them.
             self.prepared.inputs.retire();
         }
-        // The layer brings an overlay also to small trees, and inode numbers beyond 32 bits.
+        // The layer can cause both errors: it needs an overlay even for a small tree (`EXDEV`), and
+        // makes inode numbers exceed 32 bits (`EOVERFLOW`).
         if self.prepared.input_layer.is_some() && (is_rename || is_overflow) {
             let why = "the command failed with an error that the layer of --reuse and --lazy_inputs can cause";
             return self.retry_without_layer(why.into(), settings);

@@ -53,6 +53,7 @@ impl OutputBlobs {
         // The empty blob is always there.
         let mut digests: Vec<_> =
             self.0.keys().filter(|digest| !digest.is_empty()).copied().collect();
+        // Small outputs are cheaper to write again than to look up.
         if digests.iter().map(Digest::size_bytes).sum::<u64>() > settings.unasked_upload_bytes {
             let missing = stores.cas.find_missing(&digests).await;
             digests = missing.map_err(|error| Error::fault("look for outputs", error))?;
@@ -72,7 +73,7 @@ pub(crate) struct Upload {
 
 impl Upload {
     /// Whether all blobs can share one request to the bucket, and the result with them.
-    pub(crate) fn is_one_step(&self) -> bool {
+    pub(crate) fn fits_one_request(&self) -> bool {
         self.transfers.is_single_group()
     }
 
@@ -106,7 +107,7 @@ pub(crate) struct Hashing {
     pub(crate) keep: bool,
 }
 
-/// The digest of a file, and the file if it is to be handed over.
+/// The digest of a file, and the file to store; `None` for an unchanged input.
 type Hashed = (Digest, Option<HashedFile>);
 
 /// The first batch of hashed files, and the files still to hash.

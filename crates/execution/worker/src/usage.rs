@@ -33,7 +33,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 ///   other way to learn it.
 /// - `image` is the reference by digest of the image that it ran in; without one, `host_tools` is
 ///   the fingerprint of the worker's tools.
-/// - `persistent_worker` says whether one ran an action with a marked tool, and why not.
+/// - `persistent_worker` says whether one ran an action that asked for it, or why none did.
 /// - `input_layer` is `used` if it ran below the layer of `--reuse` or `--lazy_inputs`.
 /// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck or a probe
 ///   there.

@@ -11,9 +11,10 @@ use crate::coordinator::FinishedExecution;
 pub struct ResultWriter<'a> {
     /// Its name in the cluster.
     pub name: &'a str,
-    /// The verified identity of an external worker; empty for a member.
+    /// The verified identity of an external worker; empty for a node's own worker.
     pub identity: &'a str,
-    /// Whether the worker is trusted when it reports an execution as hermetic.
+    /// Whether the worker is trusted when it reports an execution as hermetic. Only then may its
+    /// results be cached outside their client's scope.
     pub may_share: bool,
 }
 
@@ -24,11 +25,13 @@ impl ResultWriter<'_> {
         FinishedExecution { task, facts, .. }: FinishedExecution<'a>,
     ) -> Option<&'a str> {
         let restrictions = &task.submission.key.restrictions;
+        // A scoped client cannot forge a hermetic result, so its policy may let everybody have it.
         let is_shared = restrictions.shares && facts.is_hermetic && self.may_share;
         restrictions.scope.as_deref().filter(|_| !is_shared)
     }
 
-    /// The key of the result in the action cache.
+    /// The key of the result in the action cache. A command that was denied the network gets a
+    /// separate key, so that clients with the network are not served its result.
     pub(super) fn key(self, execution: FinishedExecution<'_>) -> Digest {
         let action = execution.task.submission.key.action;
         let action =

@@ -13,14 +13,14 @@ use tokio::time::timeout;
 /// How long the lookup may delay a retry.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Times between nodes are truncated to this.
+/// Timestamps are truncated to this precision when they are sent between nodes.
 const PRECISION: Duration = Duration::from_micros(1);
 
 /// The outcome of a retry that need not run. `None` also if the lookup fails, since running the
 /// action is always right.
 pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcome> {
     let submission = &task.submission;
-    // Actions that are not mergeable set `do_not_cache`.
+    // Actions that are not mergeable set `do_not_cache`, so they have no cached result.
     if !submission.is_retry || !submission.mergeable {
         return None;
     }
@@ -33,6 +33,7 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
         cache = Arc::new(Scoped::new(cache, Arc::clone(scope), lifetime));
     }
     if submission.key.restrictions.no_network {
+        // Results of commands that were denied the network have separate keys.
         cache = Arc::new(WithOffline(cache));
     }
     let result = match timeout(LOOKUP_DEADLINE, cache.get(action)).await.ok()? {
@@ -43,15 +44,15 @@ pub(crate) async fn look_up(instances: &Instances, task: &Task) -> Option<Outcom
         }
     };
     // With `skip_cache_lookup`, the result must not have been visible before the request.
-    let is_own = is_result_of(task, &result);
-    if !is_own && !submission.accepts_cached {
+    let is_from_this_operation = is_result_of(task, &result);
+    if !is_from_this_operation && !submission.accepts_cached {
         return None;
     }
     let mut result = Arc::unwrap_or_clone(result);
     Provenance::remove(&mut result);
     let response = reapi::ExecuteResponse {
         result: Some(result),
-        cached_result: !is_own,
+        cached_result: !is_from_this_operation,
         ..reapi::ExecuteResponse::default()
     };
     Some(Outcome::Decided(response.encode_to_vec().into()))

@@ -29,8 +29,8 @@ impl BackgroundHistory {
 }
 
 impl NodeCoordinator {
-    /// Does nothing for an execution without a recording. A failure only makes a later action run,
-    /// or fetch more.
+    /// Stores the execution's read set, if it has one. A failure is only logged: at worst a later
+    /// action misses a reuse, or fetches more inputs.
     pub(super) async fn add_to_history(
         &self,
         writer: ResultWriter<'_>,

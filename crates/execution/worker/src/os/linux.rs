@@ -31,7 +31,8 @@ pub(crate) fn inode_flags(file: &OwnedFd) -> Option<u32> {
     ioctl_getflags(file).ok().map(|flags| flags.bits())
 }
 
-/// Does what `chattr +T` does.
+/// Makes ext4 spread new subdirectories of `folder` over block groups (`chattr +T`), which keeps
+/// file creation fast after many deletions.
 pub(crate) fn set_topdir(folder: &Path) -> io::Result<()> {
     let folder = File::open(folder)?;
     Ok(ioctl_setflags(&folder, ioctl_getflags(&folder)? | IFlags::TOPDIR)?)

@@ -43,6 +43,7 @@ pub(super) struct WorkerKey {
     instance: InstanceName,
     /// Scopes share no process, in which one could leave something for another.
     restrictions: bbb_scheduler::Restrictions,
+    /// The platform property `persistentWorkerKey`.
     clients_key: Option<String>,
     pub(super) arguments: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
@@ -54,7 +55,7 @@ pub(super) struct WorkerKey {
 }
 
 impl WorkerKey {
-    /// See [`crate::PersistentExecution::tool`]. Stored with results and with shortcut bans, so the
+    /// A hash that names the tool on all nodes. Stored with results and with shortcut bans, so the
     /// hashed bytes must not change.
     pub(super) fn tool(&self) -> String {
         let image = self.image.map(|image| image.hex().as_str().to_owned()).unwrap_or_default();
@@ -141,8 +142,8 @@ fn check_sandbox(
     }
 }
 
-/// The paths of outputs are cleared before a request. Bazel sends an output folder as an empty
-/// input.
+/// Declines an action with an input at an output's path, because those paths are cleared before a
+/// request. An empty folder is allowed, since Bazel sends one for each output folder.
 fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
     let has_input = |path| match loaded.inputs.at(path) {
         Some(SubtreeEntry::Directory(tree)) => tree.directory().names().next().is_some(),
@@ -154,8 +155,8 @@ fn check_outputs(loaded: &LoadedAction) -> Result<(), Declined> {
     Ok(())
 }
 
-/// Lists all files by their paths from the working directory, and digests the marked ones. `None`
-/// if the list is too long.
+/// Lists all files by their paths from the working directory, and digests those that are marked as
+/// tools. `None` if the list is too long.
 fn list_inputs(tree: &InputTree, working_directory: &OutputPath) -> Option<(Vec<Input>, Digest)> {
     let mut inputs = Vec::new();
     let mut tools = Vec::new();

@@ -27,7 +27,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// A process ends after this many requests, which bounds what it can leak.
 const MAX_REQUESTS: u32 = 200;
 
-/// Most actions reserve no memory, so idle processes get at most one part in this many.
+/// Most actions reserve no memory, so reservations alone would leave too much to idle processes.
+/// They get at most 1/N of the worker's memory.
 const IDLE_SHARE: u64 = 2;
 
 /// A tool counts as not working after it has failed with both protocols for this many actions in a
@@ -91,7 +92,7 @@ impl ProcessPool {
         let stop = tasks.stop();
         tasks.spawn("idle persistent workers", async move {
             while stop.until_requested(time::sleep(SWEEP_EVERY)).await.is_some() {
-                lock(&swept.state).sweep();
+                lock(&swept.state).drop_stale_processes();
             }
             *lock(&swept.state) = PoolState { is_closed: true, ..PoolState::default() };
         });
@@ -127,7 +128,7 @@ impl ProcessPool {
 
     /// Remembers that a tool has answered in `protocol`.
     pub(super) fn record_protocol(&self, key: &Arc<WorkerKey>, protocol: Protocol) {
-        lock(&self.state).learn(key, |_| ProtocolStatus::Speaks(protocol));
+        lock(&self.state).update_protocol_status(key, |_| ProtocolStatus::Speaks(protocol));
     }
 
     /// Remembers that a tool has answered in no protocol.
@@ -137,21 +138,21 @@ impl ProcessPool {
             at: Instant::now(),
             reason: reason.to_owned(),
         };
-        lock(&self.state).learn(key, |before| match before {
+        lock(&self.state).update_protocol_status(key, |before| match before {
             Some(ProtocolStatus::Failed { trials, .. }) => failed(trials.saturating_add(1)),
             Some(speaks) => speaks,
             None => failed(1),
         });
     }
 
-    /// Takes the most recently used idle process for `key`, or else a permit for a new one. For
-    /// that, another idle one may end.
+    /// Takes the most recently used idle process for `key`, or else a permit for a new one. If no
+    /// permit is free, ends the longest idle process and takes its permit.
     pub(super) fn take(
         &self,
         key: &WorkerKey,
     ) -> Result<(ProcessPermit, Option<WorkerProcess>), Declined> {
         let mut state = lock(&self.state);
-        state.sweep();
+        state.drop_stale_processes();
         let warmest = state.idle.iter().rposition(|idle| *idle.key == *key);
         if let Some(idle) = warmest.and_then(|index| state.idle.remove(index)) {
             return Ok((idle.permit, Some(idle.process)));
@@ -203,7 +204,7 @@ impl IdleProcess {
 }
 
 impl PoolState {
-    fn sweep(&mut self) {
+    fn drop_stale_processes(&mut self) {
         self.idle
             .retain_mut(|idle| idle.since.elapsed() < IDLE_TIMEOUT && !idle.process.is_unusable());
     }
@@ -220,7 +221,7 @@ impl PoolState {
         }
     }
 
-    fn learn(
+    fn update_protocol_status(
         &mut self,
         key: &Arc<WorkerKey>,
         update: impl FnOnce(Option<ProtocolStatus>) -> ProtocolStatus,

@@ -104,8 +104,9 @@ impl WorkerProcess {
         protocol: Protocol,
     ) -> Result<Self, Declined> {
         let process_folder = make_folder(cleaner, prepared.image.is_some()).await?;
-        let monitored =
-            plain.disk_monitor.begin(process_folder.path(), Arc::clone(process_folder.claim()));
+        let monitored = plain
+            .disk_monitor
+            .begin(process_folder.path(), Arc::clone(process_folder.space_claim()));
         let root = Arc::new(Mutex::new(PersistentRoot::new(Arc::clone(&process_folder))));
         update(&root, action, Arc::default()).await?;
         let (alive, all_exited) = oneshot::channel();
@@ -161,7 +162,7 @@ impl WorkerProcess {
             return Ok(());
         }
         // Under Bazel, time passes between an edit and the request. Here the request could overtake
-        // the events.
+        // the inotify events, so the tool first gets time to handle them.
         let Changes { edited, added_or_removed } = self.changes;
         if edited + added_or_removed > MAX_WATCHED_CHANGES {
             return decline("the tool's watches may have lost events");
@@ -190,18 +191,18 @@ impl WorkerProcess {
         Ok(())
     }
 
-    /// Sends a request and waits for its response. In a trial of the protocol, does not wait for an
-    /// idle process.
+    /// Sends a request and waits for its response. With `is_protocol_trial` the protocol is a
+    /// guess, so a process that goes idle without answering counts as failed.
     ///
     /// # Errors
     /// A description of the tool's misbehaviour, for the action's user.
     pub(super) async fn call(
         &mut self,
         request: &WorkRequest,
-        is_trial: bool,
+        is_protocol_trial: bool,
     ) -> Result<MeasuredResponse, String> {
         let began = Instant::now();
-        let response = self.exchange(&self.protocol.encode(request), is_trial).await?;
+        let response = self.exchange(&self.protocol.encode(request), is_protocol_trial).await?;
         let wall = began.elapsed();
         let sample = match self.spawned.control.measure().await {
             Ok(sample) if sample.has_lost_process => {
@@ -222,7 +223,11 @@ impl WorkerProcess {
         Ok(MeasuredResponse { response, usage, number: self.answered })
     }
 
-    async fn exchange(&mut self, request: &[u8], is_trial: bool) -> Result<WorkResponse, String> {
+    async fn exchange(
+        &mut self,
+        request: &[u8],
+        is_protocol_trial: bool,
+    ) -> Result<WorkResponse, String> {
         let Spawned { stdin, stdout, control, process } = &mut self.spawned;
         // A write fails only if the process has ended, which reading finds out.
         let write = stdin.write_all(request).then(|_| future::pending());
@@ -234,7 +239,7 @@ impl WorkerProcess {
                 match time::timeout(STALL, stdout.read_buf(&mut received)).await {
                     Ok(Ok(1..)) => {}
                     Ok(_) => return Err(describe_exit(&mut **process).await),
-                    Err(_) if !is_trial && received.trim_ascii().is_empty() => continue,
+                    Err(_) if !is_protocol_trial && received.trim_ascii().is_empty() => continue,
                     Err(_) => {
                         let sample = control.measure().await.unwrap_or_default();
                         let cpu = sample.user + sample.system;
@@ -259,7 +264,7 @@ impl WorkerProcess {
         }
     }
 
-    /// Stops the process, and takes the outputs of `action` from its exec root.
+    /// Suspends the process, and takes the outputs of `action` from its exec root.
     pub(super) async fn suspend(
         &mut self,
         action: &PersistentAction<'_>,

@@ -119,7 +119,8 @@ fn decode_protobuf(mut received: &[u8]) -> Result<Option<WorkResponse>, Malforme
         .map_err(|_| MalformedResponse)
 }
 
-/// Whether a tag can begin with this byte. Its lowest three bits are the wire type.
+/// Whether a tag can begin with this byte. Its lowest three bits are the wire type, which must suit
+/// the field number in the bits above: fields 1, 3 and 4 are varints, and 2 is bytes.
 fn can_begin_field(byte: u8) -> bool {
     match byte >> 3 {
         0 => false,

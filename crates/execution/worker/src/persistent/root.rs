@@ -2,7 +2,8 @@
 //! `inputs` changes its files in place to those of the action. Afterwards `outputs` moves the
 //! results to the action's own exec root. Whatever else the tool has created stays.
 //!
-//! The tool is stopped meanwhile, but a timer can continue it, so safety does not rest on that:
+//! The tool is suspended meanwhile, but it could set a timer that sends it `SIGCONT`, so safety
+//! does not rest on the suspension:
 //! - Files are copied in and out. The tool never shares an inode with the store or with an action's
 //!   exec root.
 //! - Every call is relative to an open folder and follows no symlink. Modes are set only through
@@ -34,7 +35,8 @@ use crate::{cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction}
 /// How deep folders may be nested. Each level takes a descriptor and a stack frame.
 const MAX_DEPTH: usize = 128;
 
-/// The least difference between two versions of a file, for tools that compare whole seconds.
+/// The least difference between the mtimes of two versions of a file, for tools that compare whole
+/// seconds.
 const TIME_STEP: Duration = Duration::from_secs(1);
 
 /// The exec root of one process.
@@ -119,7 +121,8 @@ fn open_at(at: &File, path: &CStr, flags: OFlags) -> Result<File, Errno> {
     bbb_staging::open_beneath(at, path, flags).map(File::from)
 }
 
-/// Removes an entry with all below it, except the `open` folders and their parents.
+/// Removes an entry with all below it, except the folders that the tool has `open`, and their
+/// parents. The tool would otherwise go on using a deleted folder.
 fn remove(at: &File, name: &CStr, open: &OpenFolders, depth: usize) -> io::Result<()> {
     let Some(folder) = open_folder(at, name)? else {
         return match rustix::fs::unlinkat(at, name, AtFlags::empty()) {

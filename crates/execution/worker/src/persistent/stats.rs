@@ -1,6 +1,7 @@
 //! Statistics of a node's persistent workers, for its metrics.
 
-/// The processes at one moment, and the actions with a marked tool so far.
+/// The processes at one moment, and counts of the actions so far that asked for a persistent
+/// worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PersistentStats {
     /// Processes that start or work on a request.

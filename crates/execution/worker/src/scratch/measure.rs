@@ -46,7 +46,7 @@ pub(crate) fn measure(folder: &Path) -> io::Result<FolderUsage> {
 ///
 /// # Errors
 /// If the folder itself cannot be read.
-pub(crate) fn measure_unshared(folder: &Path) -> io::Result<FolderUsage> {
+pub(crate) fn measure_with_links_in_full(folder: &Path) -> io::Result<FolderUsage> {
     start(folder, None, false)
 }
 

@@ -1,5 +1,6 @@
 //! Background tasks that measure how much running actions write, and signal the largest writer to
-//! stop when the store or the disk is full. `run` registers each command and does the killing.
+//! stop when the store or the disk is full. `SandboxRunner` registers each command and does the
+//! killing.
 
 use std::{
     collections::HashMap,
@@ -99,7 +100,7 @@ impl DiskMonitor {
         });
         let sampler = Sampler {
             shared: Arc::clone(&shared),
-            pace: MeasurementSchedule::default(),
+            schedule: MeasurementSchedule::default(),
             last_kill: None,
         };
         tasks.spawn("scratch", sampler.run(tasks.stop()));
@@ -151,7 +152,7 @@ impl MonitoredAction {
     ///
     /// # Errors
     /// If the folder cannot be read.
-    pub(crate) async fn found_full(&self) -> Result<Option<DiskExcess>, Error> {
+    pub(crate) async fn excess_if_disk_was_full(&self) -> Result<Option<DiskExcess>, Error> {
         let disk = DiskSample::of(&self.shared.folder)?;
         let earlier = self.shared.running().all.get(&self.id).and_then(|it| it.full);
         let full = Some(disk).filter(DiskSample::is_full).or(earlier);
@@ -199,9 +200,9 @@ impl MonitorState {
         began.map(|began| now.saturating_duration_since(began))
     }
 
-    /// Marks all running actions whenever the disk is full. A command can fill the disk, fail a
-    /// write and clean up within milliseconds, so the sampling rate rises as free space falls.
-    /// Measuring and evicting must not delay it.
+    /// Marks all running actions whenever the disk is full, so that their results are distrusted. A
+    /// command can fill the disk, fail a write and clean up within milliseconds, so the sampling
+    /// rate rises as free space falls. Measuring and evicting must not delay it.
     async fn detect_full_disk(&self) {
         loop {
             if self.is_idle() {
@@ -252,7 +253,7 @@ impl MonitorState {
 /// The state of the monitoring task.
 struct Sampler {
     shared: Arc<MonitorState>,
-    pace: MeasurementSchedule,
+    schedule: MeasurementSchedule,
     /// The last killed action and the time of the kill.
     last_kill: Option<(Weak<SpaceClaim>, Instant)>,
 }
@@ -279,7 +280,7 @@ impl Sampler {
                     );
                 }
             }
-            self.pace.reset();
+            self.schedule.reset();
         }
     }
 
@@ -288,19 +289,19 @@ impl Sampler {
         if disk.is_full() {
             self.shared.mark_all_full(disk);
         }
-        let expected_bytes = self.pace.sample(disk).saturating_mul(SAMPLES_AHEAD);
+        let expected_bytes = self.schedule.sample(disk).saturating_mul(SAMPLES_AHEAD);
         let disk = self.shared.reclaimer.reclaim(disk, expected_bytes).await?;
         // Otherwise the evicted bytes would mask writes before the next sample.
-        self.pace.sample(disk);
+        self.schedule.sample(disk);
         let shortfall = disk.shortfall(expected_bytes);
         let now = Instant::now();
         let Some(oldest) = self.shared.oldest(now) else { return Ok(()) };
         let limit_bytes =
             self.shared.reclaimer.store().map(|external_entries| external_entries.limit_bytes());
-        let due = self.pace.due(now, oldest, limit_bytes.unwrap_or(u64::MAX), shortfall);
+        let due = self.schedule.due(now, oldest, limit_bytes.unwrap_or(u64::MAX), shortfall);
         let MeasurementDue::Measure(age) = due else { return Ok(()) };
         let measured = self.shared.measure(age).await?;
-        self.pace.measured(Instant::now(), now.elapsed());
+        self.schedule.measured(Instant::now(), now.elapsed());
         // If the store has space for all that was written, only a full file system is a reason to
         // kill.
         let (victim, full) = if self.reserve(&measured).await? {
@@ -311,7 +312,7 @@ impl Sampler {
         let Some(id) = victim else { return Ok(()) };
         let usage = measured.iter().find(|(of, _)| *of == id).map(|(_, usage)| *usage);
         let usage = usage.unwrap_or_default();
-        self.end(id, DiskExcess { usage, limit_bytes, full });
+        self.signal_kill(id, DiskExcess { usage, limit_bytes, full });
         Ok(())
     }
 
@@ -333,7 +334,7 @@ impl Sampler {
     }
 
     /// Signals an action to stop, unless an earlier kill is still in progress.
-    fn end(&mut self, id: MonitorId, excess: DiskExcess) {
+    fn signal_kill(&mut self, id: MonitorId, excess: DiskExcess) {
         let is_ending = |(claim, since): &(Weak<SpaceClaim>, Instant)| {
             claim.strong_count() > 0 && since.elapsed() < KILL_TIMEOUT
         };

@@ -15,7 +15,7 @@ pub const MAX_SLOTS_PER_CORE: u32 = 8;
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 /// The machine is overloaded above this many runnable threads for each processor.
 const MAX_RUNNABLE_PER_CPU: f64 = 2.0;
-/// Memory is short below this share of it.
+/// Memory is short if less than this share of it is available.
 const MIN_FREE_MEMORY: f64 = 0.1;
 
 /// How a worker's slots are used.
@@ -119,7 +119,7 @@ impl AutoSlots {
         } else if slots > self.cores
             && (headroom.idle_cores < 0.1 * self.cores as f64 || busy < slots)
         {
-            // The next actions may be of another kind.
+            // Close extra slots that no longer help: the next actions may need the processors.
             (slots - 1).min(busy).max(self.cores)
         } else {
             slots

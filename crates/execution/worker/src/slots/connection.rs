@@ -29,7 +29,7 @@ pub trait Attach: Send + Sync + 'static {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError>;
 }
 
@@ -38,9 +38,9 @@ impl Attach for Arc<dyn Dispatch> {
     async fn attach(
         &self,
         offer: WorkerOffer,
-        holdings: Vec<HeldTask>,
+        held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError> {
-        Dispatch::attach(&**self, offer, holdings).await
+        Dispatch::attach(&**self, offer, held_tasks).await
     }
 }
 
@@ -110,12 +110,12 @@ impl Connection {
     }
 
     /// Starts attaching to the scheduler with the worker's current tasks and outcomes.
-    pub(super) fn attach(&mut self, holdings: Vec<HeldTask>, is_draining: bool) {
+    pub(super) fn attach(&mut self, held_tasks: Vec<HeldTask>, is_draining: bool) {
         let dispatch = Arc::clone(&self.dispatch);
         let uptime = Some(self.started.elapsed());
         let offer = WorkerOffer { uptime, is_draining, ..self.offer.clone() };
         self.state = ConnectionState::Attaching(Box::pin(async move {
-            match time::timeout(ATTACH_WITHIN, dispatch.attach(offer, holdings)).await {
+            match time::timeout(ATTACH_WITHIN, dispatch.attach(offer, held_tasks)).await {
                 Ok(Ok(connection)) => Some(connection),
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "Failed to attach to the scheduler");

@@ -1,5 +1,5 @@
 //! Runs the scheduler's probes: actions that have passed before, executed again as a health check
-//! of this worker or as the control for another's.
+//! of this worker or, for comparison, during the check of another worker.
 //!
 //! A probe takes no slot, because all slots of a bad worker may hang.
 
@@ -64,15 +64,15 @@ enum CommandState {
     Passed,
 }
 
-/// The timeout covers the storing of the result too, so that a worker that cannot reach the bucket
-/// is late.
+/// Runs one probe. The timeout covers the storing of the result too, so that a worker that cannot
+/// reach the bucket is late.
 async fn run(executor: &dyn Executor, task: Task) -> ProbeResult {
     let limit = task.submission.timeout;
     let (sender, mut state) = watch::channel(CommandState::NotStarted);
     let notify = move |update| {
         sender.send_replace(match update {
             TaskUpdate::Progress(Progress::Running) => CommandState::Started,
-            TaskUpdate::Ran(run) if run.has_passed => CommandState::Passed,
+            TaskUpdate::Ran(measured) if measured.has_passed => CommandState::Passed,
             _ => return,
         });
     };

@@ -94,7 +94,7 @@ impl RetainedOutcomes {
     }
 
     /// All outcomes, to report to the next scheduler.
-    pub(super) fn holdings(&self) -> impl Iterator<Item = HeldTask> {
+    pub(super) fn held_tasks(&self) -> impl Iterator<Item = HeldTask> {
         self.unsent.iter().chain(&self.sent).map(|entry| HeldTask {
             task: entry.task.clone(),
             state: HeldTaskState::Ended(entry.outcome.clone()),

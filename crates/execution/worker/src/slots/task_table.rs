@@ -7,8 +7,8 @@
 //!
 //! Guarantees:
 //! - A command starts only within the worker's slots and capacity.
-//! - Ready tasks get slots in arrival order, except the slots of more urgent tasks that came before
-//!   them and are still staged.
+//! - Ready tasks get slots in arrival order, but leave a slot for each more urgent task that
+//!   arrived earlier and is still staging.
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
 //! - Each lease ends with one report, sent after the task has fully stopped.
 //!
@@ -86,8 +86,8 @@ struct TaskEntry {
     /// Staging statistics not yet reported.
     staged: Option<Staged>,
     stage: SlotState,
-    /// Whether it waits for an image or a device, which can take long. A task that waits for a slot
-    /// may have that device.
+    /// Whether it waits for an image or a device, which can take long. No slot is held back for it,
+    /// because the task that has the device may need that slot.
     is_delayed: bool,
     /// Whether it waits for its image, and so leaves room for another task.
     awaits_image: bool,
@@ -117,7 +117,7 @@ enum SlotState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     /// With the executor's outcome.
-    Open,
+    Completes,
     /// Being stopped, to be scheduled again.
     Returned,
     /// Being stopped, because the result is no longer wanted.
@@ -183,7 +183,9 @@ impl TaskTable {
                 entry.staged = Some(staged);
                 self.report_staged(id);
             }
-            TaskUpdate::Ready if entry.stage == SlotState::Staging && entry.fate == Fate::Open => {
+            TaskUpdate::Ready
+                if entry.stage == SlotState::Staging && entry.fate == Fate::Completes =>
+            {
                 entry.stage = SlotState::Waiting { since: now };
                 self.waiting.insert(id);
                 self.grant_slots();
@@ -207,11 +209,11 @@ impl TaskTable {
                 } else {
                     self.report(FromWorker::Done(lease, outcome.clone()));
                 }
-                if fate == Fate::Open {
+                if fate == Fate::Completes {
                     self.retained.sent(now, entry.task, outcome);
                 }
             }
-            (LeaseState::Unclaimed { .. }, Fate::Open) => {
+            (LeaseState::Unclaimed { .. }, Fate::Completes) => {
                 self.retained.unsent(now, entry.task, outcome);
             }
             (LeaseState::Unclaimed { .. }, Fate::Returned | Fate::Stopped) => {}
@@ -232,7 +234,8 @@ impl TaskTable {
     /// Returns all tasks to the scheduler, killing those that run.
     pub(super) fn return_all(&mut self) {
         self.drain();
-        for TaskEntry { task, .. } in self.entries.values().filter(|entry| entry.fate == Fate::Open)
+        for TaskEntry { task, .. } in
+            self.entries.values().filter(|entry| entry.fate == Fate::Completes)
         {
             tracing::warn!(
                 operation = %task.operation,
@@ -247,7 +250,7 @@ impl TaskTable {
     pub(super) fn tick(&mut self, now: Instant) {
         self.retained.tick(now);
         let mut late = Vec::new();
-        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.fate == Fate::Open) {
+        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.fate == Fate::Completes) {
             match (entry.claim, entry.stage) {
                 (LeaseState::Unclaimed { since }, _) if since + ORPHANED_AFTER <= now => {
                     late.push((*id, Fate::Stopped));
@@ -309,7 +312,7 @@ impl TaskTable {
     /// Stops a task. It holds its slot until it has fully ended.
     fn stop(&mut self, id: TaskId, fate: Fate) {
         let Some(entry) = self.entries.get_mut(&id).or_bug() else { return };
-        if entry.fate == Fate::Open {
+        if entry.fate == Fate::Completes {
             self.effects.push(Effect::Stop(id));
         }
         // A task whose result is no longer wanted must not be scheduled again.

@@ -45,7 +45,8 @@ impl Reader<'_> {
         let mut output = None;
         let mut was_cancelled = None;
         self.object(|reader, name| {
-            // Bazel skips `exit_code`, which would turn a failure into a success.
+            // Unlike Bazel, this accepts `exit_code` too: skipping it would turn a failure into a
+            // success.
             let field = match name {
                 b"exitCode" | b"exit_code" => &mut exit_code,
                 b"output" => &mut output,

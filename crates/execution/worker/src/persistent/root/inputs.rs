@@ -92,7 +92,8 @@ impl<'a> InputSync<'a> {
         Ok(self.changes)
     }
 
-    /// Updates the folder `at`, which has `path`. Without `inputs` it gets none.
+    /// Updates the folder `at`, which has `path`. If `inputs` is `None`, all earlier inputs are
+    /// removed from it.
     fn folder(
         &mut self,
         at: &File,
@@ -194,8 +195,8 @@ impl<'a> InputSync<'a> {
                 if found == earlier.stamp {
                     return Ok(earlier);
                 }
-                // A hard link changes only the `ctime`, but so does a write whose time was set
-                // back.
+                // A hard link changes only the `ctime`, but so does a write whose mtime was set
+                // back. The file is therefore rewritten, but keeps its mtime.
                 if found.mtime == earlier.stamp.mtime {
                     modified = earlier.modified;
                 }

@@ -44,7 +44,7 @@ impl CopiedOutputs {
         mut left_bytes: u64,
     ) -> io::Result<Self> {
         let to = folder.blobs().join("outputs");
-        // The trial of another protocol may have left some.
+        // An earlier try with the other worker protocol may have left copies.
         remove_tree(&to)?;
         fs::create_dir_all(&to)?;
         let mut copied = Self { copies: Vec::new(), missing: None, _folder: folder };
@@ -58,6 +58,7 @@ impl CopiedOutputs {
                 continue;
             };
             let mut parents = std::iter::successors(path.parent(), OutputPath::parent);
+            // An output inside another output is copied with that one.
             if !parents.any(|parent| paths.contains(&parent)) {
                 let to = to.join(copied.copies.len().to_string());
                 copy(&parent, &name, &to, &mut left_bytes, 0)?;

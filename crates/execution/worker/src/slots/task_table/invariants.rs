@@ -159,11 +159,11 @@ impl World {
     }
 
     fn attach(&mut self, keep: u64) {
-        let holdings = self.table.holdings();
+        let held_tasks = self.table.held_tasks();
         self.is_attached = true;
         self.table.attached();
         self.check();
-        for (index, holding) in holdings.into_iter().enumerate() {
+        for (index, holding) in held_tasks.into_iter().enumerate() {
             let operation = holding.task.operation;
             let has_capacity = self.leases.len() < (SLOTS + PREFETCH) as usize;
             if has_capacity && keep >> (index % 64) & 1 == 1 {
@@ -228,12 +228,12 @@ impl World {
             !all_free || !self.executions.values().any(waits),
             "a slot is free while a task waits"
         );
-        // Every active task is either leased or among the holdings, never both.
-        let holdings = self.table.holdings();
+        // Every active task is either leased or among the held tasks, never both.
+        let held_tasks = self.table.held_tasks();
         for run in self.executions.values().filter(|run| !run.is_stopped) {
             let is_leased = self.leases.values().any(|operation| *operation == run.operation);
             let is_holding =
-                holdings.iter().any(|holding| holding.task.operation.0 == run.operation);
+                held_tasks.iter().any(|holding| holding.task.operation.0 == run.operation);
             assert!(is_leased != is_holding, "{run:?}: leased {is_leased}, holding {is_holding}");
         }
     }
@@ -278,7 +278,7 @@ proptest! {
         world.apply(Step::Lose);
         // An unsent outcome is retained for 120 s.
         world.apply(Step::Tick(121));
-        assert_eq!(world.table.holdings(), []);
+        assert_eq!(world.table.held_tasks(), []);
         world.apply(Step::Drain);
         assert!(world.table.is_drained());
     }

@@ -52,7 +52,7 @@ impl TaskTable {
         for (id, entry) in &mut self.entries {
             if let LeaseState::Leased(_) = entry.claim {
                 entry.claim = LeaseState::Unclaimed { since: now };
-                if entry.fate == Fate::Open {
+                if entry.fate == Fate::Completes {
                     self.unclaimed.insert(entry.task.operation, *id);
                 }
             }
@@ -60,14 +60,14 @@ impl TaskTable {
     }
 
     /// The unclaimed tasks in arrival order, then the retained outcomes. Sent when attaching.
-    pub(in crate::slots) fn holdings(&self) -> Vec<HeldTask> {
+    pub(in crate::slots) fn held_tasks(&self) -> Vec<HeldTask> {
         let unclaimed_tasks = (self.entries.iter())
             .filter(|(id, entry)| self.unclaimed.get(&entry.task.operation) == Some(*id))
             .map(|(_, entry)| HeldTask {
                 task: entry.task.clone(),
                 state: HeldTaskState::Held(entry.progress),
             });
-        unclaimed_tasks.chain(self.retained.holdings()).collect()
+        unclaimed_tasks.chain(self.retained.held_tasks()).collect()
     }
 
     fn accept(&mut self, lease: Lease, task: Task) {
@@ -75,7 +75,9 @@ impl TaskTable {
         if let Some(id) = self.unclaimed.remove(&task.operation) {
             return self.claim(id, lease);
         }
-        let active = || self.entries.values().filter(|entry| entry.fate == Fate::Open);
+        let active = || self.entries.values().filter(|entry| entry.fate == Fate::Completes);
+        // A few tasks that wait for their image do not count, so that a slow pull leaves no slot
+        // idle.
         let set_aside =
             active().filter(|entry| entry.awaits_image).take(MAX_AWAITING_IMAGE as usize);
         if self.is_draining || active().count() - set_aside.count() >= self.max_tasks {
@@ -91,7 +93,7 @@ impl TaskTable {
             stage: SlotState::Staging,
             is_delayed: false,
             awaits_image: false,
-            fate: Fate::Open,
+            fate: Fate::Completes,
         };
         self.entries.insert(id, entry);
         self.leases.insert(lease, id);

@@ -41,7 +41,7 @@ impl TaskTable {
     fn urgent_ahead_of(&self, id: TaskId, entry: &TaskEntry) -> usize {
         let is_ahead = |other: &&TaskEntry| {
             other.task.submission.priority < entry.task.submission.priority
-                && (other.stage, other.fate) == (SlotState::Staging, Fate::Open)
+                && (other.stage, other.fate) == (SlotState::Staging, Fate::Completes)
                 && !other.is_delayed
                 && !other.awaits_image
         };

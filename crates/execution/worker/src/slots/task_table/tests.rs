@@ -1,8 +1,8 @@
 //! Scripted tests of `TaskTable`, the state machine for a worker's tasks.
 //!
 //! A *lease* is a scheduler's grant of one task. After the scheduler is lost, the worker reports
-//! its tasks and outcomes to the next one as *holdings*, and that scheduler keeps each under a new
-//! lease or abandons it.
+//! its tasks and outcomes to the next one as *held tasks*, and that scheduler keeps each under a
+//! new lease or abandons it.
 //!
 //! `Script::new(slots, prefetch)` accepts `slots + prefetch` tasks. `script.run(1, task(2))` grants
 //! operation 2 under lease 1; `done` and `returned` take the number of a lease.
@@ -96,8 +96,8 @@ impl Script {
 
     /// The operations and states to report to the next scheduler.
     fn holdings_by_operation(&self) -> Vec<(u128, HeldTaskState)> {
-        let holdings = self.table.holdings();
-        holdings.into_iter().map(|holding| (holding.task.operation.0, holding.state)).collect()
+        let held_tasks = self.table.held_tasks();
+        held_tasks.into_iter().map(|holding| (holding.task.operation.0, holding.state)).collect()
     }
 }
 
@@ -332,12 +332,12 @@ fn retained_outcomes_are_bounded() {
     let outcome = Outcome::Decided(vec![0; 3 << 20].into());
     for operation in 0..3 {
         ended.unsent(now, task(operation), outcome.clone());
-        assert_eq!(ended.holdings().count(), 1);
+        assert_eq!(ended.held_tasks().count(), 1);
     }
     for operation in 0..5000 {
         ended.unsent(now, task(operation), failed());
     }
-    assert_eq!(ended.holdings().count(), 1024);
+    assert_eq!(ended.held_tasks().count(), 1024);
 }
 
 #[test]
