@@ -38,7 +38,7 @@ pub(crate) struct DirectoryDiff<'a> {
     pub(crate) entries: Vec<BaseEntry<'a>>,
     /// The names that only the base has.
     pub(crate) whiteouts: Vec<FileName>,
-    pub(crate) has_other_names: bool,
+    pub(crate) names_differ_from_base: bool,
 }
 
 impl<'a> DirectoryDiff<'a> {
@@ -62,17 +62,18 @@ impl<'a> DirectoryDiff<'a> {
         let entries = files.chain(symlinks).chain(directories);
         let entries = entries.map(|found| found.unwrap_or(BaseEntry::Unusable)).collect();
 
-        let has_other_names = !old.names().eq(new.names());
+        let names_differ_from_base = !old.names().eq(new.names());
         let mut whiteouts = Vec::new();
-        if has_other_names {
+        if names_differ_from_base {
             let wanted: HashSet<_> = new.names().collect();
             whiteouts.extend(old.names().filter(|name| !wanted.contains(name)).cloned());
         }
-        Self { entries, whiteouts, has_other_names }
+        Self { entries, whiteouts, names_differ_from_base }
     }
 }
 
-/// The size of the delta that shows `tree` above `base`; `None` if it exceeds `max_weight`.
+/// The size of the delta that shows `tree` above `base`; `None` if it exceeds `max_weight`, the
+/// time to stage that many small files.
 pub(crate) fn delta_size(
     base: &StagedDirectory,
     tree: &Subtree,

@@ -63,13 +63,14 @@ impl StagedInputs {
         self.fill(blocking(move || Ok(inputs.unwritten(None))).await?).await.map(drop)
     }
 
-    /// The unwritten files among those that `ahead` selects, or else among all.
-    pub(crate) fn unwritten(self: &Arc<Self>, ahead: Option<&ReadSet>) -> UnwrittenFiles {
-        let select = |parent, name: &str| ahead.map_or(parent, |ahead| ahead.select(parent, name));
+    /// The unwritten files among those that `prefetch` selects, or else among all.
+    pub(crate) fn unwritten(self: &Arc<Self>, prefetch: Option<&ReadSet>) -> UnwrittenFiles {
+        let select =
+            |parent, name: &str| prefetch.map_or(parent, |prefetch| prefetch.select(parent, name));
         let mut unwritten = UnwrittenFiles::default();
         let mut blob_indices = HashMap::new();
         let mut pending =
-            vec![(self.root(), ahead.map_or(PrefetchSelection::Whole, ReadSet::select_root))];
+            vec![(self.root(), prefetch.map_or(PrefetchSelection::Whole, ReadSet::select_root))];
         while let Some((directory, selection)) = pending.pop() {
             let node = &directory.node;
             for (index, file) in node.directory.files.iter().enumerate() {
@@ -91,7 +92,7 @@ impl StagedInputs {
                     pending.push((directory.directory(index), selection));
                 }
             }
-            unwritten.directories.extend(ahead.is_none().then_some(directory));
+            unwritten.directories.extend(prefetch.is_none().then_some(directory));
         }
         unwritten
     }
@@ -125,6 +126,8 @@ impl StagedInputs {
         Ok(fetched_bytes)
     }
 
+    /// Returns how many bytes were downloaded. With `link_owner`, files become hard links into the
+    /// store that this user owns; otherwise copies.
     async fn write_blobs(
         &self,
         blobs: &[(Digest, Vec<InputFile>)],
@@ -188,7 +191,8 @@ impl InputFile {
             Entry::Vacant(new) => write(new.insert(inputs.open_layer(self.is_in_base())?), path),
         });
         if written.is_err() {
-            // The empty file may be gone, and would then fail every action that needs it.
+            // The empty file may have been deleted, which would fail every action that needs it. So
+            // no further action gets these layers.
             inputs.retire();
         }
         let name = self.declared().name.as_str();
@@ -215,7 +219,8 @@ impl FetchedBlob {
                 })?;
             }
         } else if let Some((pin, owner)) = self.pin.zip(link_owner) {
-            // Only one path may have the store's inode. Files that stay unwritten are copied later.
+            // Only the first file is linked, or the command would see equal inputs as one inode.
+            // Files that stay unwritten are copied later.
             let name = first.declared().name.as_str();
             let _ = first.write_with(layers, |layer, path| layer.link(path, name, &*pin, owner));
         }

@@ -19,7 +19,7 @@ use crate::{
     layout::FileCreation,
     node::{FileState, StagedDirectory, join},
     overlay::OverlayFolders,
-    pool::LayerLease,
+    pool::LayerGuard,
     tree_writer::TreeWriter,
 };
 
@@ -45,12 +45,13 @@ pub trait ActionSpace: Send + Sync + 'static {
 /// all processes of the action.
 pub struct StagedInputs {
     pub(crate) exec_root: ExecRoot,
-    /// Declared before the leases, to be dropped before them; see [`StagedDirectory::watch`].
+    /// Declared before the guards, so that its watches for foreign deletions end before the pool
+    /// can move or remove the layers.
     pub(crate) root: Arc<StagedDirectory>,
     /// The plain folder or the layer that has `root`.
     pub(crate) top: Arc<Path>,
-    pub(crate) delta: Option<LayerLease>,
-    pub(crate) base: Option<LayerLease>,
+    pub(crate) delta: Option<LayerGuard>,
+    pub(crate) base: Option<LayerGuard>,
     pub(crate) file_creation: FileCreation,
     /// Set if files are hard links into the store: the user that must own them.
     pub(crate) link_owner: Option<u32>,
@@ -87,10 +88,10 @@ impl StagedInputs {
 
     /// Keeps further actions away from these files, because they may be damaged.
     pub fn retire(&self) {
-        self.leases().for_each(LayerLease::retire);
+        self.guards().for_each(LayerGuard::retire);
     }
 
-    pub(crate) fn leases(&self) -> impl Iterator<Item = &LayerLease> {
+    pub(crate) fn guards(&self) -> impl Iterator<Item = &LayerGuard> {
         self.base.iter().chain(&self.delta)
     }
 

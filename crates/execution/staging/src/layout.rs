@@ -1,8 +1,8 @@
 //! The second step of staging: creates the directories, symlinks, whiteouts and empty files of a
 //! [`Plan`]. `fill` writes the contents later. All functions block.
 //!
-//! Entries are created in the order of their `Directory` message, whenever their content arrives,
-//! because XFS and Btrfs list a directory in the order of creation.
+//! Entries are created in the order of their `Directory` message, not in the order in which their
+//! content arrives, because XFS and Btrfs list a directory in the order of creation.
 
 use std::io;
 
@@ -19,6 +19,7 @@ use crate::{
 /// When the files of a plan are created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileCreation {
+    /// As empty files, which get their content later.
     WithDirectories,
     /// For hard links, and for the clones of macOS, neither of which can fill an existing file.
     WithContent,
@@ -68,8 +69,8 @@ impl PlannedDirectory {
 
 /// The error for the entry `name` of the `directory` at `path`.
 ///
-/// Names are unique, so one exists already only if the file system takes two for one. That of a
-/// Mac ignores how an accent is encoded, and usually also case.
+/// Names in a directory are unique, so `AlreadyExists` means that the file system treats two as
+/// equal. A Mac's file system ignores how an accent is encoded, and usually also case.
 pub(crate) fn creation_error(
     path: &str,
     directory: &Directory,

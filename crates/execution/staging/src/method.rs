@@ -1,10 +1,10 @@
-//! The methods for staging inputs, which a worker probes once at its start. Best first:
+//! The methods for staging inputs, which a worker tests once at its start. Best first:
 //!
 //! - *Overlays* let actions share staged trees, which they cannot modify.
 //! - *Reflinks* are copy-on-write clones of the store's files in a plain folder.
 //! - *Hard links* in a plain folder expose the store's own files. They are used only if the action
-//!   does not own the files and a probe action could neither write nor chmod one. Inputs are then
-//!   read-only, unlike in a local build, so the operator must opt in.
+//!   does not own the files and the sandbox's self-test could neither write nor chmod one. Inputs
+//!   are then read-only, unlike in a local build, so the operator must opt in.
 //! - *Copies* work everywhere, at a cost proportional to the tree's size.
 
 use std::{
@@ -49,28 +49,28 @@ impl StagingChoice {
     pub(crate) const COPIES: Self =
         Self { best: StagingMethod::Copies, refused: Vec::new(), link_owner: None };
 
-    /// Probes `folder` and combines the result with the sandbox's `probe`. Blocks briefly.
-    pub fn find(folder: &Path, probe: &SandboxFeatures, allows_hard_links: bool) -> Self {
-        let mut probe = probe.clone();
-        if probe.input_owner.is_ok() && !allows_hard_links {
-            probe.input_owner =
+    /// Tests `folder` and combines the result with the sandbox's `features`. Blocks briefly.
+    pub fn find(folder: &Path, features: &SandboxFeatures, allows_hard_links: bool) -> Self {
+        let mut features = features.clone();
+        if features.input_owner.is_ok() && !allows_hard_links {
+            features.input_owner =
                 Err("they make inputs read-only; --hard_link_inputs allows that".to_owned());
         }
-        if probe.overlay_refused.is_none()
+        if features.overlay_refused.is_none()
             && let Err(error) = try_whiteout(folder)
         {
-            probe.overlay_refused = Some(format!("cannot create a whiteout: {error}"));
+            features.overlay_refused = Some(format!("cannot create a whiteout: {error}"));
         }
         let reflinks = try_reflink(folder).map_err(|error| error.to_string());
-        Self::of(&probe, reflinks)
+        Self::of(&features, reflinks)
     }
 
-    fn of(probe: &SandboxFeatures, reflinks: Result<(), String>) -> Self {
-        let overlays = match &probe.overlay_refused {
+    fn of(features: &SandboxFeatures, reflinks: Result<(), String>) -> Self {
+        let overlays = match &features.overlay_refused {
             None => Ok(()),
             Some(reason) => Err(reason.clone()),
         };
-        let input_owner = probe.input_owner.clone();
+        let input_owner = features.input_owner.clone();
         let tried = [
             (StagingMethod::Overlays, overlays),
             (StagingMethod::Reflinks, reflinks),
@@ -162,7 +162,7 @@ mod tests {
 
     use super::*;
 
-    fn probe(
+    fn features(
         overlay: Result<(), &str>,
         input_owner: Result<u32, &str>,
         actor: HostUser,
@@ -190,7 +190,7 @@ mod tests {
         input_owner: Result<u32, &str>,
     ) -> StagingChoice {
         let reflinks = if reflinks { Ok(()) } else { Err("not this file system".to_owned()) };
-        StagingChoice::of(&probe(overlay, input_owner, HostUser::Unprivileged(7)), reflinks)
+        StagingChoice::of(&features(overlay, input_owner, HostUser::Unprivileged(7)), reflinks)
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub(crate) struct Overlay<'a> {
     pub(crate) layers: Vec<PathBuf>,
     /// The directories that exist in both delta and base, parents first.
     pub(crate) merged: Vec<&'a PlannedDirectory>,
-    /// See [`StagingRequest`](crate::StagingRequest).
+    /// The directories that must exist: the parents of outputs, and the working directory.
     pub(crate) directories: &'a [OutputPath],
     pub(crate) outputs: &'a [OutputPath],
 }
@@ -49,7 +49,7 @@ pub(crate) struct Overlay<'a> {
 impl Overlay<'_> {
     pub(crate) fn prepare(mut self, folders: OverlayFolders) -> io::Result<ExecRoot> {
         let OverlayFolders { upper, work, order } = folders;
-        if self.merged.iter().any(|merged| merged.has_other_names) {
+        if self.merged.iter().any(|merged| merged.names_differ_from_base) {
             self.write_order(&order)?;
             self.layers.push(order);
         }
@@ -62,7 +62,7 @@ impl Overlay<'_> {
     /// lowest layer, they hide nothing.
     fn write_order(&self, order: &Path) -> io::Result<()> {
         let mut writer = TreeWriter::open(order)?;
-        let changed = self.merged.iter().filter(|merged| merged.has_other_names);
+        let changed = self.merged.iter().filter(|merged| merged.names_differ_from_base);
         let paths: BTreeSet<_> = changed.flat_map(|merged| ancestors(&merged.path)).collect();
         for merged in self.merged.iter().filter(|merged| paths.contains(&*merged.path)) {
             for (name, _) in SubtreeEntry::all_of(&merged.tree) {
@@ -76,6 +76,8 @@ impl Overlay<'_> {
         Ok(())
     }
 
+    /// Creates the directories that the command needs, and those whose size would otherwise differ
+    /// from that in a plain folder.
     fn write_upper(&self, upper: &Path) -> io::Result<()> {
         let lowers = self.layers.iter().map(|layer| TreeWriter::open(layer));
         let mut lowers = lowers.collect::<io::Result<Vec<_>>>()?;
@@ -126,7 +128,8 @@ fn plain_blocks(lowers: &mut [TreeWriter], path: &str) -> u64 {
     lowers.iter_mut().rev().find_map(|layer| layer.blocks(path).ok()).unwrap_or(0)
 }
 
-/// Grows the directory at `path`, which lies above `input`, to `blocks`.
+/// Grows the directory at `path`, which lies above `input`, to `blocks`, by adding whiteouts, which
+/// take space but are not listed.
 fn pad(upper: &mut TreeWriter, path: &str, input: &Subtree, blocks: u64) -> io::Result<()> {
     for (number, _) in input.directory().names().enumerate() {
         if upper.blocks(path)? >= blocks {

@@ -31,7 +31,7 @@ pub(crate) struct PlannedDirectory {
     pub(crate) origins: Vec<Origin>,
     pub(crate) whiteouts: Vec<FileName>,
     /// Whether it has other names than the base's directory that it merges with.
-    pub(crate) has_other_names: bool,
+    pub(crate) names_differ_from_base: bool,
 }
 
 /// Where an entry comes from.
@@ -156,7 +156,14 @@ impl<'a> Draft<'a> {
             is_complete: AtomicBool::new(false),
             watch: OnceLock::new(),
         });
-        let DirectoryDiff { whiteouts, has_other_names, .. } = diff.unwrap_or_default();
-        PlannedDirectory { path, tree: Arc::clone(tree), node, origins, whiteouts, has_other_names }
+        let DirectoryDiff { whiteouts, names_differ_from_base, .. } = diff.unwrap_or_default();
+        PlannedDirectory {
+            path,
+            tree: Arc::clone(tree),
+            node,
+            origins,
+            whiteouts,
+            names_differ_from_base,
+        }
     }
 }

@@ -49,12 +49,13 @@ pub(crate) struct LayerPool {
     next_name: AtomicU64,
     store: Arc<dyn ExternalEntries>,
     started: Instant,
-    /// Grows with each incident of the store and each [`MAX_AGE`], and then retires all layers.
+    /// Grows whenever the disk store finds damage, and every [`MAX_AGE`]. Each change retires all
+    /// layers, so that no further action gets them.
     generation: AtomicU64,
     table: Mutex<LayerTable>,
     garbage: Mutex<Vec<LayerRecord>>,
     has_garbage: Notify,
-    /// Notified whenever a lease ends.
+    /// Notified whenever a layer's guard is dropped.
     pub(crate) released: Notify,
     budget_warning: Once,
 }
@@ -66,19 +67,20 @@ pub(crate) enum WhenFull {
     Exceed,
 }
 
-/// The layers of one action. Nodes are declared before leases; see [`StagedDirectory::watch`].
+/// The layers of one action. `plan` and `root` are declared before the guards, so that their
+/// watches for foreign deletions end before the layers can be moved or removed.
 pub(crate) struct ActionLayers {
     /// The plan of the delta, or of a new base.
     pub(crate) plan: Option<Plan>,
     pub(crate) root: Arc<StagedDirectory>,
-    pub(crate) delta: Option<LayerLease>,
-    pub(crate) base: LayerLease,
+    pub(crate) delta: Option<LayerGuard>,
+    pub(crate) base: LayerGuard,
     /// The layers from which the plan moves entries.
-    donors: Vec<LayerLease>,
+    donors: Vec<LayerGuard>,
 }
 
 /// Keeps a layer from being removed. Dropping it locks the table.
-pub(crate) struct LayerLease {
+pub(crate) struct LayerGuard {
     pub(crate) layer: Arc<Layer>,
     purpose: Purpose,
     pool: Arc<LayerPool>,
@@ -88,6 +90,7 @@ pub(crate) struct LayerLease {
 enum Purpose {
     /// The layer is mounted, so no entry may be moved out of it.
     Mount,
+    /// Entries are being moved from it into a new layer.
     Donate,
 }
 
@@ -102,7 +105,7 @@ impl LayerPool {
         fs::create_dir_all(&folder)?;
         let leftovers = fs::read_dir(&folder)?.map(|entry| Ok(entry?.path()));
         let leftovers = leftovers.collect::<io::Result<Vec<_>>>()?;
-        // A name from before a restart may still wait for its removal.
+        // Names start from the time, because layers from before a restart may still await removal.
         let first_name = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
         let pool = Arc::new(Self {
             folder,
@@ -129,7 +132,7 @@ impl LayerPool {
     }
 
     /// Finds or lays out the layers for `tree`. `None` if it should wait for space. Blocks.
-    pub(crate) fn claim(
+    pub(crate) fn layers_for(
         self: &Arc<Self>,
         instance: &InstanceName,
         tree: &InputTree,
@@ -141,28 +144,28 @@ impl LayerPool {
             return Err(Error::Unable(why.into()));
         }
         loop {
-            let Some(mut claim) = self.reserve(instance, tree, when_full) else { return Ok(None) };
-            if let Some(plan) = &claim.plan {
+            let Some(mut layers) = self.reserve(instance, tree, when_full) else { return Ok(None) };
+            if let Some(plan) = &layers.plan {
                 self.make_space();
-                let new = claim.delta.as_ref().unwrap_or(&claim.base);
+                let new = layers.delta.as_ref().unwrap_or(&layers.base);
                 let laid_out = self.lay_out(plan, &new.layer.path);
                 if laid_out.is_err() {
-                    claim.donors.iter().chain([new]).for_each(LayerLease::retire);
+                    layers.donors.iter().chain([new]).for_each(LayerGuard::retire);
                     // Entries that were not moved are removed with their donors.
                     plan.root().end_watches();
                 }
                 new.layer.is_laid_out.get_or_init(|| laid_out.is_ok());
                 laid_out?;
-                claim.donors.clear();
+                layers.donors.clear();
             }
             // If another action has failed to lay out the base, that base is retired by now.
-            if *claim.base.layer.is_laid_out.wait() {
-                return Ok(Some(claim));
+            if *layers.base.layer.is_laid_out.wait() {
+                return Ok(Some(layers));
             }
         }
     }
 
-    /// Chooses and leases the layers under the table's lock, without I/O.
+    /// Chooses the layers and acquires their guards under the table's lock, without I/O.
     fn reserve(
         self: &Arc<Self>,
         instance: &InstanceName,
@@ -178,7 +181,7 @@ impl LayerPool {
         let (size, base) = match table.choose(instance, tree) {
             LayerChoice::NewLayer { size, base } => (size, base),
             LayerChoice::SameBase(index, root) => {
-                let base = self.lease(&mut table.records[index], Purpose::Mount);
+                let base = self.acquire_guard(&mut table.records[index], Purpose::Mount);
                 return Some(ActionLayers {
                     plan: None,
                     root,
@@ -192,7 +195,8 @@ impl LayerPool {
         if when_full == WhenFull::Wait && !table.fits(size) && table.is_worth_waiting(base_index) {
             return None;
         }
-        let shared = base_index.map(|index| self.lease(&mut table.records[index], Purpose::Mount));
+        let shared =
+            base_index.map(|index| self.acquire_guard(&mut table.records[index], Purpose::Mount));
         if !table.fits(size) {
             self.budget_warning.call_once(|| {
                 tracing::warn!(budget_bytes = table.disk_bytes, "The inputs of running actions exceed their part of --cache_size; they take space beyond it and are copied more often, so raise it");
@@ -202,9 +206,10 @@ impl LayerPool {
         let root = Arc::clone(plan.root());
         let name = format!("{:x}", self.next_name.fetch_add(1, Ordering::Relaxed));
         let new = table.add(self.folder.join(name).into(), instance, &root, size);
-        let mut lease = |index: usize, purpose| self.lease(&mut table.records[index], purpose);
-        let new = lease(new, Purpose::Mount);
-        let donors = donors.into_iter().map(|index| lease(index, Purpose::Donate)).collect();
+        let mut guard =
+            |index: usize, purpose| self.acquire_guard(&mut table.records[index], purpose);
+        let new = guard(new, Purpose::Mount);
+        let donors = donors.into_iter().map(|index| guard(index, Purpose::Donate)).collect();
         let (delta, base) = match shared {
             Some(base) => (Some(new), base),
             None => (None, new),
@@ -212,11 +217,11 @@ impl LayerPool {
         Some(ActionLayers { plan: Some(plan), root, delta, base, donors })
     }
 
-    fn lease(self: &Arc<Self>, record: &mut LayerRecord, purpose: Purpose) -> LayerLease {
-        record.leases += 1;
+    fn acquire_guard(self: &Arc<Self>, record: &mut LayerRecord, purpose: Purpose) -> LayerGuard {
+        record.guards += 1;
         record.mounts += usize::from(purpose == Purpose::Mount);
         record.pin = record.space.as_ref().and_then(ExternalEntry::pin);
-        LayerLease { layer: Arc::clone(&record.layer), purpose, pool: Arc::clone(self) }
+        LayerGuard { layer: Arc::clone(&record.layer), purpose, pool: Arc::clone(self) }
     }
 
     /// Removes the layers that a new one displaces, before the store would evict blobs for it.
@@ -236,7 +241,8 @@ impl LayerPool {
         let writer =
             &mut writer.map_err(|error| Error::fault("create a layer of inputs", error))?;
         plan.lay_out(writer, FileCreation::WithDirectories)?;
-        // A merged directory serves only one action.
+        // Watch for deletions by other programs. A directory that is merged with the base needs no
+        // watch, because it serves only one action.
         for planned in plan.directories.iter().filter(|planned| planned.node.from_base.is_none()) {
             planned.node.watch.get_or_init(|| self.store.watch_folder(&folder.join(&planned.path)));
         }
@@ -255,11 +261,12 @@ impl LayerPool {
     }
 }
 
-impl LayerLease {
+impl LayerGuard {
     /// Counts a new layer in the store. If the store is full, the layer goes when it is idle.
-    pub(crate) async fn charge(&self) {
-        let due =
-            |record: &mut LayerRecord| mem::take(&mut record.awaits_charge).then_some(record.size);
+    pub(crate) async fn count_in_store(&self) {
+        let due = |record: &mut LayerRecord| {
+            mem::take(&mut record.awaits_counting).then_some(record.size)
+        };
         let Some(size) = self.with_record(due).flatten() else { return };
         let (pool, layer) = (Arc::downgrade(&self.pool), Arc::clone(&self.layer));
         let on_eviction = move || pool.upgrade().iter().for_each(|pool| pool.on_eviction(&layer));
@@ -279,14 +286,14 @@ impl LayerLease {
     }
 }
 
-impl Drop for LayerLease {
+impl Drop for LayerGuard {
     fn drop(&mut self) {
         let mut table = lock(&self.pool.table);
         let Some(index) = table.index_of(&self.layer) else { return };
         let mut record = table.records.remove(index);
-        record.leases -= 1;
+        record.guards -= 1;
         record.mounts -= usize::from(self.purpose == Purpose::Mount);
-        if record.leases == 0 {
+        if record.guards == 0 {
             record.pin = None;
             record.is_retired |= !record.is_worth_keeping();
         }

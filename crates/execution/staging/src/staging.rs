@@ -62,8 +62,8 @@ impl Staging {
         Self { choice, pool: None, tools: None }
     }
 
-    /// Keeps the layers of overlays in `folder`, counted in `store`, which has its file system.
-    /// A task of `tasks` removes layers.
+    /// Keeps the layers of overlays in `folder`, which must be on the file system of `store` and
+    /// counts against its limit. A task of `tasks` removes layers.
     ///
     /// # Errors
     /// If the folder cannot be created or read.
@@ -99,7 +99,8 @@ impl Staging {
 
     /// Whether `tree` can be staged as an overlay.
     pub fn can_overlay(&self, tree: &InputTree) -> bool {
-        // The files of a layer are written and read after its directories have got their modes.
+        // The files of a layer are written and read after its directories have got their modes, so
+        // no mode may deny access.
         self.choice.best() == StagingMethod::Overlays
             && self.pool.is_some()
             && !tree.totals().has_unreadable_entries
@@ -136,7 +137,10 @@ async fn stage_plain(
     tools: Option<&Arc<ToolInodeCache>>,
 ) -> Result<(Arc<StagedInputs>, u64), Error> {
     let StagingRequest { tree, directories, mut sources, space, .. } = request;
+    // Only hard links need the store's files to be pinned.
     sources.files.take_if(|_| link_owner.is_none());
+    // Links and clones cannot fill an existing file, and a declared mode may deny access. Then
+    // files are created with their content, and directories get their modes and times last.
     let is_finished_late = link_owner.is_some()
         || tools.is_some()
         || os::CLONES_BY_NAME
@@ -203,43 +207,45 @@ async fn stage_overlay(
         let when_full = if Instant::now() < deadline { WhenFull::Wait } else { WhenFull::Exceed };
         let (pool, request) = (Arc::clone(pool), Arc::clone(&request));
         let attempt = blocking(move || {
-            let claim = pool.claim(&request.sources.instance, &request.tree, when_full)?;
-            claim.map(|claim| prepare_overlay(claim, &request)).transpose()
+            let action_layers =
+                pool.layers_for(&request.sources.instance, &request.tree, when_full)?;
+            action_layers.map(|action_layers| prepare_overlay(action_layers, &request)).transpose()
         });
         match attempt.await? {
             Some(prepared) => break prepared,
             None => drop(timeout_at(deadline, released).await),
         }
     };
-    for lease in inputs.leases() {
-        lease.charge().await;
+    for guard in inputs.guards() {
+        guard.count_in_store().await;
     }
     let fetched_bytes = inputs.fill(unwritten).await?;
     Ok((inputs, fetched_bytes))
 }
 
 fn prepare_overlay(
-    claim: ActionLayers,
+    action_layers: ActionLayers,
     request: &StagingRequest,
 ) -> Result<(Arc<StagedInputs>, UnwrittenFiles), Error> {
     let folders = request.space.make_overlay().map_err(root_error)?;
-    let planned = claim.plan.iter().flat_map(|plan| &plan.directories);
-    let layers = claim.delta.iter().chain([&claim.base]);
+    let planned = action_layers.plan.iter().flat_map(|plan| &plan.directories);
+    let layers = action_layers.delta.iter().chain([&action_layers.base]);
     let overlay = Overlay {
         tree: &request.tree,
-        layers: layers.map(|lease| lease.layer.path.to_path_buf()).collect(),
+        layers: layers.map(|guard| guard.layer.path.to_path_buf()).collect(),
         merged: planned.filter(|planned| planned.node.from_base.is_some()).collect(),
         directories: &request.directories,
         outputs: &request.outputs,
     };
-    // Another program may have moved the base away, which no watch reports.
-    let exec_root = overlay.prepare(folders).inspect_err(|_| claim.base.retire());
+    // Another program may have moved the base away, which no watch reports. After an error, no
+    // further action gets it.
+    let exec_root = overlay.prepare(folders).inspect_err(|_| action_layers.base.retire());
     let inputs = Arc::new(StagedInputs {
         exec_root: exec_root.map_err(root_error)?,
-        root: claim.root,
-        top: Arc::clone(&claim.delta.as_ref().unwrap_or(&claim.base).layer.path),
-        delta: claim.delta,
-        base: Some(claim.base),
+        root: action_layers.root,
+        top: Arc::clone(&action_layers.delta.as_ref().unwrap_or(&action_layers.base).layer.path),
+        delta: action_layers.delta,
+        base: Some(action_layers.base),
         file_creation: FileCreation::WithDirectories,
         link_owner: None,
         sources: request.sources.clone(),

@@ -27,8 +27,8 @@ use crate::{
     inputs::{InputFile, StagedInputs},
 };
 
-/// One page on Apple silicon, which no program is below. Bazel marks all inputs as executable, and
-/// most are smaller.
+/// Smaller files are not cached: no binary is smaller than one page on Apple silicon. The mode
+/// alone is no filter, because Bazel marks all inputs as executable.
 const MIN_BYTES: u64 = 16 << 10;
 const READ_BYTES: usize = 256 << 10;
 
@@ -139,7 +139,8 @@ impl ToolInodeCache {
 }
 
 impl Spare {
-    /// A link that the last action has left elsewhere could change the file under the next one.
+    /// Whether no action has the file and it has no other link. A link that the last action has
+    /// left elsewhere could change the file under the next one.
     fn is_idle(&self) -> bool {
         self.borrower.strong_count() == 0
             && !fs::metadata(&self.path).is_ok_and(|it| it.nlink() > 1)

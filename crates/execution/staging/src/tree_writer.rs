@@ -104,7 +104,7 @@ impl TreeWriter {
         let link = |(at, from): &(OwnedFd, Vec<u8>)| {
             rustix::fs::linkat(at, &from[..], directory, name, AtFlags::empty()).is_ok()
         };
-        // The earlier one may have reached the limit of links.
+        // Link to the earlier whiteout, or make a new one if that has reached the limit of links.
         self.whiteout = Some(match earlier.filter(link) {
             Some(earlier) => earlier,
             None => {

@@ -8,7 +8,8 @@ use crate::{
     size::StagingCost,
 };
 
-/// A lighter entry is staged again about as fast as it is found and moved.
+/// An entry's weight is its staging time, in small files. A lighter entry than this is staged again
+/// about as fast as it is found and moved.
 pub(super) const MIN_MOVABLE_WEIGHT: u64 = 8;
 
 /// The movable entries of one layer that are still complete.

@@ -19,10 +19,12 @@ use crate::{
     size::StagingCost,
 };
 
-/// A layer of at most this weight is neither worth keeping nor worth avoiding.
+/// A layer of at most this weight (staging time, in small files) is neither worth keeping nor worth
+/// avoiding.
 const NEGLIGIBLE_WEIGHT: u64 = 16;
 
-/// Less than this part of the disk budget neither waits for space nor is waited for.
+/// A layer below 1/N of the disk budget never waits for space, and no action waits for so little to
+/// be freed.
 const NEGLIGIBLE_SHARE: u64 = 256;
 
 /// Bounds the search of all idle layers for each entry that a new layer needs.
@@ -46,13 +48,13 @@ pub(super) struct LayerRecord {
     /// How many actions have the layer in their overlay.
     pub(super) mounts: usize,
     /// `mounts`, plus the actions that are moving entries out of the layer.
-    pub(super) leases: usize,
+    pub(super) guards: usize,
     /// The weight that deltas above this base have cost, and that a closer base might have saved.
     delta_cost: u64,
     /// Whether it may be damaged, so that no further action gets anything of it.
     pub(super) is_retired: bool,
     /// Whether it is still to be counted in the store.
-    pub(super) awaits_charge: bool,
+    pub(super) awaits_counting: bool,
     /// Its space in the store. A layer without that goes as soon as it is idle.
     pub(super) space: Option<ExternalEntry>,
     pub(super) pin: Option<ExternalPin>,
@@ -100,7 +102,8 @@ impl LayerTable {
         let Some((index, root, delta)) = closest else {
             return LayerChoice::NewLayer { size, base: None };
         };
-        // Making a new base once deltas have cost as much at most doubles the least possible cost.
+        // Make a new base once the deltas have together cost as much as one. As in the ski rental
+        // problem, the total is then at most twice the optimum.
         let has_drifted =
             delta.weight > NEGLIGIBLE_WEIGHT && self.records[index].delta_cost > size.weight;
         if has_drifted && self.fits(size) {
@@ -172,10 +175,10 @@ impl LayerTable {
             spares: SpareEntries::of(root),
             size,
             mounts: 0,
-            leases: 0,
+            guards: 0,
             delta_cost: 0,
             is_retired: false,
-            awaits_charge: self.fits(size),
+            awaits_counting: self.fits(size),
             space: None,
             pin: None,
         });
@@ -188,7 +191,7 @@ impl LayerTable {
 
     /// Takes out the idle layers that are retired or exceed a budget.
     pub(super) fn evict(&mut self) -> Vec<LayerRecord> {
-        let is_garbage = |record: &mut LayerRecord| record.leases == 0 && record.is_retired;
+        let is_garbage = |record: &mut LayerRecord| record.guards == 0 && record.is_retired;
         let mut evicted: Vec<_> = self.records.extract_if(.., is_garbage).collect();
         while let Some(index) = self.next_to_evict() {
             evicted.push(self.records.remove(index));
@@ -197,7 +200,7 @@ impl LayerTable {
     }
 
     fn next_to_evict(&self) -> Option<usize> {
-        let mut idle = self.records.iter().enumerate().filter(|(_, record)| record.leases == 0);
+        let mut idle = self.records.iter().enumerate().filter(|(_, record)| record.guards == 0);
         let memory = idle.clone().map(|(_, record)| record.size.memory_bytes);
         let memory_bytes = memory.clone().sum::<u64>() - memory.max()?;
         let victim = if disk_bytes_of(self.records.iter()) > self.disk_bytes
@@ -219,7 +222,7 @@ impl LayerTable {
 }
 
 impl LayerRecord {
-    /// Whether it should stay after its last lease.
+    /// Whether it should stay after its last guard is dropped.
     pub(super) fn is_worth_keeping(&self) -> bool {
         self.space.is_some()
             && (self.spares.root().is_some() || self.spares.weight() > NEGLIGIBLE_WEIGHT)
