@@ -10,7 +10,7 @@ const BUILD_ID: u32 = 1000;
 /// The largest id that Docker accepts.
 const MAX_ID: u32 = i32::MAX.cast_unsigned();
 
-/// A longer home is no path (`PATH_MAX`).
+/// A home folder of this length or more is ignored, because it cannot be a path (`PATH_MAX`).
 const MAX_HOME_BYTES: usize = 4096;
 
 /// The users and groups of an image.

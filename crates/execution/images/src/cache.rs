@@ -51,20 +51,21 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(10);
 const MAX_FAILURES: usize = 256;
 
 /// How often a request waits for an unpacking that was started with other credentials or for
-/// another instance, and that fails for its own reasons.
+/// another instance, and whose failure therefore need not apply to this request.
 const MAX_ATTEMPTS: usize = 4;
 
 /// The unpacked images of a node, by the digest of their manifest.
 pub struct UnpackedImages {
     folder: PathBuf,
-    entries: Arc<dyn ExternalEntries>,
-    /// The next process removes the files that stopped tasks leave.
+    store: Arc<dyn ExternalEntries>,
+    /// Runs unpackings and removals. Files that they leave at shutdown are removed at the next
+    /// start.
     tasks: TaskGroup,
     table: Mutex<ImageTable>,
     /// Whether the images of the previous process are in the table.
     is_restored: watch::Sender<bool>,
-    unpackings: Semaphore,
-    layers: Semaphore,
+    unpacking_permits: Semaphore,
+    layer_permits: Semaphore,
     /// Locked during `syncfs`, so that it occupies only one thread.
     syncing: tokio::sync::Mutex<()>,
 }
@@ -122,18 +123,18 @@ impl UnpackedImages {
     /// If the folder cannot be created or read.
     pub fn start(
         folder: PathBuf,
-        entries: Arc<dyn ExternalEntries>,
+        store: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> io::Result<Arc<Self>> {
         let found = folder::take_over(&folder)?;
         let images = Arc::new(Self {
             folder,
-            entries,
+            store,
             tasks: tasks.clone(),
             table: Mutex::default(),
             is_restored: watch::Sender::new(false),
-            unpackings: Semaphore::new(MAX_UNPACKINGS),
-            layers: Semaphore::new(MAX_LAYERS_AT_ONCE),
+            unpacking_permits: Semaphore::new(MAX_UNPACKINGS),
+            layer_permits: Semaphore::new(MAX_LAYERS_AT_ONCE),
             syncing: tokio::sync::Mutex::default(),
         });
         images.tasks.spawn_until_stop("image restore", Arc::clone(&images).restore(found));
@@ -165,17 +166,17 @@ impl UnpackedImages {
         }
         let mut attempts = 0;
         loop {
-            let stages = {
+            let states = {
                 let mut table = lock(&self.table);
                 if let Some(pinned) = self.pin(&mut table, image.manifest) {
                     return Ok(pinned);
                 }
                 let failure = table.failures.get(&image.manifest);
                 if let Some(failure) = failure.filter(|it| it.is_recent() && it.applies_to(pull)) {
-                    return Err(failure.error.again());
+                    return Err(failure.error.duplicate());
                 }
                 match table.in_flight.get(&image.manifest) {
-                    Some(stage) => stage.subscribe(),
+                    Some(state) => state.subscribe(),
                     None => self.start_unpacking(
                         &mut table,
                         Unpacking::new(self, source, pull, image, cas),
@@ -183,14 +184,14 @@ impl UnpackedImages {
                 }
             };
             attempts += 1;
-            match stop.until_requested(outcome(stages, on_progress)).await.flatten() {
+            match stop.until_requested(outcome(states, on_progress)).await.flatten() {
                 Some(Ok(pinned)) => return Ok(pinned),
                 Some(Err(failure)) if !failure.applies_to(pull) && attempts < MAX_ATTEMPTS => {}
                 Some(Err(failure)) if !failure.applies_to(pull) => {
                     let what = "pulls of it for other logins or instances keep failing";
                     return Err(io::Error::other(what).into());
                 }
-                Some(Err(failure)) => return Err(failure.error.again()),
+                Some(Err(failure)) => return Err(failure.error.duplicate()),
                 None => return Err(stopping()),
             }
         }
@@ -217,10 +218,10 @@ impl UnpackedImages {
         table: &mut ImageTable,
         unpacking: Unpacking,
     ) -> watch::Receiver<UnpackingState> {
-        let stages = unpacking.stage.subscribe();
-        table.in_flight.insert(unpacking.image.manifest, unpacking.stage.clone());
+        let states = unpacking.state.subscribe();
+        table.in_flight.insert(unpacking.image.manifest, unpacking.state.clone());
         self.tasks.spawn_until_stop("image unpacking", Arc::clone(self).unpack(unpacking));
-        stages
+        states
     }
 
     /// Runs an unpacking and publishes its outcome.
@@ -232,7 +233,7 @@ impl UnpackedImages {
         let image = &unpacking.image.pinned;
         let mut table = lock(&self.table);
         table.in_flight.remove(&manifest);
-        let stage = match outcome {
+        let state = match outcome {
             Ok((pinned, sync_fd)) => {
                 let seconds = started.elapsed().as_secs_f32();
                 tracing::info!(image, bytes = pinned.bytes(), seconds, "Unpacked an image");
@@ -256,21 +257,21 @@ impl UnpackedImages {
                 UnpackingState::Failed(failure)
             }
         };
-        unpacking.stage.send_replace(stage);
+        unpacking.state.send_replace(state);
     }
 
     /// Waits for a permit to unpack. Gives up if all waiters leave first, so that the waiters bound
     /// the queue.
     async fn permit_while_wanted(&self, unpacking: &Unpacking) -> Option<SemaphorePermit<'_>> {
-        let mut permit = std::pin::pin!(self.unpackings.acquire());
+        let mut permit = std::pin::pin!(self.unpacking_permits.acquire());
         loop {
             tokio::select! {
                 biased;
                 permit = &mut permit => return permit.ok(),
-                () = unpacking.stage.closed() => {}
+                () = unpacking.state.closed() => {}
             }
             let mut table = lock(&self.table);
-            if unpacking.stage.is_closed() {
+            if unpacking.state.is_closed() {
                 table.in_flight.remove(&unpacking.image.manifest);
                 return None;
             }
@@ -290,17 +291,17 @@ impl Failure {
 
 /// Reports the progress of an unpacking until it ends. Returns `None` if it was dropped.
 async fn outcome(
-    mut stages: watch::Receiver<UnpackingState>,
+    mut states: watch::Receiver<UnpackingState>,
     on_progress: &(dyn Fn(ImageProgress) + Send + Sync),
 ) -> Option<Result<PinnedImage, Arc<Failure>>> {
     loop {
-        let stage = stages.borrow_and_update().clone();
-        match stage {
+        let state = states.borrow_and_update().clone();
+        match state {
             UnpackingState::Running(progress) => on_progress(progress),
             UnpackingState::Ready(pinned) => return Some(Ok(pinned)),
             UnpackingState::Failed(failure) => return Some(Err(failure)),
         }
-        stages.changed().await.ok()?;
+        states.changed().await.ok()?;
     }
 }
 

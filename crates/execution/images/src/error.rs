@@ -28,7 +28,7 @@ pub enum ImageError {
 
 impl ImageError {
     /// Copies the error for another waiter.
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn duplicate(&self) -> Self {
         match self {
             Self::Pull(error) => Self::Pull(match error {
                 PullError::Invalid(why) => PullError::Invalid(why.clone()),

@@ -22,6 +22,7 @@ pub fn unpack_once(
     environment: &[(String, String)],
 ) -> Result<(User, Vec<(String, String)>), TreeError> {
     let limits = TreeLimits { bytes: 1 << 50, entries: u32::MAX.into() };
+    // `Ok` grants every request for space.
     let mut tree = FlatTree::create(root, limits, Ok)?;
     for layer in layers {
         tree.apply(File::open(layer)?)?;

@@ -96,7 +96,7 @@ impl<S: Stager> Stager for ImageStager<S> {
             }
             return self.inputs.stage(loaded, report).await;
         };
-        let Some(pull) = images.pull_of(&loaded)? else {
+        let Some(pull) = images.image_request_of(&loaded)? else {
             let accounts = || Accounts::parse(SANDBOX_USERS, SANDBOX_GROUPS);
             let user = user(options.user.as_deref(), |spec| accounts().resolve(spec))?;
             let mut prepared = self.inputs.stage(loaded, report).await?;
@@ -122,10 +122,10 @@ impl<S: Stager> Stager for ImageStager<S> {
 
 impl Images {
     /// The image that an action runs in, if any.
-    fn pull_of(&self, loaded: &LoadedAction) -> Result<Option<ImageRequest>, Error> {
+    fn image_request_of(&self, loaded: &LoadedAction) -> Result<Option<ImageRequest>, Error> {
         let are_inputs_the_root =
             loaded.options.input_root.as_deref().map(Path::new) == Some(Path::new("/"));
-        let (reference, login) = match (&loaded.options.image, &self.default) {
+        let (reference, credentials) = match (&loaded.options.image, &self.default) {
             (Some(_), _) if are_inputs_the_root => {
                 let what =
                     format!("{IMAGE} and {INPUT_ROOT}=/ both name the action's root: remove one");
@@ -134,7 +134,8 @@ impl Images {
             (Some(named), _) => {
                 (named, registry_credentials(&loaded.task.submission, loaded.properties()))
             }
-            // The client's credentials are meant for another registry.
+            // The client's credentials are not meant for the default image's registry, so it gets
+            // none.
             (None, Some(default)) if !are_inputs_the_root && !loaded.is_image_provided => {
                 (default, None)
             }
@@ -144,7 +145,7 @@ impl Images {
             instance: loaded.task.submission.key.instance.clone(),
             reference: reference.clone(),
             architecture: ARCHITECTURE.to_owned(),
-            credentials: login,
+            credentials,
         }))
     }
 
@@ -205,7 +206,7 @@ async fn await_image<T, E>(
             return Err(Error::Late { phase: "one percent of the image", limit: STALLED_AFTER });
         }
         if let Ok(got) = time::timeout_at(deadline, &mut getting).await {
-            // A task without its image ends, and needs no place at the worker.
+            // After an error the task ends, so it need not ask for its place at the worker again.
             return Ok(got.inspect(|_| report.awaits_image(/* is_waiting */ false)));
         }
     }
@@ -256,21 +257,21 @@ pub fn registry_credentials(
     submission: &Submission,
     properties: &Properties,
 ) -> Option<PullCredentials> {
-    if let Some(login) = &submission.registry_credentials {
+    if let Some(credentials) = &submission.registry_credentials {
         return Some(PullCredentials {
-            username: login.username.clone(),
-            password: login.password.clone(),
+            username: credentials.username.clone(),
+            password: credentials.password.clone(),
         });
     }
     let property = |wanted: &str| {
         let found = properties.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
         found.map(|(_, value)| value.to_owned()).unwrap_or_default()
     };
-    let login = PullCredentials {
+    let credentials = PullCredentials {
         username: property(REGISTRY_USERNAME),
         password: property(REGISTRY_PASSWORD),
     };
-    (!login.username.is_empty() || !login.password.is_empty()).then_some(login)
+    (!credentials.username.is_empty() || !credentials.password.is_empty()).then_some(credentials)
 }
 
 /// The client's registry credentials for an image that the action's Docker pulls. Only the registry

@@ -49,8 +49,8 @@ const MAX_DEPTH: u8 = 128;
 /// The mode of the root and of parents without an entry.
 const FOLDER_MODE: u32 = 0o755;
 
-/// The time of what no layer describes, so that all nodes agree: 2000-01-01, which zip can
-/// represent.
+/// The mtime of entries that are in no layer, such as missing parents, so that all nodes agree:
+/// 2000-01-01, which zip can represent.
 const DEFAULT_MTIME: Mtime = Mtime { seconds: 946_684_800, nanos: 0 };
 
 /// A folder to which layers are applied, the lowest first. After an error, discard the folder.

@@ -41,7 +41,7 @@ pub(super) struct Marker {
 pub(super) fn take_over(folder: &Path) -> io::Result<Vec<ImageFolder>> {
     fs::create_dir_all(folder)?;
     bbb_worker::stop_inheritance(folder)?;
-    // Images have files and folders that everyone may write to.
+    // Images have files and folders that everyone may write to, so other users must not reach them.
     fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
     fs::read_dir(folder)?.map(|entry| Ok(ImageFolder(entry?.path()))).collect()
 }
@@ -93,8 +93,8 @@ impl ImageFolder {
         }
     }
 
-    /// The marker leaves the device first, so that a crash cannot leave it beside a part of the
-    /// tree.
+    /// Removes the marker durably before the tree, so that after a crash no half-removed tree looks
+    /// complete.
     fn remove_marker(&self) -> io::Result<()> {
         use io::ErrorKind::{NotADirectory, NotFound};
         match fs::remove_file(self.0.join(MARKER)) {

@@ -46,7 +46,8 @@ pub(super) struct FinishedTree {
     pub(super) folder: ImageFolder,
     pub(super) bytes: u64,
     pub(super) accounts: Accounts,
-    /// Must be ended before the folder is removed.
+    /// Notices when another program deletes from the tree. Must be ended before we remove the
+    /// folder.
     pub(super) watch: Arc<TreeWatch>,
     /// The store's count of lost writes before the tree's first byte was written.
     pub(super) damage_count: u64,

@@ -29,13 +29,13 @@ const IMAGE_SHARE: u64 = 2;
 impl UnpackedImages {
     /// The most space that one image may take.
     pub(super) fn max_image_bytes(&self) -> u64 {
-        self.entries.limit_bytes() / IMAGE_SHARE
+        self.store.limit_bytes() / IMAGE_SHARE
     }
 
     /// Pins an image, unless it is absent, is being evicted, or may be damaged.
     pub(super) fn pin(&self, table: &mut ImageTable, manifest: Digest) -> Option<PinnedImage> {
         let unpacked = Arc::clone(table.ready.get(&manifest)?);
-        if unpacked.is_suspect(self.entries.damage_count()) {
+        if unpacked.is_suspect(self.store.damage_count()) {
             self.retire(table, &unpacked);
             return None;
         }
@@ -58,7 +58,7 @@ impl UnpackedImages {
             }
             folder.remove();
         };
-        let space = self.entries.add(tree.bytes, Box::new(on_evict)).await?;
+        let space = self.store.add(tree.bytes, Box::new(on_evict)).await?;
         let evicted = || io::Error::other("the local cache evicted it at once").into();
         UnpackedImage::new(tree, space).pin().ok_or_else(evicted)
     }
@@ -129,8 +129,8 @@ impl UnpackedImages {
         let mut leftovers = Vec::new();
         for folder in found {
             let read = folder.clone();
-            let entries = Arc::clone(&self.entries);
-            match blocking(move || read_complete(read, &*entries)).await {
+            let store = Arc::clone(&self.store);
+            match blocking(move || read_complete(read, &*store)).await {
                 Ok(Some((written, tree))) if tree.bytes <= self.max_image_bytes() => {
                     complete.push((written, tree));
                 }
@@ -171,11 +171,11 @@ pub(super) async fn remove(folder: ImageFolder) {
 /// has lost files. Blocks.
 fn read_complete(
     folder: ImageFolder,
-    entries: &dyn ExternalEntries,
+    store: &dyn ExternalEntries,
 ) -> Option<(SystemTime, FinishedTree)> {
     let marker = folder.read_marker()?;
     let watch =
-        entries.watch_tree(&folder.root()).ok().filter(|it| it.entries() == marker.entries)?;
+        store.watch_tree(&folder.root()).ok().filter(|it| it.entries() == marker.entries)?;
     let tree = FinishedTree {
         watch: Arc::new(watch),
         manifest: marker.manifest,

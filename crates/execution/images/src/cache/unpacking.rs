@@ -44,7 +44,7 @@ pub(super) struct Unpacking {
     cas: Arc<dyn Cas>,
     pub(super) pull: ImageRequest,
     pub(super) image: Arc<Image>,
-    pub(super) stage: watch::Sender<UnpackingState>,
+    pub(super) state: watch::Sender<UnpackingState>,
     /// The size of the packed layers.
     total_bytes: u64,
     pulled: watch::Sender<PullProgress>,
@@ -74,24 +74,25 @@ impl Unpacking {
             cas: Arc::clone(cas),
             pull: pull.clone(),
             image: Arc::clone(image),
-            stage: watch::Sender::new(UnpackingState::Running(progress)),
+            state: watch::Sender::new(UnpackingState::Running(progress)),
             total_bytes,
             pulled: watch::Sender::default(),
             unpacked_bytes: watch::Sender::default(),
         }
     }
 
-    /// Returns the image, and a descriptor for `syncfs` that is older than its files.
+    /// Returns the image, and a descriptor for `syncfs` that was opened before its files were
+    /// written, and so reports their write errors.
     pub(super) async fn run(&self) -> Result<(PinnedImage, File), ImageError> {
         if self.total_bytes > self.images.max_image_bytes() {
             return Err(self.too_large(self.total_bytes));
         }
         let folder = ImageFolder::name(&self.images.folder, self.image.manifest);
-        let mut space = self.images.entries.reserve(0).await?;
+        let mut space = self.images.store.reserve(0).await?;
         let adopted = async {
             let (tree, sync_fd) = self.write_tree(&folder, &mut space).await?;
-            // The entry takes the reservation's place. Both at once could evict twice the image's
-            // size.
+            // Release the reservation before `adopt` counts the image in the store. Counting both
+            // at once could evict twice the image's size.
             space.release(u64::MAX);
             Ok((self.images.adopt(tree).await?, sync_fd))
         };
@@ -108,13 +109,13 @@ impl Unpacking {
         folder: &ImageFolder,
         space: &mut Reservation,
     ) -> Result<(FinishedTree, File), ImageError> {
-        let damage_count = self.images.entries.damage_count();
+        let damage_count = self.images.store.damage_count();
         let limits = TreeLimits { bytes: self.images.max_image_bytes(), entries: MAX_ENTRIES };
         let (requests, requested) = mpsc::channel::<SpaceRequest>(1);
         let reserve = move |bytes| {
-            let (answer, answered) = oneshot::channel();
+            let (answer, reserved) = oneshot::channel();
             requests.blocking_send((bytes, answer)).map_err(|_| abandoned())?;
-            answered.blocking_recv().map_err(|_| abandoned())
+            reserved.blocking_recv().map_err(|_| abandoned())
         };
         let new = folder.clone();
         let create = move || Ok((new.create()?, FlatTree::create(&new.root(), limits, reserve)?));
@@ -130,9 +131,9 @@ impl Unpacking {
         let root = folder.root();
         let accounts = blocking(move || read_accounts(&root)).await?;
         let accounts = accounts.map_err(|error| self.explain(error, None))?;
-        let (entries, root) = (Arc::clone(&self.images.entries), folder.root());
-        let watch = Arc::new(blocking(move || entries.watch_tree(&root)).await??);
-        if self.images.entries.damage_count() != damage_count {
+        let (store, root) = (Arc::clone(&self.images.store), folder.root());
+        let watch = Arc::new(blocking(move || store.watch_tree(&root)).await??);
+        if self.images.store.damage_count() != damage_count {
             return Err(
                 io::Error::other("the disk of --cache_dir lost writes or files meanwhile").into()
             );
@@ -162,7 +163,7 @@ impl Unpacking {
         let mut pulled = self.pulled.subscribe();
         for (index, layer) in self.image.layers.iter().enumerate() {
             pulled.wait_for(|pulled| pulled.layers > index).await.map_err(io::Error::other)?;
-            let _permit = self.images.layers.acquire().await.map_err(io::Error::other)?;
+            let _permit = self.images.layer_permits.acquire().await.map_err(io::Error::other)?;
             let packed = self.open_layer(*layer).await?;
             let (pieces, received) = mpsc::channel(MAX_PACKED_PIECES);
             let reader =
@@ -182,7 +183,8 @@ impl Unpacking {
         layer: Digest,
     ) -> Result<BoxStream<'static, Result<Bytes, Storage>>, ImageError> {
         let blob = match self.cas.get(layer, ReadOptions::ALL).await {
-            // A store without a bucket may have evicted the layer for the ones before it.
+            // A store without a bucket may have evicted the layer to make room for unpacking the
+            // earlier ones.
             Err(Storage::Missing(_)) => {
                 self.source
                     .fetch_layers(&self.pull, &self.image, &watch::Sender::default())
@@ -236,7 +238,7 @@ impl Unpacking {
             let bytes = if is_pulling { bytes } else { *unpacked_bytes.borrow() };
             let step = (is_pulling, percent(bytes));
             if std::mem::replace(&mut published, step) != step {
-                self.stage.send_replace(UnpackingState::Running(if is_pulling {
+                self.state.send_replace(UnpackingState::Running(if is_pulling {
                     ImageProgress::Pulling { bytes, total_bytes }
                 } else {
                     ImageProgress::Unpacking { bytes, total_bytes }

@@ -29,13 +29,15 @@ impl FlatTree {
         let path = normalize(&entry.path)?;
         let (parent_path, name) = split(&path);
         if name.is_empty() {
-            // An overlay takes the attributes of its root from the upper layer.
+            // An overlay takes the attributes of its root from the upper layer, so this entry is
+            // ignored.
             return match entry.kind {
                 TarEntryKind::Directory => Ok(()),
                 _ => Err(invalid("is the root, but not a folder")),
             };
         }
         let mut ancestors = parent_path.split(|byte| *byte == b'/');
+        // Skip entries below a whiteout, except in the folder where AUFS keeps hard link targets.
         if parent_path != AUFS_LINKS && ancestors.any(|name| name.starts_with(WHITEOUT)) {
             return Ok(());
         }
