@@ -45,7 +45,8 @@ pub(crate) fn of_directory(properties: NodeProperties, staged: &Metadata) -> Fil
     }
 }
 
-/// No command sees these, because the root of an overlay is that of its upper layer.
+/// The attributes of the layer's root. No command sees them, because the root of an overlay is that
+/// of its upper layer.
 pub(crate) const ROOT: FileAttr = FileAttr {
     ino: INodeNo::ROOT,
     size: 0,

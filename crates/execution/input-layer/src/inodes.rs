@@ -83,7 +83,8 @@ impl InodeTable {
             }
             file.last_listing = parent.listings;
             // If the command has left the listing early, this lookup may be its own. The overlay
-            // can then refuse `access(2)` by the mode alone, without a further request.
+            // can then refuse `access(2)` by the mode alone, without a further request. So the
+            // modes in this directory count as read.
             parent.path.into_iter().for_each(|path| self.reads.mark(path, AccessMarks::MODES));
             return Ok(LookupResult::Unrecorded(file.attributes));
         }

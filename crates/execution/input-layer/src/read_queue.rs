@@ -24,8 +24,8 @@ const CONCURRENT_READS: usize = 32;
 /// A read that takes longer had to fetch its file over the network.
 const SLOW_READ: Duration = Duration::from_millis(5);
 
-/// After this many slow reads, and this long a wait in sum, all inputs are fetched. One large file
-/// is no reason.
+/// After this many slow reads, and this long a wait in sum, all inputs are fetched. Both are
+/// required, so that one large file does not trigger it.
 const MAX_SLOW_READS: u32 = 8;
 const MAX_WAIT: Duration = Duration::from_millis(500);
 

@@ -59,8 +59,8 @@ pub struct LayerCounts {
 pub struct LayerStager {
     inputs: InputStager,
     settings: LayerSettings,
-    /// Directories of trees that were fetched whole. If one has been evicted since, it is only
-    /// fetched whole again.
+    /// Directories of trees that were fetched whole. A stale entry is harmless: the directory is
+    /// then fetched whole instead of lazily.
     fetched: Cache<(InstanceName, Digest), ()>,
 }
 
@@ -71,7 +71,7 @@ impl LayerStager {
     }
 
     /// The paths to prefetch; `None` for all.
-    async fn prefetch(&self, loaded: &LoadedAction) -> Option<ReadSet> {
+    async fn paths_to_prefetch(&self, loaded: &LoadedAction) -> Option<ReadSet> {
         let store = self.settings.lazy.as_ref()?;
         if self.is_mostly_cached(store, loaded).await {
             return None;
@@ -121,13 +121,14 @@ impl Stager for LayerStager {
     ) -> Result<PreparedAction, Error> {
         let LayerSettings { records, lazy, .. } = &self.settings;
         let layer_use = loaded.task.submission.layer_use;
+        // An action that is not mergeable must not be cached.
         let may_be_reused = loaded.task.submission.mergeable && !loaded.options.forbids_reuse;
         let is_useful =
             lazy.is_some() || *records && (may_be_reused || layer_use == LayerUse::Always);
         if !is_useful || !self.inputs.allows_layer(&loaded) {
             return self.inputs.stage(loaded, report).await;
         }
-        let prefetch = self.prefetch(&loaded).await;
+        let prefetch = self.paths_to_prefetch(&loaded).await;
         if prefetch.is_none() && layer_use == LayerUse::OnlyIfLazy {
             return self.inputs.stage(loaded, report).await;
         }

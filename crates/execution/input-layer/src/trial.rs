@@ -42,8 +42,8 @@ pub async fn trial(sandbox: &dyn Sandbox) -> Result<(), String> {
         return Err(format!("overlays are unavailable: {why}"));
     }
     let layer = Arc::new(TrialLayer::default());
-    let run = tokio::time::timeout(DEADLINE, sandbox.try_top_layer(Arc::clone(&layer) as _));
-    run.await.map_err(|_| "a trial hangs")??;
+    let self_test = tokio::time::timeout(DEADLINE, sandbox.try_top_layer(Arc::clone(&layer) as _));
+    self_test.await.map_err(|_| "a trial hangs")??;
     if !layer.was_read.load(Ordering::Relaxed) {
         return Err("the overlay does not ask the FUSE layer for its files".into());
     }
