@@ -26,17 +26,20 @@ const TCP_FLAGS: &str = "--host=unix:///var/run/docker.sock --host=tcp://0.0.0.0
 /// The sandbox of one action with Docker.
 pub(crate) struct DaemonSandbox {
     pub(crate) inner: Arc<dyn Sandbox>,
-    /// Becomes `/var/lib/docker`. In the image's overlay, Docker would have to copy every layer.
+    /// Becomes `/var/lib/docker`. It lies outside the image's overlay, on which Docker would have
+    /// to copy every layer.
     pub(crate) data_root: PathBuf,
     pub(crate) listens_on_tcp: bool,
     /// The CA certificate that the daemon is to trust, in PEM.
     pub(crate) proxy_certificate: String,
+    /// The sandbox sends the proxy's listening socket here, once it has bound it in the action's
+    /// network namespace.
     pub(crate) proxy_listener: mpsc::Sender<TcpListener>,
 }
 
 impl DaemonSandbox {
     async fn prepare_folders(&self, request: &Request) -> io::Result<()> {
-        // The action has several users.
+        // The action has several users, who all need to write to `/tmp`.
         fs::set_permissions(&request.temporary, Permissions::from_mode(0o1777)).await?;
         fs::create_dir(&self.data_root).await?;
         fs::write(self.data_root.join("proxy-ca.pem"), &self.proxy_certificate).await
@@ -58,6 +61,7 @@ impl Sandbox for DaemonSandbox {
             .push(CacheMount { folder: self.data_root.clone(), point: "/var/lib/docker".into() });
         request.loopback_port =
             Some(LoopbackPort { number: PROXY_PORT, listener: self.proxy_listener.clone() });
+        // The daemon configures interfaces, so it needs a network namespace of its own.
         if request.network == Network::Host {
             request.network = Network::Bridge;
         }

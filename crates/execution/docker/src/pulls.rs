@@ -88,7 +88,7 @@ impl Pulls {
         if lock(&self.state).images.len() >= MAX_IMAGES {
             return Err(PullError::Refused(format!("an action may pull {MAX_IMAGES} images")));
         }
-        let image = self.source.resolve(&self.pull_of(&reference)).await?;
+        let image = self.source.resolve(&self.image_request_of(&reference)).await?;
         let PullState { images, contents, .. } = &mut *lock(&self.state);
         let image = images.entry(reference).or_insert(image);
         for &digest in &image.layers {
@@ -114,7 +114,7 @@ impl Pulls {
     ) -> Result<impl Stream<Item = Result<Bytes, PullError>>, PullError> {
         let opening = async {
             let _permit = self.calls.acquire().await;
-            let pull = self.pull_of(&image.pinned);
+            let pull = self.image_request_of(&image.pinned);
             self.source.fetch_layers(&pull, &image, &watch::Sender::default()).await?;
             Ok(self.action.stores.cas.get(digest, ReadOptions::ALL).await?)
         };
@@ -127,7 +127,8 @@ impl Pulls {
         self.storage_fault.wait().await.clone()
     }
 
-    /// Lines for the response's message. A test often hides what Docker has told it.
+    /// The pulled and the refused images, for the response's message, because tests often hide
+    /// Docker's errors.
     pub(crate) fn notes(&self) -> Vec<String> {
         let state = lock(&self.state);
         let pulled = state.images.values().map(|image| match &image.unconfirmed {
@@ -141,7 +142,7 @@ impl Pulls {
         pulled.chain(refused).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    fn pull_of(&self, reference: &str) -> ImageRequest {
+    fn image_request_of(&self, reference: &str) -> ImageRequest {
         let submission = &self.action.task.submission;
         ImageRequest {
             instance: submission.key.instance.clone(),

@@ -72,7 +72,8 @@ pub(crate) async fn answer(
                 .await
             {
                 Ok(body) => manifest(body),
-                // Docker prints no message with a 5xx, and advises `docker login` with `DENIED`.
+                // This status and code make Docker show the reason. It prints no message for a 5xx,
+                // and wrongly advises `docker login` for `DENIED`.
                 Err(why) => error(StatusCode::FORBIDDEN, "UNAVAILABLE", &why.to_string()),
             }
         }

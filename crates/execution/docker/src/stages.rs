@@ -70,17 +70,18 @@ impl Docker {
             proxy_listener,
         }));
         let pulls = Arc::new(Pulls::new((self.source_of)(&loaded.task), loaded));
-        // A test can pass without an image, so a fault of the cluster must end the attempt.
-        let mut ran = tokio::select! {
+        // A test may skip its work and pass if a pull fails. That result must not be cached, so a
+        // fault of the cluster ends the attempt.
+        let mut finished = tokio::select! {
             biased;
             fault = pulls.storage_fault() => return Err(Error::fault("get an image for Docker", fault)),
             Err(error) = proxy::serve(listeners, &self.ca, &pulls) => {
                 return Err(Error::fault("serve images to Docker", error));
             }
-            ran = runner.run(prepared) => ran?,
+            finished = runner.run(prepared) => finished?,
         };
-        ran.add_notes(pulls.notes());
-        Ok(ran)
+        finished.add_notes(pulls.notes());
+        Ok(finished)
     }
 }
 
