@@ -21,7 +21,7 @@ pub(crate) fn asks_for_daemon((name, value): (&str, &str)) -> bool {
 }
 
 /// Whether [`CONTAINERS`] satisfies the property. BuildBuddy has Docker only in virtual machines,
-/// so BUILD files ask for both.
+/// so BUILD files ask for such an isolation type too, which is therefore accepted.
 pub(crate) fn is_satisfied_by_containers(required @ (name, _): (&str, &str)) -> bool {
     asks_for_daemon(required) || name.eq_ignore_ascii_case(ISOLATION_TYPE)
 }

@@ -7,11 +7,12 @@ use crate::{
     offer::DEDICATED,
 };
 
-/// Every external worker offers this pair, and an action that must not run on a member requires it.
+/// Every external worker offers this pair, and an action that must not run on a node's own worker
+/// requires it.
 pub const EXTERNAL: (&str, &str) = ("bbb-workers", "external");
 
-/// A worker whose rule admits only some actions has the rule's id under this name. An action has
-/// the id of each such rule that admits it. No client and no worker can set it.
+/// A worker whose rule in the policy file admits only some actions has the rule's id under this
+/// name. An action has the id of each such rule that admits it. No client and no worker can set it.
 pub const ADMITTED_BY: &str = "bbb-admitted-by";
 
 /// A node adds this pair to the offer of an external worker whose `--default_image` it will not

@@ -64,14 +64,14 @@ pub fn routing(name: &str, value: &str) -> Routing {
         Rule::Obey(Setting::Devices | Setting::ExclusiveDevices) => true,
         Rule::Obey(Setting::Entrypoint) => is_one_of(value, TRUE),
         Rule::Obey(Setting::Docker | Setting::DockerTcp) => !is_one_of(value, FALSE),
-        Rule::Obey(_) | Rule::Reserve(_) | Rule::Ignore | Rule::Accept => false,
-        Rule::Contain { unset, .. } if is_one_of(value, unset) => false,
-        Rule::Contain { setting: Setting::Image, .. }
+        Rule::Obey(_) | Rule::Reserve(_) | Rule::Ignore | Rule::UsedElsewhere => false,
+        Rule::ObeyInContainer { unset, .. } if is_one_of(value, unset) => false,
+        Rule::ObeyInContainer { setting: Setting::Image, .. }
             if !value.trim().starts_with(IMAGE_SCHEME) =>
         {
             true
         }
-        Rule::Contain { .. } => return Routing::IfOfferedElseObeyed,
+        Rule::ObeyInContainer { .. } => return Routing::IfOfferedElseObeyed,
         Rule::MatchHost => true,
         Rule::Match { unset } => !is_one_of(value, &[unset]),
         Rule::Refuse { except, .. } => !is_one_of(value, except),
@@ -103,7 +103,8 @@ pub fn requirement<'a>(
     let routed = properties.filter(|(name, value)| {
         let is_device =
             matches!(rule(name), Some(Rule::Obey(Setting::Devices | Setting::ExclusiveDevices)));
-        // Other servers need privileges to run a daemon.
+        // Other servers need `dockerPrivileged` to run a daemon. Here it is dropped, or it would
+        // make the action unschedulable.
         let is_for_docker = options.uses_docker && name.eq_ignore_ascii_case(docker::PRIVILEGED);
         *name != NETWORK
             && !is_for_docker
@@ -140,7 +141,7 @@ pub fn is_provided<'a>(
     mut offered: impl Iterator<Item = (&'a str, &'a str)>,
     (name, value): (&str, &str),
 ) -> bool {
-    matches!(rule(name), Some(Rule::Contain { .. }))
+    matches!(rule(name), Some(Rule::ObeyInContainer { .. }))
         && offered.any(|offered| offered != (IMAGE, ANY_IMAGE) && satisfies(offered, (name, value)))
 }
 
@@ -151,10 +152,12 @@ pub fn is_satisfied<'a>(
     required: (&str, &str),
 ) -> bool {
     let (required_name, _) = required;
-    // An exclusive device is required as a device too.
+    // Both are checked elsewhere: `refusal_reason` handles the policy's rules, and an exclusive
+    // device is also required as a plain device.
     if [ADMITTED_BY, EXCLUSIVE_DEVICE].contains(&required_name) {
         return true;
     }
+    // The cache's exec root is not `/build`, which older workers would use.
     if required == UNIQUE_EXEC_ROOT {
         return offered.any(satisfies_unique_exec_root);
     }
@@ -209,7 +212,7 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
         _ if name == NETWORK => Some(NO_NETWORK),
         Rule::Obey(Setting::Devices) => Some(NO_DEVICE),
         Rule::Obey(Setting::Entrypoint) => Some(NO_ENTRYPOINT),
-        Rule::Contain { .. } => Some(NO_SCHEME),
+        Rule::ObeyInContainer { .. } => Some(NO_SCHEME),
         Rule::Refuse { reason, .. } | Rule::RefuseValue { reason, .. } => Some(reason),
         Rule::RefuseCommandEdit => Some(EDITS_COMMAND),
         Rule::Obey(_)
@@ -217,7 +220,7 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
         | Rule::Match { .. }
         | Rule::MatchHost
         | Rule::Ignore
-        | Rule::Accept
+        | Rule::UsedElsewhere
         | Rule::Credential => None,
     }
 }

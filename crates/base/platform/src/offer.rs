@@ -21,8 +21,9 @@ pub fn is_internal(name: &str) -> bool {
         .contains(&name)
 }
 
-/// Whether a worker that offers this pair never runs an action of a cache with
-/// [`UNIQUE_EXEC_ROOT`] at `/build`, unless its operator has said so.
+/// Whether a worker that offers this pair may run actions that require [`UNIQUE_EXEC_ROOT`]. It
+/// must not fall back to `/build`. That holds if it knows the new path, if its operator has set an
+/// input root, or if it is a Mac, which mounts no exec root.
 pub(crate) fn satisfies_unique_exec_root(offered @ (name, _): (&str, &str)) -> bool {
     offered == UNIQUE_EXEC_ROOT || name == INPUT_ROOT || satisfies(offered, (OS_FAMILY, "macos"))
 }

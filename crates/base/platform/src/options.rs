@@ -26,8 +26,8 @@ const MAX_QUOTED_BYTES: usize = 100;
 const MAX_MILLICPUS: u64 = 1_000_000_000;
 const MAX_MEMORY_BYTES: u64 = 1 << 50;
 
-/// A longer time between SIGTERM and SIGKILL is cut to this. The scheduler gives up an attempt a
-/// minute after its timeout.
+/// A longer time between SIGTERM and SIGKILL is cut to this, because the scheduler gives up an
+/// attempt a minute after its timeout.
 const MAX_TERMINATION_GRACE: Duration = Duration::from_secs(30);
 
 /// BuildBuddy defines a compute unit as 1 CPU and 2.5 GB.
@@ -128,7 +128,7 @@ impl ActionOptions {
                 let applied = match rule {
                     _ if value.trim().is_empty() && !is_own_property(name) => Ok(()),
                     Rule::Obey(setting) => options.apply_setting(setting, value),
-                    Rule::Contain { setting, unset } if !is_one_of(value, unset) => {
+                    Rule::ObeyInContainer { setting, unset } if !is_one_of(value, unset) => {
                         options.apply_setting(setting, value)
                     }
                     Rule::Reserve(estimate) => options.reserve(estimate, value),
@@ -211,7 +211,7 @@ impl ActionOptions {
             Setting::Entrypoint if is_one_of(value, TRUE) => self.uses_entrypoint = true,
             Setting::Entrypoint if is_one_of(value, FALSE) => self.uses_entrypoint = false,
             Setting::Entrypoint => return Err("true or false"),
-            // `parse` decides, because one value of `dockerRuntime` counts too.
+            // `parse` sets `uses_docker`, because one value of `dockerRuntime` counts too.
             Setting::Docker => {}
             Setting::DockerTcp => self.uses_docker_tcp = !is_one_of(value, FALSE),
             Setting::Secrets => self.secret_names = secrets::parse_names(value)?,

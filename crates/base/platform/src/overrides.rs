@@ -35,6 +35,7 @@ impl Override {
         };
         let asks_nothing = |value: &str| match rule {
             // A worker with another OS gets only the actions that name it, its pool or its worker.
+            // So asking for Linux changes nothing.
             Rule::MatchHost if satisfies(("OSFamily", "linux"), (name, value)) => true,
             _ => matches!(routing(name, value), Routing::IfOffered | Routing::Never),
         };
@@ -42,8 +43,10 @@ impl Override {
             Rule::Credential => true,
             _ if replaced.is_some_and(|own| satisfies((name, own), (name, value))) => true,
             Rule::Reserve(_) | Rule::Obey(Setting::DefaultTimeout) => return Self::Obeyed,
-            // Workers read these from the action.
-            Rule::Accept | Rule::Obey(Setting::TerminationGrace) => return Self::Ignored(name),
+            // Workers read these from the action, so a header cannot affect them.
+            Rule::UsedElsewhere | Rule::Obey(Setting::TerminationGrace) => {
+                return Self::Ignored(name);
+            }
             Rule::Obey(_) => {
                 ActionOptions::parse(&overridden(own, name, value)) == ActionOptions::parse(own)
             }

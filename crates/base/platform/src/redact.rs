@@ -21,12 +21,16 @@ pub(crate) const SECRET_WORDS: [&str; 11] = [
 
 /// The value as it may be printed: itself, or a placeholder if it may hold a secret.
 pub fn redacted<'a>(name: &str, value: &'a str) -> &'a str {
-    if is_secret(name) || has_credentials(value) { REDACTED } else { value }
+    if may_hold_secret(name) || has_credentials(value) { REDACTED } else { value }
 }
 
-fn is_secret(name: &str) -> bool {
+/// Whether the property `name` may have a secret as its value. For a known property, its rule in
+/// the table of properties decides.
+fn may_hold_secret(name: &str) -> bool {
     if let Some(rule) = rule(name) {
-        // People put values among the names of secrets by mistake.
+        // Three kinds are hidden: registry credentials; properties that edit the command, such as
+        // `env-overrides`, which often carry tokens; and `env-secrets`, which should list only
+        // names, but where people write `NAME=VALUE` by mistake.
         return matches!(
             rule,
             Rule::Credential | Rule::RefuseCommandEdit | Rule::Obey(Setting::Secrets)
@@ -36,8 +40,8 @@ fn is_secret(name: &str) -> bool {
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// Recognises `user:password@host` and URLs with a query. The `@` of `image:tag@sha256:…` marks no
-/// credentials.
+/// Recognises `user:password@host` and URLs with a query, which may hold a token. The `@` of
+/// `image:tag@sha256:…` marks no credentials.
 fn has_credentials(value: &str) -> bool {
     let value = value.rsplit_once("@sha256:").map_or(value, |(image, _)| image);
     let has_user = value.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'));

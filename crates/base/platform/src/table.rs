@@ -15,7 +15,7 @@ pub(crate) enum Rule {
     Obey(Setting),
     /// Changes how the action runs, unless the value is one of `unset`. Only a worker that can run
     /// images obeys it. A worker that offers the same value is taken to provide it already.
-    Contain { setting: Setting, unset: &'static [&'static str] },
+    ObeyInContainer { setting: Setting, unset: &'static [&'static str] },
     /// Reserves a part of the worker without limiting the action.
     Reserve(Estimate),
     /// A worker must offer the same value, unless the value is `unset`.
@@ -26,7 +26,7 @@ pub(crate) enum Rule {
     Ignore,
     /// Works outside the [`ActionOptions`](crate::ActionOptions): by being in the action's digest,
     /// or for persistent workers.
-    Accept,
+    UsedElsewhere,
     /// Registry credentials. They are not passed to the scheduler and are never printed.
     Credential,
     /// Asks for a feature that workers lack, unless the value is one of `except`.
@@ -45,10 +45,10 @@ pub(crate) enum Setting {
     InputRoot,
     Staging,
     Reuse,
-    /// Reserved, and a limit.
+    /// This and `Memory` are both reserved and a limit.
     Cpus,
     Memory,
-    /// Only a limit.
+    /// This and `MemoryLimit` are only limits.
     CpuLimit,
     MemoryLimit,
     SharedMemory,
@@ -122,15 +122,15 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&[WORKER], Rule::Match { unset: "any" }),
     (&[DEVICE], Rule::Obey(Setting::Devices)),
     (&[EXCLUSIVE_DEVICE], Rule::Obey(Setting::ExclusiveDevices)),
-    (&[IMAGE], Rule::Contain { setting: Setting::Image, unset: &["none"] }),
-    (&["dockerRunAsRoot"], Rule::Contain { setting: Setting::RootUser, unset: FALSE }),
-    (&["dockerUser"], Rule::Contain { setting: Setting::User, unset: DEFAULT_USER }),
+    (&[IMAGE], Rule::ObeyInContainer { setting: Setting::Image, unset: &["none"] }),
+    (&["dockerRunAsRoot"], Rule::ObeyInContainer { setting: Setting::RootUser, unset: FALSE }),
+    (&["dockerUser"], Rule::ObeyInContainer { setting: Setting::User, unset: DEFAULT_USER }),
     (&[USE_ENTRYPOINT], Rule::Obey(Setting::Entrypoint)),
     (&["init-dockerd", "dockerSiblingContainers"], Rule::Obey(Setting::Docker)),
     (&["enable-dockerd-tcp"], Rule::Obey(Setting::DockerTcp)),
     (&[SECRET_NAMES], Rule::Obey(Setting::Secrets)),
     (&[REGISTRY_USERNAME, REGISTRY_PASSWORD], Rule::Credential),
-    (&["persistentWorkerKey", "persistentWorkerProtocol", "cache-silo-key"], Rule::Accept),
+    (&["persistentWorkerKey", "persistentWorkerProtocol", "cache-silo-key"], Rule::UsedElsewhere),
     (&["supports-workers", "persistent-workers"], Rule::Ignore),
     (&["recycle-runner", "dockerReuse", "preserve-workspace"], Rule::Ignore),
     (&["clean-workspace-inputs", "nonroot-workspace", "overlayfs-workspace"], Rule::Ignore),

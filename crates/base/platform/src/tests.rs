@@ -37,8 +37,8 @@ fn manual_documents_exactly_the_table() {
     }
     for (name, rule) in rules() {
         let (handling, values) = match rule {
-            Rule::Obey(_) | Rule::Credential | Rule::Accept => ("obey", vec![]),
-            Rule::Contain { unset, .. } => ("obey", unset.to_vec()),
+            Rule::Obey(_) | Rule::Credential | Rule::UsedElsewhere => ("obey", vec![]),
+            Rule::ObeyInContainer { unset, .. } => ("obey", unset.to_vec()),
             Rule::Reserve(_) => ("reserve", vec![]),
             Rule::Match { unset } => ("match", vec![unset]),
             Rule::MatchHost => ("match", vec![]),
