@@ -95,6 +95,7 @@ async fn look_up(
             memory
         }
     };
+    // Only other nodes may see who wrote the result.
     if caller.credential() != Credential::Node {
         Provenance::remove(Arc::make_mut(&mut result));
     }

@@ -96,7 +96,7 @@ impl AssetService {
     }
 
     /// Looks in the caller's scope and then among the shared assets. A download is stored in the
-    /// scope, unless the scope may share and a checksum pins the content.
+    /// scope, unless the policy lets the scope share hermetic results and a checksum pins the content, so that the caller cannot influence it.
     async fn fetch_in_scope(
         &self,
         scope: &Scope,
@@ -134,6 +134,7 @@ impl AssetService {
         if let Some(found) = found.map_err(FetchError::into_status)? {
             return to_response(uris, function, Ok(found));
         }
+        // Only a fetch with a URL to download is worth sending to the owner.
         if let Some(forwarder) = self.forwarder.as_ref().filter(|_| fetch.has_origin()) {
             let key = fetch.key();
             let timeout = fetch.effective_timeout();

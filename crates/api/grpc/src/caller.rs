@@ -3,7 +3,7 @@
 use bbb_access::Caller;
 use http::Extensions;
 
-/// The caller of a request with these extensions. If the policy is open the router attaches none,
+/// The caller of a request with these extensions. If the policy lets every client do everything, the router attaches none,
 /// to save an allocation.
 pub(crate) fn of(extensions: &Extensions) -> Caller {
     extensions.get().cloned().unwrap_or(Caller::ANONYMOUS)

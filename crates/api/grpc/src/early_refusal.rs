@@ -1,5 +1,4 @@
-//! Authenticates each request of a client, and refuses it before its body is read if the caller
-//! lacks the right in every instance. The refusal says what to change in the client, and is logged.
+//! Authenticates each request of a client, and refuses it before its body is read if there is no instance in which the caller has the required right. The refusal says what to change in the client, and is logged.
 //!
 //! The instance name is in the body, so each service checks the per-instance permission itself,
 //! through the [`Gate`].
@@ -112,8 +111,7 @@ impl AuthCheck {
         })
     }
 
-    /// A method or route that is not listed is for administrators, so that a new one is safe by
-    /// default.
+    /// The rights that a request needs. An unlisted method or route is for administrators, so that a new one is safe by default. The exceptions are the health page, and read-only HTTP requests on a node without a policy file.
     fn need(&self, request: &Parts) -> RequiredRights {
         let path = request.uri.path();
         if let Some(method) = Method::at(path) {
@@ -131,7 +129,7 @@ impl AuthCheck {
         }
     }
 
-    /// The refusal on a node without a policy file.
+    /// The refusal on a node without a policy file, where a client either lacks the `--required_header` or may only read.
     fn missing_header(&self, rights: Rights, request: &Parts) -> (Refusal, String) {
         let Some(name) = self.gate.authenticator().header_name().filter(|_| rights == Rights::NONE)
         else {

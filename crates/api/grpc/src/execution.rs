@@ -80,7 +80,9 @@ pub struct Execution {
     dispatch: Arc<dyn Dispatch>,
     settings: ExecutionSettings,
     tracker: Tracker,
+    /// The outputs of each build's latest actions, from which dependencies are inferred.
     recent_outputs: Arc<RecentOutputs>,
+    /// The ignored platform headers that have been logged, so that each is logged once.
     logged_headers: Arc<LoggedHeaders>,
     reuse: Option<Arc<Reuse>>,
     cache: Arc<dyn CacheStateSource>,
@@ -115,7 +117,7 @@ impl Execution {
         Self { reuse: reuse.map(Arc::new), ..self }
     }
 
-    /// Applies the cluster-wide [`CacheState`] from `cache` to each submission.
+    /// Applies the cluster-wide [`CacheState`], such as the path of the exec root, from `cache` to each submission.
     #[must_use]
     pub fn with_cache_state(self, cache: Arc<dyn CacheStateSource>) -> Self {
         Self { cache, ..self }

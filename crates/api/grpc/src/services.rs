@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The interval at which expired uploads are dropped.
-const SWEEP_EVERY: Duration = Duration::from_secs(10);
+const UPLOAD_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The services and pages for one kind of caller.
 pub struct Services {
@@ -276,8 +276,7 @@ impl Services {
         self
     }
 
-    /// Builds the final router, and adds `/healthz` for clients. Uploads can be resumed only if a
-    /// port starts the services instead.
+    /// Builds the final router, and adds `/healthz` for clients. With this router, interrupted uploads cannot be resumed: that needs the background task of [`Application::start`].
     pub fn into_router(self, stop: Stop) -> Router {
         let router = Arc::new(self.into_request_router(stop));
         Router::new().fallback(move |request| router.answer(request))
@@ -315,7 +314,7 @@ impl Application for Services {
 
 /// Polls interrupted uploads and drops the expired ones, until `stop`.
 async fn maintain_uploads(tables: Vec<Arc<Uploads>>, stop: Stop) {
-    let mut ticks = interval(SWEEP_EVERY);
+    let mut ticks = interval(UPLOAD_EXPIRY_INTERVAL);
     let driving = join_all(tables.iter().map(|uploads| uploads.drive()));
     let sweeping = async {
         loop {

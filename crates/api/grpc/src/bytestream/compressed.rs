@@ -39,7 +39,7 @@ impl Weighter<BlobKey, Bytes> for EntryWeight {
 
 impl CompressedBlobs {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        // The cache has few shards for few entries, so that each shard can hold the largest.
+        // A low estimate of the entry count gives the cache few shards, so that each shard can hold the largest blob.
         let entries = (limit_bytes / (MAX_BLOB_BYTES / 16)) as usize;
         Self(Arc::new(Cache::with_weighter(entries.max(1), limit_bytes, EntryWeight)))
     }
@@ -57,7 +57,7 @@ impl CompressedBlobs {
         (qualifies && blob.size_bytes <= MAX_BLOB_BYTES).then_some(3 * blob.size_bytes)
     }
 
-    /// Returns a blob for which [`Self::needed_bytes`] is known as one zstd frame. Concurrent
+    /// Returns the blob as one zstd frame. [`Self::needed_bytes`] must be `Some` for it. Concurrent
     /// readers compress it once.
     pub(super) async fn get(&self, key: BlobKey, blob: Blob) -> Result<Bytes> {
         self.0.get_or_insert_async(&key, compress(blob)).await

@@ -53,11 +53,11 @@ pub(super) async fn read(
             return invalid("is a log's write name; use its read name");
         }
     };
-    let wanted = requested_range(&request, &resource)?;
+    let read_options = requested_range(&request, &resource)?;
     let stores = context.stores(caller, &resource.instance)?;
-    let blob = stores.cas.get(resource.digest, wanted).await;
+    let blob = stores.cas.get(resource.digest, read_options).await;
     let blob = blob.map_err(|error| error.into_status())?;
-    let range = wanted.within(resource.digest.size_bytes());
+    let range = read_options.within(resource.digest.size_bytes());
     meter.count(resource.instance.as_str(), Transfer::Read, 1, range.end - range.start);
     let budget = context.wire.budget();
     if resource.compressor == Compressor::Identity {
@@ -69,7 +69,7 @@ pub(super) async fn read(
         return Ok(streaming_response(compressed(blob, budget), deadline));
     };
     let frame = cache.get((resource.instance, resource.digest), blob).await;
-    // A slow reader holds the frame after its eviction, so it counts here too.
+    // A slow reader holds the frame even after the cache has evicted it, so the frame also counts against the request budget.
     Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
 }
 

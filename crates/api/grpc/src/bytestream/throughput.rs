@@ -16,12 +16,12 @@ use crate::wire::Requests;
 const FAST_BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// The rate is first measured over this many bytes, which stay in memory meanwhile.
-pub(super) const PROBE_BYTES: u64 = 1 << 20;
+pub(super) const FIRST_SAMPLE_BYTES: u64 = 1 << 20;
 
 /// The rate of a spooled upload is measured again over each sample of this many bytes.
 const SAMPLE_BYTES: u64 = 8 << 20;
 
-/// A message counts as at least this many bytes of [`PROBE_BYTES`], which bounds their number.
+/// A message counts as at least this many bytes of [`FIRST_SAMPLE_BYTES`], which bounds their number.
 const MIN_MESSAGE_BYTES: u64 = 1 << 10;
 
 /// Messages that have been received and not yet processed.
@@ -43,12 +43,16 @@ impl BufferedMessages {
 
     /// Receives the start of an upload, until it is complete or has shown its rate. Returns whether
     /// it is fast. `waited` is the time that the first message took.
-    pub(super) async fn probe(&mut self, requests: &mut Requests, waited: Duration) -> bool {
+    pub(super) async fn receive_first_sample(
+        &mut self,
+        requests: &mut Requests,
+        waited: Duration,
+    ) -> bool {
         let counted = |message: &WriteMessage| MIN_MESSAGE_BYTES.max(message.data.len() as u64);
         let began = Instant::now();
-        let deadline = began + max_fast_duration(PROBE_BYTES).saturating_sub(waited);
+        let deadline = began + max_fast_duration(FIRST_SAMPLE_BYTES).saturating_sub(waited);
         let mut bytes: u64 = self.messages.iter().map(counted).sum();
-        while bytes < PROBE_BYTES && !self.is_complete() {
+        while bytes < FIRST_SAMPLE_BYTES && !self.is_complete() {
             match timeout_at(deadline, next(requests)).await {
                 Ok(Ok(Some(message))) => {
                     bytes += counted(&message);

@@ -23,7 +23,7 @@ use crate::spool::Spool;
 pub(super) struct Upload {
     cas: Arc<dyn Cas>,
     blob: BlobResource,
-    /// `None` while the upload has no memory.
+    /// `None` until memory has been reserved for it. Meanwhile the data goes to `segments`.
     pub(super) put: Option<StreamingPut>,
     /// Data that the `put` may lack, oldest first.
     pub(super) segments: Vec<Segment>,

@@ -40,7 +40,7 @@ const MAX_RETAINED_BYTES: u64 = 4 << 30;
 ///
 /// If a call is interrupted, its [`Upload`] is retained until another call resumes it or it
 /// expires. Meanwhile [`Uploads::drive`] polls its `put`, because a `put` that is not polled would
-/// keep the store's permits from other uploads. Without a driver nothing is retained.
+/// keep the store's permits from other uploads. Nothing is retained while `drive` is not running.
 pub struct Uploads {
     table: Mutex<UploadTable>,
     /// Wakes the task that polls interrupted uploads.
@@ -66,6 +66,7 @@ struct UploadEntry {
     last_used: Instant,
     /// The upload, while no call owns it.
     retained: Option<Upload>,
+    /// Whether a call owns the upload now.
     active: bool,
     /// Notifies the owning call that another call wants to resume.
     takeover: Arc<Notify>,
@@ -164,7 +165,7 @@ impl Uploads {
         let mut table = self.table();
         let entry =
             table.entries.get_mut(resource).filter(|entry| entry.generation == generation)?;
-        // Bazel cannot resume with nothing left to send.
+        // Bazel cannot resume with nothing left to send, so the offer leaves at least one byte.
         let offset = received.min(resource.blob.digest.size_bytes().saturating_sub(1));
         Some(ResumeOffer { offset, is_repeated: entry.offered.replace(offset).is_some() })
     }

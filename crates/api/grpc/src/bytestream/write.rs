@@ -25,7 +25,7 @@ use super::{
     memory::{MemoryPool, working_bytes},
     message::{WriteMessage, next},
     no_logs,
-    throughput::{BufferedMessages, PROBE_BYTES, ThroughputMeter},
+    throughput::{BufferedMessages, FIRST_SAMPLE_BYTES, ThroughputMeter},
     upload::{FeedResult, Segment},
     uploads::{ActiveUpload, Uploads},
     write_resource,
@@ -102,14 +102,14 @@ pub(super) async fn write(
     // Boxed, so that the future of a single message stays small.
     Box::pin(async move {
         if offset == 0 && call.spools.exists() {
-            call.probe(&mut received, &mut requests, waited).await;
+            call.start_put_if_fast(&mut received, &mut requests, waited).await;
         }
         call.run(received, requests).await.inspect(count)
     })
     .await
 }
 
-/// The `committed_size` to report if the blob exists before the upload ends.
+/// The `committed_size` to report if the blob exists before the upload ends. REAPI prescribes -1 for a compressed upload.
 pub(super) fn committed_size_if_present(upload: &UploadResource) -> i64 {
     match upload.blob.compressor {
         // Sizes are at most 1 TiB.
@@ -174,7 +174,7 @@ struct WriteCall<'a> {
     /// Set once this call feeds the store.
     decoder: Option<Decoder>,
     throughput: ThroughputMeter,
-    /// Whether the upload's last segment is this call's.
+    /// Whether this call has added its [`Segment`], the spool with its data, to the upload.
     has_segment: bool,
     first_offset: u64,
     /// The `write_offset` of the next message: the first offset plus the bytes sent since,
@@ -192,8 +192,8 @@ enum AfterMessage {
 }
 
 impl WriteCall<'_> {
-    /// Starts the `put` of a new upload if it is short or fast, and memory is free.
-    async fn probe(
+    /// Starts the `put` of a new upload if it is short or fast, and memory is free. `waited` is the time that the first message took to arrive.
+    async fn start_put_if_fast(
         &mut self,
         received: &mut BufferedMessages,
         requests: &mut Requests,
@@ -201,8 +201,8 @@ impl WriteCall<'_> {
     ) {
         let memory = &self.uploads.memory;
         let needed_bytes = working_bytes(&self.upload.blob);
-        let buffer = memory.try_reserve_from_either_pool(needed_bytes.min(PROBE_BYTES));
-        let is_fast = buffer.is_some() && received.probe(requests, waited).await;
+        let buffer = memory.try_reserve_from_either_pool(needed_bytes.min(FIRST_SAMPLE_BYTES));
+        let is_fast = buffer.is_some() && received.receive_first_sample(requests, waited).await;
         drop(buffer);
         let reservation = if received.is_complete() {
             memory.try_reserve_from_either_pool(needed_bytes)
@@ -371,6 +371,7 @@ impl WriteCall<'_> {
             let overlap = put.received().saturating_sub(self.position).min(piece.len() as u64);
             self.position += piece.len() as u64;
             piece.advance(overlap as usize);
+            // Skipped bytes never wait for the store, so a long overlap would hog the thread.
             if overlap > 0 {
                 yield_now().await;
             }

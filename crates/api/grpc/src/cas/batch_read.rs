@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Responses up to this size may be encoded on the async runtime's thread.
-const INLINE_BYTES: u64 = 1 << 20;
+const MAX_NONBLOCKING_BYTES: u64 = 1 << 20;
 
 /// The overhead per blob in a response, in bytes: mostly its digest.
 const ENTRY_BYTES: u64 = 100;
@@ -62,13 +62,13 @@ pub(super) async fn handle(context: Arc<ServiceContext>, request: Request) -> Re
             let total = digests.iter().map(Digest::size_bytes).fold(0, u64::saturating_add);
             check_batch("digests", total)?;
             let zstd = request.acceptable_compressors.contains(&(compressor::Value::Zstd as i32));
-            let wanted = if zstd { ReadOptions::ALL_ZSTD } else { ReadOptions::ALL };
+            let read_options = if zstd { ReadOptions::ALL_ZSTD } else { ReadOptions::ALL };
             let stores = context.stores(&caller, &instance(&request.instance_name)?)?;
             // The data is in memory twice: as read, and in the response.
             let overhead_bytes = digests.len() as u64 * ENTRY_BYTES;
             let memory = context.replies.reserve(2 * total + overhead_bytes).await?;
             let found: Vec<BlobLookup> = stream::iter(digests)
-                .map(|digest| find(&*stores.cas, digest, wanted))
+                .map(|digest| find(&*stores.cas, digest, read_options))
                 .buffered(concurrent_blobs(&stores))
                 .collect()
                 .await;
@@ -105,8 +105,8 @@ enum BlobData {
     File(PinnedFile),
 }
 
-async fn find(cas: &dyn Cas, digest: Digest, wanted: ReadOptions) -> BlobLookup {
-    let data = match cas.get(digest, wanted).await {
+async fn find(cas: &dyn Cas, digest: Digest, read_options: ReadOptions) -> BlobLookup {
+    let data = match cas.get(digest, read_options).await {
         Ok(blob) => data(blob).await,
         Err(error) => Err(error),
     };
@@ -133,7 +133,7 @@ async fn respond(
     memory: Reservation,
 ) -> Result<Message, Status> {
     let in_memory = found.iter().all(|found| matches!(found.data, Ok(BlobData::Bytes(_)) | Err(_)));
-    let response = if in_memory && !zstd && total <= INLINE_BYTES {
+    let response = if in_memory && !zstd && total <= MAX_NONBLOCKING_BYTES {
         encode(found, zstd, total)
     } else {
         bbb_sync::spawn_blocking(move || encode(found, zstd, total))

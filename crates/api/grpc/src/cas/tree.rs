@@ -28,7 +28,7 @@ use crate::{
 /// The maximum number of directories per page.
 const MAX_PAGE: usize = 1_000;
 
-/// The maximum page size in bytes. A page with a single directory may exceed it.
+/// The maximum page size in bytes. A directory that is larger gets a page of its own.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 type DirectoryEntry = (Digest, Arc<Directory>);
@@ -61,9 +61,10 @@ struct Pagination {
     stores: Stores,
     replies: Budget,
     root: Digest,
-    /// Holds its memory until the last page is sent.
+    /// The tree's directories, whose memory stays reserved until the last page is sent.
     walk: Walk,
     tokens: PageTokens,
+    /// The index in `walk.directories` at which the next page starts.
     next: usize,
     page_size: usize,
     ended: bool,
@@ -126,7 +127,7 @@ async fn pages(
     Ok(pages.right_stream())
 }
 
-/// Cached pages count as replies too, because a slow reader holds them after their eviction.
+/// Sends cached pages. They count against the reply budget too, because a slow reader holds them after their eviction.
 fn send_cached(pages: Vec<Bytes>, replies: Budget) -> impl Stream<Item = Result<Message, Status>> {
     stream::iter(pages).then(move |page| {
         let replies = replies.clone();

@@ -45,7 +45,7 @@ pub(super) struct Admission<'a> {
 pub(super) enum AdmissionOutcome {
     /// A cache hit or missing inputs: the finished operation to return.
     Finished(Box<Operation>),
-    /// The action is to be submitted, and its outputs inlined when it completes.
+    /// The action is to be submitted, and the other fields serve its completion: the outputs to inline, the row to record, and the output paths from which later actions' dependencies are inferred.
     Admitted(Box<Submission>, Option<Inlining>, Option<PendingExecution>, Option<ExpectedOutputs>),
 }
 
@@ -65,7 +65,7 @@ impl Admission<'_> {
             self.gate.stores_for(caller, &instance, Rights::EXECUTE).map_err(Error::into_status)?;
         let headers = self.platform_headers(headers, &stores, digest).await?;
         let allowance = caller.allowance(&instance);
-        let share = share(caller, &client, allowance);
+        let fair_share = fair_share(caller, &client, allowance);
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
         let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
         let inlining = Inlining::new(&stores.cas, digest.function(), take_hints(&mut request));
@@ -90,11 +90,12 @@ impl Admission<'_> {
         let key = ActionKey { instance, action: digest, restrictions };
         let submission = loaded.submission(key, &options, self.settings);
         let mut submission = Submission {
+            // A lower number is more urgent, so `max` caps the priority at the caller's allowance.
             priority: priority(&request).max(allowance.highest_priority),
-            share,
+            share: fair_share,
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(&tracked, &loaded.action, &loaded.command).into(),
-            registry_credentials: headers.registry_login(),
+            registry_credentials: headers.registry_credentials(),
             secrets: headers
                 .secrets
                 .select(&options.secret_names)
@@ -102,6 +103,7 @@ impl Admission<'_> {
             accepts_cached: !request.skip_cache_lookup,
             ..submission.map_err(|invalid| invalid.into_status())?
         };
+        // Adds cluster-wide settings, such as the path of the exec root.
         cache.apply_to(&mut submission);
         let scope = caller.scope(&submission.key.instance);
         apply_routing_policy(self.gate.authenticator().identities(), scope, &mut submission);
@@ -116,6 +118,7 @@ impl Admission<'_> {
                 cached_outcome(submission.key.instance, digest, result, message, inlining).await
             );
         }
+        // Decides whether the worker records the action's reads through its FUSE input layer.
         submission.layer_use = layer_use(digest, &reusable);
         let outputs =
             self.recent_outputs.infer_dependencies(&mut submission, &loaded.command, &loaded.tree);
@@ -156,6 +159,7 @@ impl Admission<'_> {
         {
             return Err(NotReused::NotWanted);
         }
+        // Reuse must not bring back a result that an administrator has removed.
         let removals = self.gate.removals(caller, &submission.key.instance);
         let removals = &removals.map_err(|_| NotReused::Unknown)?;
         Box::pin(reuse.find(CacheMiss { submission, loaded, stores, removals })).await
@@ -204,8 +208,7 @@ impl Admission<'_> {
             scope: scope.map(|scope| Arc::clone(&scope.name)),
             shares: scope.is_some_and(|scope| scope.shares),
             no_network: !rights.allows_any(Rights::NETWORK),
-            // The worker enforces this, because an action needs no permission on a worker that only
-            // declares the property.
+            // Not refused here: some workers only match the Docker property and start no daemon, and there the action needs no permission.
             may_run_containers: options.uses_docker && rights.allows_any(Rights::CONTAINERS),
         })
     }
@@ -240,7 +243,7 @@ async fn cached_outcome(
 
 /// The fair-share account that an action's slots count against: the caller's identity, or its
 /// address if it has no credential.
-fn share(
+fn fair_share(
     caller: &Caller,
     client: &Client,
     Allowance { weight, max_slots, .. }: Allowance,

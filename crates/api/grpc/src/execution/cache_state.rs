@@ -11,7 +11,7 @@ use bbb_scheduler::Submission;
 pub struct CacheState {
     /// Whether its actions run at the path of [`UNIQUE_EXEC_ROOT`] instead of `/build`.
     pub has_unique_exec_root: bool,
-    /// See [`Submission::trust_epoch`].
+    /// Changes whenever results are distrusted, so that workers drop the files that they have kept from earlier actions.
     pub trust_epoch: u64,
 }
 
@@ -33,6 +33,7 @@ impl CacheState {
     pub(super) fn apply_to(self, submission: &mut Submission) {
         submission.trust_epoch = self.trust_epoch;
         if self.has_unique_exec_root {
+            // Keeps the action off older workers, which do not offer this property.
             submission.requirement = submission.requirement.with([UNIQUE_EXEC_ROOT]);
         }
     }

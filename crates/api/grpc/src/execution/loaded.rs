@@ -55,6 +55,7 @@ impl Rerun for Reruns {
         let options = loaded.options().ok()?;
         let mut submission = loaded.submission(key, &options, self.settings).ok()?;
         self.cache.cache_state().await.apply_to(&mut submission);
+        // An action whose second execution could do harm is not rechecked.
         submission.may_repeat.then_some(submission)
     }
 
@@ -111,8 +112,10 @@ impl LoadedAction {
         let Resources { millicpus, memory_bytes } = options.reservation();
         let required = bbb_platform::requirement(properties.iter(), options);
         let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
+        // Locality hints: the scheduler prefers workers that already have the large input subtrees, the persistent worker or the image.
         let inputs =
             with_named_part(largest_parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
+        // The network and devices allow side effects, so a command that has ended is not run again.
         let runs_once = options.network == Some(true) || !options.devices.is_empty();
         Ok(Submission {
             mergeable: !self.action.do_not_cache,

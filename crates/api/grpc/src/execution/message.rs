@@ -108,8 +108,8 @@ fn with_discarded_attempts(state: &OperationState, response: &[u8]) -> Option<Ve
         return None;
     }
     let mut response = ExecuteResponse::decode(response).ok()?;
-    let runs = state.discarded_executions.iter().map(ToString::to_string);
-    let lines: Vec<_> = response.message.lines().map(str::to_owned).chain(runs).collect();
+    let discarded = state.discarded_executions.iter().map(ToString::to_string);
+    let lines: Vec<_> = response.message.lines().map(str::to_owned).chain(discarded).collect();
     response.message = lines.join("\n");
     Some(response.encode_to_vec())
 }

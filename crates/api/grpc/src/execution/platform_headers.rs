@@ -45,11 +45,11 @@ pub(super) struct LoggedHeaders(Mutex<BTreeSet<&'static str>>);
 /// The registry credentials in the headers of a request.
 ///
 /// # Errors
-/// If a header with a platform property is too long, no text, or malformed.
+/// If a header with a platform property is too long, not UTF-8, or malformed.
 pub fn registry_credentials(
     headers: &HeaderMap,
 ) -> Result<Option<Arc<RegistryCredentials>>, Invalid> {
-    Ok(PlatformHeaders::parse(headers)?.registry_login())
+    Ok(PlatformHeaders::parse(headers)?.registry_credentials())
 }
 
 impl PlatformHeaders {
@@ -80,7 +80,7 @@ impl PlatformHeaders {
         Ok(parsed)
     }
 
-    pub(super) fn registry_login(&self) -> Option<Arc<RegistryCredentials>> {
+    pub(super) fn registry_credentials(&self) -> Option<Arc<RegistryCredentials>> {
         let [username, password] = [REGISTRY_USERNAME, REGISTRY_PASSWORD]
             .map(|name| self.properties.get(name).cloned().unwrap_or_default());
         let is_given = !username.is_empty() || !password.is_empty();

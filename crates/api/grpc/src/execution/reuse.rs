@@ -35,8 +35,7 @@ const CONCURRENT_READ_SETS: usize = 16;
 /// How long the list of workers is cached.
 const OFFERS_TTL: Duration = Duration::from_secs(1);
 
-/// After this many executions in a row that looked at all their sources, a command is recorded only
-/// once in `RESAMPLE_EVERY` executions, to notice when that changes.
+/// After this many executions in a row that looked at all their sources, reuse is unlikely, so a command's reads are recorded only once in `RESAMPLE_EVERY` executions, to notice when that changes.
 const MAX_FUTILE_EXECUTIONS: usize = 3;
 const RESAMPLE_EVERY: u8 = 16;
 
@@ -78,6 +77,7 @@ pub(super) struct CacheMiss<'a> {
     pub(super) loaded: &'a LoadedAction,
     /// The caller's stores.
     pub(super) stores: &'a Stores,
+    /// The results that an administrator has removed, which reuse must not bring back.
     pub(super) removals: &'a Removals,
 }
 
@@ -97,7 +97,8 @@ impl Reuse {
     pub(super) async fn find(&self, miss: CacheMiss<'_>) -> SearchOutcome<ReusableResult> {
         let action = miss.submission.key.action;
         let (input_root, reusable) =
-            with_deadline(action, self.search(miss)).await.ok_or(NotReused::Unavailable)??;
+            with_step_deadline(action, self.search(miss)).await.ok_or(NotReused::Unavailable)??;
+        // The changed paths only explain the reuse to the user, so a failure leaves the list empty.
         let changes = changed_paths(&*miss.stores.cas, input_root, miss.loaded.action.input_root);
         let changes = timeout(STEP_DEADLINE, changes).await.ok().and_then(|diff| diff.ok());
         let changes = changes.filter(|diff| !diff.is_opaque()).unwrap_or_default().changes;
@@ -113,7 +114,7 @@ impl Reuse {
             if restrictions.no_network { WithOffline::key(key.action) } else { key.action };
         let action = restrictions.scope.as_ref().map_or(action, |scope| Scoped::key(scope, action));
         let results = self.instances.get(&key.instance).action_cache;
-        with_deadline(key.action, results.put(action, (*reusable.result).clone())).await;
+        with_step_deadline(key.action, results.put(action, (*reusable.result).clone())).await;
     }
 
     /// Searches the command's history in the caller's scope, then the shared history. Also returns
@@ -133,6 +134,7 @@ impl Reuse {
             let history = ReadSetHistory { stores, command, function, scope };
             let mut executions = history.executions().await?;
             history_reason = history_reason.or(miss_reason(&executions));
+            // An empty fingerprint marks a result that may depend on more than its read set.
             executions.retain(|execution| !execution.fingerprint.is_empty());
             while let Some(first) = executions.first().cloned() {
                 let has_same_read_set = |execution: &mut RecordedExecution| {
@@ -157,7 +159,7 @@ impl Reuse {
         Ok(Err(candidate_reason.or(history_reason).unwrap_or(NotReused::NoRecord)))
     }
 
-    /// The fingerprint that the paths of `execution` have in the new tree.
+    /// The fingerprint that the paths of `execution` have in the new tree. `None` if its read set is no longer available.
     async fn fingerprint(
         &self,
         history: ReadSetHistory<'_>,
@@ -200,7 +202,7 @@ impl Reuse {
         Ok(Ok(ReusableResult { original: execution.action, result, changes: Vec::new() }))
     }
 
-    /// Whether a worker with these [tools](RecordedExecution::tools) could run `submission` now.
+    /// Whether a worker with these [tools](RecordedExecution::tools) could run `submission` now. `tools` identifies the host's tools or default image. It is empty if the action pins its own image, and then any worker will do.
     async fn has_worker(&self, tools: &str, submission: &Submission) -> bool {
         if tools.is_empty() {
             return true;
@@ -225,11 +227,11 @@ impl Reuse {
     }
 }
 
-/// Whether an action gets the input layer when it is executed after this search.
+/// Whether an action gets the FUSE input layer, which records its reads, when it is executed after this search.
 pub(super) fn layer_use(action: Digest, search: &SearchOutcome<ReusableResult>) -> LayerUse {
     let is_resampled = action.hash()[0].is_multiple_of(RESAMPLE_EVERY);
     match search {
-        // The layer itself may be what makes a reused result wrong.
+        // The execution is compared with a reusable result, or reuse is banned. It runs without the layer, which may itself be what makes a result wrong.
         Ok(_) | Err(NotReused::Stopped) => LayerUse::Never,
         Err(NotReused::ReadsAll) if !is_resampled => LayerUse::OnlyIfLazy,
         Err(_) => LayerUse::Auto,
@@ -249,7 +251,7 @@ fn miss_reason(executions: &[RecordedExecution]) -> Option<NotReused> {
 }
 
 /// Awaits `step` for up to [`STEP_DEADLINE`]. A failure or timeout is logged and gives `None`.
-async fn with_deadline<T>(action: Digest, step: impl Future<Output = Result<T>>) -> Option<T> {
+async fn with_step_deadline<T>(action: Digest, step: impl Future<Output = Result<T>>) -> Option<T> {
     let error = match timeout(STEP_DEADLINE, step).await {
         Ok(Ok(value)) => return Some(value),
         Ok(Err(error)) => with_causes(&error),

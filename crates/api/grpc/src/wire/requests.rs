@@ -44,6 +44,7 @@ pub struct Requests {
     reserved: Option<Reservation>,
     /// The start of the current message, if it is not in `frames`.
     spool: Option<Spool>,
+    /// Whether the call has a single request message, so that no data follows it.
     has_one_message: bool,
     ended: bool,
 }
@@ -98,7 +99,7 @@ impl Requests {
         self.reserved = None;
     }
 
-    /// Reserves `bytes` of the connection's window for a call that waits for memory. On failure the
+    /// Reserves `bytes` of the connection's HTTP/2 flow-control window for a call that waits for memory. On failure the
     /// request body is discarded, and the caller must fail the call after its wait.
     pub(crate) fn admit_waiter(&mut self, bytes: u64) -> Option<Reservation> {
         let Some(wait_budget) = &self.wait_budget else { return Some(Reservation::default()) };
@@ -179,6 +180,7 @@ impl Requests {
         }
         let permit = self.admit_waiter(bytes);
         let reservation = self.budget.reserve(bytes).await?;
+        // Without a permit the body was discarded, so the call fails although it got the memory.
         permit.map(|_| reservation).ok_or_else(memory_exhausted)
     }
 

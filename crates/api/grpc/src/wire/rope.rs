@@ -41,9 +41,9 @@ impl Rope {
         let mut head = Self::default();
         while head.len < len {
             let Some(mut piece) = self.pieces.pop_front() else { break };
-            let wanted = len - head.len;
-            if piece.len() > wanted {
-                let rest = piece.split_off(wanted);
+            let missing_bytes = len - head.len;
+            if piece.len() > missing_bytes {
+                let rest = piece.split_off(missing_bytes);
                 self.pieces.push_front(rest);
             }
             self.len -= piece.len();
