@@ -39,6 +39,7 @@ pub(crate) enum ExecutionOutcome {
 struct PendingExecution {
     /// `None` once the outcome has been sent.
     outcome: Option<oneshot::Sender<ExecutionOutcome>>,
+    /// Keeps the action's folders from being removed until its processes have exited.
     _guard: Option<Arc<dyn Any + Send + Sync>>,
 }
 

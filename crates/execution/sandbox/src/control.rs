@@ -14,7 +14,7 @@ use crate::message::ControlCall;
 use crate::wire;
 use crate::{Control, Error, OpenFolders, UsageSample};
 
-/// Controls a command that was spawned with namespaces. For any other, calls return
+/// Controls a command that was spawned with namespaces. Without namespaces the init closes the socket, and calls return
 /// [`Error::Lost`].
 #[derive(Debug)]
 pub(crate) struct ControlSocket(UnixStream);

@@ -73,7 +73,7 @@ use cgroups::{Cgroup, CgroupPool, Controllers};
 use containers::InnerNamespaces;
 use mount_points::MountPoints;
 use network::NetworkPool;
-use oom::SharedKillCounter;
+use oom::NodeOomKillCounter;
 use pid_limit::PidLimit;
 use template::RootTemplate;
 
@@ -115,7 +115,7 @@ pub(crate) struct SharedState {
     pub(crate) networks: NetworkPool,
     pub(crate) controllers: Controllers,
     /// Detects out-of-memory kills if actions have no memory cgroups.
-    shared_kills: Option<SharedKillCounter>,
+    node_oom_kills: Option<NodeOomKillCounter>,
     /// Shows an action the limits of its own cgroup.
     cgroup_mount: CgroupMount,
     /// The system call filter.
@@ -139,15 +139,17 @@ impl SharedState {
         }
         // Must run while the host's /proc is visible.
         let pid_limit = PidLimit::find().filter(|_| settings.namespaces && !settings.containers);
-        let shared_kills = if controllers.memory { None } else { SharedKillCounter::open() };
+        let node_oom_kills = if controllers.memory { None } else { NodeOomKillCounter::open() };
         let proc_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let cgroup_mount = CgroupMount::of(&proc_cgroup);
-        // From inside a cgroup namespace, v2 may not move a command to a cgroup beside the node's.
-        let may_move = cgroup_mount == CgroupMount::V2 && controllers != Controllers::default();
-        let shares_limit = !controllers.memory && !may_move && oom::has_memory_limit();
+        // Showing all actions the node's memory limit puts the launcher into a cgroup namespace. From there, v2 may refuse to move a command to a cgroup beside the node's, so the limit is shown only if no command is moved.
+        let moves_commands_in_v2 =
+            cgroup_mount == CgroupMount::V2 && controllers != Controllers::default();
+        let shares_node_memory_limit =
+            !controllers.memory && !moves_commands_in_v2 && oom::has_memory_limit();
         let template = if settings.namespaces {
             let mut template = RootTemplate::enter(settings)?;
-            if shares_limit {
+            if shares_node_memory_limit {
                 // All actions stay in the node's memory cgroup. If the mount fails, they run as on
                 // a machine without limits.
                 let _ = cgroup_mount.mount();
@@ -168,7 +170,7 @@ impl SharedState {
             shared_memory_bytes: settings.shared_memory_bytes,
             networks: NetworkPool::new()?,
             controllers,
-            shared_kills,
+            node_oom_kills,
             cgroup_mount,
             filter: seccomp::filter(syscalls::Profile::of(settings)),
             pid_limit,
@@ -339,8 +341,8 @@ impl Launcher<'_> {
         }
         let namespaces = match &self.shared.template {
             None => 0,
-            // The mount point is in another root.
-            Some(_) if launch.image.is_some() || linked_root::is_wanted(&launch) => {
+            // These actions do not use the shared root, so they need no mount point in it.
+            Some(_) if launch.image.is_some() || linked_root::needs_build_symlink(&launch) => {
                 libc::CLONE_NEWPID
             }
             Some(template) => {

@@ -44,12 +44,13 @@ pub struct LinuxSandbox {
 /// the connection.
 struct CurrentLauncher {
     connection: Arc<LauncherConnection>,
+    /// The host paths that this launcher hides from actions.
     plan: HidingPlan,
 }
 
 /// Starts the launcher and probes which features this machine supports.
 ///
-/// Runs trials, which takes a few milliseconds.
+/// Runs trials (self-tests in real sandboxes), which takes a few milliseconds.
 ///
 /// # Errors
 /// If the configuration is invalid, the launcher cannot be executed, a path cannot be shown or
@@ -144,7 +145,7 @@ impl LinuxSandbox {
                 staging: Staging::Plain,
                 overlay_refused: Some("mounting them requires namespaces".into()),
                 input_owner: Err("actions run as the owner of the files".into()),
-                actor: actor(&features, namespaces),
+                actor: host_user(&features, namespaces),
                 limits: enforcement(&features, namespaces),
                 cgroup_version: features.cgroup_version,
                 forbids_network,
@@ -161,7 +162,7 @@ impl LinuxSandbox {
 
     /// Tests the staging methods, and records the results.
     async fn probe_staging(&mut self, input_owner: Option<u32>) -> Result<(), StartError> {
-        // Small trees are plain folders on every worker.
+        // Every worker stages small trees as plain folders, so this trial must pass.
         self.trial(Trial::Plain, None).await?;
         if self.probe.mode != Mode::Namespaces {
             return Ok(());
@@ -218,7 +219,7 @@ impl LinuxSandbox {
         outcome
     }
 
-    /// Submits `request`, and serves its bridge and its top layer until its command has ended.
+    /// Submits `request`, and serves its bridge network (`slirp4netns`) and its top layer (FUSE) until its command has ended.
     async fn run_to_end(&self, request: Request, trial: Option<Trial>) -> Result<Submitted, Error> {
         let layer_failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
         let bridge_failed = |source| Error::Setup { what: "start a bridge network".into(), source };
@@ -381,7 +382,7 @@ fn package_store() -> Option<&'static str> {
     ["/nix/store", "/gnu/store"].into_iter().find(|store| shell.starts_with(store))
 }
 
-fn actor(features: &Features, namespaces: bool) -> HostUser {
+fn host_user(features: &Features, namespaces: bool) -> HostUser {
     match (namespaces, features.input_owner, features.user) {
         // There is an input owner exactly if the node is root and its folders are id-mapped.
         (true, Some(_), user) => HostUser::Unprivileged(user),

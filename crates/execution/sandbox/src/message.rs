@@ -47,7 +47,7 @@ pub(crate) struct Settings {
     pub(crate) nested_namespaces: bool,
     /// Whether actions can run containers.
     pub(crate) containers: bool,
-    /// Whether requests may have a top layer.
+    /// Whether requests may have a top layer: a FUSE layer above their inputs.
     pub(crate) top_layers: bool,
     /// Default size of an action's `/dev/shm`.
     pub(crate) shared_memory_bytes: u64,
@@ -57,7 +57,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LaunchRequest {
     pub(crate) id: u64,
-    /// Set if the command's process performs a trial instead of executing `arguments`.
+    /// Set if the command's process performs a self-test of the sandbox instead of executing `arguments`.
     pub(crate) trial: Option<Trial>,
     pub(crate) arguments: Vec<OsString>,
     pub(crate) environment: Vec<(OsString, OsString)>,
@@ -71,7 +71,7 @@ pub(crate) struct LaunchRequest {
     #[serde(with = "wire::paths")]
     pub(crate) devices: Vec<PathBuf>,
     /// Whether `/tmp` and `/sys` hold the action's files, and so get no mounts of their own.
-    pub(crate) uncovered: SkippedMounts,
+    pub(crate) skipped_mounts: SkippedMounts,
     #[serde(with = "wire::path")]
     pub(crate) working_directory: PathBuf,
     #[serde(with = "wire::path")]
@@ -85,7 +85,7 @@ pub(crate) struct LaunchRequest {
     /// Whether a socket comes with the frame instead, on which the init sends the device of the top
     /// layer.
     pub(crate) has_top_layer: bool,
-    /// For a bridge, a further socket comes with the frame.
+    /// For a bridge network, a further socket comes with the frame, on which the init sends its namespaces.
     pub(crate) network: Network,
     /// If set, a further socket comes with the frame, on which the init sends the listener.
     pub(crate) loopback_port: Option<u16>,
@@ -116,7 +116,7 @@ impl LaunchRequest {
             image: request.image,
             user: request.user,
             devices: request.devices,
-            uncovered: request.skipped_mounts,
+            skipped_mounts: request.skipped_mounts,
             working_directory: request.working_directory,
             temporary: request.temporary,
             stdout: request.stdout,
@@ -156,7 +156,7 @@ pub(crate) enum ControlCall {
     Suspend,
     /// Answered with `()`.
     Resume,
-    /// Answered with a [`crate::Sample`].
+    /// Answered with a [`crate::UsageSample`].
     Measure,
     /// Answered with an `Option<u64>`.
     IdleContextSwitches,
@@ -193,6 +193,7 @@ pub(crate) struct ExitReport {
     pub(crate) stream_error: Option<i32>,
     /// The errno of the FUSE top layer, if its server had gone when the command ended.
     pub(crate) top_layer_error: Option<i32>,
+    /// Whether `slirp4netns` ended early, which left the command without its network.
     pub(crate) has_lost_bridge: bool,
     /// Since 1970-01-01T00:00:00Z.
     pub(crate) started: Duration,

@@ -98,7 +98,7 @@ impl Trial {
     }
 }
 
-/// The input is no program. The kernel finds that out only after the mount's options and the
+/// Checks that inputs may be executed. `ENOEXEC` counts as success, because the input is not a valid program. The kernel finds that out only after the mount's options and the
 /// security modules have allowed its execution.
 fn execute_input() -> io::Result<()> {
     let name = CString::new(TRIAL_INPUT)?;

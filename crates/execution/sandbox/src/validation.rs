@@ -47,7 +47,7 @@ pub(crate) fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Re
 /// Rejects a request for something that this sandbox does not offer.
 pub(crate) fn validate_features(
     request: &Request,
-    probe: &SandboxFeatures,
+    features: &SandboxFeatures,
     config: &Config,
 ) -> Result<(), Error> {
     let invalid = |reason: &str| Err(Error::Invalid(reason.into()));
@@ -60,17 +60,17 @@ pub(crate) fn validate_features(
     if request.top_layer.is_some() && matches!(request.root, ExecRoot::Plain(_)) {
         return invalid("a top layer requires an overlay");
     }
-    if request.image.is_some() && probe.staging != Staging::Overlay {
+    if request.image.is_some() && features.staging != Staging::Overlay {
         return invalid("images require overlays");
     }
     if request.image.is_some() && request.mount_point == Path::new("/") {
         return invalid("the image and the exec root cannot both be at /");
     }
-    if request.user != User::DEFAULT && probe.mode == Mode::None {
+    if request.user != User::DEFAULT && features.mode == Mode::None {
         return invalid("another user requires namespaces");
     }
     if (request.network == Network::Bridge || !request.caches.is_empty())
-        && probe.mode == Mode::None
+        && features.mode == Mode::None
     {
         return invalid("bridges and caches require namespaces");
     }

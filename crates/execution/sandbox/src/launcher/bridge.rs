@@ -34,7 +34,7 @@ const IPV6_NAME_SERVER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 3);
 pub(super) struct Connection(UnixStream);
 
 impl Connection {
-    /// Moves this init into a new network namespace, and waits until the node has connected it.
+    /// Moves this init into a new network namespace, and waits until the node has connected it. A command that runs containers uses the namespace in `inner`.
     pub(super) fn enter(
         inner: Option<&InnerNamespaces>,
         socket: OwnedFd,
@@ -44,7 +44,7 @@ impl Connection {
         let has_ipv6 =
             has_global_ipv6(&fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
         let network = network::enter_new(inner)?;
-        // An address from a router's advertisement would appear while the command runs.
+        // Ignore router advertisements, which would add an address while the command runs.
         let _ = fs::write("/proc/sys/net/ipv6/conf/default/accept_ra", "0");
         let mut socket = UnixStream::from(socket);
         connect(&mut socket, network, has_ipv6).during(SetupStep::Bridge)?;
@@ -99,7 +99,7 @@ fn mount_edited(file: &str, edit: impl Fn(&str) -> String) -> Result<(), SetupEr
     set_attributes(Path::new(file), libc::MOUNT_ATTR_RDONLY)
 }
 
-/// Replaces the name servers on the host's loopback, as those of systemd and Docker are.
+/// Replaces loopback name servers (systemd's, Docker's), which the action cannot reach, with the DNS forwarder of `slirp4netns`.
 fn with_reachable_servers(resolv_conf: &str) -> String {
     let edit = |line: &str| {
         let server = line.strip_prefix("nameserver").and_then(|it| it.split_whitespace().next());

@@ -17,11 +17,11 @@ use crate::{Network, descriptors, wire};
 pub(crate) struct PassedDescriptors {
     /// The stdin and stdout of a spawned command.
     pub(super) pipes: Option<Pipes>,
-    /// Where to send the device of the top layer.
+    /// The socket on which the init sends the node the `/dev/fuse` of the action's input layer.
     pub(super) layer_socket: Option<OwnedFd>,
-    /// Where to send the namespaces for a bridge.
+    /// The socket on which the init sends the namespaces that `slirp4netns` is to connect.
     pub(super) bridge_socket: Option<OwnedFd>,
-    /// Where to send the listener on the loopback port.
+    /// The socket on which the init sends a TCP listener inside the action's network, for the node to serve.
     pub(super) port_socket: Option<OwnedFd>,
 }
 

@@ -48,7 +48,7 @@ pub(crate) struct CgroupPool {
     cgroup_helper: OwnedFd,
     helper_pid: Pid,
     is_v2: bool,
-    /// Whether actions manage a child of their cgroup, which therefore serves only one of them.
+    /// Whether actions manage a child of their cgroup, to run containers. Such a cgroup is never reused.
     delegates: bool,
     pub(crate) controllers: Controllers,
     idle: Vec<Cgroup>,
@@ -112,7 +112,7 @@ impl CgroupPool {
             next_number: 0,
         };
         let cgroup = cgroups.create().ok()?;
-        let has = |wanted| cgroup.files.iter().any(|(has, _)| *has == wanted);
+        let has = |control_file| cgroup.files.iter().any(|(has, _)| *has == control_file);
         cgroups.controllers = Controllers {
             memory: has(ControlFile::Memory),
             processes: has(ControlFile::Processes),
@@ -142,8 +142,7 @@ impl CgroupPool {
 
     /// An idle cgroup, prepared for an action with `limits`.
     pub(crate) fn take(&mut self, limits: &Limits) -> Result<Cgroup, SetupError> {
-        // Cgroups of unlimited actions pile up page cache, which a memory limit would first have to
-        // evict.
+        // Cgroups of unlimited actions pile up page cache, which a memory limit would first have to evict. So limited and unlimited actions do not reuse each other's cgroups.
         let fits = |cgroup: &Cgroup| {
             let is_limited = limits.memory_bytes.is_some();
             cgroup.limits.is_none_or(|last| last.memory_bytes.is_some() == is_limited)
@@ -187,7 +186,7 @@ impl CgroupPool {
         })
     }
 
-    /// Releases a cgroup after all its processes have exited.
+    /// Releases a cgroup after all its processes have exited. It is kept for reuse, unless the action could change it or its old peak would hide the next action's.
     pub(crate) fn put(&mut self, cgroup: Cgroup) {
         if self.delegates
             || matches!(cgroup.baseline, PeakBaseline::NotReset(_))
@@ -215,9 +214,9 @@ impl Cgroup {
         let peak = self.peak().unwrap_or(0);
         self.baseline =
             if was_reset { PeakBaseline::AfterReset(peak) } else { PeakBaseline::NotReset(peak) };
-        self.kills_before = self.kills();
+        self.kills_before = self.oom_kills();
         if self.is_v2 {
-            self.ooms_before = self.ooms();
+            self.ooms_before = self.own_limit_ooms();
         }
         Ok(())
     }
@@ -280,7 +279,7 @@ impl Cgroup {
 
     /// Why the kernel has killed a process of the cgroup since [`Cgroup::prepare`], if it has.
     pub(crate) fn oom_kill(&self) -> Option<OomKill> {
-        if self.kills() == self.kills_before {
+        if self.oom_kills() == self.kills_before {
             return None;
         }
         Some(if self.reached_memory_limit() { OomKill::OwnLimit } else { OomKill::Machine })
@@ -288,7 +287,7 @@ impl Cgroup {
 
     fn reached_memory_limit(&self) -> bool {
         if self.is_v2 {
-            return self.ooms() > self.ooms_before;
+            return self.own_limit_ooms() > self.ooms_before;
         }
         // v1 has no such counter.
         let limit = self.limits.and_then(|limits| limits.memory_bytes);
@@ -296,12 +295,12 @@ impl Cgroup {
     }
 
     /// Processes of the cgroup that were killed for any lack of memory.
-    fn kills(&self) -> u64 {
+    fn oom_kills(&self) -> u64 {
         self.read(ControlFile::Events, "oom_kill ").unwrap_or(0)
     }
 
     /// How often the v2 cgroup ran out of memory at its own limit.
-    fn ooms(&self) -> u64 {
+    fn own_limit_ooms(&self) -> u64 {
         self.read(ControlFile::Events, "oom ").unwrap_or(0)
     }
 
@@ -311,18 +310,18 @@ impl Cgroup {
     }
 
     /// Writes `text` to a control file. Succeeds without effect if the cgroup has no such file.
-    fn write(&self, wanted: ControlFile, text: &str) -> Result<(), SetupError> {
-        for (_, file) in self.files.iter().filter(|(purpose, _)| *purpose == wanted) {
+    fn write(&self, control_file: ControlFile, text: &str) -> Result<(), SetupError> {
+        for (_, file) in self.files.iter().filter(|(purpose, _)| *purpose == control_file) {
             let mut file = file;
             file.write_all(text.as_bytes())
                 .during(SetupStep::Cgroup)
-                .map_err(|error| error.about(format_args!("{wanted:?} {text}")))?;
+                .map_err(|error| error.about(format_args!("{control_file:?} {text}")))?;
         }
         Ok(())
     }
 
-    fn read(&self, wanted: ControlFile, prefix: &str) -> Option<u64> {
-        let (_, file) = self.files.iter().find(|(purpose, _)| *purpose == wanted)?;
+    fn read(&self, control_file: ControlFile, prefix: &str) -> Option<u64> {
+        let (_, file) = self.files.iter().find(|(purpose, _)| *purpose == control_file)?;
         cgroupfs::read_number(file, prefix)
     }
 }

@@ -40,7 +40,7 @@ const MAX_NAME_BYTES: usize = 2048;
 
 /// A command that is ready to spawn.
 pub(crate) struct Command {
-    /// Replaces the program.
+    /// A self-test of the sandbox, which the child performs instead of executing a program.
     trial: Option<Trial>,
     /// The paths to try, in order. A `PATH` search gives several.
     candidates: Vec<CString>,
@@ -69,7 +69,7 @@ pub(crate) struct SandboxPolicy {
     pub(crate) cgroup_mount: Option<CgroupMount>,
     /// The affinity mask; `None` inherits the node's.
     pub(crate) cpus: Option<CpuSet>,
-    /// Set if the command can run containers.
+    /// The nested user and network namespaces of a command that may run containers.
     pub(crate) inner: Option<InnerNamespaces>,
     /// The seccomp filter. Present exactly when the action has namespaces.
     pub(crate) filter: Option<Vec<libc::sock_filter>>,
@@ -227,9 +227,9 @@ impl Command {
         sys::close_from_on_exec(3)?;
         if let Some(cgroup) = &self.policy.cgroup {
             cgroup.enter()?;
-            if let Some(view) = &self.policy.cgroup_mount {
+            if let Some(cgroup_mount) = &self.policy.cgroup_mount {
                 // The limits hold without this mount, which needs a kernel with cgroup namespaces.
-                let _ = view.mount();
+                let _ = cgroup_mount.mount();
             }
         }
         if let Some(cpus) = &self.policy.cpus {
@@ -261,6 +261,7 @@ impl Command {
         } else if has_namespaces {
             let processes =
                 self.policy.limits.processes.filter(|_| !self.policy.controllers.processes);
+            // A nested user namespace gives the command other ids, and makes `RLIMIT_NPROC` count only this action's processes.
             if processes.is_some() || self.policy.user != User::DEFAULT {
                 identity::enter_own_namespace(self.policy.user)?;
                 limit(Resource::Nproc, processes.map(u64::from))?;

@@ -5,7 +5,7 @@
 //! processes when it dies. Without namespaces it is a subreaper and kills its descendants until
 //! none is left.
 //!
-//! `SharedState::template` is set exactly when actions have namespaces.
+//! The [`RootTemplate`] is the root file system that the launcher has built for all actions; each init adds its own mounts to a copy. `shared.template` is `None` exactly when actions have no namespaces.
 
 use std::io::{PipeWriter, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -20,7 +20,7 @@ use super::cgroups::Cgroup;
 use super::command::{Command, SandboxPolicy};
 use super::containers::InnerNamespaces;
 use super::control::ControlServer;
-use super::oom::SharedKillCounter;
+use super::oom::NodeOomKillCounter;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
 use super::top_layer::MountedLayer;
@@ -46,10 +46,11 @@ pub(crate) struct Resources {
     pub(crate) cpus: Option<CpuSet>,
     /// A network namespace to reuse instead of creating one.
     pub(crate) network: Option<OwnedFd>,
-    /// Set if the command can run containers.
+    /// The nested user and network namespaces of a command that may run containers.
     pub(crate) inner: Option<InnerNamespaces>,
     /// The `pid_max` of the action's pid namespace.
     pub(crate) pid_max: Option<u32>,
+    /// The pipes and sockets that the node has sent with the request.
     pub(crate) passed: PassedDescriptors,
 }
 
@@ -91,15 +92,20 @@ pub(crate) fn send(report: &Report, mut reports: &PipeWriter) {
 
 struct PreparedSandbox {
     command: Command,
+    /// Lets the node suspend and measure a long-running command, such as a persistent worker.
     control: Option<ControlServer>,
     streams: Streams,
     network: Option<OwnedFd>,
+    /// The connection to `slirp4netns`, which gives the action outbound network access.
     bridge: Option<bridge::Connection>,
+    /// The FUSE layer above the inputs, through which the node records reads and serves lazy inputs.
     top_layer: Option<MountedLayer>,
     timeout: Option<Duration>,
+    /// The time between SIGTERM and SIGKILL after a timeout.
     grace: Duration,
 }
 
+/// Sets up everything that the command needs, but does not start it.
 fn prepare(
     launch: LaunchRequest,
     shared: &SharedState,
@@ -108,8 +114,9 @@ fn prepare(
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
         .during(SetupStep::ChangeIdentity)?;
     // Without a pid namespace, the init must live to kill its descendants.
-    let death = if shared.template.is_some() { Signal::KILL } else { Signal::TERM };
-    rustix::process::set_parent_process_death_signal(Some(death)).during(SetupStep::DeathSignal)?;
+    let death_signal = if shared.template.is_some() { Signal::KILL } else { Signal::TERM };
+    rustix::process::set_parent_process_death_signal(Some(death_signal))
+        .during(SetupStep::DeathSignal)?;
     shared.check_launcher_alive()?;
     rustix::process::setsid().during(SetupStep::Spawn)?;
     let split = |Pipes { stdin, stdout, control }| ((stdin, stdout), control);
@@ -141,12 +148,14 @@ fn prepare(
         user: launch.user,
         controllers: shared.controllers,
         cgroup: resources.cgroup,
+        // Runtimes read their limits in `/sys/fs/cgroup`. A command that runs containers gets a writable mount there instead.
         cgroup_mount: (is_limited && has_sys && inner.is_none())
             .then(|| shared.cgroup_mount.clone()),
         cpus: resources.cpus,
         inner,
         filter,
     };
+    // `launch.trial` is a self-test of the sandbox, which runs instead of a program.
     let command =
         Command::new(launch.trial, launch.arguments, launch.environment, folder, stdio, policy)?;
     // The control server signals every process that it can see, so it needs a pid namespace.
@@ -156,7 +165,7 @@ fn prepare(
     Ok(PreparedSandbox { command, control, streams, network, bridge, top_layer, timeout, grace })
 }
 
-/// Must be called while the node's folders are still mounted.
+/// Opens the files that receive the command's output. They are in the node's folders, so this must precede [`isolate`], which unmounts those.
 fn open_streams(
     launch: &LaunchRequest,
     template: Option<&RootTemplate>,
@@ -179,14 +188,16 @@ fn open_streams(
 struct Isolation {
     /// The exec root, as the command sees it.
     folder: PathBuf,
+    /// The seccomp filter.
     filter: Option<Vec<libc::sock_filter>>,
     network: Option<OwnedFd>,
     bridge: Option<bridge::Connection>,
     top_layer: Option<MountedLayer>,
-    /// Whether `/sys` is the sandbox's.
+    /// False if the sandbox has not mounted `/sys`, because the action's own root lacks that folder or has inputs or outputs in it.
     has_sys: bool,
 }
 
+/// Moves this init into its own mount, IPC, UTS and network namespaces, and mounts the action's files.
 fn isolate(
     launch: &LaunchRequest,
     template: &RootTemplate,
@@ -196,8 +207,9 @@ fn isolate(
     pid_max: Option<u32>,
     PassedDescriptors { layer_socket, bridge_socket, port_socket, .. }: PassedDescriptors,
 ) -> Result<Isolation, SetupError> {
+    // Switch to the variant of the shared root in which `/build` is a symlink to the exec root. An image replaces the root, and gets that symlink in `mounts::add`.
     if let Some(root) = &template.linked_root
-        && linked_root::is_wanted(launch)
+        && linked_root::needs_build_symlink(launch)
         && launch.image.is_none()
     {
         root.enter()?;
@@ -207,6 +219,7 @@ fn isolate(
         SetupStep::Namespaces,
     )?;
     let network = match launch.network {
+        // A container engine changes its network, so that namespace is not kept for reuse.
         Network::Loopback if inner.is_some() => {
             network::enter_new(inner).map(|_not_pooled| None)?
         }
@@ -226,7 +239,7 @@ fn isolate(
     Ok(Isolation { folder, filter, network, bridge, top_layer, has_sys })
 }
 
-/// Runs the command and ends its tree; `None` if the execution was cancelled.
+/// Runs the command until it exits or times out, then kills all remaining processes. Returns `None` if the execution was cancelled.
 fn supervise(
     prepared: PreparedSandbox,
     shared: &SharedState,
@@ -234,8 +247,8 @@ fn supervise(
     let has_pid_namespace = shared.template.is_some();
     let mut streams = prepared.streams;
     let signals = sys::signal_descriptor()?;
-    let shared_kills = || shared.shared_kills.as_ref().and_then(SharedKillCounter::read);
-    let kills_before = shared_kills();
+    let node_oom_kills = || shared.node_oom_kills.as_ref().and_then(NodeOomKillCounter::read);
+    let oom_kills_before = node_oom_kills();
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
     let main = prepared.command.spawn()?;
@@ -243,7 +256,8 @@ fn supervise(
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
     let cgroup = prepared.command.cgroup();
     let oom_kill = || {
-        let unattributed = (shared_kills() != kills_before).then_some(OomKill::Unattributed);
+        // Without a memory cgroup, any kill in the node's counter may have hit this action.
+        let unattributed = (node_oom_kills() != oom_kills_before).then_some(OomKill::Unattributed);
         cgroup.and_then(Cgroup::oom_kill).or(unattributed)
     };
     let mut control = prepared.control;
@@ -251,6 +265,7 @@ fn supervise(
         let socket = control.as_ref().map(AsFd::as_fd);
         match tree.wait(&mut streams, socket, deadline, |tree| tree.main_status.is_some()) {
             WaitOutcome::ControlCall => {
+                // Answers the call, and drops the server if the node has closed the socket.
                 control.take_if(|it| !it.handle_call(|| oom_kill().is_some()))
             }
             outcome => break outcome,
@@ -289,6 +304,7 @@ fn supervise(
         ..resource_usage(cgroup)
     };
     match streams.truncation() {
+        // Too much output is reported like a file that exceeds `RLIMIT_FSIZE`.
         Some(Truncation::TooLarge) => exit_report.wait_status = Signal::XFSZ.as_raw(),
         Some(Truncation::Failed(errno)) => exit_report.stream_error = Some(errno),
         None => {}

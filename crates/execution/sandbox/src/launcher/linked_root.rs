@@ -42,8 +42,8 @@ impl LinkedRoot {
     }
 }
 
-/// Whether `launch` gets the symlink.
-pub(super) fn is_wanted(launch: &LaunchRequest) -> bool {
+/// Whether the exec root of `launch` is at the path to which `/build` must then link.
+pub(super) fn needs_build_symlink(launch: &LaunchRequest) -> bool {
     launch.mount_point == Path::new(UNIQUE_MOUNT_POINT)
 }
 

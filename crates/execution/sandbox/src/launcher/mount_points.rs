@@ -12,8 +12,7 @@ use super::mounts::is_temporary;
 use super::template::RootTemplate;
 use crate::setup_error::{SetupError, SetupStep};
 
-/// The number of directories at which unused ones are removed. One mount point's path may exceed
-/// it.
+/// The number of directories at which unused ones are removed. It is checked before a mount point is created, so a deep path can take the count beyond it.
 const MAX_DIRECTORIES: usize = 1024;
 
 /// The directories created so far, parents first.
@@ -36,7 +35,7 @@ impl MountPoints {
             return Ok(());
         }
         if self.created.len() >= MAX_DIRECTORIES {
-            self.sweep(template, in_use);
+            self.remove_unused(template, in_use);
         }
         let mut path = PathBuf::from("/");
         for part in point.components().filter(|part| matches!(part, Component::Normal(_))) {
@@ -55,7 +54,7 @@ impl MountPoints {
 
     /// Removes unused directories, but only those that `make` created: removing a directory also
     /// detaches the mounts on it in other namespaces.
-    fn sweep<'a>(
+    fn remove_unused<'a>(
         &mut self,
         template: &RootTemplate,
         in_use: impl Iterator<Item = &'a Path> + Clone,

@@ -39,13 +39,14 @@ pub(crate) fn add(
     let has_new_root = is_at_root || launch.image.is_some();
     let root = Path::new(if has_new_root { NEW_ROOT } else { "/" });
     // Names the directories that hold inputs or outputs, and so must not be mounted over.
-    let uncovered = if is_at_root { launch.uncovered } else { SkippedMounts::default() };
+    let skipped_mounts = if is_at_root { launch.skipped_mounts } else { SkippedMounts::default() };
     let extra_mounts = ExtraMounts::copy(launch, template)?;
     if launch.network == Network::Bridge {
         bridge::mount_resolver_files()?;
     }
     if let Some(image) = &launch.image {
-        if linked_root::is_wanted(launch) {
+        if linked_root::needs_build_symlink(launch) {
+            // Makes `/build` in the image a symlink to the exec root.
             linked_root::add_link(&template.locate(&image.upper)?)?;
         }
         let lowers = [template.locate(&image.files)?];
@@ -56,13 +57,13 @@ pub(crate) fn add(
     } else if is_at_root {
         mount_exec_root(launch, template, root)?;
     }
-    let has_sys = !has_new_root || prepare_as_root(root, uncovered)?;
+    let has_sys = !has_new_root || prepare_as_root(root, skipped_mounts)?;
     if !launch.devices.is_empty() {
         devices::mount_own(&root.join("dev"), &launch.devices)?;
     } else if has_new_root {
         rustix::mount::mount_bind_recursive("/dev", root.join("dev")).during(SetupStep::Device)?;
     }
-    if !uncovered.tmp {
+    if !skipped_mounts.tmp {
         let tmp = root.join("tmp");
         rustix::mount::mount_bind(template.locate(&launch.temporary)?, &tmp)
             .during(SetupStep::MountTemporary)?;
@@ -134,8 +135,7 @@ fn mount_shm_and_pts(root: &Path, shm_bytes: u64) -> Result<(), SetupError> {
     .during(SetupStep::MountDevpts)
 }
 
-/// The size of `/dev/shm`. tmpfs takes 0 for "unlimited", and so a size that overflows when it is
-/// rounded to pages.
+/// The size of `/dev/shm`. It is clamped because tmpfs treats two sizes as unlimited: 0, and one that overflows when it is rounded to pages.
 fn shm_bytes(limits: &Limits, default: u64) -> u64 {
     let memory = limits.memory_bytes.unwrap_or(u64::MAX);
     limits
@@ -177,7 +177,7 @@ fn mount_overlay(
     point: &Path,
     step: SetupStep,
 ) -> Result<(), SetupError> {
-    // The top layer is another file system. Without `xino`, files would then have another device
+    // The top layer, which the node serves through FUSE, is another file system. Without `xino`, files would then have another device
     // than directories, and a directory a new inode number whenever the kernel has forgotten it.
     let has_top_layer = lowers.first().is_some_and(|top| top == Path::new(top_layer::MOUNT_POINT));
     let xino = if has_top_layer { "on" } else { "off" };
@@ -204,7 +204,7 @@ fn mount_overlay(
 
 /// Prepares the image or exec root at `root` to become `/`: creates missing mount points, and
 /// mounts `/sys`. Returns whether it has mounted `/sys`.
-fn prepare_as_root(root: &Path, uncovered: SkippedMounts) -> Result<bool, SetupError> {
+fn prepare_as_root(root: &Path, skipped_mounts: SkippedMounts) -> Result<bool, SetupError> {
     for name in ["proc", "dev", "tmp"] {
         let folder = root.join(name);
         match fs::symlink_metadata(&folder) {
@@ -224,7 +224,8 @@ fn prepare_as_root(root: &Path, uncovered: SkippedMounts) -> Result<bool, SetupE
     }
     // Not created if missing: it would appear in the outputs of actions that capture their root.
     let sys = root.join("sys");
-    let has_sys = !uncovered.sys && fs::symlink_metadata(&sys).is_ok_and(|found| found.is_dir());
+    let has_sys =
+        !skipped_mounts.sys && fs::symlink_metadata(&sys).is_ok_and(|found| found.is_dir());
     if has_sys {
         rustix::mount::mount_bind_recursive("/sys", sys).during(SetupStep::SystemFolder)?;
     }

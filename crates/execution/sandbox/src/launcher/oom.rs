@@ -13,9 +13,9 @@ use super::cgroupfs::{self, CGROUP_ROOT};
 
 /// The narrowest readable counter of kills that covers all actions: that of the node's cgroup, else
 /// the machine's.
-pub(crate) struct SharedKillCounter(File);
+pub(crate) struct NodeOomKillCounter(File);
 
-impl SharedKillCounter {
+impl NodeOomKillCounter {
     /// Opens the counter. The host's `/proc` and `/sys` must still be visible.
     pub(crate) fn open() -> Option<Self> {
         Self::of_own_cgroup().or_else(|| Self::at(Path::new("/proc/vmstat")))

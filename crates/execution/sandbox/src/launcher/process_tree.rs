@@ -127,7 +127,7 @@ pub(crate) enum WaitOutcome {
     Cancelled,
     /// Output was lost, so running on is pointless.
     Truncated,
-    /// The node has sent a call.
+    /// The node has sent a call on the control socket, for example to suspend a persistent worker.
     ControlCall,
 }
 

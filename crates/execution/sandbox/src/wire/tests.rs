@@ -42,7 +42,7 @@ prop_compose! {
             image: network.then(|| crate::ImageRoot { files: paths[1].clone(), upper: paths[2].clone(), work: paths[3].clone() }),
             user: crate::User::DEFAULT,
             devices: paths[4..].to_vec(),
-            uncovered: SkippedMounts { tmp: network, sys: !network },
+            skipped_mounts: SkippedMounts { tmp: network, sys: !network },
             working_directory: paths[3].clone(),
             temporary: paths[4].clone(),
             stdout: paths[5].clone(),
