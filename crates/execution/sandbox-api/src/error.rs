@@ -82,10 +82,10 @@ pub enum StartError {
     /// The launcher exited without reporting an error.
     #[error("the launcher exited at startup")]
     Ended,
-    /// The file system of the first folder refuses something that actions do.
+    /// The file system of the first configured folder refuses something that actions do, such as executing or renaming an input.
     #[error("{0}")]
     Folder(String),
-    /// A startup trial could not be run.
+    /// A self-test at startup could not be run.
     #[error("trial command did not run: {0}")]
     Trial(String),
 }

@@ -18,7 +18,7 @@ pub struct SandboxFeatures {
     /// Why overlays are unavailable, or `None` if they work.
     pub overlay_refused: Option<String>,
     /// A host uid whose files in a plain exec root an action can read, rename and remove, but not
-    /// write or chmod. Probed only without overlays. The error says why there is no such uid.
+    /// write or chmod. Such files can safely be hard-linked as inputs. Tested only without overlays. The error says why there is no such uid.
     pub input_owner: Result<u32, String>,
     /// The host identity of actions.
     pub actor: HostUser,
@@ -35,7 +35,7 @@ pub struct SandboxFeatures {
 /// What a sandbox can do for an action, beyond running its command and killing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capabilities {
-    /// Whether a command without [`crate::Request::network`] is kept from the host's network.
+    /// Whether a command with [`crate::Network::Loopback`] is kept from the host's network.
     pub isolates_network: bool,
     /// Whether a command can change no files but those in its request's folders, and sees none of
     /// the worker's.

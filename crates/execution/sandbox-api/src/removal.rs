@@ -289,7 +289,7 @@ pub fn open_directory(at: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
             }
             Ok(directory)
         }
-        // It is a directory (or the next open fails), so no symlink is followed by this.
+        // Opening a symlink fails with another error, so this `chmodat` follows none.
         Err(Errno::ACCESS) => {
             rustix::fs::chmodat(at, name, Mode::RWXU, AtFlags::empty())?;
             Ok(rustix::fs::openat(at, name, flags, Mode::empty())?)

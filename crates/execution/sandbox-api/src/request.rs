@@ -17,8 +17,8 @@ use crate::{Error, serde_paths};
 /// The default mount point of an exec root.
 pub const DEFAULT_MOUNT_POINT: &str = "/build";
 
-/// A mount point that no ordinary text contains, so that tools can replace it wherever it occurs.
-/// [`DEFAULT_MOUNT_POINT`] is a symlink to an exec root there.
+/// A mount point whose name does not occur in ordinary text, so that tools which strip the exec root from their output replace nothing else.
+/// [`DEFAULT_MOUNT_POINT`] is then a symlink to it.
 pub const UNIQUE_MOUNT_POINT: &str = "/bbb-exec-root";
 
 /// The rest of an absolute `path` that leads into the exec root at `mount_point`.
@@ -203,7 +203,7 @@ pub enum Network {
     /// Only a loopback interface of its own.
     Loopback,
     /// A private network namespace with outbound access to whatever the host reaches. Only for
-    /// [`crate::Sandbox::run`], and unless there is a [`crate::Sandbox::bridge_refusal`].
+    /// [`crate::Sandbox::run`], and only if [`crate::Sandbox::bridge_refusal`] returns `None`.
     Bridge,
     /// The host's network namespace.
     Host,
@@ -297,8 +297,7 @@ pub trait TopLayer: Send + Sync {
     /// Starts to answer the requests on `device`, an open `/dev/fuse` that has been mounted. Must
     /// not block.
     ///
-    /// Files must belong to [`User::DEFAULT`]. Not even SIGKILL ends a process whose request has
-    /// been read and not answered.
+    /// Files must belong to [`User::DEFAULT`]. Not even SIGKILL ends a process whose request has been read and not answered, so the server must answer every request.
     ///
     /// # Errors
     /// If it cannot start. The command then does not run.

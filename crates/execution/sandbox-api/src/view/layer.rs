@@ -32,7 +32,7 @@ pub(super) struct EntryStat {
     is_whiteout_device: bool,
 }
 
-/// Stats `name` in `folder`, or `folder` itself if `name` is empty.
+/// Stats `name` in `folder`, or `folder` itself if `name` is empty. `None` if there is no such entry.
 pub(super) fn stat_entry(
     folder: &OwnedFd,
     name: &OsStr,
@@ -195,7 +195,7 @@ fn grant_access(
 pub(super) fn names(parts: &[(usize, OwnedFd)]) -> io::Result<BTreeSet<OsString>> {
     let mut names = BTreeSet::new();
     for (_, folder) in parts {
-        // A descriptor of its own: reading moves its position.
+        // `read_from` opens its own descriptor, so the position of `folder` does not move.
         for entry in Dir::read_from(folder)? {
             let entry = entry?;
             let name = entry.file_name().to_bytes();
