@@ -110,7 +110,7 @@ fn variable<'a>(request: &'a Request, name: &str) -> Option<&'a OsString> {
     request.environment.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value)
 }
 
-/// Makes the error of a step that is worded to follow "cannot".
+/// Wraps an I/O error as a setup error, which is displayed as "cannot `what`".
 fn setup_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
     |source| Error::Setup { what: what.into(), source }
 }
