@@ -74,16 +74,17 @@ impl OpenCall {
     ) -> Self {
         call_counts.started.fetch_add(1, Ordering::Relaxed);
         let timer = metrics.zip(kind).map(|(metrics, kind)| metrics.start(kind));
-        let ends = kind.map_or(CallType::Transfer, |kind| kind.call_type);
-        let guard = match ends {
+        let call_type = kind.map_or(CallType::Transfer, |kind| kind.call_type);
+        let guard = match call_type {
             CallType::Operation => drain.operations.register(),
             CallType::Transfer | CallType::Lookup => drain.transfers.register(),
             CallType::Subscription => None,
         };
-        let interrupt = matches!(ends, CallType::Operation | CallType::Subscription).then(|| {
-            let status_if_lost = kind.and_then(|kind| kind.status_if_lost);
-            interruption(stop.clone(), drain.clone(), status_if_lost).boxed()
-        });
+        let interrupt =
+            matches!(call_type, CallType::Operation | CallType::Subscription).then(|| {
+                let status_if_lost = kind.and_then(|kind| kind.status_if_lost);
+                interruption(stop.clone(), drain.clone(), status_if_lost).boxed()
+            });
         Self { call_counts: Arc::clone(call_counts), _guard: guard, timer, interrupt }
     }
 
@@ -111,7 +112,7 @@ async fn interruption(stop: Stop, drain: Drain, status_if_lost: Option<fn() -> S
     stop.requested().await;
     tokio::time::sleep(STREAM_GRACE).await;
     match status_if_lost {
-        // Clients are redirected only if other nodes continue the work.
+        // Clients were not redirected, so no other node continues the work and the operation is lost.
         Some(status) if !*drain.redirects.borrow() => status(),
         _ => status::unavailable("the node is stopping: retry the call"),
     }

@@ -39,8 +39,7 @@ pub(crate) fn coalesce<I>(io: I, limit_bytes: usize) -> (Coalescing<I>, Flusher<
 }
 
 impl<I: AsyncWrite + Unpin> Flusher<I> {
-    /// Polls `connection`, which writes to the [`Coalescing`], and flushes after each poll. While
-    /// `expects_more` holds, tasks that are ready to run may run once to add to the write.
+    /// Polls `connection`, which writes to the [`Coalescing`], and flushes after each poll. While `expects_more` holds, it yields once before flushing a small write, so that other calls can add their data.
     ///
     /// Fails if the socket does. When `connection` ends without a shutdown, what the socket does
     /// not accept at once is lost.
@@ -64,7 +63,7 @@ impl<I: AsyncWrite + Unpin> Flusher<I> {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            // A full socket keeps `has_yielded`, or its task would spin.
+            // `has_yielded` stays set while the socket is full. Otherwise the task would keep waking itself.
             has_yielded = true;
             ready!(buffered.poll_flush(context))?;
             has_yielded = false;

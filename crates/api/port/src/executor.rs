@@ -27,8 +27,8 @@ pub(crate) struct CallExecutor {
 impl CallExecutor {
     /// Sets the type of the next call. hyper executes each call right after it has passed the
     /// request to the service.
-    pub(crate) fn set_next_call_type(&self, ends: Option<CallType>) {
-        self.next_is_lookup.store(ends == Some(CallType::Lookup), Ordering::Relaxed);
+    pub(crate) fn set_next_call_type(&self, call_type: Option<CallType>) {
+        self.next_is_lookup.store(call_type == Some(CallType::Lookup), Ordering::Relaxed);
     }
 }
 
@@ -53,10 +53,13 @@ mod tests {
     const LOOKUP: Option<CallType> = Some(CallType::Lookup);
 
     /// Starts a call that first awaits `work`. The receiver completes when the call does.
-    fn start(ends: Option<CallType>, work: impl Future + Send + 'static) -> oneshot::Receiver<()> {
+    fn start(
+        call_type: Option<CallType>,
+        work: impl Future + Send + 'static,
+    ) -> oneshot::Receiver<()> {
         let executor = CallExecutor::default();
         let (answer, answered) = oneshot::channel();
-        executor.set_next_call_type(ends);
+        executor.set_next_call_type(call_type);
         executor.execute(async move {
             work.await;
             answer.send(()).unwrap();
@@ -67,8 +70,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_lookup_runs_on_the_connection() {
         assert_eq!(start(LOOKUP, async {}).try_recv(), Ok(()));
-        for ends in [Some(CallType::Transfer), None] {
-            let mut answered = start(ends, async {});
+        for call_type in [Some(CallType::Transfer), None] {
+            let mut answered = start(call_type, async {});
             assert_eq!(answered.try_recv(), Err(oneshot::error::TryRecvError::Empty));
             answered.await.unwrap();
         }

@@ -114,10 +114,10 @@ impl ConnectionSlots {
     /// Sizes the window of a connection that has a slot.
     fn window(&self, slot: Slot) -> ConnectionPermit {
         let free_bytes = self.spare_units.available_permits() as u64 * UNIT_BYTES;
-        let wanted =
+        let extra_units =
             (free_bytes / SPARE_DIVISOR).min(MAX_WINDOW_BYTES - MIN_WINDOW_BYTES) / UNIT_BYTES;
         // If another connection took the spare memory meanwhile, this one gets the minimum.
-        let spare = match u32::try_from(wanted) {
+        let spare = match u32::try_from(extra_units) {
             Ok(0) | Err(_) => None,
             Ok(units) => Arc::clone(&self.spare_units).try_acquire_many_owned(units).ok(),
         };

@@ -79,7 +79,7 @@ impl fmt::Display for HealthState {
 #[derive(Clone, Debug, Default)]
 pub struct Health {
     state: watch::Sender<HealthState>,
-    last_asked: Arc<Mutex<Option<Instant>>>,
+    last_queried: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Health {
@@ -91,13 +91,13 @@ impl Health {
     /// Returns the current state to an operator or a health check, and records the time of the
     /// query.
     pub fn query(&self) -> HealthState {
-        *lock(&self.last_asked) = Some(Instant::now());
+        *lock(&self.last_queried) = Some(Instant::now());
         self.state()
     }
 
     /// When [`Health::query`] was last called. Checks that cost money can pause while nobody asks.
     pub fn last_queried(&self) -> Option<Instant> {
-        *lock(&self.last_asked)
+        *lock(&self.last_queried)
     }
 
     /// Changes the state, unless the node is already stopping.
