@@ -25,11 +25,12 @@ use crate::{
 
 /// An upload later than this after a miss is unrelated to it, so the gap does not count as build
 /// time.
-const MAX_WORK_TIME: Duration = Duration::from_hours(2);
+const MAX_BUILD_TIME: Duration = Duration::from_hours(2);
 
 /// A request of a caller who may read the instance, or a DELETE of its administrator.
 pub(crate) struct RequestContext<'a> {
     pub(crate) settings: &'a Settings,
+    /// Fails storage calls quickly while the bucket is down.
     pub(crate) outage: &'a OutageGuard,
     /// When each key was last missed on this node.
     pub(crate) misses: &'a Cache<Digest, Instant>,
@@ -118,6 +119,6 @@ impl<'a> RequestContext<'a> {
     /// if this node saw no miss.
     pub(crate) fn time_since_miss(&self, key: Digest) -> Duration {
         let time = self.misses.remove(&key).map(|(_, missed_at)| missed_at.elapsed());
-        time.filter(|time| *time < MAX_WORK_TIME).unwrap_or_default()
+        time.filter(|time| *time < MAX_BUILD_TIME).unwrap_or_default()
     }
 }

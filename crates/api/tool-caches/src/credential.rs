@@ -13,14 +13,14 @@ const EMPTY_PASSWORD: &str = "dG9rZW46";
 pub(crate) fn without_placeholders(headers: &HeaderMap) -> Option<HeaderMap> {
     let mut rest = headers.clone();
     for name in [AUTHORIZATION.as_str(), TOKEN_HEADER] {
-        if headers.get(name).is_some_and(is_empty) {
+        if headers.get(name).is_some_and(is_placeholder) {
             rest.remove(name);
         }
     }
     (rest.len() < headers.len()).then_some(rest)
 }
 
-fn is_empty(value: &HeaderValue) -> bool {
+fn is_placeholder(value: &HeaderValue) -> bool {
     let Ok(value) = value.to_str() else { return false };
     let (scheme, token) = value.trim().split_once(' ').unwrap_or((value.trim(), ""));
     match scheme.to_ascii_lowercase().as_str() {

@@ -18,7 +18,7 @@ use crate::{
     range::ByteRange,
 };
 
-/// A file is read in pieces of this size while memory is short. The port would copy smaller ones.
+/// A file is read in pieces of this size while memory is short. The port would copy smaller pieces into its write buffer.
 const SMALL_PIECE_BYTES: u64 = 36 << 10;
 
 impl RequestContext<'_> {
@@ -56,8 +56,8 @@ impl RequestContext<'_> {
         let mut body = Body::empty();
         if is_get {
             let part = ReadOptions::part(part.start, Some(length));
-            let wanted = if length == size_bytes { ReadOptions::ALL } else { part };
-            let blob = self.stores.cas.get(digest, wanted);
+            let read_options = if length == size_bytes { ReadOptions::ALL } else { part };
+            let blob = self.stores.cas.get(digest, read_options);
             let blob = self.outage.run(Operation::Download, blob).await?;
             body = self.body_of(blob).await?;
             self.counts.read_bytes += length;

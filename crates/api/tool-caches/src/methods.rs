@@ -70,6 +70,7 @@ impl RequestContext<'_> {
             self.remove(key).await?;
         } else {
             self.require(Rights::UPLOAD)?;
+            // An empty result is a tombstone: it names no content, so lookups miss.
             self.write_result(record_name(self.tool, key).key(), ActionResult::default()).await?;
         }
         Ok(StatusCode::NO_CONTENT.into_response())

@@ -2,7 +2,7 @@
 //!
 //! A path is `/TOOL/KEY`, or `/TOOL/INSTANCE/-/KEY`. Bazel's `[/INSTANCE]/ac/HASH` and
 //! `[/INSTANCE]/cas/HASH`, Turborepo's `/v8/artifacts` and Nx's `/v1/cache` need no name of a tool.
-//! No page has any of these paths.
+//! No page of the web UI has any of these paths.
 
 use bbb_digest::InstanceName;
 use percent_encoding::percent_decode_str;
@@ -27,7 +27,7 @@ impl<'a> Target<'a> {
     pub fn of(path: &'a str) -> Option<Self> {
         let path = path.trim_start_matches('/');
         let (first, rest) = path.split_once('/').unwrap_or((path, ""));
-        // Below the name of another tool, `ac/HASH` is Bazel's with an instance of that name.
+        // A path such as `gradle/ac/HASH` is Bazel's, with the instance `gradle`. ccache is the exception, because it can use Bazel's layout itself.
         let (name, instance, key) = match bazel_key(path).filter(|_| first != "ccache") {
             Some((instance, key)) => ("bazel", instance, key),
             None if path.starts_with("v8/artifacts") => ("turborepo", "", path),

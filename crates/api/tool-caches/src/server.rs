@@ -226,11 +226,12 @@ impl ToolCaches {
         let gate = &self.settings.gate;
         let client = bbb_port::client::of(&head.headers, &head.extensions);
         let mut sent = pin!(gate.authenticator().authenticate(&head.headers, &client));
-        // A credential that the node knows needs no bucket.
+        // A credential that the node knows is verified at once, so it must not fail during a bucket outage.
         let mut caller = match poll_immediate(&mut sent).await {
             Some(caller) => caller,
             None => self.outage.run(Operation::Authentication, sent.map(Result::Ok)).await?,
         };
+        // A CI job without a token sends a placeholder. Retry without it, as an anonymous caller.
         let rest =
             caller.is_err().then(|| credential::without_placeholders(&head.headers)).flatten();
         if let Some(rest) = &rest {
@@ -296,7 +297,7 @@ async fn discard(body: Body, limit: Duration) {
     let _closes_the_connection = timeout(limit, read_all).await;
 }
 
-/// Sends `message` at once, and ends it only after reading on for a moment. A proxy whose write
+/// Sends `message` at once, but ends the response only after discarding the `unwanted` request body for a moment. A proxy whose write
 /// fails before it has read the response answers 502.
 fn lingering(message: Body, unwanted: Body) -> Body {
     let end = futures::stream::once(discard(unwanted, MAX_LINGER_TIME)).filter_map(async |()| None);

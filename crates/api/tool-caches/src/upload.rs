@@ -25,8 +25,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
 /// A body up to this size needs no scratch file.
 const MAX_SMALL_BYTES: u64 = 128 << 10;
-/// The most that an [`ScratchWriter`] holds in memory.
-const INTAKE_BYTES: u64 = 1200 << 10;
+/// The most that a [`ScratchWriter`] holds in memory.
+const SCRATCH_BUFFER_BYTES: u64 = 1200 << 10;
 /// The most that the decoder of a compressed body holds.
 const DECODER_BYTES: u64 = 33 << 20;
 /// The most buffer memory that is reserved for storing one file.
@@ -67,17 +67,18 @@ impl RequestContext<'_> {
                 digest
             }
             None => {
-                let batch = settings.memory.try_reserve_spare(INTAKE_BYTES);
-                let mut intake =
+                let write_buffer = settings.memory.try_reserve_spare(SCRATCH_BUFFER_BYTES);
+                let mut scratch =
                     ScratchWriter::begin(&settings.disk, Function::Sha256, None).await?;
                 while let Some(piece) = reader.next().await? {
-                    intake.write(piece).await?;
-                    if batch.is_none() {
-                        intake.flush().await?;
+                    scratch.write(piece).await?;
+                    // Without memory for a buffer, each piece goes to the disk at once.
+                    if write_buffer.is_none() {
+                        scratch.flush().await?;
                     }
                 }
-                let received = intake.finish().await?;
-                drop((batch, reader));
+                let received = scratch.finish().await?;
+                drop((write_buffer, reader));
                 let buffer_bytes = MAX_STORING_BYTES.min(2 * received.digest().size_bytes());
                 let _storing = self.store_buffers.reserve(buffer_bytes).await;
                 let put = self.stores.cas.put(check(received.digest())?, received.source());
@@ -91,7 +92,7 @@ impl RequestContext<'_> {
 
     /// Reads a body of at most `limit_bytes` into memory.
     pub(crate) async fn message(&mut self, limit_bytes: u64) -> Result<Bytes> {
-        // A call that waits for memory must hold none.
+        // Compression is refused: the call would hold a decoder's memory while it waits for more, and such calls could block each other.
         if self.header(header::CONTENT_ENCODING).is_some_and(|it| it != "identity") {
             return Err(Error::Invalid("this body must not have a Content-Encoding".into()));
         }

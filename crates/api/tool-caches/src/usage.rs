@@ -15,7 +15,7 @@ use bbb_sync::lock;
 pub(crate) const TICK: Duration = Duration::from_secs(2);
 /// Sums that keep growing are recorded after this many ticks.
 const MAX_TICKS: u32 = 30;
-/// The most open sums. Further use is recorded without identity and instance.
+/// The most sums that wait to be recorded. Further use is recorded without identity and instance.
 const MAX_OPEN_SUMS: usize = 4096;
 /// Clients report some durations themselves. One hit counts for no more than this.
 const MAX_SAVED: Duration = Duration::from_hours(24);

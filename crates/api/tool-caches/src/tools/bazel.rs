@@ -47,6 +47,7 @@ async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
         ("ac", &Method::PUT) => put_result(context, hash).await,
         ("ac", &Method::DELETE) => {
             let action = find_digest(context, hash).await?;
+            // The result of an execution without network access has a key of its own.
             let grpc_keys = action.into_iter().flat_map(|it| [it, WithOffline::key(it)]);
             let keys: Vec<_> =
                 grpc_keys.chain([record_name(TOOL.name, context.key).key()]).collect();
@@ -111,7 +112,7 @@ async fn put_result(context: &mut RequestContext<'_>, hash: Digest) -> Result<Re
     Ok(StatusCode::OK.into_response())
 }
 
-/// Counts as a use of the blob.
+/// Whether the blob is stored. The check counts as a use, which delays its expiry.
 async fn exists(context: &mut RequestContext<'_>, digest: Digest) -> Result<bool> {
     let digests = [digest];
     let missing = context.stores.cas.find_missing(&digests);
@@ -135,7 +136,7 @@ async fn find_digest(context: &mut RequestContext<'_>, hash: Digest) -> Result<O
         outage.run(Operation::Lookup, index.find_by_hash(instance, Function::Sha256, hash.hash()))
     };
     match (stored().await?, pending) {
-        // A blob that is no longer pending has been uploaded since the first lookup.
+        // Another node may have finished its write-back since the first lookup, so the index is asked again.
         (None, Some(pending)) => match pending.find(instance, hash).await {
             None => stored().await,
             found => Ok(found),

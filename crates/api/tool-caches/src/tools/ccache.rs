@@ -1,8 +1,7 @@
 //! ccache's HTTP storage: GET, HEAD, PUT and DELETE of a key. An entry may be replaced, because
 //! manifests grow.
 //!
-//! The layouts `subdirs` (`ab/cdef`) and `flat` (`abcdef`) share their entries. `bazel` spells keys
-//! differently.
+//! The layouts `subdirs` (`ab/cdef`) and `flat` (`abcdef`) share their entries. The layout `bazel` spells keys differently, so its entries are separate.
 
 use std::time::Duration;
 

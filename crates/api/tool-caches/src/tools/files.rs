@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `key/KEY` | of the key. It lists the other paths that were saved under the key |
 //! | `prefix/PREFIX` | of a key with this prefix, which ends in a separator |
-//! | `paths/HASH/` and one of those | of these paths |
+//! | `paths/HASH/` and one of the above | of exactly the set of paths with this hash |
 //!
 //! An administrator removes `key/KEY`. A save that is older than that removal is a miss under all
 //! its names.
@@ -51,7 +51,8 @@ const SEPARATORS: [char; 3] = ['-', '/', ':'];
 /// The most prefixes of a key, and the most fallbacks of a restore.
 const MAX_PREFIXES: usize = 16;
 const MAX_KEY_BYTES: usize = 512;
-const MAX_NOTE_BYTES: usize = 64 << 10;
+/// The size limit of a [`SaveMetadata`] as JSON.
+const MAX_METADATA_BYTES: usize = 64 << 10;
 /// The most saves of different paths under one key.
 const MAX_SAVES: usize = 64;
 
@@ -108,11 +109,11 @@ async fn save(context: &mut RequestContext<'_>) -> Result<Response> {
     if !(1..=MAX_KEY_BYTES).contains(&key.len())
         || prefixes.len() > MAX_PREFIXES
         || earlier_paths.len() >= MAX_SAVES
-        || metadata.len() > MAX_NOTE_BYTES
+        || metadata.len() > MAX_METADATA_BYTES
     {
         return Err(Error::Invalid(format!(
             "a key has 1 to {MAX_KEY_BYTES} bytes and at most {MAX_PREFIXES} of {SEPARATORS:?}; \
-             its paths have at most {MAX_NOTE_BYTES} bytes, in at most {MAX_SAVES} different saves"
+             its paths have at most {MAX_METADATA_BYTES} bytes, in at most {MAX_SAVES} different saves"
         )));
     }
     let build_time = context.time_since_miss(record);
@@ -171,7 +172,7 @@ async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
 
 /// The save of `paths`. Without paths, all saves of the key, or `None` if one of them is gone.
 async fn find(context: &mut RequestContext<'_>, name: &str, paths: &Paths) -> Result<Option<Hit>> {
-    // This name comes first, because nodes up to f8e1ca7f write no other.
+    // The name without `paths/HASH/` is tried first, because nodes up to commit f8e1ca7f write only that one.
     let mut latest = find_one(context, name).await?;
     if !paths.is_empty()
         && latest.as_ref().is_none_or(|(metadata, _)| metadata.saved.paths != *paths)
@@ -207,7 +208,7 @@ async fn find_one(
     Ok((!is_removed).then_some((metadata, entry.build_time)))
 }
 
-/// Each save is an entry with its own writer, so it can expire or be distrusted alone.
+/// The other saves of the key of `latest`, with `None` for one that is gone. Each is an entry with its own writer, so it can expire or be distrusted alone.
 async fn find_earlier(
     context: &mut RequestContext<'_>,
     latest: &SaveMetadata,

@@ -24,18 +24,18 @@ pub(super) static TOOL: Tool = Tool {
 };
 
 /// sccache reads and writes this key at its start. If the read fails or is slow, the build fails,
-/// and if the write fails, sccache only reads from then on. So the key never reaches the stores.
-const PROBE: &str = ".sccache_check";
+/// and if the write fails, sccache only reads from then on. So the node answers for this key without asking the stores.
+const STARTUP_CHECK_KEY: &str = ".sccache_check";
 
 const MARKUP: &AsciiSet = &CONTROLS.add(b'<').add(b'>').add(b'&');
 
 async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
     let key = context.key;
     let is_folder = key.is_empty() || key.ends_with('/');
-    let is_probe = key.rsplit('/').next() == Some(PROBE);
+    let is_startup_check = key.rsplit('/').next() == Some(STARTUP_CHECK_KEY);
     match context.head.method.as_str() {
-        "GET" | "HEAD" if is_probe => Err(Error::Missing),
-        "PUT" if is_probe => {
+        "GET" | "HEAD" if is_startup_check => Err(Error::Missing),
+        "PUT" if is_startup_check => {
             let allowed = context.require(Rights::UPLOAD);
             context.counts = UsageCounts::default();
             allowed.map(|()| StatusCode::CREATED.into_response())
