@@ -38,6 +38,7 @@ fn check(function: Function, result: &ActionResult) -> Result<(), Invalid> {
         check_path(&directory.path, /* may_be_empty */ true).map_err(|error| error.within(&at))?;
         let tree = directory.tree_digest.as_ref();
         let root = directory.root_directory_digest.as_ref();
+        // At least one of the two digests must be set, and each that is set must be valid.
         if tree.is_some() || root.is_none() {
             required_digest(function, "tree_digest", tree).map_err(|error| error.within(&at))?;
         }

@@ -16,8 +16,7 @@ impl Command {
     /// The one source file that the command compiles, as its arguments spell it.
     ///
     /// The alphabetically first output must be named after the file, as `main.pic.d` is after
-    /// `main.c`. The arguments must name no other source file with that extension, or after which
-    /// that output is named. Parameter files are not read.
+    /// `main.c`. The result is `None` if the arguments name a second candidate: a source file with the same extension, or one that also matches the output's name. Parameter files are not read.
     pub fn source_file(&self) -> Option<&str> {
         let outputs = || self.outputs.iter().map(|output| &*output.declared);
         if self.arguments.iter().map(String::len).sum::<usize>() > MAX_SEARCHED_BYTES {
@@ -33,7 +32,7 @@ impl Command {
             other.path != found.path
                 && (other.extension == found.extension || other.is_stem_of(output))
         };
-        // The tail of a path with spaces would pass for a whole path.
+        // Arguments were split at spaces, so the tail of a path with spaces would pass for a whole path. An output with a space suggests such paths, and nothing is guessed.
         let has_spaces = outputs().any(|output| output.contains(' '));
         (!has_spaces && !sources.iter().any(is_other_candidate)).then_some(found.path)
     }
