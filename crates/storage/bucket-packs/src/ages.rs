@@ -24,7 +24,7 @@ use bbb_bucket_layout::{
 use super::{
     entry::{Entry, Value},
     manifest::Manifest,
-    times::{GRACE_S, TTL, TTL_S},
+    times::{JOB_GRACE_S, SYNC_TTL, SYNC_TTL_S},
 };
 
 /// A use is recorded only if the last one is older than this, or than E/4.
@@ -37,7 +37,7 @@ pub const GUARANTEED_LIFETIME_WITH_LIMIT: Duration = Duration::from_secs(3 * 360
 /// Eviction groups last-use times into steps of this many seconds.
 pub(super) const USE_STEP_S: u32 = 60;
 /// Eviction orders the entries within one step by this many leading key bits.
-pub(super) const SHARE_BITS: u32 = 16;
+pub(super) const EVICTED_SHARE_BITS: u32 = 16;
 
 /// How close an entry is to expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,12 +60,14 @@ pub(super) struct ExpiryRules {
     /// Unix seconds by the server's clock.
     pub(super) now: u32,
     policy: ExpiryPolicy,
+    /// The manifest's eviction: the last-use threshold, the share of the next [`USE_STEP_S`] that
+    /// goes too, and the time at which both expire.
     evicted_before: u32,
     evicted_share: u32,
     evicted_at: u32,
-    /// Recording the use of a large blob checks its chunks. That is urgent if the last use was
-    /// before this time.
-    pub(super) verify_before: u32,
+    /// Recording the use of a large blob checks its chunks. A blob last used before this time may
+    /// have lost a chunk, so it is checked before it is reported present.
+    pub(super) verify_chunks_before: u32,
 }
 
 /// The oldest last-use times that honour the guaranteed lifetime, for entries whose recorded uses
@@ -91,7 +93,7 @@ impl ExpiryRules {
             evicted_before: manifest.evicted_before,
             evicted_at: manifest.evicted_at,
             evicted_share: manifest.evicted_share,
-            verify_before: 0,
+            verify_chunks_before: 0,
         }
     }
 
@@ -99,7 +101,7 @@ impl ExpiryRules {
         let age = self.by_expiry(entry).max(self.by_size(entry));
         match entry.value {
             Value::Unknown(..) => ExpiryStage::Fresh,
-            Value::Chunked(_) if entry.last_used < self.verify_before => {
+            Value::Chunked(_) if entry.last_used < self.verify_chunks_before => {
                 age.max(ExpiryStage::RenewNow)
             }
             _ => age,
@@ -111,7 +113,7 @@ impl ExpiryRules {
     pub(super) fn keeps(&self, entry: &Entry) -> bool {
         match entry.value {
             Value::Use => false,
-            Value::Deleted if self.now.saturating_sub(entry.last_used) < GRACE_S => true,
+            Value::Deleted if self.now.saturating_sub(entry.last_used) < JOB_GRACE_S => true,
             _ => self.stage(entry) < ExpiryStage::Deletable,
         }
     }
@@ -120,7 +122,11 @@ impl ExpiryRules {
     /// never outlives one of its chunks.
     pub(super) fn is_marked_for_eviction(&self, entry: &Entry) -> bool {
         let rank = || {
-            if matches!(entry.value, Value::Chunked(_)) { 0 } else { entry.key.page(SHARE_BITS) }
+            if matches!(entry.value, Value::Chunked(_)) {
+                0
+            } else {
+                entry.key.page(EVICTED_SHARE_BITS)
+            }
         };
         let later_s = entry.last_used.checked_sub(self.evicted_before);
         later_s.is_none_or(|later_s| later_s < USE_STEP_S && rank() < self.evicted_share)
@@ -143,14 +149,14 @@ impl ExpiryRules {
     /// Whether an earlier eviction by size still has entries that cannot be dropped, because a use
     /// may be in flight.
     pub(super) const fn is_evicting(&self) -> bool {
-        self.now < self.evicted_at.saturating_add(TTL_S)
+        self.now < self.evicted_at.saturating_add(SYNC_TTL_S)
     }
 
     /// When an eviction takes effect if it is published now.
     pub(super) fn next_eviction(&self) -> u32 {
         let guaranteed_lifetime = (self.policy.longest() / 2).min(GUARANTEED_LIFETIME_WITH_LIMIT);
-        // One `TTL` to publish the eviction, and one for all nodes to read it.
-        self.now + (guaranteed_lifetime + 2 * TTL).as_secs() as u32
+        // One `SYNC_TTL` to publish the eviction, and one for all nodes to read it.
+        self.now + (guaranteed_lifetime + 2 * SYNC_TTL).as_secs() as u32
     }
 
     fn by_expiry(&self, entry: &Entry) -> ExpiryStage {

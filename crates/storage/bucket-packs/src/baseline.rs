@@ -12,7 +12,7 @@ use bbb_bucket_client::{
 };
 use object_store::path::Path;
 
-use super::{context::Context, times::GRACE_S};
+use super::{context::Context, times::JOB_GRACE_S};
 
 const MAX_OBJECT_BYTES: u64 = 32;
 
@@ -49,7 +49,7 @@ async fn read(context: &Context) -> Result<Option<u64>, Failure> {
         };
     // Every eviction step rewrites the object, so an old one was left by a node that stopped.
     let age_s = i64::from(context.now_s()) - stored.meta.last_modified.timestamp();
-    Ok(parse(&stored.bytes).filter(|_| age_s < GRACE_S.into()))
+    Ok(parse(&stored.bytes).filter(|_| age_s < JOB_GRACE_S.into()))
 }
 
 fn parse(object: &[u8]) -> Option<u64> {

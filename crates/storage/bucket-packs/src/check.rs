@@ -28,7 +28,7 @@ use super::{
     rebuild::DamagedItems,
     recovery::recover,
     repack::{StoredItem, read_pack},
-    upkeep::back_off,
+    upkeep::back_off_after_failure,
 };
 
 const CONCURRENT_PACKS: usize = 8;
@@ -78,7 +78,7 @@ impl<'a> Check<'a> {
         while failures < MAX_ATTEMPTS {
             match recover(self.index, Some(&self.damaged)).await {
                 again @ Err(Failure::Conflict | Failure::Missing) => {
-                    back_off(again, "repair", &mut failures).await;
+                    back_off_after_failure(again, "repair", &mut failures).await;
                 }
                 outcome => return outcome.map(|()| self.report.is_repaired = true),
             }
@@ -193,7 +193,8 @@ impl<'a> Check<'a> {
             } else {
                 ExpiryPolicy::clamped(expire_after)
             };
-            // A check writes nothing, so it cannot ask for the server's time.
+            // A check writes nothing, so it cannot measure the server's clock. The time of the
+            // newest object in `state/` stands in.
             Ok(ExpiryRules::new(state.newest, policy, &self.index.local().manifest))
         };
         self.expiry.get_or_try_init(read).await.copied()
@@ -211,12 +212,13 @@ impl<'a> Check<'a> {
             {
                 Ok(Ok(chunks)) => chunks.keys(),
                 Ok(Err(_)) => return Ok(true),
-                // Compaction has moved the list.
+                // Repacking has moved the list.
                 Err(Failure::Missing) => return Ok(false),
                 Err(failure) => return Err(failure),
             };
         let found = self.index.look_up(&keys, Freshness::Presence).await?;
-        if entry.last_used < self.index.local().retired.all.verify_before {
+        // Nodes check the chunks of such a blob themselves before they report it present.
+        if entry.last_used < self.index.local().retired.all.verify_chunks_before {
             return Ok(false);
         }
         let is_whole = |chunk: &Option<Entry>| {

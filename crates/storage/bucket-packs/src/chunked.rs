@@ -20,10 +20,11 @@ use super::{
     pack::slice,
 };
 
-/// The decoded size of the chunks of one request: this, or half of the memory for ranges.
+/// The decoded size of the chunks of one request is at most this, and at most half of the memory
+/// budget for ranges.
 const GROUP_BYTES: u64 = 8 << 20;
 
-/// Other items between two chunks are read along up to this size.
+/// Two chunks share a request if at most this many unwanted bytes lie between them.
 const MAX_GAP_BYTES: u64 = 64 << 10;
 
 /// The most requests of one reader that are in flight or wait to be consumed.

@@ -1,11 +1,11 @@
 //! Commits a new manifest, the root object of the bucket's index. The protocol is safe among any
 //! number of nodes and needs no conditional writes, which some object stores lack.
 //!
-//! A node writes a claim with a ballot above all that it has seen, lists the state, edits the
-//! newest manifest, writes the result under its ballot, and lists again. If it then sees no higher
-//! ballot, its manifest is *chosen*: a node with a higher claim lists after that, so it and all
-//! later manifests build on this one. This is one round of Paxos, with the bucket as the only
-//! acceptor.
+//! A node writes a claim with a ballot above all that it has seen, lists the bucket's folder
+//! `state/`, edits the newest manifest, writes the result under its ballot, and lists again. If it
+//! then sees no higher ballot, its manifest is *chosen*: a node with a higher claim lists after
+//! that, so it and all later manifests build on this one. This is one round of Paxos, with the
+//! bucket as the only acceptor.
 //!
 //! Readers use the newest manifest, chosen or not, since each is a correct checkpoint. Objects that
 //! a manifest no longer needs may be deleted only once it is chosen. Names are never reused, so a
@@ -19,7 +19,7 @@ use super::{
     index::Index,
     manifest::Manifest,
     names::{Ballot, StateListing, StateObject},
-    times::LEASE,
+    times::SYNC_LEASE,
 };
 
 /// How often a commit tries to claim a ballot under contention.
@@ -93,7 +93,7 @@ pub(super) async fn commit(
     let _permit = index.commit_lock.acquire().await;
     for attempt in 0..MAX_CLAIMS {
         let Some(claim) = Claim::take(&index.context).await? else {
-            tokio::time::sleep(Backoff::new(LEASE / 4, LEASE).jittered(attempt)).await;
+            tokio::time::sleep(Backoff::new(SYNC_LEASE / 4, SYNC_LEASE).jittered(attempt)).await;
             continue;
         };
         // The parent is gone if a higher ballot has been chosen since.

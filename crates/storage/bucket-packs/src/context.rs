@@ -126,8 +126,8 @@ impl Context {
         self.now().as_secs() as u32
     }
 
-    /// Measures the server's clock if expiry or eviction needs it. Otherwise skips the measurement,
-    /// which fails on a slow bucket.
+    /// Measures the object store's clock if expiry or eviction needs it. Otherwise skips the
+    /// measurement, which fails on a slow bucket.
     pub(super) async fn check_clock(&self) -> Result<(), Failure> {
         if self.registry.policy() == ExpiryPolicy::KEEP_ALL && self.settings.limit_bytes.is_none() {
             return Ok(());
@@ -167,8 +167,9 @@ impl Context {
         })
     }
 
-    /// The number of packs that a writer states in `object`, or 0.
-    pub(super) async fn read_count(&self, object: StateObject) -> Result<u32, Failure> {
+    /// The number of packs that a writer states in `object`, its registration or end marker. 0 if
+    /// the object is missing or damaged.
+    pub(super) async fn read_pack_count(&self, object: StateObject) -> Result<u32, Failure> {
         match self.read_index_object(&self.names.state(object), |it| parse_registration(it)).await {
             Err(Failure::Missing) => Ok(0),
             count => count,

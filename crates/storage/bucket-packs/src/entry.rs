@@ -27,8 +27,8 @@ impl Key {
 #[derive(Clone, Debug)]
 pub(super) struct KeySpace {
     pub(super) kind: ObjectKind,
-    /// The instance's name as format 1 spells it, so that the key of a loose object follows from
-    /// its name.
+    /// The instance's name as format 1 spells it, so that the key of an object left from format 1
+    /// can be derived from its name.
     pub(super) instance: String,
 }
 

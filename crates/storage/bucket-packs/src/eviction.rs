@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    ages::{SHARE_BITS, USE_STEP_S},
+    ages::{EVICTED_SHARE_BITS, USE_STEP_S},
     manifest::Manifest,
 };
 
@@ -22,7 +22,7 @@ pub(super) struct Eviction {
     /// All entries last used before this Unix time are evicted.
     before: u32,
     /// So is this fraction of the entries in the next [`USE_STEP_S`], in units of
-    /// `1 / (1 << SHARE_BITS)`.
+    /// `1 / (1 << EVICTED_SHARE_BITS)`.
     share: u32,
     limit_bytes: u64,
     evicted_bytes: u64,
@@ -45,7 +45,7 @@ impl Eviction {
             if left_bytes < *bytes {
                 plan.before = step * USE_STEP_S;
                 plan.share =
-                    (u128::from(left_bytes) << SHARE_BITS).div_ceil((*bytes).into()) as u32;
+                    (u128::from(left_bytes) << EVICTED_SHARE_BITS).div_ceil((*bytes).into()) as u32;
                 plan.evicted_bytes = excess_bytes;
                 break;
             }

@@ -1,7 +1,7 @@
 //! The health findings for a bucket of format 2: it is full, it has lost objects, or garbage
 //! collection is overdue. They come from the node's memory and cost no request.
 
-use super::{index::Index, times::TTL, upkeep::sweep_interval};
+use super::{index::Index, times::SYNC_TTL, upkeep::sweep_interval};
 
 /// A sweep is overdue after this many of its intervals.
 const OVERDUE_INTERVALS: u64 = 4;
@@ -14,7 +14,7 @@ pub struct BucketFindings {
     /// This node has found objects missing in the last ten minutes, or has not recovered from that
     /// yet.
     pub damaged: Option<String>,
-    /// Nodes have run, and none has finished a sweep.
+    /// No sweep has finished for several sweep intervals, although nodes were running.
     pub overdue: Option<String>,
 }
 
@@ -30,14 +30,15 @@ impl BucketFindings {
             if local.losses.lookups_wait_until.is_some() {
                 return Some(format!("{loss}; the nodes are recovering"));
             }
-            (at.elapsed() < 2 * TTL).then(|| format!("{loss}; the nodes have recovered"))
+            (at.elapsed() < 2 * SYNC_TTL).then(|| format!("{loss}; the nodes have recovered"))
         });
         let swept_at = u64::from(local.manifest.swept_at);
         let overdue_at = swept_at + OVERDUE_INTERVALS * sweep_interval(context).as_secs();
-        // After downtime, the first node gets some minutes to sweep, unless a series closed in that
-        // period shows that other nodes ran.
-        let before_start = overdue_at..now.saturating_sub((uptime + TTL).as_secs());
-        let had_time = uptime > TTL
+        // After downtime, the first node gets some minutes to sweep, before it reports this. That
+        // does not apply if a series was closed while the sweep was overdue, since that shows that
+        // nodes were running.
+        let before_start = overdue_at..now.saturating_sub((uptime + SYNC_TTL).as_secs());
+        let had_time = uptime > SYNC_TTL
             || local.manifest.series.values().any(|it| before_start.contains(&it.closed_at.into()));
         let overdue = (local.ballot.is_some() && overdue_at < now && had_time)
             .then(|| format!("no sweep has finished for {} minutes", (now - swept_at) / 60));

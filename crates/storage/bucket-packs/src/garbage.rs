@@ -15,7 +15,7 @@ use super::{
     inventory::PackInventory,
     job::{MaintenanceJob, SavedProgress},
     merge::MergePlan,
-    times::GRACE_S,
+    times::JOB_GRACE_S,
     usage_scan::{SweepRules, UsageScan},
 };
 
@@ -26,7 +26,7 @@ const MIN_USED_PERCENT: u64 = 85;
 const SMALL_PACK_BYTES: u64 = 256 << 10;
 const MIN_SMALL_PACKS: usize = 16;
 
-/// A pack to repack. A chosen manifest covers it.
+/// A pack to repack. Its entries are already in the sorted runs of a committed manifest.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(super) struct SparsePack {
     #[prost(fixed64, tag = "1")]
@@ -62,6 +62,7 @@ impl Garbage {
         let mut small = Vec::new();
         for (&id, pack) in &inventory.packs {
             match usage.used_bytes(id) {
+                // Other nodes may still have to read this pack's table.
                 _ if !base.covers(id, pack.written) || !pack.is_past_min_age(*now) => {}
                 0 => unused.push(id),
                 used if used * 100 < pack.size_bytes * MIN_USED_PERCENT => sparse.push(id),
@@ -102,7 +103,7 @@ pub(super) async fn delete_orphans(index: &Arc<Index>, rules: &SweepRules) -> Re
     let is_orphan = |meta: &ObjectMeta| {
         let page = names.parse_page(&meta.location);
         page.is_some_and(|page| needed.iter().all(|run| run.id != page.run))
-            && is_older(meta, GRACE_S)
+            && is_older(meta, JOB_GRACE_S)
     };
     let pages = store.list(names.folder("index")).try_filter(|meta| ready(is_orphan(meta)));
     delete(context, pages.map_ok(|meta| meta.location).try_collect().await?).await?;

@@ -13,8 +13,8 @@ use super::{
     sweep::Sweep,
 };
 
-/// Checks that no parser panics on `bytes`, also behind a valid checksum, and that the entries in
-/// them survive a pack.
+/// Checks that no parser panics on `bytes`, even with a valid checksum added. Then decodes `bytes`
+/// as index entries, and checks that they round-trip through a pack.
 pub fn any_pack(bytes: &[u8]) {
     let object = Bytes::copy_from_slice(bytes);
     let id = PackId { series: 1, number: 2 };

@@ -1,15 +1,15 @@
 //! Keeps a node's copy of the bucket's index in sync, so that lookups see the writes of other
-//! nodes. One sync round reads the change marker (the object `changed`), lists `state/` if the
-//! marker differs, and polls each writer's series for new packs. Callers state the [`Freshness`]
-//! that they need, and share rounds.
+//! nodes. One sync round reads the change marker (the object `changed`), lists the folder `state/`
+//! (the manifest and the registrations of live writers) if the marker differs, and polls each
+//! writer's series for new packs. Callers state the [`Freshness`] that they need, and share rounds.
 //!
 //! # Why a lookup sees every write that another node has acknowledged
 //! 1. A series is read in order until a pack is absent, and its writer acknowledges packs in order.
 //! 2. A writer registers its series, rewrites the object `changed`, and acknowledges nothing for a
-//!    [`LEASE`] if other nodes run. A node that read `changed` within the lease therefore knows
-//!    every series.
-//! 3. A pack is deleted only at an age of twice the [`TTL`], and after `changed` has announced a
-//!    manifest that covers it. So an absent pack is the end of its series if the last round was
+//!    [`SYNC_LEASE`] if other nodes run. A node that read `changed` within that time therefore
+//!    knows every series: it holds the *sync lease*.
+//! 3. A pack is deleted only at an age of twice the [`SYNC_TTL`], and after `changed` has announced
+//!    a manifest that covers it. So an absent pack is the end of its series if the last round was
 //!    recent, or if `changed` stays the same around the read.
 //!
 //! Members of a cluster announce their packs before they acknowledge them, so
@@ -38,10 +38,10 @@ use super::{
     entry::{Entry, Key, PackId},
     local_index::{Freshness, LocalIndex},
     runs::SortedRuns,
-    times::{LEASE, TTL},
+    times::{SYNC_LEASE, SYNC_TTL},
 };
 
-/// The lease is renewed for this long after the last lookup.
+/// The sync lease is renewed for this long after the last lookup.
 const RENEW_LEASE_FOR: Duration = Duration::from_secs(30);
 
 /// The memory of an entry in the tail: in its table, in the map, and in a checkpoint.
@@ -130,7 +130,7 @@ impl Index {
     fn expiry_in(&self, local: &LocalIndex) -> ExpiryRules {
         let mut expiry =
             ExpiryRules::new(self.context.now_s(), self.context.registry.policy(), &local.manifest);
-        expiry.verify_before = local.retired.all.verify_before;
+        expiry.verify_chunks_before = local.retired.all.verify_chunks_before;
         expiry
     }
 
@@ -144,6 +144,7 @@ impl Index {
         is_reliable.then(|| (found, self.expiry_in(&local)))
     }
 
+    /// Whether the last complete sync round began within [`SYNC_TTL`].
     pub(super) fn is_recent(&self) -> bool {
         lock(&self.sync_state).is_recent()
     }
@@ -156,10 +157,10 @@ impl Index {
             lock(&self.sync_state).last_lookup = Some(Instant::now());
             self.looked_up.notify_one();
         }
-        if self.needed_round(freshness, after, LEASE).is_none() {
+        if self.needed_round(freshness, after, SYNC_LEASE).is_none() {
             return Ok(());
         }
-        Box::pin(self.run_rounds(freshness, after, LEASE)).await
+        Box::pin(self.run_rounds(freshness, after, SYNC_LEASE)).await
     }
 
     /// Makes the local index complete without relying on the lease, so that it also has the newest
@@ -185,14 +186,15 @@ impl Index {
         outcome.unwrap_or_else(|_| Err(Failure::unknown("no answer while reading the index")))
     }
 
-    /// Lists the state again and reads all series, in a round that begins after this call.
+    /// Lists `state/` again and reads all series, in a round that begins after this call.
     pub(super) async fn reload(self: &Arc<Self>) -> Result<(), Failure> {
         self.round(Freshness::Complete, /* must_list */ true).boxed().await
     }
 
-    /// Keeps the local index recent, without a request for each member.
+    /// Keeps the local index recent, without polling the series that peers announce.
     pub(super) async fn refresh(&self) -> Result<(), Failure> {
-        // Only a listing shows that a series has lapsed.
+        // Only a listing shows that a writer has stopped renewing its registration, so that polling
+        // its series can end.
         let must_list = self.local().has_unannounced();
         self.round(Freshness::Announced, must_list).await
     }
@@ -209,7 +211,7 @@ impl Index {
     }
 
     /// Renews the lease while lookups arrive, so that none of them waits for that. Never returns.
-    pub(super) async fn renew_lease(self: &Arc<Self>) {
+    pub(super) async fn renew_sync_lease(self: &Arc<Self>) {
         loop {
             self.looked_up.notified().await;
             let is_wanted = || {
@@ -217,13 +219,13 @@ impl Index {
             };
             while is_wanted() {
                 let age = lock(&self.sync_state).last_round.map(|(_, began)| began.elapsed());
-                match age.and_then(|age| (LEASE * 4 / 5).checked_sub(age)) {
+                match age.and_then(|age| (SYNC_LEASE * 4 / 5).checked_sub(age)) {
                     Some(wait) if !wait.is_zero() => time::sleep(wait).await,
                     // The next lookup reports a failure.
                     _ => {
                         _ = tokio::join!(
                             self.share_round(Freshness::State),
-                            time::sleep(LEASE / 4)
+                            time::sleep(SYNC_LEASE / 4)
                         );
                     }
                 }
@@ -260,6 +262,8 @@ impl Index {
         self.rounds.join_or_start(needed, round).0.await
     }
 
+    /// Runs one sync round. With `must_list`, it lists `state/` even if the change marker is the
+    /// same.
     async fn round(&self, needed: Freshness, must_list: bool) -> Result<(), Failure> {
         // The semaphore is never closed.
         let _permit = self.round_lock.acquire().await;
@@ -281,6 +285,8 @@ impl Index {
             Some(_) => futures::try_join!(self.read_marker(), self.poll(needed, round - 1))?,
             None => (self.read_marker().await?, Vec::new()),
         };
+        // List and poll until the marker is the same before and after, and no pack is unaccounted
+        // for.
         let mut listed_after = known;
         while listed_after.as_ref() != Some(&marker) || !lost.is_empty() {
             lock(&self.sync_state).marker = None;
@@ -329,10 +335,10 @@ impl Index {
 
 impl SyncState {
     fn is_recent(&self) -> bool {
-        self.last_complete_round.is_some_and(|began| began.elapsed() < TTL)
+        self.last_complete_round.is_some_and(|began| began.elapsed() < SYNC_TTL)
     }
 
     fn is_registered(&self) -> bool {
-        self.registered.is_some_and(|began| began.elapsed() < TTL)
+        self.registered.is_some_and(|began| began.elapsed() < SYNC_TTL)
     }
 }

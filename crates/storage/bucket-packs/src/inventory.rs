@@ -11,10 +11,10 @@ use super::{
     context::Context,
     entry::PackId,
     pack_set::{PackRange, PackSet},
-    times::TTL_S,
+    times::SYNC_TTL_S,
 };
 
-/// More packs than this are listed by their 256 folders.
+/// With more packs than this, the 256 subfolders are listed in parallel, which is faster.
 const MAX_IN_ONE_LISTING: usize = 32 * LIST_PAGE;
 
 const CONCURRENT_REQUESTS: usize = 32;
@@ -31,7 +31,7 @@ impl ListedPack {
     /// Whether the pack is so old that every node in sync has had time to read it, and no earlier
     /// pack of its series is in flight.
     pub(super) const fn is_past_min_age(self, now: u32) -> bool {
-        self.written.saturating_add(2 * TTL_S) < now
+        self.written.saturating_add(2 * SYNC_TTL_S) < now
     }
 }
 
@@ -68,6 +68,7 @@ impl PackInventory {
         Ok(Self { packs })
     }
 
+    /// Those of `packs` that the listing lacks.
     pub(super) fn without_present(&self, packs: &PackSet) -> PackSet {
         let all = packs.ranges().flat_map(|range| {
             (range.first..=range.last).map(move |number| PackId { series: range.series, number })
@@ -75,7 +76,8 @@ impl PackInventory {
         all.filter(|id| !self.packs.contains_key(id)).collect()
     }
 
-    /// The `written` packs that are absent, each extended to the whole gap before it in its series.
+    /// Those of the `written` packs that the listing lacks. The result also has the absent packs
+    /// directly before each in its series, so that it consists of few ranges.
     pub(super) fn absent(&self, written: impl Iterator<Item = PackId>) -> PackSet {
         let gap_up_to = |id: PackId| {
             let before = self.packs.range(PackId { number: 0, ..id }..id).next_back();

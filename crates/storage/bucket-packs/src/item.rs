@@ -82,8 +82,8 @@ fn decode(item: &Bytes, size_bytes: u64) -> Result<DecodedBlob, Damage> {
     }
 }
 
-/// Verifies and decodes a record or a list of chunks. `size_bytes` is its length if it is
-/// compressed.
+/// Verifies and decodes a record or a list of chunks. `size_bytes` is the decompressed length, and
+/// is ignored for an uncompressed item.
 pub(super) fn decode_message<M: Message + Default>(
     key: Key,
     item: &Bytes,

@@ -22,7 +22,7 @@ use super::{
     local_index::Freshness,
     presence::PackChecks,
     range_reader::RangeReader,
-    times::LEASE,
+    times::SYNC_LEASE,
     writer::PackWriter,
 };
 
@@ -84,6 +84,7 @@ impl ItemStore {
         let mut has_failed = false;
         loop {
             let location = entry.value.location().ok_or(Failure::Missing)?;
+            // Blob bytes, as opposed to a record or a chunk list.
             let is_data = entry.kind == ObjectKind::Blob && matches!(entry.value, Value::Packed(_));
             let item = match (is_data, has_failed) {
                 (true, false) => self.ranges.read(location).await,
@@ -123,7 +124,7 @@ impl ItemStore {
         }
     }
 
-    /// Reads the chunks of a large blob.
+    /// Reads the chunk list of a large blob.
     pub(super) async fn read_chunks(&self, entry: Entry) -> Result<Chunks, Failure> {
         self.read(entry, |entry, item| Chunks::decode(entry.key, item, entry.size_bytes)).await
     }
@@ -145,7 +146,7 @@ impl ItemStore {
         let Value::Chunked(_) = entry.value else { return Ok(true) };
         let chunks = match self.read_chunks(entry).await {
             Err(Failure::Missing) => None,
-            chunks => self.find_all(&chunks?).await?,
+            chunks => self.find_live_chunks(&chunks?).await?,
         };
         let Some(chunks) = chunks else { return Ok(false) };
         let checks = stream::iter(chunks).map(|chunk| self.is_stored(chunk));
@@ -154,7 +155,10 @@ impl ItemStore {
     }
 
     /// The entries of `chunks`, unless one of them counts as missing.
-    pub(super) async fn find_all(&self, chunks: &Chunks) -> Result<Option<Vec<Entry>>, Failure> {
+    pub(super) async fn find_live_chunks(
+        &self,
+        chunks: &Chunks,
+    ) -> Result<Option<Vec<Entry>>, Failure> {
         let keys = chunks.keys();
         for freshness in [Freshness::Presence, Freshness::Complete] {
             let found = self.index.look_up(&keys, freshness).await?;
@@ -201,7 +205,7 @@ impl ItemStore {
             self.index.on_lost_packs([pack].into_iter().collect(), loss);
             // Wait, so that on the client's retry every node reports all lost blobs as missing.
             self.index.wait_for_recovery().await;
-            tokio::time::sleep(LEASE).await;
+            tokio::time::sleep(SYNC_LEASE).await;
             return Err(Failure::Missing);
         }
         current.ok_or(Failure::Missing)
@@ -209,10 +213,11 @@ impl ItemStore {
 
     /// Removes a large blob that lacks a chunk, unless a recovery may bring the chunk back.
     pub(super) async fn discard_incomplete(&self, entry: Entry) {
+        // In both cases the chunks are checked before the blob is next reported present.
         let is_verified_anyway = {
             let local = self.index.local();
             local.losses.requested > local.losses.completed
-                || entry.last_used < local.retired.all.verify_before
+                || entry.last_used < local.retired.all.verify_chunks_before
         };
         if !is_verified_anyway {
             self.discard(entry, "lacks a chunk").await;

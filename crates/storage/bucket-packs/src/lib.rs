@@ -207,7 +207,7 @@ impl Packs {
                     // failure.
                     let _unread = context.clock.check().await;
                     futures::join!(
-                        index.renew_lease(),
+                        index.renew_sync_lease(),
                         upkeep::refresh(index),
                         upkeep::checkpoint_loop(index).boxed(),
                         upkeep::merge_loop(index).boxed(),
@@ -230,8 +230,8 @@ impl Packs {
         });
     }
 
-    /// Waits until this node has read the index and the clock, and is registered unless the bucket
-    /// is full.
+    /// Waits until this node has read the index and the clock, and has registered as a writer
+    /// unless the bucket is full.
     pub async fn ready(&self) -> Result<(), Failure> {
         let context = &self.items.context;
         if context.registry.policy() != ExpiryPolicy::KEEP_ALL {
@@ -295,6 +295,7 @@ impl Packs {
         let space = KeySpace::new(ObjectKind::Blob, instance);
         let keys: Vec<_> = digests.iter().map(|digest| space.key(*digest)).collect();
         let Some((found, expiry)) = self.items.index.peek(&keys) else { return digests.to_vec() };
+        // `Fresh` records no use. It only offers the pack for the sampled existence check.
         found.iter().flatten().for_each(|entry| self.uses.enqueue(*entry, ExpiryStage::Fresh));
         let unknown = digests.iter().zip(found).filter(|(digest, entry)| {
             !matches!(blobs::live_entry(**digest, *entry, &expiry), Some((_, ExpiryStage::Fresh)))
@@ -426,14 +427,15 @@ impl Packs {
         BucketFindings::of(&self.items.index)
     }
 
-    /// Adds all objects of format 1 to the index, with their ages.
+    /// Adds all objects of format 1 to the index, with their ages. Returns their number.
     pub async fn import(
         &self,
         progress: &(dyn Fn(MaintenanceProgress) + Sync),
     ) -> Result<u64, Failure> {
         let ItemStore { context, index, writer, .. } = &*self.items;
         context.clock.check().await?;
-        // Nodes go on renewing objects that are listed already.
+        // Nodes may renew an object after it was listed, so its listed age can be too high. The
+        // floor keeps it from expiring early.
         let floor = index.expiry().await?.floor(context.registry.latest().await?);
         let mut batches = Box::pin(loose::list(context));
         let mut objects = 0;

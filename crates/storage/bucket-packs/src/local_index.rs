@@ -24,7 +24,8 @@ use super::{
 pub(super) enum Freshness {
     /// Enough to report a blob as present.
     Presence,
-    /// Includes each change of `state/` that is older than a lease.
+    /// Includes each manifest, writer registration and retirement notice (the folder `state/`) that
+    /// was published more than `SYNC_LEASE` ago.
     State,
     /// Includes every acknowledged write, unless an announcement was lost.
     Announced,
@@ -71,7 +72,8 @@ pub(super) struct LocalIndex {
     added: u64,
 }
 
-/// A series that is not closed.
+/// The part of one series that is in the tail. It is tracked until a manifest closes the series,
+/// which declares it complete.
 #[derive(Debug)]
 struct SeriesTail {
     /// The number of the first pack in `tables`.
@@ -164,13 +166,14 @@ impl LocalIndex {
         }
     }
 
-    /// The object to read for a newer count of a series' packs. Members send theirs.
-    pub(super) fn unread_count(&self, id: SeriesId) -> Option<CountObject> {
+    /// The object to read for a newer count of a series' packs. `None` if it was read already, or
+    /// if the writer announces its packs to this node.
+    pub(super) fn unread_pack_count(&self, id: SeriesId) -> Option<CountObject> {
         let series = self.series.get(&id)?;
         series.count.filter(|_| series.count != series.count_read && !self.is_followed(id))
     }
 
-    pub(super) fn record_count(&mut self, next: PackId, read: CountObject) {
+    pub(super) fn record_pack_count(&mut self, next: PackId, read: CountObject) {
         if let Some(series) = self.series.get_mut(&next.series) {
             series.known_end = series.known_end.max(next.number);
             series.count_read = Some(read);
@@ -290,7 +293,8 @@ impl LocalIndex {
             _ if Some(id) == self.own => false,
             SeriesStatus::Ended | SeriesStatus::Lapsed => series.polled_round.is_none(),
             _ if series.polled_round > Some(after) => false,
-            // As in an announced series, another node may know a pack that was never acknowledged.
+            // The writer seems dead. `Complete` polls anyway, because another node may have seen a
+            // last pack that was never acknowledged.
             SeriesStatus::Dormant => {
                 freshness == Freshness::Complete || series.polled_round.is_none()
             }
@@ -373,7 +377,7 @@ impl LocalIndex {
     pub(super) fn checkpoint(&self, now: u32) -> Checkpoint {
         let mut covered = self.manifest.series.clone();
         covered.retain(|_, old| {
-            !self.manifest.may_forget(old.closed_at) || now < self.manifest.swept_at
+            !self.manifest.may_forget_series(old.closed_at) || now < self.manifest.swept_at
         });
         for (id, series) in &self.series {
             let is_complete = series.status == SeriesStatus::Lapsed

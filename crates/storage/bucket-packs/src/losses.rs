@@ -7,7 +7,7 @@ use std::time::Duration;
 use bbb_bucket_client::stats::add;
 use tokio::time::{self, Instant};
 
-use super::{index::Index, pack_set::PackSet, retired::RetirementNotice, times::TTL_S};
+use super::{index::Index, pack_set::PackSet, retired::RetirementNotice, times::SYNC_TTL_S};
 
 /// How long lookups wait for a recovery. After that they use the incomplete index.
 const RECOVERY_WAIT: Duration = Duration::from_secs(5);
@@ -24,8 +24,8 @@ impl Index {
         self.changed.notify_waiters();
     }
 
-    /// Logs a loss and requests a recovery, because whatever has deleted one object has probably
-    /// deleted more.
+    /// Requests a recovery, because whatever has deleted one object has probably deleted more.
+    /// Until that ends, only the first loss is logged.
     pub(super) fn on_loss(&self, what: String) {
         let now = Instant::now();
         self.request_recovery();
@@ -57,7 +57,7 @@ impl Index {
     pub(super) fn notice_of_lost(&self, packs: PackSet) -> RetirementNotice {
         RetirementNotice {
             packs,
-            verify_before: self.context.now_s() + TTL_S,
+            verify_chunks_before: self.context.now_s() + SYNC_TTL_S,
             ..RetirementNotice::default()
         }
     }

@@ -14,7 +14,7 @@ use prost::Message;
 
 use super::{
     entry::{ENTRY_BYTES, Entry, Key, PackId, SeriesId},
-    times::GRACE_S,
+    times::JOB_GRACE_S,
 };
 
 /// A run has at most `1 << MAX_BITS` pages, which hold 68 billion entries.
@@ -38,12 +38,12 @@ pub(super) struct Manifest {
     pub(super) evicted_before: u32,
     #[prost(uint32, tag = "5")]
     pub(super) evicted_at: u32,
-    /// So does this share of the entries in the next step of time (see `ages.rs`). Earlier releases
-    /// drop this field and the following ones when they commit, which only makes nodes evict less
-    /// or repeat work.
+    /// This share of the entries last used in the minute from `evicted_before` expires too (see
+    /// `ages.rs`). Earlier releases drop this field and the following ones when they commit, which
+    /// only makes nodes evict less or repeat work.
     #[prost(uint32, tag = "6")]
     pub(super) evicted_share: u32,
-    /// The size limit of that eviction.
+    /// The size limit of that eviction; 0 if there is none.
     #[prost(uint64, tag = "7")]
     pub(super) evicted_for_bytes: u64,
     /// The start time of the last sweep that compacted the index.
@@ -110,13 +110,13 @@ impl Manifest {
     /// Whether the sorted runs include the entries of a pack that was written at the time
     /// `written`.
     pub(super) fn covers(&self, id: PackId, written: u32) -> bool {
-        self.series.get(&id.series).map_or(self.may_forget(written), |it| id.number < it.end)
+        self.series.get(&id.series).map_or(self.may_forget_series(written), |it| id.number < it.end)
     }
 
-    /// Whether a series that was closed at this time may be left out, because a sweep has looked
-    /// for its stray packs.
-    pub(super) const fn may_forget(&self, closed_at: u32) -> bool {
-        closed_at.saturating_add(GRACE_S) < self.swept_at
+    /// Whether a series that was closed at this time may be left out of the manifest, because a
+    /// later sweep has indexed any pack of it that arrived late.
+    pub(super) const fn may_forget_series(&self, closed_at: u32) -> bool {
+        closed_at.saturating_add(JOB_GRACE_S) < self.swept_at
     }
 
     /// The `bits` of the largest run.

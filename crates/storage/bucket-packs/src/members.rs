@@ -34,7 +34,8 @@ impl Packs {
         self.items.index.local().record_position(PackId { series, number: end }, Some(until));
     }
 
-    /// Notes that a writer may no longer announce its packs to this node.
+    /// Notes that a writer may no longer announce its packs to this node, so lookups poll the
+    /// bucket for them. If the writer stays silent, `dormant.rs` ends that polling.
     pub fn unfollow(&self, series: u64) {
         let index = Arc::clone(&self.items.index);
         index.local().mark_unannounced(series);
@@ -45,8 +46,8 @@ impl Packs {
         });
     }
 
-    /// Adds an announced pack to the local index. Without a usable head, only records that the pack
-    /// exists.
+    /// Adds an announced pack to the local index. If the message lacks a valid entry table, only
+    /// records that the pack exists.
     pub fn receive(&self, Announcement { position, head }: &Announcement) {
         let ItemStore { context, index, .. } = &*self.items;
         let id = PackId { series: position.series, number: position.end.saturating_sub(1) };

@@ -20,7 +20,7 @@ use super::{
     local_index::Checkpoint,
     manifest::{Manifest, SortedRun},
     retired::RetirementNotice,
-    times::GRACE_S,
+    times::JOB_GRACE_S,
     usage_scan::SweepRules,
 };
 
@@ -65,8 +65,8 @@ pub(super) async fn checkpoint(index: &Arc<Index>) -> Result<Manifest, Failure> 
 /// Resumes an interrupted merge, or else merges the smallest runs.
 pub(super) async fn merge_runs(index: &Arc<Index>) -> Result<(), Failure> {
     let (mut saved, interrupted) = load_interrupted(index).await?;
-    let plan =
-        interrupted.unwrap_or_else(|| MergePlan::new(index, smallest(mergeable(index, &[]))));
+    let plan = interrupted
+        .unwrap_or_else(|| MergePlan::new(index, smallest_runs(mergeable_runs(index, &[]))));
     if plan.old.is_empty() { Ok(()) } else { plan.run(index, &mut saved).await }
 }
 
@@ -91,15 +91,15 @@ pub(super) async fn compact(
 }
 
 /// The undamaged runs, except those that another merge has `taken`.
-pub(super) fn mergeable(index: &Index, taken: &[SortedRun]) -> Vec<SortedRun> {
+pub(super) fn mergeable_runs(index: &Index, taken: &[SortedRun]) -> Vec<SortedRun> {
     let local = index.local();
     let is_free =
         |run: &SortedRun| !taken.contains(run) && !local.losses.damaged_runs.contains(&run.id);
     local.manifest.runs.iter().copied().filter(is_free).collect()
 }
 
-/// The runs to merge next.
-pub(super) fn smallest(mut runs: Vec<SortedRun>) -> Vec<SortedRun> {
+/// The runs to merge next: the two smallest, and further ones within [`SIZE_RATIO`].
+pub(super) fn smallest_runs(mut runs: Vec<SortedRun>) -> Vec<SortedRun> {
     runs.sort_by_key(|run| run.entries);
     let mut count = 2.min(runs.len());
     while runs
@@ -140,7 +140,7 @@ impl MergePlan {
             Some(rules) => rules.are_valid(index).await?,
             None => true,
         };
-        let runs = mergeable(index, &[]);
+        let runs = mergeable_runs(index, &[]);
         Ok(are_rules_valid && self.old.iter().all(|run| runs.contains(run)))
     }
 
@@ -158,9 +158,9 @@ impl MergePlan {
             self.step(index).await?;
             saved.save_if_due(&self).await;
             // Checkpoints keep adding runs during a long merge.
-            let others = mergeable(index, &self.old);
+            let others = mergeable_runs(index, &self.old);
             if others.len() > MAX_RUNS {
-                Self::new(index, smallest(others)).run_at_once(index).await?;
+                Self::new(index, smallest_runs(others)).run_at_once(index).await?;
             }
         }
         saved.save(&self).await;
@@ -175,6 +175,7 @@ impl MergePlan {
         Ok(())
     }
 
+    /// Runs a short merge without saving its progress.
     async fn run_at_once(mut self, index: &Arc<Index>) -> Result<(), Failure> {
         let began = ClockPair::now();
         while !self.is_written() {
@@ -191,6 +192,8 @@ impl MergePlan {
         let expiry = self.rules.as_ref().map(SweepRules::expiry);
         let keep = |stored: Entry| {
             let entry = self.retired.apply(stored);
+            // A record in a retired pack stays as a tombstone, to hide older versions. A blob needs
+            // none.
             let is_lost_blob = entry != stored && entry.kind == ObjectKind::Blob;
             (!is_lost_blob && expiry.is_none_or(|expiry| expiry.keeps(&entry))).then_some(entry)
         };
@@ -235,9 +238,9 @@ impl MergePlan {
     }
 }
 
-/// Commits a manifest edit whose new runs were begun at `began`, and returns the chosen manifest.
-/// On success, deletes the runs that the edit removes. If the commit is declined, deletes the new
-/// runs in `own`.
+/// Commits a manifest edit whose new runs were begun at `began`, and returns the committed
+/// manifest. On success, deletes the runs that the edit removes. If the commit is declined, deletes
+/// the new runs in `own`.
 ///
 /// # Errors
 /// [`Failure::Conflict`] if `edit` declines, or the commit conflicts with another node's.
@@ -250,7 +253,8 @@ pub(super) async fn commit_runs(
     let mut old = Vec::new();
     let edit = |parent: &Manifest| {
         old.clone_from(&parent.runs);
-        edit(parent).filter(|_| began.elapsed().as_secs() < u64::from(GRACE_S / 2))
+        // Decline well before a sweep could delete the new pages as orphans.
+        edit(parent).filter(|_| began.elapsed().as_secs() < u64::from(JOB_GRACE_S / 2))
     };
     match commit(index, edit).await? {
         CommitOutcome::Chosen(manifest) => {
@@ -262,7 +266,7 @@ pub(super) async fn commit_runs(
         CommitOutcome::Declined => index.runs.delete(own).await,
         CommitOutcome::Contested => {}
     }
-    // Only a listing shows that the manifest is lost.
+    // The commit may have failed because the manifest is lost, which only a new listing reveals.
     index.reload().await?;
     Err(Failure::Conflict)
 }

@@ -9,7 +9,7 @@ use object_store::{ObjectMeta, path::Path};
 use super::{
     entry::{PackId, SeriesId},
     manifest::PageId,
-    times::{MAX_WRITE_DELAY, RENEW_EVERY, TTL},
+    times::{MAX_WRITE_DELAY, RENEW_EVERY, SYNC_TTL},
 };
 
 /// Orders the attempts to replace the manifest (see `commit.rs`).
@@ -22,6 +22,7 @@ pub(super) struct Ballot {
 /// An object in the folder `state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StateObject {
+    /// Reserves a ballot for a node that is about to write a manifest.
     Claim(Ballot),
     Manifest(Ballot),
     /// Registers a series. It holds the number of its packs at the last renewal.
@@ -121,7 +122,8 @@ fn parse_hex_pair(text: &str) -> Option<(u64, u64)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SeriesStatus {
     Open,
-    /// Its writer acknowledges a pack only after a change of the state.
+    /// Its writer seems dead, so lookups have stopped polling it. A live writer must rewrite the
+    /// change marker before it acknowledges a pack.
     Dormant,
     /// Its writer acknowledges no further pack, but a write that it gave up may still arrive.
     Ended,
@@ -146,9 +148,10 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    /// The writer of a suspect series has to act as if it were dormant already.
+    /// The series' status at the server time `now`. The writer (`is_own`) of a suspect series has
+    /// to act as if it were dormant already.
     pub(super) fn status(&self, now: u32, is_own: bool) -> SeriesStatus {
-        if u64::from(self.renewed) + (TTL + MAX_WRITE_DELAY).as_secs() < now.into() {
+        if u64::from(self.renewed) + (SYNC_TTL + MAX_WRITE_DELAY).as_secs() < now.into() {
             SeriesStatus::Lapsed
         } else if self.is_suspect && is_own {
             self.marked.max(SeriesStatus::Dormant)

@@ -18,8 +18,8 @@ const CONCURRENT_SERIES: usize = 32;
 const MAX_PACKS_AT_ONCE: u32 = 32;
 
 impl Index {
-    /// Reads the series that may be behind. Returns the packs that are absent although they were
-    /// written.
+    /// Reads the series that may have new packs, except those already read in a sync round later
+    /// than number `after`. Returns the packs that are absent although they were written.
     pub(super) async fn poll(
         &self,
         freshness: Freshness,
@@ -51,16 +51,18 @@ impl Index {
         Ok(())
     }
 
+    /// Reads the new packs of one series, in growing batches. Returns the first lost pack, or
+    /// `None` on reaching the end.
     async fn poll_series(&self, series: SeriesId) -> Result<Option<PackId>, Failure> {
         if self.writer_has_no_more(series).await {
             self.local().mark_polled(series);
             return Ok(None);
         }
         // Without the writer's count, a deleted pack would look like the end of the series.
-        let count = self.local().unread_count(series);
+        let count = self.local().unread_pack_count(series);
         if let Some(count) = count {
-            let number = self.context.read_count(count.object).await?;
-            self.local().record_count(PackId { series, number }, count);
+            let number = self.context.read_pack_count(count.object).await?;
+            self.local().record_pack_count(PackId { series, number }, count);
         }
         let mut ahead = 1;
         loop {

@@ -21,7 +21,7 @@ use tokio::{
 use super::{
     context::Context,
     entry::{Entry, PackId},
-    times::LEASE,
+    times::SYNC_LEASE,
 };
 
 /// How many packs are remembered as present.
@@ -44,9 +44,9 @@ impl PackChecks {
         }
     }
 
-    /// Whether a pack has existed within the last [`LEASE`].
+    /// Whether a pack has existed within the last [`SYNC_LEASE`].
     pub(super) async fn exists(&self, id: PackId) -> Result<bool, Failure> {
-        if self.seen.get(&id).is_some_and(|at| at.elapsed() < LEASE) {
+        if self.seen.get(&id).is_some_and(|at| at.elapsed() < SYNC_LEASE) {
             return Ok(true);
         }
         let context = Arc::clone(&self.context);

@@ -41,8 +41,8 @@ const MAX_RANGE_BYTES: u64 = 8 << 20;
 /// Larger items gain little from sharing a request, and do not wait for one.
 const MAX_SHARED_BYTES: u32 = 256 << 10;
 
-/// A request for this many items reads ahead, to this size, and is kept for this long after its
-/// last use.
+/// A request for this many items is extended to [`READ_AHEAD_BYTES`]. Its bytes are kept for
+/// [`READ_AHEAD_KEPT`] after their last use.
 const READ_AHEAD_AT: usize = 16;
 const READ_AHEAD_BYTES: u64 = 2 << 20;
 const READ_AHEAD_KEPT: Duration = Duration::from_millis(100);

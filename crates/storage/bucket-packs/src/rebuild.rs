@@ -1,6 +1,7 @@
 //! Rebuilds the bucket's index from the entry tables in the packs: after index pages were lost, or
-//! for `bucket check --repair`. It also indexes stray packs, which polling would never find. Both
-//! only add information and use the normal manifest commit, so they are safe beside any other work.
+//! for `bucket check --repair`. It also indexes stray packs, which exist but which no node would
+//! find by reading each series in order. Both only add information and use the normal manifest
+//! commit, so they are safe beside any other work.
 
 use std::{collections::HashSet, mem, sync::Arc};
 
@@ -19,9 +20,9 @@ use super::{
     lookup::IndexScan,
     loose,
     manifest::{Manifest, SeriesCoverage, SortedRun},
-    merge::{MAX_RUNS, checkpoint, commit_runs, smallest},
+    merge::{MAX_RUNS, checkpoint, commit_runs, smallest_runs},
     runs::MergedRange,
-    times::{GRACE_S, LEASE, TTL_S},
+    times::{JOB_GRACE_S, SYNC_LEASE, SYNC_TTL_S},
 };
 
 /// How many tables are read at once.
@@ -50,9 +51,9 @@ struct Rebuild {
     next_number: u32,
 }
 
-/// Replaces all sorted runs by their merge with the tables of all packs and with the loose objects.
-/// Resumes an interrupted rebuild, except for a `repair`, which starts afresh and drops the damaged
-/// items.
+/// Replaces all sorted runs by their merge with the tables of all packs and with the loose objects
+/// (those left from format 1). Resumes an interrupted rebuild, except for a `repair`, which starts
+/// afresh and drops the damaged items.
 ///
 /// No entry is lost: the new run includes the pages of the old runs or of their successors, and the
 /// entries of a lost page come from packs that were written before any of the rebuild's listings.
@@ -65,10 +66,12 @@ pub(super) async fn rebuild(
         SavedProgress::load::<Rebuild>(context, MaintenanceJob::Recovery).await?;
     let base = Manifest::clone(&index.local().manifest);
     let now = context.now_s();
-    // This limit, plus the time limit of a commit, keeps the tables younger than the tombstones
-    // that the index retains.
+    // Resume only recent progress. Tombstones are kept for at least `JOB_GRACE_S`, and tables that
+    // were read longer ago could bring deleted entries back. The commit may use up another half of
+    // that time.
     let is_current = |interrupted: &Rebuild| {
-        interrupted.base.rebuild == base.rebuild && now.abs_diff(interrupted.began_at) < GRACE_S / 4
+        interrupted.base.rebuild == base.rebuild
+            && now.abs_diff(interrupted.began_at) < JOB_GRACE_S / 4
     };
     let interrupted = interrupted.filter(|interrupted| repair.is_none() && is_current(interrupted));
     let mut rebuild =
@@ -82,6 +85,7 @@ pub(super) async fn rebuild(
         Ok(())
     };
     let outcome = outcome.await;
+    // Only an outage of the bucket leaves progress that is worth resuming.
     if !matches!(outcome, Err(Failure::Unavailable { .. })) {
         saved.delete().await;
     }
@@ -197,10 +201,10 @@ pub(super) async fn index_stray_packs(
     if strays(index, inventory).is_empty() {
         return Ok(has_gaps);
     }
-    // After the lease, the writers of these series acknowledge no more packs in them, unless they
-    // register again.
+    // Within `SYNC_LEASE`, any live writer of these series notices that its registration is gone,
+    // and stops acknowledging packs there. The second listing is therefore complete.
     context.publish_change().await?;
-    time::sleep(LEASE).await;
+    time::sleep(SYNC_LEASE).await;
     let began = ClockPair::now();
     let inventory = PackInventory::list(context).await?;
     index.reload().await?;
@@ -225,6 +229,7 @@ pub(super) async fn index_stray_packs(
     Ok(true)
 }
 
+/// The listed packs that are neither in a sorted run nor in a series that nodes still read.
 fn strays(index: &Index, inventory: &PackInventory) -> Vec<PackId> {
     let strays = inventory.packs.iter().filter(|(id, pack)| {
         let local = index.local();
@@ -269,7 +274,8 @@ impl TableSorter<'_> {
         if self.entries.is_empty() {
             return Ok(());
         }
-        let old = if self.runs.len() > MAX_RUNS { smallest(self.runs.clone()) } else { Vec::new() };
+        let old =
+            if self.runs.len() > MAX_RUNS { smallest_runs(self.runs.clone()) } else { Vec::new() };
         let new = self.index.runs.write(&old, mem::take(&mut self.entries)).await?;
         self.index.runs.delete(&old).await;
         self.runs.retain(|run| !old.contains(run));
@@ -291,10 +297,14 @@ impl CombineRules<'_> {
         let MergedRange { mut entries, missing } = indexed;
         let has =
             |entries: &[Entry], key| entries.binary_search_by_key(&key, |entry| entry.key).is_ok();
-        let listed_version = u64::from(self.listed_at.saturating_sub(TTL_S)) * 1_000_000;
+        let listed_version = u64::from(self.listed_at.saturating_sub(SYNC_TTL_S)) * 1_000_000;
+        // Drop the entries of loose objects that the listing lacks, unless they may be newer than
+        // the listing. Versions are in microseconds.
         entries.retain(|entry| {
             entry.value != Value::Loose || entry.version > listed_version || has(&stored, entry.key)
         });
+        // Do not bring evicted entries back. With a page missing, they cannot be told from lost
+        // ones.
         if missing.is_empty() {
             stored.retain(|entry| {
                 !self.expiry.is_marked_for_eviction(entry) || has(&entries, entry.key)
@@ -303,7 +313,8 @@ impl CombineRules<'_> {
         entries.extend(stored);
         sort_and_merge(&mut entries);
         for entry in &mut entries {
-            // The uses that a lost page held were recorded in packs that are long deleted.
+            // The uses that a lost page held were recorded in packs that are long deleted. Assume a
+            // recent use, so that nothing expires early.
             if !missing.is_empty() {
                 *entry = self.floor.raise(*entry);
             }

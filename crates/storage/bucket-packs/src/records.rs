@@ -93,7 +93,8 @@ impl InstanceRecords {
         self.items.writer.append(vec![input]).await.map_err(failed)
     }
 
-    /// The version that stands for a past `time` on this node's clock.
+    /// Converts a past `time` on this node's clock to a version, in Unix microseconds. Corrects it
+    /// by the bucket server's clock if the local one is wrong.
     fn version_at(&self, time: SystemTime) -> u64 {
         let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
         let own = since_epoch(bbb_sync::wall_clock());

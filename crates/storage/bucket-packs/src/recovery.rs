@@ -1,8 +1,8 @@
 //! Makes the index agree with the packs again after the bucket has lost objects. It deletes no
 //! pack.
 //!
-//! The steps are the same for every loss, and for `bucket check --repair`: rewrite the change
-//! marker, publish the absent packs as retired, make a checkpoint, rebuild the index if it is
+//! The steps are the same for every loss, and for `bucket check --repair`: make all nodes reload
+//! the index, publish the absent packs as retired, make a checkpoint, rebuild the index if it is
 //! damaged, and index the packs that it lacks.
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::{
     pack_set::PackSet,
     rebuild::{DamagedItems, index_stray_packs, rebuild},
     retired::RetirementNotice,
-    times::TTL_S,
+    times::SYNC_TTL_S,
     usage_scan::{SweepRules, UsageScan},
 };
 
@@ -29,7 +29,10 @@ pub(super) async fn recover_if_needed(index: &Arc<Index>) -> Result<(), Failure>
     let now = index.context.now_s();
     let (requested, is_recovered) = {
         let local = index.local();
+        // The start times that are surely after the request and not in the future, despite clock
+        // error.
         let after_request = local.losses.requested_at + error_s..now + error_s;
+        // Damaged runs still need a rebuild, and series whose writer is gone need a checkpoint.
         let is_intact = local.losses.damaged_runs.is_empty() && local.lapsed_series_count() == 0;
         (
             local.losses.requested,
@@ -129,14 +132,15 @@ async fn retire_absent(index: &Arc<Index>, usage: &UsageScan) -> Result<PackInve
     Ok(inventory)
 }
 
+/// Replaces the published lists of retired packs by their union, as edited by `amend`.
 async fn amend_notices(
     index: &Arc<Index>,
     amend: impl FnOnce(&mut RetirementNotice),
 ) -> Result<(), Failure> {
     let PublishedNotices { union: mut notice, ids: replaced } = published_notices(index);
     // Until then, a node that has not read this notice may record the use of a blob that lacks a
-    // chunk.
-    notice.verify_before = index.context.now_s() + TTL_S;
+    // chunk. So only a later use proves that a large blob is complete.
+    notice.verify_chunks_before = index.context.now_s() + SYNC_TTL_S;
     amend(&mut notice);
     index.publish_notice(&notice, &replaced).await
 }

@@ -64,7 +64,8 @@ pub(super) async fn repack_next(
     Ok(())
 }
 
-/// Returns the packs that are no longer needed.
+/// Writes the live items of `packs` (each with its size) to new packs. Returns the packs that are
+/// no longer needed.
 async fn copy(
     items: &ItemStore,
     packs: Vec<(PackId, u64)>,

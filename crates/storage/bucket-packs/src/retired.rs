@@ -19,10 +19,10 @@ use super::{
 pub(super) struct RetirementNotice {
     #[prost(message, required, tag = "1")]
     pub(super) packs: PackSet,
-    /// A large blob that was last used before this time may lack a chunk. A later use has found all
-    /// of them.
+    /// A large blob that was last used before this time may lack a chunk. A use after this time has
+    /// verified all chunks.
     #[prost(uint32, tag = "2")]
-    pub(super) verify_before: u32,
+    pub(super) verify_chunks_before: u32,
     /// The start time of the last completed recovery.
     #[prost(uint32, tag = "3")]
     pub(super) recovered_at: u32,
@@ -32,7 +32,7 @@ impl RetirementNotice {
     pub(super) fn union(&self, other: &Self) -> Self {
         Self {
             packs: self.packs.union(&other.packs),
-            verify_before: self.verify_before.max(other.verify_before),
+            verify_chunks_before: self.verify_chunks_before.max(other.verify_chunks_before),
             recovered_at: self.recovered_at.max(other.recovered_at),
         }
     }

@@ -22,10 +22,11 @@ use super::{
     manifest::registration,
     names::{SeriesStatus, StateObject},
     pack::{Pack, PackHead},
-    times::{LEASE, MAX_WRITE_DELAY, RENEW_EVERY},
+    times::{MAX_WRITE_DELAY, RENEW_EVERY, SYNC_LEASE},
 };
 
-/// Larger heads are not sent to other nodes, which read them from the bucket.
+/// A pack's head is its entry table and small records. Larger heads are not sent to other nodes,
+/// which read them from the bucket.
 const MAX_ANNOUNCED_BYTES: usize = 512 << 10;
 
 /// Items below this size are copied into one buffer, because each buffer costs the HTTP client a
@@ -79,7 +80,8 @@ impl OwnSeries {
             .await
     }
 
-    /// Keeps the series registered. Returns when it has lapsed.
+    /// Keeps the series registered. Returns once the series is unusable, for example because the
+    /// registration was not renewed in time and has lapsed.
     pub(super) async fn stay_registered(&self) {
         let mut pause = RENEW_EVERY;
         loop {
@@ -90,7 +92,7 @@ impl OwnSeries {
             if !self.is_usable() {
                 return;
             }
-            pause = if renewed.is_ok() { RENEW_EVERY } else { LEASE };
+            pause = if renewed.is_ok() { RENEW_EVERY } else { SYNC_LEASE };
             if renewed.is_ok() {
                 self.index.set_registered(Some(began));
             }
@@ -123,8 +125,9 @@ impl OwnSeries {
     /// Makes a written pack visible to the lookups of all nodes, after which its writes may be
     /// acknowledged. Call it for one pack at a time, in order.
     pub(super) async fn publish(&self, head: PackHead) -> Result<(), Failure> {
-        if self.opened.elapsed() < LEASE && self.index.local().has_unannounced() {
-            time::sleep_until(self.opened + LEASE).await;
+        // A node that gets no announcements may take `SYNC_LEASE` to notice a new series.
+        if self.opened.elapsed() < SYNC_LEASE && self.index.local().has_unannounced() {
+            time::sleep_until(self.opened + SYNC_LEASE).await;
         }
         wake_readers(&self.index, self.id).await?;
         let status = self.index.local().status(self.id);
@@ -140,9 +143,10 @@ impl OwnSeries {
                 bytes = Bytes::new();
             }
             let position = SeriesPosition { series, end: number + 1 };
-            // A member that missed the announcement may not know this series until its lease ends.
+            // A member that missed the announcement may not know this series until it checks the
+            // bucket again, within `SYNC_LEASE`.
             if !announcer.announce(Announcement { position, head: bytes }).await {
-                time::sleep_until(self.opened + LEASE).await;
+                time::sleep_until(self.opened + SYNC_LEASE).await;
             }
         }
         Ok(())
@@ -159,7 +163,7 @@ impl OwnSeries {
             return mark_ended(&context, self.id, count).await;
         }
         // Nodes read an ended series only once. If a pack arrived after that, some would serve its
-        // blobs and others not.
+        // blobs and others not. So wait until the failed upload can no longer arrive.
         let id = self.id;
         self.index.context.group.spawn_until_stop("end of a series", async move {
             time::sleep(MAX_WRITE_DELAY).await;
@@ -174,7 +178,7 @@ async fn mark_ended(context: &Context, id: SeriesId, count: u32) {
         context.store.put(&key, registration(count).into()).await?;
         context.publish_change().await
     };
-    if !matches!(time::timeout(LEASE, end).await, Ok(Ok(()))) {
+    if !matches!(time::timeout(SYNC_LEASE, end).await, Ok(Ok(()))) {
         tracing::debug!(id, "Failed to end a series of packs; nodes read it until it lapses");
     }
 }

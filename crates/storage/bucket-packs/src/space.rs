@@ -5,8 +5,8 @@
 //! refused: first the unused packs, then the least recently used ones. The rest of the protocol
 //! treats them as lost packs.
 //!
-//! The choice depends only on the index and the [`Baseline`]. So all nodes choose the same packs,
-//! and a step that several nodes take counts once.
+//! The choice depends only on the index and the [`Baseline`], the bytes in use when the bucket
+//! became full. So all nodes choose the same packs, and a step that several nodes take counts once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ use super::{
     pack::MAX_PACK_BYTES,
     pack_set::PackSet,
     recovery::{PublishedNotices, published_notices},
-    times::{LEASE, RENEW_EVERY, TTL},
+    times::{RENEW_EVERY, SYNC_LEASE, SYNC_TTL},
     upkeep::rank_delay,
     usage_scan::{NEVER_UNUSED, SweepRules, UsageScan},
 };
@@ -67,19 +67,22 @@ pub(super) async fn evict_when_full(items: &ItemStore, has_format_2: &(dyn Fn() 
     }
 }
 
-/// Returns the packs that are gone, once the bucket no longer says that it is full.
+/// Takes the [`STEPS`] until the bucket stops reporting that it is full. Returns the packs that are
+/// gone.
 async fn delete_until_writable(items: &ItemStore) -> PackSet {
     let ItemStore { context, index, writer, .. } = items;
     let mut gone = PackSet::default();
     let mut baseline = Baseline::default();
     let mut step = 0;
     let mut due = Instant::now() + rank_delay(index);
-    let paused_until = Instant::now() + TTL;
+    let paused_until = Instant::now() + SYNC_TTL;
     loop {
-        // Writes wait only while there is a reason to expect space.
+        // Writes wait only while there is a reason to expect space: the first step that evicts live
+        // data is still to come, or packs were deleted and the server may not have counted that
+        // yet.
         let expects_space = (step < 2 || !gone.is_empty()) && Instant::now() < paused_until;
         writer.set_paused(expects_space);
-        time::sleep(if expects_space { LEASE } else { RENEW_EVERY / 2 }).await;
+        time::sleep(if expects_space { SYNC_LEASE } else { RENEW_EVERY / 2 }).await;
         match try_refused_write(context).await {
             Err(Failure::Full(_)) => {}
             Err(_) => return gone,
@@ -192,11 +195,11 @@ impl EvictionOrder {
             in_use.map(|(id, bytes)| (usage.last_use(id), id, bytes)).collect();
         let mut unused = Vec::new();
         for (&id, pack) in &inventory.packs {
-            let is_surveyed =
+            let is_fully_counted =
                 !usage.is_partial && base.covers(id, pack.written) && pack.is_past_min_age(*now);
             match usage.used_bytes(id) {
                 _ if retired.contains(id) => unused.push(id),
-                0 if is_surveyed => unused.push(id),
+                0 if is_fully_counted => unused.push(id),
                 0 => by_use.push((pack.written, id, pack.size_bytes)),
                 _ => {}
             }
@@ -233,5 +236,5 @@ async fn publish_deleted(index: &Arc<Index>, gone: PackSet) {
     }
     // The recovery's checkpoint covers the gaps that the deleted packs leave in the tail.
     index.request_recovery();
-    time::sleep(LEASE).await;
+    time::sleep(SYNC_LEASE).await;
 }

@@ -29,7 +29,8 @@ impl Index {
         self.adopt(&listing, ballot, &manifest).await.map(|()| None)
     }
 
-    /// The manifest of a ballot, or else the local index's substitute, which has no ballot.
+    /// Reads the manifest that is stored under `ballot`, its version. If that is missing, returns
+    /// the local substitute, which has no ballot, or `None` if there is no substitute either.
     pub(super) async fn manifest(
         &self,
         ballot: Option<Ballot>,
@@ -56,7 +57,7 @@ impl Index {
         let mut manifest = Manifest::clone(&self.local().manifest);
         for (id, series) in &listing.series {
             if self.local().status(*id).is_none() && !manifest.is_closed(*id) {
-                let end = self.context.read_count(series.count.object).await?;
+                let end = self.context.read_pack_count(series.count.object).await?;
                 manifest.series.insert(*id, SeriesCoverage { end, closed_at: 0 });
             }
         }
@@ -94,6 +95,8 @@ impl Index {
         self.force_sync().await
     }
 
+    /// Applies a listing, its manifest and its notices to the local index. Starts a recovery if
+    /// they reveal a loss.
     async fn adopt(
         &self,
         listing: &StateListing,

@@ -29,7 +29,7 @@ use super::{
     recovery::{find_absent, published_notices},
     repack::repack_next,
     retired::RetirementNotice,
-    times::TTL_S,
+    times::SYNC_TTL_S,
     usage_scan::{SweepRules, UsageScan},
 };
 
@@ -41,18 +41,20 @@ const MIN_CURRENT_PERCENT: u64 = 75;
 pub(super) struct Sweep {
     #[prost(message, required, tag = "1")]
     usage: UsageScan,
-    /// The retirement notices from before the scan. The sweep's own notice replaces them.
+    /// The IDs of the notices (objects that list retired packs) from before the scan. The sweep's
+    /// own notice replaces them.
     #[prost(fixed64, repeated, tag = "2")]
     notices: Vec<u64>,
     /// Set once the unused packs are deleted.
     #[prost(message, optional, tag = "3")]
     retired: Option<RetirementNotice>,
-    /// The packs that are left to repack, from the last on.
+    /// The packs that are left to repack, taken from the end of the list.
     #[prost(message, repeated, tag = "4")]
     sparse: Vec<SparsePack>,
     /// Whether keeping the repacked packs would exceed the size limit.
     #[prost(bool, tag = "5")]
     lacks_space: bool,
+    /// Numbers of packs, for the log.
     #[prost(uint64, tag = "6")]
     deleted: u64,
     #[prost(uint64, tag = "7")]
@@ -72,6 +74,7 @@ pub(super) async fn sweep(items: &ItemStore) -> Result<(), Failure> {
     let outcome = sweep.run(items, &mut saved).await;
     match outcome {
         Ok(()) => saved.delete().await,
+        // Counts that are too low must not be resumed, so the next sweep starts afresh.
         Err(_) if sweep.usage.is_partial => saved.delete().await,
         Err(_) => saved.save(&sweep).await,
     }
@@ -87,6 +90,7 @@ impl Sweep {
         let now = context.now_s();
         let mut base = checkpoint(index).await?;
         let limit_bytes = context.settings.limit_bytes.unwrap_or(u64::MAX);
+        // Cancel an eviction that was planned for a smaller limit, or by a clock that was ahead.
         if base.evicts_below(limit_bytes) || base.evicted_before > now {
             let cancel = |parent: &Manifest| Some(parent.without_eviction());
             commit_runs(index, ClockPair::now(), &[], cancel).await?;
@@ -139,7 +143,8 @@ impl Sweep {
             return Err(Failure::Missing);
         }
         let inventory = PackInventory::list(context).await?;
-        // The scan has missed the uses that stray packs record.
+        // Stray packs exist but were not in the index. The scan has missed the uses that they
+        // record, so it must start again.
         usage.is_partial = index_stray_packs(index, &inventory).await?;
         if usage.is_partial || !usage.rules.are_valid(index).await? {
             return Err(Failure::Conflict);
@@ -148,10 +153,13 @@ impl Sweep {
         let has_lost = usage.packs().any(|(id, bytes)| bytes > 0 && absent.contains(id));
         let Garbage { unused, sparse, peak_bytes } = Garbage::find(usage, &inventory);
         let known = published_notices(index).union;
-        let verify_before = if has_lost { context.now_s() + TTL_S } else { usage.expired_before };
+        // A lost pack may have held a chunk of any large blob, an unused pack only of an expired
+        // one.
+        let verify_chunks_before =
+            if has_lost { context.now_s() + SYNC_TTL_S } else { usage.expired_before };
         let retired = RetirementNotice {
             packs: absent.union(&unused.iter().copied().collect()),
-            verify_before: verify_before.max(known.verify_before),
+            verify_chunks_before: verify_chunks_before.max(known.verify_chunks_before),
             recovered_at: known.recovered_at,
         };
         if retired != known {
@@ -165,7 +173,8 @@ impl Sweep {
         garbage::delete_orphans(index, &usage.rules).await?;
 
         self.lacks_space = context.settings.limit_bytes.is_some_and(|limit| peak_bytes > limit);
-        // Releases that read no notices learn of lost packs by the compaction.
+        // Compact if packs are lost (older releases read no notices, and learn of the loss only
+        // this way), if expired entries take needed space, or if too few entries are current.
         usage.must_compact |= has_lost
             || self.lacks_space && usage.expired > 0
             || usage.kept * 100
@@ -178,13 +187,14 @@ impl Sweep {
         Ok(())
     }
 
+    /// Step 5. Plans no new eviction while the previous one is still in progress.
     async fn finish(&self, index: &Arc<Index>) -> Result<(), Failure> {
         let context = &index.context;
         let UsageScan { rules, bytes_by_last_use, kept, expired, .. } = &self.usage;
         let limit_bytes = context.settings.limit_bytes.filter(|_| !rules.expiry().is_evicting());
         // A use that is recorded from now on must lift its entry above the eviction threshold.
         let eviction = limit_bytes
-            .and_then(|limit| Eviction::plan(bytes_by_last_use, limit, rules.now - TTL_S));
+            .and_then(|limit| Eviction::plan(bytes_by_last_use, limit, rules.now - SYNC_TTL_S));
         let edit = |parent: &Manifest| {
             let now = context.now_s();
             let mut manifest = rules

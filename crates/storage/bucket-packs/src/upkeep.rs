@@ -18,10 +18,10 @@ use super::{
     items::ItemStore,
     job::{MaintenanceJob, SAVE_EVERY},
     local_index::Freshness,
-    merge::{MAX_RUNS, checkpoint, merge_runs, mergeable},
+    merge::{MAX_RUNS, checkpoint, merge_runs, mergeable_runs},
     recovery::recover_if_needed,
     sweep::sweep,
-    times::{GRACE_S, RENEW_EVERY, TTL},
+    times::{JOB_GRACE_S, RENEW_EVERY, SYNC_TTL},
 };
 
 /// A starting node reads each pack of the tail. A checkpoint is due at this many.
@@ -31,7 +31,8 @@ const MAX_TAIL_PACKS: usize = 512;
 const QUIET_TAIL_PACKS: usize = 32;
 const QUIET: Duration = Duration::from_secs(3);
 
-/// A checkpoint is also due at this many lapsed series, which it closes.
+/// A checkpoint is also due at this many series whose writers no longer renew their registration.
+/// It closes them, so that nodes stop tracking them.
 const MAX_LAPSED: usize = 8;
 
 /// How long each rank waits longer than the one before it.
@@ -91,7 +92,8 @@ pub(super) async fn checkpoint_loop(index: &Arc<Index>) {
                 || local.lapsed_series_count() > MAX_LAPSED;
             due_since = is_long.then(|| due_since.unwrap_or(now));
             let quiet = (local.tail_packs() > QUIET_TAIL_PACKS).then_some(changed_at + QUIET);
-            // This node's writes wait while its tail is full, and other nodes may have more memory.
+            // This node's writes wait while its tail is full, and nodes with more memory may see no
+            // need for a checkpoint. So this node shortens its delay.
             let is_full = local.tail_len() > index.max_tail_len;
             let rank_delay = DELAY_PER_RANK * local.rank().min(LAST_RANK);
             (due_since.or(quiet), if is_full { rank_delay / LAST_RANK } else { rank_delay })
@@ -105,19 +107,25 @@ pub(super) async fn checkpoint_loop(index: &Arc<Index>) {
             continue;
         }
         due_since = None;
+        // The ballot is the manifest's version. If it changes, another node may have done the work.
         let before = index.local().ballot;
         let attempt = async {
             index.force_sync().await?;
             if index.local().ballot == before { checkpoint(index).await.map(drop) } else { Ok(()) }
         };
-        back_off(attempt.await, "make a checkpoint of the bucket's index", &mut failures).await;
+        back_off_after_failure(
+            attempt.await,
+            "make a checkpoint of the bucket's index",
+            &mut failures,
+        )
+        .await;
     }
 }
 
 /// Merges runs when there are too many. Never returns.
 pub(super) async fn merge_loop(index: &Arc<Index>) {
     let mut failures = 0;
-    let is_due = || mergeable(index, &[]).len() > MAX_RUNS;
+    let is_due = || mergeable_runs(index, &[]).len() > MAX_RUNS;
     loop {
         wait_until(index, is_due).await;
         time::sleep(rank_delay(index)).await;
@@ -131,7 +139,8 @@ pub(super) async fn merge_loop(index: &Arc<Index>) {
                 Ok(())
             }
         };
-        back_off(attempt.await, "merge runs of the bucket's index", &mut failures).await;
+        back_off_after_failure(attempt.await, "merge runs of the bucket's index", &mut failures)
+            .await;
     }
 }
 
@@ -155,7 +164,7 @@ pub(super) async fn recovery_loop(index: &Arc<Index>, has_format_2: &(dyn Fn() -
         if let Err(Failure::Conflict) = outcome {
             failures = failures.min(3);
         }
-        back_off(outcome, "recover from a loss in the bucket", &mut failures).await;
+        back_off_after_failure(outcome, "recover from a loss in the bucket", &mut failures).await;
     }
 }
 
@@ -179,15 +188,15 @@ pub(super) async fn sweep_loop(items: &ItemStore, has_format_2: &(dyn Fn() -> bo
                 Ok(())
             }
         };
-        back_off(attempt.await, "sweep the bucket", &mut failures).await;
+        back_off_after_failure(attempt.await, "sweep the bucket", &mut failures).await;
     }
 }
 
 /// A sixteenth of `--expire_after`, between five minutes and a day.
 pub(super) fn sweep_interval(context: &Context) -> Duration {
-    let day = Duration::from_secs(GRACE_S.into());
+    let day = Duration::from_secs(JOB_GRACE_S.into());
     let longest = context.settings.limit_bytes.map_or(day, |_| LIMITED_SWEEP_INTERVAL);
-    (context.registry.policy().longest() / 16).clamp(TTL, longest)
+    (context.registry.policy().longest() / 16).clamp(SYNC_TTL, longest)
 }
 
 fn is_sweep_due(index: &Index) -> bool {
@@ -197,6 +206,7 @@ fn is_sweep_due(index: &Index) -> bool {
     let since_s = context.now_s().abs_diff(local.manifest.swept_at);
     let is_wanted = u64::from(since_s) >= sweep_interval(context).as_secs()
         || context.settings.limit_bytes.is_some_and(|limit| local.manifest.evicts_below(limit));
+    // A sweep needs a stored manifest, an intact index, and room to write.
     is_wanted
         && local.ballot.is_some()
         && local.losses.damaged_runs.is_empty()
@@ -219,7 +229,11 @@ async fn wait_until(index: &Index, is_due: impl Fn() -> bool) {
 }
 
 /// Backs off after a failure or a conflict with another node. Success resets `failures`.
-pub(super) async fn back_off(outcome: Result<(), Failure>, work: &str, failures: &mut u32) {
+pub(super) async fn back_off_after_failure(
+    outcome: Result<(), Failure>,
+    work: &str,
+    failures: &mut u32,
+) {
     match outcome {
         Ok(()) => return *failures = 0,
         // A lost page and a full bucket have reports of their own.

@@ -65,6 +65,7 @@ impl InstanceBlobs {
         self.write_small(digest, blob, known, memory, None).await.map_err(failed)
     }
 
+    /// Writes the new chunks, and then the chunk list in place of the index entry `known`.
     async fn put_large(&self, digest: Digest, pieces: Pieces, known: Option<Entry>) -> Result<()> {
         let context = &self.items.context;
         let failed = |failure: Failure| failure.into_error("writing", digest);
@@ -80,8 +81,8 @@ impl InstanceBlobs {
                 let memory =
                     context.budget.writes.take(chunk.size_bytes() + OVERHEAD_BYTES).await?;
                 Ok(async move {
-                    // Large blobs are read from packs only, so a loose copy of a chunk does not
-                    // count.
+                    // Large blobs are read from packs only, so a chunk that exists only as an
+                    // object of format 1 (`Loose`) is written again.
                     let known = match self.plan_write(chunk).await.map_err(failed)? {
                         WritePlan::Skip(entry) if entry.value != Value::Loose => return Ok(chunk),
                         WritePlan::Skip(entry) => Some(entry),
@@ -102,6 +103,7 @@ impl InstanceBlobs {
         let chunks = Chunks { space: self.space.clone(), digests };
         let value = Value::Chunked(Location::default());
         let entry = self.items.new_entry(key, ObjectKind::Blob, known, value, digest.size_bytes());
+        // Record a use of every chunk, so that none expires before the blob.
         let mut inputs = uses::of_blobs(chunks.keys(), entry.last_used);
         inputs.push(PackInput::new(entry, chunks.encode(key, digest.function()).into()));
         self.items.writer.append(inputs).await.map_err(failed)
@@ -166,7 +168,8 @@ fn decoded(digest: Digest, encoding: Encoding, pieces: Pieces, hashing: Hashing)
     }
 }
 
-/// Collects and verifies a small blob. Keeps the frames in which it arrived.
+/// Collects and verifies a small blob. Keeps the client's zstd frames, which saves compressing it
+/// again.
 async fn collect_verified(
     digest: Digest,
     encoding: Encoding,

@@ -3,8 +3,8 @@
 //! a protobuf message so that another node can resume it.
 //!
 //! # Why a pack without live bytes is safe to delete
-//! Only a pack's own table has entries that point into the pack. Once a chosen manifest covers the
-//! pack, those entries can only be replaced or expire. A rebuild or a change of the rules could
+//! Only a pack's own table has entries that point into the pack. Once a committed manifest covers
+//! the pack, those entries can only be replaced or expire. A rebuild or a change of the rules could
 //! bring them back, so either voids the usage scan.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -21,7 +21,7 @@ use super::{
     manifest::Manifest,
     pack::HEADER_BYTES,
     retired::RetirementNotice,
-    times::TTL_S,
+    times::SYNC_TTL_S,
 };
 
 /// The last use of a pack that must stay, because it has an entry of an unknown kind.
@@ -66,7 +66,7 @@ impl SweepRules {
         let context = &index.context;
         let (policy, ()) = futures::try_join!(context.registry.refresh(), index.force_sync())?;
         Ok(policy.longest().as_secs() <= self.expire_after_s
-            && self.now < context.now_s() + TTL_S
+            && self.now < context.now_s() + SYNC_TTL_S
             && context.settings.limit_bytes.is_none_or(|limit| !self.base.evicts_below(limit))
             && self.are_valid_for(&index.local().manifest))
     }
@@ -95,6 +95,7 @@ pub(super) struct UsageScan {
     /// A histogram of live bytes, in steps of [`USE_STEP_S`].
     #[prost(btree_map = "uint32, uint64", tag = "4")]
     pub(super) bytes_by_last_use: BTreeMap<u32, u64>,
+    /// The numbers of entries that stay and that have expired.
     #[prost(uint64, tag = "5")]
     pub(super) kept: u64,
     #[prost(uint64, tag = "6")]
@@ -102,7 +103,8 @@ pub(super) struct UsageScan {
     /// All entries that have expired were last used before this time.
     #[prost(uint32, tag = "7")]
     pub(super) expired_before: u32,
-    /// Whether an entry has to leave the index, because its age alone will not keep it missing.
+    /// Whether an expired entry could count as present again unless a compaction drops it: one that
+    /// was evicted for size, or that names an object of format 1.
     #[prost(bool, tag = "8")]
     pub(super) must_compact: bool,
     /// Whether a page was lost, so that the counts are too low.
@@ -170,7 +172,8 @@ impl UsageScan {
         let mut bytes = match entry.value {
             Value::Use => return,
             Value::Deleted => return self.kept += u64::from(expiry.keeps(entry)),
-            // The stored size of a loose object is unknown, and at most about the blob's size.
+            // The stored size of an object left from format 1 is unknown, and at most about the
+            // blob's size.
             Value::Loose => entry.size_bytes,
             Value::Packed(at) | Value::Chunked(at) | Value::Unknown(_, at) => {
                 let bytes = at.len.saturating_add(ENTRY_BYTES as u32);

@@ -32,7 +32,7 @@ use super::{
     writer::STOP_TIMEOUT,
 };
 
-/// How long uses are gathered for a batch, or an eighth of `--expire_after`.
+/// How long uses are gathered for a batch, unless an eighth of `--expire_after` is shorter.
 const BATCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A batch is written early at this size. At twice the size, further uses are dropped; the entry's
@@ -92,12 +92,14 @@ impl UseRecorder {
         Ok(incomplete.into_iter().flatten().collect())
     }
 
+    /// Records a use of a large blob and its chunks. If a chunk is missing, returns the blob's key
+    /// instead.
     async fn record_large(&self, entry: Entry, now: u32) -> Result<Option<Key>, Failure> {
         let chunks = match self.items.read_chunks(entry).await {
             Err(Failure::Missing) => return Ok(Some(entry.key)),
             chunks => chunks?,
         };
-        if self.items.find_all(&chunks).await?.is_none() {
+        if self.items.find_live_chunks(&chunks).await?.is_none() {
             return Ok(Some(entry.key));
         }
         let mut keys = chunks.keys();
@@ -116,7 +118,8 @@ impl UseRecorder {
         Ok(())
     }
 
-    /// Checks that the packs of used entries exist, one for each batch. Never returns.
+    /// Checks in each batch interval that one random pack in use still exists, to notice losses
+    /// early. Never returns.
     pub(super) async fn check_packs(&self) {
         loop {
             let entry = self.sample.draw(BATCH_INTERVAL).await;

@@ -26,7 +26,7 @@ use super::{
     index::Index,
     pack::{Pack, PackInput},
     series::OwnSeries,
-    times::{LEASE, RENEW_EVERY},
+    times::{RENEW_EVERY, SYNC_LEASE},
 };
 
 /// A pack is full at this size, or at a quarter of the memory for writes.
@@ -46,7 +46,7 @@ const MAX_LINGER: Duration = Duration::from_millis(8);
 /// How long a failing bucket may delay the exit of a node.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The additions of one call, which go into one pack.
+/// The entries and items of one call, which go into one pack.
 #[derive(Debug)]
 struct QueuedWrite {
     inputs: Vec<PackInput>,
@@ -89,11 +89,11 @@ impl PackWriter {
         self.is_paused.send_replace(is_paused);
     }
 
-    /// Writes additions, all or none. On return they are in the bucket, and in the local index of
-    /// every node that could be reached. Without additions, waits until this node has a series.
+    /// Writes `inputs`, all or none. On return they are in the bucket, and in the local index of
+    /// every node that could be reached. Without inputs, waits until this node has a series.
     ///
     /// # Errors
-    /// If the bucket fails. The additions may have been written.
+    /// If the bucket fails. The inputs may have been written.
     pub(super) async fn append(&self, inputs: Vec<PackInput>) -> Result<(), Failure> {
         if *self.is_paused.borrow() && !inputs.is_empty() {
             Box::pin(self.wait_for_space()).await;
@@ -126,13 +126,14 @@ impl PackWriter {
         let _still_full = time::timeout(self.index.context.settings.deadline, released).await;
     }
 
+    /// Holds writes back while the index's tail exceeds its share of memory.
     async fn wait_for_checkpoint(&self) -> Result<(), Failure> {
         loop {
             let changed = self.index.changed.notified();
             if self.index.local().tail_len() <= self.index.max_tail_len {
                 return Ok(());
             }
-            if time::timeout(LEASE, changed).await.is_err() && self.index.context.is_full() {
+            if time::timeout(SYNC_LEASE, changed).await.is_err() && self.index.context.is_full() {
                 return Err(Failure::Full("it takes no checkpoint of the index".to_owned()));
             }
         }
@@ -144,7 +145,8 @@ impl PackWriter {
         tokio::select! {
             biased;
             () = self.write_series(stop) => {}
-            // As after a crash, the series lapses. The writes in flight were not acknowledged.
+            // As after a crash, the series' registration in the bucket expires by itself. The
+            // writes in flight were not acknowledged.
             () = stop.requested().then(|()| time::sleep(STOP_TIMEOUT)) => {}
         }
         self.set_paused(false);
@@ -168,8 +170,9 @@ impl PackWriter {
                 None => break,
             }
             let pause = async {
-                time::sleep_until(began + LEASE / 4).await;
-                // Without a write, the node registers anyway after a while.
+                time::sleep_until(began + SYNC_LEASE / 4).await;
+                // Without a write, the node opens a series anyway after a while, because lookups
+                // are cheaper for a registered writer.
                 let _idle = time::timeout(RENEW_EVERY / 2, self.wait_for_write()).await;
             };
             if stop.until_requested(pause).await.is_none() {
@@ -184,7 +187,7 @@ impl PackWriter {
         }
     }
 
-    /// Writes packs to one series until it fails or lapses, or the node stops.
+    /// Writes packs to one series until a write fails, its registration expires, or the node stops.
     async fn fill(&self, series: &OwnSeries, stop: &Stop) {
         let mut registration = pin!(series.stay_registered());
         let mut in_flight = FuturesUnordered::new();
@@ -216,7 +219,8 @@ impl PackWriter {
         in_flight.count().await;
     }
 
-    /// When the next pack begins, if `in_flight` packs are being written.
+    /// When the next pack begins, if `in_flight` packs are being written. `None` if the queue is
+    /// empty, or an upload has to end first.
     fn due(&self, in_flight: usize) -> Option<Instant> {
         let queue = lock(&self.queue);
         let first = queue.writes.front()?.arrived;
@@ -253,7 +257,8 @@ impl PackWriter {
 }
 
 /// Assembles writes into the pack `next`. The future uploads it, waits for the `previous` pack,
-/// acknowledges the writes, and returns whether they succeeded.
+/// acknowledges the writes, and returns whether they succeeded. `None` if there is nothing to
+/// upload.
 fn send<'a>(
     series: &'a OwnSeries,
     next: &mut PackId,
