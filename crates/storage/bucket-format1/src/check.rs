@@ -28,7 +28,7 @@ use crate::{
 const CONCURRENT_OBJECTS: usize = 32;
 
 impl Format1 {
-    /// Verifies every object. A damaged blob is quarantined, as by any reader.
+    /// Verifies every object. A damaged blob is moved to `meta/quarantine`, as on any other read.
     pub async fn check(
         self: &Arc<Self>,
         report: &mut CheckReport,
@@ -95,7 +95,8 @@ impl Format1 {
         }
     }
 
-    /// Waits for the deletes that a collector began before the upgrade.
+    /// Waits for the deletes that a collector began before the upgrade, so that the new index names
+    /// no object that is about to vanish. Collectors list such deletes in the folder [`IN_FLIGHT`].
     pub async fn wait_for_deletes(&self) -> Result<(), Failure> {
         let Self { store, keys, .. } = self;
         let clock = ServerClock::new(Arc::clone(store), keys);

@@ -3,7 +3,8 @@
 //!
 //! CPU work only. `write.rs` runs it on a blocking thread for all but small blobs.
 //!
-//! `object.rs` describes the format, with its chunks and segments.
+//! `object.rs` describes the format, with its chunks (the units of verification) and segments
+//! (whole zstd frames at which a range read can start).
 
 use std::{io, mem};
 
@@ -134,8 +135,8 @@ impl ObjectEncoder {
             EncodeMode::Compressed | EncodeMode::Frames(_) => Encoding::Zstd,
         };
         let mut segments = self.segments;
-        // Trailing frames that decode to nothing, such as a foreign index, belong to the last
-        // segment.
+        // Trailing frames that decode to nothing, such as a seek table from the client's encoder,
+        // belong to the last segment.
         if let Some(last) = segments.last_mut() {
             last.encoded_end = self.body_bytes;
             last.decoded_end = self.digest.size_bytes();

@@ -277,9 +277,10 @@ impl ObjectDecoder {
     /// Returns the next verified piece of the stored frames. The last piece is held back until the
     /// end.
     pub(super) fn next_verified_frames(&mut self) -> Option<Bytes> {
-        let may_go = self.pending_frames.front().is_some_and(|front| front.decoded_end <= self.at);
+        let is_front_verified =
+            self.pending_frames.front().is_some_and(|front| front.decoded_end <= self.at);
         let is_last = self.is_verified() && self.pending_frames.len() == 1;
-        if !may_go || is_last {
+        if !is_front_verified || is_last {
             return None;
         }
         self.pending_frames.pop_front().map(|pending_frames| pending_frames.bytes)

@@ -10,8 +10,9 @@
 //! 2. Only `record_seen` and `record_written` set an expiry. A move between generations keeps it,
 //!    so use does not prolong an entry. `record_missing` clears both generations under one lock, so
 //!    no old copy resurfaces.
-//! 3. `bar_damaged` bars first and forgets second, and `record_seen` holds the lock of the bars
-//!    while it inserts. An earlier `record_seen` is therefore forgotten and a later one is ignored.
+//! 3. `bar_damaged` first bars a damaged object from the cache and then removes its entry, and
+//!    `record_seen` holds the lock of the bars while it inserts. An earlier `record_seen` is
+//!    therefore forgotten and a later one is ignored.
 //!
 //! If something else deletes an object, its entry stays until it expires or a read misses. A
 //! delayed `record_seen` can restore the entry after that, and the next read removes it again.
@@ -199,7 +200,8 @@ impl ExistenceCache {
 
     fn shard(&self, id: ObjectId) -> MutexGuard<'_, Shard> {
         let mut shard = lock(&self.shards[id.shard()]);
-        // Entries expire by the monotonic clock, which does not count a suspend.
+        // Entries expire by the monotonic clock, which does not count a suspend. After one they
+        // could outlive their objects, so all are dropped.
         if shard.created.has_jumped() {
             *shard = Shard::default();
         }

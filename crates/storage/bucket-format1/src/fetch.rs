@@ -111,7 +111,7 @@ impl RangeDownload {
         }
     }
 
-    /// Requests a range. Without memory in `memory`, it first waits for some.
+    /// Requests a range. If `memory` is `None`, it first waits for a reservation.
     fn fetch(
         &self,
         range: Range<u64>,

@@ -25,11 +25,13 @@ pub struct Format1 {
     pub(crate) existence: ExistenceCache,
     pub(crate) writes: MergedWrites,
     pub(crate) budget: Arc<BufferBudget>,
+    /// Whether the server supports conditional writes.
     pub(crate) honours_conditions: bool,
     pub(crate) format: Arc<FormatWatch>,
     pub(crate) group: TaskGroup,
     registry: Arc<ExpiryRegistry>,
-    /// Empty if no node can delete an object that this node reports as present.
+    /// The expiry and renewal tasks. Unset if no node can delete an object that this node reports
+    /// as present.
     lifetime: OnceLock<Arc<Lifetime>>,
 }
 

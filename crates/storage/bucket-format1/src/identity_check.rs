@@ -10,8 +10,8 @@ use bbb_store::{Error, Result};
 use crate::format1::Format1;
 
 impl Format1 {
-    /// Call before reporting a miss. After an upgrade, the caller has to restore a lost version
-    /// object.
+    /// Call before reporting a miss. Once the bucket is upgraded to format 2, a lost version object
+    /// is no error here, because `bbb-bucket` then restores it.
     pub(crate) async fn confirm_miss(&self) -> Result<()> {
         if self.format.has_version().await? || self.format.known() == Format::Two {
             return Ok(());

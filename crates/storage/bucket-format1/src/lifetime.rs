@@ -32,7 +32,7 @@
 //! announces its keys, checks them only during a short window, and keeps them listed until the
 //! server has answered the delete ([`deletions`]). For a listed key, nodes delay acknowledgements
 //! and existence checks until the delete has ended, then check the object. This holds for any
-//! number of collectors; the lease only saves requests.
+//! number of collectors; the lease that elects one of them only saves requests.
 //!
 //! # Nodes with different values of E
 //! Each node renews by its own E, and objects die by the longest E in the [`ExpiryRegistry`].
@@ -95,7 +95,7 @@ pub(crate) enum ReadVerdict {
     Dead,
 }
 
-/// A write in progress, with the deletion schedule at its start.
+/// A write in progress, with the collectors' pending deletes as known at its start.
 #[derive(Debug)]
 #[must_use = "a write must finish before it is acknowledged"]
 pub(crate) struct PendingWrite {

@@ -1,4 +1,5 @@
-//! Finds blobs whose object answers HEAD but has lost its body, and quarantines them.
+//! Finds blobs whose object answers HEAD but has lost its body, and moves them aside
+//! (`quarantine.rs`) so that clients upload them again.
 //!
 //! Ceph 19.2.1 leaves a large object in that state after a copy onto itself. Existence checks would
 //! report the blob present for ever, and uploads of it would be skipped.

@@ -29,7 +29,8 @@ impl Format1 {
         lifetime.end_write(kind, key, begun).await
     }
 
-    /// Writes a whole object, together with concurrent writes of the same key.
+    /// Writes a whole object, sharing one request with this node's concurrent writes of the same
+    /// key.
     pub(super) async fn put(
         &self,
         kind: ObjectKind,
@@ -47,7 +48,8 @@ impl Format1 {
         key: &Path,
         object: PutPayload,
     ) -> Result<(), Failure> {
-        // A collector does not delete the new object again once its deletion window is over.
+        // The confirmation waits until the pending delete has ended, so the second write normally
+        // stays.
         for _ in 0..MAX_WRITES {
             let put = async {
                 // All objects of a blob are equivalent, so another node's write may stand for this

@@ -38,7 +38,7 @@ use super::{
 const MAX_INLINE_BYTES: u64 = 128 << 10;
 
 /// How often an object may be replaced during one read.
-const MAX_CHANGES: u32 = 8;
+const MAX_REWRITES_PER_READ: u32 = 8;
 
 /// A blob and its key in the bucket.
 #[derive(Clone, Debug)]
@@ -380,7 +380,8 @@ impl BigBlobReader {
 
     async fn resume_after_rewrite(&mut self) -> Result<()> {
         self.changes += 1;
-        if self.changes > MAX_CHANGES || self.output_encoding == Encoding::Zstd {
+        // The new object may have other zstd frames, which cannot continue those already returned.
+        if self.changes > MAX_REWRITES_PER_READ || self.output_encoding == Encoding::Zstd {
             return Err(self.changed());
         }
         let at = self.decoder().verified_end();

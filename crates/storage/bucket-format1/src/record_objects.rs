@@ -57,7 +57,8 @@ impl RecordObjects {
         self.bucket.keys.entry(kind, &self.instance, digest)
     }
 
-    /// Reads a record, and renews it if it is aging. An expired record is a miss.
+    /// Reads a record, and renews it if half of its lifetime has passed. An expired record is a
+    /// miss.
     pub async fn read(
         &self,
         kind: ObjectKind,

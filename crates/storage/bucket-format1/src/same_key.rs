@@ -51,8 +51,8 @@ impl MergedWrites {
     /// Has `send` write `object`, unless another call makes that unnecessary.
     ///
     /// All objects of a blob are equal, so any write that succeeds serves all waiting callers. Of
-    /// the results that wait, only the last is sent. No reader can tell that from sending them one
-    /// after the other.
+    /// several waiting writes of a record, only the last is sent, since it would overwrite the
+    /// others anyway.
     pub(super) async fn write<F: Future<Output = Result<(), Failure>>>(
         &self,
         kind: ObjectKind,

@@ -59,7 +59,8 @@ impl BlobObject {
         let is_stored = if is_small {
             self.bucket.existence.is_known(self.id)
         } else {
-            // For a big blob, two small requests are cheaper than a duplicate upload.
+            // For a big blob, two small requests are cheaper than a duplicate upload. The second
+            // detects an object that answers HEAD but has lost its body.
             self.bucket.exists(self.key.clone(), self.id).await?
                 && !self.is_last_byte_missing().await
         };

@@ -1,10 +1,11 @@
 //! The garbage collector of format 1: a background task that deletes expired objects.
 //!
-//! One node at a time lists the bucket, in rounds whose length follows from `--expire_after`. A
-//! round visits the 256 shards (by the first byte of the hash) in groups. Live objects cost only
-//! the listing, at a thousand per request. Expired objects are checked again right before their
-//! deletion, within a deletion window (see the parent module). Progress is stored in the bucket, so
-//! that another node can resume the round.
+//! One node at a time, which holds the [`CollectorLease`], lists the bucket, in rounds whose length
+//! follows from `--expire_after`. A round visits the 256 shards (by the first byte of the hash) in
+//! groups. Live objects cost only the listing, at a thousand per request. Expired objects are
+//! checked again right before their deletion, within a short deletion window at a fixed time. Their
+//! keys are announced beforehand, so that nodes can detect a delete that races with a write
+//! (`deletions.rs`). Progress is stored in the bucket, so that another node can resume the round.
 //!
 //! `object_store` cannot list incomplete multipart uploads. A lifecycle rule on the bucket has to
 //! remove them.
@@ -34,8 +35,8 @@ use uuid::Uuid;
 
 use super::{
     context::Context,
-    deletions::MAX_LISTED,
-    lease::{LEASE_INTERVAL, Lease},
+    deletions::MAX_KEYS_PER_LIST,
+    lease::{CollectorLease, LEASE_RENEWAL_INTERVAL},
     window::DeletionWindow,
 };
 
@@ -54,7 +55,7 @@ const CONCURRENT_CHECKS: usize = 64;
 const DELETE_TIME: Duration = Duration::from_secs(4);
 
 /// How often an announcement may miss its deadline before the sweep fails.
-const MAX_PUBLISHES: usize = 3;
+const MAX_ANNOUNCE_ATTEMPTS: usize = 3;
 
 /// The read limit for the progress object.
 const MAX_PROGRESS_BYTES: u64 = 256;
@@ -109,7 +110,7 @@ type Candidate = (ObjectKind, Path);
 #[derive(Debug)]
 pub(super) struct Collector {
     context: Arc<Context>,
-    lease: Lease,
+    lease: CollectorLease,
     progress_key: Path,
     tasks: TaskGroup,
 }
@@ -117,7 +118,8 @@ pub(super) struct Collector {
 impl Collector {
     /// The lease uses conditional writes if the bucket honours them.
     pub(super) fn new(context: Arc<Context>, honours_conditions: bool, tasks: &TaskGroup) -> Self {
-        let lease = Lease::new(Arc::clone(&context.store), &context.keys, honours_conditions);
+        let lease =
+            CollectorLease::new(Arc::clone(&context.store), &context.keys, honours_conditions);
         let progress_key = context.keys.meta("collector");
         Self { context, lease, progress_key, tasks: tasks.clone() }
     }
@@ -148,7 +150,7 @@ impl Collector {
         }
         self.context.clock.check().await?;
         if !self.lease.acquire_or_renew(self.context.clock.now()).await? {
-            return Ok(LEASE_INTERVAL);
+            return Ok(LEASE_RENEWAL_INTERVAL);
         }
         let now = self.context.clock.now();
         let round = policy.round();
@@ -157,7 +159,7 @@ impl Collector {
         if let Ok(wait) = progress.due(round).duration_since(now)
             && !wait.is_zero()
         {
-            return Ok(wait.min(LEASE_INTERVAL));
+            return Ok(wait.min(LEASE_RENEWAL_INTERVAL));
         }
         // A failed group waits for the next round, so that one bad shard does not block the others.
         if let Err(error) = self.sweep(progress.group).await {
@@ -188,7 +190,7 @@ impl Collector {
     /// Deletes the expired objects in one group of shards.
     async fn sweep(&mut self, group: u16) -> Result<(), Failure> {
         let listed = list_group(&self.context, group);
-        let mut candidates = std::pin::pin!(listed.try_chunks(MAX_LISTED));
+        let mut candidates = std::pin::pin!(listed.try_chunks(MAX_KEYS_PER_LIST));
         while let Some(batch) = candidates.next().await {
             self.delete(batch.map_err(|error| error.1)?).await?;
         }
@@ -216,10 +218,10 @@ impl Collector {
     async fn announce(&self, candidates: &[Candidate]) -> Result<(DeletionWindow, Path), Failure> {
         let Context { clock, deletions, store, .. } = &*self.context;
         let keys: Vec<_> = candidates.iter().map(|(_, key)| key.clone()).collect();
-        for _ in 0..MAX_PUBLISHES {
+        for _ in 0..MAX_ANNOUNCE_ATTEMPTS {
             clock.measure().await?;
             let window = DeletionWindow::next_announceable(clock.now());
-            let list = deletions.list_key(ANNOUNCED, window, self.lease.holder());
+            let list = deletions.list_key(ANNOUNCED, window, self.lease.node_id());
             deletions.publish(&list, &keys).await?;
             clock.check().await?;
             if clock.now() <= window.announce_deadline() {
@@ -301,8 +303,8 @@ async fn delete_page(
     let list = deletions.list_key(IN_FLIGHT, window, &Uuid::new_v4().simple().to_string());
     let may_delete = async {
         deletions.publish(&list, &keys).await?;
-        // A starting node registers and then reads the lists. So it sees this list, or this check
-        // sees the node.
+        // A starting node registers its `--expire_after`, which may be longer, and then reads the
+        // lists. So it sees this list, or this check sees the node.
         let policy = registry.refresh().await?;
         // The same holds for an upgrade, which must not import an object that is about to be
         // deleted.

@@ -6,7 +6,7 @@
 //! kinds of lists of key hashes:
 //!
 //! - `meta/doomed/WINDOW/HOLDER` announces, a minute ahead, the keys that it may delete in a
-//!   window.
+//!   window. `HOLDER` is the collector's ID.
 //! - `meta/deleting/WINDOW/ID` names the keys of deletes in flight. It is written inside the window
 //!   before the deletes are sent, and removed when the server has answered them. Without an answer
 //!   it counts for [`MAX_DELETE_DELAY`].
@@ -41,7 +41,7 @@ use super::window::DeletionWindow;
 use crate::existence_cache::ObjectId;
 
 /// How many keys a list holds.
-pub(super) const MAX_LISTED: usize = 16_384;
+pub(super) const MAX_KEYS_PER_LIST: usize = 16_384;
 
 /// How often the lists are read while deletes are in flight, and after a failure.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -67,7 +67,8 @@ impl DeletionSchedule {
         let first_unknown = if self.announced.is_some() { self.window.next() } else { self.window };
         self.in_flight.contains(&id)
             || is_announced && self.window.earliest_delete() <= now
-            // The collector's last check sees every write that ended before the window.
+            // An unknown window may delete any key, except one written before it: the collector's
+            // last check sees that write.
             || first_unknown.earliest_delete() <= written
             || self.is_from_the_future(now)
     }
@@ -100,7 +101,7 @@ pub(super) struct Deletions {
     schedule: watch::Sender<Arc<DeletionSchedule>>,
     /// Recent schedules, each with the time at which it was replaced.
     replaced: Mutex<VecDeque<(Arc<DeletionSchedule>, SystemTime)>>,
-    /// Wakes the reader, whose timer is late after a suspend.
+    /// Wakes the task that reads the lists, whose timer is late after a suspend.
     wake_reader: Notify,
 }
 
@@ -202,8 +203,8 @@ impl Deletions {
         if window.read_from() <= now {
             announced = Some(self.read(self.window_folder(ANNOUNCED, window)).await?);
         }
-        // In this order: a collector removes its announcement even while its deletes are
-        // unanswered.
+        // Read the in-flight lists second. A collector removes its announcement even while its
+        // deletes are unanswered, so the other order could miss a key in both.
         let in_flight = self.read(self.keys.meta(IN_FLIGHT)).await?;
         let old = self.schedule();
         if old.window != DeletionWindow::FIRST {
@@ -213,11 +214,11 @@ impl Deletions {
         Ok(())
     }
 
-    /// Reads the lists in a folder that still count.
+    /// Reads the lists in a folder that are younger than [`MAX_DELETE_DELAY`].
     async fn read(&self, folder: Path) -> Result<HashSet<ObjectId>, Failure> {
         let mut lists: Vec<_> = self.store.list(folder).try_collect().await?;
         lists.retain(|list| self.clock.age(list.last_modified.into()) < MAX_DELETE_DELAY);
-        let limit_bytes = (MAX_LISTED * ObjectId::LEN) as u64;
+        let limit_bytes = (MAX_KEYS_PER_LIST * ObjectId::LEN) as u64;
         let mut ids = HashSet::new();
         for list in lists {
             match self.store.get(&list.location, ReadRange::All, limit_bytes, None).await {

@@ -24,32 +24,33 @@ const MAX_BYTES: u64 = 256;
 pub(super) const LEASE_TTL: Duration = Duration::from_secs(20 * 60);
 
 /// How often the holder renews the lease.
-pub(super) const LEASE_INTERVAL: Duration = LEASE_TTL.checked_div(4).expect("four is not zero");
+pub(super) const LEASE_RENEWAL_INTERVAL: Duration =
+    LEASE_TTL.checked_div(4).expect("four is not zero");
 
 /// How long to wait for others that write the lease at the same time.
 const CONTENTION_WAIT: Duration = Duration::from_secs(3);
 
 /// The lease, as one node sees it.
 #[derive(Debug)]
-pub(super) struct Lease {
+pub(super) struct CollectorLease {
     store: Arc<BucketClient>,
     key: Path,
     /// This node's ID in the lease.
-    holder: String,
+    node_id: String,
     /// Whether conditional writes work.
     has_conditional_writes: bool,
     /// When this node last wrote the lease; `None` if it does not hold it.
     held_since: Option<Instant>,
 }
 
-impl Lease {
+impl CollectorLease {
     pub(super) fn new(
         store: Arc<BucketClient>,
         keys: &ObjectKeys,
         has_conditional_writes: bool,
     ) -> Self {
-        let holder = uuid::Uuid::new_v4().simple().to_string();
-        Self { store, key: keys.meta("lease"), holder, has_conditional_writes, held_since: None }
+        let node_id = uuid::Uuid::new_v4().simple().to_string();
+        Self { store, key: keys.meta("lease"), node_id, has_conditional_writes, held_since: None }
     }
 
     /// Acquires or renews the lease as needed, and returns whether this node holds it. `now` is the
@@ -58,34 +59,34 @@ impl Lease {
     /// # Errors
     /// If a bucket request fails.
     pub(super) async fn acquire_or_renew(&mut self, now: SystemTime) -> Result<bool, Failure> {
-        if self.held_since.is_some_and(|since| since.elapsed() < LEASE_INTERVAL) {
+        if self.held_since.is_some_and(|since| since.elapsed() < LEASE_RENEWAL_INTERVAL) {
             return Ok(true);
         }
         self.held_since = None;
-        let (version, ours) = match self.store.get(&self.key, ReadRange::All, MAX_BYTES, None).await
-        {
-            Err(Failure::Missing) => (None, false),
-            Err(failure) => return Err(failure),
-            Ok(found) => {
-                let ours = found.bytes == self.holder.as_bytes();
-                let silent = now.duration_since(found.meta.last_modified.into());
-                if !ours && silent.unwrap_or_default() < LEASE_TTL {
-                    return Ok(false);
+        let (version, is_ours) =
+            match self.store.get(&self.key, ReadRange::All, MAX_BYTES, None).await {
+                Err(Failure::Missing) => (None, false),
+                Err(failure) => return Err(failure),
+                Ok(found) => {
+                    let is_ours = found.bytes == self.node_id.as_bytes();
+                    let silent = now.duration_since(found.meta.last_modified.into());
+                    if !is_ours && silent.unwrap_or_default() < LEASE_TTL {
+                        return Ok(false);
+                    }
+                    let version =
+                        UpdateVersion { e_tag: found.meta.e_tag, version: found.meta.version };
+                    (Some(version), is_ours)
                 }
-                let version =
-                    UpdateVersion { e_tag: found.meta.e_tag, version: found.meta.version };
-                (Some(version), ours)
-            }
-        };
-        if self.write(version, ours).await? {
+            };
+        if self.write(version, is_ours).await? {
             self.held_since = Some(Instant::now());
         }
         Ok(self.held_since.is_some())
     }
 
     /// This node's ID in the lease.
-    pub(super) fn holder(&self) -> &str {
-        &self.holder
+    pub(super) fn node_id(&self) -> &str {
+        &self.node_id
     }
 
     /// Lets another node take over at once.
@@ -98,8 +99,13 @@ impl Lease {
     }
 
     /// Writes this node as the holder, and returns whether it holds the lease then. `version` is
-    /// that of the object that was read, if there was one, and `ours` whether it named this node.
-    async fn write(&mut self, version: Option<UpdateVersion>, ours: bool) -> Result<bool, Failure> {
+    /// that of the object that was read, if there was one, and `is_ours` whether it named this
+    /// node.
+    async fn write(
+        &mut self,
+        version: Option<UpdateVersion>,
+        is_ours: bool,
+    ) -> Result<bool, Failure> {
         if self.has_conditional_writes {
             let written = match version {
                 None => self.store.create(&self.key, self.payload()).await,
@@ -114,15 +120,15 @@ impl Lease {
             }
         }
         self.store.put(&self.key, self.payload()).await?;
-        if ours {
+        if is_ours {
             return Ok(true);
         }
         time::sleep(CONTENTION_WAIT).await;
         let found = self.store.get(&self.key, ReadRange::All, MAX_BYTES, None).await?;
-        Ok(found.bytes == self.holder.as_bytes())
+        Ok(found.bytes == self.node_id.as_bytes())
     }
 
     fn payload(&self) -> PutPayload {
-        self.holder.clone().into()
+        self.node_id.clone().into()
     }
 }

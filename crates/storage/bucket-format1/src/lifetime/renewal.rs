@@ -47,9 +47,9 @@ const MAX_PARTS: u64 = 10_000;
 /// limit.
 const MAX_COPY_BYTES: u64 = 1 << 30;
 
-/// Larger objects are never copied onto themselves. Ceph keeps the bytes beyond this size apart,
-/// and its release 19.2.1 deletes them some time after such a copy, so no check after the copy
-/// would notice.
+/// Larger objects are never copied onto themselves. Ceph stores the bytes beyond this size
+/// separately, and its release 19.2.1 deletes them some time after such a copy, so no check after
+/// the copy would notice.
 const MAX_SELF_COPY_BYTES: u64 = 4 << 20;
 
 /// The renewal methods, cheapest first.

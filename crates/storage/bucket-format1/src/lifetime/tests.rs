@@ -33,7 +33,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     Lifetime, ReadVerdict,
-    lease::{LEASE_TTL, Lease},
+    lease::{CollectorLease, LEASE_TTL},
     renewal::Renewer,
     window::DeletionWindow,
 };
@@ -228,7 +228,7 @@ async fn files_are_renewed_in_place() {
 async fn lease_is_exclusive_until_it_expires_or_is_released() {
     for ignores_conditions in [false, true] {
         let store = simulated(Quirks { ignores_conditions, ..Quirks::default() });
-        let lease = || Lease::new(bucket(objects(&store)), &keys(), !ignores_conditions);
+        let lease = || CollectorLease::new(bucket(objects(&store)), &keys(), !ignores_conditions);
         let mut one = lease();
         let mut two = lease();
         let now = || store.now();
