@@ -24,7 +24,7 @@ use tokio::{
 use crate::{clock_jump::ClockPair, keys::ObjectKeys};
 
 /// The content of the object that is written to get a timestamp.
-const PROBE_CONTENT: &str = "what time is it?";
+const TIMESTAMP_OBJECT_CONTENT: &str = "what time is it?";
 
 /// How long a reading is used.
 const READING_TTL: Duration = Duration::from_secs(10 * 60);
@@ -125,18 +125,23 @@ impl ServerClock {
         Ok(is_precise)
     }
 
-    /// A full server states its time in its refusal. A full folder does not, so the machine's clock
-    /// has to do.
+    /// Writes `key` and returns its timestamp. If the bucket is full, uses the `Date` header of the
+    /// refusal. A `file://` bucket has no such header, so the current estimate is kept.
     async fn server_time(&self, key: &Path) -> Result<SystemTime, Failure> {
         let refused_at = OnceLock::new();
         let put = || async {
-            self.store.objects.store.put(key, PROBE_CONTENT.into()).await.inspect_err(|error| {
-                if ErrorClass::of(error) == ErrorClass::Full {
-                    refused_at.get_or_init(|| cause::<ServerFault>(error).and_then(|it| it.date));
-                }
-            })
+            self.store.objects.store.put(key, TIMESTAMP_OBJECT_CONTENT.into()).await.inspect_err(
+                |error| {
+                    if ErrorClass::of(error) == ErrorClass::Full {
+                        refused_at
+                            .get_or_init(|| cause::<ServerFault>(error).and_then(|it| it.date));
+                    }
+                },
+            )
         };
-        match unless_full(self.store.upload(Request::Put, PROBE_CONTENT.len() as u64, put).await)? {
+        match unless_full(
+            self.store.upload(Request::Put, TIMESTAMP_OBJECT_CONTENT.len() as u64, put).await,
+        )? {
             Some(_) => Ok(self.store.head(key).await?.last_modified.into()),
             None => Ok(refused_at.into_inner().flatten().unwrap_or_else(|| self.now())),
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 pub struct Damage(pub String);
 
 impl Damage {
-    /// `what` continues a sentence about the object.
+    /// `what` is a predicate whose subject is the object, such as "is too short".
     pub fn new(what: impl Into<String>) -> Self {
         Self(what.into())
     }

@@ -91,7 +91,8 @@ impl Version {
 #[derive(Debug)]
 pub struct FormatWatch {
     store: Arc<BucketClient>,
-    /// `None` if the bucket was not probed, so that it may have no version object.
+    /// The key of the version object. `None` if the bucket was opened without the startup check
+    /// that writes it; it is then never read.
     key: Option<Path>,
     state: Mutex<KnownFormat>,
     reads: SingleFlight<(), Result<bool, Failure>>,
@@ -105,7 +106,7 @@ struct KnownFormat {
 }
 
 impl FormatWatch {
-    /// Follows the version object below `keys`. Without them, the format stays as it is.
+    /// Follows the version object below `keys`. With `None`, the format is fixed at `format`.
     pub fn new(store: &Arc<BucketClient>, keys: Option<&ObjectKeys>, format: Format) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(store),
@@ -120,7 +121,8 @@ impl FormatWatch {
         lock(&self.state).format
     }
 
-    /// Reads the version object if the lease has run out. Returns whether the object exists.
+    /// Reads the version object if the last read is older than [`LEASE`], or an upgrade is in
+    /// progress. Returns whether the object exists.
     pub async fn confirm(self: &Arc<Self>) -> Result<bool, Failure> {
         let KnownFormat { format, seen } = *lock(&self.state);
         if format == Format::Upgrading {
@@ -133,7 +135,7 @@ impl FormatWatch {
         self.reads.join_or_start((), async move { watch.read().await }).0.await
     }
 
-    /// Like [`Self::confirm`], with the error of a store.
+    /// Like [`Self::confirm`], but returns a `bbb_store` error.
     pub async fn has_version(self: &Arc<Self>) -> bbb_store::Result<bool> {
         self.confirm().await.map_err(|failure| {
             Error::unavailable(format!("reading meta/{VERSION_NAME}"), io::Error::other(failure))

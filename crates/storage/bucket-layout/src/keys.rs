@@ -25,7 +25,8 @@ const ESCAPE: char = '!';
 /// The folder of log journals, below `meta`.
 pub const JOURNAL: &str = "journal";
 
-/// The folder of announced deletes, below `meta`.
+/// The folder, below `meta`, where format 1's garbage collector lists the keys that it is about to
+/// delete.
 pub const ANNOUNCED: &str = "doomed";
 
 /// The folder of the lists of deletes in flight, below `meta`.

@@ -1,5 +1,6 @@
-//! Deletes old temporary objects below `meta`: probes, deletion lists, temporary copies,
-//! quarantined objects and log journals. The garbage collection of both formats calls it.
+//! Deletes old temporary objects below `meta`: test objects from startup checks and clock readings
+//! (`probe`), format 1's lists of pending deletes, temporary copies, damaged objects (`quarantine`)
+//! and log journals. The garbage collection of both formats calls it.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -14,13 +15,13 @@ use super::{
 use crate::keys::{JOURNAL, ObjectKeys, ObjectKind};
 
 /// The most objects deleted per folder and call.
-const MAX_DROPPED: usize = 32 * LIST_PAGE;
+const MAX_DELETED_PER_FOLDER: usize = 32 * LIST_PAGE;
 
 /// The age at which a temporary object counts as abandoned.
 const TEMPORARY_TTL: Duration = Duration::from_secs(3600);
 
 /// Without `--expire_after`, the age at which the log journals of dead nodes and stopped commands
-/// are deleted. No size limit counts them.
+/// are deleted. `--bucket_size` does not count them, so nothing else would remove them.
 const JOURNAL_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Deletes the objects that are older than their folder's TTL. Failures are left to the next call.
@@ -44,7 +45,7 @@ pub async fn delete_leftovers(
             let is_old = clock.age(meta.last_modified.into()) > ttl;
             ready(Ok(is_old.then_some(meta.location)))
         });
-        if let Ok(old) = old.take(MAX_DROPPED).try_collect::<Vec<_>>().await {
+        if let Ok(old) = old.take(MAX_DELETED_PER_FOLDER).try_collect::<Vec<_>>().await {
             store.delete_all(&old).await;
         }
     }

@@ -16,8 +16,8 @@ pub const MIN_EXPIRE_AFTER: Duration = Duration::from_secs(60);
 /// of `Last-Modified`, the round trip of a measurement and the drift until the next one.
 pub const CLOCK_ERROR: Duration = Duration::from_secs(4);
 
-// A quarter of the lifetime must cover the error of two clocks and the time for which trees reuse
-// an answer.
+// A quarter of the lifetime must cover the error of two clocks and the time for which checks of
+// directory trees cache that a blob is present.
 const _: () = assert!(
     bbb_store::PRESENCE_TTL.as_secs() + 2 * CLOCK_ERROR.as_secs() < MIN_EXPIRE_AFTER.as_secs() / 4,
     "the guaranteed lifetime must cover cached existence answers"
@@ -31,8 +31,8 @@ const MIN_MARGIN: Duration = Duration::from_secs(5 * 60);
 /// was deleted by hand or quarantined.
 const MAX_EXISTENCE_TTL: Duration = Duration::from_secs(3600);
 
-/// The lifetime of a node without `--expire_after`: longer than any age, and safe to calculate
-/// with.
+/// The object lifetime on a node without `--expire_after`: longer than any age, and safe to
+/// calculate with.
 pub(super) const NEVER: Duration = Duration::from_secs(1 << 40);
 
 /// How long an unanswered delete is assumed to be able to take effect.
@@ -73,7 +73,7 @@ impl ExpiryPolicy {
     /// The policy of a node without `--expire_after`.
     pub const KEEP_ALL: Self = Self { expire_after: NEVER, longest: NEVER };
 
-    /// The policy of a node that is alone.
+    /// The policy from this node's value only, before the other nodes' values are known.
     pub fn new(expire_after: Duration) -> Result<Self, TooShort> {
         if expire_after < MIN_EXPIRE_AFTER {
             return Err(TooShort(expire_after));

@@ -3,7 +3,7 @@
 //!
 //! Each value is one object, `meta/expiry/SECONDS` or `meta/expiry/never`, which every node with
 //! that value rewrites as a heartbeat. Objects expire by the longest value that still counts. A
-//! value keeps counting after its last node has gone, because running builds rely on that node's
+//! value stays in force after its last node has gone, because running builds rely on that node's
 //! answers.
 
 use std::{
@@ -102,11 +102,12 @@ impl ExpiryRegistry {
         }
         let number = self.last_begun.fetch_add(1, SeqCst) + 1;
         let others = self.others().await?;
-        // A value whose nodes are gone counts for this node's guaranteed lifetime, not for theirs.
-        let counting = others
+        // After its heartbeats stop, a value stays in force for half of this node's
+        // `--expire_after`. Half of the value itself would keep `never` in force for ever.
+        let still_in_force = others
             .iter()
             .filter(|other| other.silent_for < HEARTBEAT_TTL + before.guaranteed_lifetime());
-        let policy = before.among(counting.map(|other| other.expire_after));
+        let policy = before.among(still_in_force.map(|other| other.expire_after));
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
         self.last_succeeded.store(number, SeqCst);
         if policy != before {
@@ -119,8 +120,8 @@ impl ExpiryRegistry {
         Ok(policy)
     }
 
-    /// The value that was registered last, or zero. `bucket check` and `bucket upgrade` use it,
-    /// because they have no value of their own.
+    /// The value that was registered last, or zero if there is none. `bucket check` and
+    /// `bucket upgrade` use it, because they have no value of their own.
     pub async fn latest(&self) -> Result<Duration, Failure> {
         let listed: Vec<_> = self.store.list(self.folder.clone()).try_collect().await?;
         let latest = listed.iter().max_by_key(|meta| meta.last_modified);
@@ -131,7 +132,8 @@ impl ExpiryRegistry {
         self.store.put_shared(&self.own_key, "in use\n".into()).await
     }
 
-    /// Silence is measured against this node's own heartbeat, so no local clock is involved.
+    /// Lists the other values. The time since their last heartbeat is measured against this node's
+    /// own heartbeat, so no local clock is involved.
     async fn others(&self) -> Result<Vec<Registered>, Failure> {
         let listed: Vec<_> = self.store.list(self.folder.clone()).try_collect().await?;
         let own = listed.iter().find(|meta| meta.location == self.own_key);

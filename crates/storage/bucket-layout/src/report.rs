@@ -28,7 +28,7 @@ pub enum MaintenanceProgress {
 pub struct CheckReport {
     /// How many packs and objects of format 1 were read.
     pub objects: u64,
-    /// Their size.
+    /// Their total size.
     pub bytes: u64,
     /// How many blobs, chunks and records the index lists.
     pub entries: u64,
