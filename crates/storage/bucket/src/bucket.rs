@@ -34,9 +34,9 @@ pub struct Bucket {
     pub(super) format1: Arc<Format1>,
     /// Format 2. It is started when it is first used.
     pub(super) packs: Packs,
-    /// Wakes the task that restores this node's marker object, when a peer is about to look for the
-    /// marker.
-    pub(super) mark_wanted: tokio::sync::Notify,
+    /// Wakes the task that restores this node's marker object (`marks.rs`). Peers look for that
+    /// object to confirm that they use the same bucket.
+    pub(super) own_mark_check: tokio::sync::Notify,
     pub(super) group: TaskGroup,
 }
 
@@ -74,6 +74,8 @@ impl Bucket {
     pub fn guaranteed_lifetime(&self) -> Option<Duration> {
         let by_age =
             self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime());
+        // Past evictions show that another node has `--bucket_size`, which shortens the guarantee
+        // too.
         let is_limited = self.settings.limit_bytes.is_some() || self.packs.has_evicted();
         by_age.into_iter().chain(is_limited.then_some(GUARANTEED_LIFETIME_WITH_LIMIT)).min()
     }

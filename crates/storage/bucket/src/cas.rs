@@ -23,6 +23,7 @@ use super::Bucket;
 pub(super) struct BucketCas {
     bucket: Arc<Bucket>,
     instance: InstanceName,
+    /// The existence checks of format 1.
     objects: HeadExistence,
 }
 
@@ -65,6 +66,8 @@ impl Cas for BucketCas {
         if digest.size_bytes() == 0 {
             return Err(Error::Missing(digest));
         }
+        // `packs()` is `None` in format 1. `confirm_miss` refreshes the format, and fails if the
+        // bucket itself is gone.
         if self.bucket.packs().is_none() {
             match self.object(digest).read(wanted).await {
                 Err(Error::Missing(_)) => self.bucket.confirm_miss().await?,
@@ -74,6 +77,7 @@ impl Cas for BucketCas {
         let packs = self.bucket.packs().ok_or(Error::Missing(digest))?;
         let entry = match packs.get(&self.instance, digest, wanted).await? {
             ReadOutcome::Packed(blob) => return Ok(blob),
+            // The blob predates the upgrade, and is still an object of format 1.
             ReadOutcome::Loose(entry) => entry,
         };
         let read = self.object(digest).read(wanted).await;
@@ -109,6 +113,7 @@ impl Existence for BucketCas {
             Some(packs) => packs,
             None => {
                 let missing = self.objects.find_missing(digests).await?;
+                // The lookup may have revealed an upgrade. The index then decides.
                 let Some(packs) = self.bucket.packs() else { return Ok(missing) };
                 packs
             }

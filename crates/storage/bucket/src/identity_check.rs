@@ -3,8 +3,8 @@
 //! An unmounted folder looks like an empty bucket, and so does a deleted bucket in the answer to a
 //! HEAD. Clients would rebuild and upload everything. Reads and existence checks therefore report a
 //! miss only if the version object was seen recently: `meta/version`, which a starting node writes
-//! if it is missing. In format 2 a running node does so too: a bucket that takes the write exists,
-//! and has been emptied.
+//! if it is missing. In format 2 a running node rewrites it too. If that write succeeds, the bucket
+//! still exists and was only emptied, so the miss is real.
 
 use std::{io, time::Duration};
 

@@ -34,7 +34,8 @@ impl Bucket {
         self.packs.set_announcer(announcer);
     }
 
-    /// The end of this node's written packs, if it can write packs.
+    /// This node's series and the number of its next pack. `None` while it has no series, as in
+    /// format 1.
     pub fn position(&self) -> Option<SeriesPosition> {
         self.packs.position()
     }
@@ -77,6 +78,7 @@ impl Bucket {
         (self.format() == Format::Two).then(|| self.started_packs())
     }
 
+    /// The packs, whatever the format. Starts their background tasks on the first call.
     pub(crate) fn started_packs(&self) -> &Packs {
         let format = Arc::clone(&self.format);
         self.packs.start(move || format.known());
@@ -93,7 +95,8 @@ impl Bucket {
     }
 
     /// Call after writing or deleting an object of format 1. If an upgrade has begun, records the
-    /// change in the index.
+    /// change in the index, because the upgrade's listing may miss it. `exists` is false after a
+    /// delete.
     pub(crate) async fn index_loose_object(
         &self,
         kind: ObjectKind,

@@ -1,8 +1,8 @@
 //! Tries each kind of request on a bucket and measures it, for `buildbuildbuild doctor`.
 //!
-//! Unlike [`Bucket::open`](super::Bucket::open), an inspection goes on after a refusal, and
-//! registers nothing. It writes two objects below `meta/probe` and deletes them; without the
-//! permission to delete, it leaves them to garbage collection.
+//! Unlike [`Bucket::open`](super::Bucket::open), an inspection goes on after a refusal, and leaves
+//! no trace of a node in the bucket. It writes two objects below `meta/probe` and deletes them;
+//! without the permission to delete, it leaves them to garbage collection.
 
 use std::{
     sync::Arc,
@@ -45,7 +45,8 @@ pub struct Inspection {
     pub latency: Option<Duration>,
     /// The speed of one upload and of one download, in bytes per second.
     pub throughput: Option<(f64, f64)>,
-    /// How far this machine's clock is ahead of the bucket's, in seconds; good to about one.
+    /// How far this machine's clock is ahead of the bucket's, in seconds; accurate to about a
+    /// second.
     pub clock_ahead_s: Option<f64>,
     /// Whether no node has used the bucket yet.
     pub is_new: bool,
@@ -109,7 +110,7 @@ impl Inspector {
                 return Err(BucketError::Version { location: self.location.clone(), found });
             }
             Ok(Version::Absent) => self.inspection.is_new = true,
-            // Either of two permissions may be missing. Later requests tell which.
+            // The permission to read or the one to list may be missing. Later requests tell which.
             Err(Failure::Refused(_)) => {}
             Err(failure) => return Err(BucketError::of(&self.location, "read", failure)),
         }
@@ -147,7 +148,8 @@ impl Inspector {
         Ok(true)
     }
 
-    /// Leaves out a figure whose requests fail. `slow_store` has the deadline for the large object.
+    /// Measures latency and throughput. A figure whose requests fail stays `None`. `slow_store` has
+    /// the deadline for the large object.
     async fn measure(&mut self, slow_store: &BucketClient, key: &Path) {
         let mut latencies = Vec::new();
         for _ in 0..LATENCY_SAMPLES {

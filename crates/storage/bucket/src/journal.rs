@@ -2,7 +2,7 @@
 //! survive the crash of a node.
 //!
 //! ```text
-//! <prefix>/v1/meta/journal/<node>/<moment>-<life>-<filter>     see `EntryName`
+//! <prefix>/v1/meta/journal/<node>/<time>-<random ID of the process>-<Bloom filter of its logs>
 //! ```
 //!
 //! A node writes at most one entry a second and deletes it when it is no longer needed. Garbage

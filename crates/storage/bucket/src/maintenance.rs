@@ -1,5 +1,5 @@
 //! The commands `bucket check` and `bucket upgrade`. They use the bucket directly, while nodes may
-//! run, and register no `--expire_after`.
+//! run. Unlike a node, they record no `--expire_after` there, so they do not affect expiry.
 //!
 //! # Why an upgrade loses nothing
 //! It first makes the format [`Format::Upgrading`], in which nodes add each of their writes to the
@@ -100,7 +100,7 @@ impl Maintenance {
     }
 
     /// Verifies every blob and record, and the index. With `repair`, rebuilds the index from the
-    /// data. A damaged object of format 1 is quarantined, as by any reader.
+    /// data. A damaged object of format 1 is moved to `meta/quarantine`, as on any other read.
     ///
     /// # Errors
     /// If requests fail. Damage is no error.
@@ -142,6 +142,7 @@ impl Maintenance {
             store.put_shared(&version, Format::Upgrading.text().into()).await?;
         }
         progress(MaintenanceProgress::Waiting);
+        // Nodes cache the format for `LEASE`. The extra fifth is a safety margin.
         time::sleep(LEASE + LEASE / 5).await;
         self.bucket.format1.wait_for_deletes().await?;
         packs.start(|| Format::Upgrading);

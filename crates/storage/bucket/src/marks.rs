@@ -38,7 +38,8 @@ const RESTORE_PAUSE: Duration = Duration::from_secs(5);
 /// The age at which a mark counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// The size of the mark of a release that reads only format 1.
+/// The size of the mark of a release that reads only format 1. Newer marks are longer, so a listing
+/// tells them apart.
 const OLD_MARK_BYTES: u64 = 32;
 
 /// The age at which a mark has missed its renewal.
@@ -88,7 +89,7 @@ impl Bucket {
         let mark = NodeMark(Uuid::new_v4());
         let written = unless_full(self.write_mark(mark).await);
         if written.map_err(|failure| unavailable("writing this node's mark", failure))?.is_none() {
-            self.mark_wanted.notify_one();
+            self.own_mark_check.notify_one();
         }
         group.spawn("mark", Arc::clone(self).maintain_mark(mark, group.stop()));
         Ok(mark)
@@ -99,8 +100,10 @@ impl Bucket {
     /// # Errors
     /// [`Error::Unavailable`] on any fault.
     pub async fn has_mark(self: &Arc<Self>, mark: NodeMark) -> Result<bool> {
+        // The peer will look for this node's mark too. In format 2, nodes keep running after the
+        // bucket was emptied, so the mark may need restoring.
         if self.packs().is_some() {
-            self.mark_wanted.notify_one();
+            self.own_mark_check.notify_one();
         }
         match self.store.head(&self.mark_key(mark)).await {
             Ok(_) => Ok(true),
@@ -118,13 +121,13 @@ impl Bucket {
     /// Writes the mark again if it is missing when this node meets a new peer. Never returns.
     async fn restore_mark(&self, mark: NodeMark) {
         loop {
-            self.mark_wanted.notified().await;
+            self.own_mark_check.notified().await;
             let restored = match self.store.head(&self.mark_key(mark)).await {
                 Err(Failure::Missing) => self.write_mark(mark).await,
                 found => found.map(drop),
             };
             if restored.is_err() {
-                self.mark_wanted.notify_one();
+                self.own_mark_check.notify_one();
             }
             sleep(RESTORE_PAUSE).await;
         }

@@ -21,7 +21,8 @@ use super::{
     probe::{self, ProbeResult},
 };
 
-/// The folders in which nodes write objects.
+/// The top-level folders in which nodes write objects. In a `file://` bucket, only these are
+/// cleared of partial uploads.
 const FOLDERS: [&str; 6] = ["v1", "v2", "insight", "cold-tools", "access", "scheduler"];
 
 /// The object, below `meta`, whose write shows whether the server is full.
@@ -71,7 +72,7 @@ impl Bucket {
         Ok(bucket)
     }
 
-    /// Creates a tier of format 1 from existing clients, without probing the bucket.
+    /// Creates a tier of format 1 from existing clients, without the startup check.
     pub fn over(
         objects: ObjectClients,
         settings: BucketSettings,
@@ -113,8 +114,9 @@ impl Bucket {
             && store.put(&version, Format::Two.text().into()).await.is_ok()
     }
 
-    /// Registers this node's `expire_after`. Then loads the index, or in format 1 starts tracking
-    /// ages and deletions if any node may delete objects.
+    /// Records this node's `expire_after` in the bucket, so that other nodes delete nothing sooner.
+    /// Then loads the index, or in format 1 starts tracking ages and deletions if any node may
+    /// delete objects.
     async fn start_format(&self) -> Result<(), Failure> {
         let may_others_delete = self.registry.register().await?;
         self.start_heartbeat();
@@ -132,7 +134,8 @@ impl Bucket {
         self.group.spawn("expiry heartbeat", Arc::clone(&self.registry).run(self.group.stop()));
     }
 
-    /// `probed` is the format that the version object states. Without it, the format is 1 for good.
+    /// Builds the handle without any request. `probed` is the format that `meta/version` states.
+    /// With `None`, the node uses format 1 and never looks for an upgrade.
     pub(super) fn assemble(
         objects: ObjectClients,
         settings: BucketSettings,
@@ -162,7 +165,7 @@ impl Bucket {
             packs: Packs::new(&store, &settings, &registry, &budget, group),
             registry,
             retention: Mutex::default(),
-            mark_wanted: tokio::sync::Notify::new(),
+            own_mark_check: tokio::sync::Notify::new(),
             honours_conditions,
             group: group.clone(),
             keys,

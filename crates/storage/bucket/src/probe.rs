@@ -87,7 +87,8 @@ impl Probe<'_> {
         }
     }
 
-    /// Returns whether the bucket honours conditions.
+    /// Writes, reads back and deletes a test object that holds the random `token`. Returns whether
+    /// conditional writes work.
     async fn try_writes(&self, key: &Path, token: &[u8]) -> Result<bool, BucketError> {
         let body = || PutPayload::from(token.to_vec());
         self.write(key, body()).await?;
@@ -115,6 +116,7 @@ impl Probe<'_> {
         written.map_err(|failure| self.error("write (s3:PutObject)", failure))
     }
 
+    /// Whether a create-if-absent write of the existing `key` is rejected, as it should be.
     async fn try_condition(&self, key: &Path, body: PutPayload) -> Result<bool, BucketError> {
         match self.store.create(key, body).await {
             Err(Failure::Conflict) => Ok(true),
@@ -128,6 +130,8 @@ impl Probe<'_> {
         }
     }
 
+    /// Reads the bucket's format. Without a version object, infers it from the contents, and sets
+    /// up an empty bucket in format 2.
     async fn format(&self) -> Result<Format, BucketError> {
         let key = self.keys.meta(VERSION_NAME);
         let version = Version::read(&self.store, &key).await;
@@ -159,13 +163,13 @@ impl Probe<'_> {
         self.write(&key, format.text().into()).await.map(|()| format)
     }
 
-    /// Whether a bucket without a version object is in use with format 1, by its objects or by old
-    /// members.
+    /// Whether a bucket without a version object is in use with format 1: it has such objects, or
+    /// nodes are running that read only that format.
     async fn has_format_1(&self) -> Result<bool, Failure> {
         if Packs::exists(&self.store, self.settings).await? {
             return Ok(false);
         }
-        // The keys of blobs and results sort before `meta`.
+        // The keys of blobs and results sort before `meta`, so the first page is enough.
         let mut listed = pin!(self.store.list(self.keys.folder()).take(LIST_PAGE));
         while let Some(meta) = listed.try_next().await? {
             if self.keys.parse(&meta.location).is_some() {

@@ -19,6 +19,7 @@ use super::Bucket;
 pub(super) struct BucketRecords {
     bucket: Arc<Bucket>,
     instance: InstanceName,
+    /// The records in format 1, which is in use while `bucket.packs()` is `None`.
     objects: RecordObjects,
 }
 
@@ -55,6 +56,8 @@ impl Records for BucketRecords {
             match found.map_err(|failure| failure.into_error("reading the result of", key))? {
                 None => None,
                 Some(ReadOutcome::Packed(message)) => Some(message),
+                // The record predates the upgrade, and is still an object of format 1. If that is
+                // gone but the bucket is not, its index entry is dropped.
                 Some(ReadOutcome::Loose(entry)) => {
                     let message = Box::pin(self.objects.read(kind, key)).await?;
                     if message.is_none() {

@@ -2,7 +2,7 @@
 //! archive its objects, and versioning that keeps what it deletes.
 //!
 //! `settings_client` reads the two settings, and `rules` judges them. A server that hides a setting
-//! gives a finding of its own, never a clean result.
+//! gives a finding of its own, so that it is not mistaken for a safe one.
 
 mod rules;
 

@@ -17,7 +17,7 @@ impl Bucket {
         Arc::new(cas::BucketCas::new(self, instance))
     }
 
-    /// The results of an instance. They are not checked to be complete.
+    /// The results of an instance. This store does not check that their output blobs exist.
     pub fn action_cache(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
         Arc::new(ResultRecords(records::BucketRecords::new(self, instance)))
     }

@@ -154,14 +154,14 @@ fn keeps_versions(knows_rules: bool) -> RetentionFinding {
 }
 
 impl Rule {
-    /// The nodes' objects have no tags.
+    /// The nodes' objects have no tags, so a rule that filters by tag never applies to them.
     fn is_enabled_for_untagged(&self) -> bool {
         let has_key = |tag: &Tag| tag.key.as_ref().is_some_and(|key| !key.is_empty());
         self.status == "Enabled" && !self.filters().any(|filter| filter.tag.iter().any(has_key))
     }
 
-    /// In format 1, nodes report no miss without `meta/version`. It is never renewed, so a rule for
-    /// any age reaches it.
+    /// The finding if the rule deletes `meta/version`, without which every cache miss in format 1
+    /// becomes an error. That object is never renewed, so a rule for any age reaches it.
     fn deletes_version_object(&self, keys: &ObjectKeys) -> Option<RetentionFinding> {
         let when = self.expiration.as_ref()?.when()?;
         let key = keys.meta(VERSION_NAME);
@@ -178,7 +178,8 @@ impl Rule {
         })
     }
 
-    /// A rule is harmless if it reaches only objects that the nodes have already given up.
+    /// The finding if the rule deletes or archives cache data below `root`. A rule is harmless if
+    /// it reaches only objects so old that garbage collection would delete them too.
     fn removes_entries(
         &self,
         root: &str,
@@ -253,7 +254,8 @@ impl Rule {
 }
 
 impl LifecycleAction {
-    /// `None` for an expiration that only removes delete markers.
+    /// When the action applies, as text for a finding. `None` for an expiration that only removes
+    /// delete markers.
     fn when(&self) -> Option<String> {
         // A transition may have 0 days. In an expiration, that stands for no value.
         match (self.days, self.date.as_deref().filter(|date| !date.is_empty())) {
