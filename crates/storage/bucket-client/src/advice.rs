@@ -29,8 +29,8 @@ impl BucketError {
         if lacks_keys { self.without_configured_keys() } else { self }
     }
 
-    /// A refusal is about the machine's role. A timeout most likely means that there is no metadata
-    /// service.
+    /// Without configured credentials, the node uses the machine's role, so a refusal concerns that
+    /// role. A timeout most likely means that there is no metadata service.
     fn without_configured_keys(self) -> Self {
         match self {
             Self::Refused { location, step, what } => Self::RoleRefused { location, step, what },

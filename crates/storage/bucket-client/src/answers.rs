@@ -41,12 +41,12 @@ impl ServerFault {
     pub(crate) fn parse(status: u16, body: &[u8]) -> Self {
         let text = String::from_utf8_lossy(body);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        // Only a description marks the error of a token service. A proxy's JSON has no code to
-        // classify by.
+        // JSON's `error` counts as a code only beside `error_description`, as token services send
+        // it. Other JSON may come from a proxy.
         let description = json["error_description"].as_str();
         let code = element(&text, "Code").or(description.and(json["error"].as_str()));
-        // Azure's further lines are IDs and times. Google names the missing permission in
-        // `Details`.
+        // Keep only first lines, because Azure's further lines are IDs and times. Google names the
+        // missing permission in `Details`.
         let parts = [element(&text, "Message").or(description), element(&text, "Details")];
         let lines: Vec<_> = parts.into_iter().filter_map(|part| part?.lines().next()).collect();
         Self {

@@ -10,7 +10,8 @@ use tokio::{sync::watch, time::Instant};
 /// The mean latency follows about this many of the latest attempts.
 const RECENT_ATTEMPTS: u32 = 20;
 
-/// How long a bucket counts as full after it has refused a write, although it takes smaller ones.
+/// How long a bucket counts as full after it has refused a write, even if smaller writes succeed
+/// meanwhile.
 const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// Writes count as failing once all of them have failed for this long, which is longer than a usual
@@ -153,7 +154,8 @@ impl Attempts {
 
     /// Adds the metrics to a scrape.
     pub fn add_to(&self, scrape: &mut Scrape) {
-        // `rate()` misses the first increase of a series that did not exist before.
+        // `rate()` misses the first increase of a series that did not exist before, so the error
+        // series are created at zero.
         for op in ["get", "head", "put"] {
             for code in ["full", "no_bucket", "refused", "throttled", "fault"] {
                 self.by_code.with_label_values(&[op, code]);

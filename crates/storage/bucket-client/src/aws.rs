@@ -231,12 +231,13 @@ impl AwsEnvironment {
         if let Some(token_file) = self.first(&["AWS_WEB_IDENTITY_TOKEN_FILE"])
             && !is_chosen
         {
-            // Without a role, `object_store` would go on to the machine's.
+            // Without a role, `object_store` would silently fall back to the machine's role.
             let what = "AWS_WEB_IDENTITY_TOKEN_FILE needs AWS_ROLE_ARN".to_owned();
             let role = self.setting(&["AWS_ROLE_ARN"], "role_arn");
             let role = role.ok_or(BucketError::Settings { what })?;
             let session = self.setting(&["AWS_ROLE_SESSION_NAME"], "role_session_name");
-            // The default is that of `object_store`; policies may name it.
+            // Keep the default session name of `object_store`, because IAM policies may match on
+            // it.
             let session = session.or_else(|| Some("WebIdentitySession".to_owned()));
             return Ok(CredentialSource::WebIdentity { token_file, role, session });
         }
@@ -248,7 +249,8 @@ impl AwsEnvironment {
             Ok(None) => settings.why_no_keys(),
             Err(wrong_settings) => wrong_settings,
         };
-        // A `default` profile that gives no keys may be meant for other tools.
+        // A `default` profile that gives no keys may be meant for other tools, so only an
+        // explicitly chosen profile is an error.
         if is_chosen {
             return Err(unusable(why));
         }

@@ -77,7 +77,8 @@ impl Cloud {
                 "the machine's identity (used because {variable} and its alternatives are not set)"
             )
         });
-        // A step may end in the name of S3's permission.
+        // A step may end in the name of S3's permission, as in "read (s3:GetObject)". That part is
+        // cut off.
         let verb = |step: &'static str| step.split_once(" (").map_or(step, |(verb, _)| verb);
         let (location, problem, what) = match error {
             BucketError::NoBucket { location, what } => {

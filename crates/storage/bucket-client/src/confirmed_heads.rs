@@ -13,7 +13,8 @@ use object_store::{
 
 use crate::{answers::ServerFault, retry::cause};
 
-/// This layer is above the library, because the second request needs its own signature.
+/// Wraps the whole store and not its HTTP client, because the second request needs its own
+/// signature.
 #[derive(Debug)]
 pub(crate) struct ConfirmedHeads {
     pub(crate) inner: Arc<dyn ObjectStore>,

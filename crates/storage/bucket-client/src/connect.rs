@@ -74,7 +74,8 @@ pub fn s3(
     let copier = copier(builder.clone()).build().map_err(failed)?;
     let bulk = builder.clone().build().map_err(failed)?;
     let http = connector.connect(&client_options(&builder)).map_err(failed)?;
-    // Every server has the plain DELETE; the library would send even one key in bulk.
+    // The library would use a bulk delete even for one key, and some servers lack that request. So
+    // the main client sends plain DELETEs.
     let store = builder.with_disable_bulk_delete(true).build().map_err(failed)?;
     let credentials = Arc::clone(store.credentials());
     let region = settings.region.clone();
@@ -85,7 +86,7 @@ pub fn s3(
 }
 
 /// Configures a client whose copies replace the metadata. S3 copies an object onto itself only in
-/// that mode.
+/// that mode, which is how format 1 renews objects.
 fn copier(builder: AmazonS3Builder) -> AmazonS3Builder {
     let mut headers = HeaderMap::new();
     headers.insert("x-amz-metadata-directive", HeaderValue::from_static("REPLACE"));

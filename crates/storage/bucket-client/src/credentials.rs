@@ -152,7 +152,8 @@ impl<C: Send + Sync + 'static> RenewingProvider<C> {
         }
     }
 
-    /// A task finishes the fetch, also if the source is slower than the timeouts of all requests.
+    /// The fetch runs in a task of its own, so it finishes even if all requests that wait for it
+    /// time out.
     fn join_or_start_fetch(&self) -> SharedCall<FetchOutcome<C>> {
         let (fetch, is_joined) = self.in_flight.join_or_start((), Arc::clone(&self.cache).fetch());
         if !is_joined {

@@ -1,8 +1,8 @@
 //! An `ObjectStore` on a folder (`--bucket=file://`), usually on a network share.
 //!
 //! An unmounted share looks like an empty folder, and a write would recreate the bucket on the disk
-//! below the mount point. So every operation checks the bucket's [`FolderIdentity`]; writes check
-//! it before and after.
+//! below the mount point. So every operation checks the bucket's [`FolderIdentity`], a marker file;
+//! writes check it before and after.
 
 mod identity;
 mod leftovers;

@@ -2,7 +2,8 @@
 //!
 //! A server may answer a write before it has read the body, and close the connection. The HTTP
 //! client is then still sending: it reports the broken connection and drops the answer. The larger
-//! the body, the more surely every retry ends the same way. A write of one byte gets the answer.
+//! the body, the more surely every retry ends the same way. A test write of one byte is sent
+//! completely, so its answer does arrive.
 
 use object_store::{
     ObjectStore, ObjectStoreExt as _, PutPayload,

@@ -28,7 +28,7 @@ struct Cursor {
     /// The last key. A listing that breaks begins again after it, if it was sorted so far.
     after: Option<Path>,
     is_sorted: bool,
-    /// `None` before the first page and after a failure.
+    /// The open listing. `None` before the first page and after a failure.
     rest: Mutex<Option<ObjectStream>>,
 }
 
@@ -77,7 +77,8 @@ impl BucketClient {
 }
 
 impl Cursor {
-    /// Returns `None` if the listing cannot go on.
+    /// Reads up to `len` objects. Returns `None` if an unsorted listing was interrupted, so that it
+    /// cannot resume.
     async fn read_page(&self, len: usize) -> object_store::Result<Option<Vec<ObjectMeta>>> {
         let rest = lock(&self.rest).take();
         let Some(mut rest) = rest.or_else(|| self.is_sorted.then(|| self.open())) else {

@@ -120,7 +120,8 @@ impl Upload {
                         // not find it.
                         Err(error) => match self.store.objects.store.head(&self.key).await {
                             Ok(meta) if meta.size == object_bytes && is_new(&meta) => Ok(()),
-                            // Without that answer, "no such upload" or a refusal is not final.
+                            // The HEAD failed transiently, so the upload may still have completed.
+                            // Return its error, which is retried, and not the final one.
                             Err(unknown) if !is_retried(&error) && is_retried(&unknown) => {
                                 Err(unknown)
                             }

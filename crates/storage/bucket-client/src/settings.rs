@@ -23,9 +23,10 @@ pub struct BucketSettings {
     pub buffer_bytes: u64,
     /// How long an operation may take, including retries.
     pub deadline: Duration,
-    /// The age at which unused objects expire.
+    /// The age at which unused objects expire. `None` means never.
     pub expire_after: Option<Duration>,
-    /// The size beyond which the least recently used entries expire. Needs format 2.
+    /// The size beyond which the least recently used entries expire. `None` means no limit. Needs
+    /// format 2.
     pub limit_bytes: Option<u64>,
     /// The memory for the index of format 2, in bytes.
     pub index_bytes: u64,

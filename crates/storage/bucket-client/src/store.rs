@@ -50,7 +50,7 @@ pub enum Backend {
 /// The object store clients for one bucket.
 #[derive(Clone)]
 pub struct ObjectClients {
-    /// The client for all other requests, without retries.
+    /// The main client, for every request that has no special client below. It does not retry.
     pub store: Arc<dyn ObjectStore>,
     /// A client that can retry single parts of a multipart upload.
     pub(super) parts: Option<Arc<dyn MultipartStore>>,
@@ -138,7 +138,8 @@ pub struct BucketClient {
     /// Set when the server has refused a bulk delete and accepted the same keys one by one.
     pub(super) lacks_bulk_delete: AtomicBool,
     permits: Semaphore,
-    /// The key for the test write of `hang_up.rs`.
+    /// The key of the test write that shows whether the server is full (`hang_up.rs`). `None`
+    /// disables the test.
     space_probe: Option<Path>,
 }
 

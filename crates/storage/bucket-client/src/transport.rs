@@ -16,9 +16,11 @@ use object_store::{
 pub(crate) struct Transport {
     /// Uses the proxy that the environment names, if any.
     default: HttpClient,
-    /// For the listed hosts. `reqwest` itself misses some forms of the list.
+    /// The hosts in `NO_PROXY`, and a client without a proxy for them. `reqwest` itself does not
+    /// understand all forms of that variable.
     direct: Option<(NoProxy, HttpClient)>,
-    /// Why the system's CA certificates could not be loaded.
+    /// Why the system's CA certificates could not be loaded. If set, every HTTPS request fails with
+    /// it.
     tls_error: Option<Arc<Error>>,
 }
 
@@ -41,7 +43,8 @@ impl Transport {
         let has_own_proxy = options.get_config_value(&ClientConfigKey::ProxyUrl).is_some();
         let mut direct = None;
         if !has_own_proxy && let Some(hosts) = NoProxy::from_env() {
-            // The library has no option against proxies, but a proxy for no host has that effect.
+            // `object_store` cannot turn proxies off, but a dummy proxy that excludes all hosts has
+            // that effect.
             let options = options.with_proxy_url("http://unused.invalid");
             direct =
                 Some((hosts, connector.connect(&options.with_proxy_excludes(NoProxy::ALL_HOSTS))?));

@@ -148,8 +148,8 @@ impl HttpService for ClassifyingService {
         let error = &body[find(&body, ERROR_TAG).unwrap_or(0)..];
         let error = &error[..error.len().min(MAX_ERROR_BYTES)];
         let fault = with_headers(ServerFault::parse(status, error), &parts.headers, is_head);
-        // For these two, the library makes the errors that its callers match on, except in a
-        // multipart upload.
+        // Pass these responses on, so that `object_store` turns them into the errors that callers
+        // match on, such as `NotFound`. It does not do that for a missing multipart upload.
         if matches!(fault.class(), ErrorClass::Missing | ErrorClass::Conflict)
             && fault.code != "NoSuchUpload"
         {
@@ -182,7 +182,8 @@ fn body_check(request: &HttpRequest) -> Option<fn(&[u8]) -> bool> {
 /// Completes the error's code, message and date from the response headers.
 fn with_headers(mut fault: ServerFault, headers: &HeaderMap, is_head: bool) -> ServerFault {
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    // Garage sends no request ID, but gives the type of the error that a HEAD omits.
+    // Garage sends no request ID, but its response to a HEAD has the XML content type of the
+    // omitted error body.
     let is_from_store = REQUEST_IDS.iter().any(|name| headers.contains_key(*name))
         || header("content-type").is_some_and(|it| it.starts_with("application/xml"));
     if let Some(code) = header(AZURE_CODE) {

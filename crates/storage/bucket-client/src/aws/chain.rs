@@ -101,7 +101,8 @@ impl SourceCredentials {
             if let Some(token_file) = settings.get("web_identity_token_file") {
                 return Ok(Some(Self::WebIdentity { token_file, role: Role::of(arn, settings) }));
             }
-            // The credentials of the sources below would not be those of the role.
+            // The credentials of the sources below would not be those of the role, so a role
+            // without a source gives none.
             if !settings.has("source_profile") {
                 return Ok(None);
             }

@@ -1,8 +1,8 @@
 //! Container credentials from `AWS_CONTAINER_CREDENTIALS_FULL_URI` without a token file.
 //!
-//! `object_store` ignores that combination and asks the machine's metadata service, whose role is
-//! another one. The rules are those of the "container credential provider" in the reference of the
-//! AWS SDKs.
+//! `object_store` ignores that combination and asks the machine's metadata service, which would
+//! give the machine's role instead of the container's. The rules are those of the "container
+//! credential provider" in the reference of the AWS SDKs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

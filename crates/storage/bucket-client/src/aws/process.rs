@@ -20,7 +20,8 @@ use tokio::time;
 
 use crate::credentials::{CredentialsError, ExpiringCredentials, parse_time, permanent};
 
-/// Shorter than the probe of the bucket at start, so that its error names the program.
+/// How long the program may run. Shorter than the timeout of the bucket's startup check, so that
+/// the operator sees an error that names the program.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 const MAX_OUTPUT_BYTES: usize = 64 << 10;

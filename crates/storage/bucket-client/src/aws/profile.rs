@@ -71,7 +71,8 @@ impl ProfileSettings {
         self.sections.iter().any(|section| section.contains_key(name))
     }
 
-    /// The keys of the first file that has both. Keys of different files are never mixed.
+    /// The credentials of the first file that has both a key ID and a secret key. Keys of different
+    /// files are never mixed.
     pub(super) fn keys(&self) -> Option<AwsCredential> {
         self.sections.iter().find_map(|section| {
             Some(AwsCredential {

@@ -163,7 +163,7 @@ impl Role {
                 self.arn
             ))
         };
-        // The parser's message could quote a secret.
+        // The parser's message is dropped, because it could quote a secret.
         let response: AssumeRoleResponse =
             quick_xml::de::from_reader(&*body).map_err(|_| malformed())?;
         let issued = response.result.credentials;
@@ -179,7 +179,8 @@ impl Role {
     fn refusal(&self, status: StatusCode, body: &[u8], token: Option<&str>) -> CredentialsError {
         let response: ErrorResponse = quick_xml::de::from_reader(body).unwrap_or_default();
         let ErrorDetails { code, message } = response.error;
-        // After a wrong signature, the later lines repeat the request's headers.
+        // After a wrong signature, the later lines repeat the request's headers, which may hold
+        // secrets.
         let mut message = message.lines().next().unwrap_or_default().to_owned();
         if let Some(token) = token.filter(|token| !token.is_empty()) {
             message = message.replace(token, "<hidden>");

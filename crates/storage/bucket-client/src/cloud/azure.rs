@@ -121,7 +121,8 @@ pub(super) fn connect(
     }
     let credentials = credentials(environment);
     if let Some((key, SourcedValue { variable, value })) = credentials {
-        // Without both, `object_store` would go on to the machine's identity.
+        // Without a client ID and a tenant, `object_store` would silently fall back to the
+        // machine's identity.
         let names_application = environment.get(CLIENT).and(environment.get(TENANT)).is_some();
         if [TOKEN_FILE, CLIENT_SECRET].contains(&variable) && !names_application {
             return Err(format!("{variable} needs {CLIENT} and {TENANT}"));
@@ -133,6 +134,8 @@ pub(super) fn connect(
         None => with_causes(&error),
     };
     let kind = credentials.map(|(key, _)| key);
+    // The other sources give tokens that expire. A first client is built only for its credential
+    // provider, which is then renewed in the background.
     if !matches!(kind, Some(AzureConfigKey::AccessKey | AzureConfigKey::SasKey)) {
         let observer = ExpiryObserver::new(connector.clone());
         let client = builder.clone().with_http_connector(observer.clone()).build();

@@ -78,7 +78,7 @@ pub(super) fn connect(
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(bucket)
         .with_retry(no_retries())
-        // The scheme of the endpoint decides.
+        // Plain HTTP is used only if the endpoint begins with `http://`.
         .with_client_options(base_options().with_allow_http(true))
         .with_http_connector(BucketConnector::default());
     if let Some(endpoint) = endpoint {
@@ -114,6 +114,8 @@ pub(super) fn connect(
         ),
         None => with_causes(&error),
     };
+    // All sources but a fixed token give credentials that expire. A first client is built only for
+    // its credential provider, which is then renewed in the background.
     if !matches!(source, Some(CredentialSource::Token(_))) {
         let observer = ExpiryObserver::new(BucketConnector::default());
         let client = builder.clone().with_http_connector(observer.clone()).build();

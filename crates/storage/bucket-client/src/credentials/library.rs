@@ -23,8 +23,8 @@ use super::{
 };
 use crate::answers::element;
 
-/// The time for one fetch, which may be several calls. It is below the timeout of an attempt, so
-/// that a request gets this error.
+/// The time for one fetch, which may be several calls. It is below the timeout of a bucket request,
+/// so that the request's error names the credentials as the cause.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long credentials count as valid if no HTTP answer brought them, as with a token that the
@@ -58,8 +58,8 @@ impl ExpiryObserver {
     }
 }
 
-/// Renews the credentials of a provider that blocks its thread while it runs a program. Only that
-/// program bounds the time.
+/// Renews the credentials of a provider that blocks its thread while it runs a program. No timeout
+/// applies, because the blocked thread cannot be cancelled.
 pub(crate) fn renewing_blocking<C: Send + Sync + 'static>(
     name: &'static str,
     provider: &Provider<C>,

@@ -2,7 +2,8 @@
 //! folders.
 //!
 //! `object_store` writes to `KEY#NUMBER` and renames that file at the end. Its listings hide such
-//! files, and empty folders too, of which each build and each node leaves one.
+//! files, and empty folders too, so garbage collection never sees either. Each build and each node
+//! leaves an empty folder behind.
 
 use std::{
     fs::{self, DirEntry},
@@ -21,8 +22,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 /// The time between sweeps, each of which reads every directory of the bucket.
 const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// Sweeps at startup, again when the uploads of this node's previous run count as abandoned, and
-/// then daily.
+/// Sweeps at startup, again when the uploads of this node's previous process count as abandoned,
+/// and then daily.
 pub(super) async fn run(folders: Vec<PathBuf>, stop: Stop) {
     let mut pause = ABANDONED_AFTER;
     while !stop.is_requested() {

@@ -1,8 +1,9 @@
 //! Wraps the Azure client of `object_store` to work around two problems, with deletes and with
 //! listings from an offset.
 //!
-//! The library sends every delete as a batch, and reports the failure of its entries only as text.
-//! Its listings rely on the parameter `startFrom`, which emulators may ignore.
+//! The library sends every delete as a batch, and reports the failure of its entries only as text,
+//! so this wrapper sends single deletes. Its listings rely on the parameter `startFrom`, which
+//! emulators may ignore, so this wrapper also filters them.
 
 use std::{fmt, future::ready, ops::Range};
 
