@@ -21,8 +21,8 @@ const XZ_MEMORY_KIB: u32 = 128 << 10;
 /// Returns the tar stream inside `packed`, which is plain or compressed with gzip, zstd or xz. No
 /// bytes at all count as a plain archive. The size of the output is not limited.
 ///
-/// [`TarEntries`](crate::TarEntries) tells the returned reader's errors apart, also if they reach
-/// it through another reader.
+/// [`TarEntries`](crate::TarEntries) can tell from the returned reader's errors whether `packed`
+/// was unreadable or damaged, even through another reader.
 ///
 /// # Errors
 /// If the first bytes cannot be read, or are of another format.
@@ -30,7 +30,8 @@ pub fn decompress_tar<'a>(mut packed: impl Read + 'a) -> Result<Box<dyn Read + '
     let mut start = Vec::with_capacity(tar::BLOCK_BYTES);
     let read = packed.by_ref().take(tar::BLOCK_BYTES as u64).read_to_end(&mut start);
     read.map_err(UnpackError::Unreadable)?;
-    // The name of the first entry may begin like another format.
+    // The name of the first entry may begin like the magic number of another format, so test for
+    // tar first.
     let format = if start.is_empty() || tar::is_first_block(&start) {
         Format::Tar
     } else {

@@ -56,10 +56,10 @@ pub fn unpack(
 ) -> Result<(), UnpackError> {
     let archive_bytes = archive.seek(SeekFrom::End(0)).map_err(UnpackError::Unreadable)?;
     let mut validator = TreeValidator::new(limits, sink);
-    let meter = SizeLimiter::new(limits, Some(archive_bytes));
+    let limiter = SizeLimiter::new(limits, Some(archive_bytes));
     match Format::of(&mut archive)? {
-        Format::Zip => zip::unpack(archive, archive_bytes, &meter, &mut validator)?,
-        format => tar::unpack(meter.bound(format.reader(archive)?), &mut validator)?,
+        Format::Zip => zip::unpack(archive, archive_bytes, &limiter, &mut validator)?,
+        format => tar::unpack(limiter.bound(format.reader(archive)?), &mut validator)?,
     }
     validator.finish()
 }

@@ -12,8 +12,8 @@ use super::error::{UnpackError, bad_entry};
 /// The most symlinks that may be followed within each other, as on Linux.
 const MAX_NESTED_LINKS: usize = 40;
 
-/// The most path segments that are resolved for one tree. Links that each name the next one twice
-/// need exponentially many.
+/// The most path segments that are resolved for one tree. Without this limit, a chain of links that
+/// each name the next one twice would take exponential time.
 const MAX_SEGMENTS: u64 = 32 << 20;
 
 /// A directory of a finished tree.

@@ -25,13 +25,13 @@ const READ_BYTES: usize = 64 << 10;
 pub(super) fn unpack(
     archive: impl Archive,
     archive_bytes: u64,
-    meter: &SizeLimiter,
+    limiter: &SizeLimiter,
     validator: &mut TreeValidator<'_>,
 ) -> Result<(), UnpackError> {
     let mut archive = BufReader::with_capacity(READ_BYTES, archive);
     let directory = directory::read(&mut archive, archive_bytes, validator)?;
     for entry in directory {
-        unpack_entry(&mut archive, &entry, meter, validator)?;
+        unpack_entry(&mut archive, &entry, limiter, validator)?;
     }
     Ok(())
 }
@@ -39,7 +39,7 @@ pub(super) fn unpack(
 fn unpack_entry<A: Archive>(
     archive: &mut BufReader<A>,
     entry: &ZipEntry,
-    meter: &SizeLimiter,
+    limiter: &SizeLimiter,
     validator: &mut TreeValidator<'_>,
 ) -> Result<(), UnpackError> {
     let name = &entry.name;
@@ -52,7 +52,7 @@ fn unpack_entry<A: Archive>(
         }
     };
     let mut content = CheckedEntry {
-        content: meter.bound(content),
+        content: limiter.bound(content),
         remaining_bytes: entry.size_bytes,
         crc: Crc::new(),
         expected_crc: entry.crc,

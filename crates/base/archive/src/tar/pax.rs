@@ -49,8 +49,8 @@ fn size(value: &[u8]) -> Result<Option<u64>, &'static str> {
     digits.and_then(|digits| digits.parse().ok()).map(Some).ok_or("has an invalid size")
 }
 
-/// Parses seconds with an optional sign and fraction. After an invalid time, the header's own
-/// applies.
+/// Parses seconds with an optional sign and fraction. Returns `None` for an invalid time, so that
+/// the mtime in the tar header applies.
 fn time(value: &[u8]) -> Option<Mtime> {
     let text = str::from_utf8(value).ok()?;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));

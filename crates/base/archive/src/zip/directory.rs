@@ -136,6 +136,7 @@ fn find_end<A: Archive>(
     seek(archive, tail_at)?;
     let mut tail = vec![0; tail_bytes as usize];
     ArchiveReader(&mut *archive).read_exact(&mut tail).map_err(UnpackError::from_reader)?;
+    // The true end record is the one whose comment (its length is at offset 20) ends the file.
     let ends_archive = |at: &usize| {
         let end = Fields(&tail[*at..]);
         end.starts_with(b"PK\x05\x06")
@@ -164,6 +165,7 @@ fn find_end<A: Archive>(
     }
 }
 
+/// Reads the zip64 end record at the offset `at`. `None` for a split archive.
 fn read_end_64<A: Archive>(
     archive: &mut BufReader<A>,
     at: u64,
