@@ -85,7 +85,8 @@ impl Sha256 {
     }
 }
 
-/// Hashes up to [`LANES`] inputs until the shortest is used up, and leaves the rest of each.
+/// Hashes up to [`LANES`] inputs until the shortest is used up, and advances each input slice past
+/// the bytes that were hashed.
 pub(crate) fn update_lanes(inputs: &mut [(&mut Sha256, &mut &[u8])]) {
     for (hasher, data) in &mut *inputs {
         **data = hasher.complete_tail(data);

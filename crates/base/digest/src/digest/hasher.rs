@@ -34,6 +34,7 @@ pub struct Hasher {
 enum HashState {
     /// Without SHA extensions, ring's assembly is a third faster than `sha2`.
     Sha256(Box<Context>),
+    /// This crate's own SHA-256, whose state can be loaded into a SIMD lane.
     Sha256Lane(Sha256),
     Sha1(Sha1),
     Sha384(Box<Sha384>),

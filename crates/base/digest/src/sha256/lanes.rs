@@ -63,6 +63,7 @@ impl NullaryFnOnce for CompressCall<'_> {
     }
 }
 
+/// SHA-256 on eight messages at once. `V3` is `pulp`'s proof that the processor has AVX2.
 #[derive(Clone, Copy)]
 struct Lanes(V3);
 
@@ -70,8 +71,8 @@ impl Lanes {
     #[inline(always)]
     fn compress(self, states: &mut [State; LANES], blocks: [&[Block]; LANES]) {
         let mut schedule = [self.0.avx._mm256_setzero_si256(); 64];
-        // Copies go by rows. A larger one would use 512-bit registers, which lower the clock of
-        // some processors.
+        // Copy one row at a time. A larger copy would use 512-bit registers, which lower the clock
+        // of some processors.
         let mut state = [schedule[0]; LANES];
         for (row, words) in state.iter_mut().zip(&*states) {
             *row = cast(*words);
