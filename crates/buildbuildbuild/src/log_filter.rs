@@ -178,7 +178,6 @@ mod tests {
             ("bbb_bucket::packs", "bbb_bucket_client::retry"),
             ("bbb_bucket::retry", "bbb_bucket_packs::sweep"),
             ("bbb_cas::trees", "bbb_store::complete"),
-            ("bbb_external_worker::link", "bbb_external_worker::client"),
             ("bbb_facts", "bbb_row_index"),
             ("bbb_grpc::execution", "bbb_port"),
             ("bbb_grpc::port", "bbb_access"),

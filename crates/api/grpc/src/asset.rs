@@ -96,7 +96,8 @@ impl AssetService {
     }
 
     /// Looks in the caller's scope and then among the shared assets. A download is stored in the
-    /// scope, unless the policy lets the scope share hermetic results and a checksum pins the content, so that the caller cannot influence it.
+    /// scope, unless the policy lets the scope share hermetic results and a checksum pins the
+    /// content, so that the caller cannot influence it.
     async fn fetch_in_scope(
         &self,
         scope: &Scope,

@@ -63,7 +63,8 @@ fn responses(acks: Acks) -> impl Stream<Item = Result<Message, Status>> {
     stream::iter(acks.responses()).chunks(ACKS_PER_BUFFER).map(|acks| Ok(Message::series(&acks)))
 }
 
-/// Bazel retries after every status but INVALID_ARGUMENT and FAILED_PRECONDITION, so those two are for errors that a retry cannot cure: bad events, and an invocation id of another identity.
+/// Bazel retries after every status but INVALID_ARGUMENT and FAILED_PRECONDITION, so those two are
+/// for errors that a retry cannot cure: bad events, and an invocation id of another identity.
 fn stream_status(error: StreamError) -> Status {
     match error {
         StreamError::Invalid(what) => Invalid::new("request", what).into_status(),

@@ -154,8 +154,9 @@ impl ByteStream {
             return Ok(QueryWriteStatusResponse { committed_size, complete: true });
         }
         let offset = match self.uploads.offer(&upload).await {
-            // This is the second query with no Write in between. Bazel asks once before each Write, so a load balancer has sent that Write to another node. That can repeat until its retries are used up, whereas every node accepts
-            // offset 0.
+            // This is the second query with no Write in between. Bazel asks once before each Write,
+            // so a load balancer has sent that Write to another node. That can repeat until its
+            // retries are used up, whereas every node accepts offset 0.
             Some(offer) if offer.is_repeated && is_bazel => 0,
             Some(offer) => offer.offset,
             // ByteStream specifies NOT_FOUND, but Bazel takes that as final and fails the action.

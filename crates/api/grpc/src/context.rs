@@ -68,7 +68,8 @@ impl ServiceContext {
         self.gate.stores_for(caller, instance, Rights::STORE_BLOBS).map_err(Error::into_status)
     }
 
-    /// The CAS in which a split stores its chunks. The right to read is enough; see [`Gate::cas_for_splitting`].
+    /// The CAS in which a split stores its chunks. The right to read is enough; see
+    /// [`Gate::cas_for_splitting`].
     pub(crate) fn cas_for_splitting(
         &self,
         caller: &Caller,

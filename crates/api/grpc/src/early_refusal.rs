@@ -1,4 +1,6 @@
-//! Authenticates each request of a client, and refuses it before its body is read if there is no instance in which the caller has the required right. The refusal says what to change in the client, and is logged.
+//! Authenticates each request of a client, and refuses it before its body is read if there is no
+//! instance in which the caller has the required right. The refusal says what to change in the
+//! client, and is logged.
 //!
 //! The instance name is in the body, so each service checks the per-instance permission itself,
 //! through the [`Gate`].
@@ -111,7 +113,9 @@ impl AuthCheck {
         })
     }
 
-    /// The rights that a request needs. An unlisted method or route is for administrators, so that a new one is safe by default. The exceptions are the health page, and read-only HTTP requests on a node without a policy file.
+    /// The rights that a request needs. An unlisted method or route is for administrators, so that
+    /// a new one is safe by default. The exceptions are the health page, and read-only HTTP
+    /// requests on a node without a policy file.
     fn need(&self, request: &Parts) -> RequiredRights {
         let path = request.uri.path();
         if let Some(method) = Method::at(path) {
@@ -129,7 +133,8 @@ impl AuthCheck {
         }
     }
 
-    /// The refusal on a node without a policy file, where a client either lacks the `--required_header` or may only read.
+    /// The refusal on a node without a policy file, where a client either lacks the
+    /// `--required_header` or may only read.
     fn missing_header(&self, rights: Rights, request: &Parts) -> (Refusal, String) {
         let Some(name) = self.gate.authenticator().header_name().filter(|_| rights == Rights::NONE)
         else {

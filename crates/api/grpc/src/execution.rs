@@ -117,7 +117,8 @@ impl Execution {
         Self { reuse: reuse.map(Arc::new), ..self }
     }
 
-    /// Applies the cluster-wide [`CacheState`], such as the path of the exec root, from `cache` to each submission.
+    /// Applies the cluster-wide [`CacheState`], such as the path of the exec root, from `cache` to
+    /// each submission.
     #[must_use]
     pub fn with_cache_state(self, cache: Arc<dyn CacheStateSource>) -> Self {
         Self { cache, ..self }

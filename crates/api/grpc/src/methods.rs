@@ -22,7 +22,8 @@ pub(crate) struct Method {
     pub(crate) call_type: CallType,
 }
 
-/// A service's full name, and for each of its methods the name, the rights that it needs and its call type.
+/// A service's full name, and for each of its methods the name, the rights that it needs and its
+/// call type.
 type Service = (&'static str, &'static [(&'static str, Rights, CallType)]);
 
 const NONE: Rights = Rights::NONE;
@@ -133,8 +134,9 @@ pub(crate) fn classify(path: &str, headers: &HeaderMap) -> Option<CallKind> {
     Some(CallKind { service, method: name, call_type, status_if_lost })
 }
 
-/// The status for Bazel when a node without peers stops, which loses its operations. NOT_FOUND makes Bazel call `Execute` again. After UNAVAILABLE, Bazel would spend a
-/// retry on `WaitExecution` to learn of the loss, which halves the time the node has to restart
+/// The status for Bazel when a node without peers stops, which loses its operations. NOT_FOUND
+/// makes Bazel call `Execute` again. After UNAVAILABLE, Bazel would spend a retry on
+/// `WaitExecution` to learn of the loss, which halves the time the node has to restart
 /// (`GrpcRemoteExecutor.executeRemotely`).
 fn operation_lost() -> Status {
     status::not_found("the node is stopping and drops the operation: call Execute again")

@@ -70,7 +70,8 @@ impl Operations {
         find(&self.gate, &*self.dispatch, caller, needed, name).await
     }
 
-    /// The id of the operation `name`, if `caller` may end it: it must be an administrator, or have created the operation rather than joined it.
+    /// The id of the operation `name`, if `caller` may end it: it must be an administrator, or have
+    /// created the operation rather than joined it.
     async fn find_own(&self, caller: &Caller, name: &str) -> Result<OperationId, Status> {
         let state = self.find(caller, END_OPERATIONS, name).await?.current();
         let instance = &state.key.instance;

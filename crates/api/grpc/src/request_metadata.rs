@@ -33,7 +33,8 @@ pub(crate) fn is_bazel(metadata: &RequestMetadata) -> bool {
     metadata.tool.split(' ').next() == Some("bazel")
 }
 
-/// Whether the client may be a Bazel older than this major and minor version. Rolling and development builds count as older, because their version says too little.
+/// Whether the client may be a Bazel older than this major and minor version. Rolling and
+/// development builds count as older, because their version says too little.
 pub(crate) fn is_bazel_before(metadata: &RequestMetadata, version: (u32, u32)) -> bool {
     let release = || {
         let text = metadata.tool.strip_prefix("bazel ").filter(|text| !text.contains("-pre"))?;

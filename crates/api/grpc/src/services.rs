@@ -276,7 +276,8 @@ impl Services {
         self
     }
 
-    /// Builds the final router, and adds `/healthz` for clients. With this router, interrupted uploads cannot be resumed: that needs the background task of [`Application::start`].
+    /// Builds the final router, and adds `/healthz` for clients. With this router, interrupted
+    /// uploads cannot be resumed: that needs the background task of [`Application::start`].
     pub fn into_router(self, stop: Stop) -> Router {
         let router = Arc::new(self.into_request_router(stop));
         Router::new().fallback(move |request| router.answer(request))

@@ -1,8 +1,8 @@
 //! The interface between a port and the services that it serves: a request handler, and a function
 //! that classifies each call.
 //!
-//! A call's kind decides whether a drain waits for it, whether it starts on the connection's task or gets its own, and its labels
-//! in the metrics.
+//! A call's kind decides whether a drain waits for it, whether it starts on the connection's task
+//! or gets its own, and its labels in the metrics.
 
 use std::sync::Arc;
 
@@ -48,7 +48,8 @@ impl Routes {
 /// Handles one HTTP request.
 pub type RequestHandler = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
 
-/// Finds the kind of a call from its path and headers. A call without a kind is a [`CallType::Transfer`] and is not measured.
+/// Finds the kind of a call from its path and headers. A call without a kind is a
+/// [`CallType::Transfer`] and is not measured.
 pub type Classify = fn(&str, &HeaderMap) -> Option<CallKind>;
 
 /// How the port treats a call.

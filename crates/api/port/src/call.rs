@@ -112,7 +112,8 @@ async fn interruption(stop: Stop, drain: Drain, status_if_lost: Option<fn() -> S
     stop.requested().await;
     tokio::time::sleep(STREAM_GRACE).await;
     match status_if_lost {
-        // Clients were not redirected, so no other node continues the work and the operation is lost.
+        // Clients were not redirected, so no other node continues the work and the operation is
+        // lost.
         Some(status) if !*drain.redirects.borrow() => status(),
         _ => status::unavailable("the node is stopping: retry the call"),
     }

@@ -39,7 +39,9 @@ pub(crate) fn coalesce<I>(io: I, limit_bytes: usize) -> (Coalescing<I>, Flusher<
 }
 
 impl<I: AsyncWrite + Unpin> Flusher<I> {
-    /// Polls `connection`, which writes to the [`Coalescing`], and flushes after each poll. While `expects_more` holds, it yields once before flushing a small write, so that other calls can add their data.
+    /// Polls `connection`, which writes to the [`Coalescing`], and flushes after each poll. While
+    /// `expects_more` holds, it yields once before flushing a small write, so that other calls can
+    /// add their data.
     ///
     /// Fails if the socket does. When `connection` ends without a shutdown, what the socket does
     /// not accept at once is lost.
@@ -63,7 +65,8 @@ impl<I: AsyncWrite + Unpin> Flusher<I> {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            // `has_yielded` stays set while the socket is full. Otherwise the task would keep waking itself.
+            // `has_yielded` stays set while the socket is full. Otherwise the task would keep
+            // waking itself.
             has_yielded = true;
             ready!(buffered.poll_flush(context))?;
             has_yielded = false;

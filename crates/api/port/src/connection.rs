@@ -83,7 +83,8 @@ pub(crate) struct Connection<'a> {
 
 impl Connection<'_> {
     /// Serves `io` until the connection ends. Requests carry the remote address as tonic's
-    /// [`TcpConnectInfo`]. `socket_of` gives the raw socket for `sendfile(2)`, and is `None` with TLS.
+    /// [`TcpConnectInfo`]. `socket_of` gives the raw socket for `sendfile(2)`, and is `None` with
+    /// TLS.
     pub(crate) async fn serve<I>(self, io: I, socket_of: Option<SocketOf<I>>)
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -226,7 +227,8 @@ fn builder(
         .max_frame_size(MAX_FRAME_BYTES)
         .max_header_list_size(MAX_HEADER_BYTES)
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
-        // h2 counts data that arrives after an early answer as an error, over the whole life of the connection. With a limit, it would eventually close a healthy connection.
+        // h2 counts data that arrives after an early answer as an error, over the whole life of the
+        // connection. With a limit, it would eventually close a healthy connection.
         .max_local_error_reset_streams(None)
         // A client may cancel all of its calls at once, before the server has seen them.
         .max_pending_accept_reset_streams(MAX_CONCURRENT_STREAMS as usize)
@@ -235,7 +237,8 @@ fn builder(
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     // By default each connection that uploads would hold 400 KiB.
     builder.http1().max_buf_size(MAX_HEADER_BYTES as usize);
-    // Otherwise hyper might copy the buffers that stand for file ranges, which `send_file` recognises by their address.
+    // Otherwise hyper might copy the buffers that stand for file ranges, which `send_file`
+    // recognises by their address.
     builder.http1().writev(true);
     match version {
         HttpVersion::Http1 => builder.http1_only(),

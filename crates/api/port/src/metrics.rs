@@ -39,7 +39,8 @@ impl Default for CallMetrics {
         Self(histograms(
             "bbb_rpc_seconds",
             "Duration of the gRPC calls of clients, to the end of the response.",
-            // A ServiceMonitor of the Prometheus operator overwrites the label `service`, so `rpc_service` repeats it.
+            // A ServiceMonitor of the Prometheus operator overwrites the label `service`, so
+            // `rpc_service` repeats it.
             &["service", "rpc_service", "method", "code"],
             &REQUEST_SECONDS,
         ))

@@ -23,8 +23,9 @@ use crate::{
 /// The most file descriptors that the limits on connections are derived from.
 const MAX_OPEN_FILES: u64 = 65_536;
 
-/// How many connections may be pending (accepted, but not served yet) for each one that can be served; `MIN_PENDING` is the lower bound of the total. Evicting idle connections clears a backlog of this size before its
-/// connections time out.
+/// How many connections may be pending (accepted, but not served yet) for each one that can be
+/// served; `MIN_PENDING` is the lower bound of the total. Evicting idle connections clears a
+/// backlog of this size before its connections time out.
 const PENDING_PER_SLOT: usize = 4;
 const MIN_PENDING: usize = 1_024;
 

@@ -18,7 +18,8 @@ use crate::{
     range::ByteRange,
 };
 
-/// A file is read in pieces of this size while memory is short. The port would copy smaller pieces into its write buffer.
+/// A file is read in pieces of this size while memory is short. The port would copy smaller pieces
+/// into its write buffer.
 const SMALL_PIECE_BYTES: u64 = 36 << 10;
 
 impl RequestContext<'_> {

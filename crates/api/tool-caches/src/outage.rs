@@ -102,7 +102,8 @@ impl OutageGuard {
             biased;
             done = work => done.map_err(Into::into),
             () = until_failing => {
-                // Downloads are never skipped, since the disk may have the blob. Lookups are skipped instead: a client that gets no hits starts no further downloads.
+                // Downloads are never skipped, since the disk may have the blob. Lookups are
+                // skipped instead: a client that gets no hits starts no further downloads.
                 let skipped = if is_download { Operation::Lookup } else { operation };
                 lock(&self.skipped_until)[skipped as usize] = Some(Instant::now() + SKIP_FOR);
                 Err(bucket_fails())

@@ -27,7 +27,8 @@ impl<'a> Target<'a> {
     pub fn of(path: &'a str) -> Option<Self> {
         let path = path.trim_start_matches('/');
         let (first, rest) = path.split_once('/').unwrap_or((path, ""));
-        // A path such as `gradle/ac/HASH` is Bazel's, with the instance `gradle`. ccache is the exception, because it can use Bazel's layout itself.
+        // A path such as `gradle/ac/HASH` is Bazel's, with the instance `gradle`. ccache is the
+        // exception, because it can use Bazel's layout itself.
         let (name, instance, key) = match bazel_key(path).filter(|_| first != "ccache") {
             Some((instance, key)) => ("bazel", instance, key),
             None if path.starts_with("v8/artifacts") => ("turborepo", "", path),

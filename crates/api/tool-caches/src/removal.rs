@@ -31,7 +31,8 @@ impl RequestContext<'_> {
         for key in keys {
             was_shared |= removals.remove(*key).await?;
         }
-        // The path names the tool, the instance and the key. The query is needed too, for Turborepo's team.
+        // The path names the tool, the instance and the key. The query is needed too, for
+        // Turborepo's team.
         let target = self.head.uri.path_and_query().map_or("", |it| it.as_str());
         let detail = format!("removed the entry {target}");
         gate.audit().record(&self.caller, AuditEvent::Distrust, &detail).await;

@@ -226,7 +226,8 @@ impl ToolCaches {
         let gate = &self.settings.gate;
         let client = bbb_port::client::of(&head.headers, &head.extensions);
         let mut sent = pin!(gate.authenticator().authenticate(&head.headers, &client));
-        // A credential that the node knows is verified at once, so it must not fail during a bucket outage.
+        // A credential that the node knows is verified at once, so it must not fail during a bucket
+        // outage.
         let mut caller = match poll_immediate(&mut sent).await {
             Some(caller) => caller,
             None => self.outage.run(Operation::Authentication, sent.map(Result::Ok)).await?,
@@ -297,8 +298,8 @@ async fn discard(body: Body, limit: Duration) {
     let _closes_the_connection = timeout(limit, read_all).await;
 }
 
-/// Sends `message` at once, but ends the response only after discarding the `unwanted` request body for a moment. A proxy whose write
-/// fails before it has read the response answers 502.
+/// Sends `message` at once, but ends the response only after discarding the `unwanted` request body
+/// for a moment. A proxy whose write fails before it has read the response answers 502.
 fn lingering(message: Body, unwanted: Body) -> Body {
     let end = futures::stream::once(discard(unwanted, MAX_LINGER_TIME)).filter_map(async |()| None);
     Body::from_stream(message.into_data_stream().chain(end))

@@ -92,7 +92,8 @@ impl RequestContext<'_> {
 
     /// Reads a body of at most `limit_bytes` into memory.
     pub(crate) async fn message(&mut self, limit_bytes: u64) -> Result<Bytes> {
-        // Compression is refused: the call would hold a decoder's memory while it waits for more, and such calls could block each other.
+        // Compression is refused: the call would hold a decoder's memory while it waits for more,
+        // and such calls could block each other.
         if self.header(header::CONTENT_ENCODING).is_some_and(|it| it != "identity") {
             return Err(Error::Invalid("this body must not have a Content-Encoding".into()));
         }

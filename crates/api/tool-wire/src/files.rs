@@ -20,7 +20,8 @@ pub struct SavedTree<P> {
     /// The root `Directory`.
     #[serde(flatten)]
     pub root: WireDigest,
-    /// The files' times and modes, which only the commands read. `None` in the saves of clients and nodes up to commit f8e1ca7f.
+    /// The files' times and modes, which only the commands read. `None` in the saves of clients and
+    /// nodes up to commit f8e1ca7f.
     pub attributes: Option<WireDigest>,
     /// The paths that the user saved.
     pub paths: P,

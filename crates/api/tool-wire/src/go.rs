@@ -24,7 +24,8 @@ pub struct Output {
     pub id: String,
     /// How long the action took.
     pub made_in_us: u64,
-    /// When the output was built, in Unix nanoseconds. Zero if unknown, which is safe: Go then takes a test result as older than any `go clean -testcache`, and ignores it.
+    /// When the output was built, in Unix nanoseconds. Zero if unknown, which is safe: Go then
+    /// takes a test result as older than any `go clean -testcache`, and ignores it.
     #[serde(default)]
     pub made_at_ns: u64,
 }

@@ -16,7 +16,9 @@ impl Command {
     /// The one source file that the command compiles, as its arguments spell it.
     ///
     /// The alphabetically first output must be named after the file, as `main.pic.d` is after
-    /// `main.c`. The result is `None` if the arguments name a second candidate: a source file with the same extension, or one that also matches the output's name. Parameter files are not read.
+    /// `main.c`. The result is `None` if the arguments name a second candidate: a source file with
+    /// the same extension, or one that also matches the output's name. Parameter files are not
+    /// read.
     pub fn source_file(&self) -> Option<&str> {
         let outputs = || self.outputs.iter().map(|output| &*output.declared);
         if self.arguments.iter().map(String::len).sum::<usize>() > MAX_SEARCHED_BYTES {
@@ -32,7 +34,8 @@ impl Command {
             other.path != found.path
                 && (other.extension == found.extension || other.is_stem_of(output))
         };
-        // Arguments were split at spaces, so the tail of a path with spaces would pass for a whole path. An output with a space suggests such paths, and nothing is guessed.
+        // Arguments were split at spaces, so the tail of a path with spaces would pass for a whole
+        // path. An output with a space suggests such paths, and nothing is guessed.
         let has_spaces = outputs().any(|output| output.contains(' '));
         (!has_spaces && !sources.iter().any(is_other_candidate)).then_some(found.path)
     }

@@ -30,7 +30,8 @@ const KILL_INTERVAL: Duration = Duration::from_millis(2);
 /// The interval at which a stopped command is polled.
 const STOPPED_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long killed processes may take to exit. Shorter than the worker's own wait for a sandbox, so that this more specific error is reported.
+/// How long killed processes may take to exit. Shorter than the worker's own wait for a sandbox, so
+/// that this more specific error is reported.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest single wait. On macOS, `poll` takes no more than 24 days.
@@ -130,7 +131,8 @@ fn supervise(
     Ok((status.signal().map_or_else(exited, Status::Signaled), timed_out?))
 }
 
-/// Waits until the group's `leader` has exited. Does not reap it, so that no other process can get the id of its group.
+/// Waits until the group's `leader` has exited. Does not reap it, so that no other process can get
+/// the id of its group.
 fn wait_for_exit(leader: Pid) {
     loop {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;

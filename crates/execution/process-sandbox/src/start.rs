@@ -33,7 +33,10 @@ pub(crate) enum SpawnOutcome {
     CannotRun(i32, String),
 }
 
-/// Held while a process is started or a pipe is created. Until it executes its program, a child has all descriptors of the worker. If one is an input that was open for writing, another command that executes that input meanwhile fails with `ETXTBSY`. Also, macOS marks a new pipe as close-on-exec in a second step, before which a child would inherit it.
+/// Held while a process is started or a pipe is created. Until it executes its program, a child has
+/// all descriptors of the worker. If one is an input that was open for writing, another command
+/// that executes that input meanwhile fails with `ETXTBSY`. Also, macOS marks a new pipe as
+/// close-on-exec in a second step, before which a child would inherit it.
 pub(crate) fn spawn_lock() -> MutexGuard<'static, ()> {
     static STARTING: Mutex<()> = Mutex::new(());
     lock(&STARTING)

@@ -82,7 +82,8 @@ pub enum StartError {
     /// The launcher exited without reporting an error.
     #[error("the launcher exited at startup")]
     Ended,
-    /// The file system of the first configured folder refuses something that actions do, such as executing or renaming an input.
+    /// The file system of the first configured folder refuses something that actions do, such as
+    /// executing or renaming an input.
     #[error("{0}")]
     Folder(String),
     /// A self-test at startup could not be run.

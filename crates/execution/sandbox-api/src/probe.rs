@@ -18,7 +18,8 @@ pub struct SandboxFeatures {
     /// Why overlays are unavailable, or `None` if they work.
     pub overlay_refused: Option<String>,
     /// A host uid whose files in a plain exec root an action can read, rename and remove, but not
-    /// write or chmod. Such files can safely be hard-linked as inputs. Tested only without overlays. The error says why there is no such uid.
+    /// write or chmod. Such files can safely be hard-linked as inputs. Tested only without
+    /// overlays. The error says why there is no such uid.
     pub input_owner: Result<u32, String>,
     /// The host identity of actions.
     pub actor: HostUser,

@@ -17,8 +17,8 @@ use crate::{Error, serde_paths};
 /// The default mount point of an exec root.
 pub const DEFAULT_MOUNT_POINT: &str = "/build";
 
-/// A mount point whose name does not occur in ordinary text, so that tools which strip the exec root from their output replace nothing else.
-/// [`DEFAULT_MOUNT_POINT`] is then a symlink to it.
+/// A mount point whose name does not occur in ordinary text, so that tools which strip the exec
+/// root from their output replace nothing else. [`DEFAULT_MOUNT_POINT`] is then a symlink to it.
 pub const UNIQUE_MOUNT_POINT: &str = "/bbb-exec-root";
 
 /// The rest of an absolute `path` that leads into the exec root at `mount_point`.
@@ -297,7 +297,8 @@ pub trait TopLayer: Send + Sync {
     /// Starts to answer the requests on `device`, an open `/dev/fuse` that has been mounted. Must
     /// not block.
     ///
-    /// Files must belong to [`User::DEFAULT`]. Not even SIGKILL ends a process whose request has been read and not answered, so the server must answer every request.
+    /// Files must belong to [`User::DEFAULT`]. Not even SIGKILL ends a process whose request has
+    /// been read and not answered, so the server must answer every request.
     ///
     /// # Errors
     /// If it cannot start. The command then does not run.

@@ -51,13 +51,15 @@ pub(crate) struct Bridge {
 }
 
 impl Bridge {
-    /// Waits for the init's namespaces and starts the program. `None` if the init exits without sending them.
+    /// Waits for the init's namespaces and starts the program. `None` if the init exits without
+    /// sending them.
     pub(crate) async fn start(socket: InitSocket) -> io::Result<Option<Self>> {
         let Some(namespaces) = socket.receive::<2>().await? else { return Ok(None) };
         let fd_folder = fs::canonicalize("/proc/self/fd")?;
         let [network, user] =
             namespaces.each_ref().map(|fd| format!("{}/{}", fd_folder.display(), fd.as_raw_fd()));
-        // `--enable-sandbox` needs a root user, which the user namespace of actions lacks. So only a privileged node can use it.
+        // `--enable-sandbox` needs a root user, which the user namespace of actions lacks. So only
+        // a privileged node can use it.
         let is_privileged = rustix::process::geteuid().is_root()
             && rustix::thread::capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN);
         let child = Command::new("/bin/sh")
@@ -101,8 +103,8 @@ impl Bridge {
     }
 }
 
-/// A command prefix that gives the program private mounts; `None` if the machine lacks `unshare`. The sandbox of `slirp4netns` 1.2 fails where
-/// `/tmp` is a shared mount, as under systemd.
+/// A command prefix that gives the program private mounts; `None` if the machine lacks `unshare`.
+/// The sandbox of `slirp4netns` 1.2 fails where `/tmp` is a shared mount, as under systemd.
 fn with_private_mounts() -> Option<[PathBuf; 2]> {
     Some([find_program("unshare").ok()?, "--mount".into()])
 }

@@ -14,8 +14,8 @@ use crate::message::ControlCall;
 use crate::wire;
 use crate::{Control, Error, OpenFolders, UsageSample};
 
-/// Controls a command that was spawned with namespaces. Without namespaces the init closes the socket, and calls return
-/// [`Error::Lost`].
+/// Controls a command that was spawned with namespaces. Without namespaces the init closes the
+/// socket, and calls return [`Error::Lost`].
 #[derive(Debug)]
 pub(crate) struct ControlSocket(UnixStream);
 

@@ -44,7 +44,8 @@ pub(crate) struct HidingPlan {
     /// The folders of `hidden_paths.files`. Actions see each as it was listed when the launcher
     /// started.
     rebuilt_folders: Vec<(PathBuf, Option<FileVersion>)>,
-    /// Host files that the launcher mounts over, such as `/etc/passwd`. Replacing such a file detaches the mount.
+    /// Host files that the launcher mounts over, such as `/etc/passwd`. Replacing such a file
+    /// detaches the mount.
     overmounted_files: Vec<(PathBuf, Option<FileVersion>)>,
     /// Folders that the launcher holds open. It does not see one that is deleted and made again.
     open_folders: Vec<(PathBuf, Option<FileVersion>)>,

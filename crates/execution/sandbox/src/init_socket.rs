@@ -1,6 +1,6 @@
 //! A socket on which a sandbox's init process sends the node descriptors that must be opened inside
-//! the sandbox: the `/dev/fuse` of its FUSE input layer, the namespaces for its bridge network, or the
-//! listener on its loopback port.
+//! the sandbox: the `/dev/fuse` of its FUSE input layer, the namespaces for its bridge network, or
+//! the listener on its loopback port.
 
 use std::io;
 use std::os::fd::OwnedFd;

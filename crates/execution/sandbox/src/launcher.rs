@@ -142,7 +142,9 @@ impl SharedState {
         let node_oom_kills = if controllers.memory { None } else { NodeOomKillCounter::open() };
         let proc_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let cgroup_mount = CgroupMount::of(&proc_cgroup);
-        // Showing all actions the node's memory limit puts the launcher into a cgroup namespace. From there, v2 may refuse to move a command to a cgroup beside the node's, so the limit is shown only if no command is moved.
+        // Showing all actions the node's memory limit puts the launcher into a cgroup namespace.
+        // From there, v2 may refuse to move a command to a cgroup beside the node's, so the limit
+        // is shown only if no command is moved.
         let moves_commands_in_v2 =
             cgroup_mount == CgroupMount::V2 && controllers != Controllers::default();
         let shares_node_memory_limit =

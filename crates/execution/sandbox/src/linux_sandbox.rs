@@ -219,7 +219,8 @@ impl LinuxSandbox {
         outcome
     }
 
-    /// Submits `request`, and serves its bridge network (`slirp4netns`) and its top layer (FUSE) until its command has ended.
+    /// Submits `request`, and serves its bridge network (`slirp4netns`) and its top layer (FUSE)
+    /// until its command has ended.
     async fn run_to_end(&self, request: Request, trial: Option<Trial>) -> Result<Submitted, Error> {
         let layer_failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
         let bridge_failed = |source| Error::Setup { what: "start a bridge network".into(), source };

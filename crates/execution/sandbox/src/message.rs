@@ -57,7 +57,8 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LaunchRequest {
     pub(crate) id: u64,
-    /// Set if the command's process performs a self-test of the sandbox instead of executing `arguments`.
+    /// Set if the command's process performs a self-test of the sandbox instead of executing
+    /// `arguments`.
     pub(crate) trial: Option<Trial>,
     pub(crate) arguments: Vec<OsString>,
     pub(crate) environment: Vec<(OsString, OsString)>,
@@ -85,7 +86,8 @@ pub(crate) struct LaunchRequest {
     /// Whether a socket comes with the frame instead, on which the init sends the device of the top
     /// layer.
     pub(crate) has_top_layer: bool,
-    /// For a bridge network, a further socket comes with the frame, on which the init sends its namespaces.
+    /// For a bridge network, a further socket comes with the frame, on which the init sends its
+    /// namespaces.
     pub(crate) network: Network,
     /// If set, a further socket comes with the frame, on which the init sends the listener.
     pub(crate) loopback_port: Option<u16>,

@@ -98,8 +98,9 @@ impl Trial {
     }
 }
 
-/// Checks that inputs may be executed. `ENOEXEC` counts as success, because the input is not a valid program. The kernel finds that out only after the mount's options and the
-/// security modules have allowed its execution.
+/// Checks that inputs may be executed. `ENOEXEC` counts as success, because the input is not a
+/// valid program. The kernel finds that out only after the mount's options and the security modules
+/// have allowed its execution.
 fn execute_input() -> io::Result<()> {
     let name = CString::new(TRIAL_INPUT)?;
     let error = sys::execve(&name, &[name.as_ptr(), std::ptr::null()], &[std::ptr::null()]);

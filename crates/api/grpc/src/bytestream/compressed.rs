@@ -39,7 +39,8 @@ impl Weighter<BlobKey, Bytes> for EntryWeight {
 
 impl CompressedBlobs {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        // A low estimate of the entry count gives the cache few shards, so that each shard can hold the largest blob.
+        // A low estimate of the entry count gives the cache few shards, so that each shard can hold
+        // the largest blob.
         let entries = (limit_bytes / (MAX_BLOB_BYTES / 16)) as usize;
         Self(Arc::new(Cache::with_weighter(entries.max(1), limit_bytes, EntryWeight)))
     }

@@ -69,7 +69,8 @@ pub(super) async fn read(
         return Ok(streaming_response(compressed(blob, budget), deadline));
     };
     let frame = cache.get((resource.instance, resource.digest), blob).await;
-    // A slow reader holds the frame even after the cache has evicted it, so the frame also counts against the request budget.
+    // A slow reader holds the frame even after the cache has evicted it, so the frame also counts
+    // against the request budget.
     Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
 }
 

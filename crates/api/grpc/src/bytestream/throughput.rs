@@ -21,7 +21,8 @@ pub(super) const FIRST_SAMPLE_BYTES: u64 = 1 << 20;
 /// The rate of a spooled upload is measured again over each sample of this many bytes.
 const SAMPLE_BYTES: u64 = 8 << 20;
 
-/// A message counts as at least this many bytes of [`FIRST_SAMPLE_BYTES`], which bounds their number.
+/// A message counts as at least this many bytes of [`FIRST_SAMPLE_BYTES`], which bounds their
+/// number.
 const MIN_MESSAGE_BYTES: u64 = 1 << 10;
 
 /// Messages that have been received and not yet processed.

@@ -109,7 +109,8 @@ pub(super) async fn write(
     .await
 }
 
-/// The `committed_size` to report if the blob exists before the upload ends. REAPI prescribes -1 for a compressed upload.
+/// The `committed_size` to report if the blob exists before the upload ends. REAPI prescribes -1
+/// for a compressed upload.
 pub(super) fn committed_size_if_present(upload: &UploadResource) -> i64 {
     match upload.blob.compressor {
         // Sizes are at most 1 TiB.
@@ -192,7 +193,8 @@ enum AfterMessage {
 }
 
 impl WriteCall<'_> {
-    /// Starts the `put` of a new upload if it is short or fast, and memory is free. `waited` is the time that the first message took to arrive.
+    /// Starts the `put` of a new upload if it is short or fast, and memory is free. `waited` is the
+    /// time that the first message took to arrive.
     async fn start_put_if_fast(
         &mut self,
         received: &mut BufferedMessages,

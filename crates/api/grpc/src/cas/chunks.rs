@@ -251,7 +251,8 @@ impl Splice {
         if let Some(index) =
             stores.index().filter(|_| absent.as_ref().is_ok_and(|it| !it.is_empty()))
         {
-            // Another node may just have stored the chunks, so update the bucket index before failing.
+            // Another node may just have stored the chunks, so update the bucket index before
+            // failing.
             index.catch_up().await.map_err(|error| error.into_status())?;
             absent = cas.find_missing(&self.chunks).await;
         }

@@ -19,14 +19,16 @@ pub(super) struct PageToken {
 }
 
 impl PageToken {
-    /// Parses a token that was issued for `root`. `None` for the empty text, which asks for the first page.
+    /// Parses a token that was issued for `root`. `None` for the empty text, which asks for the
+    /// first page.
     pub(super) fn parse(root: Digest, text: &str) -> Result<Option<Self>, Invalid> {
         if text.is_empty() {
             return Ok(None);
         }
         let parse = || {
             let rest = text.strip_prefix(&root.hex().as_str()[..16])?.strip_prefix('-')?;
-            // Earlier releases issue tokens without a fingerprint. Such a token restarts the call at the root.
+            // Earlier releases issue tokens without a fingerprint. Such a token restarts the call
+            // at the root.
             let (position, fingerprint) = rest.split_once('-').unwrap_or((rest, "0"));
             let fingerprint = u64::from_str_radix(fingerprint, 16).ok()?;
             Some(Self { position: position.parse().ok()?, fingerprint })

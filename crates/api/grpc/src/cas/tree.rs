@@ -127,7 +127,8 @@ async fn pages(
     Ok(pages.right_stream())
 }
 
-/// Sends cached pages. They count against the reply budget too, because a slow reader holds them after their eviction.
+/// Sends cached pages. They count against the reply budget too, because a slow reader holds them
+/// after their eviction.
 fn send_cached(pages: Vec<Bytes>, replies: Budget) -> impl Stream<Item = Result<Message, Status>> {
     stream::iter(pages).then(move |page| {
         let replies = replies.clone();

@@ -45,7 +45,9 @@ pub(super) struct Admission<'a> {
 pub(super) enum AdmissionOutcome {
     /// A cache hit or missing inputs: the finished operation to return.
     Finished(Box<Operation>),
-    /// The action is to be submitted, and the other fields serve its completion: the outputs to inline, the row to record, and the output paths from which later actions' dependencies are inferred.
+    /// The action is to be submitted, and the other fields serve its completion: the outputs to
+    /// inline, the row to record, and the output paths from which later actions' dependencies are
+    /// inferred.
     Admitted(Box<Submission>, Option<Inlining>, Option<PendingExecution>, Option<ExpectedOutputs>),
 }
 
@@ -208,7 +210,8 @@ impl Admission<'_> {
             scope: scope.map(|scope| Arc::clone(&scope.name)),
             shares: scope.is_some_and(|scope| scope.shares),
             no_network: !rights.allows_any(Rights::NETWORK),
-            // Not refused here: some workers only match the Docker property and start no daemon, and there the action needs no permission.
+            // Not refused here: some workers only match the Docker property and start no daemon,
+            // and there the action needs no permission.
             may_run_containers: options.uses_docker && rights.allows_any(Rights::CONTAINERS),
         })
     }

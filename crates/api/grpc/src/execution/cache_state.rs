@@ -11,7 +11,8 @@ use bbb_scheduler::Submission;
 pub struct CacheState {
     /// Whether its actions run at the path of [`UNIQUE_EXEC_ROOT`] instead of `/build`.
     pub has_unique_exec_root: bool,
-    /// Changes whenever results are distrusted, so that workers drop the files that they have kept from earlier actions.
+    /// Changes whenever results are distrusted, so that workers drop the files that they have kept
+    /// from earlier actions.
     pub trust_epoch: u64,
 }
 

@@ -47,7 +47,9 @@ impl RecentOutputs {
         Self(Cache::new(MAX_BUILDS))
     }
 
-    /// Fills in [`Submission::predecessors`]. Returns the outputs to record when the action finishes. `None` if the action has no invocation id, or no [`ActionKind`] that identifies it across builds.
+    /// Fills in [`Submission::predecessors`]. Returns the outputs to record when the action
+    /// finishes. `None` if the action has no invocation id, or no [`ActionKind`] that identifies it
+    /// across builds.
     pub(super) fn infer_dependencies(
         &self,
         submission: &mut Submission,
@@ -93,7 +95,8 @@ impl fmt::Debug for RecentOutputs {
     }
 }
 
-/// Whether the tree has a file or a folder at `path`. The binary search relies on REAPI's rule that files are sorted.
+/// Whether the tree has a file or a folder at `path`. The binary search relies on REAPI's rule that
+/// files are sorted.
 fn contains_path(tree: &Subtree, path: &str) -> bool {
     match path.split_once('/') {
         Some((folder, rest)) => tree.child(folder).is_some_and(|child| contains_path(child, rest)),

@@ -112,7 +112,8 @@ impl LoadedAction {
         let Resources { millicpus, memory_bytes } = options.reservation();
         let required = bbb_platform::requirement(properties.iter(), options);
         let tool = properties.get(bbb_platform::names::PERSISTENT_WORKER_KEY);
-        // Locality hints: the scheduler prefers workers that already have the large input subtrees, the persistent worker or the image.
+        // Locality hints: the scheduler prefers workers that already have the large input subtrees,
+        // the persistent worker or the image.
         let inputs =
             with_named_part(largest_parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
         // The network and devices allow side effects, so a command that has ended is not run again.

@@ -35,7 +35,9 @@ const CONCURRENT_READ_SETS: usize = 16;
 /// How long the list of workers is cached.
 const OFFERS_TTL: Duration = Duration::from_secs(1);
 
-/// After this many executions in a row that looked at all their sources, reuse is unlikely, so a command's reads are recorded only once in `RESAMPLE_EVERY` executions, to notice when that changes.
+/// After this many executions in a row that looked at all their sources, reuse is unlikely, so a
+/// command's reads are recorded only once in `RESAMPLE_EVERY` executions, to notice when that
+/// changes.
 const MAX_FUTILE_EXECUTIONS: usize = 3;
 const RESAMPLE_EVERY: u8 = 16;
 
@@ -159,7 +161,8 @@ impl Reuse {
         Ok(Err(candidate_reason.or(history_reason).unwrap_or(NotReused::NoRecord)))
     }
 
-    /// The fingerprint that the paths of `execution` have in the new tree. `None` if its read set is no longer available.
+    /// The fingerprint that the paths of `execution` have in the new tree. `None` if its read set
+    /// is no longer available.
     async fn fingerprint(
         &self,
         history: ReadSetHistory<'_>,
@@ -202,7 +205,9 @@ impl Reuse {
         Ok(Ok(ReusableResult { original: execution.action, result, changes: Vec::new() }))
     }
 
-    /// Whether a worker with these [tools](RecordedExecution::tools) could run `submission` now. `tools` identifies the host's tools or default image. It is empty if the action pins its own image, and then any worker will do.
+    /// Whether a worker with these [tools](RecordedExecution::tools) could run `submission` now.
+    /// `tools` identifies the host's tools or default image. It is empty if the action pins its own
+    /// image, and then any worker will do.
     async fn has_worker(&self, tools: &str, submission: &Submission) -> bool {
         if tools.is_empty() {
             return true;
@@ -227,11 +232,13 @@ impl Reuse {
     }
 }
 
-/// Whether an action gets the FUSE input layer, which records its reads, when it is executed after this search.
+/// Whether an action gets the FUSE input layer, which records its reads, when it is executed after
+/// this search.
 pub(super) fn layer_use(action: Digest, search: &SearchOutcome<ReusableResult>) -> LayerUse {
     let is_resampled = action.hash()[0].is_multiple_of(RESAMPLE_EVERY);
     match search {
-        // The execution is compared with a reusable result, or reuse is banned. It runs without the layer, which may itself be what makes a result wrong.
+        // The execution is compared with a reusable result, or reuse is banned. It runs without the
+        // layer, which may itself be what makes a result wrong.
         Ok(_) | Err(NotReused::Stopped) => LayerUse::Never,
         Err(NotReused::ReadsAll) if !is_resampled => LayerUse::OnlyIfLazy,
         Err(_) => LayerUse::Auto,

@@ -52,7 +52,8 @@ impl SentSecrets {
 
     /// The secrets with these names. The error names the missing ones.
     pub(super) fn select(&self, names: &BTreeSet<String>) -> Result<Secrets, String> {
-        // An empty value counts as missing. CI gives forks empty secrets, and a test that then skips itself would be cached as passed.
+        // An empty value counts as missing. CI gives forks empty secrets, and a test that then
+        // skips itself would be cached as passed.
         let value = |name| self.0.get(name).filter(|value| !value.trim().is_empty());
         let missing = names.iter().filter(|name| value(*name).is_none()).take(MAX_NAMED);
         let missing: Vec<_> =

@@ -100,7 +100,8 @@ impl Frames {
         &self.rope
     }
 
-    /// Drops the bytes of [`Frames::partial`]. The caller has spooled them, and [`Frames::next_message`] will return only the rest of that message.
+    /// Drops the bytes of [`Frames::partial`]. The caller has spooled them, and
+    /// [`Frames::next_message`] will return only the rest of that message.
     pub(super) fn drop_partial(&mut self) {
         debug_assert!(!self.has_message());
         if let Ok(Some(len)) = &mut self.awaited {

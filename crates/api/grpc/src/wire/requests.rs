@@ -99,8 +99,9 @@ impl Requests {
         self.reserved = None;
     }
 
-    /// Reserves `bytes` of the connection's HTTP/2 flow-control window for a call that waits for memory. On failure the
-    /// request body is discarded, and the caller must fail the call after its wait.
+    /// Reserves `bytes` of the connection's HTTP/2 flow-control window for a call that waits for
+    /// memory. On failure the request body is discarded, and the caller must fail the call after
+    /// its wait.
     pub(crate) fn admit_waiter(&mut self, bytes: u64) -> Option<Reservation> {
         let Some(wait_budget) = &self.wait_budget else { return Some(Reservation::default()) };
         let permit = wait_budget.admit(bytes);

@@ -136,7 +136,8 @@ async fn find_digest(context: &mut RequestContext<'_>, hash: Digest) -> Result<O
         outage.run(Operation::Lookup, index.find_by_hash(instance, Function::Sha256, hash.hash()))
     };
     match (stored().await?, pending) {
-        // Another node may have finished its write-back since the first lookup, so the index is asked again.
+        // Another node may have finished its write-back since the first lookup, so the index is
+        // asked again.
         (None, Some(pending)) => match pending.find(instance, hash).await {
             None => stored().await,
             found => Ok(found),

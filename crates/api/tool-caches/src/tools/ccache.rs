@@ -1,7 +1,8 @@
 //! ccache's HTTP storage: GET, HEAD, PUT and DELETE of a key. An entry may be replaced, because
 //! manifests grow.
 //!
-//! The layouts `subdirs` (`ab/cdef`) and `flat` (`abcdef`) share their entries. The layout `bazel` spells keys differently, so its entries are separate.
+//! The layouts `subdirs` (`ab/cdef`) and `flat` (`abcdef`) share their entries. The layout `bazel`
+//! spells keys differently, so its entries are separate.
 
 use std::time::Duration;
 

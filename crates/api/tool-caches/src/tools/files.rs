@@ -172,7 +172,8 @@ async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
 
 /// The save of `paths`. Without paths, all saves of the key, or `None` if one of them is gone.
 async fn find(context: &mut RequestContext<'_>, name: &str, paths: &Paths) -> Result<Option<Hit>> {
-    // The name without `paths/HASH/` is tried first, because nodes up to commit f8e1ca7f write only that one.
+    // The name without `paths/HASH/` is tried first, because nodes up to commit f8e1ca7f write only
+    // that one.
     let mut latest = find_one(context, name).await?;
     if !paths.is_empty()
         && latest.as_ref().is_none_or(|(metadata, _)| metadata.saved.paths != *paths)
@@ -208,7 +209,8 @@ async fn find_one(
     Ok((!is_removed).then_some((metadata, entry.build_time)))
 }
 
-/// The other saves of the key of `latest`, with `None` for one that is gone. Each is an entry with its own writer, so it can expire or be distrusted alone.
+/// The other saves of the key of `latest`, with `None` for one that is gone. Each is an entry with
+/// its own writer, so it can expire or be distrusted alone.
 async fn find_earlier(
     context: &mut RequestContext<'_>,
     latest: &SaveMetadata,

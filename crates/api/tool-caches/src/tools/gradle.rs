@@ -39,7 +39,8 @@ fn setup(setup: &Setup) -> String {
     let token = setup.if_token(
         "        credentials { username = 'token'; password = System.getenv('BBB_TOKEN') }\n",
     );
-    // The CI job of a fork has an empty token, and must not push: a refused upload would turn its cache off.
+    // The CI job of a fork has an empty token, and must not push: a refused upload would turn its
+    // cache off.
     let push = if token.is_empty() { "true" } else { "System.getenv('BBB_TOKEN') != ''" };
     format!(
         "// In settings.gradle, with org.gradle.caching=true in gradle.properties.

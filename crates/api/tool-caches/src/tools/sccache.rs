@@ -24,7 +24,8 @@ pub(super) static TOOL: Tool = Tool {
 };
 
 /// sccache reads and writes this key at its start. If the read fails or is slow, the build fails,
-/// and if the write fails, sccache only reads from then on. So the node answers for this key without asking the stores.
+/// and if the write fails, sccache only reads from then on. So the node answers for this key
+/// without asking the stores.
 const STARTUP_CHECK_KEY: &str = ".sccache_check";
 
 const MARKUP: &AsciiSet = &CONTROLS.add(b'<').add(b'>').add(b'&');

@@ -60,7 +60,8 @@ async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
     let key = |hash: &str| format!("{team:?}/{hash}");
     match (&context.head.method, route.trim_start_matches('/')) {
         (&Method::GET, "status") => Ok(Json(json!({"status": "enabled"})).into_response()),
-        // Events are discarded, because the node has already counted the remote hits and misses that they report.
+        // Events are discarded, because the node has already counted the remote hits and misses
+        // that they report.
         (&Method::POST, "events") => {
             context.json::<Vec<IgnoredAny>>().await.map(|_| StatusCode::OK.into_response())
         }

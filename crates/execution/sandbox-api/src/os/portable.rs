@@ -37,7 +37,8 @@ pub(crate) fn add_mode(parent: &OwnedFd, name: &OsStr, bits: Mode) -> io::Result
     Ok(stat)
 }
 
-/// Clears nothing and returns false, so removing a file that `chflags` has made immutable fails with an error.
+/// Clears nothing and returns false, so removing a file that `chflags` has made immutable fails
+/// with an error.
 pub(crate) fn clear_immutable_fd(_: BorrowedFd<'_>) -> bool {
     false
 }

@@ -32,7 +32,8 @@ pub(super) struct EntryStat {
     is_whiteout_device: bool,
 }
 
-/// Stats `name` in `folder`, or `folder` itself if `name` is empty. `None` if there is no such entry.
+/// Stats `name` in `folder`, or `folder` itself if `name` is empty. `None` if there is no such
+/// entry.
 pub(super) fn stat_entry(
     folder: &OwnedFd,
     name: &OsStr,

@@ -34,7 +34,8 @@ const IPV6_NAME_SERVER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 3);
 pub(super) struct Connection(UnixStream);
 
 impl Connection {
-    /// Moves this init into a new network namespace, and waits until the node has connected it. A command that runs containers uses the namespace in `inner`.
+    /// Moves this init into a new network namespace, and waits until the node has connected it. A
+    /// command that runs containers uses the namespace in `inner`.
     pub(super) fn enter(
         inner: Option<&InnerNamespaces>,
         socket: OwnedFd,
@@ -99,7 +100,8 @@ fn mount_edited(file: &str, edit: impl Fn(&str) -> String) -> Result<(), SetupEr
     set_attributes(Path::new(file), libc::MOUNT_ATTR_RDONLY)
 }
 
-/// Replaces loopback name servers (systemd's, Docker's), which the action cannot reach, with the DNS forwarder of `slirp4netns`.
+/// Replaces loopback name servers (systemd's, Docker's), which the action cannot reach, with the
+/// DNS forwarder of `slirp4netns`.
 fn with_reachable_servers(resolv_conf: &str) -> String {
     let edit = |line: &str| {
         let server = line.strip_prefix("nameserver").and_then(|it| it.split_whitespace().next());

@@ -21,7 +21,8 @@ pub(crate) struct PassedDescriptors {
     pub(super) layer_socket: Option<OwnedFd>,
     /// The socket on which the init sends the namespaces that `slirp4netns` is to connect.
     pub(super) bridge_socket: Option<OwnedFd>,
-    /// The socket on which the init sends a TCP listener inside the action's network, for the node to serve.
+    /// The socket on which the init sends a TCP listener inside the action's network, for the node
+    /// to serve.
     pub(super) port_socket: Option<OwnedFd>,
 }
 

@@ -39,7 +39,8 @@ pub(super) struct CgroupParents {
     /// Each parent cgroup, with the control files to open in its cgroups.
     folders: Vec<(PathBuf, Vec<(ControlFile, &'static str)>)>,
     pub(super) is_v2: bool,
-    /// The parent cgroup whose cgroups each get a child that the action manages. `None` unless actions run containers.
+    /// The parent cgroup whose cgroups each get a child that the action manages. `None` unless
+    /// actions run containers.
     delegating: Option<PathBuf>,
 }
 
@@ -50,7 +51,8 @@ impl CgroupParents {
         CgroupParents::find_v2(&proc_cgroup).or_else(|| CgroupParents::find_v1(&proc_cgroup))
     }
 
-    /// Makes commands enter a v2 cgroup that they manage themselves, as a container engine requires. `None` if there is no v2 hierarchy.
+    /// Makes commands enter a v2 cgroup that they manage themselves, as a container engine
+    /// requires. `None` if there is no v2 hierarchy.
     pub(super) fn with_delegation(mut self) -> Option<Self> {
         if !self.is_v2 {
             let parent_cgroup = delegation::own_hybrid_cgroup().map(|own| own.join(unique_name()));
@@ -113,7 +115,8 @@ impl CgroupParents {
             remove_with_retries(&parent_cgroup);
             return None;
         }
-        // A controller that fails here is absent from the cgroups; the launcher's startup report then omits it.
+        // A controller that fails here is absent from the cgroups; the launcher's startup report
+        // then omits it.
         enable_controllers(&parent_cgroup);
         Some(CgroupParents {
             folders: vec![(parent_cgroup, V2_FILES.to_vec())],

@@ -48,7 +48,8 @@ pub(crate) struct CgroupPool {
     cgroup_helper: OwnedFd,
     helper_pid: Pid,
     is_v2: bool,
-    /// Whether actions manage a child of their cgroup, to run containers. Such a cgroup is never reused.
+    /// Whether actions manage a child of their cgroup, to run containers. Such a cgroup is never
+    /// reused.
     delegates: bool,
     pub(crate) controllers: Controllers,
     idle: Vec<Cgroup>,
@@ -142,7 +143,8 @@ impl CgroupPool {
 
     /// An idle cgroup, prepared for an action with `limits`.
     pub(crate) fn take(&mut self, limits: &Limits) -> Result<Cgroup, SetupError> {
-        // Cgroups of unlimited actions pile up page cache, which a memory limit would first have to evict. So limited and unlimited actions do not reuse each other's cgroups.
+        // Cgroups of unlimited actions pile up page cache, which a memory limit would first have to
+        // evict. So limited and unlimited actions do not reuse each other's cgroups.
         let fits = |cgroup: &Cgroup| {
             let is_limited = limits.memory_bytes.is_some();
             cgroup.limits.is_none_or(|last| last.memory_bytes.is_some() == is_limited)
@@ -186,7 +188,8 @@ impl CgroupPool {
         })
     }
 
-    /// Releases a cgroup after all its processes have exited. It is kept for reuse, unless the action could change it or its old peak would hide the next action's.
+    /// Releases a cgroup after all its processes have exited. It is kept for reuse, unless the
+    /// action could change it or its old peak would hide the next action's.
     pub(crate) fn put(&mut self, cgroup: Cgroup) {
         if self.delegates
             || matches!(cgroup.baseline, PeakBaseline::NotReset(_))

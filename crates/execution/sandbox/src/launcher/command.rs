@@ -261,7 +261,8 @@ impl Command {
         } else if has_namespaces {
             let processes =
                 self.policy.limits.processes.filter(|_| !self.policy.controllers.processes);
-            // A nested user namespace gives the command other ids, and makes `RLIMIT_NPROC` count only this action's processes.
+            // A nested user namespace gives the command other ids, and makes `RLIMIT_NPROC` count
+            // only this action's processes.
             if processes.is_some() || self.policy.user != User::DEFAULT {
                 identity::enter_own_namespace(self.policy.user)?;
                 limit(Resource::Nproc, processes.map(u64::from))?;

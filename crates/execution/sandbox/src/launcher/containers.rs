@@ -17,8 +17,9 @@ use super::mount_paths::inside;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::sys;
 
-/// Where the template (the root file system that all actions share) has the host's `/sys`. The kernel allows a new sysfs only in a mount
-/// namespace that has a whole one. Actions do not see this mount.
+/// Where the template (the root file system that all actions share) has the host's `/sys`. The
+/// kernel allows a new sysfs only in a mount namespace that has a whole one. Actions do not see
+/// this mount.
 pub(super) const HOST_SYSFS: &str = "/.folders/sys";
 
 const RESTRICTED: MountFlags =
@@ -70,7 +71,8 @@ pub(super) fn mount_sysfs(root: &Path) -> Result<(), SetupError> {
         .during(SetupStep::MountSysfs)
 }
 
-/// Mounts a writable cgroup hierarchy. A cgroup with processes cannot give controllers to its children, so this process moves into a child.
+/// Mounts a writable cgroup hierarchy. A cgroup with processes cannot give controllers to its
+/// children, so this process moves into a child.
 fn mount_cgroups() -> io::Result<()> {
     let top = Path::new(CGROUP_ROOT);
     rustix::mount::mount("cgroup", top, "cgroup2", RESTRICTED, None)?;

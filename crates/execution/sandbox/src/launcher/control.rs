@@ -24,7 +24,8 @@ pub(super) struct ControlServer {
 }
 
 impl ControlServer {
-    /// Answers one call. Returns false if the node has closed the socket. `has_lost_process` tells whether the OOM killer may have hit the command.
+    /// Answers one call. Returns false if the node has closed the socket. `has_lost_process` tells
+    /// whether the OOM killer may have hit the command.
     pub(super) fn handle_call(&mut self, has_lost_process: impl FnOnce() -> bool) -> bool {
         let Ok(Some(body)) = wire::read_body(&mut self.socket) else { return false };
         let Ok(call) = wire::from_body(&body) else { return false };
@@ -71,7 +72,8 @@ fn measure() -> UsageSample {
     sum
 }
 
-/// The context switches of all the command's threads, or `None` if one is active. The node takes two equal sums as proof that the command is idle.
+/// The context switches of all the command's threads, or `None` if one is active. The node takes
+/// two equal sums as proof that the command is idle.
 fn idle_context_switches() -> Option<u64> {
     let threads = command_processes().flat_map(|process| pid_entries(&process.join("task")));
     threads.map(|(_, thread)| context_switches_if_idle(&read(&thread, "status"))).sum()

@@ -1,7 +1,8 @@
 //! Builds `/dev`. Devices are bind mounts of the host's, because a user namespace cannot create
 //! device nodes.
 //!
-//! Most actions share the `/dev` of the template, the root file system that the launcher builds once. One that asks for further devices gets its own.
+//! Most actions share the `/dev` of the template, the root file system that the launcher builds
+//! once. One that asks for further devices gets its own.
 
 use std::fs;
 use std::io;
@@ -28,7 +29,8 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-/// The host groups through which actions may open `devices`, such as `kvm` and `render`. The group of root is left out.
+/// The host groups through which actions may open `devices`, such as `kvm` and `render`. The group
+/// of root is left out.
 pub(super) fn groups(devices: &[PathBuf]) -> Vec<Gid> {
     let found = devices.iter().filter_map(|device| fs::metadata(device).ok());
     let restricted = found.filter(|device| device.mode() & 0o006 != 0o006 && device.gid() != 0);
@@ -89,7 +91,8 @@ fn check_accessible(device: &Path) -> io::Result<()> {
     if !fs::metadata(device)?.file_type().is_char_device() {
         return Err(rustix::io::Errno::NODEV.into());
     }
-    // Unlike open(2), access(2) ignores the launcher's capabilities, so it answers as it would for an action.
+    // Unlike open(2), access(2) ignores the launcher's capabilities, so it answers as it would for
+    // an action.
     Ok(rustix::fs::access(device, Access::READ_OK | Access::WRITE_OK)?)
 }
 

@@ -50,7 +50,8 @@ pub(super) fn mount(base: &Path, hidden_paths: &HiddenPaths) -> Result<(), Setup
     Ok(())
 }
 
-/// Makes `folder` appear empty. If this user cannot reach it, covers the ancestor that blocks the way instead, because a later `chmod` of that ancestor would expose the folder.
+/// Makes `folder` appear empty. If this user cannot reach it, covers the ancestor that blocks the
+/// way instead, because a later `chmod` of that ancestor would expose the folder.
 fn cover_with_tmpfs(folder: &Path) -> io::Result<()> {
     for path in folder.ancestors() {
         match rustix::fs::stat(path) {
@@ -131,7 +132,8 @@ fn make_read_only(folder: &Path) -> io::Result<()> {
 pub(super) fn check_shown(path: &Path) -> Result<(), SetupError> {
     let mut access = rustix::fs::Access::READ_OK;
     access.set(rustix::fs::Access::EXEC_OK, path.is_dir());
-    // Unlike open(2), access(2) ignores the launcher's capabilities, so it answers as it would for an action.
+    // Unlike open(2), access(2) ignores the launcher's capabilities, so it answers as it would for
+    // an action.
     rustix::fs::access(path, access)
         .during(SetupStep::Show)
         .map_err(|error| error.about(path.display()))

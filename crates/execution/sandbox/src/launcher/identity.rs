@@ -1,7 +1,9 @@
-//! Sets up the user namespaces and id maps of actions. Called by `template`, which builds the shared root file system, and by `command`.
+//! Sets up the user namespaces and id maps of actions. Called by `template`, which builds the
+//! shared root file system, and by `command`.
 //!
-//! An action runs as uid and gid 1000 in a user namespace, with no privileges outside it. Other ids that it requests are mapped onto 1000 in a nested namespace. Outputs therefore do not depend on the node's user, and there is
-//! one code path to test. On the host, the action runs as:
+//! An action runs as uid and gid 1000 in a user namespace, with no privileges outside it. Other ids
+//! that it requests are mapped onto 1000 in a nested namespace. Outputs therefore do not depend on
+//! the node's user, and there is one code path to test. On the host, the action runs as:
 //! - The node's user, if that is not root. The kernel allows no other mapping.
 //! - [`ACTION_HOST_ID`], which owns no host files, if the node is root. Id-mapped mounts of the
 //!   node's folders translate between root and that id. Files of [`INPUT_OWNER_ID`] keep their

@@ -5,7 +5,9 @@
 //! processes when it dies. Without namespaces it is a subreaper and kills its descendants until
 //! none is left.
 //!
-//! The [`RootTemplate`] is the root file system that the launcher has built for all actions; each init adds its own mounts to a copy. `shared.template` is `None` exactly when actions have no namespaces.
+//! The [`RootTemplate`] is the root file system that the launcher has built for all actions; each
+//! init adds its own mounts to a copy. `shared.template` is `None` exactly when actions have no
+//! namespaces.
 
 use std::io::{PipeWriter, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -98,7 +100,8 @@ struct PreparedSandbox {
     network: Option<OwnedFd>,
     /// The connection to `slirp4netns`, which gives the action outbound network access.
     bridge: Option<bridge::Connection>,
-    /// The FUSE layer above the inputs, through which the node records reads and serves lazy inputs.
+    /// The FUSE layer above the inputs, through which the node records reads and serves lazy
+    /// inputs.
     top_layer: Option<MountedLayer>,
     timeout: Option<Duration>,
     /// The time between SIGTERM and SIGKILL after a timeout.
@@ -148,7 +151,8 @@ fn prepare(
         user: launch.user,
         controllers: shared.controllers,
         cgroup: resources.cgroup,
-        // Runtimes read their limits in `/sys/fs/cgroup`. A command that runs containers gets a writable mount there instead.
+        // Runtimes read their limits in `/sys/fs/cgroup`. A command that runs containers gets a
+        // writable mount there instead.
         cgroup_mount: (is_limited && has_sys && inner.is_none())
             .then(|| shared.cgroup_mount.clone()),
         cpus: resources.cpus,
@@ -165,7 +169,8 @@ fn prepare(
     Ok(PreparedSandbox { command, control, streams, network, bridge, top_layer, timeout, grace })
 }
 
-/// Opens the files that receive the command's output. They are in the node's folders, so this must precede [`isolate`], which unmounts those.
+/// Opens the files that receive the command's output. They are in the node's folders, so this must
+/// precede [`isolate`], which unmounts those.
 fn open_streams(
     launch: &LaunchRequest,
     template: Option<&RootTemplate>,
@@ -193,11 +198,13 @@ struct Isolation {
     network: Option<OwnedFd>,
     bridge: Option<bridge::Connection>,
     top_layer: Option<MountedLayer>,
-    /// False if the sandbox has not mounted `/sys`, because the action's own root lacks that folder or has inputs or outputs in it.
+    /// False if the sandbox has not mounted `/sys`, because the action's own root lacks that folder
+    /// or has inputs or outputs in it.
     has_sys: bool,
 }
 
-/// Moves this init into its own mount, IPC, UTS and network namespaces, and mounts the action's files.
+/// Moves this init into its own mount, IPC, UTS and network namespaces, and mounts the action's
+/// files.
 fn isolate(
     launch: &LaunchRequest,
     template: &RootTemplate,
@@ -207,7 +214,8 @@ fn isolate(
     pid_max: Option<u32>,
     PassedDescriptors { layer_socket, bridge_socket, port_socket, .. }: PassedDescriptors,
 ) -> Result<Isolation, SetupError> {
-    // Switch to the variant of the shared root in which `/build` is a symlink to the exec root. An image replaces the root, and gets that symlink in `mounts::add`.
+    // Switch to the variant of the shared root in which `/build` is a symlink to the exec root. An
+    // image replaces the root, and gets that symlink in `mounts::add`.
     if let Some(root) = &template.linked_root
         && linked_root::needs_build_symlink(launch)
         && launch.image.is_none()
@@ -239,7 +247,8 @@ fn isolate(
     Ok(Isolation { folder, filter, network, bridge, top_layer, has_sys })
 }
 
-/// Runs the command until it exits or times out, then kills all remaining processes. Returns `None` if the execution was cancelled.
+/// Runs the command until it exits or times out, then kills all remaining processes. Returns `None`
+/// if the execution was cancelled.
 fn supervise(
     prepared: PreparedSandbox,
     shared: &SharedState,

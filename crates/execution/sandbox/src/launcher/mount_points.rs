@@ -12,7 +12,8 @@ use super::mounts::is_temporary;
 use super::template::RootTemplate;
 use crate::setup_error::{SetupError, SetupStep};
 
-/// The number of directories at which unused ones are removed. It is checked before a mount point is created, so a deep path can take the count beyond it.
+/// The number of directories at which unused ones are removed. It is checked before a mount point
+/// is created, so a deep path can take the count beyond it.
 const MAX_DIRECTORIES: usize = 1024;
 
 /// The directories created so far, parents first.

@@ -135,7 +135,8 @@ fn mount_shm_and_pts(root: &Path, shm_bytes: u64) -> Result<(), SetupError> {
     .during(SetupStep::MountDevpts)
 }
 
-/// The size of `/dev/shm`. It is clamped because tmpfs treats two sizes as unlimited: 0, and one that overflows when it is rounded to pages.
+/// The size of `/dev/shm`. It is clamped because tmpfs treats two sizes as unlimited: 0, and one
+/// that overflows when it is rounded to pages.
 fn shm_bytes(limits: &Limits, default: u64) -> u64 {
     let memory = limits.memory_bytes.unwrap_or(u64::MAX);
     limits
@@ -177,8 +178,9 @@ fn mount_overlay(
     point: &Path,
     step: SetupStep,
 ) -> Result<(), SetupError> {
-    // The top layer, which the node serves through FUSE, is another file system. Without `xino`, files would then have another device
-    // than directories, and a directory a new inode number whenever the kernel has forgotten it.
+    // The top layer, which the node serves through FUSE, is another file system. Without `xino`,
+    // files would then have another device than directories, and a directory a new inode number
+    // whenever the kernel has forgotten it.
     let has_top_layer = lowers.first().is_some_and(|top| top == Path::new(top_layer::MOUNT_POINT));
     let xino = if has_top_layer { "on" } else { "off" };
     let mut options =

@@ -93,7 +93,8 @@ impl NetworkPool {
     }
 }
 
-/// Moves this init into a new network namespace, and sets up its loopback. For a command that runs containers, the launcher has already created that namespace in `inner`.
+/// Moves this init into a new network namespace, and sets up its loopback. For a command that runs
+/// containers, the launcher has already created that namespace in `inner`.
 pub(super) fn enter_new(inner: Option<&InnerNamespaces>) -> Result<OwnedFd, SetupError> {
     match inner {
         Some(inner) => {

@@ -7,7 +7,8 @@ use Verdict::{CheckFlags, CheckIoctl, CheckPrlimit, Enosys, Refuse};
 
 use crate::message::Settings;
 
-/// How the filter treats a call. The value is the offset of the BPF instructions that implement it, in the list that ends `seccomp::filter`.
+/// How the filter treats a call. The value is the offset of the BPF instructions that implement it,
+/// in the list that ends `seccomp::filter`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Allow = 0,
@@ -19,7 +20,8 @@ pub(super) enum Verdict {
     CheckFlags = 3,
     /// Refused if it injects input into a terminal.
     CheckIoctl = 8,
-    /// Refused if it sets a limit of the init. An action could otherwise deny the init the CPU time or files that it needs to report the result.
+    /// Refused if it sets a limit of the init. An action could otherwise deny the init the CPU time
+    /// or files that it needs to report the result.
     CheckPrlimit = 13,
 }
 

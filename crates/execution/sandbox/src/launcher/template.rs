@@ -74,11 +74,13 @@ pub(crate) struct RootTemplate {
     has_devices: bool,
     /// Whether actions can run containers.
     pub(super) has_containers: bool,
-    /// Set if requests may have a top layer: a FUSE layer above their inputs, which the node serves.
+    /// Set if requests may have a top layer: a FUSE layer above their inputs, which the node
+    /// serves.
     fuse: Option<FuseDevice>,
     /// The host folders that actions in images see too.
     pub(super) image_folders: Vec<PathBuf>,
-    /// A copy of this root in which `/build` is a symlink to the exec root. `None` until the launcher has made its last mount.
+    /// A copy of this root in which `/build` is a symlink to the exec root. `None` until the
+    /// launcher has made its last mount.
     pub(super) linked_root: Option<LinkedRoot>,
     /// A writable mount of the root, which is otherwise read-only.
     pub(super) root: OwnedFd,

@@ -33,7 +33,8 @@ impl FuseDevice {
     /// Locates `/dev/fuse`. Must be called while the launcher still has the node's user and mounts.
     pub(super) fn find() -> Self {
         Self(rustix::fs::open("/dev/fuse", PATH_ONLY, Mode::empty()).map(|device| {
-            // A launcher that runs as root is about to become an unprivileged user, who may not be allowed to open the host's device.
+            // A launcher that runs as root is about to become an unprivileged user, who may not be
+            // allowed to open the host's device.
             let is_root = rustix::process::geteuid().is_root();
             is_root.then(|| private_device_node(&device).ok()).flatten().unwrap_or(device)
         }))
@@ -46,7 +47,8 @@ impl FuseDevice {
         };
         let device =
             self.0.as_ref().map_err(|errno| *errno).and_then(open).during(SetupStep::OpenFuse)?;
-        // The overlay checks permissions. With `default_permissions`, the node, which records the action's reads, could not tell a lookup from a `stat`.
+        // The overlay checks permissions. With `default_permissions`, the node, which records the
+        // action's reads, could not tell a lookup from a `stat`.
         let options = format!(
             "fd={},rootmode=40000,user_id={ACTION_ID},group_id={ACTION_ID},allow_other",
             device.as_raw_fd()
