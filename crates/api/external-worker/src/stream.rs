@@ -355,7 +355,7 @@ impl Relay {
             match ended.and_then(|operation| self.cluster.with_task(operation, parts)) {
                 Some((facts, contents)) => match contents.await {
                     Ok(inline_outputs) => {
-                        (message.facts, message.enclosed) = (facts, inline_outputs)
+                        (message.facts, message.enclosed) = (facts, inline_outputs);
                     }
                     Err(error) => {
                         *outcome = Outcome::Failed(format!(
