@@ -153,13 +153,8 @@ impl Runner for SandboxRunner {
             request.skipped_mounts =
                 whole_root::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
         }
-        let limit = prepared
-            .loaded
-            .task
-            .submission
-            .timeout
-            .saturating_add(request.grace)
-            .saturating_add(SANDBOX_GRACE);
+        let timeout = prepared.loaded.task.submission.timeout;
+        let limit = timeout.saturating_add(request.grace).saturating_add(SANDBOX_GRACE);
         let mut monitored = self
             .disk_monitor
             .begin(prepared.folder.path(), Arc::clone(prepared.folder.space_claim()));

@@ -91,6 +91,7 @@ impl Admission<'_> {
         let restrictions = self.restrictions(caller, &instance, &options)?;
         let key = ActionKey { instance, action: digest, restrictions };
         let submission = loaded.submission(key, &options, self.settings);
+        let secrets = headers.secrets.select(&options.secret_names);
         let mut submission = Submission {
             // A lower number is more urgent, so `max` caps the priority at the caller's allowance.
             priority: priority(&request).max(allowance.highest_priority),
@@ -98,10 +99,7 @@ impl Admission<'_> {
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(&tracked, &loaded.action, &loaded.command).into(),
             registry_credentials: headers.registry_credentials(),
-            secrets: headers
-                .secrets
-                .select(&options.secret_names)
-                .map_err(status::failed_precondition)?,
+            secrets: secrets.map_err(status::failed_precondition)?,
             accepts_cached: !request.skip_cache_lookup,
             ..submission.map_err(|invalid| invalid.into_status())?
         };
