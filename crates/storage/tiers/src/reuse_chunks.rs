@@ -11,7 +11,9 @@ use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
     Blob, BucketIndex, Cas, Content, Encoding, LocalCache, ReadOptions, Result, Source,
-    SourceStream, checked::VerifiedBlob, chunking::MAX_CHUNK_BYTES,
+    SourceStream,
+    checked::{VerifiedBlob, verify_read},
+    chunking::MAX_CHUNK_BYTES,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -167,11 +169,11 @@ impl Cas for ReuseChunks {
             && let Some(content) =
                 self.origins.assemble(digest, Arc::clone(&self.local) as _, self.clone()).await
         {
-            return Ok(Blob {
-                size_bytes: digest.size_bytes(),
-                encoding: Encoding::Identity,
-                content,
-            });
+            let blob =
+                Blob { size_bytes: digest.size_bytes(), encoding: Encoding::Identity, content };
+            // Each chunk is verified, but only the hash of the whole shows that their list is
+            // right.
+            return verify_read(blob, digest, options).await;
         }
         self.inner.get(digest, options).await
     }

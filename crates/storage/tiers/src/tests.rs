@@ -1,6 +1,7 @@
 //! Tests of a real local cache over a backing store whose faults and pace the test controls.
 
 mod bucket;
+mod chunks;
 mod fetches;
 mod rig;
 mod routes;
