@@ -127,6 +127,10 @@ impl Pulls {
         self.storage_fault.wait().await.clone()
     }
 
+    pub(crate) fn has_refusals(&self) -> bool {
+        !lock(&self.state).refusals.is_empty()
+    }
+
     /// The pulled and the refused images, for the response's message, because tests often hide
     /// Docker's errors.
     pub(crate) fn notes(&self) -> Vec<String> {

@@ -70,8 +70,8 @@ impl Docker {
             proxy_listener,
         }));
         let pulls = Arc::new(Pulls::new((self.source_of)(&loaded.task), loaded));
-        // A test may skip its work and pass if a pull fails. That result must not be cached, so a
-        // fault of the cluster ends the attempt.
+        // A test may skip its work and pass if a pull fails. So a fault of the cluster ends the
+        // attempt, and any other failed pull keeps the result out of the cache.
         let mut finished = tokio::select! {
             biased;
             fault = pulls.storage_fault() => return Err(Error::fault("get an image for Docker", fault)),
@@ -80,6 +80,7 @@ impl Docker {
             }
             finished = runner.run(prepared) => finished?,
         };
+        finished.lacked_dependency = pulls.has_refusals();
         finished.add_notes(pulls.notes());
         Ok(finished)
     }

@@ -23,7 +23,10 @@ impl FinishedCommand {
         ExecutionFacts {
             // A script can ignore that its memory limit killed a child, and another execution may
             // not lose that child.
-            is_cacheable: has_succeeded && !self.exit.out_of_memory && !loaded.action.do_not_cache,
+            is_cacheable: has_succeeded
+                && !self.exit.out_of_memory
+                && !self.lacked_dependency
+                && !loaded.action.do_not_cache,
             had_network,
             was_denied_network: settings.network && !had_network && options.network.is_none(),
             // Each of these could influence the result without being in the action's digest.

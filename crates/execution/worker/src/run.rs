@@ -67,6 +67,9 @@ pub struct FinishedCommand {
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
+    /// Set by a runner that could not give the command something it asked for, such as an image.
+    /// The command may have skipped work for that reason, so its result is not cached.
+    pub lacked_dependency: bool,
 }
 
 impl FinishedCommand {
@@ -81,6 +84,7 @@ impl FinishedCommand {
             memory_fault: None,
             warm: None,
             recording: None,
+            lacked_dependency: false,
         }
     }
 
