@@ -30,10 +30,6 @@ use crate::{client::ClusterClient, coordinator::RemoteCoordinator, stream::Diall
 /// Small blobs share calls, so this many are asked for at once. `transfers` bounds the large ones.
 const CONCURRENT_BLOBS: usize = 1024;
 
-/// How many outputs of an action are uploaded at once. It is lower, because each waits in memory
-/// for its call.
-const CONCURRENT_OUTPUTS: usize = 128;
-
 /// Outputs up to this total size are uploaded without `FindMissingBlobs`, whose round trip would
 /// take about as long as sending them.
 const UNASKED_UPLOAD_BYTES: u64 = 256 << 10;
@@ -68,7 +64,8 @@ impl ExternalWorker {
     ) -> Arc<dyn Coordinator> {
         // The configured concurrency now limits only the large blobs, which are streamed.
         let streams = std::mem::replace(&mut settings.download_concurrency, CONCURRENT_BLOBS);
-        settings.upload_concurrency = CONCURRENT_OUTPUTS;
+        settings.upload_concurrency = streams;
+        settings.batches_uploads = true;
         settings.unasked_upload_bytes = UNASKED_UPLOAD_BYTES;
         settings.can_refetch = true;
         let watching = self.cluster.findings.clone().watch_disk(Arc::clone(&disk));

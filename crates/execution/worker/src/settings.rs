@@ -19,6 +19,9 @@ pub struct Settings {
     pub download_concurrency: usize,
     /// Concurrent writes of outputs per action.
     pub upload_concurrency: usize,
+    /// Whether small outputs share calls to a remote CAS. `upload_concurrency` then limits only the
+    /// large ones, as it does with a bucket index.
+    pub batches_uploads: bool,
     /// Outputs up to this total size are stored without first asking whether the store has them.
     pub unasked_upload_bytes: u64,
     /// A tree is copied instead of mounted as an overlay if that takes no longer than for this many
@@ -100,6 +103,7 @@ impl Settings {
             folder: folder.into(),
             download_concurrency: 10,
             upload_concurrency: 10,
+            batches_uploads: false,
             unasked_upload_bytes: 0,
             copied_files: COPIED_FILES,
             staged_bytes: STAGED_BYTES,

@@ -58,7 +58,11 @@ impl OutputBlobs {
             let missing = stores.cas.find_missing(&digests).await;
             digests = missing.map_err(|error| Error::fault("look for outputs", error))?;
         }
-        let transfers = TransferPlan::of_outputs(stores, &digests, settings.upload_concurrency);
+        let transfers = if settings.batches_uploads {
+            TransferPlan::batched(&digests, settings.upload_concurrency)
+        } else {
+            TransferPlan::of_outputs(stores, &digests, settings.upload_concurrency)
+        };
         let sources = digests.into_iter().map(|digest| Some((digest, self.0.remove(&digest)?)));
         Ok(Upload { sources: Mutex::new(sources.collect()), transfers })
     }

@@ -55,11 +55,17 @@ impl TransferPlan {
 
     /// Plans uploads, of which `concurrency` large ones run at once.
     pub fn of_outputs(stores: &Stores, digests: &[Digest], concurrency: usize) -> Self {
-        let order = (0..digests.len()).collect();
         match stores.index() {
-            Some(_) => Self::grouped(digests, order, concurrency),
-            None => Self { groups: Vec::new(), ungrouped: order, concurrency },
+            Some(_) => Self::batched(digests, concurrency),
+            None => {
+                Self { groups: Vec::new(), ungrouped: (0..digests.len()).collect(), concurrency }
+            }
         }
+    }
+
+    /// Plans transfers for a store in which concurrent small blobs share requests.
+    pub fn batched(digests: &[Digest], concurrency: usize) -> Self {
+        Self::grouped(digests, (0..digests.len()).collect(), concurrency)
     }
 
     fn grouped(digests: &[Digest], order: Vec<usize>, concurrency: usize) -> Self {
