@@ -30,15 +30,12 @@ pub fn decompress_tar<'a>(mut packed: impl Read + 'a) -> Result<Box<dyn Read + '
     let mut start = Vec::with_capacity(tar::BLOCK_BYTES);
     let read = packed.by_ref().take(tar::BLOCK_BYTES as u64).read_to_end(&mut start);
     read.map_err(UnpackError::Unreadable)?;
-    // The name of the first entry may begin like the magic number of another format, so test for
-    // tar first.
-    let format = if start.is_empty() || tar::is_first_block(&start) {
-        Format::Tar
-    } else {
-        match Format::starting_with(&start) {
-            Ok(format @ (Format::Gzip | Format::Zstd | Format::Xz)) => format,
-            _ => return Err(UnpackError::Format("it is neither tar, tar.gz, tar.zst nor tar.xz")),
+    let format = match Format::starting_with(&start) {
+        _ if start.is_empty() => Format::Tar,
+        Ok(Format::Zip) | Err(_) => {
+            return Err(UnpackError::Format("it is neither tar, tar.gz, tar.zst nor tar.xz"));
         }
+        Ok(format) => format,
     };
     format.reader(io::Cursor::new(start).chain(packed))
 }
@@ -67,6 +64,8 @@ impl Format {
     fn starting_with(start: &[u8]) -> Result<Self, UnpackError> {
         match start {
             [] => Err(UnpackError::Format("it is empty")),
+            // The name of the first entry may begin like the magic number of another format.
+            start if tar::is_first_block(start) => Ok(Self::Tar),
             [0x1f, 0x8b, ..] => Ok(Self::Gzip),
             // A zstd frame or a skippable frame.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Ok(Self::Zstd),
@@ -75,7 +74,6 @@ impl Format {
             [b'B', b'Z', b'h', ..] => Err(UnpackError::Format("bzip2 is not supported")),
             [b'7', b'z', 0xbc, 0xaf, ..] => Err(UnpackError::Format("7z is not supported")),
             [b'P', b'K', ..] => Err(UnpackError::Format("split zip archives are not supported")),
-            start if tar::is_first_block(start) => Ok(Self::Tar),
             _ => Err(UnpackError::Format("it is neither tar, tar.gz, tar.zst, tar.xz nor zip")),
         }
     }

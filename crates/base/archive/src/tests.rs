@@ -79,6 +79,14 @@ fn assert_no_partial_tree(archive: &[u8]) {
 }
 
 #[test]
+fn the_first_name_of_a_tar_may_look_like_a_magic_number() {
+    for name in ["PKG-INFO", "BZh"] {
+        let entries = unpacked(&make::tar(&[make::file(name, b"text")])).unwrap();
+        assert!(entries[0].starts_with(name), "{entries:?}");
+    }
+}
+
+#[test]
 fn rejects_unknown_formats() {
     for bytes in [
         b"".as_slice(),
