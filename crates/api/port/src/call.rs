@@ -24,6 +24,7 @@ use tonic::Status;
 
 use crate::{
     application::{CallKind, CallType},
+    coalesce::BodyChunks,
     drain::{CallGuard, Drain},
     metrics::{CallMetrics, CallTimer},
     status,
@@ -89,9 +90,13 @@ impl OpenCall {
     }
 
     /// Keeps the call open for as long as the body of `response` is being sent.
-    pub(crate) fn respond(mut self, response: Response<Body>) -> Response<TrackedBody> {
+    pub(crate) fn respond(
+        mut self,
+        response: Response<Body>,
+        chunks: BodyChunks,
+    ) -> Response<TrackedBody> {
         self.record_status(response.headers());
-        response.map(|body| TrackedBody { body, call: self })
+        response.map(|body| TrackedBody { body, call: self, chunks })
     }
 
     fn record_status(&mut self, headers: &HeaderMap) {
@@ -123,6 +128,8 @@ async fn interruption(stop: Stop, drain: Drain, status_if_lost: Option<fn() -> S
 pub(crate) struct TrackedBody {
     body: Body,
     call: OpenCall,
+    /// Spares the connection's write buffer a copy of the data.
+    chunks: BodyChunks,
 }
 
 impl http_body::Body for TrackedBody {
@@ -137,7 +144,8 @@ impl http_body::Body for TrackedBody {
             if let Some(trailers) = frame.iter().flatten().find_map(Frame::trailers_ref) {
                 self.call.record_status(trailers);
             }
-            return Poll::Ready(frame);
+            let register = |data| self.chunks.register(data);
+            return Poll::Ready(frame).map_ok(|frame| frame.map_data(register));
         }
         // Open-ended streams are pending only between messages, so trailers may follow here.
         let Some(interrupt) = &mut self.call.interrupt else { return Poll::Pending };

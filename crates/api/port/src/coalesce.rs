@@ -1,9 +1,12 @@
 //! Merges the small writes of a connection into few large ones. Used by `connection`.
 //!
 //! h2 writes and flushes once for each data frame, and most clients allow frames of only 16 KiB.
-//! Each write is a system call and a TCP segment or TLS record, which costs more than copying the
+//! Each write is a system call and a TCP segment or TLS record, which costs more than buffering the
 //! frame. So [`Coalescing`] ignores flushes, and [`Flusher::run`] flushes whenever the connection
 //! goes idle.
+
+mod body_chunks;
+mod write_buffer;
 
 use std::{
     future::poll_fn,
@@ -14,11 +17,13 @@ use std::{
 };
 
 use bbb_sync::lock;
-use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A larger write is passed on without a copy.
-const MAX_COPIED_BYTES: usize = 32 << 10;
+pub(crate) use self::body_chunks::BodyChunks;
+use self::write_buffer::WriteBuffer;
+
+/// A larger write bypasses the buffer.
+const MAX_BUFFERED_WRITE_BYTES: usize = 32 << 10;
 
 /// The socket as the HTTP library sees it. Written bytes are sent only while its [`Flusher`] runs.
 pub(crate) struct Coalescing<I>(Arc<Mutex<Buffered<I>>>);
@@ -28,13 +33,18 @@ pub(crate) struct Flusher<I>(Arc<Mutex<Buffered<I>>>);
 
 struct Buffered<I> {
     io: I,
-    unsent: BytesMut,
+    unsent: WriteBuffer,
     limit_bytes: usize,
 }
 
-/// Wraps `io` in a buffer of at most `limit_bytes`.
-pub(crate) fn coalesce<I>(io: I, limit_bytes: usize) -> (Coalescing<I>, Flusher<I>) {
-    let shared = Arc::new(Mutex::new(Buffered { io, unsent: BytesMut::new(), limit_bytes }));
+/// Wraps `io` in a buffer of at most `limit_bytes`, which copies no large slice of `body_chunks`.
+pub(crate) fn coalesce<I>(
+    io: I,
+    limit_bytes: usize,
+    body_chunks: BodyChunks,
+) -> (Coalescing<I>, Flusher<I>) {
+    let unsent = WriteBuffer::new(body_chunks);
+    let shared = Arc::new(Mutex::new(Buffered { io, unsent, limit_bytes }));
     (Coalescing(Arc::clone(&shared)), Flusher(shared))
 }
 
@@ -59,7 +69,7 @@ impl<I: AsyncWrite + Unpin> Flusher<I> {
                 let _best_effort = buffered.poll_flush(context);
                 return Poll::Ready(Ok(ended));
             }
-            let is_small = (1..MAX_COPIED_BYTES).contains(&buffered.unsent.len());
+            let is_small = (1..MAX_BUFFERED_WRITE_BYTES).contains(&buffered.unsent.len());
             if is_small && !has_yielded && expects_more() {
                 has_yielded = true;
                 context.waker().wake_by_ref();
@@ -78,13 +88,7 @@ impl<I: AsyncWrite + Unpin> Flusher<I> {
 
 impl<I: AsyncWrite + Unpin> Buffered<I> {
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.unsent.is_empty() {
-            match ready!(Pin::new(&mut self.io).poll_write(context, &self.unsent))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                sent => self.unsent.advance(sent),
-            }
-        }
-        Poll::Ready(Ok(()))
+        self.unsent.poll_drain(Pin::new(&mut self.io), context)
     }
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -122,14 +126,14 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Coalescing<I> {
     ) -> Poll<io::Result<usize>> {
         let buffered = &mut *lock(&self.0);
         let len: usize = slices.iter().map(|slice| slice.len()).sum();
-        if len > MAX_COPIED_BYTES.min(buffered.limit_bytes) {
+        if len > MAX_BUFFERED_WRITE_BYTES.min(buffered.limit_bytes) {
             ready!(buffered.poll_send(context))?;
             return Pin::new(&mut buffered.io).poll_write_vectored(context, slices);
         }
         if buffered.unsent.len() + len > buffered.limit_bytes {
             ready!(buffered.poll_send(context))?;
         }
-        slices.iter().for_each(|slice| buffered.unsent.extend_from_slice(slice));
+        slices.iter().for_each(|slice| buffered.unsent.push(slice));
         Poll::Ready(Ok(len))
     }
 
@@ -196,7 +200,7 @@ mod tests {
 
     #[test]
     fn flushed_frames_leave_together_up_to_the_limit() {
-        let (mut io, flusher) = coalesce(Sizes::default(), 64 << 10);
+        let (mut io, flusher) = coalesce(Sizes::default(), 64 << 10, BodyChunks::default());
         let connection = async {
             for len in [16 << 10; 5].into_iter().chain([40 << 10, 9, 9]) {
                 io.write_all(&vec![0; len]).await.unwrap();
@@ -214,7 +218,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_full_socket_does_not_keep_the_task_busy() {
         let (server_io, _client_io) = duplex(4);
-        let (mut io, flusher) = coalesce(server_io, 1 << 10);
+        let (mut io, flusher) = coalesce(server_io, 1 << 10, BodyChunks::default());
         io.write_all(b"more than fits").await.unwrap();
         let running = flusher.run(pending::<()>(), || true);
         assert!(timeout(Duration::from_secs(1), running).await.is_err());
@@ -222,7 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_write_ends_the_connection() {
-        let (mut io, flusher) = coalesce(duplex(4).0, 1 << 10);
+        let (mut io, flusher) = coalesce(duplex(4).0, 1 << 10, BodyChunks::default());
         io.write_all(b"lost").await.unwrap();
         let error = flusher.run(pending::<()>(), || true).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
@@ -235,15 +239,19 @@ mod tests {
             rounds in prop::collection::vec(prop::collection::vec(0..50_000_usize, 1..4), 1..4),
             limit_bytes in 0..100_000_usize,
             socket_bytes in 1_000..100_000_usize,
+            frame_bytes in 1_000..50_000_usize,
             expects_more: bool,
         ) {
             let (server_io, mut client_io) = duplex(socket_bytes);
-            let (mut io, flusher) = coalesce(server_io, limit_bytes);
-            let piece = |len: &usize| vec![*len as u8; *len];
+            let chunks = BodyChunks::default();
+            let (mut io, flusher) = coalesce(server_io, limit_bytes, chunks.clone());
+            let piece = |len: &usize| (0..*len).map(|at| ((at + len) % 251) as u8).collect::<Vec<_>>();
             let connection = async {
                 for round in &rounds {
                     for len in round {
-                        io.write_all(&piece(len)).await.unwrap();
+                        for frame in chunks.register(piece(len).into()).chunks(frame_bytes) {
+                            io.write_all(frame).await.unwrap();
+                        }
                     }
                     io.read_u8().await.unwrap();
                 }

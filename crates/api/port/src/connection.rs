@@ -21,7 +21,7 @@ use crate::{
     application::Routes,
     call::{CallCounts, OpenCall},
     client::{self, ClientCertificate},
-    coalesce::coalesce,
+    coalesce::{BodyChunks, coalesce},
     drain::Drain,
     executor::CallExecutor,
     flow_control::{WaitBudget, stream_window_bytes},
@@ -107,6 +107,7 @@ impl Connection<'_> {
         let files = socket_of
             .filter(|_| version == HttpVersion::Http1)
             .map(|it| (FileSender::default(), it));
+        let body_chunks = BodyChunks::default();
         let service = {
             let extensions = RequestExtensions {
                 connect_info: TcpConnectInfo { local_addr: None, remote_addr: Some(from) },
@@ -116,18 +117,19 @@ impl Connection<'_> {
                 open: bbb_telemetry::OpenConnection::default(),
             };
             let call_counts = Arc::clone(&call_counts);
-            let stop = stop.clone();
+            let (stop, body_chunks) = (stop.clone(), body_chunks.clone());
             service_fn(move |mut request: http::Request<Incoming>| {
                 extensions.add_to(&mut request);
                 let kind = (routes.classify)(request.uri().path(), request.headers());
                 executor.set_next_call_type(kind.map(|kind| kind.call_type));
                 let call = OpenCall::start(kind, &call_counts, &drain, metrics.as_ref(), &stop);
                 let response = (routes.handler)(request.map(Body::new));
-                response.map(|response| Ok::<_, Infallible>(call.respond(response)))
+                let chunks = body_chunks.clone();
+                response.map(|response| Ok::<_, Infallible>(call.respond(response, chunks)))
             })
         };
         let buffer_bytes = (window_bytes / WRITE_BUFFER_DIVISOR).min(MAX_WRITE_BUFFER_BYTES);
-        let (io, flusher) = coalesce(io, buffer_bytes as usize);
+        let (io, flusher) = coalesce(io, buffer_bytes as usize, body_chunks);
         let has_many_calls = || call_counts.open() > 1;
         let io = TokioIo::new(SendfileIo { io, files });
         let mut connection = pin!(builder.serve_connection(io, service));
