@@ -4,7 +4,7 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, Write as _},
+    io::{self, IoSlice, Write as _},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
@@ -58,8 +58,8 @@ impl TempFile {
     /// Writes and seals a whole blob. If possible it gets no temporary name, which saves two
     /// changes to a folder.
     pub(super) fn of_blob(disk: &Disk, pieces: &[Bytes]) -> io::Result<Self> {
-        let write = |mut file: &File| {
-            pieces.iter().try_for_each(|piece| file.write_all(piece))?;
+        let write = |file: &File| {
+            write_all_vectored_at(file, pieces, /* offset */ 0)?;
             seal(file, FileKind::Blob, disk.seal_mtime)
         };
         if !disk.can_link_unnamed {
@@ -243,4 +243,41 @@ pub(super) fn remove_empty_folders(folder: &Path, depth: u32) {
     }
     // Fails if a writer was faster. A later writer creates the folder again.
     let _ = fs::remove_dir(folder);
+}
+
+/// Writes the pieces one after another from `offset`. Bazel uploads 16 KiB at a time, and the
+/// kernel fills the page cache much faster from one large write than from many of that size.
+pub(super) fn write_all_vectored_at(
+    file: &File,
+    pieces: &[Bytes],
+    mut offset: u64,
+) -> io::Result<()> {
+    if let [piece] = pieces {
+        return file.write_all_at(piece, offset);
+    }
+    let pieces = pieces.iter().filter(|piece| !piece.is_empty());
+    let mut slices: Vec<_> = pieces.map(|piece| IoSlice::new(piece)).collect();
+    let mut unwritten = &mut slices[..];
+    while !unwritten.is_empty() {
+        let written = rustix::io::retry_on_intr(|| rustix::io::pwritev(file, unwritten, offset))?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut unwritten, written);
+        offset += written as u64;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_more_pieces_than_one_system_call_takes() {
+        let pieces: Vec<Bytes> = (0..3000).map(|at| vec![at as u8; at % 7].into()).collect();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        write_all_vectored_at(file.as_file(), &pieces, 5).unwrap();
+        assert_eq!(fs::read(file.path()).unwrap()[5..], pieces.concat());
+    }
 }

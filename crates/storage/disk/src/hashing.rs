@@ -40,7 +40,7 @@ pub(super) enum UploadHash {
     Skipped,
     /// The writer of the pieces hashes them.
     Inline { hasher: Hasher, _open: Option<Arc<OpenUploadGuard>> },
-    /// [`HasherPool::update`] hashes the pieces.
+    /// [`HasherPool::submit`] hashes the pieces.
     Simd { hasher: Hasher, _open: Arc<OpenUploadGuard> },
 }
 
@@ -48,6 +48,10 @@ pub(super) enum UploadHash {
 pub(super) struct OpenUploadGuard {
     _uploads: Arc<()>,
 }
+
+/// The reply to [`HasherPool::submit`], if that has queued a job.
+#[must_use]
+pub(super) struct PendingHash(Option<oneshot::Receiver<Hasher>>);
 
 struct HashJob {
     hasher: Hasher,
@@ -81,9 +85,9 @@ impl HasherPool {
         }
     }
 
-    /// Hashes the next pieces of an [`UploadHash::Simd`] upload. Does nothing for other uploads.
-    pub(super) async fn update(&self, hash: &mut UploadHash, pieces: &Arc<[Bytes]>) -> Result<()> {
-        let UploadHash::Simd { hasher, .. } = hash else { return Ok(()) };
+    /// Queues the next pieces of an [`UploadHash::Simd`] upload. Does nothing for other uploads.
+    pub(super) async fn submit(&self, hash: &UploadHash, pieces: &Arc<[Bytes]>) -> PendingHash {
+        let UploadHash::Simd { hasher, .. } = hash else { return PendingHash(None) };
         let (reply, replied) = oneshot::channel();
         let job = HashJob {
             hasher: hasher.clone(),
@@ -93,6 +97,16 @@ impl HasherPool {
             reply,
         };
         self.batcher.submit(job, LANE_COST).await;
+        PendingHash(Some(replied))
+    }
+}
+
+impl PendingHash {
+    /// Waits until the submitted pieces are hashed, and advances `hash` past them.
+    pub(super) async fn apply(self, hash: &mut UploadHash) -> Result<()> {
+        let (Some(replied), UploadHash::Simd { hasher, .. }) = (self.0, hash) else {
+            return Ok(());
+        };
         let replied = replied.await;
         *hasher =
             replied.map_err(|error| Error::unavailable("hashing", io::Error::other(error)))?;

@@ -7,7 +7,6 @@
 use std::{
     fs::{File, OpenOptions},
     io,
-    os::unix::fs::FileExt as _,
     path::PathBuf,
     sync::{
         Arc,
@@ -19,7 +18,7 @@ use bbb_digest::{Digest, Function, Hasher};
 use bbb_store::{Error, HashedFile, Source};
 use bytes::Bytes;
 
-use crate::{Disk, Reservation};
+use crate::{Disk, Reservation, file::write_all_vectored_at};
 
 /// The number of bytes buffered before writing and hashing.
 const BATCH_BYTES: usize = 1 << 20;
@@ -163,12 +162,9 @@ impl ScratchWriter {
     /// Writes and hashes the batch. May be repeated after a failure.
     async fn write_batch(&mut self) -> Result<(), Error> {
         let batch = self.batch.clone();
-        let mut offset = self.written_bytes;
+        let offset = self.written_bytes;
         self.work("writing a scratch file", move |writer| {
-            for piece in &batch {
-                writer.file.write_all_at(piece, offset)?;
-                offset += piece.len() as u64;
-            }
+            write_all_vectored_at(&writer.file, &batch, offset)?;
             batch.iter().for_each(|piece| writer.hashers.update(piece));
             Ok(())
         })

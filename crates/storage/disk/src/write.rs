@@ -5,7 +5,7 @@
 use std::{
     fs,
     io::{self, Read as _, Write as _},
-    os::unix::fs::{FileExt as _, MetadataExt as _},
+    os::unix::fs::MetadataExt as _,
     sync::Arc,
 };
 
@@ -98,7 +98,7 @@ impl Disk {
         let digest = key.digest;
         check_size(digest, pieces.iter().map(|piece| piece.len() as u64).sum())?;
         let pieces = pieces.into();
-        self.hashers.update(&mut hash, &pieces).await?;
+        self.hashers.submit(&hash, &pieces).await.apply(&mut hash).await?;
         self.write_file(digest, digest.size_bytes(), move |disk, reservation| {
             let mut hash = hash.clone();
             hash.update_if_inline(&pieces);
@@ -259,7 +259,8 @@ impl Disk {
         let wanted = upload.size_bytes + len_bytes;
         upload.reservation.grow(wanted.saturating_sub(upload.reservation.bytes())).await?;
         let pieces: Arc<[Bytes]> = pieces.into();
-        self.hashers.update(&mut upload.hash, &pieces).await?;
+        // An upload that waited for its hash before it wrote would leave its lane empty meanwhile.
+        let hashing = self.hashers.submit(&upload.hash, &pieces).await;
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -271,7 +272,7 @@ impl Disk {
             let written;
             (upload, written) = appended.await?;
             match written {
-                Ok(()) => return Ok(upload),
+                Ok(()) => return hashing.apply(&mut upload.hash).await.map(|()| upload),
                 Err(error) => self.evict_for_retry(error, key.digest, attempts).await?,
             }
         }
@@ -453,12 +454,8 @@ impl Upload {
 
     /// Appends the pieces. Safe to retry after a failure.
     fn append(&mut self, pieces: &[Bytes]) -> io::Result<()> {
-        let mut offset = self.size_bytes;
-        for piece in pieces {
-            self.file.write_all_at(piece, offset)?;
-            offset += piece.len() as u64;
-        }
-        self.size_bytes = offset;
+        file::write_all_vectored_at(&self.file, pieces, self.size_bytes)?;
+        self.size_bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
         self.hash.update_if_inline(pieces);
         pieces.iter().for_each(|piece| self.unconfirmed.checksums.append(piece));
         Ok(())
