@@ -210,16 +210,19 @@ impl CgroupParents {
                 // A command that cannot enter the child would run without limits.
                 return Vec::new();
             }
-            if created.is_err() {
+            // The folder already exists if two v1 controllers share a hierarchy.
+            if created.is_err_and(|error| error.kind() != io::ErrorKind::AlreadyExists) {
                 continue;
             }
             for (purpose, name) in names {
                 let path = folder.join(name);
+                // Some files are read-only, and `cgroup.kill` is write-only.
                 let file = OpenOptions::new()
                     .read(true)
                     .write(true)
                     .open(&path)
-                    .or_else(|_| File::open(&path));
+                    .or_else(|_| File::open(&path))
+                    .or_else(|_| OpenOptions::new().write(true).open(&path));
                 if let Ok(file) = file {
                     files.push((*purpose, file));
                 }
