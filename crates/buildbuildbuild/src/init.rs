@@ -20,8 +20,8 @@ use crate::flags::{
 };
 
 /// The flags that name a file for the node to read.
-pub(crate) const FILE_FLAGS: [&str; 5] =
-    ["policy", "secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
+pub(crate) const FILE_FLAGS: [&str; 6] =
+    ["policy", "registry_config", "secret_key_file", "tls_cert", "tls_key", "tls_client_ca"];
 
 /// The flags that name this machine, and so are wrong on any other.
 const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
@@ -300,4 +300,25 @@ Stop that node (kill $!; wait), then run it as a service, as root:
 Add the lines of {dir}/bazelrc to your ~/.bazelrc.
 {tokens}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    #[test]
+    fn knows_every_flag_that_names_a_file() {
+        let command = Flags::command();
+        let mut flags: Vec<_> = command
+            .get_arguments()
+            .filter(|flag| flag.get_value_names().is_some_and(|names| names[0] == "FILE"))
+            .filter_map(|flag| flag.get_long().filter(|name| *name != "config"))
+            .collect();
+        let mut known = FILE_FLAGS;
+        flags.sort_unstable();
+        known.sort_unstable();
+        assert_eq!(flags, known);
+    }
 }

@@ -143,7 +143,7 @@ impl Identities {
 
     /// Whether a rule grants the right `work`, which external workers need.
     pub fn admits_workers(&self) -> bool {
-        self.policy().work_rules().next().is_some()
+        self.policy().admits_workers()
     }
 
     /// Grows after each change of the policy.

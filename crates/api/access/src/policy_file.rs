@@ -160,6 +160,11 @@ impl PolicyFile {
         Ok(identity)
     }
 
+    /// Whether any rule is for external workers.
+    pub fn admits_workers(&self) -> bool {
+        self.work_rules().next().is_some()
+    }
+
     /// The rules for external workers.
     pub(crate) fn work_rules(&self) -> impl Iterator<Item = &WorkRule> {
         self.rules.iter().filter_map(|rule| rule.work.as_deref())

@@ -3,6 +3,8 @@
 
 use std::path::PathBuf;
 
+use bbb_access::PolicyFile;
+
 use super::{
     actions::ActionFlags,
     error::FlagError,
@@ -95,6 +97,15 @@ impl AccessFlags {
     /// Whether a client needs a header or a token to write.
     pub fn needs_credential(&self) -> bool {
         self.header().is_some() || self.policy.is_some()
+    }
+
+    /// Reads the policy file, and returns whether it has a rule for external workers. Its errors
+    /// are left to the start of the node and to `doctor`.
+    pub fn admits_workers(&self) -> bool {
+        let bytes = self.policy.as_ref().and_then(|path| std::fs::read(path).ok());
+        bytes.is_some_and(|bytes| {
+            PolicyFile::parse(&bytes).is_ok_and(|policy| policy.admits_workers())
+        })
     }
 
     /// The name of the header that build tools send, and what its value is.

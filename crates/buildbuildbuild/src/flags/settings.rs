@@ -273,9 +273,9 @@ impl Settings {
         format!("{scheme}{secure}://{}", self.client_address(bound))
     }
 
-    /// Whether the node accepts actions, to run locally or on other nodes.
-    pub(crate) const fn accepts_actions(&self) -> bool {
-        self.worker_slots > 0 || self.cluster.is_some()
+    /// Whether the node accepts actions, to run locally, on other nodes or on external workers.
+    pub(crate) fn accepts_actions(&self) -> bool {
+        self.worker_slots > 0 || self.cluster.is_some() || self.access.admits_workers()
     }
 
     /// Whether clients need a certificate (`--tls_client_ca`).

@@ -261,6 +261,7 @@ fn names_wrong_lines_of_a_bazelrc() {
     let folder = DoctorFolder::new();
     let guarded = "--required_header=x-key=write --read_only_header=x-key=read --worker_slots=1";
     folder.write("shared.rc", "build:remote --remote_executor \\\r\n  grpc://node:0\r\n");
+    folder.write("workers.toml", "[[rule]]\ntoken = 'worker'\nrights = 'work'\n");
     for (rc, flags, kind, text) in [
         ("build --jobs=9", "", "error", "sets neither"),
         ("build --remote_cache=node:0", "", "error", "connects with TLS, and the node has none"),
@@ -274,6 +275,7 @@ fn names_wrong_lines_of_a_bazelrc() {
             "--bes_results_url=https://builds.example/i/",
         ),
         ("import %workspace%/shared.rc", "", "error", "the node has no slots"),
+        ("import shared.rc", "--policy=workers.toml", "warning", "--jobs is not set"),
         ("import shared.rc\ntry-import absent", guarded, "warning", "--jobs is not set"),
         (
             "import shared.rc\ncommon --remote_header=x-key=wrong",
