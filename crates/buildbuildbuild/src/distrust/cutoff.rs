@@ -45,7 +45,8 @@ async fn raise(
 ) -> TextResponse {
     let time = parse_body(&body)?;
     let stored = distrust.raise_cutoff(time, &client::of(&headers, &extensions)).await;
-    let detail = format!("all results before {}", cutoff_time::format(time));
+    let detail =
+        audit_detail(&format!("all results before {}", cutoff_time::format(time)), &stored);
     audit.record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
     respond(&distrust, stored)
 }
@@ -64,10 +65,15 @@ async fn clear(
     extensions: Extensions,
 ) -> TextResponse {
     let stored = distrust.clear_cutoff(&client::of(&headers, &extensions)).await;
-    audit
-        .record(&caller(&headers, &extensions), AuditEvent::Distrust, "withdrawn for all results")
-        .await;
+    let detail = audit_detail("withdrawn for all results", &stored);
+    audit.record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
     respond(&distrust, stored)
+}
+
+/// A change whose write has failed is audited too, because the write may still take effect.
+fn audit_detail(change: &str, stored: &anyhow::Result<()>) -> String {
+    let doubt = if stored.is_ok() { "" } else { " (the store did not confirm this)" };
+    format!("{change}{doubt}")
 }
 
 async fn forbidden() -> (StatusCode, &'static str) {

@@ -15,7 +15,8 @@ pub(super) fn of_cluster(state: &ClusterState) -> Headline {
     let (tone, nodes) = healthy_nodes(state);
     match slot_usage(state) {
         Some((load_tone, slot_usage)) => {
-            let tone = if tone == Tone::Good && state.queued > 0 { load_tone } else { tone };
+            let shows_load = load_tone == Tone::Bad || tone == Tone::Good && state.queued > 0;
+            let tone = if shows_load { load_tone } else { tone };
             headline("cluster", tone, Sentence::new(format!("{nodes}; {slot_usage}.")))
         }
         None => headline(
@@ -157,6 +158,8 @@ mod tests {
                     and 2 actions are queued, for up to 5.0 s; no worker matches 2 of them.";
         assert_eq!(of_queue(&state).unwrap().text.to_string(), text);
         assert_eq!(of_cluster(&state).tone, Tone::Bad);
+        state.nodes[1].bucket_faults = 50;
+        assert_eq!([of_nodes(&state).tone, of_cluster(&state).tone], [Tone::Warn, Tone::Bad]);
     }
 
     #[test]
