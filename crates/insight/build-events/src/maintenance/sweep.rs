@@ -122,7 +122,11 @@ impl Sweep {
                 _ => Ok(()),
             },
             Self::Expire { keep } if age(written(&marker)).await >= keep => {
-                builds.delete(&key).await
+                match builds.list(&key).await?.iter().map(|attempt| attempt.written).max() {
+                    // A later invocation has reused the id, and is not finalized yet.
+                    Some(last_write) if age(last_write).await < keep => Ok(()),
+                    _ => builds.delete(&key).await,
+                }
             }
             Self::ClockProbes if age(written(&marker)).await >= SKEW_CLEANUP_INTERVAL => {
                 builds.store.delete(vec![marker.location]).await

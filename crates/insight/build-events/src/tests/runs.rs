@@ -83,3 +83,16 @@ async fn a_killed_run_gets_its_rows_once_although_another_has_taken_its_id() {
     // through one test.
     assert_eq!(rows, [(1, None), (1, disconnected), (2, None), (2, None), (2, passed)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_running_build_outlives_the_expired_one_whose_id_it_has() {
+    let (_folder, store) = folder();
+    let node = Node::start(&store, None);
+    node.send(&run(1, "job", 3)).await;
+    set_age(&store, 2 * HOUR).await;
+    sleep(HOUR / 2).await;
+    set_age(&store, 25 * HOUR).await;
+    node.send(&run(2, "job", 2)[..7]).await;
+    sleep(HOUR).await;
+    assert_eq!(log(&node, Some(2)).await, "0\n");
+}
