@@ -430,6 +430,7 @@ impl Session {
         let mut tickets = Vec::new();
         if let (answer::Answer::Image(image), Some(leased)) =
             (&answer, lease.and_then(|it| self.leases.get_mut(&it)))
+            && !leased.is_revoked
         {
             leased.allow_layers(image.layers.iter().filter_map(read_digest).map(BlobKey::from));
             tickets.extend(leased.ticket(&self.worker));
