@@ -95,7 +95,7 @@ impl BazelOptions {
         let names_server =
             |line: &&BazelrcLine| line.words.iter().any(|word| word.starts_with("--remote_"));
         let configs = lines.iter().filter(names_server).filter_map(|line| line.config.clone());
-        let candidates = std::iter::once(None).chain(configs.map(Some).take(MAX_FILES));
+        let candidates = std::iter::once(None).chain(configs.map(Some).take(MAX_CONFIGS));
         candidates.map(|config| Self::with(lines, config)).find(has_server).unwrap_or_default()
     }
 

@@ -19,11 +19,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::{
     announcements::{MAX_RELAYED_BYTES, Subscribers},
     proto::AnnounceRequest,
+    service::MAX_MESSAGE_BYTES,
 };
 
 /// The bounds of one round. Further announcements are not relayed, so their senders call the
-/// recipients directly.
-const MAX_ROUND_BYTES: usize = 1 << 20;
+/// recipients directly. A round is one message, half of which is left for the fields around the
+/// counted bytes.
+const MAX_ROUND_BYTES: usize = MAX_MESSAGE_BYTES / 2;
 const MAX_ROUND_ANNOUNCEMENTS: usize = 4096;
 
 /// Each call of a round delays the next round by this much. An announcement that finds the relay

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The largest accepted request. A full batch of hints takes a few hundred kilobytes.
-const MAX_MESSAGE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// The longest accepted node name in a hint. No member has a longer one.
 const MAX_NODE_NAME_BYTES: usize = 128;

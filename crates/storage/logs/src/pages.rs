@@ -25,8 +25,8 @@ const MAX_PENDING: usize = 64 << 10;
 /// The maximum number of logs per page.
 const MAX_IN_PAGE: usize = 4096;
 
-/// The maximum number of pages per group.
-const MAX_PAGES: u32 = 1024;
+/// The number of a group's last page. Further flushes replace that page.
+const LAST_PAGE: u32 = 1024;
 
 /// The instance, node and start second that the logs of a page share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +95,7 @@ impl LogIndex {
         let pages = self.instances.get(&group.instance).records;
         let mut number = 0;
         // Skip existing pages, which this process or a previous one wrote.
-        while number < MAX_PAGES && pages.get(LogPages, &page_name(group, number)).await?.is_some()
+        while number < LAST_PAGE && pages.get(LogPages, &page_name(group, number)).await?.is_some()
         {
             number += 1;
         }
@@ -113,7 +113,7 @@ impl LogIndex {
             return Ok(Some(*digest));
         }
         let pages = self.instances.get(&log.instance).records;
-        for number in 0..MAX_PAGES {
+        for number in 0..=LAST_PAGE {
             let Some(page) = pages.get(LogPages, &page_name(&group, number)).await? else {
                 return Ok(None);
             };
