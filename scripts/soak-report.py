@@ -4,7 +4,7 @@ import csv
 import sys
 from statistics import median
 
-# The disk cache and the bucket fill during the warm-up.
+# The disk cache fills during the warm-up.
 WARM_UP_MINUTES = 10
 COMPARED_MINUTES = 10
 WIDTH, HEIGHT, LEFT, GAP = 720, 70, 50, 44

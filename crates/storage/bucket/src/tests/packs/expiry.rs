@@ -117,6 +117,24 @@ async fn a_size_limit_evicts_the_least_recently_used_after_the_promise() {
     assert!(matches!(missing, [0, 5..=16, 0]), "{missing:?}");
 }
 
+/// The bounds that `docs/concepts/expiry.md` states.
+#[tokio::test(start_paused = true)]
+async fn steady_writes_exceed_a_size_limit_by_at_most_nine_hours_of_them() {
+    let world = World::new(1);
+    let (limit_bytes, hourly_bytes) = (1_000_000, 600_000);
+    let node = world.start(BucketSettings { limit_bytes: Some(limit_bytes), ..settings() }).await;
+    let mut peak_bytes = 0;
+    for _ in 0..48 {
+        node.put_all(&blobs(3, 100_000)).await;
+        peak_bytes = peak_bytes.max(world.stored_bytes().await);
+        sleep(HOUR / 2).await;
+    }
+    let excess_hours = (peak_bytes - limit_bytes).div_ceil(hourly_bytes);
+    assert!((7..=9).contains(&excess_hours), "{peak_bytes}");
+    sleep(9 * HOUR).await;
+    assert!(world.stored_bytes().await < limit_bytes);
+}
+
 #[tokio::test(start_paused = true)]
 async fn nothing_expires_while_a_node_keeps_everything() {
     let world = World::new(1);
