@@ -102,3 +102,15 @@ impl CacheExecRoot {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_released_sample_selects_the_unique_path() {
+        let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/released/exec-root-1");
+        let exec_root = CacheExecRoot::open(None, Path::new(sample), None).await.unwrap();
+        assert_eq!(exec_root.path(), "/bbb-exec-root");
+    }
+}

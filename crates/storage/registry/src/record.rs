@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_round_trips() {
+    fn record_round_trips_as_the_released_sample() {
         let digest = |text: &str| Digest::of(Function::Sha256, text.as_bytes());
         let record = ImageRecord {
             target: [7; 32],
@@ -212,6 +212,10 @@ mod tests {
             documents: Some(vec!["{}".into()]),
             confirmed: UNIX_EPOCH + Duration::from_millis(1234),
         };
+        assert_eq!(
+            *record.encode().value,
+            *include_bytes!("../../../../tests/released/image-1.pb")
+        );
         assert_eq!(ImageRecord::decode(&record.encode()), Some(record));
         assert_eq!(ImageRecord::decode(&Record::default()), None);
     }
