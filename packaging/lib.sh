@@ -81,7 +81,7 @@ make_tarball() (
   trap 'rm -rf "$stage"' EXIT
   umask 022
   install -D -m 755 "$2" "$stage/$name/buildbuildbuild"
-  install -m 644 "$root/LICENSE" "$root/README.md" "$stage/$name"
+  install -m 644 "$root/LICENSE" "$root/README.md" "$root/CHANGELOG.md" "$stage/$name"
   install -m 644 "$3" "$stage/$name/THIRD-PARTY-NOTICES"
   install -D -m 644 -t "$stage/$name/systemd" "$packaging"/systemd/*
   install -D -m 644 -t "$stage/$name/apparmor" "$packaging/apparmor/buildbuildbuild"
@@ -109,6 +109,7 @@ make_deb() (
   install -D -m 644 "$packaging/debian/lintian-overrides" "$stage/usr/share/lintian/overrides/buildbuildbuild"
   install -D -m 644 "$packaging/debian/copyright" "$docs/copyright"
   gzip -9n <"$3" >"$docs/THIRD-PARTY-NOTICES.gz"
+  gzip -9n <"$root/CHANGELOG.md" >"$docs/NEWS.gz"
   printf 'buildbuildbuild (%s) stable; urgency=medium\n\n  * Release %s.\n\n -- %s  %s\n' \
     "$deb_version" "$version" "$maintainer" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" | gzip -9n >"$docs/changelog.gz"
   mkdir -p "$stage/usr/share/man/man1"
