@@ -15,7 +15,7 @@ pub(crate) const REMEDY: &str = "Run the worker as root on the machine itself, n
 pub(crate) async fn start_sandbox(strict: Config) -> Result<LinuxSandbox, String> {
     let config = Config { containers: true, top_layers: false, ..strict };
     let sandbox = bbb_sandbox::start(config).await.map_err(|error| with_causes(&error))?;
-    match &sandbox.probe().overlay_refused {
+    match &sandbox.features().overlay_refused {
         Some(why) => Err(format!("containers require overlays: {why}")),
         None => Ok(sandbox),
     }

@@ -83,7 +83,7 @@ async fn handle(
     let image = image.map_err(|error| (status(&error), with_causes(&error)))?;
     let layers: Vec<_> = image.layers.iter().map(ToString::to_string).collect();
     Ok(Json(json!({
-        "pinned": image.pinned,
+        "pinned": image.digest_reference,
         "layers": layers,
         "environment": image.environment,
         "entrypoint": image.entrypoint,

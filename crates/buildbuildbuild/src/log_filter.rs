@@ -16,15 +16,17 @@ const NOISY_LIBRARIES: [&str; 7] =
 const WITHOUT_FUSER: &str = "fuser=off";
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
-const RELEASED_PATHS: [(&str, &str); 38] = [
+const RELEASED_PATHS: [(&str, &str); 40] = [
+    ("bbb_access::registry", "bbb_access::access_store"),
     ("bbb_asset", "bbb_assets"),
     ("bbb_bucket", "bbb_bucket_client"),
     ("bbb_bucket", "bbb_bucket_format1"),
     ("bbb_bucket", "bbb_bucket_layout"),
     ("bbb_bucket::lifetime::clock", "bbb_bucket_layout::clock"),
-    ("bbb_bucket::lifetime::registry", "bbb_bucket_layout::registry"),
+    ("bbb_bucket::lifetime::registry", "bbb_bucket_layout::expiry_policies"),
     ("bbb_bucket::packs", "bbb_bucket_packs"),
     ("bbb_bucket_client::folder::partial_uploads", "bbb_bucket_client::folder::leftovers"),
+    ("bbb_bucket_layout::registry", "bbb_bucket_layout::expiry_policies"),
     ("bbb_build_events::upkeep", "bbb_build_events::maintenance"),
     ("bbb_cas", "bbb_store"),
     ("bbb_cluster", "bbb_membership"),
@@ -125,6 +127,7 @@ mod tests {
     #[test]
     fn released_targets_select_the_crates_that_have_their_lines() {
         for (target, path) in [
+            ("bbb_access::registry::rules", "bbb_access::access_store::rules"),
             ("bbb_asset", "bbb_assets::git"),
             ("bbb_asset::git", "bbb_assets::git"),
             ("bbb_bucket", "bbb_bucket_packs::sweep"),
@@ -136,6 +139,7 @@ mod tests {
             ("bbb_bucket::packs", "bbb_bucket_packs::poll"),
             ("bbb_bucket::packs::sweep", "bbb_bucket_packs::sweep"),
             ("bbb_bucket_client::folder::partial_uploads", "bbb_bucket_client::folder::leftovers"),
+            ("bbb_bucket_layout::registry", "bbb_bucket_layout::expiry_policies"),
             ("bbb_build_events::upkeep", "bbb_build_events::maintenance"),
             ("bbb_cas", "bbb_store::complete"),
             ("bbb_cas::trees", "bbb_store::trees"),

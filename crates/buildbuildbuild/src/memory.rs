@@ -20,7 +20,7 @@ pub(crate) struct MemorySplit {
     /// Cached trees and trees being loaded. An input root of 500,000 files must fit at 2 GiB.
     pub(crate) trees_bytes: u64,
     /// Metadata of shared staged trees.
-    pub(crate) staged_bytes: u64,
+    pub(crate) staging_metadata_bytes: u64,
     /// Blobs on their way from the bucket to the disk.
     pub(crate) fetches_bytes: u64,
     /// Blobs from other nodes: on their way to the disk, or kept until they are read again.
@@ -47,7 +47,7 @@ const WITHOUT_BUCKET: MemorySplit = MemorySplit {
     windows_bytes: 4,
     blobs_bytes: 4,
     trees_bytes: 4,
-    staged_bytes: 1,
+    staging_metadata_bytes: 1,
     fetches_bytes: 0,
     peers_bytes: 0,
     hints_bytes: 0,
@@ -66,7 +66,7 @@ const WITH_BUCKET: MemorySplit = MemorySplit {
     windows_bytes: 4,
     blobs_bytes: 2,
     trees_bytes: 4,
-    staged_bytes: 1,
+    staging_metadata_bytes: 1,
     fetches_bytes: 2,
     peers_bytes: 1,
     hints_bytes: 1,
@@ -129,7 +129,7 @@ impl MemorySplit {
             windows_bytes: self.windows_bytes * share,
             blobs_bytes: self.blobs_bytes * share,
             trees_bytes: self.trees_bytes * share,
-            staged_bytes: self.staged_bytes * share,
+            staging_metadata_bytes: self.staging_metadata_bytes * share,
             fetches_bytes: self.fetches_bytes * share,
             peers_bytes: self.peers_bytes * share,
             hints_bytes: self.hints_bytes * share,
@@ -148,7 +148,7 @@ impl MemorySplit {
             + self.windows_bytes
             + self.blobs_bytes
             + self.trees_bytes
-            + self.staged_bytes
+            + self.staging_metadata_bytes
             + self.fetches_bytes
             + self.peers_bytes
             + self.hints_bytes

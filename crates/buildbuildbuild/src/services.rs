@@ -174,7 +174,7 @@ impl ServiceDependencies<'_> {
         Gateway {
             gate,
             dispatch: self.scheduler.dispatch(),
-            member: Arc::clone(self.coordinator),
+            coordinator: Arc::clone(self.coordinator),
             images: Arc::clone(&self.images.shared),
             default_image: self.settings.images.default.clone(),
             tasks: groups.scheduler.clone(),

@@ -1,6 +1,6 @@
 //! The stored format of tokens, revocations, signing keys and distrusted writers. Each is an
 //! immutable JSON object below `access/v1/` in the bucket, or in `--cache_dir` without one.
-//! `registry.rs` reads and writes them.
+//! `access_store.rs` reads and writes them.
 //!
 //! | name | content |
 //! |---|---|

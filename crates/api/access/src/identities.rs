@@ -39,12 +39,12 @@ use tokio::time::sleep;
 
 use crate::{
     Error,
+    access_store::AccessStore,
     audit::Audit,
     caller::{Caller, Credential},
     entries::{TOKEN_PREFIX, TokenHash, now},
     identity::Identity,
     policy_file::{PolicyFile, Subject},
-    registry::AccessStore,
     token_headers,
     writers::DistrustedWriters,
 };
@@ -70,7 +70,7 @@ pub struct Identities {
     /// Why the changed policy file failed to load. `None` if its latest version is in force.
     refusal: Mutex<Option<String>>,
     /// The stored tokens, signing keys and distrusted writers.
-    registry: Arc<AccessStore>,
+    access_store: Arc<AccessStore>,
     /// The OIDC issuers by URL. They and their keys outlive changes of the policy.
     issuers: Mutex<HashMap<String, Arc<Issuer>>>,
     /// Verified tokens, by header value.
@@ -109,7 +109,7 @@ impl Identities {
             policy: Mutex::new(Arc::new(policy)),
             policy_version: AtomicU64::new(0),
             refusal: Mutex::default(),
-            registry: Arc::new(AccessStore::open(store, disk).await?),
+            access_store: Arc::new(AccessStore::open(store, disk).await?),
             issuers: Mutex::default(),
             by_header: Cache::new(MAX_CACHED_IDENTITIES),
             by_certificate: Cache::new(MAX_CACHED_IDENTITIES),
@@ -122,8 +122,8 @@ impl Identities {
                 tokio::join!(
                     this.reload_policy_on_change(&path, bytes),
                     this.refresh_issuer_keys(),
-                    this.registry.run(),
-                    this.registry.run_sweeps()
+                    this.access_store.run(),
+                    this.access_store.delete_expired_periodically()
                 )
             };
             stop.until_requested(all).await;
@@ -133,7 +133,7 @@ impl Identities {
 
     /// The distrusted writers, which stay current.
     pub fn writers(&self) -> DistrustedWriters {
-        DistrustedWriters::refreshed_in_background(Arc::clone(&self.registry))
+        DistrustedWriters::refreshed_in_background(Arc::clone(&self.access_store))
     }
 
     /// A number other than 0 that is equal on nodes whose policies in force have the same content.
@@ -176,7 +176,7 @@ impl Identities {
 
     /// Grows after each change of the policy or of the stored entries.
     fn version(&self) -> u64 {
-        self.registry.version() + self.policy_version.load(Ordering::Acquire)
+        self.access_store.version() + self.policy_version.load(Ordering::Acquire)
     }
 
     /// Identifies the caller by the token in `header`. Without a token, the client's certificate

@@ -70,7 +70,7 @@ struct LeasedCas {
 impl LeasedCas {
     async fn may_read(&self, digest: Digest) -> Result<bool> {
         let key = BlobKey::from(digest);
-        if digest == self.ticket.action || self.ticket.layers.contains(&key) {
+        if digest == self.ticket.action || self.ticket.image_layers.contains(&key) {
             return Ok(true);
         }
         Ok(self.inputs.get_or_try_init(|| self.inputs()).await?.binary_search(&key).is_ok())

@@ -12,6 +12,7 @@
 //! The crate knows no protocol beyond HTTP headers. Error messages that name a client's flags are
 //! left to its users.
 
+mod access_store;
 mod audit;
 mod authenticator;
 mod caller;
@@ -24,7 +25,6 @@ mod leased;
 mod policy;
 mod policy_file;
 mod read_only;
-mod registry;
 mod removals;
 mod rights;
 mod rules;

@@ -18,7 +18,7 @@ pub struct Ticket {
     /// The digest of the `Action` message.
     pub action: Digest,
     /// The layers of the action's container image, which the worker may read too.
-    pub layers: Vec<BlobKey>,
+    pub image_layers: Vec<BlobKey>,
     /// In Unix seconds, by this node's clock.
     pub expires: u64,
 }

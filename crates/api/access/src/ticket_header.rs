@@ -36,7 +36,7 @@ struct EncodedTicket {
     #[prost(uint64, tag = "5")]
     size_bytes: u64,
     #[prost(bytes, tag = "6")]
-    layers: Vec<u8>,
+    image_layers: Vec<u8>,
     #[prost(uint64, tag = "7")]
     expires: u64,
     #[prost(fixed64, tag = "8")]
@@ -61,7 +61,7 @@ impl Ticket {
             function: function_code(self.action.function()) as i32,
             hash: self.action.hash().into(),
             size_bytes: self.action.size_bytes(),
-            layers: self.layers.iter().flat_map(|layer| layer.0).collect(),
+            image_layers: self.image_layers.iter().flat_map(|layer| layer.0).collect(),
             expires: self.expires,
             issuer: *THIS_PROCESS_ID,
         };
@@ -83,7 +83,7 @@ impl Ticket {
             operation: u128::from_be_bytes(encoded.operation.try_into().ok()?),
             instance: encoded.instance.parse().ok()?,
             action: Digest::from_raw(function, &encoded.hash, encoded.size_bytes).ok()?,
-            layers: encoded.layers.as_chunks().0.iter().copied().map(BlobKey).collect(),
+            image_layers: encoded.image_layers.as_chunks().0.iter().copied().map(BlobKey).collect(),
         })
     }
 }

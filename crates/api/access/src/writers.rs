@@ -14,7 +14,7 @@ use bbb_sync::Backoff;
 use object_store::ObjectStore;
 use tokio::time::sleep;
 
-use crate::{Error, entries::DistrustedWriter, registry::AccessStore};
+use crate::{Error, access_store::AccessStore, entries::DistrustedWriter};
 
 /// How often the first read is retried. The store itself does not retry, and a single fault must
 /// not keep a node from starting.
@@ -23,7 +23,7 @@ const START_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 
 /// This node's copy of the list.
 pub struct DistrustedWriters {
-    registry: Arc<AccessStore>,
+    access_store: Arc<AccessStore>,
     /// Whether [`Identities`](crate::Identities) keeps the copy current.
     is_refreshed_in_background: bool,
 }
@@ -38,20 +38,20 @@ impl DistrustedWriters {
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
     ) -> Result<Self, Error> {
-        let registry = Arc::new(AccessStore::new(store, disk, /* has_tokens */ false));
+        let access_store = Arc::new(AccessStore::new(store, disk, /* has_tokens */ false));
         let mut retries = 0;
-        while let Err(error) = registry.list_if_changed().await {
+        while let Err(error) = access_store.list_if_changed().await {
             if retries == START_RETRIES {
                 return Err(error);
             }
             sleep(START_BACKOFF.jittered(retries)).await;
             retries += 1;
         }
-        Ok(Self { registry, is_refreshed_in_background: false })
+        Ok(Self { access_store, is_refreshed_in_background: false })
     }
 
-    pub(crate) const fn refreshed_in_background(registry: Arc<AccessStore>) -> Self {
-        Self { registry, is_refreshed_in_background: true }
+    pub(crate) const fn refreshed_in_background(access_store: Arc<AccessStore>) -> Self {
+        Self { access_store, is_refreshed_in_background: true }
     }
 
     /// Catches up with the other nodes, unless that happens in the background.
@@ -59,26 +59,30 @@ impl DistrustedWriters {
     /// # Errors
     /// If the store fails. The known list stays in force.
     pub async fn refresh(&self) -> Result<(), Error> {
-        if self.is_refreshed_in_background { Ok(()) } else { self.registry.list_if_changed().await }
+        if self.is_refreshed_in_background {
+            Ok(())
+        } else {
+            self.access_store.list_if_changed().await
+        }
     }
 
     /// The time before which the results and assets of `writer` are not trusted; the Unix epoch if
     /// all are trusted.
     pub fn cutoff_for(&self, writer: &Provenance) -> SystemTime {
-        let snapshot = self.registry.snapshot();
+        let snapshot = self.access_store.snapshot();
         let cutoffs = snapshot.distrusted.iter().filter(|it| it.matches(writer));
         UNIX_EPOCH + Duration::from_nanos(cutoffs.map(|it| it.before_ns).max().unwrap_or(0))
     }
 
     /// All distrusted writers.
     pub fn all(&self) -> Vec<DistrustedWriter> {
-        self.registry.snapshot().distrusted.clone()
+        self.access_store.snapshot().distrusted.clone()
     }
 
     /// A lowercase message for each stored entry, including tokens, that was found deleted since
     /// the last call.
     pub fn take_losses(&self) -> Vec<String> {
-        self.registry.take_losses()
+        self.access_store.take_losses()
     }
 }
 

@@ -37,7 +37,7 @@ enum ImageAction {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ResolvedImage {
     /// The image's reference by digest.
-    pub(crate) pinned: String,
+    pub(crate) digest_reference: String,
     /// The image's packed layers, the lowest first.
     pub(crate) layers: Vec<Digest>,
     /// Defaults for the environment of commands.
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     match args.action {
         ImageAction::Pin => {
             let resolved = resolve(&connection, &instance, &image, "pin").await?;
-            crate::print(&format!("{}\n", resolved.pinned));
+            crate::print(&format!("{}\n", resolved.digest_reference));
             Ok(())
         }
         ImageAction::Warm => warm::run(&connection, &instance, &image).await,
@@ -90,7 +90,7 @@ pub(crate) async fn resolve(
         let answer: Value = serde_json::from_str(&text).ok()?;
         let layers = answer["layers"].as_array()?.iter();
         Some(ResolvedImage {
-            pinned: answer["pinned"].as_str()?.to_owned(),
+            digest_reference: answer["pinned"].as_str()?.to_owned(),
             layers: layers
                 .map(|layer| crate::digest::parse(layer.as_str()?).ok())
                 .collect::<Option<_>>()?,

@@ -100,7 +100,7 @@ pub(crate) async fn run(args: Args, image_runner: Option<ImageRunner>) -> anyhow
     let Some(image) = in_image::find(&cas, args.image.as_deref(), &options).await? else {
         return execute(command, &folder);
     };
-    let _ = writeln!(io::stderr(), "Image:       {}", Printable(&image.pinned));
+    let _ = writeln!(io::stderr(), "Image:       {}", Printable(&image.digest_reference));
     let run = image_runner.context(
         "bbb cannot run images: use `buildbuildbuild replay` on Linux, or --image=none for this machine's tools",
     )?;

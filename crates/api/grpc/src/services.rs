@@ -317,11 +317,11 @@ impl Application for Services {
 async fn maintain_uploads(tables: Vec<Arc<Uploads>>, stop: Stop) {
     let mut ticks = interval(UPLOAD_EXPIRY_INTERVAL);
     let driving = join_all(tables.iter().map(|uploads| uploads.drive()));
-    let sweeping = async {
+    let expiring = async {
         loop {
             ticks.tick().await;
-            tables.iter().for_each(|uploads| uploads.sweep());
+            tables.iter().for_each(|uploads| uploads.drop_expired());
         }
     };
-    stop.until_requested(join(driving, sweeping)).await;
+    stop.until_requested(join(driving, expiring)).await;
 }

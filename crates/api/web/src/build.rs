@@ -31,8 +31,8 @@ mod progress;
 mod repeat;
 mod similar;
 mod targets;
+mod test_clues;
 mod test_detail;
-mod test_findings;
 mod test_list;
 #[cfg(test)]
 mod tests;

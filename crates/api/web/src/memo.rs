@@ -35,7 +35,7 @@ pub struct BuildMemos {
     pub(crate) actions: Memo<ActionSet>,
     pub(crate) timelines: Memo<Timeline>,
     pub(crate) logs: Memo<Screen>,
-    pub(crate) test_findings: Memo<Vec<bbb_trends::failed_test::TestFinding>>,
+    pub(crate) test_clues: Memo<Vec<bbb_trends::failed_test::FailureClue>>,
     /// The action totals of each build that shares its invocation id with others.
     pub(crate) totals: Memo<bbb_row_index::ActionTotals>,
     /// The values that the filters of the list of builds suggest. Has an entry for each set of
@@ -54,7 +54,7 @@ impl BuildMemos {
             timelines: Memo::new(quarter, Timeline::memory_bytes),
             logs: Memo::new(quarter, Screen::memory_bytes),
             // These values are small, so they get a weight of 0 and only `MAX_ENTRIES` bounds them.
-            test_findings: Memo::new(0, |_| 0),
+            test_clues: Memo::new(0, |_| 0),
             totals: Memo::new(quarter, size_of_val),
             filter_values: Memo::new(0, |_| 0),
             max_rows: (memory_bytes / CACHE_BYTES_PER_ROW).clamp(MIN_ROW_LIMIT, MAX_ROW_LIMIT),

@@ -170,7 +170,7 @@ impl PageRequest {
                 .next()
                 .map(Theme::named)
                 .unwrap_or_default(),
-            reader: self.access_level,
+            access_level: self.access_level,
             banners: html! { @if self.access_level != AccessLevel::SharedBuildOnly { @for notice in self.site.notices() {
                 // A restricted visitor gets only the title, because the details are about the whole
                 // cluster.

@@ -24,7 +24,7 @@ impl Gateway {
         task: &Task,
         blob: Option<proto::Digest>,
     ) -> Option<proto::Chunks> {
-        let stores = self.member.stores(task);
+        let stores = self.coordinator.stores(task);
         let lookup = stores.index()?.chunks(&task.submission.key.instance, read_digest(&blob?)?);
         let chunks = tokio::time::timeout(MAX_WAIT, lookup).await.ok()?.ok()??;
         let digests = chunks.iter().copied().map(bbb_work_wire::digest);

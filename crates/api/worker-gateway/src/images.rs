@@ -73,7 +73,7 @@ impl Gateway {
     /// Reads the platform properties of the task's action.
     async fn properties(&self, task: &Task) -> Result<Properties, PullError> {
         let key = &task.submission.key;
-        let cas = self.member.instances.get(&key.instance).cas;
+        let cas = self.coordinator.instances.get(&key.instance).cas;
         let message = async |digest| match task.submission.blobs.get(digest) {
             Some(bytes) => Ok(bytes),
             None => cas.get_bytes(digest, MAX_MESSAGE_BYTES).await.map_err(PullError::Storage),

@@ -34,7 +34,7 @@ pub(crate) struct LeasedTask {
     pub(crate) task: Arc<Task>,
     /// The image layers that the task's ticket may read besides its inputs, those of the latest
     /// image first.
-    layers: Vec<BlobKey>,
+    image_layers: Vec<BlobKey>,
     /// The live stdout and stderr that this node serves for the worker; `None` until the command
     /// runs.
     pub(crate) logs: Option<RelayedLogs>,
@@ -49,7 +49,7 @@ impl LeasedTask {
     pub(crate) fn new(task: Task) -> Self {
         Self {
             task: Arc::new(task),
-            layers: Vec::new(),
+            image_layers: Vec::new(),
             logs: None,
             is_uploading: false,
             is_revoked: false,
@@ -69,17 +69,20 @@ impl LeasedTask {
         let is_current = !ticket.is_expired_for(ADOPTABLE_FOR);
         let state = HeldTaskState::Held(read(holding.progress).ok()?);
         (is_current && ticket.operation == task.operation.0).then(|| {
-            (Self { layers: ticket.layers, ..Self::new(task.clone()) }, HeldTask { task, state })
+            (
+                Self { image_layers: ticket.image_layers, ..Self::new(task.clone()) },
+                HeldTask { task, state },
+            )
         })
     }
 
     /// Adds the layers of an image to later tickets. Earlier ones stay as far as they fit, because
     /// Docker pulls several images at once.
-    pub(crate) fn allow_layers(&mut self, layers: impl Iterator<Item = BlobKey>) {
-        let mut earlier = std::mem::replace(&mut self.layers, layers.collect());
-        earlier.retain(|layer| !self.layers.contains(layer));
-        earlier.truncate(MAX_ALLOWED_LAYERS.saturating_sub(self.layers.len()));
-        self.layers.extend(earlier);
+    pub(crate) fn allow_image_layers(&mut self, image_layers: impl Iterator<Item = BlobKey>) {
+        let mut earlier = std::mem::replace(&mut self.image_layers, image_layers.collect());
+        earlier.retain(|layer| !self.image_layers.contains(layer));
+        earlier.truncate(MAX_ALLOWED_LAYERS.saturating_sub(self.image_layers.len()));
+        self.image_layers.extend(earlier);
     }
 
     /// A fresh ticket. `None` while this node lacks the cluster's secret, which signs tickets.
@@ -89,7 +92,7 @@ impl LeasedTask {
             operation: self.task.operation.0,
             instance: key.instance.clone(),
             action: key.action,
-            layers: self.layers.clone(),
+            image_layers: self.image_layers.clone(),
             expires: Ticket::expiry_after(TICKET_LIFETIME),
         };
         let ticket = ticket.issue(&worker.identities, &worker.identity)?;

@@ -51,7 +51,7 @@ pub struct Gateway {
     /// The scheduler.
     pub dispatch: Arc<dyn Dispatch>,
     /// Caches results and serves logs.
-    pub member: Arc<NodeCoordinator>,
+    pub coordinator: Arc<NodeCoordinator>,
     /// Pulls images, with the registry credentials that workers never see.
     pub images: Arc<dyn ImageSource>,
     /// The image that any worker may ask for.

@@ -351,7 +351,7 @@ impl Session {
             matches!(report, FromWorker::Ran(..) | FromWorker::Progress(_, Progress::Uploading));
         // Clients may read the logs as soon as they learn that the command runs.
         if matches!(report, FromWorker::Progress(_, Progress::Running | Progress::Uploading))
-            && let (None, Some(logs)) = (&leased.logs, &self.gateway.member.logs)
+            && let (None, Some(logs)) = (&leased.logs, &self.gateway.coordinator.logs)
         {
             let Task { submission, attempt_id, .. } = &*leased.task;
             leased.logs = logs
@@ -365,7 +365,7 @@ impl Session {
 
     /// Starts to validate and cache an outcome. [`Self::finish`] then reports it to the scheduler.
     fn accept(&self, lease: Lease, task: Arc<Task>, reported: ReportedOutcome) {
-        let member = Arc::clone(&self.gateway.member);
+        let coordinator = Arc::clone(&self.gateway.coordinator);
         let worker = Arc::clone(&self.worker);
         let name = self.offer.name.clone();
         let accepting = async move {
@@ -374,7 +374,7 @@ impl Session {
                 identity: worker.identity.name(),
                 may_share: worker.rule.shares,
             };
-            Completion::Result(lease, reported.accept(&member, writer, &task).await)
+            Completion::Result(lease, reported.accept(&coordinator, writer, &task).await)
         };
         self.pending.push(accepting.boxed());
     }
@@ -390,7 +390,7 @@ impl Session {
         let answering = match question.ok_or_else(|| malformed(Malformed("question")))? {
             // Whether the tool is banned as a persistent worker.
             question::Question::IsCold(proto::ToolQuestion { tool, scope }) => async move {
-                let is_banned = gateway.member.is_tool_banned(&tool, &scope).await;
+                let is_banned = gateway.coordinator.is_tool_banned(&tool, &scope).await;
                 Completion::Question(id, None, answer::Answer::IsCold(is_banned))
             }
             .boxed(),
@@ -431,7 +431,8 @@ impl Session {
         if let (answer::Answer::Image(image), Some(leased)) =
             (&answer, lease.and_then(|it| self.leases.get_mut(&it)))
         {
-            leased.allow_layers(image.layers.iter().filter_map(read_digest).map(BlobKey::from));
+            leased
+                .allow_image_layers(image.layers.iter().filter_map(read_digest).map(BlobKey::from));
             tickets.extend(leased.ticket(&self.worker));
         }
         self.send(

@@ -99,7 +99,7 @@ pub struct LayoutContext<'a> {
     /// The visitor's choice of light or dark colours.
     pub theme: Theme,
     /// Decides whether the navigation and the sign-out button appear.
-    pub reader: AccessLevel,
+    pub access_level: AccessLevel,
     /// Banners that concern every page.
     pub banners: Markup,
     /// The answering node and its version.
@@ -216,7 +216,7 @@ impl Page {
         let query = layout.url.get("q").filter(|_| layout.url.path() == "/search");
         let may_open = |(nav, ..): &(Nav, &str, &str)| {
             !matches!(
-                (layout.reader, nav),
+                (layout.access_level, nav),
                 (AccessLevel::Restricted { .. }, Nav::Cluster | Nav::Capacity)
             )
         };
@@ -224,7 +224,7 @@ impl Page {
             header.top {
                 a.skip.button href="#main" { "Skip to content" }
                 a.brand href="/" { img src=(ICON.url()) alt="" width="18" height="18"; "buildbuildbuild" }
-                @if layout.reader != AccessLevel::SharedBuildOnly {
+                @if layout.access_level != AccessLevel::SharedBuildOnly {
                     nav aria-label="Main" {
                         @for (nav, label, path) in NAVIGATION.into_iter().filter(may_open) {
                             a href=(path) aria-current=[(nav == self.nav).then_some("true")] { (label) }
@@ -244,7 +244,7 @@ impl Page {
         html! {
             header.heading {
                 div.title {
-                    @if !self.crumbs.is_empty() && layout.reader != AccessLevel::SharedBuildOnly {
+                    @if !self.crumbs.is_empty() && layout.access_level != AccessLevel::SharedBuildOnly {
                         nav.crumbs aria-label="Parents" { @for crumb in &self.crumbs { (crumb) } }
                     }
                     h1 { (self.title) }
@@ -263,7 +263,7 @@ fn footer(layout: &LayoutContext<'_>) -> Markup {
             span { (layout.served_by) }
             span #connection role="status" {}
             @if layout.has_json { a href=(layout.url.json()) { "JSON" } }
-            @if matches!(layout.reader, AccessLevel::SignedIn | AccessLevel::Restricted { is_signed_in: true }) {
+            @if matches!(layout.access_level, AccessLevel::SignedIn | AccessLevel::Restricted { is_signed_in: true }) {
                 form method="post" action="/logout" { button.plain { "Sign out" } }
             }
             form.segmented method="post" action="/theme" aria-label="Theme" {

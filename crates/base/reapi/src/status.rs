@@ -95,7 +95,7 @@ impl From<BadRequest> for Any {
 }
 
 /// A status without details.
-pub fn plain(code: Code, message: impl Into<String>) -> rpc::Status {
+pub fn without_details(code: Code, message: impl Into<String>) -> rpc::Status {
     rpc::Status { code: code as i32, message: message.into(), details: Vec::new() }
 }
 
@@ -104,7 +104,7 @@ pub fn invalid(invalid: &Invalid) -> rpc::Status {
     let violation =
         FieldViolation { field: invalid.field.clone(), description: invalid.what.clone() };
     let details = vec![BadRequest { field_violations: vec![violation] }.into()];
-    rpc::Status { details, ..plain(Code::InvalidArgument, invalid.to_string()) }
+    rpc::Status { details, ..without_details(Code::InvalidArgument, invalid.to_string()) }
 }
 
 /// FAILED_PRECONDITION for blobs that must be uploaded first, with a [`PreconditionFailure`] that
@@ -131,7 +131,7 @@ pub fn missing_at_most(digests: &[Digest], limit: usize) -> rpc::Status {
         description: String::new(),
     });
     let details = vec![PreconditionFailure { violations: violations.collect() }.into()];
-    rpc::Status { details, ..plain(Code::FailedPrecondition, message) }
+    rpc::Status { details, ..without_details(Code::FailedPrecondition, message) }
 }
 
 /// The name of a blob in a [`PreconditionViolation`]: its resource name without the instance

@@ -112,12 +112,12 @@ pub(super) async fn check_sandbox(mut check: Check<'_>, settings: &Settings, uni
     match bbb_sandbox::start(settings.sandbox_config(scratch.path())).await {
         Ok(sandbox) => {
             report_sandbox(&mut check, &sandbox);
-            report_limits(&mut check, sandbox.probe(), unit);
-            report_network(&mut check, sandbox.probe(), settings.sandbox_network);
+            report_limits(&mut check, sandbox.features(), unit);
+            report_network(&mut check, sandbox.features(), settings.sandbox_network);
             report_bridge_network(&mut check, &sandbox).await;
             if settings.actions.containers {
                 let lacks_service_cgroups =
-                    unit.is_some() && sandbox.probe().cgroup_version.is_none();
+                    unit.is_some() && sandbox.features().cgroup_version.is_none();
                 report_containers(
                     &mut check,
                     settings.sandbox_config(scratch.path()),
@@ -191,7 +191,7 @@ fn report_network(check: &mut Check<'_>, features: &SandboxFeatures, is_on_by_de
 }
 
 async fn report_bridge_network(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
-    if sandbox.probe().forbids_network || sandbox.probe().mode == Mode::None {
+    if sandbox.features().forbids_network || sandbox.features().mode == Mode::None {
         return;
     }
     match sandbox.bridge_refusal().await {
@@ -205,7 +205,7 @@ async fn report_bridge_network(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
 }
 
 fn report_sandbox(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
-    let features = sandbox.probe();
+    let features = sandbox.features();
     let consequence = "Actions can read and change all that the node can, including the cache.";
     match (features.mode, sandbox.namespace_error()) {
         (Mode::None, None) => {
@@ -219,7 +219,7 @@ fn report_sandbox(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
             let NamespaceRefusal { cause, remedy } = NamespaceRefusal::diagnose(error);
             check.warning(format!("namespaces are unavailable: {cause}"), consequence, remedy);
         }
-        _ => check.ok(format!("namespaces work; actions run as {}", features.actor)),
+        _ => check.ok(format!("namespaces work; actions run as {}", features.action_user)),
     }
     match &features.overlay_refused {
         None => check.ok("overlays work"),

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use bbb_disk::Disk;
 use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
-use bbb_input_layer::{LayerCounts, LayerSettings, LayerStager};
+use bbb_input_layer::{InputLayerCounts, LayerSettings, LayerStager};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures};
 use bbb_scheduler::WorkerOffer;
@@ -48,7 +48,7 @@ pub(super) struct StartedWorker<E> {
     pub(super) capabilities: WorkerCapabilities,
     unpacked: Option<Arc<UnpackedImages>>,
     persistent: PersistentWorkers,
-    layer_counts: Arc<LayerCounts>,
+    layer_counts: Arc<InputLayerCounts>,
 }
 
 /// Starts the worker of a node, which attaches to the scheduler. Returns the probed capabilities.
@@ -100,12 +100,12 @@ pub(super) async fn start_executor(
             .context("the worker's folder was deleted during the start (--cache_dir)")?;
     }
     let docker = start_docker(settings, &folder, &images_folder, &cluster.image_source).await?;
-    let features = sandbox.probe().clone();
+    let features = sandbox.features().clone();
     let namespace_refusal = sandbox.namespace_error().map(NamespaceRefusal::diagnose);
     let bridge_trials = sandbox.bridge_trials();
     let images =
         start_images(settings, &features, cluster.image_source, images_folder, disk, groups)?;
-    let (layers, layer_refused) = layer_settings(settings, disk, &sandbox).await;
+    let (input_layer, layer_refused) = layer_settings(settings, disk, &sandbox).await;
     let mut worker = worker_settings(settings, &folder, offer, memory);
     let coordinator = (cluster.coordinator)(&mut worker);
     let is_isolated = features.mode == Mode::Namespaces && !settings.sandbox_network;
@@ -117,16 +117,16 @@ pub(super) async fn start_executor(
         .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?;
     let staging_choice = local.staging_choice().clone();
     let unpacked = images.as_ref().map(|images| Arc::clone(&images.unpacked));
-    let layer_counts = Arc::clone(&layers.counts);
+    let layer_counts = Arc::clone(&input_layer.counts);
     let persistent = local.persistent_workers();
-    let with_images = |stager| ImageStager::new(LayerStager::new(stager, layers), images);
+    let with_images = |stager| ImageStager::new(LayerStager::new(stager, input_layer), images);
     let local = local.wrap(
         |stager| WithDocker::new(with_images(stager), docker.clone()),
         |runner| WithDocker::new(runner, docker.clone()),
     );
     let executor = RetryTerminated { executor: local, stop: groups.worker.stop() };
     let capabilities = WorkerCapabilities {
-        probe: features,
+        sandbox_features: features,
         namespace_refusal,
         bridge_trials,
         staging_choice,
@@ -216,7 +216,7 @@ fn worker_settings(
 ) -> bbb_worker::Settings {
     let mut worker = bbb_worker::Settings::new(&settings.node_name, folder);
     worker.download_concurrency = settings.download_concurrency;
-    worker.staged_bytes = memory.staged_bytes;
+    worker.staging_metadata_bytes = memory.staging_metadata_bytes;
     worker.offered = offer.platform.clone();
     worker.host_tools = Some(offer.tools.clone());
     worker.default_image.clone_from(&settings.images.default);
@@ -269,7 +269,7 @@ async fn start_sandbox(
         let (flag, remedy) = sandbox_remedy(&error, settings);
         anyhow::anyhow!("cannot start the sandbox ({flag}): {}. {remedy}", with_causes(&error))
     })?;
-    if sandbox.probe().mode == Mode::None {
+    if sandbox.features().mode == Mode::None {
         // Actions have the node's user, so they could otherwise read its memory.
         set_dumpable_behavior(DumpableBehavior::NotDumpable)
             .context("cannot protect the node's memory from actions")?;

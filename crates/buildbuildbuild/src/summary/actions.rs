@@ -54,7 +54,7 @@ pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'stat
 #[derive(Clone, Debug)]
 pub struct WorkerCapabilities {
     /// The sandbox's capabilities.
-    pub probe: SandboxFeatures,
+    pub sandbox_features: SandboxFeatures,
     /// Why actions have no sandbox, unless `--sandbox=none` has asked for that.
     pub(crate) namespace_refusal: Option<NamespaceRefusal>,
     /// The outcome of the sandbox's latest test of a bridge network, which gives an action ports of
@@ -92,28 +92,28 @@ impl WorkerCapabilities {
     }
 
     fn sandbox(&self) -> String {
-        let SandboxFeatures { mode, actor, notes, .. } = &self.probe;
+        let SandboxFeatures { mode, action_user, notes, .. } = &self.sandbox_features;
         let notes = notes.join("; ");
         match (mode, &self.namespace_refusal) {
             (Mode::None, None) => format!(
-                "actions run without a sandbox (--sandbox=none), as {actor}, with the same \
+                "actions run without a sandbox (--sandbox=none), as {action_user}, with the same \
                  access as the node"
             ),
             (Mode::None, Some(NamespaceRefusal { cause, remedy })) => format!(
-                "actions run without a sandbox, as {actor}, with the same access as the node; \
+                "actions run without a sandbox, as {action_user}, with the same access as the node; \
                  namespaces do not work here: {cause}. {remedy}"
             ),
             _ => {
                 let separator = if notes.is_empty() { "" } else { "; " };
                 format!(
-                    "actions run in namespaces with a system call filter, as {actor}{separator}{notes}"
+                    "actions run in namespaces with a system call filter, as {action_user}{separator}{notes}"
                 )
             }
         }
     }
 
     fn limits(&self, settings: &Settings) -> String {
-        let Enforcement { memory, processes, cpu } = self.probe.limits;
+        let Enforcement { memory, processes, cpu } = self.sandbox_features.limits;
         let all = [("memory", memory), ("processes", processes), ("processors", cpu)];
         // A limit that works only per process is shown as none. The worker never uses such limits,
         // because they would hit programs that reserve more memory than they use.
@@ -127,13 +127,13 @@ impl WorkerCapabilities {
             (!names.is_empty()).then(|| format!("{} {how}", join_names(&names)))
         });
         let phrases = phrases.collect::<Vec<_>>().join(", ");
-        let cgroups = match self.probe.cgroup_version {
+        let cgroups = match self.sandbox_features.cgroup_version {
             Some(version) => format!("cgroup v{version}"),
             None => "cgroups are unavailable".to_owned(),
         };
-        let network = match (self.probe.mode, settings.sandbox_network) {
+        let network = match (self.sandbox_features.mode, settings.sandbox_network) {
             (Mode::None, _) => "all actions can use the host network",
-            _ if self.probe.forbids_network => {
+            _ if self.sandbox_features.forbids_network => {
                 "no action can use the host network (--platform=network=off)"
             }
             (_, true) => "all actions can use the host network (--sandbox_network)",
@@ -143,7 +143,7 @@ impl WorkerCapabilities {
     }
 
     fn images(&self, settings: &Settings) -> String {
-        match (&self.probe.overlay_refused, &settings.images.default) {
+        match (&self.sandbox_features.overlay_refused, &settings.images.default) {
             (Some(why), _) => {
                 format!("container images are unavailable, because they need overlays: {why}")
             }

@@ -205,6 +205,8 @@ impl MembershipHandle {
 
 impl fmt::Debug for MembershipHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cluster").field("me", self.view.borrow().me()).finish_non_exhaustive()
+        f.debug_struct("MembershipHandle")
+            .field("me", self.view.borrow().me())
+            .finish_non_exhaustive()
     }
 }

@@ -101,7 +101,7 @@ fn key(instance: &InstanceName, digest: Digest) -> Key {
 
 impl fmt::Debug for LocationHints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hints").field("len", &self.len()).finish_non_exhaustive()
+        f.debug_struct("LocationHints").field("len", &self.len()).finish_non_exhaustive()
     }
 }
 

@@ -164,7 +164,7 @@ impl Forwarder {
             .await?;
         while let Some(FetchLayersResponse { layers, bytes }) = message {
             progress.send_replace(PullProgress {
-                layers: image.layers.len().min(layers as usize),
+                stored_layers: image.layers.len().min(layers as usize),
                 bytes,
             });
             message = rest.next(within).await?;

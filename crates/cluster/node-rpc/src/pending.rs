@@ -373,6 +373,8 @@ fn read_key(key: &proto::PendingKey) -> Option<(InstanceName, EntryKind, Digest)
 
 impl fmt::Debug for WriteBackNodes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Writers").field("others", &lock(&self.others).len()).finish_non_exhaustive()
+        f.debug_struct("WriteBackNodes")
+            .field("others", &lock(&self.others).len())
+            .finish_non_exhaustive()
     }
 }

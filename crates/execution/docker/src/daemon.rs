@@ -76,7 +76,7 @@ impl Sandbox for DaemonSandbox {
         self.inner.bridge_refusal().await
     }
 
-    fn probe(&self) -> &SandboxFeatures {
-        self.inner.probe()
+    fn features(&self) -> &SandboxFeatures {
+        self.inner.features()
     }
 }

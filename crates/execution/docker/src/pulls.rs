@@ -8,7 +8,7 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_images::{ARCHITECTURE, registry_credentials_for};
-use bbb_registry::{Image, ImageRequest, ImageSource, PullError};
+use bbb_registry::{Image, ImageRequest, ImageSource, PullError, oci_digest};
 use bbb_store::ReadOptions;
 use bbb_sync::{lock, with_causes};
 use bbb_worker::LoadedAction;
@@ -73,7 +73,7 @@ impl Pulls {
                 PullError::Refused(format!(
                     "the manifest and configuration of {} are too large, or only a node of 0.2.0 \
                      has read them",
-                    image.pinned
+                    image.digest_reference
                 ))
             })
         };
@@ -114,7 +114,7 @@ impl Pulls {
     ) -> Result<impl Stream<Item = Result<Bytes, PullError>>, PullError> {
         let opening = async {
             let _permit = self.calls.acquire().await;
-            let pull = self.image_request_of(&image.pinned);
+            let pull = self.image_request_of(&image.digest_reference);
             self.source.fetch_layers(&pull, &image, &watch::Sender::default()).await?;
             Ok(self.action.stores.cas.get(digest, ReadOptions::ALL).await?)
         };
@@ -132,9 +132,12 @@ impl Pulls {
     pub(crate) fn notes(&self) -> Vec<String> {
         let state = lock(&self.state);
         let pulled = state.images.values().map(|image| match &image.unconfirmed {
-            None => format!("Docker asked for {}", image.pinned),
+            None => format!("Docker asked for {}", image.digest_reference),
             Some(why) => {
-                format!("Docker asked for {}, whose tag may have moved: {why}", image.pinned)
+                format!(
+                    "Docker asked for {}, whose tag may have moved: {why}",
+                    image.digest_reference
+                )
             }
         });
         let refused =
@@ -162,9 +165,4 @@ impl Pulls {
             refusals.insert(why);
         }
     }
-}
-
-/// A SHA-256 digest as registries write it.
-pub(crate) fn oci_digest(digest: Digest) -> String {
-    format!("sha256:{}", digest.hex())
 }

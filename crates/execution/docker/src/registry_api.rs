@@ -9,12 +9,13 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bbb_digest::{Digest, Function};
+use bbb_registry::oci_digest;
 use bytes::Bytes;
 use futures::TryFutureExt as _;
 use http::{Method, StatusCode, header::CONTENT_LENGTH};
 use serde_json::{Value, json};
 
-use crate::pulls::{ImageBlob, Pulls, oci_digest};
+use crate::pulls::{ImageBlob, Pulls};
 
 const ONLY_PULLS: &str = "the Docker daemon of an action can only pull images";
 

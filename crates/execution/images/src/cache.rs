@@ -230,7 +230,7 @@ impl UnpackedImages {
         let Some(_permit) = self.permit_while_wanted(&unpacking).await else { return };
         let started = Instant::now();
         let outcome = unpacking.run().await;
-        let image = &unpacking.image.pinned;
+        let image = &unpacking.image.digest_reference;
         let mut table = lock(&self.table);
         table.in_flight.remove(&manifest);
         let state = match outcome {

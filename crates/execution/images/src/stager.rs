@@ -226,13 +226,13 @@ impl ReadyImage {
             prepared.staged.needed_bytes += IMAGE_PART_BYTES;
             prepared.staged.fetched_bytes += if was_awaited { IMAGE_PART_BYTES } else { 0 };
         }
-        prepared.notes.push(format!("ran in {}", image.pinned));
+        prepared.notes.push(format!("ran in {}", image.digest_reference));
         let stale_tag_note =
             |why| format!("{} may have moved to another image: {why}", pull.reference);
         prepared.notes.extend(image.unconfirmed.as_ref().map(stale_tag_note));
         let staged = StagedImage {
             manifest: image.manifest,
-            pinned: image.pinned.clone(),
+            digest_reference: image.digest_reference.clone(),
             files: files.path().to_owned(),
             environment: files.environment(prepared.user.uid, &image.environment),
             entrypoint,
@@ -247,7 +247,7 @@ fn entrypoint(image: &Image) -> Result<Vec<String>, Error> {
         Error::Refused(format!(
             "{USE_ENTRYPOINT}: the entry point of {} is malformed, or only a node of 0.2.0 has read \
              the image; that needs an upgraded cluster and one answer from the registry",
-            image.pinned
+            image.digest_reference
         ))
     })
 }

@@ -21,5 +21,5 @@ mod requests;
 mod stager;
 mod trial;
 
-pub use stager::{LayerCounts, LayerSettings, LayerStager};
+pub use stager::{InputLayerCounts, LayerSettings, LayerStager};
 pub use trial::trial;

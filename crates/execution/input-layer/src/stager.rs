@@ -43,14 +43,14 @@ pub struct LayerSettings {
     /// The store of this machine, if inputs that it lacks are fetched lazily.
     pub lazy: Option<Arc<dyn LocalStore>>,
     /// Where the layers are counted.
-    pub counts: Arc<LayerCounts>,
+    pub counts: Arc<InputLayerCounts>,
 }
 
 /// How many actions have got a layer.
 #[derive(Debug, Default)]
-pub struct LayerCounts {
+pub struct InputLayerCounts {
     /// Actions whose inputs were all prefetched.
-    pub whole: AtomicU64,
+    pub eager: AtomicU64,
     /// Actions with lazy inputs.
     pub lazy: AtomicU64,
 }
@@ -125,16 +125,16 @@ impl Stager for LayerStager {
         let may_be_reused = loaded.task.submission.mergeable && !loaded.options.forbids_reuse;
         let is_useful =
             lazy.is_some() || *records && (may_be_reused || layer_use == LayerUse::Always);
-        if !is_useful || !self.inputs.allows_layer(&loaded) {
+        if !is_useful || !self.inputs.allows_input_layer(&loaded) {
             return self.inputs.stage(loaded, report).await;
         }
         let prefetch = self.paths_to_prefetch(&loaded).await;
         if prefetch.is_none() && layer_use == LayerUse::OnlyIfLazy {
             return self.inputs.stage(loaded, report).await;
         }
-        let LayerCounts { whole, lazy } = &*self.settings.counts;
-        if prefetch.is_some() { lazy } else { whole }.fetch_add(1, Ordering::Relaxed);
-        let mut prepared = self.inputs.stage_for_layer(loaded, prefetch, report).await?;
+        let InputLayerCounts { eager, lazy } = &*self.settings.counts;
+        if prefetch.is_some() { lazy } else { eager }.fetch_add(1, Ordering::Relaxed);
+        let mut prepared = self.inputs.stage_for_input_layer(loaded, prefetch, report).await?;
         prepared.input_layer = Some(Arc::new(Layer::above(&prepared)));
         Ok(prepared)
     }

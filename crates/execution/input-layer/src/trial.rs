@@ -38,7 +38,7 @@ const INPUT: FileAttr = FileAttr {
 /// # Errors
 /// Why layers do not work here, in lowercase words.
 pub async fn trial(sandbox: &dyn Sandbox) -> Result<(), String> {
-    if let Some(why) = &sandbox.probe().overlay_refused {
+    if let Some(why) = &sandbox.features().overlay_refused {
         return Err(format!("overlays are unavailable: {why}"));
     }
     let layer = Arc::new(TrialLayer::default());

@@ -36,7 +36,7 @@ pub use xcode::{Xcode, Xcodes};
 /// Runs each command as a child of this process.
 #[derive(Debug)]
 pub struct ProcessSandbox {
-    probe: SandboxFeatures,
+    features: SandboxFeatures,
     xcodes: Arc<Xcodes>,
 }
 
@@ -44,19 +44,19 @@ impl ProcessSandbox {
     /// A sandbox whose commands may choose among `xcodes`.
     pub fn new(xcodes: Xcodes) -> Self {
         let not = Enforced::Not;
-        let probe = SandboxFeatures {
+        let features = SandboxFeatures {
             mode: Mode::None,
             capabilities: Capabilities::NONE,
             staging: Staging::Plain,
             overlay_refused: Some("mounting them requires namespaces".into()),
             input_owner: Err("actions run as the owner of the files".into()),
-            actor: HostUser::Node(rustix::process::geteuid().as_raw()),
+            action_user: HostUser::Node(rustix::process::geteuid().as_raw()),
             limits: Enforcement { memory: not, processes: not, cpu: not },
             cgroup_version: None,
             forbids_network: false,
             notes: Vec::new(),
         };
-        Self { probe, xcodes: Arc::new(xcodes) }
+        Self { features, xcodes: Arc::new(xcodes) }
     }
 }
 
@@ -84,8 +84,8 @@ impl Sandbox for ProcessSandbox {
         Err(Error::Invalid("a persistent worker requires namespaces".into()))
     }
 
-    fn probe(&self) -> &SandboxFeatures {
-        &self.probe
+    fn features(&self) -> &SandboxFeatures {
+        &self.features
     }
 }
 

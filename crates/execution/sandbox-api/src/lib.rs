@@ -4,7 +4,7 @@
 //! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the
 //!   action.
 //! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
-//! - [`Sandbox::probe`] has the [`Capabilities`], by which a worker decides which actions it
+//! - [`Sandbox::features`] has the [`Capabilities`], by which a worker decides which actions it
 //!   accepts.
 //! - [`ExecRootView`] reads an exec root after the action, without following symlinks out of it,
 //!   and [`removal`] removes it.
@@ -15,9 +15,9 @@
 //! folders.
 
 mod error;
+mod features;
 mod masking;
 mod os;
-mod probe;
 pub mod program;
 pub mod removal;
 mod request;
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 pub use error::{Error, StartError};
-pub use probe::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
+pub use features::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
 pub use removal::remove_tree;
 pub use request::{
     CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,
@@ -86,7 +86,7 @@ pub trait Sandbox: Send + Sync {
     }
 
     /// The features detected at startup.
-    fn probe(&self) -> &SandboxFeatures;
+    fn features(&self) -> &SandboxFeatures;
 }
 
 /// How actions are isolated, for flags and status output. A worker decides by [`Capabilities`]

@@ -30,7 +30,7 @@ use crate::{Exit, Network, Request, Staging, Status, TopLayer};
 pub struct LinuxSandbox {
     config: Config,
     settings: Settings,
-    probe: SandboxFeatures,
+    features: SandboxFeatures,
     namespace_error: Option<StartError>,
     /// The outcome of the last bridge network trial. A success is final, so that a transient fault
     /// cannot put an action on the host's network.
@@ -139,13 +139,13 @@ impl LinuxSandbox {
         let mut sandbox = LinuxSandbox {
             config,
             settings,
-            probe: SandboxFeatures {
+            features: SandboxFeatures {
                 mode,
                 capabilities: if namespaces { Capabilities::ALL } else { Capabilities::NONE },
                 staging: Staging::Plain,
                 overlay_refused: Some("mounting them requires namespaces".into()),
                 input_owner: Err("actions run as the owner of the files".into()),
-                actor: host_user(&features, namespaces),
+                action_user: host_user(&features, namespaces),
                 limits: enforcement(&features, namespaces),
                 cgroup_version: features.cgroup_version,
                 forbids_network,
@@ -164,20 +164,20 @@ impl LinuxSandbox {
     async fn probe_staging(&mut self, input_owner: Option<u32>) -> Result<(), StartError> {
         // Every worker stages small trees as plain folders, so this trial must pass.
         self.trial(Trial::Plain, None).await?;
-        if self.probe.mode != Mode::Namespaces {
+        if self.features.mode != Mode::Namespaces {
             return Ok(());
         }
-        self.probe.overlay_refused = if self.config.overlays {
+        self.features.overlay_refused = if self.config.overlays {
             self.trial(Trial::Overlay, None).await.err().map(unavailable_reason)
         } else {
             Some("they are disabled".into())
         };
-        if self.probe.overlay_refused.is_none() {
-            self.probe.staging = Staging::Overlay;
-            self.probe.input_owner = Err("not needed with overlays".into());
+        if self.features.overlay_refused.is_none() {
+            self.features.staging = Staging::Overlay;
+            self.features.input_owner = Err("not needed with overlays".into());
         } else if let Some(user) = input_owner {
             let outcome = self.trial(Trial::HardLink(user), None).await;
-            self.probe.input_owner = outcome.map(|()| user).map_err(unavailable_reason);
+            self.features.input_owner = outcome.map(|()| user).map_err(unavailable_reason);
         }
         Ok(())
     }
@@ -277,8 +277,8 @@ impl LinuxSandbox {
             // The caller's path is unused and need not be valid.
             request.stdout.clone_from(&request.stderr);
         }
-        validate(&request, self.probe.mode, &self.config.folders)?;
-        validate_features(&request, &self.probe, &self.config)?;
+        validate(&request, self.features.mode, &self.config.folders)?;
+        validate_features(&request, &self.features, &self.config)?;
         if self.settings.namespaces
             && request.image.is_none()
             && is_in_read_only_folder(&request.mount_point, &self.settings.system_folders)
@@ -350,7 +350,7 @@ impl Sandbox for LinuxSandbox {
 
     async fn bridge_refusal(&self) -> Option<String> {
         if *self.bridge_trial.borrow() != Some(Ok(())) {
-            let outcome = match self.probe.mode {
+            let outcome = match self.features.mode {
                 Mode::None => Err("the worker runs actions without namespaces".into()),
                 _ => self.trial(Trial::Bridge, None).await.map_err(unavailable_reason),
             };
@@ -364,8 +364,8 @@ impl Sandbox for LinuxSandbox {
         self.trial(Trial::Overlay, Some(layer)).await.map_err(unavailable_reason)
     }
 
-    fn probe(&self) -> &SandboxFeatures {
-        &self.probe
+    fn features(&self) -> &SandboxFeatures {
+        &self.features
     }
 }
 

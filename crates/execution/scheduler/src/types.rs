@@ -272,7 +272,7 @@ pub struct RegistryCredentials {
 
 impl fmt::Debug for RegistryCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RegistryLogin")
+        f.write_str("RegistryCredentials")
     }
 }
 

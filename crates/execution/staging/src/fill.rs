@@ -70,7 +70,7 @@ impl StagedInputs {
         let mut unwritten = UnwrittenFiles::default();
         let mut blob_indices = HashMap::new();
         let mut pending =
-            vec![(self.root(), prefetch.map_or(PrefetchSelection::Whole, ReadSet::select_root))];
+            vec![(self.root(), prefetch.map_or(PrefetchSelection::Subtree, ReadSet::select_root))];
         while let Some((directory, selection)) = pending.pop() {
             let node = &directory.node;
             for (index, file) in node.directory.files.iter().enumerate() {

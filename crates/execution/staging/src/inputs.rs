@@ -193,6 +193,6 @@ fn read_error(path: &str, error: io::Error) -> Error {
 
 impl fmt::Debug for StagedInputs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Inputs").field(&self.exec_root).finish()
+        f.debug_tuple("StagedInputs").field(&self.exec_root).finish()
     }
 }

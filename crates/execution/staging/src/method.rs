@@ -165,7 +165,7 @@ mod tests {
     fn features(
         overlay: Result<(), &str>,
         input_owner: Result<u32, &str>,
-        actor: HostUser,
+        action_user: HostUser,
     ) -> SandboxFeatures {
         let not = Enforced::Not;
         SandboxFeatures {
@@ -174,7 +174,7 @@ mod tests {
             staging: if overlay.is_ok() { Staging::Overlay } else { Staging::Plain },
             overlay_refused: overlay.err().map(str::to_owned),
             input_owner: input_owner.map_err(str::to_owned),
-            actor,
+            action_user,
             limits: Enforcement { memory: not, processes: not, cpu: not },
             cgroup_version: None,
             forbids_network: false,

@@ -104,8 +104,12 @@ impl Error {
         match &self {
             Self::Invalid(invalid) => decide(status::invalid(invalid)),
             Self::Missing(digests) => decide(status::missing(digests)),
-            Self::Refused(why) => decide(status::plain(status::Code::FailedPrecondition, why)),
-            Self::Denied(why) => decide(status::plain(status::Code::PermissionDenied, why)),
+            Self::Refused(why) => {
+                decide(status::without_details(status::Code::FailedPrecondition, why))
+            }
+            Self::Denied(why) => {
+                decide(status::without_details(status::Code::PermissionDenied, why))
+            }
             Self::Unsuitable(why) => Outcome::unsuitable(why),
             Self::DiskFull(details) => Outcome::disk_full(details),
             Self::OutOfMemory { peak_bytes, .. } => {

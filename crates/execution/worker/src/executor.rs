@@ -124,6 +124,6 @@ impl TaskReporter {
 
 impl fmt::Debug for TaskReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Report")
+        f.write_str("TaskReporter")
     }
 }

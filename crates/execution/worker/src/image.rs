@@ -13,7 +13,7 @@ pub struct StagedImage {
     /// The digest of its manifest, which identifies its files and environment.
     pub manifest: Digest,
     /// Its reference by digest, for the result.
-    pub pinned: String,
+    pub digest_reference: String,
     /// The folder with its files, in one of the sandbox's folders.
     pub files: PathBuf,
     /// Defaults for the command's environment.
@@ -34,6 +34,6 @@ impl ActionFolder {
 
 impl fmt::Debug for StagedImage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StagedImage").field(&self.pinned).finish()
+        f.debug_tuple("StagedImage").field(&self.digest_reference).finish()
     }
 }

@@ -149,14 +149,14 @@ impl FinishedCommand {
     }
 
     /// Identifies the tools that the action's digest does not cover: the host's, or the default
-    /// image. Empty if the action pins its own image. `None` rules out reuse: the host's tools are
-    /// unknown, or the image is named by a tag, which may move.
+    /// image. Empty if the action names its own image by digest. `None` rules out reuse: the host's
+    /// tools are unknown, or the image is named by a tag, which may move.
     fn tools_identity(&self, settings: &Settings) -> Option<String> {
-        let is_pinned = |image: &&String| image.contains("@sha256:");
+        let has_digest = |image: &&String| image.contains("@sha256:");
         match (&self.prepared.image, &self.prepared.loaded.options.image) {
             (None, _) => settings.host_tools.clone().filter(|tools| !tools.is_empty()),
-            (Some(_), None) => settings.default_image.as_ref().filter(is_pinned).cloned(),
-            (Some(_), named) => named.as_ref().filter(is_pinned).map(|_| String::new()),
+            (Some(_), None) => settings.default_image.as_ref().filter(has_digest).cloned(),
+            (Some(_), named) => named.as_ref().filter(has_digest).map(|_| String::new()),
         }
     }
 }

@@ -41,6 +41,7 @@ mod outcome;
 mod persistent;
 mod prepared;
 mod reclaim;
+mod root_mount;
 mod run;
 mod sandbox_cache;
 mod sandbox_config;
@@ -52,7 +53,6 @@ mod staging_limits;
 mod times;
 mod upload;
 mod usage;
-mod whole_root;
 
 pub use bbb_staging::{StagingChoice, StagingMethod};
 pub use coordinator::{

@@ -22,7 +22,10 @@ const NOT_REPEATED: &str = "made a hard link to an input, which has another inod
 
 impl FinishedCommand {
     /// Whether the execution must be repeated in a plain folder. One that cannot be gets a note.
-    pub(crate) async fn needs_plain_rerun(&mut self, settings: &Settings) -> Result<bool, Error> {
+    pub(crate) async fn needs_rerun_without_overlay(
+        &mut self,
+        settings: &Settings,
+    ) -> Result<bool, Error> {
         let ExecRoot::Overlay { upper, .. } = self.prepared.root.clone() else { return Ok(false) };
         let loaded = &self.prepared.loaded;
         let tree = Arc::clone(loaded.tree());

@@ -72,17 +72,23 @@ impl LocalExecutor {
         sandbox: Arc<dyn Sandbox>,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
-        let capabilities = sandbox.probe().capabilities;
+        let capabilities = sandbox.features().capabilities;
         if let Some(point) = &settings.input_root {
             check_input_root(point, capabilities)?;
         }
         let reclaimer = Arc::new(Reclaimer::new(settings.folder.clone()));
         let stager =
-            InputStager::start(&settings, Arc::clone(&coordinator), sandbox.probe(), tasks)?;
-        let plain = SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
+            InputStager::start(&settings, Arc::clone(&coordinator), sandbox.features(), tasks)?;
+        let sandbox_runner =
+            SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
         let cleaner = Arc::clone(&stager.cleaner);
-        let runner =
-            PersistentRunner::start(plain, &settings, Arc::clone(&coordinator), cleaner, tasks);
+        let runner = PersistentRunner::start(
+            sandbox_runner,
+            &settings,
+            Arc::clone(&coordinator),
+            cleaner,
+            tasks,
+        );
         Ok(Self {
             devices: Devices::new(&settings.offered),
             settings,
@@ -105,7 +111,7 @@ impl LocalExecutor {
         external_entries: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Self {
-        self.runner.plain.limit_file_size(external_entries.limit_bytes());
+        self.runner.sandbox_runner.limit_file_size(external_entries.limit_bytes());
         self.stager.store = Some(Arc::clone(&external_entries));
         let kept_roots = self.settings.folder.join(KEPT);
         self.kept_roots = Some(KeptRoots::start(kept_roots, Arc::clone(&external_entries), tasks));
@@ -146,7 +152,7 @@ impl LocalExecutor {
             if self.settings.can_refetch { STAGED_PERCENT } else { STAGED_PERCENT_OF_ONLY_STORE };
         let budget = LayerBudget {
             disk_bytes: external_entries.limit_bytes() / 100 * percent,
-            memory_bytes: self.settings.staged_bytes,
+            memory_bytes: self.settings.staging_metadata_bytes,
         };
         self.stager.staging.share_layers(folder.clone(), external_entries, budget, tasks)?;
         spread_subdirectories(&folder);
@@ -252,7 +258,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             .begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
         let mut finished = self.run_command(prepared).await?;
-        if finished.needs_plain_rerun(settings).await? {
+        if finished.needs_rerun_without_overlay(settings).await? {
             // Dropping the logs tells their readers that this execution was discarded.
             live_logs = None;
             finished = Box::pin(self.rerun_without_overlay(finished, report)).await?;
@@ -367,6 +373,6 @@ impl<S, R> fmt::Display for LocalExecutor<S, R> {
 
 impl<S, R> fmt::Debug for LocalExecutor<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Local").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("LocalExecutor").field("settings", &self.settings).finish_non_exhaustive()
     }
 }

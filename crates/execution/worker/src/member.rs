@@ -168,6 +168,6 @@ impl LiveLogs for ActionLogs {
 
 impl fmt::Debug for NodeCoordinator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Member").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("NodeCoordinator").field("name", &self.name).finish_non_exhaustive()
     }
 }

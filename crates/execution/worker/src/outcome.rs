@@ -126,14 +126,7 @@ impl FinishedCommand {
         }
         let kept_path =
             if keeps_exec_root { finished.keep_and_log(kept_roots).await? } else { None };
-        let message = finished.message(scan, facts, kept_path);
-        let response = reapi::ExecuteResponse {
-            result: Some(result),
-            status: Some(status),
-            message,
-            ..reapi::ExecuteResponse::default()
-        };
-        Ok(Outcome::Decided(response.encode_to_vec().into()))
+        Ok(encode_response(result, status, finished.message(scan, facts, kept_path)))
     }
 
     /// Finishes hashing, describes the outputs in a result, and finds out which have to be stored.
@@ -221,18 +214,18 @@ impl FinishedCommand {
 
     fn status(&self, scan: &OutputScan) -> rpc::Status {
         if let Some(fault) = &self.memory_fault {
-            return status::plain(Code::ResourceExhausted, fault);
+            return status::without_details(Code::ResourceExhausted, fault);
         }
         if self.exit.timed_out {
             // Siso runs the action again unless the status has exactly this message.
-            return status::plain(Code::DeadlineExceeded, "execution timeout exceeded");
+            return status::without_details(Code::DeadlineExceeded, "execution timeout exceeded");
         }
         match &scan.problem {
             // A failed command is not required to produce valid outputs.
             Some(problem) if self.exit.status.code() == 0 => {
-                status::plain(Code::FailedPrecondition, problem.clone())
+                status::without_details(Code::FailedPrecondition, problem.clone())
             }
-            _ => status::plain(Code::Ok, ""),
+            _ => status::without_details(Code::Ok, ""),
         }
     }
 
@@ -274,6 +267,17 @@ impl FinishedCommand {
 /// result would break every connection that carries it.
 const MAX_RESULT_BYTES: usize = 15 << 20;
 
+/// The outcome that carries the `ExecuteResponse` for the client.
+fn encode_response(result: reapi::ActionResult, status: rpc::Status, message: String) -> Outcome {
+    let response = reapi::ExecuteResponse {
+        result: Some(result),
+        status: Some(status),
+        message,
+        ..reapi::ExecuteResponse::default()
+    };
+    Outcome::Decided(response.encode_to_vec().into())
+}
+
 /// The outcome for a result that exceeds `MAX_RESULT_BYTES`.
 fn refused_if_too_large(result: &reapi::ActionResult) -> Option<Outcome> {
     let bytes = result.encoded_len();
@@ -284,7 +288,7 @@ fn refused_if_too_large(result: &reapi::ActionResult) -> Option<Outcome> {
         "the result has {bytes} bytes, more than the limit of {MAX_RESULT_BYTES}: declare \
          directories as outputs instead of their files"
     );
-    let status = Some(status::plain(Code::FailedPrecondition, what));
+    let status = Some(status::without_details(Code::FailedPrecondition, what));
     let response = reapi::ExecuteResponse { status, ..reapi::ExecuteResponse::default() };
     Some(Outcome::Decided(response.encode_to_vec().into()))
 }
@@ -325,7 +329,7 @@ fn metadata(
 ) -> reapi::ExecutedActionMetadata {
     let at = |time| Some(to_timestamp(time));
     let now = clock.now();
-    let image = finished.prepared.image.as_ref().map(|image| image.pinned.as_str());
+    let image = finished.prepared.image.as_ref().map(|image| image.digest_reference.as_str());
     let texts = [
         ("source", finished.prepared.loaded.command.source_file()),
         ("image", image),

@@ -44,7 +44,7 @@ use crate::{
 /// Gives actions whose client has marked inputs as tools (`bazel_tool_input`) to persistent
 /// workers, and all others to a [`SandboxRunner`].
 pub struct PersistentRunner {
-    pub(crate) plain: SandboxRunner,
+    pub(crate) sandbox_runner: SandboxRunner,
     /// `None` if persistent workers are off.
     pool: Option<Arc<ProcessPool>>,
     cleaner: Arc<Cleaner>,
@@ -89,15 +89,15 @@ impl Runner for PersistentRunner {
         let Some(pool) = &self.pool else {
             prepared.persistent_worker =
                 has_tools.then(|| "not used: the worker has no --persistent_workers".to_owned());
-            return self.plain.run(prepared).await;
+            return self.sandbox_runner.run(prepared).await;
         };
         let memory = pool.reserve(prepared.loaded.task.submission.demand.memory_bytes);
         if !has_tools {
-            return self.plain.run(prepared).await;
+            return self.sandbox_runner.run(prepared).await;
         }
-        let sandbox_config = self.plain.sandbox_config(&prepared)?;
+        let sandbox_config = self.sandbox_runner.sandbox_config(&prepared)?;
         let mount_point = sandbox_config.mount_point.clone();
-        let sandbox = self.plain.sandbox.probe().capabilities;
+        let sandbox = self.sandbox_runner.sandbox.features().capabilities;
         let served = async {
             self.serve(pool, &PersistentAction::of(&prepared, sandbox_config, sandbox).await?).await
         };
@@ -118,7 +118,7 @@ impl Runner for PersistentRunner {
             Err(Declined::Because(reason)) => {
                 pool.count_action(None);
                 prepared.set_persistent_worker_note(format!("not used: {reason}"));
-                self.plain.run(prepared).await
+                self.sandbox_runner.run(prepared).await
             }
             Err(Declined::Failed(error)) => Err(error),
         }
@@ -129,7 +129,7 @@ impl PersistentRunner {
     /// Creates a runner whose idle processes are ended by a task of `tasks`, at the latest when
     /// that group stops.
     pub(crate) fn start(
-        plain: SandboxRunner,
+        sandbox_runner: SandboxRunner,
         settings: &Settings,
         coordinator: Arc<dyn Coordinator>,
         cleaner: Arc<Cleaner>,
@@ -137,7 +137,12 @@ impl PersistentRunner {
     ) -> Self {
         let start =
             || ProcessPool::start(settings.persistent_workers, settings.memory_bytes, tasks);
-        Self { plain, pool: (settings.persistent_workers > 0).then(start), cleaner, coordinator }
+        Self {
+            sandbox_runner,
+            pool: (settings.persistent_workers > 0).then(start),
+            cleaner,
+            coordinator,
+        }
     }
 
     pub(crate) fn workers(&self) -> PersistentWorkers {
@@ -174,7 +179,7 @@ impl PersistentRunner {
         let mut reasons = Vec::new();
         for protocol in protocols {
             let process =
-                WorkerProcess::start(&self.plain, &self.cleaner, action, protocol).await?;
+                WorkerProcess::start(&self.sandbox_runner, &self.cleaner, action, protocol).await?;
             match self.call_or_kill(process, action, is_protocol_trial).await {
                 Ok((served, process)) => {
                     if !served.exit.timed_out {
@@ -229,7 +234,7 @@ impl PersistentRunner {
         };
         let folder = &prepared.folder;
         let monitored =
-            self.plain.disk_monitor.begin(folder.path(), Arc::clone(folder.space_claim()));
+            self.sandbox_runner.disk_monitor.begin(folder.path(), Arc::clone(folder.space_claim()));
         let started = SystemTime::now();
         let timeout = prepared.loaded.task.submission.timeout;
         let reply = time::timeout(timeout, process.call(&action.request, is_protocol_trial)).await;

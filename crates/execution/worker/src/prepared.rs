@@ -149,7 +149,7 @@ impl PreparedAction {
 
 impl fmt::Debug for PreparedAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Prepared").field("root", &self.root).finish_non_exhaustive()
+        f.debug_struct("PreparedAction").field("root", &self.root).finish_non_exhaustive()
     }
 }
 

@@ -27,11 +27,11 @@ use crate::{
     folder_parts::FolderPart,
     prepared::PreparedAction,
     reclaim::Reclaimer,
+    root_mount,
     sandbox_cache::CacheGuard,
     sandbox_config::SandboxConfig,
     scratch::{DiskExcess, DiskMonitor, MonitoredAction},
     settings::Settings,
-    whole_root,
 };
 
 /// Extra time for sandbox setup and teardown beyond the command's timeout.
@@ -151,7 +151,7 @@ impl Runner for SandboxRunner {
         request.grace = prepared.loaded.options.termination_grace.unwrap_or(request.grace);
         if mount_point == Path::new("/") {
             request.skipped_mounts =
-                whole_root::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
+                root_mount::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
         }
         let timeout = prepared.loaded.task.submission.timeout;
         let limit = timeout.saturating_add(request.grace).saturating_add(SANDBOX_GRACE);

@@ -40,7 +40,7 @@ impl SandboxConfig {
 impl SandboxRunner {
     /// Fails if this worker cannot give the action the sandbox that it asks for.
     pub(crate) fn sandbox_config(&self, prepared: &PreparedAction) -> Result<SandboxConfig, Error> {
-        let features = self.sandbox.probe();
+        let features = self.sandbox.features();
         let options = &prepared.loaded.options;
         if prepared.loaded.is_recheck() && !features.capabilities.isolates_network {
             let why = "a recheck must not have the network, and the worker has no namespaces";

@@ -25,7 +25,7 @@ pub struct Settings {
     /// small files.
     pub copied_files: u64,
     /// The memory limit for the metadata of staged trees.
-    pub staged_bytes: u64,
+    pub staging_metadata_bytes: u64,
     /// Whether the worker can fetch an evicted blob again.
     pub can_refetch: bool,
     /// Whether inputs may be read-only hard links, instead of copies, where there are neither
@@ -83,7 +83,7 @@ const DEADLINE: Duration = Duration::from_secs(30 * 60);
 const COPIED_FILES: u64 = 32;
 
 /// Enough for 25 trees of 10,000 files.
-const STAGED_BYTES: u64 = 64 << 20;
+const STAGING_METADATA_BYTES: u64 = 64 << 20;
 
 /// Roughly the number of concurrent actions on most machines.
 const SPARE_FOLDERS: usize = 64;
@@ -102,7 +102,7 @@ impl Settings {
             upload_concurrency: 10,
             unasked_upload_bytes: 0,
             copied_files: COPIED_FILES,
-            staged_bytes: STAGED_BYTES,
+            staging_metadata_bytes: STAGING_METADATA_BYTES,
             can_refetch: false,
             hard_link_inputs: false,
             spare_folders: SPARE_FOLDERS,

@@ -105,14 +105,14 @@ impl InputStager {
     }
 
     /// Whether the action may run below an [`InputLayer`](crate::InputLayer).
-    pub fn allows_layer(&self, loaded: &LoadedAction) -> bool {
+    pub fn allows_input_layer(&self, loaded: &LoadedAction) -> bool {
         let point = loaded.options.input_root.as_deref().map(Path::new);
         // The sandbox's own mounts depend on a tree at `/`, and a persistent worker does not use
         // the staged tree.
         let needs_whole_tree = point.or(self.input_root.as_deref()) == Some(Path::new("/"))
             || self.has_persistent_workers && loaded.inputs.totals().has_tools;
         let submission = &loaded.task.submission;
-        let is_plain_wanted = match submission.layer_use {
+        let is_layer_forbidden = match submission.layer_use {
             LayerUse::Never => true,
             LayerUse::Always => false,
             // Nodes of 0.2.0 ask for the plain execution of a recheck only by its scope.
@@ -127,16 +127,19 @@ impl InputStager {
         self.staging.can_overlay(&loaded.inputs)
             && has_fallback
             && !loaded.options.uses_docker_or_secrets()
-            && !(loaded.options.plain_staging || needs_whole_tree || is_plain_wanted || is_trivial)
+            && !(loaded.options.plain_staging
+                || needs_whole_tree
+                || is_layer_forbidden
+                || is_trivial)
     }
 
-    /// Stages an action for which [`Self::allows_layer`] is true. With `prefetch`, which must
+    /// Stages an action for which [`Self::allows_input_layer`] is true. With `prefetch`, which must
     /// include [`LoadedAction::add_own_reads`], only those files are written, and the layer must
     /// serve the others on demand.
     ///
     /// # Errors
     /// As [`Stager::stage`].
-    pub async fn stage_for_layer(
+    pub async fn stage_for_input_layer(
         &self,
         loaded: LoadedAction,
         prefetch: Option<ReadSet>,

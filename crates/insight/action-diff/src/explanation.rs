@@ -53,14 +53,14 @@ impl EarlierBuild {
 
 impl Explanation {
     /// An explanation without a diff.
-    pub fn plain(reason: MissReason, sentence: impl Into<String>) -> Self {
+    pub fn without_diff(reason: MissReason, sentence: impl Into<String>) -> Self {
         Self { reason, sentence: sentence.into(), ..Self::default() }
     }
 
     /// The answer that sums up `diff`.
     pub fn of_diff(diff: ActionDiff) -> Self {
         let (reason, sentence) = other_configuration(&diff).unwrap_or_else(|| summary(&diff));
-        Self { diff: Some(diff), ..Self::plain(reason, sentence) }
+        Self { diff: Some(diff), ..Self::without_diff(reason, sentence) }
     }
 }
 
@@ -75,7 +75,7 @@ pub async fn explain_against(
     after: Digest,
 ) -> Result<Explanation, Error> {
     if before == after {
-        return Ok(Explanation::plain(MissReason::Unknown, "Both are the same action."));
+        return Ok(Explanation::without_diff(MissReason::Unknown, "Both are the same action."));
     }
     Ok(Explanation::of_diff(diff_actions(cas, rules, before, after).await?))
 }

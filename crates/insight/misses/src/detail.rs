@@ -26,7 +26,7 @@ impl Explainer {
         if row.outcome == Outcome::Hit {
             let sentence = row.reuse_sentence();
             let sentence = sentence.as_deref().unwrap_or("The result came from the cache.");
-            return Ok(Explanation::plain(MissReason::Unknown, sentence));
+            return Ok(Explanation::without_diff(MissReason::Unknown, sentence));
         }
         let sources = self.sources();
         let mut miss = None;
@@ -47,7 +47,7 @@ impl Explainer {
             }
             _ => None,
         }
-        .unwrap_or_else(|| Explanation::plain(miss.reason, sentence(row, &miss)));
+        .unwrap_or_else(|| Explanation::without_diff(miss.reason, sentence(row, &miss)));
         explanation.causes = miss.causes().collect();
         if let Some(earlier) = earlier.as_ref().filter(|earlier| !earlier.invocation.is_empty()) {
             let build = sources.index.build(&earlier.invocation).await?.unwrap_or_default().row;

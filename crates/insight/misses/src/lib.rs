@@ -11,19 +11,19 @@ mod comparer;
 mod detail;
 mod earlier;
 mod explainer;
-mod finding;
 mod misses;
 mod recording;
 mod request;
 mod root_causes;
+mod sentences;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
 pub use explainer::Explainer;
-pub use finding::{ComparedWith, MissSentence, SentencePiece};
 pub use misses::{MissGroup, Misses};
+pub use sentences::{ComparedWith, MissSentence, SentencePiece};
 
 /// What an analysis reads.
 #[derive(Clone)]

@@ -90,7 +90,7 @@ async fn a_comparison_names_all_that_differs_from_the_chosen_build() {
     let misses = cluster.node().await.between(&chosen, &last, MAX_WAIT).await.unwrap();
     let link = misses.rows().iter().find(|row| row.mnemonic == "Link").unwrap();
     assert!(link.causes.contains("file changed src/c1.c"), "{link:?}");
-    let first = misses.findings(ComparedWith::Comparison)[0].to_string();
+    let first = misses.sentences(ComparedWith::ChosenBuild)[0].to_string();
     assert!(
         first.starts_with(
             "3 actions could not reuse the first build's results because src/c1.c changed."

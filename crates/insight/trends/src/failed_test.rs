@@ -1,7 +1,7 @@
 //! What earlier builds say about a failed test: whether it is flaky, or also fails without the
-//! user's change. A build's pages show these findings beside the failure.
+//! user's change. A build's pages show these clues beside the failure.
 //!
-//! The baseline is the test's state in CI on the default branch. Each [`TestFinding`] is a recorded
+//! The baseline is the test's state in CI on the default branch. Each [`FailureClue`] is a recorded
 //! fact: the commit graph is not known, so none says that a change is to blame.
 //!
 //! A [`TestVerdict`] is the test's overall result in one earlier build.
@@ -41,7 +41,7 @@ pub struct FailedTest {
 
 /// One fact about a failed test.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TestFinding {
+pub enum FailureClue {
     /// It passed on the inputs on which it failed, in the build with this id.
     PassedOnSameInputs(String),
     /// It was flaky lately.
@@ -75,13 +75,13 @@ pub enum TestFinding {
 }
 
 /// The facts about `test`, the most telling first. `rows` are its latest results in all builds.
-pub fn findings(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<Vec<TestFinding>> {
+pub fn clues(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<Vec<FailureClue>> {
     let verdicts = evidence::earlier_verdicts(db, &test.build, rows)?;
     let (flakes, same_inputs) = evidence::flakes(db, test)?;
     let is_flaky = flakes.times > 0;
-    let flaky = is_flaky.then_some(TestFinding::Flaky(flakes));
+    let flaky = is_flaky.then_some(FailureClue::Flaky(flakes));
     if let Some(build) = same_inputs {
-        return Ok([TestFinding::PassedOnSameInputs(build)].into_iter().chain(flaky).collect());
+        return Ok([FailureClue::PassedOnSameInputs(build)].into_iter().chain(flaky).collect());
     }
     // The earlier builds of the same work: of this branch, or of this author on a shared branch.
     let own: Vec<_> = verdicts.iter().filter(|it| continues(&test.build, &it.build)).collect();
@@ -89,25 +89,25 @@ pub fn findings(db: &Connection, test: &FailedTest, rows: &[TestRow]) -> Result<
     let own_pass = own.into_iter().rfind(|verdict| verdict.passed);
     let baseline = baseline(test, &verdicts, own_pass, is_flaky);
     let passed_here = own_pass.filter(|pass| !pass.build.is_default_ci());
-    let passed_here = passed_here.cloned().map(TestFinding::PassedHere);
+    let passed_here = passed_here.cloned().map(FailureClue::PassedHere);
     let in_a_row = own_failures + test.failed_attempts;
-    let findings = match baseline {
+    let clues = match baseline {
         _ if !is_flaky => vec![Some(baseline), passed_here],
-        TestFinding::Failing { builds, .. } if builds > 1 => vec![Some(baseline), flaky],
+        FailureClue::Failing { builds, .. } if builds > 1 => vec![Some(baseline), flaky],
         _ if in_a_row >= PERSISTENT_FAILURES => {
-            vec![Some(TestFinding::Persistent(in_a_row)), Some(baseline), flaky]
+            vec![Some(FailureClue::Persistent(in_a_row)), Some(baseline), flaky]
         }
         _ => vec![flaky, Some(baseline)],
     };
-    Ok(findings.into_iter().flatten().collect())
+    Ok(clues.into_iter().flatten().collect())
 }
 
-/// Whether older rows could add to these findings.
-pub fn needs_older_rows(findings: &[TestFinding]) -> bool {
-    let is_flaky = findings.iter().any(|finding| matches!(finding, TestFinding::Flaky(_)));
-    findings.iter().any(|finding| match finding {
-        TestFinding::NoBaseline => true,
-        TestFinding::Failing { since, .. } => since.is_none() && !is_flaky,
+/// Whether older rows could add to these clues.
+pub fn needs_older_rows(clues: &[FailureClue]) -> bool {
+    let is_flaky = clues.iter().any(|clue| matches!(clue, FailureClue::Flaky(_)));
+    clues.iter().any(|clue| match clue {
+        FailureClue::NoBaseline => true,
+        FailureClue::Failing { since, .. } => since.is_none() && !is_flaky,
         _ => false,
     })
 }
@@ -130,26 +130,26 @@ fn baseline(
     verdicts: &[TestVerdict],
     own_pass: Option<&TestVerdict>,
     is_flaky: bool,
-) -> TestFinding {
+) -> FailureClue {
     let mut states = Vec::new();
     for commits in by_config(test, verdicts) {
         states.extend(branch_state(&commits, is_flaky).map(|branch_state| match branch_state {
-            TestFinding::Fixed { failed, passed }
+            FailureClue::Fixed { failed, passed }
                 if !may_lack_fix(&test.build, own_pass, &failed, &passed) =>
             {
-                TestFinding::Passed(commits[commits.len() - 1].clone())
+                FailureClue::Passed(commits[commits.len() - 1].clone())
             }
             branch_state => branch_state,
         }));
     }
     let is_failing =
-        |branch_state: &TestFinding| matches!(branch_state, TestFinding::Failing { .. });
+        |branch_state: &FailureClue| matches!(branch_state, FailureClue::Failing { .. });
     let all_fail = states.iter().all(is_failing);
     match states.iter().find(|branch_state| is_failing(branch_state)).or(states.first()) {
-        Some(TestFinding::Failing { latest, .. }) if !all_fail => {
-            TestFinding::FailingInSomeConfigs(latest.clone())
+        Some(FailureClue::Failing { latest, .. }) if !all_fail => {
+            FailureClue::FailingInSomeConfigs(latest.clone())
         }
-        branch_state => branch_state.cloned().unwrap_or(TestFinding::NoBaseline),
+        branch_state => branch_state.cloned().unwrap_or(FailureClue::NoBaseline),
     }
 }
 
@@ -206,7 +206,7 @@ fn in_commit_order(mut verdicts: Vec<&TestVerdict>) -> Vec<&TestVerdict> {
 }
 
 /// The latest state of one configuration, from its verdicts in the order of their commits.
-fn branch_state(commits: &[&TestVerdict], is_flaky: bool) -> Option<TestFinding> {
+fn branch_state(commits: &[&TestVerdict], is_flaky: bool) -> Option<FailureClue> {
     let latest = *commits.last()?;
     let streak_len = commits.iter().rev().take_while(|it| it.passed == latest.passed).count();
     let (earlier, streak) = commits.split_at(commits.len() - streak_len);
@@ -217,12 +217,12 @@ fn branch_state(commits: &[&TestVerdict], is_flaky: bool) -> Option<TestFinding>
     });
     Some(match changed {
         Some(&failed) if latest.passed => {
-            TestFinding::Fixed { failed: failed.clone(), passed: first.clone() }
+            FailureClue::Fixed { failed: failed.clone(), passed: first.clone() }
         }
-        None if latest.passed => TestFinding::Passed(latest.clone()),
+        None if latest.passed => FailureClue::Passed(latest.clone()),
         _ => {
             let since = changed.map(|_| first.build.commit.clone());
-            TestFinding::Failing { latest: latest.clone(), builds: streak_len, since }
+            FailureClue::Failing { latest: latest.clone(), builds: streak_len, since }
         }
     })
 }

@@ -62,7 +62,7 @@ pub struct OriginClient {
 
 impl fmt::Debug for OriginClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Origins").field("policy", &self.policy).finish_non_exhaustive()
+        f.debug_struct("OriginClient").field("policy", &self.policy).finish_non_exhaustive()
     }
 }
 

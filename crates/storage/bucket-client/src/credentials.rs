@@ -209,7 +209,7 @@ impl<C: Send + Sync + 'static> CredentialProvider for RenewingProvider<C> {
 
 impl<C> fmt::Debug for RenewingProvider<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RenewedKeys").field("name", &self.cache.name).finish_non_exhaustive()
+        f.debug_struct("RenewingProvider").field("name", &self.cache.name).finish_non_exhaustive()
     }
 }
 

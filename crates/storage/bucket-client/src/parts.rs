@@ -37,7 +37,7 @@ enum UploadState {
     /// Parts can be retried.
     Retryable(Arc<dyn MultipartStore>, MultipartId),
     /// Parts cannot be retried.
-    Plain(Box<dyn MultipartUpload>),
+    NotRetryable(Box<dyn MultipartUpload>),
     /// Completed or aborted.
     Closed,
 }
@@ -60,7 +60,9 @@ impl Upload {
             }
             None => {
                 let begin = || objects.store.put_multipart(key);
-                UploadState::Plain(store.run(Request::Multipart, /* body_bytes */ 0, begin).await?)
+                UploadState::NotRetryable(
+                    store.run(Request::Multipart, /* body_bytes */ 0, begin).await?,
+                )
             }
         };
         let store = Arc::clone(store);
@@ -87,7 +89,7 @@ impl Upload {
                 }
                 .boxed()
             }
-            UploadState::Plain(upload) => {
+            UploadState::NotRetryable(upload) => {
                 store.counters.request(Request::Part);
                 add(&store.counters.bytes_out, len);
                 // Outside the future, because the order of these calls numbers the parts.
@@ -131,7 +133,7 @@ impl Upload {
                 };
                 self.store.run(Request::Multipart, /* body_bytes */ 0, complete).await?;
             }
-            UploadState::Plain(upload) => {
+            UploadState::NotRetryable(upload) => {
                 self.store.counters.request(Request::Multipart);
                 upload.complete().await.map_err(Failure::of)?;
             }
@@ -155,7 +157,7 @@ impl Drop for Upload {
                 UploadState::Retryable(parts, id) => {
                     store.run(Request::Multipart, /* body_bytes */ 0, || parts.abort_multipart(&key, &id)).await
                 }
-                UploadState::Plain(mut upload) => upload.abort().await.map_err(Failure::of),
+                UploadState::NotRetryable(mut upload) => upload.abort().await.map_err(Failure::of),
                 UploadState::Closed => Ok(()),
             };
             if let Err(error) = aborted

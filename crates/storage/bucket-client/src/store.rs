@@ -66,11 +66,11 @@ impl ObjectClients {
     /// Uses a store that can retry single parts of a multipart upload.
     pub fn with_parts<S: ObjectStore + MultipartStore>(store: Arc<S>) -> Self {
         let parts: Arc<dyn MultipartStore> = Arc::clone(&store) as _;
-        Self { parts: Some(parts), ..Self::plain(store) }
+        Self { parts: Some(parts), ..Self::basic(store) }
     }
 
     /// Uses a store through the basic `ObjectStore` interface only.
-    pub fn plain(store: Arc<dyn ObjectStore>) -> Self {
+    pub fn basic(store: Arc<dyn ObjectStore>) -> Self {
         let store: Arc<dyn ObjectStore> = Arc::new(ConfirmedHeads { inner: store });
         let backend = Backend::Server { copier: Arc::clone(&store) };
         Self { store, parts: None, bulk: None, backend, settings_client: None }
@@ -101,7 +101,7 @@ impl ObjectClients {
 
 impl fmt::Debug for ObjectClients {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Objects({})", self.store)
+        write!(f, "ObjectClients({})", self.store)
     }
 }
 

@@ -7,7 +7,7 @@ use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::{
     clock::ServerClock,
     damage::read_verified,
-    format::LEASE,
+    format::VERSION_CACHE_TTL,
     keys::{IN_FLIGHT, ObjectKind},
     policy::MAX_DELETE_DELAY,
     report::{CheckReport, MaintenanceProgress},
@@ -106,7 +106,7 @@ impl Format1 {
             if lists.iter().all(|list| clock.age(list.last_modified.into()) > MAX_DELETE_DELAY) {
                 return Ok(());
             }
-            time::sleep(LEASE).await;
+            time::sleep(VERSION_CACHE_TTL).await;
         }
     }
 }

@@ -8,9 +8,9 @@ use bbb_bucket_client::{
     BucketSettings, BucketStats, budget::BufferBudget, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_layout::{
+    expiry_policies::ExpiryPolicies,
     format::{Format, FormatWatch},
     keys::ObjectKeys,
-    registry::ExpiryRegistry,
 };
 use bbb_lifecycle::TaskGroup;
 
@@ -29,7 +29,7 @@ pub struct Format1 {
     pub(crate) honours_conditions: bool,
     pub(crate) format: Arc<FormatWatch>,
     pub(crate) group: TaskGroup,
-    registry: Arc<ExpiryRegistry>,
+    expiry_policies: Arc<ExpiryPolicies>,
     /// The expiry and renewal tasks. Unset if no node can delete an object that this node reports
     /// as present.
     lifetime: OnceLock<Arc<Lifetime>>,
@@ -40,7 +40,7 @@ impl Format1 {
     pub fn new(
         store: &Arc<BucketClient>,
         settings: &BucketSettings,
-        registry: &Arc<ExpiryRegistry>,
+        expiry_policies: &Arc<ExpiryPolicies>,
         budget: &Arc<BufferBudget>,
         format: &Arc<FormatWatch>,
         honours_conditions: bool,
@@ -50,22 +50,32 @@ impl Format1 {
             settings: settings.clone(),
             keys: ObjectKeys::new(&settings.location.prefix()),
             store: Arc::clone(store),
-            existence: ExistenceCache::new(registry.policy().existence_ttl()),
+            existence: ExistenceCache::new(expiry_policies.in_force().existence_ttl()),
             writes: MergedWrites::default(),
             budget: Arc::clone(budget),
             honours_conditions,
             format: Arc::clone(format),
             group: group.clone(),
-            registry: Arc::clone(registry),
+            expiry_policies: Arc::clone(expiry_policies),
             lifetime: OnceLock::new(),
         })
     }
 
     /// Starts expiry and renewal, once.
     pub fn start_lifetime(&self) {
-        let Self { store, keys, registry, budget, format, honours_conditions, group, .. } = self;
+        let Self {
+            store, keys, expiry_policies, budget, format, honours_conditions, group, ..
+        } = self;
         self.lifetime.get_or_init(|| {
-            Lifetime::start(store, keys, registry, budget, format, *honours_conditions, group)
+            Lifetime::start(
+                store,
+                keys,
+                expiry_policies,
+                budget,
+                format,
+                *honours_conditions,
+                group,
+            )
         });
     }
 

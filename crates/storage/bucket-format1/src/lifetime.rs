@@ -35,7 +35,7 @@
 //! number of collectors; the lease that elects one of them only saves requests.
 //!
 //! # Nodes with different values of E
-//! Each node renews by its own E, and objects die by the longest E in the [`ExpiryRegistry`].
+//! Each node renews by its own E, and objects die by the longest E in the [`ExpiryPolicies`].
 //!
 //! Each file imports only files before it: `window`, `deletions`, `context`, `renewal`, `lease`,
 //! `collector`, this one. None knows the contents of objects.
@@ -55,10 +55,10 @@ use bbb_bucket_client::{
     budget::BufferBudget, retry::Failure, stats::BucketStats, store::BucketClient,
 };
 use bbb_bucket_layout::{
+    expiry_policies::ExpiryPolicies,
     format::FormatWatch,
     keys::{ObjectKeys, ObjectKind},
     policy::{ExpiryPolicy, Stage},
-    registry::ExpiryRegistry,
 };
 use bbb_lifecycle::TaskGroup;
 use futures::StreamExt as _;
@@ -108,7 +108,7 @@ impl Lifetime {
     pub(crate) fn start(
         store: &Arc<BucketClient>,
         keys: &ObjectKeys,
-        registry: &Arc<ExpiryRegistry>,
+        expiry_policies: &Arc<ExpiryPolicies>,
         budget: &Arc<BufferBudget>,
         format: &Arc<FormatWatch>,
         honours_conditions: bool,
@@ -116,8 +116,8 @@ impl Lifetime {
     ) -> Arc<Self> {
         let (renewals, queue) = mpsc::channel(MAX_QUEUED_RENEWALS);
         let renewer = Arc::new(Renewer::new(Arc::clone(store), keys, Arc::clone(budget), group));
-        let context = Arc::new(Context::new(store, keys, registry, format));
-        if registry.policy() != ExpiryPolicy::KEEP_ALL {
+        let context = Arc::new(Context::new(store, keys, expiry_policies, format));
+        if expiry_policies.in_force() != ExpiryPolicy::KEEP_ALL {
             let collector = Collector::new(Arc::clone(&context), honours_conditions, group);
             let stop = group.stop();
             group.spawn("bucket collector", async move { collector.run(&stop).await });
@@ -281,7 +281,7 @@ impl Lifetime {
 impl fmt::Debug for Lifetime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lifetime")
-            .field("policy", &self.context.registry.policy())
+            .field("policy", &self.context.expiry_policies.in_force())
             .finish_non_exhaustive()
     }
 }

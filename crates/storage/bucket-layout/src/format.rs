@@ -2,8 +2,8 @@
 //! upgrade.
 //!
 //! A node reads the object before it reports a miss and after it writes, unless it has done so
-//! within [`LEASE`]. During an upgrade it reads it every time, so that all nodes change to format 2
-//! at once.
+//! within [`VERSION_CACHE_TTL`]. During an upgrade it reads it every time, so that all nodes change
+//! to format 2 at once.
 
 use std::{
     io,
@@ -25,7 +25,7 @@ use crate::{clock_jump::ClockPair, keys::ObjectKeys};
 pub const VERSION_NAME: &str = "version";
 
 /// How long a node relies on its last read of the version object.
-pub const LEASE: Duration = Duration::from_secs(10);
+pub const VERSION_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The read limit for the version object.
 const MAX_VERSION_BYTES: u64 = 256;
@@ -121,14 +121,14 @@ impl FormatWatch {
         lock(&self.state).format
     }
 
-    /// Reads the version object if the last read is older than [`LEASE`], or an upgrade is in
-    /// progress. Returns whether the object exists.
+    /// Reads the version object if the last read is older than [`VERSION_CACHE_TTL`], or an upgrade
+    /// is in progress. Returns whether the object exists.
     pub async fn confirm(self: &Arc<Self>) -> Result<bool, Failure> {
         let KnownFormat { format, seen } = *lock(&self.state);
         if format == Format::Upgrading {
             return self.read().await;
         }
-        if seen.is_some_and(|seen| seen.elapsed() < LEASE) {
+        if seen.is_some_and(|seen| seen.elapsed() < VERSION_CACHE_TTL) {
             return Ok(true);
         }
         let watch = Arc::clone(self);

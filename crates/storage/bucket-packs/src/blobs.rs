@@ -127,7 +127,7 @@ impl InstanceBlobs {
         if located.is_none()
             && found[0].is_some_and(|entry| expiry.stage(&entry) >= ExpiryStage::Dead)
         {
-            self.items.context.registry.refresh().await?;
+            self.items.context.expiry_policies.refresh().await?;
             located = live_entry(digest, found[0], &self.items.index.expiry().await?);
         }
         let (entry, age) = located.ok_or(Failure::Missing)?;
@@ -136,7 +136,7 @@ impl InstanceBlobs {
     }
 
     /// Reads and verifies a blob that is one item.
-    pub(super) async fn read_whole(
+    pub(super) async fn read_unchunked(
         &self,
         digest: Digest,
         entry: Entry,
@@ -151,7 +151,7 @@ impl InstanceBlobs {
         entry: Entry,
         wanted: ReadOptions,
     ) -> Result<Blob> {
-        let read = self.read_whole(digest, entry).await;
+        let read = self.read_unchunked(digest, entry).await;
         let DecodedBlob { bytes, frames } = read.map_err(|failure| read_error(failure, digest))?;
         let size_bytes = digest.size_bytes();
         let within = wanted.within(size_bytes);

@@ -186,8 +186,10 @@ impl<'a> Check<'a> {
     /// retirement of packs that a concurrent sweep then deletes.
     async fn expiry(&self) -> Result<ExpiryRules, Failure> {
         let read = || async {
-            let (expire_after, state) =
-                futures::try_join!(self.context.registry.latest(), self.context.list_state())?;
+            let (expire_after, state) = futures::try_join!(
+                self.context.expiry_policies.last_registered_expire_after(),
+                self.context.list_state()
+            )?;
             let policy = if expire_after.is_zero() {
                 ExpiryPolicy::KEEP_ALL
             } else {

@@ -176,7 +176,7 @@ impl InstanceBlobs {
             let bytes = match decoded {
                 Some(bytes) => bytes,
                 // The chunk has moved, or is damaged. A read of its own finds out which.
-                None => self.read_whole(chunk.digest, chunk.entry).await?.bytes,
+                None => self.read_unchunked(chunk.digest, chunk.entry).await?.bytes,
             };
             pieces.push(bytes.slice(chunk.part));
         }

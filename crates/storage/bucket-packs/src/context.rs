@@ -17,10 +17,10 @@ use bbb_bucket_client::{
 use bbb_bucket_layout::{
     clock::ServerClock,
     damage::{Verified, read_verified},
+    expiry_policies::ExpiryPolicies,
     format::{Format, VERSION_NAME, Version},
     keys::ObjectKeys,
     policy::ExpiryPolicy,
-    registry::ExpiryRegistry,
 };
 use bbb_lifecycle::TaskGroup;
 use bbb_store::ActionResult;
@@ -59,7 +59,7 @@ pub(super) struct Context {
     /// The keys of format 1, for metadata and for the objects that remain after an upgrade.
     pub(super) keys: ObjectKeys,
     pub(super) clock: ServerClock,
-    pub(super) registry: Arc<ExpiryRegistry>,
+    pub(super) expiry_policies: Arc<ExpiryPolicies>,
     pub(super) budget: Arc<BufferBudget>,
     pub(super) group: TaskGroup,
     pub(super) read_hedger: Hedger,
@@ -90,7 +90,7 @@ impl Context {
     pub(super) fn new(
         store: &Arc<BucketClient>,
         settings: &BucketSettings,
-        registry: &Arc<ExpiryRegistry>,
+        expiry_policies: &Arc<ExpiryPolicies>,
         budget: &Arc<BufferBudget>,
         group: &TaskGroup,
     ) -> Self {
@@ -106,7 +106,7 @@ impl Context {
             names: ObjectNames::new(&prefix),
             clock: ServerClock::new(Arc::clone(store), &keys),
             keys,
-            registry: Arc::clone(registry),
+            expiry_policies: Arc::clone(expiry_policies),
             budget: Arc::clone(budget),
             group: group.clone(),
             read_hedger: Hedger::default(),
@@ -129,7 +129,9 @@ impl Context {
     /// Measures the object store's clock if expiry or eviction needs it. Otherwise skips the
     /// measurement, which fails on a slow bucket.
     pub(super) async fn check_clock(&self) -> Result<(), Failure> {
-        if self.registry.policy() == ExpiryPolicy::KEEP_ALL && self.settings.limit_bytes.is_none() {
+        if self.expiry_policies.in_force() == ExpiryPolicy::KEEP_ALL
+            && self.settings.limit_bytes.is_none()
+        {
             return Ok(());
         }
         Box::pin(self.clock.check()).await

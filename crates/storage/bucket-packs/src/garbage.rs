@@ -90,7 +90,7 @@ pub(super) async fn delete_packs(context: &Context, packs: &[PackId]) -> Result<
 /// Deletes the index pages and temporary objects left by nodes that crashed or lost a commit.
 pub(super) async fn delete_orphans(index: &Arc<Index>, rules: &SweepRules) -> Result<(), Failure> {
     let context = &index.context;
-    let Context { store, names, keys, clock, registry, .. } = &**context;
+    let Context { store, names, keys, clock, expiry_policies, .. } = &**context;
     // Read the merge's progress before the manifest, so that a merge that ends meanwhile appears in
     // one of the two.
     let (_, merge) = SavedProgress::load::<MergePlan>(context, MaintenanceJob::Merge).await?;
@@ -107,7 +107,7 @@ pub(super) async fn delete_orphans(index: &Arc<Index>, rules: &SweepRules) -> Re
     };
     let pages = store.list(names.folder("index")).try_filter(|meta| ready(is_orphan(meta)));
     delete(context, pages.map_ok(|meta| meta.location).try_collect().await?).await?;
-    delete_leftovers(store, keys, clock, registry.policy()).await;
+    delete_leftovers(store, keys, clock, expiry_policies.in_force()).await;
     Ok(())
 }
 

@@ -128,8 +128,11 @@ impl Index {
     }
 
     fn expiry_in(&self, local: &LocalIndex) -> ExpiryRules {
-        let mut expiry =
-            ExpiryRules::new(self.context.now_s(), self.context.registry.policy(), &local.manifest);
+        let mut expiry = ExpiryRules::new(
+            self.context.now_s(),
+            self.context.expiry_policies.in_force(),
+            &local.manifest,
+        );
         expiry.verify_chunks_before = local.retired.all.verify_chunks_before;
         expiry
     }

@@ -89,10 +89,10 @@ use bbb_bucket_client::{
     store::BucketClient,
 };
 use bbb_bucket_layout::{
+    expiry_policies::ExpiryPolicies,
     format::Format,
     keys::ObjectKind,
     policy::ExpiryPolicy,
-    registry::ExpiryRegistry,
     report::{CheckReport, MaintenanceProgress},
 };
 use bbb_digest::{Digest, Function, InstanceName};
@@ -146,12 +146,17 @@ impl Packs {
     pub fn new(
         store: &Arc<BucketClient>,
         settings: &BucketSettings,
-        registry: &Arc<ExpiryRegistry>,
+        expiry_policies: &Arc<ExpiryPolicies>,
         budget: &Arc<BufferBudget>,
         group: &TaskGroup,
     ) -> Self {
-        let items =
-            ItemStore::new(&Arc::new(Context::new(store, settings, registry, budget, group)));
+        let items = ItemStore::new(&Arc::new(Context::new(
+            store,
+            settings,
+            expiry_policies,
+            budget,
+            group,
+        )));
         Self { uses: UseRecorder::new(&items), items, writes: Arc::default(), started: Once::new() }
     }
 
@@ -234,8 +239,8 @@ impl Packs {
     /// unless the bucket is full.
     pub async fn ready(&self) -> Result<(), Failure> {
         let context = &self.items.context;
-        if context.registry.policy() != ExpiryPolicy::KEEP_ALL {
-            context.registry.refresh().await?;
+        if context.expiry_policies.in_force() != ExpiryPolicy::KEEP_ALL {
+            context.expiry_policies.refresh().await?;
         }
         let registered = self.items.writer.append(Vec::new()).map(unless_full);
         futures::try_join!(registered, context.check_clock())?;
@@ -436,7 +441,10 @@ impl Packs {
         context.clock.check().await?;
         // Nodes may renew an object after it was listed, so its listed age can be too high. The
         // floor keeps it from expiring early.
-        let floor = index.expiry().await?.floor(context.registry.latest().await?);
+        let floor = index
+            .expiry()
+            .await?
+            .floor(context.expiry_policies.last_registered_expire_after().await?);
         let mut batches = Box::pin(loose::list(context));
         let mut objects = 0;
         while let Some(batch) = batches.try_next().await? {

@@ -52,7 +52,7 @@ pub(super) struct Manifest {
     /// The ID of the last sorted run that was built by reading pack tables again. Such a run can
     /// bring entries back, so a change invalidates running sweeps.
     #[prost(fixed64, tag = "9")]
-    pub(super) rebuild: u64,
+    pub(super) rebuilt_run_id: u64,
 }
 
 /// How much of a series the runs contain.

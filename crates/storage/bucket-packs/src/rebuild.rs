@@ -36,7 +36,7 @@ pub(super) type DamagedItems = HashSet<Location>;
 
 /// The saved progress of a rebuild.
 #[derive(Clone, PartialEq, Message)]
-struct Rebuild {
+struct RebuildProgress {
     /// The manifest at the start. The rebuild replaces its runs.
     #[prost(message, required, tag = "1")]
     base: Manifest,
@@ -57,30 +57,33 @@ struct Rebuild {
 ///
 /// No entry is lost: the new run includes the pages of the old runs or of their successors, and the
 /// entries of a lost page come from packs that were written before any of the rebuild's listings.
-pub(super) async fn rebuild(
+pub(super) async fn rebuild_index(
     index: &Arc<Index>,
     repair: Option<&DamagedItems>,
 ) -> Result<(), Failure> {
     let context = &index.context;
     let (mut saved, interrupted) =
-        SavedProgress::load::<Rebuild>(context, MaintenanceJob::Recovery).await?;
+        SavedProgress::load::<RebuildProgress>(context, MaintenanceJob::Recovery).await?;
     let base = Manifest::clone(&index.local().manifest);
     let now = context.now_s();
     // Resume only recent progress. Tombstones are kept for at least `JOB_GRACE_S`, and tables that
     // were read longer ago could bring deleted entries back. The commit may use up another half of
     // that time.
-    let is_current = |interrupted: &Rebuild| {
-        interrupted.base.rebuild == base.rebuild
+    let is_current = |interrupted: &RebuildProgress| {
+        interrupted.base.rebuilt_run_id == base.rebuilt_run_id
             && now.abs_diff(interrupted.began_at) < JOB_GRACE_S / 4
     };
     let interrupted = interrupted.filter(|interrupted| repair.is_none() && is_current(interrupted));
-    let mut rebuild =
-        interrupted.unwrap_or_else(|| Rebuild { base, began_at: now, ..Rebuild::default() });
+    let mut progress = interrupted.unwrap_or_else(|| RebuildProgress {
+        base,
+        began_at: now,
+        ..RebuildProgress::default()
+    });
     let outcome = async {
         let began = ClockPair::now();
-        let tables = read_tables(index, &mut rebuild, &mut saved).await?;
-        let new = combine(index, &rebuild, tables, repair.unwrap_or(&DamagedItems::new())).await?;
-        commit(index, began, &rebuild.base, new).await?;
+        let tables = read_tables(index, &mut progress, &mut saved).await?;
+        let new = combine(index, &progress, tables, repair.unwrap_or(&DamagedItems::new())).await?;
+        commit(index, began, &progress.base, new).await?;
         tracing::info!(entries = new.entries, "Rebuilt the bucket's index from its packs");
         Ok(())
     };
@@ -92,10 +95,10 @@ pub(super) async fn rebuild(
     outcome
 }
 
-/// Reads the tables that `rebuild` lacks, and lists the loose objects.
+/// Reads the tables that `progress` lacks, and lists the loose objects.
 async fn read_tables<'a>(
     index: &'a Arc<Index>,
-    rebuild: &mut Rebuild,
+    progress: &mut RebuildProgress,
     saved: &mut SavedProgress<'_>,
 ) -> Result<TableSorter<'a>, Failure> {
     let context = &index.context;
@@ -103,18 +106,18 @@ async fn read_tables<'a>(
     index.force_sync().await?;
     let retired = Arc::clone(&index.local().retired.all);
     let is_wanted = |id: &PackId| !retired.packs.contains(*id) && !index.local().is_in_tail(*id);
-    let next = PackId { series: rebuild.next_series, number: rebuild.next_number };
+    let next = PackId { series: progress.next_series, number: progress.next_number };
     let packs: Vec<_> =
         inventory.packs.range(next..).map(|(id, _)| *id).filter(is_wanted).collect();
     let mut tables =
-        TableSorter { index, entries: Vec::new(), runs: rebuild.temporary_runs.clone() };
+        TableSorter { index, entries: Vec::new(), runs: progress.temporary_runs.clone() };
     for batch in packs.chunks(CONCURRENT_READS) {
         // The saved progress must not name runs that were merged and deleted since.
-        if saved.is_due() || tables.runs != rebuild.temporary_runs {
+        if saved.is_due() || tables.runs != progress.temporary_runs {
             tables.write().await?;
-            rebuild.temporary_runs.clone_from(&tables.runs);
-            (rebuild.next_series, rebuild.next_number) = (batch[0].series, batch[0].number);
-            saved.save(rebuild).await;
+            progress.temporary_runs.clone_from(&tables.runs);
+            (progress.next_series, progress.next_number) = (batch[0].series, batch[0].number);
+            saved.save(progress).await;
         }
         tables.read(batch, |_| true).await?;
     }
@@ -128,15 +131,15 @@ async fn read_tables<'a>(
 /// Writes the merge of the index with `tables`, and deletes their temporary runs.
 async fn combine(
     index: &Arc<Index>,
-    rebuild: &Rebuild,
+    progress: &RebuildProgress,
     tables: TableSorter<'_>,
     damaged: &DamagedItems,
 ) -> Result<SortedRun, Failure> {
     let TableSorter { entries, runs: temporary_runs, .. } = tables;
     let expiry = index.expiry().await?;
-    let floor = expiry.floor(index.context.registry.latest().await?);
-    let rules = &CombineRules { expiry, floor, listed_at: rebuild.began_at, damaged };
-    let count = SortedRun::total_entries(&rebuild.base.runs)
+    let floor = expiry.floor(index.context.expiry_policies.last_registered_expire_after().await?);
+    let rules = &CombineRules { expiry, floor, listed_at: progress.began_at, damaged };
+    let count = SortedRun::total_entries(&progress.base.runs)
         .max(SortedRun::total_entries(&temporary_runs) + entries.len() as u64);
     let new = index.runs.new_run(count);
     let stored = index.runs.merge(&temporary_runs, entries, new.bits, 0..1 << new.bits).boxed();
@@ -163,14 +166,16 @@ async fn commit(
     base: &Manifest,
     new: SortedRun,
 ) -> Result<(), Failure> {
-    let before = index.local().manifest.rebuild;
+    let before = index.local().manifest.rebuilt_run_id;
     let edit = |parent: &Manifest| {
-        (parent.rebuild == before)
-            .then(|| Manifest { rebuild: new.id, ..parent.replace_runs(&base.runs, new) })
+        (parent.rebuilt_run_id == before)
+            .then(|| Manifest { rebuilt_run_id: new.id, ..parent.replace_runs(&base.runs, new) })
     };
     for _ in 0..MAX_COMMITS {
         match commit_runs(index, began, &[], edit).await {
-            Err(Failure::Conflict) if index.local().manifest.rebuild == new.id => return Ok(()),
+            Err(Failure::Conflict) if index.local().manifest.rebuilt_run_id == new.id => {
+                return Ok(());
+            }
             Err(Failure::Conflict) => {}
             outcome => return outcome.map(drop),
         }
@@ -217,7 +222,7 @@ pub(super) async fn index_stray_packs(
     let new = index.runs.write(&tables.runs, tables.entries).await?;
     index.runs.delete(&tables.runs).await;
     let edit = |parent: &Manifest| {
-        let mut manifest = Manifest { rebuild: new.id, ..parent.replace_runs(&[], new) };
+        let mut manifest = Manifest { rebuilt_run_id: new.id, ..parent.replace_runs(&[], new) };
         for id in &packs {
             let end = manifest.end(id.series).max(id.number + 1);
             manifest.series.insert(id.series, SeriesCoverage { end, closed_at: now });

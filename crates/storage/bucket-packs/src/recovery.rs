@@ -15,7 +15,7 @@ use super::{
     inventory::{PackInventory, confirm_absent},
     merge::checkpoint,
     pack_set::PackSet,
-    rebuild::{DamagedItems, index_stray_packs, rebuild},
+    rebuild::{DamagedItems, index_stray_packs, rebuild_index},
     retired::RetirementNotice,
     times::SYNC_TTL_S,
     usage_scan::{SweepRules, UsageScan},
@@ -65,7 +65,7 @@ pub(super) async fn recover(
     context.publish_change().await?;
     index.reload().await?;
     let base = Arc::unwrap_or_clone(Arc::clone(&index.local().manifest));
-    let mut usage = UsageScan::new(SweepRules::new(now, context.registry.policy(), base));
+    let mut usage = UsageScan::new(SweepRules::new(now, context.expiry_policies.in_force(), base));
     // Keys are evenly distributed, so the first ranges of a large index already reveal most of what
     // is lost.
     usage.step(index).await?;
@@ -78,9 +78,9 @@ pub(super) async fn recover(
     if let Some(damaged) = repair {
         amend_notices(index, |notice| notice.packs = inventory.without_present(&notice.packs))
             .await?;
-        rebuild(index, Some(damaged)).await?;
+        rebuild_index(index, Some(damaged)).await?;
     } else if !index.local().losses.damaged_runs.is_empty() {
-        rebuild(index, None).await?;
+        rebuild_index(index, None).await?;
     }
     index_stray_packs(index, &inventory).await?;
     amend_notices(index, |notice| notice.recovered_at = now).await

@@ -344,7 +344,7 @@ fn take_range(sorted: &mut VecDeque<Entry>, bits: u32, number: u32, merged: &mut
 
 impl fmt::Debug for SortedRuns {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Runs").field("cached_bytes", &self.memory.weight()).finish()
+        f.debug_struct("SortedRuns").field("cached_bytes", &self.memory.weight()).finish()
     }
 }
 

@@ -131,7 +131,7 @@ async fn take_step(
 ) -> Result<(), Failure> {
     let context = &index.context;
     context.check_clock().await?;
-    let (policy, ()) = futures::try_join!(context.registry.refresh(), index.force_sync())?;
+    let (policy, ()) = futures::try_join!(context.expiry_policies.refresh(), index.force_sync())?;
     let mut base = Manifest::clone(&index.local().manifest);
     if base.evicts_below(context.settings.limit_bytes.unwrap_or(u64::MAX)) {
         base = base.without_eviction();

@@ -84,7 +84,7 @@ pub(super) async fn sweep(items: &ItemStore) -> Result<(), Failure> {
 impl Sweep {
     async fn begin(index: &Arc<Index>) -> Result<Self, Failure> {
         let context = &index.context;
-        let policy = context.registry.refresh().await?;
+        let policy = context.expiry_policies.refresh().await?;
         // Taken before the checkpoint, which therefore has every use that was recorded by this
         // time.
         let now = context.now_s();
@@ -201,7 +201,8 @@ impl Sweep {
                 .are_valid_for(parent)
                 .then(|| Manifest { swept_at: now, ..parent.clone() })?;
             if let Some(eviction) = eviction {
-                let at = ExpiryRules::new(now, context.registry.policy(), parent).next_eviction();
+                let at = ExpiryRules::new(now, context.expiry_policies.in_force(), parent)
+                    .next_eviction();
                 eviction.mark(&mut manifest, at);
                 // Log before the commit, because a commit that seems to fail can still take effect.
                 eviction.log(at - now);

@@ -61,8 +61,8 @@ pub(super) async fn refresh(index: &Arc<Index>) {
         };
         let _repeated_below = tokio::join!(halfway, time::sleep(RENEW_EVERY));
         let refresh = async {
-            if context.registry.policy() != ExpiryPolicy::KEEP_ALL {
-                context.registry.refresh().await?;
+            if context.expiry_policies.in_force() != ExpiryPolicy::KEEP_ALL {
+                context.expiry_policies.refresh().await?;
             }
             index.refresh().await
         };
@@ -196,7 +196,7 @@ pub(super) async fn sweep_loop(items: &ItemStore, has_format_2: &(dyn Fn() -> bo
 pub(super) fn sweep_interval(context: &Context) -> Duration {
     let day = Duration::from_secs(JOB_GRACE_S.into());
     let longest = context.settings.limit_bytes.map_or(day, |_| LIMITED_SWEEP_INTERVAL);
-    (context.registry.policy().longest() / 16).clamp(SYNC_TTL, longest)
+    (context.expiry_policies.in_force().longest() / 16).clamp(SYNC_TTL, longest)
 }
 
 fn is_sweep_due(index: &Index) -> bool {

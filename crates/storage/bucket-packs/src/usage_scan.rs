@@ -56,7 +56,8 @@ impl SweepRules {
     /// no sweep has finished since.
     pub(super) fn are_valid_for(&self, manifest: &Manifest) -> bool {
         let eviction = |it: &Manifest| (it.evicted_before, it.evicted_share, it.evicted_at);
-        (self.base.swept_at, self.base.rebuild) == (manifest.swept_at, manifest.rebuild)
+        (self.base.swept_at, self.base.rebuilt_run_id)
+            == (manifest.swept_at, manifest.rebuilt_run_id)
             && (self.base.evicted_at == 0 || eviction(&self.base) == eviction(manifest))
     }
 
@@ -64,7 +65,8 @@ impl SweepRules {
     /// time.
     pub(super) async fn are_valid(&self, index: &Arc<Index>) -> Result<bool, Failure> {
         let context = &index.context;
-        let (policy, ()) = futures::try_join!(context.registry.refresh(), index.force_sync())?;
+        let (policy, ()) =
+            futures::try_join!(context.expiry_policies.refresh(), index.force_sync())?;
         Ok(policy.longest().as_secs() <= self.expire_after_s
             && self.now < context.now_s() + SYNC_TTL_S
             && context.settings.limit_bytes.is_none_or(|limit| !self.base.evicts_below(limit))

@@ -131,7 +131,7 @@ impl UseRecorder {
 
     /// Writes batches until `stop` is requested, and then the last one.
     pub(super) async fn run(&self, stop: &Stop) {
-        let interval = BATCH_INTERVAL.min(self.items.context.registry.policy().own() / 8);
+        let interval = BATCH_INTERVAL.min(self.items.context.expiry_policies.in_force().own() / 8);
         let batches = async {
             loop {
                 self.wait_for(1).await;

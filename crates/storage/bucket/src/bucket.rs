@@ -11,7 +11,7 @@ use bbb_bucket_client::{
     BucketSettings, BucketStats, RecentAttempts, budget::BufferBudget, store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
-use bbb_bucket_layout::{format::FormatWatch, keys::ObjectKeys, registry::ExpiryRegistry};
+use bbb_bucket_layout::{expiry_policies::ExpiryPolicies, format::FormatWatch, keys::ObjectKeys};
 use bbb_bucket_packs::{GUARANTEED_LIFETIME_WITH_LIMIT, Packs};
 use bbb_lifecycle::TaskGroup;
 use object_store::{ObjectStore, path::Path};
@@ -29,7 +29,7 @@ pub struct Bucket {
     pub(super) budget: Arc<BufferBudget>,
     pub(super) honours_conditions: bool,
     /// The values of `--expire_after` that the nodes of the bucket use.
-    pub(super) registry: Arc<ExpiryRegistry>,
+    pub(super) expiry_policies: Arc<ExpiryPolicies>,
     pub(super) format: Arc<FormatWatch>,
     pub(super) format1: Arc<Format1>,
     /// Format 2. It is started when it is first used.
@@ -72,8 +72,10 @@ impl Bucket {
     /// The minimum time for which an object stays readable after it was found or written. `None` if
     /// objects never expire.
     pub fn guaranteed_lifetime(&self) -> Option<Duration> {
-        let by_age =
-            self.settings.expire_after.map(|_| self.registry.policy().guaranteed_lifetime());
+        let by_age = self
+            .settings
+            .expire_after
+            .map(|_| self.expiry_policies.in_force().guaranteed_lifetime());
         // Past evictions show that another node has `--bucket_size`, which shortens the guarantee
         // too.
         let is_limited = self.settings.limit_bytes.is_some() || self.packs.has_evicted();

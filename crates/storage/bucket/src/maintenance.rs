@@ -12,7 +12,7 @@ use bbb_bucket_client::{
     BucketError, BucketSettings, ObjectClients, connect, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_layout::{
-    format::{Format, LEASE, VERSION_NAME, Version},
+    format::{Format, VERSION_CACHE_TTL, VERSION_NAME, Version},
     keys::ObjectKeys,
     report::{CheckReport, MaintenanceProgress},
 };
@@ -142,8 +142,8 @@ impl Maintenance {
             store.put_shared(&version, Format::Upgrading.text().into()).await?;
         }
         progress(MaintenanceProgress::Waiting);
-        // Nodes cache the format for `LEASE`. The extra fifth is a safety margin.
-        time::sleep(LEASE + LEASE / 5).await;
+        // Nodes cache the format for `VERSION_CACHE_TTL`. The extra fifth is a safety margin.
+        time::sleep(VERSION_CACHE_TTL + VERSION_CACHE_TTL / 5).await;
         self.bucket.format1.wait_for_deletes().await?;
         packs.start(|| Format::Upgrading);
         let imported = packs.import(progress).await;

@@ -8,10 +8,10 @@ use bbb_bucket_client::{
 };
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{
+    expiry_policies::ExpiryPolicies,
     format::{Format, FormatWatch},
     keys::ObjectKeys,
     policy::ExpiryPolicy,
-    registry::ExpiryRegistry,
 };
 use bbb_bucket_packs::Packs;
 use bbb_lifecycle::TaskGroup;
@@ -118,7 +118,7 @@ impl Bucket {
     /// Then loads the index, or in format 1 starts tracking ages and deletions if any node may
     /// delete objects.
     async fn start_format(&self) -> Result<(), Failure> {
-        let may_others_delete = self.registry.register().await?;
+        let may_others_delete = self.expiry_policies.register().await?;
         self.start_heartbeat();
         if let Some(packs) = self.packs() {
             packs.ready().await?;
@@ -131,7 +131,8 @@ impl Bucket {
     }
 
     fn start_heartbeat(&self) {
-        self.group.spawn("expiry heartbeat", Arc::clone(&self.registry).run(self.group.stop()));
+        self.group
+            .spawn("expiry heartbeat", Arc::clone(&self.expiry_policies).run(self.group.stop()));
     }
 
     /// Builds the handle without any request. `probed` is the format that `meta/version` states.
@@ -148,22 +149,22 @@ impl Bucket {
         let store = Arc::new(store.with_space_probe(keys.meta(SPACE_PROBE)));
         let budget = Arc::new(BufferBudget::new(settings.buffer_bytes, settings.deadline));
         let policy = settings.expire_after.map_or(ExpiryPolicy::KEEP_ALL, ExpiryPolicy::clamped);
-        let registry = Arc::new(ExpiryRegistry::new(&store, &keys, policy));
+        let expiry_policies = Arc::new(ExpiryPolicies::new(&store, &keys, policy));
         let format =
             FormatWatch::new(&store, probed.and(Some(&keys)), probed.unwrap_or(Format::One));
         Self {
             format1: Format1::new(
                 &store,
                 &settings,
-                &registry,
+                &expiry_policies,
                 &budget,
                 &format,
                 honours_conditions,
                 group,
             ),
             format,
-            packs: Packs::new(&store, &settings, &registry, &budget, group),
-            registry,
+            packs: Packs::new(&store, &settings, &expiry_policies, &budget, group),
+            expiry_policies,
             retention: Mutex::default(),
             own_mark_check: tokio::sync::Notify::new(),
             honours_conditions,

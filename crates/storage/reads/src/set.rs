@@ -39,7 +39,7 @@ pub struct AccessMarks(pub(crate) u8);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrefetchSelection {
     /// The input and all its descendants.
-    Whole,
+    Subtree,
     /// The input itself, and the descendants that the read set selects below this path.
     Path(PathId),
     /// The input is not prefetched.
@@ -160,7 +160,7 @@ impl ReadSet {
 
     fn selection(&self, path: PathId) -> PrefetchSelection {
         match self.marks(path) {
-            marks if marks.has(AccessMarks::OUTPUT) => PrefetchSelection::Whole,
+            marks if marks.has(AccessMarks::OUTPUT) => PrefetchSelection::Subtree,
             marks if marks.has(AccessMarks::UNREAD) => PrefetchSelection::Nothing,
             _ => PrefetchSelection::Path(path),
         }
@@ -213,6 +213,6 @@ mod tests {
             [select("a/unread"), select("a/new"), select("b/c")],
             [PrefetchSelection::Nothing; 3]
         );
-        assert_eq!(select("out/any/thing"), PrefetchSelection::Whole);
+        assert_eq!(select("out/any/thing"), PrefetchSelection::Subtree);
     }
 }

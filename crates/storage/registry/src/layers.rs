@@ -164,7 +164,7 @@ impl LayerFetcher {
             // Reported progress never decreases, even if a download restarts.
             bytes = image.layers.iter().map(arrived).sum::<u64>().max(bytes);
             let layers = image.layers.iter().take_while(|layer| !missing.contains(layer)).count();
-            let pulled = PullProgress { layers, bytes };
+            let pulled = PullProgress { stored_layers: layers, bytes };
             progress.send_if_modified(|shown| std::mem::replace(shown, pulled) != pulled);
             match time::timeout(PROGRESS_EVERY, fetches.next()).await {
                 Ok(Some(fetched)) => drop(missing.remove(&fetched?)),

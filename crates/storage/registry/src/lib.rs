@@ -37,5 +37,6 @@ pub use manifest::{Index, Manifest, ManifestError, parse_entrypoint, parse_envir
 pub use recent::{ImageResolution, RecentImages};
 pub use reference::{Reference, ReferenceError, Version};
 pub use registries::Registries;
+pub use repository::oci_digest;
 pub use settings::{AllowedImages, Mirror, SettingError, Settings};
 pub use source::{Image, ImageRequest, ImageSource, PullCredentials, PullError, PullProgress};

@@ -88,7 +88,7 @@ impl ImageRecord {
     pub(crate) fn image(&self, reference: &Reference, unconfirmed: Option<String>) -> Image {
         Image {
             manifest: self.manifest,
-            pinned: reference.pinned(self.target).to_string(),
+            digest_reference: reference.with_digest(self.target).to_string(),
             layers: self.layers.clone(),
             environment: self.environment.clone(),
             entrypoint: self.entrypoint.clone(),

@@ -87,7 +87,7 @@ impl Reference {
     }
 
     /// The same repository at a digest.
-    pub(crate) fn pinned(&self, hash: [u8; 32]) -> Self {
+    pub(crate) fn with_digest(&self, hash: [u8; 32]) -> Self {
         Self { version: Version::Digest(hash), ..self.clone() }
     }
 }

@@ -334,8 +334,8 @@ impl Session {
     }
 }
 
-/// The digest as registries write it.
-pub(crate) fn oci_digest(digest: Digest) -> String {
+/// A SHA-256 digest as registries write it.
+pub fn oci_digest(digest: Digest) -> String {
     format!("sha256:{}", digest.hex().as_str())
 }
 

@@ -368,13 +368,13 @@ impl Lookup {
         record: &ImageRecord,
         known: Option<&ImageRecord>,
     ) -> bbb_store::Result<()> {
-        let pinned = self.reference.pinned(record.target);
+        let by_digest = self.reference.with_digest(record.target);
         let is_new = known.is_none_or(|known| known.target != record.target);
         let mut names = vec![self.key.name.clone()];
         if is_new {
-            tracing::info!(image = %self.reference, digest = %pinned.version(), "Resolved an image");
-            if pinned != self.reference {
-                names.push(self.credentials_id.record_name(&pinned, &self.architecture));
+            tracing::info!(image = %self.reference, digest = %by_digest.version(), "Resolved an image");
+            if by_digest != self.reference {
+                names.push(self.credentials_id.record_name(&by_digest, &self.architecture));
             }
         }
         let stored = record.encode();

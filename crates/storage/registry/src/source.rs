@@ -54,7 +54,7 @@ pub struct PullCredentials {
 
 impl fmt::Debug for PullCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Login")
+        f.write_str("PullCredentials")
     }
 }
 
@@ -65,7 +65,7 @@ pub struct Image {
     pub manifest: Digest,
     /// A reference by digest to what was asked for, which may be an index:
     /// `docker://HOST/NAME@sha256:HEX`.
-    pub pinned: String,
+    pub digest_reference: String,
     /// The SHA-256 digests of the layer archives as the registry serves them, the lowest first.
     pub layers: Vec<Digest>,
     /// The configuration's `Env`.
@@ -92,7 +92,7 @@ impl Image {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PullProgress {
     /// This many layers, from the lowest, are in the CAS.
-    pub layers: usize,
+    pub stored_layers: usize,
     /// The bytes of all layers that have arrived.
     pub bytes: u64,
 }

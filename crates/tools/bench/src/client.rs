@@ -45,7 +45,9 @@ pub(crate) struct ConnectionSettings {
 
 impl fmt::Debug for ConnectionSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Settings").field("connections", &self.connections).finish_non_exhaustive()
+        f.debug_struct("ConnectionSettings")
+            .field("connections", &self.connections)
+            .finish_non_exhaustive()
     }
 }
 

@@ -22,7 +22,7 @@ impl ObjectServer {
         let objects = TestBucket::simulated(world.wall());
         // Without latency, this finishes at once.
         let created =
-            Bucket::create_packs(ObjectClients::plain(Arc::clone(&objects) as _), &settings())
+            Bucket::create_packs(ObjectClients::basic(Arc::clone(&objects) as _), &settings())
                 .now_or_never();
         if created != Some(true) {
             world.report_violation("cannot set up the bucket".to_owned());
@@ -34,7 +34,7 @@ impl ObjectServer {
 
     /// A node's client, for format 2. Objects never expire.
     pub(crate) fn connect(&self, tasks: &TaskGroup) -> Arc<Bucket> {
-        Bucket::over_packs(ObjectClients::plain(Arc::clone(&self.0) as _), settings(), tasks)
+        Bucket::over_packs(ObjectClients::basic(Arc::clone(&self.0) as _), settings(), tasks)
     }
 
     /// Begins a random fault, which lasts until [`Self::heal`].

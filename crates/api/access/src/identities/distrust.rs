@@ -24,7 +24,7 @@ impl Identities {
         name: &str,
         before: Option<SystemTime>,
     ) -> Result<(), Error> {
-        let snapshot = self.registry.catch_up().await?;
+        let snapshot = self.access_store.catch_up().await?;
         let current = snapshot.distrusted.iter().find(|it| it.kind == kind && it.name == name);
         let before_ns = match (before, current) {
             (None, None) => {
@@ -44,7 +44,7 @@ impl Identities {
                     .max(current.map_or(0, |it| it.before_ns))
             }
         };
-        self.registry
+        self.access_store
             .put_distrusted(DistrustedWriter { kind, name: name.to_owned(), before_ns })
             .await
     }

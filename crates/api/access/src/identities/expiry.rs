@@ -20,7 +20,7 @@ impl Identities {
     /// tokens of an issuer do not count, because clients renew them.
     pub fn expiring_in(&self, headers: &HeaderMap) -> Option<Duration> {
         let hash = TokenHash::of(&token_headers::cluster_token(headers)?);
-        let snapshot = self.registry.snapshot();
+        let snapshot = self.access_store.snapshot();
         let token = snapshot.tokens.get(&hash)?;
         let left_at = |time| Some(Duration::from_secs(token.expires?.saturating_sub(time)));
         let notice = (left_at(token.created)? / 4).clamp(MIN_NOTICE, MAX_NOTICE);

@@ -9,7 +9,7 @@ impl Identities {
     /// in `*`.
     pub fn full_name(&self, typed: &str) -> String {
         let typed = typed.trim();
-        let snapshot = self.registry.snapshot();
+        let snapshot = self.access_store.snapshot();
         let mut stored = snapshot.tokens.iter().chain(&snapshot.revoked);
         if let Some((_, token)) = stored.find(|(hash, _)| hash.id().eq_ignore_ascii_case(typed)) {
             return token.identity();
@@ -30,7 +30,7 @@ impl Identities {
     /// Whether a token, a sign-in or the record of a revoked one has an identity that `pattern`
     /// matches.
     pub fn has_token_of(&self, pattern: &str) -> bool {
-        let (snapshot, policy) = (self.registry.snapshot(), self.policy());
+        let (snapshot, policy) = (self.access_store.snapshot(), self.policy());
         let stored = snapshot.tokens.values().chain(snapshot.revoked.values());
         let defined = policy.tokens.values().map(|name| format!("token:{name}"));
         let mut all = stored.map(|token| token.identity()).chain(defined);

@@ -23,14 +23,17 @@ pub enum SealedKind {
 }
 
 impl Identities {
-    /// Encrypts `plain` so that only the nodes can read it, and only when `worker` shows it. `None`
-    /// while the cluster's secret is missing.
-    pub fn seal(&self, kind: SealedKind, worker: &Identity, plain: &[u8]) -> Option<Vec<u8>> {
-        let cipher =
-            XChaCha20Poly1305::new(&self.registry.snapshot().keys.first()?.encryption_key().into());
+    /// Encrypts `plaintext` so that only the nodes can read it, and only when `worker` shows it.
+    /// `None` while the cluster's secret is missing.
+    pub fn seal(&self, kind: SealedKind, worker: &Identity, plaintext: &[u8]) -> Option<Vec<u8>> {
+        let cipher = XChaCha20Poly1305::new(
+            &self.access_store.snapshot().keys.first()?.encryption_key().into(),
+        );
         let nonce: [u8; NONCE_BYTES] = rand::random();
-        let sealed = cipher
-            .encrypt(&nonce.into(), Payload { msg: plain, aad: &associated_data(kind, worker) });
+        let sealed = cipher.encrypt(
+            &nonce.into(),
+            Payload { msg: plaintext, aad: &associated_data(kind, worker) },
+        );
         Some([&nonce[..], &sealed.ok()?].concat())
     }
 
@@ -38,7 +41,7 @@ impl Identities {
     pub fn unseal(&self, kind: SealedKind, worker: &Identity, sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, msg) = sealed.split_first_chunk::<NONCE_BYTES>()?;
         let aad = &associated_data(kind, worker);
-        self.registry.snapshot().keys.iter().find_map(|key| {
+        self.access_store.snapshot().keys.iter().find_map(|key| {
             let cipher = XChaCha20Poly1305::new(&key.encryption_key().into());
             cipher.decrypt(nonce.into(), Payload { msg, aad }).ok()
         })

@@ -120,7 +120,7 @@ impl Identities {
         sign_in_settings(&policy)?;
         let session =
             self.session_of(visitor).ok_or_else(|| Error::invalid("use single sign-on first"))?;
-        if self.registry.catch_up().await?.tokens.contains_key(&hash)
+        if self.access_store.catch_up().await?.tokens.contains_key(&hash)
             || policy.tokens.contains_key(&hash)
         {
             return Err(Error::invalid("this terminal has signed in already"));
@@ -147,11 +147,11 @@ impl Identities {
             }
             _ => return Ok(()),
         };
-        let snapshot = self.registry.snapshot();
+        let snapshot = self.access_store.snapshot();
         if let Some(hash) =
             hash.filter(|hash| snapshot.tokens.get(hash).is_some_and(|it| it.kind == kind))
         {
-            self.registry.delete_token(hash).await?;
+            self.access_store.delete_token(hash).await?;
             self.audit.record(caller, AuditEvent::SignedOut, &format!("id {}", hash.id())).await;
         }
         Ok(())
@@ -161,7 +161,7 @@ impl Identities {
     /// otherwise approve further tokens without the issuer.
     fn session_of(&self, visitor: &Caller) -> Option<StoredToken> {
         let Credential::TokenSession(hash) = visitor.credential() else { return None };
-        self.registry
+        self.access_store
             .snapshot()
             .tokens
             .get(&hash)
@@ -170,13 +170,13 @@ impl Identities {
     }
 
     async fn store_sign_in(&self, hash: TokenHash, new: StoredToken) -> Result<(), Error> {
-        let snapshot = self.registry.snapshot();
+        let snapshot = self.access_store.snapshot();
         let own =
             snapshot.tokens.iter().filter(|(_, it)| it.person.is_some() && it.name == new.name);
         let mut own: Vec<_> = own.collect();
         own.sort_by_key(|(_, token)| std::cmp::Reverse(token.created));
         for (oldest, _) in own.into_iter().skip(MAX_SIGN_INS - 1) {
-            self.registry.delete_token(*oldest).await?;
+            self.access_store.delete_token(*oldest).await?;
         }
         self.store_token(hash, new).await
     }

@@ -73,7 +73,7 @@ async fn a_token_works_on_another_node_at_once_and_ends_there_with_its_sessions(
 
     one.identities.revoke(&admin, "ci").await.unwrap();
     assert!(one.name_of(&token).await.is_err());
-    other.identities.registry.catch_up().await.unwrap();
+    other.identities.access_store.catch_up().await.unwrap();
     assert!(other.name_of(&token).await.is_err());
     assert_eq!(other.identities.session(&cookie, 99).await, None);
 }
@@ -194,7 +194,7 @@ async fn a_node_without_a_policy_obeys_a_distrust_that_has_the_bare_name_of_a_to
     assert!(store.list_with_delimiter(None).await.unwrap().objects.is_empty());
     let rig = Rig::start(store).await;
     let bare = DistrustedWriter { kind: WriterKind::Identity, name: "ci".into(), before_ns: 7 };
-    rig.identities.registry.put_distrusted(bare).await.unwrap();
+    rig.identities.access_store.put_distrusted(bare).await.unwrap();
     let cutoff = async || {
         writers.refresh().await.unwrap();
         writers.cutoff_for(&Provenance { identity: "token:ci".into(), ..Provenance::default() })
@@ -219,7 +219,7 @@ async fn reads_the_sample_of_format_1() {
     let distrusted: Vec<_> =
         distrusted.iter().map(|it| (it.kind, &*it.name, it.before_ns)).collect();
     assert_eq!(distrusted, [(WriterKind::Scope, "pr/*", 7)]);
-    assert_eq!(rig.identities.registry.snapshot().keys.len(), 1);
+    assert_eq!(rig.identities.access_store.snapshot().keys.len(), 1);
 }
 
 #[tokio::test]

@@ -89,7 +89,7 @@ impl Identities {
     /// # Errors
     /// If the store fails.
     pub async fn tokens(&self) -> Result<Vec<ListedToken>, Error> {
-        let snapshot = self.registry.catch_up().await?;
+        let snapshot = self.access_store.catch_up().await?;
         let mut all: Vec<_> =
             snapshot.tokens.iter().map(|(hash, token)| listed(*hash, token)).collect();
         all.sort_by_cached_key(|it| (it.identity.clone(), it.created_ms, it.id.clone()));
@@ -112,13 +112,13 @@ impl Identities {
             return Err(Error::Invalid(what));
         }
         let mut revoked = Vec::new();
-        for (hash, token) in &self.registry.catch_up().await?.tokens {
+        for (hash, token) in &self.access_store.catch_up().await?.tokens {
             let listed = listed(*hash, token);
             if listed.id.eq_ignore_ascii_case(which)
                 || listed.identity == identity
                 || token.name == which
             {
-                self.registry.delete_token(*hash).await?;
+                self.access_store.delete_token(*hash).await?;
                 let detail = format!("{}, id {}", listed.identity, listed.id);
                 self.audit.record(by, AuditEvent::TokenRevoked, &detail).await;
                 revoked.push(listed);
@@ -189,11 +189,11 @@ impl Identities {
     }
 
     pub(crate) fn sign(&self, purpose: TokenPurpose<'_>, expires: u64) -> Option<String> {
-        Some(self.registry.snapshot().keys.first()?.issue(purpose, expires))
+        Some(self.access_store.snapshot().keys.first()?.issue(purpose, expires))
     }
 
     pub(crate) fn accepts(&self, signed: &str, purpose: TokenPurpose<'_>, now: u64) -> bool {
-        self.registry.snapshot().keys.iter().any(|key| key.accepts(signed, purpose, now))
+        self.access_store.snapshot().keys.iter().any(|key| key.accepts(signed, purpose, now))
     }
 
     /// The identity of a token, and when that expires. An unknown token may have just been created
@@ -203,9 +203,9 @@ impl Identities {
         if let Some(name) = policy.tokens.get(&hash) {
             return Ok((policy.identify(Subject::Token(name))?, u64::MAX));
         }
-        let mut snapshot = self.registry.snapshot();
+        let mut snapshot = self.access_store.snapshot();
         if !snapshot.tokens.contains_key(&hash) {
-            snapshot = self.registry.catch_up().await?;
+            snapshot = self.access_store.catch_up().await?;
         }
         let token = snapshot.tokens.get(&hash);
         let token =
@@ -235,13 +235,13 @@ impl Identities {
     ) -> Result<(), Error> {
         let now = now();
         let valid =
-            self.registry.snapshot().tokens.values().filter(|it| !it.has_expired(now)).count();
+            self.access_store.snapshot().tokens.values().filter(|it| !it.has_expired(now)).count();
         if valid >= MAX_TOKENS {
             return Err(Error::Invalid(format!(
                 "the cluster has {MAX_TOKENS} valid tokens; revoke some"
             )));
         }
-        self.registry.put(hash.object_name(), AccessEntry::Token(token)).await
+        self.access_store.put(hash.object_name(), AccessEntry::Token(token)).await
     }
 }
 

@@ -66,7 +66,7 @@ pub(super) async fn run(
     WorkspaceFiles::read(root, &args.package)?;
     let connection = server.connect().await?;
     let image = image::with_scheme(image);
-    let pinned = image::resolve(&connection, instance, &image, "pin").await?.pinned;
+    let pinned = image::resolve(&connection, instance, &image, "pin").await?.digest_reference;
     let mut properties =
         BTreeMap::from_iter(args.platform.iter().map(|(name, value)| (&**name, &**value)));
     properties.insert(IMAGE, &pinned);

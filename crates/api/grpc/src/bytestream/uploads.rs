@@ -158,7 +158,7 @@ impl Uploads {
     /// Offers an offset at which an unfinished upload can be resumed; none if the upload is
     /// unknown.
     pub(super) async fn offer(&self, resource: &UploadResource) -> Option<ResumeOffer> {
-        self.sweep();
+        self.drop_expired();
         let known = |entry: &UploadEntry| (entry.generation, entry.progress.clone());
         let (generation, progress) = self.table().entries.get(resource).map(known)?;
         let received = self.resume_offset(&resource.blob, progress).await;
@@ -186,7 +186,7 @@ impl Uploads {
         cas: &Arc<dyn Cas>,
     ) -> Result<ActiveUpload, Status> {
         let mut table = self.table();
-        table.sweep();
+        table.drop_expired();
         table.generation += 1;
         let generation = table.generation;
         let upload = match table.entries.get_mut(resource) {
@@ -212,8 +212,8 @@ impl Uploads {
     }
 
     /// Drops expired uploads.
-    pub fn sweep(&self) {
-        self.table().sweep();
+    pub fn drop_expired(&self) {
+        self.table().drop_expired();
     }
 
     fn table(&self) -> MutexGuard<'_, UploadTable> {
@@ -267,7 +267,7 @@ impl UploadTable {
         });
     }
 
-    fn sweep(&mut self) {
+    fn drop_expired(&mut self) {
         let now = Instant::now();
         self.entries.retain(|_, entry| entry.active || now - entry.last_used < RETAINED_FOR);
         let retained = |table: &Self| {
@@ -348,7 +348,7 @@ impl Drop for ActiveUpload {
                 table.entries.remove(&self.resource);
             }
         }
-        table.sweep();
+        table.drop_expired();
         drop(table);
         self.uploads.driver_waker.wake();
     }

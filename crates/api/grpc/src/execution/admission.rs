@@ -14,7 +14,9 @@ use bbb_reapi::{
 use bbb_scheduler::{ActionKey, Restrictions, Share, Submission};
 use bbb_store::{ActionResult, Error, Provenance, Stores};
 use bbb_telemetry::Client;
-use bbb_tracker::{AdmittedAction, NotReused, PendingExecution, ReusableResult, Tracker, describe};
+use bbb_tracker::{
+    ActionRequest, AdmittedAction, NotReused, PendingExecution, ReusableResult, Tracker, describe,
+};
 use http::HeaderMap;
 use tonic::Status;
 
@@ -24,7 +26,7 @@ use super::{
     loaded::{ActionLookup, LoadedAction, apply_routing_policy, load_action},
     message,
     platform_headers::{LoggedHeaders, PlatformHeaders},
-    reuse::{CacheMiss, Reuse, ReuseMode, layer_use},
+    reuse::{CacheMiss, Reuse, ReuseMode, input_layer_use},
 };
 use crate::{
     inline::{InlineHints, Inlining},
@@ -108,18 +110,31 @@ impl Admission<'_> {
         let scope = caller.scope(&submission.key.instance);
         apply_routing_policy(self.gate.authenticator().identities(), scope, &mut submission);
         let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;
+        Ok(self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining).await)
+    }
+
+    /// Answers a valid cache miss with the `reusable` result if there is one and reuse is on.
+    /// Otherwise completes the submission, and begins to track its execution.
+    async fn reuse_or_admit(
+        &self,
+        mut submission: Submission,
+        loaded: &LoadedAction,
+        reusable: Result<ReusableResult, NotReused>,
+        tracked: ActionRequest,
+        inlining: Option<Inlining>,
+    ) -> AdmissionOutcome {
+        let digest = submission.key.action;
         if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref().ok())
             && reuse.mode == ReuseMode::On
         {
             reuse.store(&submission, reusable).await;
             self.tracker.reused(tracked, &submission, reusable);
             let (result, message) = (Arc::clone(&reusable.result), reusable.message());
-            return Ok(
-                cached_outcome(submission.key.instance, digest, result, message, inlining).await
-            );
+            return cached_outcome(submission.key.instance, digest, result, message, inlining)
+                .await;
         }
         // Decides whether the worker records the action's reads through its FUSE input layer.
-        submission.layer_use = layer_use(digest, &reusable);
+        submission.layer_use = input_layer_use(digest, &reusable);
         let outputs =
             self.recent_outputs.infer_dependencies(&mut submission, &loaded.command, &loaded.tree);
         let admitted = AdmittedAction {
@@ -127,11 +142,11 @@ impl Admission<'_> {
             command: &loaded.command,
             description: &submission.description,
             inputs: loaded.tree.totals(),
-            skip_cache_lookup: request.skip_cache_lookup,
+            skip_cache_lookup: !submission.accepts_cached,
             reusable: reusable.as_ref().map(|reusable| (&submission, reusable)).map_err(|why| *why),
         };
         let pending = self.tracker.execute(tracked, admitted);
-        Ok(AdmissionOutcome::Admitted(Box::new(submission), inlining, pending, outputs))
+        AdmissionOutcome::Admitted(Box::new(submission), inlining, pending, outputs)
     }
 
     fn check_enabled(&self) -> Result<(), Status> {

@@ -72,7 +72,7 @@ impl PlatformHeaders {
             let name = name.trim().to_ascii_lowercase();
             let invalid = |what| Invalid::new(header_name(&name), what);
             match name.as_str() {
-                SECRET_VALUES => parsed.secrets.add_plain(value).map_err(invalid)?,
+                SECRET_VALUES => parsed.secrets.add_unencoded(value).map_err(invalid)?,
                 SECRET_VALUES_BASE64 => parsed.secrets.add_base64(value).map_err(invalid)?,
                 _ => drop(parsed.properties.insert(name, value.trim().to_owned())),
             }

@@ -234,7 +234,7 @@ impl Reuse {
 
 /// Whether an action gets the FUSE input layer, which records its reads, when it is executed after
 /// this search.
-pub(super) fn layer_use(action: Digest, search: &SearchOutcome<ReusableResult>) -> LayerUse {
+pub(super) fn input_layer_use(action: Digest, search: &SearchOutcome<ReusableResult>) -> LayerUse {
     let is_resampled = action.hash()[0].is_multiple_of(RESAMPLE_EVERY);
     match search {
         // The execution is compared with a reusable result, or reuse is banned. It runs without the

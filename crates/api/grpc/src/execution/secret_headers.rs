@@ -29,14 +29,14 @@ pub(super) struct SentSecrets(BTreeMap<String, String>);
 
 impl SentSecrets {
     /// Adds `NAME=VALUE,NAME=VALUE`. The error describes a valid list.
-    pub(super) fn add_plain(&mut self, list: &str) -> Result<(), &'static str> {
+    pub(super) fn add_unencoded(&mut self, list: &str) -> Result<(), &'static str> {
         items(list).try_for_each(|variable| self.add(variable)).ok_or(
             "must be NAME=VALUE, or several with commas between them; a value with a comma needs \
              the header that ends in -base64",
         )
     }
 
-    /// Like [`Self::add_plain`], with each `NAME=VALUE` in Base64.
+    /// Like [`Self::add_unencoded`], with each `NAME=VALUE` in Base64.
     pub(super) fn add_base64(&mut self, list: &str) -> Result<(), &'static str> {
         let decode = |item| String::from_utf8(BASE64.decode(item).ok()?).ok();
         items(list).try_for_each(|item| self.add(&decode(item)?)).ok_or(
@@ -83,8 +83,8 @@ mod tests {
     #[test]
     fn an_action_gets_only_what_it_names() {
         let mut sent = SentSecrets::default();
-        sent.add_plain("A=old, B=b=c ,EMPTY=,").unwrap();
-        sent.add_plain("A=new,OTHER=x").unwrap();
+        sent.add_unencoded("A=old, B=b=c ,EMPTY=,").unwrap();
+        sent.add_unencoded("A=new,OTHER=x").unwrap();
         let select = |names: [&str; 2]| sent.select(&names.map(String::from).into());
         let expected = [("A".into(), "new".into()), ("B".into(), "b=c".into())];
         assert_eq!(select(["A", "B"]).unwrap().expose(), expected);
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn malformed_lists_are_refused() {
         for list in ["A", "=a", "A=a,b", "A B=c"] {
-            assert!(SentSecrets::default().add_plain(list).is_err(), "{list}");
+            assert!(SentSecrets::default().add_unencoded(list).is_err(), "{list}");
         }
         for list in ["A=a".to_owned(), BASE64.encode("A=\0"), BASE64.encode(b"A=\xff")] {
             assert!(SentSecrets::default().add_base64(&list).is_err(), "{list}");

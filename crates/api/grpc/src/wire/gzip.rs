@@ -49,7 +49,7 @@ struct Inflater {
 
 enum PendingMessage {
     /// The encoding of a call allows compression; each message says whether it uses it.
-    Plain(Bytes),
+    Uncompressed(Bytes),
     Gzip(Box<GzipMember>),
 }
 
@@ -58,7 +58,7 @@ impl Inflater {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let piece = match self.rest.take() {
             None => self.next_prefix().await?,
-            Some(PendingMessage::Plain(message)) => Some(message),
+            Some(PendingMessage::Uncompressed(message)) => Some(message),
             Some(PendingMessage::Gzip(member)) => Some(self.inflate(member).await?),
         };
         if self.rest.is_none() {
@@ -81,7 +81,7 @@ impl Inflater {
                 self.rest = Some(PendingMessage::Gzip(member));
             }
         } else {
-            self.rest = Some(PendingMessage::Plain(message));
+            self.rest = Some(PendingMessage::Uncompressed(message));
         }
         Ok(Some([&[0][..], &len.to_be_bytes()].concat().into()))
     }

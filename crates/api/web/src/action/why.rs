@@ -35,7 +35,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
             bbb_action_diff::explain_against(cas, &request.site.redaction, other, digest).await?
         }
         (None, Some(row)) => request.site.explainer.explain(row).await?,
-        (None, None) => Explanation::plain(
+        (None, None) => Explanation::without_diff(
             MissReason::Unknown,
             "No finished request for this action is recorded yet.",
         ),

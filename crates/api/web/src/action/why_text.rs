@@ -77,9 +77,10 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     let misses = misses(rows);
     let explainer = &request.site.explainer;
     let analysis = explainer.of_build(&invocation, MAX_ANALYSIS_WAIT).await.unwrap_or_default();
-    let findings = analysis.findings(ComparedWith::Build).into_iter().filter(|_| is_whole_build);
+    let sentences =
+        analysis.sentences(ComparedWith::EarlierVersions).into_iter().filter(|_| is_whole_build);
     let mut report = MissReport {
-        findings: findings.map(|finding| finding.to_string()).collect(),
+        findings: sentences.map(|sentence| sentence.to_string()).collect(),
         invocation,
         hits,
         misses: misses.len(),

@@ -27,7 +27,7 @@ enum ColumnMeaning {
     Duration,
     Build,
     Target,
-    Plain,
+    Other,
 }
 
 pub(super) fn table(result: &SqlResult) -> Table {
@@ -89,10 +89,10 @@ fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> C
         "target" => ColumnMeaning::Target,
         "day" if are_times(DAY_US) => ColumnMeaning::Day,
         // Hashes, such as the column `shape`, can fall into the range of times by chance.
-        _ if name.contains("hash") || name.contains("shape") => ColumnMeaning::Plain,
+        _ if name.contains("hash") || name.contains("shape") => ColumnMeaning::Other,
         _ if are_times(1) => ColumnMeaning::Time,
         _ if is_identifier && name.ends_with("_us") => ColumnMeaning::Duration,
-        _ => ColumnMeaning::Plain,
+        _ => ColumnMeaning::Other,
     }
 }
 
@@ -141,13 +141,13 @@ mod tests {
         for (name, value, expected) in [
             ("began", NOON, ColumnMeaning::Time),
             ("max(ts)", NOON, ColumnMeaning::Time),
-            ("ts", 5, ColumnMeaning::Plain),
-            ("outputs_hash", NOON, ColumnMeaning::Plain),
+            ("ts", 5, ColumnMeaning::Other),
+            ("outputs_hash", NOON, ColumnMeaning::Other),
             ("day", 20_005, ColumnMeaning::Day),
             ("SUM(a.exec_us)", 5, ColumnMeaning::Duration),
-            ("count(exec_us)", 5, ColumnMeaning::Plain),
-            ("cpu_us / exec_us", 5, ColumnMeaning::Plain),
-            ("sum(cpu_us) / sum(exec_us)", 5, ColumnMeaning::Plain),
+            ("count(exec_us)", 5, ColumnMeaning::Other),
+            ("cpu_us / exec_us", 5, ColumnMeaning::Other),
+            ("sum(cpu_us) / sum(exec_us)", 5, ColumnMeaning::Other),
         ] {
             assert_eq!(meaning(name, [json!(value), Value::Null].iter()), expected, "{name}");
         }

@@ -125,7 +125,7 @@ fn show(
         headlines: why_ran::cause_headlines(
             request,
             analysis.as_deref(),
-            ComparedWith::Build,
+            ComparedWith::EarlierVersions,
             evidence,
         ),
         causes: PageWindow::named(request, "causes", PAGE_ROWS)?.paginate(causes),

@@ -61,7 +61,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         headlines.extend(why_ran::cause_headlines(
             &request,
             changes.as_deref(),
-            ComparedWith::Comparison,
+            ComparedWith::ChosenBuild,
             diff_url,
         ));
         let view = ComparisonView {

@@ -19,7 +19,7 @@ use super::bazel_errors::{BazelError, BazelErrors};
 use super::invocation::Invocation;
 use super::paging::{PageWindow, Paged};
 use super::repeat::{RepeatCommand, shell_line};
-use super::{attachment, labels, test_findings, test_list};
+use super::{attachment, labels, test_clues, test_list};
 use crate::action_failure::{self, ActionFailure};
 use crate::error::Result;
 use crate::excerpt::Excerpt;
@@ -203,7 +203,7 @@ impl<'a> FailureContext<'a> {
         let (log, report, history) = tokio::join!(
             read_log,
             attachment::report(&request.visitor, attempt, MAX_REPORT_BYTES),
-            test_findings::headlines(request, build, test),
+            test_clues::headlines(request, build, test),
         );
         // The attempt's own row is not known, so a message is used only if all rows agree.
         let agreed_row =

@@ -13,7 +13,7 @@ use super::invocation::Invocation;
 use super::paging::{PageWindow, Paged};
 use super::repeat::RepeatCommand;
 use super::test_list::{TestSummary, attempt_name, decisive_attempt};
-use super::{attachment, labels, test_findings};
+use super::{attachment, labels, test_clues};
 use crate::error::{Error, Result};
 use crate::excerpt::Excerpt;
 use crate::headline::{self, Headline};
@@ -80,7 +80,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     let (log, report, history) = tokio::join!(
         read_log,
         attachment::report(&request.visitor, attempt, MAX_REPORT_BYTES),
-        test_findings::headlines(&request, &build, test),
+        test_clues::headlines(&request, &build, test),
     );
     let cases = PageWindow::named(&request, "cases", PAGE_ROWS)?.paginate(report.cases);
     let cases_error = report.error.map(|error| secrets.text(&error));

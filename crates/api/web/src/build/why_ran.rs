@@ -81,7 +81,9 @@ pub(super) fn is_pending(headlines: &[Headline]) -> bool {
 /// The headlines for the overview.
 pub(super) async fn headlines(request: &PageRequest, build: &Invocation) -> Vec<Headline> {
     let misses = build.misses(&request.site, max_wait(request, build)).await;
-    cause_headlines(request, misses.as_deref(), ComparedWith::Build, |_| Some(build.url("cache")))
+    cause_headlines(request, misses.as_deref(), ComparedWith::EarlierVersions, |_| {
+        Some(build.url("cache"))
+    })
 }
 
 /// One sentence for each of the largest groups. Causes reveal other builds, which a restricted
@@ -89,7 +91,7 @@ pub(super) async fn headlines(request: &PageRequest, build: &Invocation) -> Vec<
 pub(super) fn cause_headlines(
     request: &PageRequest,
     misses: Option<&Misses>,
-    wording: ComparedWith,
+    compared_with: ComparedWith,
     evidence: impl Fn(Option<&MissGroup>) -> Option<Url>,
 ) -> Vec<Headline> {
     if request.is_restricted() {
@@ -99,20 +101,20 @@ pub(super) fn cause_headlines(
         let text = Sentence::new("Why actions ran is not known yet.");
         return vec![Headline { kind: PENDING, tone: Tone::Waiting, text, url: evidence(None) }];
     };
-    let to_headline = |finding: MissSentence<'_>| Headline {
-        kind: match finding.group {
+    let to_headline = |sentence: MissSentence<'_>| Headline {
+        kind: match sentence.group {
             Some(group) if group.causes.is_empty() => "why_reason",
             Some(_) => "why_cause",
             None => "why_other",
         },
         tone: Tone::Info,
-        url: evidence(finding.group),
-        text: finding.pieces.into_iter().fold(Sentence::default(), |text, piece| match piece {
+        url: evidence(sentence.group),
+        text: sentence.pieces.into_iter().fold(Sentence::default(), |text, piece| match piece {
             SentencePiece::Words(words) => text.words(words),
             SentencePiece::Name(name) => text.name(name),
         }),
     };
-    misses.findings(wording).into_iter().map(to_headline).collect()
+    misses.sentences(compared_with).into_iter().map(to_headline).collect()
 }
 
 /// The list of the actions of a group.

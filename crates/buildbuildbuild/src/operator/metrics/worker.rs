@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock, atomic::Ordering::Relaxed};
 
 use bbb_images::{ImageStats, UnpackedImages};
-use bbb_input_layer::LayerCounts;
+use bbb_input_layer::InputLayerCounts;
 use bbb_metrics::Scrape;
 use bbb_registry::Registries;
 use bbb_worker::{PersistentStats, PersistentWorkers};
@@ -20,7 +20,7 @@ pub(crate) struct WorkerMetrics {
 struct WorkerSources {
     images: Option<Arc<UnpackedImages>>,
     persistent: PersistentWorkers,
-    layers: Arc<LayerCounts>,
+    input_layer: Arc<InputLayerCounts>,
 }
 
 impl WorkerMetrics {
@@ -33,9 +33,9 @@ impl WorkerMetrics {
         &self,
         images: Option<Arc<UnpackedImages>>,
         persistent: PersistentWorkers,
-        layers: Arc<LayerCounts>,
+        input_layer: Arc<InputLayerCounts>,
     ) {
-        self.worker.get_or_init(|| WorkerSources { images, persistent, layers });
+        self.worker.get_or_init(|| WorkerSources { images, persistent, input_layer });
     }
 
     pub(super) fn add_to(&self, scrape: &mut Scrape) {
@@ -45,16 +45,19 @@ impl WorkerMetrics {
         let unpacked = worker.and_then(|worker| worker.images.as_ref());
         images(scrape, unpacked.map(|images| images.stats()).unwrap_or_default());
         persistent(scrape, worker.map(|worker| worker.persistent.stats()).unwrap_or_default());
-        layers(scrape, worker.map_or(&LayerCounts::default(), |worker| &worker.layers));
+        input_layer(
+            scrape,
+            worker.map_or(&InputLayerCounts::default(), |worker| &worker.input_layer),
+        );
     }
 }
 
-fn layers(scrape: &mut Scrape, LayerCounts { whole, lazy }: &LayerCounts) {
+fn input_layer(scrape: &mut Scrape, InputLayerCounts { eager, lazy }: &InputLayerCounts) {
     scrape.counters(
         "bbb_recorded_actions_total",
         "Actions on this worker whose reads were recorded, by whether their inputs were fetched whole or lazily.",
         ["inputs"],
-        [(["whole"], whole), (["lazy"], lazy)].map(|(how, count)| (how, count.load(Relaxed) as f64)),
+        [(["whole"], eager), (["lazy"], lazy)].map(|(how, count)| (how, count.load(Relaxed) as f64)),
     );
 }
 
@@ -103,7 +106,7 @@ fn persistent(scrape: &mut Scrape, stats: PersistentStats) {
         [
             (["new"], stats.first_requests as f64),
             (["reused"], stats.later_requests as f64),
-            (["none"], stats.plain_runs as f64),
+            (["none"], stats.one_shot_executions as f64),
         ],
     );
 }

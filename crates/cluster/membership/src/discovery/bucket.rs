@@ -276,7 +276,7 @@ impl fmt::Display for BucketDiscovery {
 
 impl fmt::Debug for BucketDiscovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BucketList").field("prefix", &self.prefix).finish_non_exhaustive()
+        f.debug_struct("BucketDiscovery").field("prefix", &self.prefix).finish_non_exhaustive()
     }
 }
 

@@ -66,7 +66,7 @@ impl Images for ImagesService {
         // This ends when the fetch drops the sender.
         let reports = stream::unfold(changes, |mut changes| async move {
             changes.changed().await.ok()?;
-            let PullProgress { layers, bytes } = *changes.borrow_and_update();
+            let PullProgress { stored_layers: layers, bytes } = *changes.borrow_and_update();
             Some((Ok(FetchLayersResponse { layers: layers as u32, bytes }), changes))
         });
         Ok(Response::new(stream::select(reports, failure).boxed()))

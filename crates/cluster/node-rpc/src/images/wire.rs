@@ -32,7 +32,7 @@ pub(super) fn read_pull(message: Option<ImagePull>) -> Result<ImageRequest, Stat
 pub fn image(image: &Image) -> ResolvedImage {
     ResolvedImage {
         manifest: Some(digest(image.manifest)),
-        pinned: image.pinned.clone(),
+        pinned: image.digest_reference.clone(),
         layers: image.layers.iter().copied().map(digest).collect(),
         environment: image.environment.iter().map(|(k, v)| format!("{k}={v}")).collect(),
         unconfirmed: image.unconfirmed.clone(),
@@ -61,7 +61,7 @@ pub fn read_image(message: Option<ResolvedImage>) -> Result<Image, Status> {
         let variable = |text: &String| text.split_once('=').map(|(k, v)| (k.into(), v.into()));
         Some(Image {
             manifest: read_digest(&manifest?)?,
-            pinned,
+            digest_reference: pinned,
             layers: layers.iter().map(read_digest).collect::<Option<_>>()?,
             environment: environment.iter().map(variable).collect::<Option<_>>()?,
             entrypoint: knows_entrypoint.then_some(entrypoint),

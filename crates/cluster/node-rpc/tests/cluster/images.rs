@@ -79,7 +79,7 @@ async fn fetch(node: &Node, pull: &ImageRequest) -> Result<Arc<Image>, PullError
     node.images.fetch_layers(pull, &image, &progress).await?;
     assert_eq!(
         *progress.borrow(),
-        PullProgress { layers: image.layers.len(), bytes: image.packed_bytes() }
+        PullProgress { stored_layers: image.layers.len(), bytes: image.packed_bytes() }
     );
     Ok(image)
 }
@@ -141,7 +141,7 @@ async fn the_owner_gets_the_login_and_reports_progress() {
     let image = images.resolve(&pull).await.unwrap();
     let progress = watch::Sender::default();
     let observer = async {
-        until(|| *progress.borrow() == PullProgress { layers: 1, bytes: 505 }).await;
+        until(|| *progress.borrow() == PullProgress { stored_layers: 1, bytes: 505 }).await;
         open.send_replace(true);
     };
     tokio::join!(images.fetch_layers(&pull, &image, &progress), observer).0.unwrap();

@@ -153,7 +153,7 @@ impl Unpacking {
     async fn fetch(&self) -> Result<(), ImageError> {
         self.source.fetch_layers(&self.pull, &self.image, &self.pulled).await?;
         self.pulled.send_replace(PullProgress {
-            layers: self.image.layers.len(),
+            stored_layers: self.image.layers.len(),
             bytes: self.total_bytes,
         });
         Ok(())
@@ -162,7 +162,10 @@ impl Unpacking {
     async fn apply_layers(&self, tree: &SharedTree) -> Result<(), ImageError> {
         let mut pulled = self.pulled.subscribe();
         for (index, layer) in self.image.layers.iter().enumerate() {
-            pulled.wait_for(|pulled| pulled.layers > index).await.map_err(io::Error::other)?;
+            pulled
+                .wait_for(|pulled| pulled.stored_layers > index)
+                .await
+                .map_err(io::Error::other)?;
             let _permit = self.images.layer_permits.acquire().await.map_err(io::Error::other)?;
             let packed = self.open_layer(*layer).await?;
             let (pieces, received) = mpsc::channel(MAX_PACKED_PIECES);
@@ -233,7 +236,7 @@ impl Unpacking {
         let percent = |bytes: u64| bytes / total_bytes.div_ceil(100).max(1);
         let mut published = (true, 0);
         loop {
-            let PullProgress { layers, bytes } = *pulled.borrow_and_update();
+            let PullProgress { stored_layers: layers, bytes } = *pulled.borrow_and_update();
             let is_pulling = layers < self.image.layers.len();
             let bytes = if is_pulling { bytes } else { *unpacked_bytes.borrow() };
             let step = (is_pulling, percent(bytes));

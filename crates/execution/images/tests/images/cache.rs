@@ -46,7 +46,7 @@ impl ImageSource for OneLayer {
         Ok(Arc::new(Image {
             entrypoint: None,
             manifest: digest,
-            pinned,
+            digest_reference: pinned,
             layers: vec![digest],
             environment: Vec::new(),
             documents: Vec::new(),

@@ -282,12 +282,7 @@ fn supervise(
     };
     let timed_out = outcome == WaitOutcome::TimedOut;
     if timed_out {
-        tree.signal(Signal::TERM);
-        // A stopped process handles SIGTERM only after it is continued.
-        tree.signal(Signal::CONT);
-        // Wait for all processes, not only the main one.
-        outcome =
-            tree.wait(&mut streams, None, Instant::now().checked_add(prepared.grace), |_| false);
+        outcome = terminate_gracefully(&mut tree, &mut streams, prepared.grace);
     }
     let wall = start.elapsed();
     if !has_pid_namespace && let Some(cgroup) = cgroup {
@@ -319,6 +314,19 @@ fn supervise(
         None => {}
     }
     Ok(Some(exit_report))
+}
+
+/// Sends SIGTERM to all processes, and waits up to `grace` for the last of them to exit.
+fn terminate_gracefully(
+    tree: &mut ProcessTree,
+    streams: &mut Streams,
+    grace: Duration,
+) -> WaitOutcome {
+    tree.signal(Signal::TERM);
+    // A stopped process handles SIGTERM only after it is continued.
+    tree.signal(Signal::CONT);
+    let ends_early = |_: &ProcessTree| false;
+    tree.wait(streams, /* control */ None, Instant::now().checked_add(grace), ends_early)
 }
 
 /// An [`ExitReport`] that holds only the resource usage of all reaped processes.

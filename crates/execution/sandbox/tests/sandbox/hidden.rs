@@ -131,7 +131,7 @@ async fn start_auto(change: impl FnOnce(&mut Config)) -> Result<Mode, StartError
     let mut config = Config::new(folder.path().to_owned());
     config.launcher = Some(crate::rig::launcher());
     change(&mut config);
-    Ok(bbb_sandbox::start(config).await?.probe().mode)
+    Ok(bbb_sandbox::start(config).await?.features().mode)
 }
 
 #[tokio::test]

@@ -16,29 +16,32 @@ async fn with_namespaces() -> Rig {
 async fn probe_reports_mode_staging_and_identity() {
     bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
-    let probe = rig.sandbox.probe();
-    println!("{probe:?}");
-    assert_eq!(probe.mode, Mode::Namespaces);
-    assert_eq!(probe.overlay_refused.is_some(), probe.staging == Staging::Plain);
+    let features = rig.sandbox.features();
+    println!("{features:?}");
+    assert_eq!(features.mode, Mode::Namespaces);
+    assert_eq!(features.overlay_refused.is_some(), features.staging == Staging::Plain);
     let user = rustix::process::geteuid().as_raw();
-    assert_eq!(probe.actor == HostUser::Node(user), user != 0);
+    assert_eq!(features.action_user == HostUser::Node(user), user != 0);
     let rig = Rig::new(Mode::None).await;
-    let probe = rig.sandbox.probe();
-    assert_eq!((probe.staging, probe.actor), (Staging::Plain, HostUser::Node(user)));
-    assert!(probe.overlay_refused.as_ref().unwrap().contains("requires namespaces"), "{probe:?}");
-    assert!(probe.input_owner.is_err());
+    let features = rig.sandbox.features();
+    assert_eq!((features.staging, features.action_user), (Staging::Plain, HostUser::Node(user)));
+    assert!(
+        features.overlay_refused.as_ref().unwrap().contains("requires namespaces"),
+        "{features:?}"
+    );
+    assert!(features.input_owner.is_err());
 }
 
 #[tokio::test]
 async fn probes_protected_hard_links_without_overlays() {
     bbb_testing::needs!(Sandbox);
     let rig = Rig::configured(|config| config.overlays = false).await;
-    let probe = rig.sandbox.probe();
-    assert_eq!(probe.staging, Staging::Plain);
-    assert!(probe.overlay_refused.as_ref().unwrap().contains("disabled"), "{probe:?}");
+    let features = rig.sandbox.features();
+    assert_eq!(features.staging, Staging::Plain);
+    assert!(features.overlay_refused.as_ref().unwrap().contains("disabled"), "{features:?}");
     // Only root can give a file to somebody else.
-    let is_mapped = matches!(probe.actor, HostUser::Unprivileged(_));
-    assert_eq!(probe.input_owner.is_ok(), is_mapped, "{probe:?}");
+    let is_mapped = matches!(features.action_user, HostUser::Unprivileged(_));
+    assert_eq!(features.input_owner.is_ok(), is_mapped, "{features:?}");
     assert_eq!(rig.script("echo x >f; chmod 600 f; cat f").await.stdout, "x\n");
     let leftovers: Vec<_> =
         fs::read_dir(rig.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -154,7 +157,7 @@ async fn a_folder_of_the_host_is_seen_read_only_and_nothing_beside_it() {
 async fn inputs_cannot_be_changed() {
     bbb_testing::needs!(Sandbox);
     let rig = with_namespaces().await;
-    if rig.sandbox.probe().staging == Staging::Plain {
+    if rig.sandbox.features().staging == Staging::Plain {
         return bbb_testing::skip("needs overlays");
     }
     let staged = rig.stage();

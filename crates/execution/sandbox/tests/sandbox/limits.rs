@@ -13,7 +13,7 @@ use crate::rig::{Rig, is_running};
 async fn a_fork_bomb_is_bounded_and_dies() {
     bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
-        if rig.sandbox.probe().limits.processes == Enforced::Not {
+        if rig.sandbox.features().limits.processes == Enforced::Not {
             bbb_testing::skip("cannot limit processes");
             continue;
         }
@@ -38,7 +38,7 @@ async fn a_fork_bomb_is_bounded_and_dies() {
 async fn a_high_bound_on_processes_holds_too() {
     bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
-        if rig.sandbox.probe().limits.processes == Enforced::Not {
+        if rig.sandbox.features().limits.processes == Enforced::Not {
             bbb_testing::skip("cannot limit processes");
             continue;
         }
@@ -87,7 +87,7 @@ async fn a_memory_hog_is_stopped() {
         request.limits.memory_bytes = Some(50_000_000);
         let finished = rig.run(&staged, request).await;
         assert_ne!(finished.code(), 0);
-        if rig.sandbox.probe().limits.memory == Enforced::Action {
+        if rig.sandbox.features().limits.memory == Enforced::Action {
             assert!(finished.exit.out_of_memory, "{:?}", finished.exit);
             let peak = finished.exit.usage.peak_memory_bytes.unwrap();
             assert!((40_000_000..60_000_000).contains(&peak), "{peak}");

@@ -50,7 +50,7 @@ async fn sys_shows_the_topology_read_only_and_nothing_else() {
 async fn enforced_limits_are_visible_as_in_a_container() {
     bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
-    let enforced = rig.sandbox.probe().limits;
+    let enforced = rig.sandbox.features().limits;
     let script = "cd /sys/fs/cgroup; cat memory.max cpu.max memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us
         grep -cv ':/$' /proc/self/cgroup; grep ' cgroup' /proc/mounts | grep -v ' ro,'";
     // The second action gets the group of the first.

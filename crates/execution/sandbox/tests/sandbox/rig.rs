@@ -52,7 +52,7 @@ impl Staged {
     }
 
     pub(crate) fn program(&self, sandbox: &dyn Sandbox, arguments: &[&str]) -> Request {
-        let root = match sandbox.probe().staging {
+        let root = match sandbox.features().staging {
             Staging::Overlay => ExecRoot::Overlay {
                 lowers: vec![self.lower()],
                 upper: self.upper(),
@@ -97,7 +97,7 @@ impl Rig {
         let sandbox = bbb_sandbox::start(config).await.unwrap();
         // Set where cgroups are known to work, so that no test of them is skipped.
         if std::env::var_os("BBB_ALL_LIMITS").is_some() {
-            let enforced = sandbox.probe().limits;
+            let enforced = sandbox.features().limits;
             assert_eq!(
                 [enforced.memory, enforced.processes, enforced.cpu],
                 [Enforced::Action; 3],

@@ -85,8 +85,8 @@ async fn masked_proc_in_a_container_is_reported() {
         return run_as_root_of_a_container(&format!("{cover} && exec $0 $1"), name);
     }
     let rig = Rig::new(Mode::Auto).await;
-    let probe = rig.sandbox.probe();
-    assert_eq!(probe.mode, Mode::None);
+    let features = rig.sandbox.features();
+    assert_eq!(features.mode, Mode::None);
     let error = rig.sandbox.namespace_error().unwrap().to_string();
     assert!(error.contains("/proc: parts of"), "{error}");
     assert_eq!(rig.script("echo fine").await.stdout, "fine\n");

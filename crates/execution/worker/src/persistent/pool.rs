@@ -171,7 +171,7 @@ impl ProcessPool {
         match warm {
             Some(warm) if warm.is_reused => counts.later_requests += 1,
             Some(_) => counts.first_requests += 1,
-            None => counts.plain_runs += 1,
+            None => counts.one_shot_executions += 1,
         }
     }
 

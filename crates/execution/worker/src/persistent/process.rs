@@ -98,13 +98,13 @@ struct Guard {
 impl WorkerProcess {
     /// Starts the tool of `action` in a new exec root with the action's inputs.
     pub(super) async fn start(
-        plain: &SandboxRunner,
+        sandbox_runner: &SandboxRunner,
         cleaner: &Cleaner,
         action @ PersistentAction { prepared, key, .. }: &PersistentAction<'_>,
         protocol: Protocol,
     ) -> Result<Self, Declined> {
         let process_folder = make_folder(cleaner, prepared.image.is_some()).await?;
-        let monitored = plain
+        let monitored = sandbox_runner
             .disk_monitor
             .begin(process_folder.path(), Arc::clone(process_folder.space_claim()));
         let root = Arc::new(Mutex::new(PersistentRoot::new(Arc::clone(&process_folder))));
@@ -139,7 +139,7 @@ impl WorkerProcess {
                 log,
             )
         };
-        let spawned = plain.sandbox.spawn(request).await;
+        let spawned = sandbox_runner.sandbox.spawn(request).await;
         Ok(Self {
             spawned: spawned?,
             protocol,

@@ -15,5 +15,5 @@ pub struct PersistentStats {
     /// Actions that a process answered after earlier ones.
     pub later_requests: u64,
     /// Actions that ran as plain commands instead.
-    pub plain_runs: u64,
+    pub one_shot_executions: u64,
 }

@@ -112,7 +112,7 @@ async fn counts_processes_and_how_actions_ran() {
     let with_network = Job::who("").with(|job| job.platform = platform("network", "on"));
     assert_eq!(with_network.output(&rig).await, "plain");
     let stats = rig.local.persistent_workers().stats();
-    assert_eq!((stats.first_requests, stats.later_requests, stats.plain_runs), (1, 2, 1));
+    assert_eq!((stats.first_requests, stats.later_requests, stats.one_shot_executions), (1, 2, 1));
     assert_eq!((stats.busy, stats.idle), (0, 1));
     assert!(stats.idle_bytes > 1 << 20, "{stats:?}");
 }

@@ -89,7 +89,7 @@ impl Cluster {
 
     pub(super) async fn sentences(&self, id: &str) -> Vec<String> {
         let misses = self.node().await.of_build(id, MAX_WAIT).await.unwrap();
-        misses.findings(ComparedWith::Build).iter().map(ToString::to_string).collect()
+        misses.sentences(ComparedWith::EarlierVersions).iter().map(ToString::to_string).collect()
     }
 
     pub(super) async fn first_run(&self, id: &str) -> ActionRow {

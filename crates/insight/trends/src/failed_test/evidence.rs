@@ -1,5 +1,5 @@
 //! Reads the history of a failed test from the row index: its results in earlier builds of the same
-//! repository, and how often it flaked. `failed_test` draws its findings from them.
+//! repository, and how often it flaked. `failed_test` draws its clues from them.
 
 use std::collections::{BTreeMap, HashMap};
 

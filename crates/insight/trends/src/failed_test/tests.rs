@@ -1,4 +1,4 @@
-//! Tests the findings about failed tests against simulated teams, in which the true cause of each
+//! Tests the clues about failed tests against simulated teams, in which the true cause of each
 //! failure is known.
 
 use std::collections::BTreeMap;
@@ -205,28 +205,28 @@ impl SimulatedTeam {
         self.main[commit[1..].parse::<usize>().unwrap()][test]
     }
 
-    /// Whether a finding says something that is not so.
-    fn refutes(&self, finding: &TestFinding, test: usize, cause: Cause) -> bool {
+    /// Whether a clue says something that is not so.
+    fn refutes(&self, clue: &FailureClue, test: usize, cause: Cause) -> bool {
         let is_baseline = |it: &TestVerdict| it.build.is_default_ci() && it.build.repo == REPO;
         let is_broken = |it: &TestVerdict| self.is_broken(&it.build.commit, test);
-        match finding {
-            TestFinding::PassedOnSameInputs(_) => cause != Cause::Flake,
-            TestFinding::Flaky(_) => self.flakiness[test] == 0.0,
-            TestFinding::Failing { latest, since: Some(since), .. } => {
+        match clue {
+            FailureClue::PassedOnSameInputs(_) => cause != Cause::Flake,
+            FailureClue::Flaky(_) => self.flakiness[test] == 0.0,
+            FailureClue::Failing { latest, since: Some(since), .. } => {
                 !is_baseline(latest) || !is_broken(latest) || !self.is_broken(since, test)
             }
             // Without a commit the page only counts the failed builds.
-            TestFinding::Failing { latest, .. } => !is_baseline(latest) || latest.passed,
-            TestFinding::FailingInSomeConfigs(_) => true,
-            TestFinding::Fixed { failed, passed } => !is_broken(failed) || is_broken(passed),
-            TestFinding::Passed(pass) => !is_baseline(pass) || is_broken(pass),
-            TestFinding::PassedHere(pass) => !pass.passed || pass.build.repo != REPO,
-            TestFinding::Persistent(_) | TestFinding::NoBaseline => false,
+            FailureClue::Failing { latest, .. } => !is_baseline(latest) || latest.passed,
+            FailureClue::FailingInSomeConfigs(_) => true,
+            FailureClue::Fixed { failed, passed } => !is_broken(failed) || is_broken(passed),
+            FailureClue::Passed(pass) => !is_baseline(pass) || is_broken(pass),
+            FailureClue::PassedHere(pass) => !pass.passed || pass.build.repo != REPO,
+            FailureClue::Persistent(_) | FailureClue::NoBaseline => false,
         }
     }
 
-    /// The findings for each failure, from the results that were recorded when its build ended.
-    async fn findings(&self) -> Vec<Vec<TestFinding>> {
+    /// The clues for each failure, from the results that were recorded when its build ended.
+    async fn clues(&self) -> Vec<Vec<FailureClue>> {
         let folder = tempfile::tempdir().unwrap();
         let tasks = TaskGroup::new("test");
         let rows = self.rows.iter().cloned().chain(self.results.iter().cloned().map(AnyRow::from));
@@ -237,7 +237,7 @@ impl SimulatedTeam {
             let of_failure = |(test, .., ended): &(FailedTest, usize, Cause, Timestamp)| {
                 let rows =
                     results.iter().filter(|row| row.target == test.label && row.ts <= *ended);
-                findings(db, test, &rows.rev().take(100).cloned().collect::<Vec<_>>())
+                clues(db, test, &rows.rev().take(100).cloned().collect::<Vec<_>>())
             };
             failures.iter().map(of_failure).collect()
         });
@@ -245,17 +245,17 @@ impl SimulatedTeam {
     }
 }
 
-/// The causes that a reader suspects after the first finding.
-fn suggested(findings: &[TestFinding], test: &FailedTest) -> &'static [Cause] {
+/// The causes that a reader suspects after the first clue.
+fn suggested(clues: &[FailureClue], test: &FailedTest) -> &'static [Cause] {
     // For CI on `main`, the change under test is the base.
     let change: &[_] =
         if test.build.is_default_ci() { &[Cause::Base] } else { &[Cause::OwnChange] };
-    match findings[0] {
-        TestFinding::PassedOnSameInputs(_) | TestFinding::Flaky(_) => &[Cause::Flake],
-        TestFinding::Failing { .. } | TestFinding::FailingInSomeConfigs(_) => &[Cause::Base],
-        TestFinding::Fixed { .. } | TestFinding::Persistent(_) => &[Cause::Base, Cause::OwnChange],
-        TestFinding::Passed(_) | TestFinding::PassedHere(_) => change,
-        TestFinding::NoBaseline => &[],
+    match clues[0] {
+        FailureClue::PassedOnSameInputs(_) | FailureClue::Flaky(_) => &[Cause::Flake],
+        FailureClue::Failing { .. } | FailureClue::FailingInSomeConfigs(_) => &[Cause::Base],
+        FailureClue::Fixed { .. } | FailureClue::Persistent(_) => &[Cause::Base, Cause::OwnChange],
+        FailureClue::Passed(_) | FailureClue::PassedHere(_) => change,
+        FailureClue::NoBaseline => &[],
     }
 }
 
@@ -269,11 +269,10 @@ async fn search_for_false_findings() {
     for team_number in 0..teams {
         let mut team = SimulatedTeam::new(seed.wrapping_mul(1000).wrapping_add(team_number));
         team.simulate(300);
-        for (findings, (failed, test, cause, _)) in team.findings().await.iter().zip(&team.failures)
-        {
+        for (clues, (failed, test, cause, _)) in team.clues().await.iter().zip(&team.failures) {
             total += 1;
-            refuted.extend(findings.iter().filter(|it| team.refutes(it, *test, *cause)).cloned());
-            let suggested = suggested(findings, failed);
+            refuted.extend(clues.iter().filter(|it| team.refutes(it, *test, *cause)).cloned());
+            let suggested = suggested(clues, failed);
             if suggested.contains(cause) {
                 hits += 1;
             } else {
@@ -287,15 +286,15 @@ async fn search_for_false_findings() {
     assert!(hits * 100 >= total * 85);
 }
 
-/// The findings for a failure of test 1 on a branch, after `prepare` has run other builds.
-async fn findings_after(prepare: impl FnOnce(&mut SimulatedTeam)) -> Vec<TestFinding> {
+/// The clues for a failure of test 1 on a branch, after `prepare` has run other builds.
+async fn clues_after(prepare: impl FnOnce(&mut SimulatedTeam)) -> Vec<FailureClue> {
     let mut team = SimulatedTeam { attempts: 1, flakiness: [0.0; TESTS], ..SimulatedTeam::new(0) };
     // Commit 0 breaks no test, commits 1 and 2 break test 1, and commit 3 breaks only test 2.
     team.main.extend([1, 1, 2].map(|broken| std::array::from_fn(|test| test == broken)));
     prepare(&mut team);
     team.now_us += 60 * MINUTE_US;
     team.build(Checkout { breaks: Some(1), ..team.checkout("topic", "user", 0) });
-    team.findings().await.pop().unwrap()
+    team.clues().await.pop().unwrap()
 }
 
 fn build_main(team: &mut SimulatedTeam, commits: &[usize]) {
@@ -304,48 +303,48 @@ fn build_main(team: &mut SimulatedTeam, commits: &[usize]) {
 
 #[tokio::test]
 async fn names_the_first_failing_commit_despite_a_rerun_of_an_older_one() {
-    let findings = findings_after(|team| build_main(team, &[0, 1, 2, 0])).await;
+    let clues = clues_after(|team| build_main(team, &[0, 1, 2, 0])).await;
     assert!(
-        matches!(&findings[..], [TestFinding::Failing { since: Some(since), .. }] if since == "c1")
+        matches!(&clues[..], [FailureClue::Failing { since: Some(since), .. }] if since == "c1")
     );
 }
 
 #[tokio::test]
 async fn names_no_commit_without_an_earlier_pass() {
-    let findings = findings_after(|team| build_main(team, &[1, 2])).await;
-    assert!(matches!(findings[..], [TestFinding::Failing { since: None, .. }]));
-    assert!(needs_older_rows(&findings));
+    let clues = clues_after(|team| build_main(team, &[1, 2])).await;
+    assert!(matches!(clues[..], [FailureClue::Failing { since: None, .. }]));
+    assert!(needs_older_rows(&clues));
 }
 
 #[tokio::test]
 async fn local_changes_on_main_are_no_baseline() {
-    let findings = findings_after(|team| team.build(team.checkout("main", "other", 1))).await;
-    assert_eq!(findings, [TestFinding::NoBaseline]);
+    let clues = clues_after(|team| team.build(team.checkout("main", "other", 1))).await;
+    assert_eq!(clues, [FailureClue::NoBaseline]);
 }
 
 #[tokio::test]
 async fn mentions_a_fix_only_while_it_is_recent() {
-    let recent = findings_after(|team| build_main(team, &[2, 3])).await;
+    let recent = clues_after(|team| build_main(team, &[2, 3])).await;
     assert!(
-        matches!(&recent[..], [TestFinding::Fixed { passed, .. }] if passed.build.commit == "c3")
+        matches!(&recent[..], [FailureClue::Fixed { passed, .. }] if passed.build.commit == "c3")
     );
-    let old = findings_after(|team| {
+    let old = clues_after(|team| {
         build_main(team, &[2, 3]);
         team.now_us += RECENT_FIX_US;
     });
-    assert!(matches!(old.await[..], [TestFinding::Passed(_)]));
+    assert!(matches!(old.await[..], [FailureClue::Passed(_)]));
 }
 
 #[tokio::test]
 async fn prefers_the_same_configuration_and_says_when_others_disagree() {
     for (passing, is_same) in [("local", true), ("release", false)] {
-        let findings = findings_after(|team| {
+        let clues = clues_after(|team| {
             team.build(Checkout { config: passing, ..team.checkout("main", "ci", 0) });
             team.build(Checkout { breaks: Some(1), ..team.checkout("main", "ci", 0) });
         });
-        match &findings.await[..] {
-            [TestFinding::Passed(_)] => assert!(is_same),
-            [TestFinding::FailingInSomeConfigs(_)] => assert!(!is_same),
+        match &clues.await[..] {
+            [FailureClue::Passed(_)] => assert!(is_same),
+            [FailureClue::FailingInSomeConfigs(_)] => assert!(!is_same),
             other => panic!("{other:?}"),
         }
     }

@@ -140,8 +140,8 @@ impl Remote {
         let mut settings = vec![(format!("protocol.{scheme}.allow"), "always".to_owned())];
         let proxy = match &route {
             Route::Direct(addresses) => {
-                if let Some(pinned) = self.pinned(addresses)? {
-                    settings.push(("http.curloptResolve".to_owned(), pinned));
+                if let Some(resolve_option) = self.resolve_option(addresses)? {
+                    settings.push(("http.curloptResolve".to_owned(), resolve_option));
                 }
                 String::new()
             }
@@ -163,7 +163,7 @@ impl Remote {
 
     /// The checked addresses in `CURLOPT_RESOLVE` syntax. The wildcard host prevents a second DNS
     /// lookup however the name is spelled. `None` if the URL has an IP address.
-    fn pinned(&self, addresses: &[SocketAddr]) -> Result<Option<String>, UriFetchError> {
+    fn resolve_option(&self, addresses: &[SocketAddr]) -> Result<Option<String>, UriFetchError> {
         let Some(Host::Domain(host)) = self.url.host() else { return Ok(None) };
         if addresses.is_empty() {
             return Err(UriFetchError::new(FetchStatus::Aborted, format!("{host} has no address")));

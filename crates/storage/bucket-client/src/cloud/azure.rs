@@ -150,7 +150,7 @@ pub(super) fn connect(
     let http = connector.connect(&options).map_err(|error| with_causes(&error))?;
     let url = format!("{account_url}/{container}").parse();
     let url = url.map_err(|error| format!("the endpoint is not a URL: {error}"))?;
-    Ok(ObjectClients::plain(Arc::new(Container { store, http, account, url })))
+    Ok(ObjectClients::basic(Arc::new(Container { store, http, account, url })))
 }
 
 /// The name of the storage account, and its URL without a slash at the end.

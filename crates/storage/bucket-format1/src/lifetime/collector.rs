@@ -143,7 +143,7 @@ impl Collector {
     /// Collects one group of shards if it is due and this node holds the lease. Returns how long to
     /// wait before the next call.
     async fn run_once(&mut self) -> Result<Duration, Failure> {
-        let policy = self.context.registry.refresh().await?;
+        let policy = self.context.expiry_policies.refresh().await?;
         if !policy.may_collect() || self.context.format.known() != Format::One {
             self.lease.release().await;
             return Ok(RETRY_INTERVAL);
@@ -275,8 +275,13 @@ impl Collector {
     /// Deletes leftover objects below `meta` and logs the collector's counters.
     async fn end_round(&self) {
         let context = &self.context;
-        delete_leftovers(&context.store, &context.keys, &context.clock, context.registry.policy())
-            .await;
+        delete_leftovers(
+            &context.store,
+            &context.keys,
+            &context.clock,
+            context.expiry_policies.in_force(),
+        )
+        .await;
         add(&context.store.counters.rounds, 1);
         let BucketStats { listed, expired, spared, left, .. } = context.store.counters.stats();
         tracing::info!(
@@ -299,13 +304,13 @@ async fn delete_page(
     if keys.is_empty() {
         return Ok(());
     }
-    let Context { store, clock, registry, deletions, format, .. } = &*context;
+    let Context { store, clock, expiry_policies, deletions, format, .. } = &*context;
     let list = deletions.list_key(IN_FLIGHT, window, &Uuid::new_v4().simple().to_string());
     let may_delete = async {
         deletions.publish(&list, &keys).await?;
         // A starting node registers its `--expire_after`, which may be longer, and then reads the
         // lists. So it sees this list, or this check sees the node.
-        let policy = registry.refresh().await?;
+        let policy = expiry_policies.refresh().await?;
         // The same holds for an upgrade, which must not import an object that is about to be
         // deleted.
         format.read().await?;

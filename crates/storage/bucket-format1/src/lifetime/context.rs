@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bbb_bucket_client::{retry::Failure, store::BucketClient};
 use bbb_bucket_layout::{
     clock::ServerClock,
+    expiry_policies::ExpiryPolicies,
     format::FormatWatch,
     keys::{ObjectKeys, ObjectKind},
     policy::Stage,
-    registry::ExpiryRegistry,
 };
 use object_store::ObjectMeta;
 
@@ -21,7 +21,7 @@ pub(super) struct Context {
     pub(super) store: Arc<BucketClient>,
     pub(super) keys: ObjectKeys,
     pub(super) clock: Arc<ServerClock>,
-    pub(super) registry: Arc<ExpiryRegistry>,
+    pub(super) expiry_policies: Arc<ExpiryPolicies>,
     pub(super) deletions: Deletions,
     pub(super) format: Arc<FormatWatch>,
 }
@@ -30,7 +30,7 @@ impl Context {
     pub(super) fn new(
         store: &Arc<BucketClient>,
         keys: &ObjectKeys,
-        registry: &Arc<ExpiryRegistry>,
+        expiry_policies: &Arc<ExpiryPolicies>,
         format: &Arc<FormatWatch>,
     ) -> Self {
         let clock = Arc::new(ServerClock::new(Arc::clone(store), keys));
@@ -38,7 +38,7 @@ impl Context {
             store: Arc::clone(store),
             keys: keys.clone(),
             deletions: Deletions::new(store, keys, &clock),
-            registry: Arc::clone(registry),
+            expiry_policies: Arc::clone(expiry_policies),
             format: Arc::clone(format),
             clock,
         }
@@ -47,7 +47,7 @@ impl Context {
     /// An object's stage of expiry (fresh, aging, dead or deletable), by the last clock reading and
     /// the last known policy.
     pub(super) fn stage(&self, kind: ObjectKind, meta: &ObjectMeta) -> Stage {
-        self.registry.policy().stage(kind, self.clock.age(meta.last_modified.into()))
+        self.expiry_policies.in_force().stage(kind, self.clock.age(meta.last_modified.into()))
     }
 
     /// An object's stage, certain enough to tell a client. Costs no request for an object that is
@@ -61,7 +61,7 @@ impl Context {
         if self.stage(kind, meta) >= Stage::Dead {
             // A node with a longer `--expire_after` may have started and reported the object as
             // present.
-            self.registry.refresh().await?;
+            self.expiry_policies.refresh().await?;
         }
         Ok(self.stage(kind, meta))
     }

@@ -20,10 +20,10 @@ use bbb_bucket_client::{
     store::{BucketClient, ObjectClients},
 };
 use bbb_bucket_layout::{
+    expiry_policies::ExpiryPolicies,
     format::{Format, FormatWatch},
     keys::{ANNOUNCED, ObjectKeys, ObjectKind},
     policy::ExpiryPolicy,
-    registry::ExpiryRegistry,
 };
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
@@ -59,7 +59,7 @@ fn simulated(quirks: Quirks) -> Arc<TestBucket> {
 }
 
 fn objects(server: &Arc<TestBucket>) -> ObjectClients {
-    ObjectClients::plain(Arc::clone(server) as Arc<dyn ObjectStore>)
+    ObjectClients::basic(Arc::clone(server) as Arc<dyn ObjectStore>)
 }
 
 fn bucket(objects: ObjectClients) -> Arc<BucketClient> {
@@ -82,10 +82,17 @@ async fn start(
     let policy = ExpiryPolicy::new(expire_after).unwrap();
     let honours_conditions = !server.quirks().ignores_conditions;
     let store = bucket(objects(server));
-    let registry = Arc::new(ExpiryRegistry::new(&store, &keys(), policy));
+    let expiry_policies = Arc::new(ExpiryPolicies::new(&store, &keys(), policy));
     let format = FormatWatch::new(&store, None, Format::One);
-    let life =
-        Lifetime::start(&store, &keys(), &registry, &budget(), &format, honours_conditions, tasks);
+    let life = Lifetime::start(
+        &store,
+        &keys(),
+        &expiry_policies,
+        &budget(),
+        &format,
+        honours_conditions,
+        tasks,
+    );
     life.ready().await.unwrap();
     life
 }

@@ -123,7 +123,7 @@ async fn an_unsorted_listing_of_several_pages_is_whole() {
     // A folder that passes for a server.
     let files = object_store::local::LocalFileSystem::new_with_prefix(dir.path()).unwrap();
     let store =
-        Arc::new(BucketClient::new(ObjectClients::plain(Arc::new(files)), Duration::from_secs(60)));
+        Arc::new(BucketClient::new(ObjectClients::basic(Arc::new(files)), Duration::from_secs(60)));
     let listed: Vec<_> =
         futures::TryStreamExt::try_collect(store.list(Path::default())).await.unwrap();
     assert_eq!(listed.len(), 2500);

@@ -23,7 +23,7 @@ fn simulated() -> Arc<TestBucket> {
 }
 
 fn objects(server: &Arc<TestBucket>) -> ObjectClients {
-    ObjectClients::plain(Arc::clone(server) as _)
+    ObjectClients::basic(Arc::clone(server) as _)
 }
 
 /// A tier, the faulty store below it, and the memory below that.

@@ -20,7 +20,10 @@ async fn a_restart_needs_no_registry_for_a_fresh_tag_or_any_digest() {
     let requests = server.requests().len();
     assert_eq!(fetch(&rig.start(Settings::default()), &tag).await.unwrap(), image);
     let ancient = Settings { tag_stale_for: Duration::ZERO, ..forgetful() };
-    assert_eq!(fetch(&rig.start(ancient), &pull(image.pinned.clone())).await.unwrap(), image);
+    assert_eq!(
+        fetch(&rig.start(ancient), &pull(image.digest_reference.clone())).await.unwrap(),
+        image
+    );
     assert_eq!(server.requests().len(), requests);
 }
 

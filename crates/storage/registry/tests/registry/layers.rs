@@ -28,12 +28,13 @@ async fn layers_arrive_concurrently_and_progress_counts_from_the_lowest() {
     let image = source.resolve(&pull).await.unwrap();
     let progress = watch::Sender::default();
     let observer = async {
-        until(|| *progress.borrow() == PullProgress { layers: 1, bytes: 7 + 500 + 30 }).await;
+        until(|| *progress.borrow() == PullProgress { stored_layers: 1, bytes: 7 + 500 + 30 })
+            .await;
         open.send_replace(true);
     };
     let (fetched, ()) = tokio::join!(source.fetch_layers(&pull, &image, &progress), observer);
     fetched.unwrap();
-    assert_eq!(*progress.borrow(), PullProgress { layers: 3, bytes: 1037 });
+    assert_eq!(*progress.borrow(), PullProgress { stored_layers: 3, bytes: 1037 });
     assert_eq!(server.count(&name(digest(b"present"))), 1);
 }
 

@@ -130,7 +130,7 @@ async fn the_operators_login_may_rotate() {
     let source =
         rig.start(Settings { config: write_config(&rig, &server, "first"), ..forgetful() });
     let tag = pull(server.reference(":1"));
-    let pinned = pull(source.resolve(&tag).await.unwrap().pinned.clone());
+    let pinned = pull(source.resolve(&tag).await.unwrap().digest_reference.clone());
     require(&server, "second");
     assert_refused(source.resolve(&tag).await, "the login from --registry_config is refused");
     write_config(&rig, &server, "second");

@@ -25,7 +25,8 @@ async fn the_policy_also_applies_to_recorded_images() {
     );
     assert_eq!(server.count("/blobs/"), 1, "only the configuration");
 
-    let pinned = pull(fetch(&rig.start(Settings::default()), &tag).await.unwrap().pinned.clone());
+    let pinned =
+        pull(fetch(&rig.start(Settings::default()), &tag).await.unwrap().digest_reference.clone());
     assert_refused(small().resolve(&pinned).await, "limit of 100");
     let digests = rig.start(Settings { require_digests: true, ..Settings::default() });
     assert_refused(digests.resolve(&tag).await, "(--require_image_digests): use docker://");
@@ -101,7 +102,7 @@ async fn a_mirror_serves_with_its_own_login_and_no_further_flag() {
     let source = rig.start_allowing(&[], Settings { mirrors, config, ..Settings::default() });
     let pull = with_password(&pull("docker://registry.test/team/tools:1".into()), "of-client");
     let image = fetch(&source, &pull).await.unwrap();
-    assert!(image.pinned.starts_with("docker://registry.test/team/tools@"), "{image:?}");
+    assert!(image.digest_reference.starts_with("docker://registry.test/team/tools@"), "{image:?}");
     for request in mirror.requests() {
         assert!(request.line.starts_with("GET /v2/cache/team/tools/"), "{request:?}");
         assert_ne!(request.header("authorization"), Some(&*basic("of-client")));

@@ -31,7 +31,7 @@ async fn concurrent_pulls_get_each_part_once() {
     let images = try_join_all((0..30).map(|_| fetch(&source, &pull))).await.unwrap();
     let expected = Image {
         manifest,
-        pinned: server.reference(&format!("@{}", name(manifest))),
+        digest_reference: server.reference(&format!("@{}", name(manifest))),
         layers: vec![digest(b"lower"), digest(b"upper"), digest(b"lower")],
         environment: vec![("PATH".into(), "/opt".into())],
         entrypoint: Some(Vec::new()),
@@ -64,7 +64,7 @@ async fn an_index_gives_each_architecture_its_image() {
         let image = source.resolve(&on(architecture)).await.unwrap();
         assert_eq!(image.layers, [digest(layer)]);
         assert_eq!(image.manifest, digest(manifest.to_string().as_bytes()));
-        assert!(image.pinned.ends_with(&name(outer)));
+        assert!(image.digest_reference.ends_with(&name(outer)));
     }
     let expected = "is for linux/amd64, linux/arm64, but the worker needs linux/riscv64";
     assert_refused(source.resolve(&on("riscv64")).await, expected);

@@ -138,7 +138,7 @@ pub(crate) async fn fetch(
     source.fetch_layers(pull, &image, &progress).await?;
     assert_eq!(
         *progress.borrow(),
-        PullProgress { layers: image.layers.len(), bytes: image.packed_bytes() }
+        PullProgress { stored_layers: image.layers.len(), bytes: image.packed_bytes() }
     );
     Ok(image)
 }

@@ -1,5 +1,5 @@
-//! The lint for policy rules that are too permissive: they let strangers or unreviewed code write
-//! shared results, execute or administer.
+//! The lint for policy rules that are too permissive: they let people outside the organization or
+//! unreviewed code write shared results, execute or administer.
 
 use super::mistake::Mistake;
 use crate::{
@@ -11,8 +11,8 @@ use crate::{
 const OTHER_PUBLIC_ISSUERS: [&str; 2] =
     ["https://agent.buildkite.com", "https://accounts.google.com"];
 
-/// The claims of those issuers that name an owner or a person. A stranger can choose the values of
-/// the others.
+/// The claims of those issuers that name an owner or a person. Anyone with an account at the issuer
+/// can choose the values of the other claims.
 const OWNER_CLAIMS: [&str; 24] = [
     "sub",
     "actor",
@@ -121,8 +121,8 @@ fn is_public_forge(issuer: &IssuerSettings) -> bool {
     [Preset::Github, Preset::Gitlab].iter().any(|preset| preset.url() == issuer.url)
 }
 
-/// Whether the owner's name is complete. A stranger can register one that matches `acme*`, but none
-/// for `acme/*`.
+/// Whether the owner's name is complete. Anyone can register a new owner that matches `acme*`, but
+/// none that matches `acme/*`.
 fn names_an_owner(pattern: &Pattern) -> bool {
     let Some((start, end)) = pattern.text().split_once('*') else { return true };
     let owner = SUBJECT_PREFIXES.iter().find_map(|it| start.strip_prefix(it)).unwrap_or(start);

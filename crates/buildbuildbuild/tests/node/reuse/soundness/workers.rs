@@ -11,7 +11,7 @@ use std::{
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
-use bbb_input_layer::{LayerCounts, LayerSettings, LayerStager};
+use bbb_input_layer::{InputLayerCounts, LayerSettings, LayerStager};
 use bbb_lifecycle::TaskGroup;
 use bbb_reads::{CommandKey, ReadSet, ReadSetHistory, RecordedExecution};
 use bbb_reapi::{
@@ -36,7 +36,7 @@ pub(super) struct Workers {
     stores: Stores,
     /// The plain, the recording and the lazy one.
     executors: [Box<dyn Executor>; 3],
-    counts: Arc<LayerCounts>,
+    counts: Arc<InputLayerCounts>,
     ballast: reapi::Digest,
     operations: AtomicU64,
     _tasks: TaskGroup,
@@ -107,7 +107,7 @@ impl Workers {
         let action = self.action(case).await;
         let command = CommandKey::of(&InstanceName::default(), FUNCTION, &action);
         let executor = &*self.executors[1 + usize::from(is_lazy)];
-        let count = if is_lazy { &self.counts.lazy } else { &self.counts.whole };
+        let count = if is_lazy { &self.counts.lazy } else { &self.counts.eager };
         let before = count.load(Ordering::Relaxed);
         let result = self.run(executor, action.clone()).await;
         assert_eq!(result.1.as_ref()?.exit_code, 0, "{case:#?}");

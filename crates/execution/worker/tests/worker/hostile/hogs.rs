@@ -28,7 +28,7 @@ async fn an_action_gets_the_memory_that_it_asks_for_and_no_more() {
     bbb_testing::needs!(Sandbox);
     for mode in [Mode::Namespaces, Mode::None] {
         let rig = Rig::new(mode).await;
-        if rig.sandbox().probe().limits.memory != Enforced::Action {
+        if rig.sandbox().features().limits.memory != Enforced::Action {
             bbb_testing::skip("cannot limit an action's memory");
             continue;
         }
@@ -51,7 +51,7 @@ async fn an_action_gets_the_memory_that_it_asks_for_and_no_more() {
 async fn an_action_gets_the_processors_that_it_asks_for_and_no_more() {
     bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
-    if rig.sandbox().probe().limits.cpu != Enforced::Action {
+    if rig.sandbox().features().limits.cpu != Enforced::Action {
         return bbb_testing::skip("cannot limit an action's CPU time");
     }
     // At 0.2 CPUs, 300 ms of CPU time take at least 1.5 s, minus one cgroup period.

@@ -175,7 +175,7 @@ impl Node {
         let is_known = || {
             let seen = self.seen.lock().unwrap().get(key).copied();
             seen.is_some_and(|seen| {
-                seen.elapsed() < self.life.context.registry.policy().existence_ttl()
+                seen.elapsed() < self.life.context.expiry_policies.in_force().existence_ttl()
             })
         };
         if is_known() {
@@ -208,7 +208,7 @@ impl Node {
     async fn does(&self, does: Does, number: u64) {
         let blob = key(ObjectKind::Blob, number);
         let result = key(ObjectKind::Result, number);
-        let promise = self.life.context.registry.policy().guaranteed_lifetime();
+        let promise = self.life.context.expiry_policies.in_force().guaranteed_lifetime();
         match does {
             Does::Build if self.has(ObjectKind::Blob, &blob).await => {}
             Does::Build | Does::Upload => self.put(ObjectKind::Blob, &blob).await,
@@ -305,7 +305,7 @@ async fn run_steps(steps: Vec<Step>, expire_after: Duration, server: Arc<Server>
             }
             Pause::Rush { windows, late_ms } => {
                 let mut at = store.now()
-                    + nodes[0].life.context.registry.policy().deletable(ObjectKind::Blob);
+                    + nodes[0].life.context.expiry_policies.in_force().deletable(ObjectKind::Blob);
                 for _ in 0..=windows {
                     at = DeletionWindow::ending_after(at).latest_delete();
                 }

@@ -80,7 +80,7 @@ impl World {
         let link = self.link();
         let group = TaskGroup::new("node");
         let opened =
-            Bucket::open_over(ObjectClients::plain(Arc::clone(&link) as _), settings, &group).await;
+            Bucket::open_over(ObjectClients::basic(Arc::clone(&link) as _), settings, &group).await;
         if opened.is_err() {
             group.shut_down(Duration::ZERO).await;
         }
@@ -100,7 +100,7 @@ impl World {
     }
 
     pub(super) async fn try_maintenance(&self) -> Result<Maintenance, MaintenanceError> {
-        Maintenance::open_over(ObjectClients::plain(self.link()), settings()).await
+        Maintenance::open_over(ObjectClients::basic(self.link()), settings()).await
     }
 
     pub(super) async fn maintenance(&self) -> Maintenance {

@@ -87,10 +87,10 @@ impl AccessStore {
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
     ) -> Result<Self, Error> {
-        let registry = Self::new(store, disk, /* has_tokens */ true);
-        registry.list().await?;
-        registry.ensure_signing_key().await?;
-        Ok(registry)
+        let access_store = Self::new(store, disk, /* has_tokens */ true);
+        access_store.list().await?;
+        access_store.ensure_signing_key().await?;
+        Ok(access_store)
     }
 
     /// An empty copy. `disk` keeps copies of entries, if `store` is a bucket.
@@ -340,34 +340,37 @@ mod tests {
     #[tokio::test]
     async fn deleted_entries_are_reported_and_a_distrusted_writer_is_stored_again() {
         let store = Arc::new(InMemory::new());
-        let registry = AccessStore::open(store.clone(), None).await.unwrap();
+        let access_store = AccessStore::open(store.clone(), None).await.unwrap();
         let writer = DistrustedWriter { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
-        registry.put_distrusted(writer.clone()).await.unwrap();
-        registry.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
+        access_store.put_distrusted(writer.clone()).await.unwrap();
+        access_store.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
         let all = store.list(None).map_ok(|meta| meta.location).boxed();
         store.delete_stream(all).try_collect::<Vec<_>>().await.unwrap();
-        registry.list_if_changed().await.unwrap();
+        access_store.list_if_changed().await.unwrap();
         let expected = [
             "the distrust of the node w was deleted, and stays in force",
             "a key for sessions and share links is gone",
             "the token ci is gone, and is refused",
         ];
-        assert_eq!(registry.take_losses(), expected);
-        assert_eq!((registry.snapshot().keys.len(), registry.snapshot().tokens.len()), (1, 0));
+        assert_eq!(access_store.take_losses(), expected);
+        assert_eq!(
+            (access_store.snapshot().keys.len(), access_store.snapshot().tokens.len()),
+            (1, 0)
+        );
         assert_eq!(AccessStore::open(store, None).await.unwrap().snapshot().distrusted, [writer]);
     }
 
     #[tokio::test]
     async fn a_disk_shows_what_was_deleted_while_no_node_ran() {
         let [store, emptied, disk] = [(); 3].map(|()| Arc::new(InMemory::new()));
-        let registry = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
+        let access_store = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
         let writer = DistrustedWriter { kind: WriterKind::Node, name: "w".into(), before_ns: 1 };
         let withdrawal = DistrustedWriter { before_ns: 0, ..writer.clone() };
         for entry in [&writer, &withdrawal, &writer] {
-            registry.put_distrusted(entry.clone()).await.unwrap();
+            access_store.put_distrusted(entry.clone()).await.unwrap();
         }
-        registry.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
-        registry.list_if_changed().await.unwrap();
+        access_store.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
+        access_store.list_if_changed().await.unwrap();
         let restarted = AccessStore::open(store, Some(disk.clone())).await.unwrap();
         assert_eq!((restarted.snapshot().tokens.len(), restarted.take_losses()), (1, vec![]));
         let without_bucket = AccessStore::open(Arc::new(disk.fork()), None).await.unwrap();

@@ -22,7 +22,7 @@ pub struct SandboxFeatures {
     /// overlays. The error says why there is no such uid.
     pub input_owner: Result<u32, String>,
     /// The host identity of actions.
-    pub actor: HostUser,
+    pub action_user: HostUser,
     /// How each limit of a request is enforced.
     pub limits: Enforcement,
     /// The cgroup version, if cgroups can be created.

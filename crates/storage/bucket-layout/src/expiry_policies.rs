@@ -31,9 +31,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2 * 60);
 /// The silence after which the nodes that use a value count as gone.
 const HEARTBEAT_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// One node's entry in the registry, and its view of the others.
+/// This node's registered `--expire_after`, and its view of the values of the other nodes.
 #[derive(Debug)]
-pub struct ExpiryRegistry {
+pub struct ExpiryPolicies {
     store: Arc<BucketClient>,
     folder: Path,
     own_key: Path,
@@ -51,7 +51,7 @@ struct Registered {
     silent_for: Duration,
 }
 
-impl ExpiryRegistry {
+impl ExpiryPolicies {
     /// Creates the handle with this node's own `policy`. Sends no request.
     pub fn new(store: &Arc<BucketClient>, keys: &ObjectKeys, policy: ExpiryPolicy) -> Self {
         let folder = keys.meta("expiry");
@@ -67,7 +67,7 @@ impl ExpiryRegistry {
     }
 
     /// The policy in force at the last [`Self::refresh`].
-    pub fn policy(&self) -> ExpiryPolicy {
+    pub fn in_force(&self) -> ExpiryPolicy {
         *self.policy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -96,7 +96,7 @@ impl ExpiryRegistry {
     pub async fn refresh(&self) -> Result<ExpiryPolicy, Failure> {
         let begun_before = self.last_begun.load(SeqCst);
         let _permit = self.listing.acquire().await;
-        let before = self.policy();
+        let before = self.in_force();
         if self.last_succeeded.load(SeqCst) > begun_before {
             return Ok(before);
         }
@@ -122,7 +122,7 @@ impl ExpiryRegistry {
 
     /// The value that was registered last, or zero if there is none. `bucket check` and
     /// `bucket upgrade` use it, because they have no value of their own.
-    pub async fn latest(&self) -> Result<Duration, Failure> {
+    pub async fn last_registered_expire_after(&self) -> Result<Duration, Failure> {
         let listed: Vec<_> = self.store.list(self.folder.clone()).try_collect().await?;
         let latest = listed.iter().max_by_key(|meta| meta.last_modified);
         Ok(latest.map_or(Duration::ZERO, |meta| value_of(&meta.location)))

@@ -1,6 +1,6 @@
 //! Answers "is it my change?" for a failed test, from its results in earlier builds.
-//! `bbb_trends::failed_test` computes the findings; this file reads the results for it, and puts
-//! each finding into a sentence.
+//! `bbb_trends::failed_test` computes the clues; this file reads the results for it, and puts
+//! each clue into a sentence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use bbb_build_events::{Test, TestStatus};
 use bbb_html::{Tone, Url, format};
 use bbb_rows::Timestamp;
 use bbb_trends::failed_test::{
-    self, FLAKY_DAYS, FailedTest, RecentFlakes, TestFinding, TestVerdict,
+    self, FLAKY_DAYS, FailedTest, FailureClue, RecentFlakes, TestVerdict,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -25,7 +25,7 @@ use crate::urls;
 const ROW_LIMITS: [usize; 2] = [60, 1000];
 /// The longest wait for the earlier results. A slow bucket must not hold back the failure itself.
 const MAX_WAIT: Duration = Duration::from_secs(2);
-/// Findings are reused for up to this long, because the page of a running build refreshes every
+/// Clues are reused for up to this long, because the page of a running build refreshes every
 /// second.
 const CACHE_SECONDS: u64 = 10;
 /// Test results recorded up to this long after this build's end are read too, because a build that
@@ -48,25 +48,25 @@ pub(super) async fn headlines(
     let deadline = Instant::now() + MAX_WAIT;
     let before = Timestamp(build.summary.end_ms().saturating_add(OVERLAP_MS).saturating_mul(1000));
     let compute = async {
-        let mut findings = Vec::new();
+        let mut clues = Vec::new();
         for limit in ROW_LIMITS {
             let read = timeout_at(deadline, read(&request.site, &failed, before, limit)).await;
             let Ok(Ok((found, has_older))) = read else { break };
-            findings = found;
-            if !has_older || !failed_test::needs_older_rows(&findings) {
+            clues = found;
+            if !has_older || !failed_test::needs_older_rows(&clues) {
                 break;
             }
         }
-        Ok(findings)
+        Ok(clues)
     };
-    let findings = request.site.build_memos.test_findings.get(&key, version, compute).await;
-    let findings = findings.unwrap_or_else(|_| Arc::default());
-    if findings.is_empty() {
+    let clues = request.site.build_memos.test_clues.get(&key, version, compute).await;
+    let clues = clues.unwrap_or_else(|_| Arc::default());
+    if clues.is_empty() {
         let text = Sentence::new("The earlier results of this test could not be read just now.");
         let url = Some(urls::target(&test.label));
         return vec![Headline { kind: "test_history_unavailable", tone: Tone::Neutral, text, url }];
     }
-    findings.iter().map(|finding| headline(finding, &failed)).collect()
+    clues.iter().map(|clue| headline(clue, &failed)).collect()
 }
 
 fn failed_test(build: &Invocation, test: &Test) -> FailedTest {
@@ -91,13 +91,13 @@ fn failed_test(build: &Invocation, test: &Test) -> FailedTest {
     }
 }
 
-/// The findings from the latest `limit` results, and whether there may be older ones.
+/// The clues from the latest `limit` results, and whether there may be older ones.
 async fn read(
     site: &Site,
     test: &FailedTest,
     before: Timestamp,
     limit: usize,
-) -> Result<(Vec<TestFinding>, bool)> {
+) -> Result<(Vec<FailureClue>, bool)> {
     let mut rows = site.index.test_history(&test.label, Some(before), limit).await?;
     let has_older = rows.len() == limit;
     if let Some(cut) = rows.last().filter(|_| has_older).map(|row| row.ts) {
@@ -106,83 +106,83 @@ async fn read(
         rows.retain(|row| row.ts != cut);
     }
     let test = test.clone();
-    Ok((site.index.read(move |db| failed_test::findings(db, &test, &rows)).await?, has_older))
+    Ok((site.index.read(move |db| failed_test::clues(db, &test, &rows)).await?, has_older))
 }
 
-fn headline(finding: &TestFinding, test: &FailedTest) -> Headline {
+fn headline(clue: &FailureClue, test: &FailedTest) -> Headline {
     let history = urls::target(&test.label);
     let result =
         |verdict: &TestVerdict| urls::test(&verdict.build.id, &test.label, &verdict.config);
-    let (kind, tone, url) = match finding {
-        TestFinding::PassedOnSameInputs(id) => {
+    let (kind, tone, url) = match clue {
+        FailureClue::PassedOnSameInputs(id) => {
             ("passed_on_same_inputs", Tone::Warn, urls::build(id))
         }
-        TestFinding::Flaky(_) => {
+        FailureClue::Flaky(_) => {
             ("flaky", Tone::Warn, Url::new("/tests/flaky").with("q", &test.label))
         }
-        TestFinding::Persistent(_) => ("fails_repeatedly", Tone::Bad, history),
-        TestFinding::Failing { latest, .. } => {
+        FailureClue::Persistent(_) => ("fails_repeatedly", Tone::Bad, history),
+        FailureClue::Failing { latest, .. } => {
             ("fails_on_default_branch", Tone::Warn, result(latest))
         }
-        TestFinding::FailingInSomeConfigs(it) => {
+        FailureClue::FailingInSomeConfigs(it) => {
             ("fails_in_some_configurations", Tone::Warn, result(it))
         }
-        TestFinding::Fixed { failed, .. } => {
+        FailureClue::Fixed { failed, .. } => {
             ("fixed_on_default_branch", Tone::Info, result(failed))
         }
-        TestFinding::Passed(pass) => ("passed_on_default_branch", Tone::Info, result(pass)),
-        TestFinding::PassedHere(pass) => {
+        FailureClue::Passed(pass) => ("passed_on_default_branch", Tone::Info, result(pass)),
+        FailureClue::PassedHere(pass) => {
             ("passed_on_this_branch", Tone::Info, urls::compare(&pass.build.id, &test.build.id))
         }
-        TestFinding::NoBaseline => ("no_baseline", Tone::Neutral, history),
+        FailureClue::NoBaseline => ("no_baseline", Tone::Neutral, history),
     };
-    Headline { kind, tone, text: sentence(finding, test), url: Some(url) }
+    Headline { kind, tone, text: sentence(clue, test), url: Some(url) }
 }
 
-fn sentence(finding: &TestFinding, test: &FailedTest) -> Sentence {
+fn sentence(clue: &FailureClue, test: &FailedTest) -> Sentence {
     let on = |words: &str, it: &TestVerdict| Sentence::new(words).name(&it.build.branch);
     let end = |start: Sentence, verdict: &TestVerdict| start.words(circumstances(verdict, test));
-    match finding {
-        TestFinding::PassedOnSameInputs(_) => {
+    match clue {
+        FailureClue::PassedOnSameInputs(_) => {
             Sentence::new("Flaky: another build passed this test on the same inputs.")
         }
-        TestFinding::Flaky(RecentFlakes { times, only_on_branch }) => {
+        FailureClue::Flaky(RecentFlakes { times, only_on_branch }) => {
             let times = if *times == 1 { "once".into() } else { format::plural(*times, "time") };
             let scope = if *only_on_branch { ", only on this branch" } else { "" };
             Sentence::new(format!(
                 "Flaky: {times} in the {FLAKY_DAYS} days before this build{scope}."
             ))
         }
-        TestFinding::Persistent(times) => Sentence::new(format!(
+        FailureClue::Persistent(times) => Sentence::new(format!(
             "Failed {times} times in a row, so this may be more than a flake."
         )),
-        TestFinding::Failing { latest, builds, since: Some(commit) } => {
+        FailureClue::Failing { latest, builds, since: Some(commit) } => {
             let start = on("Also fails on ", latest).words(" since ").name(format::short(commit));
             let count =
                 if *builds > 1 { format!(" in {builds} builds, last") } else { String::new() };
             end(start.words(format!(". It failed there{count}")), latest)
         }
-        TestFinding::Failing { latest, builds: 1, .. } => {
+        FailureClue::Failing { latest, builds: 1, .. } => {
             end(on("Also failed in the latest build of ", latest).words(","), latest)
         }
-        TestFinding::Failing { latest, builds, .. } => {
+        FailureClue::Failing { latest, builds, .. } => {
             let start = on(&format!("Also failed in the latest {builds} builds of "), latest);
             end(start.words(", last"), latest)
         }
-        TestFinding::FailingInSomeConfigs(failure) => on("On ", failure).words(
+        FailureClue::FailingInSomeConfigs(failure) => on("On ", failure).words(
             " it fails in some configurations and passes in others. This build has yet another.",
         ),
-        TestFinding::Fixed { passed, .. } => {
+        FailureClue::Fixed { passed, .. } => {
             let start = on("Was broken on ", passed).words(", and passes there since ");
             end(start.name(format::short(&passed.build.commit)).words(","), passed)
                 .words(" Check that you have that commit.")
         }
-        TestFinding::Passed(pass) => end(at_commit(on("Passed on ", pass), pass), pass),
-        TestFinding::PassedHere(pass) if pass.build.branch.is_empty() => {
+        FailureClue::Passed(pass) => end(at_commit(on("Passed on ", pass), pass), pass),
+        FailureClue::PassedHere(pass) if pass.build.branch.is_empty() => {
             end(Sentence::new("Passed for ").name(&pass.build.user), pass)
         }
-        TestFinding::PassedHere(pass) => end(Sentence::new("Passed on this branch"), pass),
-        TestFinding::NoBaseline => Sentence::new(
+        FailureClue::PassedHere(pass) => end(Sentence::new("Passed on this branch"), pass),
+        FailureClue::NoBaseline => Sentence::new(
             "Whether it also fails without your change is not known: no earlier result of CI on the default branch was found.",
         ),
     }
@@ -236,13 +236,13 @@ mod tests {
             passed: true,
             cached: false,
         };
-        let text = |finding| sentence(&finding, &test).to_string();
+        let text = |clue| sentence(&clue, &test).to_string();
         assert_eq!(
-            text(TestFinding::Passed(verdict(0, "b"))),
+            text(FailureClue::Passed(verdict(0, "b"))),
             "Passed on main at 01234567, 3 hours before this build (with other build options)."
         );
         assert_eq!(
-            text(TestFinding::Failing {
+            text(FailureClue::Failing {
                 latest: verdict(199, "a"),
                 builds: 2,
                 since: Some("abc".into())

@@ -120,10 +120,10 @@ mod tests {
     #[tokio::test]
     async fn a_damaged_record_still_revokes() {
         let hash = TokenHash::of("leaked");
-        let registry = AccessStore::open(Arc::new(InMemory::new()), None).await.unwrap();
-        registry.put(hash.object_name(), token(TokenKind::Named, None)).await.unwrap();
-        registry.store.put(&hash.revocation_name(), b"{".into()).await.unwrap();
-        registry.list().await.unwrap();
-        assert_eq!(registry.snapshot().tokens.len(), 0);
+        let access_store = AccessStore::open(Arc::new(InMemory::new()), None).await.unwrap();
+        access_store.put(hash.object_name(), token(TokenKind::Named, None)).await.unwrap();
+        access_store.store.put(&hash.revocation_name(), b"{".into()).await.unwrap();
+        access_store.list().await.unwrap();
+        assert_eq!(access_store.snapshot().tokens.len(), 0);
     }
 }

@@ -36,21 +36,21 @@ pub enum SentencePiece {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ComparedWith {
     /// With their closest earlier versions.
-    Build,
+    EarlierVersions,
     /// With their counterparts in a build that the reader chose.
-    Comparison,
+    ChosenBuild,
 }
 
 impl Misses {
     /// The answer to "why did actions run?" in a few sentences. It says nothing about misses
     /// without a known reason.
-    pub fn findings(&self, wording: ComparedWith) -> Vec<MissSentence<'_>> {
-        let mut findings: Vec<_> = Vec::new();
+    pub fn sentences(&self, wording: ComparedWith) -> Vec<MissSentence<'_>> {
+        let mut sentences: Vec<_> = Vec::new();
         let mut left_out = 0;
         for group in self.groups() {
-            if findings.len() < MAX_SENTENCES {
+            if sentences.len() < MAX_SENTENCES {
                 let pieces = sentence(group, wording);
-                findings.extend(pieces.map(|pieces| MissSentence { group: Some(group), pieces }));
+                sentences.extend(pieces.map(|pieces| MissSentence { group: Some(group), pieces }));
             } else if !group.causes.is_empty()
                 || reason_clause(group.reason, /* is_one */ true).is_some()
             {
@@ -63,9 +63,9 @@ impl Misses {
                 "{} {verb} no more actions than these.",
                 format::plural(left_out, "further cause")
             );
-            findings.push(MissSentence { group: None, pieces: vec![SentencePiece::Words(text)] });
+            sentences.push(MissSentence { group: None, pieces: vec![SentencePiece::Words(text)] });
         }
-        findings
+        sentences
     }
 }
 
@@ -79,7 +79,7 @@ impl Display for MissSentence<'_> {
 
 fn sentence(group: &MissGroup, wording: ComparedWith) -> Option<Vec<SentencePiece>> {
     let bound = if group.is_lower_bound { "At least " } else { "" };
-    let verb = if wording == ComparedWith::Build {
+    let verb = if wording == ComparedWith::EarlierVersions {
         "ran"
     } else {
         "could not reuse the first build's results"

@@ -17,9 +17,9 @@ use crate::{
     entries::{AccessEntry, TokenKind, now},
 };
 
-/// Also the delay before the first sweep, so that a rolling upgrade can end first: a node of
+/// Also the delay before the first cleanup, so that a rolling upgrade can end first: a node of
 /// release 0.2.0 would report these deletions as lost entries.
-const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
+const CLEANUP_INTERVAL: Duration = Duration::from_hours(1);
 
 /// How long entries outlast their expiry, so that clients are told that their token has expired.
 /// Both times also exceed the clock skew between nodes.
@@ -27,19 +27,19 @@ const KEEP_NAMED_TOKEN_FOR: Duration = Duration::from_hours(7 * 24);
 const KEEP_SIGN_IN_FOR: Duration = Duration::from_hours(1);
 
 /// The list's lock is released after this many deletes, so that a revocation need not wait for the
-/// whole sweep.
+/// whole cleanup.
 const MAX_DELETES_AT_ONCE: usize = 256;
 
 impl AccessStore {
     /// Deletes expired entries periodically. Never returns.
-    pub(crate) async fn run_sweeps(&self) {
+    pub(crate) async fn delete_expired_periodically(&self) {
         loop {
-            sleep(SWEEP_INTERVAL).await;
-            let _repeated_later = self.sweep(now()).await;
+            sleep(CLEANUP_INTERVAL).await;
+            let _repeated_later = self.delete_expired(now()).await;
         }
     }
 
-    async fn sweep(&self, now: u64) -> Result<(), Error> {
+    async fn delete_expired(&self, now: u64) -> Result<(), Error> {
         if due_for_deletion(&*self.objects.lock().await, now).is_empty() {
             return Ok(());
         }
@@ -84,34 +84,34 @@ mod tests {
     const DAY: u64 = 24 * 3600;
 
     /// Adds two tokens, and revokes one of them.
-    async fn add_pair(registry: &AccessStore, kind: TokenKind, expires: Option<u64>) {
+    async fn add_pair(access_store: &AccessStore, kind: TokenKind, expires: Option<u64>) {
         let created_by = String::new();
         let token =
             StoredToken { kind, name: "ci".into(), created: 1, created_by, expires, person: None };
         let pair = [(); 2].map(|()| TokenHash::of(&new_token()));
         for hash in pair {
-            registry.put(hash.object_name(), AccessEntry::Token(token.clone())).await.unwrap();
+            access_store.put(hash.object_name(), AccessEntry::Token(token.clone())).await.unwrap();
         }
-        registry.delete_token(pair[0]).await.unwrap();
+        access_store.delete_token(pair[0]).await.unwrap();
     }
 
-    fn counts(registry: &AccessStore) -> [usize; 2] {
-        [registry.snapshot().tokens.len(), registry.snapshot().revoked.len()]
+    fn counts(access_store: &AccessStore) -> [usize; 2] {
+        [access_store.snapshot().tokens.len(), access_store.snapshot().revoked.len()]
     }
 
     #[tokio::test]
     async fn expired_entries_leave_the_store_and_all_disks_and_are_no_losses() {
         let [store, disk, other_disk] = [(); 3].map(|()| Arc::new(InMemory::new()));
-        let registry = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
+        let access_store = AccessStore::open(store.clone(), Some(disk.clone())).await.unwrap();
         for _ in 0..MAX_DELETES_AT_ONCE / 2 {
-            add_pair(&registry, TokenKind::Named, Some(now() - 365 * DAY)).await;
+            add_pair(&access_store, TokenKind::Named, Some(now() - 365 * DAY)).await;
         }
-        add_pair(&registry, TokenKind::Login, Some(now() - DAY)).await;
-        add_pair(&registry, TokenKind::Named, Some(now() - DAY)).await;
-        add_pair(&registry, TokenKind::Named, None).await;
+        add_pair(&access_store, TokenKind::Login, Some(now() - DAY)).await;
+        add_pair(&access_store, TokenKind::Named, Some(now() - DAY)).await;
+        add_pair(&access_store, TokenKind::Named, None).await;
         AccessStore::open(store.clone(), Some(other_disk.clone())).await.unwrap();
 
-        registry.sweep(now()).await.unwrap();
+        access_store.delete_expired(now()).await.unwrap();
         let other = AccessStore::open(store, Some(other_disk.clone())).await.unwrap();
         assert_eq!((counts(&other), other.take_losses()), ([2, 2], vec![]));
         for disk in [disk, other_disk] {
@@ -121,9 +121,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_whose_clock_is_a_year_ahead_deletes_nothing() {
-        let registry = AccessStore::open(Arc::new(InMemory::new()), None).await.unwrap();
-        add_pair(&registry, TokenKind::Named, Some(now() + DAY)).await;
-        registry.sweep(now() + 365 * DAY).await.unwrap();
-        assert_eq!(counts(&registry), [1, 1]);
+        let access_store = AccessStore::open(Arc::new(InMemory::new()), None).await.unwrap();
+        add_pair(&access_store, TokenKind::Named, Some(now() + DAY)).await;
+        access_store.delete_expired(now() + 365 * DAY).await.unwrap();
+        assert_eq!(counts(&access_store), [1, 1]);
     }
 }
