@@ -102,6 +102,30 @@ impl UnpackedImage {
         })
     }
 
+    /// The digest of the image's manifest, which identifies the image.
+    pub(super) const fn manifest(&self) -> Digest {
+        self.tree.manifest
+    }
+
+    pub(super) const fn folder(&self) -> &ImageFolder {
+        &self.tree.folder
+    }
+
+    /// The number of entries in the image's directories.
+    pub(super) fn entry_count(&self) -> u64 {
+        self.tree.watch.entries()
+    }
+
+    /// Records that all files have reached the device.
+    pub(super) fn set_synced(&self) {
+        self.tree.is_synced.store(true, Ordering::Relaxed);
+    }
+
+    /// Must precede the removal of the folder, which would otherwise count as damage.
+    pub(super) fn stop_watching_for_damage(&self) {
+        self.tree.watch.end();
+    }
+
     /// Pins the image and marks it as used. Returns `None` if it is being evicted.
     pub(super) fn pin(self: &Arc<Self>) -> Option<PinnedImage> {
         let space = self.space.pin()?;
@@ -112,7 +136,7 @@ impl UnpackedImage {
 
     /// Whether the tree may have lost files or read back wrong, given the store's current count of
     /// lost writes.
-    pub(super) fn is_suspect(&self, damage_count: u64) -> bool {
+    pub(super) fn may_be_damaged(&self, damage_count: u64) -> bool {
         self.tree.watch.is_suspect()
             || !self.tree.is_synced.load(Ordering::Relaxed)
                 && self.tree.damage_count != damage_count
@@ -123,7 +147,7 @@ impl UnpackedImage {
     }
 
     /// Waits until no pin is left.
-    pub(super) async fn unpinned(&self) {
+    pub(super) async fn wait_until_unpinned(&self) {
         self.users.closed().await;
     }
 }

@@ -1,12 +1,14 @@
-//! The life cycle of an unpacked image: it is counted in the disk store, synced to the device,
-//! restored after a restart, and removed when it is evicted or may be damaged.
+//! The life cycle of a container image after a worker has unpacked it into a folder.
+//!
+//! 1. The folder is added to the disk store, which counts its size and may evict it like a blob. A
+//!    task *pins* the image to prevent that while it uses the files.
+//! 2. The image enters the in-memory [`ImageTable`], where tasks find it by its manifest's digest.
+//! 3. Its files are synced to the device. A marker file then records that the folder is complete.
+//! 4. After a restart, only the folders with a marker are used again.
+//!
+//! An image is deleted when the disk store evicts it, the table is full, or it may be damaged.
 
-use std::{
-    fs::File,
-    io,
-    sync::{Arc, atomic::Ordering},
-    time::SystemTime,
-};
+use std::{fs::File, io, sync::Arc, time::SystemTime};
 
 use bbb_digest::Digest;
 use bbb_disk::ExternalEntries;
@@ -19,31 +21,34 @@ use super::{
 };
 use crate::{ImageError, tree::read_accounts};
 
-/// The most images in the table. The store's limit alone would not bound the memory of tiny ones.
+/// The most images in the table. The disk store limits only their total size, so the records of
+/// many tiny images could otherwise fill the memory.
 pub(super) const MAX_IMAGES: usize = 256;
 
-/// An image may take this fraction of the store's limit. The rest is for its packed layers and for
-/// actions, and an oversized image cannot evict everything before it fails.
-const IMAGE_SHARE: u64 = 2;
+/// One image may take the disk store's limit divided by this. The rest is for the image's layer
+/// archives and for actions. Without a cap, an oversized image would evict everything else and then
+/// still fail.
+const IMAGE_SHARE_DIVISOR: u64 = 2;
 
 impl UnpackedImages {
     /// The most space that one image may take.
     pub(super) fn max_image_bytes(&self) -> u64 {
-        self.store.limit_bytes() / IMAGE_SHARE
+        self.store.limit_bytes() / IMAGE_SHARE_DIVISOR
     }
 
     /// Pins an image, unless it is absent, is being evicted, or may be damaged.
     pub(super) fn pin(&self, table: &mut ImageTable, manifest: Digest) -> Option<PinnedImage> {
         let unpacked = Arc::clone(table.ready.get(&manifest)?);
-        if unpacked.is_suspect(self.store.damage_count()) {
-            self.retire(table, &unpacked);
+        if unpacked.may_be_damaged(self.store.damage_count()) {
+            self.discard(table, &unpacked);
             return None;
         }
         unpacked.pin()
     }
 
-    /// Makes a tree an entry of the store.
-    pub(super) async fn adopt(
+    /// Makes the disk store count the unpacked files, and delete them on eviction. The image is
+    /// returned pinned, so that it survives until its first use.
+    pub(super) async fn add_to_disk_store(
         self: &Arc<Self>,
         tree: FinishedTree,
     ) -> Result<PinnedImage, ImageError> {
@@ -52,6 +57,8 @@ impl UnpackedImages {
         let manifest = tree.manifest;
         let watch = Arc::clone(&tree.watch);
         let on_evict = move || {
+            // The watch detects files that another program deletes. End it first, so that this
+            // removal is not taken for damage.
             watch.end();
             if let Some(images) = images.upgrade() {
                 lock(&images.table).forget(manifest, &folder);
@@ -63,37 +70,39 @@ impl UnpackedImages {
         UnpackedImage::new(tree, space).pin().ok_or_else(evicted)
     }
 
-    /// Adds a pinned image to the table, in place of the least recently used one if the table is
-    /// full.
+    /// Adds an image, which the caller has pinned, to the table. Discards an earlier copy of the
+    /// same image, or else the least recently used image if the table is full.
     pub(super) fn insert(&self, table: &mut ImageTable, unpacked: Arc<UnpackedImage>) {
-        let mut surplus = table.ready.get(&unpacked.tree.manifest);
-        if surplus.is_none() && table.ready.len() >= MAX_IMAGES {
-            surplus = table.ready.values().min_by_key(|image| image.last_used());
+        let mut displaced = table.ready.get(&unpacked.manifest());
+        if displaced.is_none() && table.ready.len() >= MAX_IMAGES {
+            displaced = table.ready.values().min_by_key(|image| image.last_used());
         }
-        if let Some(surplus) = surplus.cloned() {
-            self.retire(table, &surplus);
+        if let Some(displaced) = displaced.cloned() {
+            self.discard(table, &displaced);
         }
-        table.ready.insert(unpacked.tree.manifest, unpacked);
+        table.ready.insert(unpacked.manifest(), unpacked);
     }
 
-    /// Takes an image out of the table, and removes its files when its last pin is gone.
-    fn retire(&self, table: &mut ImageTable, unpacked: &Arc<UnpackedImage>) {
-        if !table.forget(unpacked.tree.manifest, &unpacked.tree.folder) {
+    /// Takes an image out of the table, and removes its files once no task has the image pinned.
+    fn discard(&self, table: &mut ImageTable, unpacked: &Arc<UnpackedImage>) {
+        if !table.forget(unpacked.manifest(), unpacked.folder()) {
             return;
         }
-        // Without a pin, eviction is removing the files already.
+        // This pin keeps the space counted until the files are gone. Pinning fails only if the disk
+        // store is evicting the image, which removes the files anyway.
         let Some(space) = unpacked.space.pin() else { return };
         let unpacked = Arc::clone(unpacked);
         self.tasks.spawn_until_stop("image removal", async move {
-            unpacked.unpinned().await;
-            unpacked.tree.watch.end();
-            remove(unpacked.tree.folder.clone()).await;
+            unpacked.wait_until_unpinned().await;
+            unpacked.stop_watching_for_damage();
+            remove(unpacked.folder().clone()).await;
             drop((unpacked, space));
         });
     }
 
-    /// Writes a new image to the device and then its marker, or retires it if writes were lost.
-    /// `sync_fd` was opened before the first write.
+    /// Syncs a new image to the device and then writes its marker. Discards the image if the sync
+    /// fails. `syncfs` reports the write errors since its descriptor was opened, so `sync_fd` must
+    /// be older than the image's files.
     pub(super) async fn sync_and_mark(
         self: Arc<Self>,
         unpacked: Arc<UnpackedImage>,
@@ -106,24 +115,25 @@ impl UnpackedImages {
         let pinned = {
             let mut table = lock(&self.table);
             if let Err(error) = synced {
-                tracing::warn!(manifest = %unpacked.tree.manifest, %error, "Failed to sync an unpacked image; its next action unpacks it again. Check the disk of --cache_dir");
-                return self.retire(&mut table, &unpacked);
+                tracing::warn!(manifest = %unpacked.manifest(), %error, "Failed to sync an unpacked image; its next action unpacks it again. Check the disk of --cache_dir");
+                return self.discard(&mut table, &unpacked);
             }
-            self.pin(&mut table, unpacked.tree.manifest)
+            self.pin(&mut table, unpacked.manifest())
         };
+        // During the sync, the image may have been evicted or replaced by a new copy.
         let Some(pinned) = pinned.filter(|pinned| Arc::ptr_eq(pinned.unpacked(), &unpacked)) else {
             return;
         };
-        unpacked.tree.is_synced.store(true, Ordering::Relaxed);
-        let entries = unpacked.tree.watch.entries();
-        let write = move || pinned.unpacked().tree.folder.write_marker(pinned.bytes(), entries);
+        unpacked.set_synced();
+        let entries = unpacked.entry_count();
+        let write = move || pinned.unpacked().folder().write_marker(pinned.bytes(), entries);
         if let Err(error) = blocking(write).await.flatten() {
-            tracing::warn!(manifest = %unpacked.tree.manifest, %error, "Failed to mark an unpacked image as complete; it is unpacked again after a restart");
+            tracing::warn!(manifest = %unpacked.manifest(), %error, "Failed to mark an unpacked image as complete; it is unpacked again after a restart");
         }
     }
 
-    /// Adopts the complete images among `found`, the oldest first, and then removes the other
-    /// folders.
+    /// At startup, takes over the folders that the previous process has left. Complete images are
+    /// added oldest first, so that the oldest are evicted first. All other folders are removed.
     pub(super) async fn restore(self: Arc<Self>, found: Vec<ImageFolder>) {
         let mut complete = Vec::new();
         let mut leftovers = Vec::new();
@@ -140,7 +150,7 @@ impl UnpackedImages {
         complete.sort_by_key(|(written, _)| *written);
         for (_, tree) in complete {
             let folder = tree.folder.clone();
-            match self.adopt(tree).await {
+            match self.add_to_disk_store(tree).await {
                 Ok(pinned) => self.insert(&mut lock(&self.table), Arc::clone(pinned.unpacked())),
                 Err(_) => leftovers.push(folder),
             }
@@ -153,9 +163,10 @@ impl UnpackedImages {
 }
 
 impl ImageTable {
-    /// Removes an image if it is the one in `folder`, and not a later copy. Returns whether it was.
+    /// Removes the entry for `manifest`, unless the image was unpacked again and the entry now
+    /// names another folder than `folder`. Returns whether an entry was removed.
     fn forget(&mut self, manifest: Digest, folder: &ImageFolder) -> bool {
-        let is_listed = self.ready.get(&manifest).is_some_and(|image| image.tree.folder == *folder);
+        let is_listed = self.ready.get(&manifest).is_some_and(|image| image.folder() == folder);
         is_listed && self.ready.remove(&manifest).is_some()
     }
 }
@@ -167,8 +178,8 @@ pub(super) async fn remove(folder: ImageFolder) {
     }
 }
 
-/// Reads a complete image of the previous process, with the time of its marker. `None` also if it
-/// has lost files. Blocks.
+/// Reads a complete image of the previous process, with the time of its marker. `None` if the
+/// folder has no marker, is unreadable, or has lost files since the marker counted them. Blocks.
 fn read_complete(
     folder: ImageFolder,
     store: &dyn ExternalEntries,
@@ -180,8 +191,10 @@ fn read_complete(
         watch: Arc::new(watch),
         manifest: marker.manifest,
         bytes: marker.bytes,
+        // The image's users and groups.
         accounts: read_accounts(&folder.root()).ok()?,
         folder,
+        // The disk's count of lost writes matters only for files that are not synced yet.
         damage_count: 0,
         is_synced: true.into(),
     };

@@ -1,8 +1,9 @@
 //! Pulls and unpacks one image.
 //!
 //! Three things run at once: the source downloads layers into the CAS, each layer that has arrived
-//! streams from the CAS into the [`FlatTree`] on a blocking thread, and the tree asks for space as
-//! it grows. When the async side is dropped, the thread finds its channels closed and ends.
+//! streams from the CAS into the [`FlatTree`] (one folder with all layers applied) on a blocking
+//! thread, and the tree asks the disk store for space as it grows. When the async side is dropped,
+//! the thread finds its channels closed and ends.
 
 use std::{
     convert::Infallible,
@@ -89,26 +90,29 @@ impl Unpacking {
         }
         let folder = ImageFolder::name(&self.images.folder, self.image.manifest);
         let mut space = self.images.store.reserve(0).await?;
-        let adopted = async {
+        let added = async {
             let (tree, sync_fd) = self.write_tree(&folder, &mut space).await?;
-            // Release the reservation before `adopt` counts the image in the store. Counting both
-            // at once could evict twice the image's size.
+            // Release the reservation before `add_to_disk_store` counts the image in the store.
+            // Counting both at once could evict twice the image's size.
             space.release(u64::MAX);
-            Ok((self.images.adopt(tree).await?, sync_fd))
+            Ok((self.images.add_to_disk_store(tree).await?, sync_fd))
         };
-        let adopted = adopted.await;
-        if adopted.is_err() {
+        let added = added.await;
+        if added.is_err() {
             remove(folder).await;
         }
-        adopted
+        added
     }
 
-    /// Nothing writes to `folder` once this returns.
+    /// Downloads the layers and unpacks them into `folder`. Nothing writes there once this returns,
+    /// so the caller can remove the folder after an error.
     async fn write_tree(
         &self,
         folder: &ImageFolder,
         space: &mut Reservation,
     ) -> Result<(FinishedTree, File), ImageError> {
+        // The disk store raises this count when it notices lost writes or files. A change during
+        // the unpacking means that the tree may be incomplete.
         let damage_count = self.images.store.damage_count();
         let limits = TreeLimits { bytes: self.images.max_image_bytes(), entries: MAX_ENTRIES };
         let (requests, requested) = mpsc::channel::<SpaceRequest>(1);
@@ -173,7 +177,8 @@ impl Unpacking {
                 PackedLayer { received, piece: Bytes::new(), left_bytes: layer.size_bytes() };
             let mut tree = Arc::clone(tree).lock_owned().await;
             let apply = async { Ok(blocking(move || tree.apply(reader)).await?) };
-            // An error of the store comes first: it makes a valid layer look truncated.
+            // A failed read from the CAS makes a valid layer look truncated, so that error is
+            // reported in preference to the unpacking error.
             let ((), applied) = tokio::try_join!(self.feed(packed, pieces), apply)?;
             applied.map_err(|error| self.explain(error, Some(index)))?;
         }
@@ -199,6 +204,7 @@ impl Unpacking {
         Ok(blob.into_stream())
     }
 
+    /// Passes a layer archive to the blocking thread, until that stops reading.
     async fn feed(
         &self,
         mut packed: BoxStream<'static, Result<Bytes, Storage>>,
@@ -214,6 +220,7 @@ impl Unpacking {
         Ok(())
     }
 
+    /// Answers the blocking thread's requests for space by growing the reservation.
     async fn grant_space(
         &self,
         mut requested: mpsc::Receiver<SpaceRequest>,
