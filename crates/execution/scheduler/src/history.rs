@@ -231,7 +231,7 @@ impl History {
     }
 
     pub(crate) fn record_autoscaler_poll(&mut self, pool: &str, at: SystemTime) {
-        let before = self.scaled_at(pool);
+        let before = self.last_autoscaler_poll(pool);
         // Polls are frequent, so only the first of each minute makes the history be stored again.
         let minute =
             |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 60;
@@ -245,7 +245,7 @@ impl History {
     }
 
     /// When an autoscaler last asked about `pool`.
-    pub(crate) fn scaled_at(&self, pool: &str) -> Option<SystemTime> {
+    pub(crate) fn last_autoscaler_poll(&self, pool: &str) -> Option<SystemTime> {
         self.scaled_pools.iter().find(|(other, _)| other == pool).map(|(_, at)| *at)
     }
 

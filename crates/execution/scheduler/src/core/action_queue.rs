@@ -98,7 +98,7 @@ pub(crate) struct ActionQueue {
     /// When the queued operations fail for lack of a suitable worker.
     pub(crate) refuses_at: Option<Duration>,
     /// When one of its operations last went to a worker or came back.
-    pub(crate) last_turnover: Duration,
+    pub(crate) last_lease_change: Duration,
     pub(crate) due: Deadline,
 }
 
@@ -109,7 +109,7 @@ pub(crate) struct Reservation {
     pub(super) seq: OperationSeq,
     pub(super) worker: WorkerId,
     /// The operation has waited too long, so more urgent work does not end the reservation.
-    pub(super) is_for_age: bool,
+    pub(super) is_for_oldest: bool,
 }
 
 impl ActionQueue {
@@ -127,7 +127,7 @@ impl ActionQueue {
             operations: 0,
             parked: 0,
             refuses_at: None,
-            last_turnover: Duration::ZERO,
+            last_lease_change: Duration::ZERO,
             due: Deadline::default(),
         }
     }
@@ -306,7 +306,7 @@ impl Core {
         self.lower_retry_memory(now, id);
         // An action queue that was emptied may have been dropped for a new one.
         let Some(queue) = self.queues.get(&id) else { return };
-        let sleeping = self.sleeping_workers(now, queue);
+        let sleeping = self.unsuitable_earlier_workers(now, queue);
         let offers = self.workers.values().map(|worker| &worker.offer).chain(&sleeping);
         let why: Arc<str> = explain(&queue.key.requirement, queue.key.demand, offers).into();
         let waiting: Vec<OperationSeq> = queue.ready.iter().collect();

@@ -1,8 +1,11 @@
 //! Matches operations with workers. A worker that gains capacity takes the most urgent operation
 //! that fits; a newly queued operation goes to the best worker with capacity.
 //!
-//! No operation stays queued while a worker has a free slot for it. Prefetch capacity may stay
-//! unused; see `urgency.rs`.
+//! For each lease, the scheduler's record of the worker holds a [`Grant`] with the resources that
+//! the task takes.
+//!
+//! No operation stays queued while a worker has a free slot for it. Room for prefetching may stay
+//! unused, because a prefetched task could start ahead of more urgent work (`urgency.rs`).
 
 use std::cmp::Reverse;
 
@@ -62,8 +65,9 @@ impl Core {
         Some(with_inputs.max().map_or(best.worker, |(_, Reverse(load))| load.worker))
     }
 
-    /// Records that a worker has a task's inputs. If it had less than half of the expected bytes
-    /// cached, its older locality entries are dropped.
+    /// Records that a worker has a task's inputs. If less than half of the expected bytes were
+    /// cached there, the worker has evicted inputs, so `locality` forgets what else it was thought
+    /// to cache.
     pub(super) fn handle_staged(&mut self, id: WorkerId, lease: Lease, staged: Staged) {
         let grant = self.workers.get(&id).and_then(|worker| worker.grants.get(&lease));
         let Some(grant) = grant else { return };
@@ -75,6 +79,7 @@ impl Core {
         }
         self.locality.learn(id, &operation.spec.inputs);
         if let Some(queue) = self.queues.get(&operation.queue).or_bug() {
+            // Count the use of each input, so that new workers can load the most common ones early.
             self.hot_parts.count(&operation.spec.inputs, || operation.task(queue, AttemptId(0)));
         }
     }
@@ -86,7 +91,7 @@ impl Core {
             && let Some((lease, task)) = self.grant(now, seq, id)
         {
             self.add_grant(now, id, lease, seq, Progress::Fetching);
-            self.mark_if_out_of_order(id, lease, seq);
+            self.exempt_from_recall_if_outranked(id, lease, seq);
             self.effects.push(Effect::Send(id, ToWorker::Run(lease, Box::new(task))));
             self.publish(seq);
             self.recall_last_urgent_in_queue_of(seq);
@@ -159,7 +164,8 @@ impl Core {
             self.on_slot_granted(now, id, next);
         }
         if awaited_image {
-            // The worker serves that queue again, which may have more urgent work.
+            // A worker takes no further tasks from a queue while it waits for that queue's
+            // container image. The wait is over, and the queue may have more urgent work.
             self.recall_less_urgent_at_worker(id);
         }
         Some(grant)
@@ -264,13 +270,13 @@ impl Core {
             if fits {
                 return Some(seq);
             }
-            self.reserve(queue, Reservation { seq, worker: id, is_for_age: true });
+            self.reserve(queue, Reservation { seq, worker: id, is_for_oldest: true });
             return self.pick(now, id);
         }
         // A reservation is needed only if another operation would take the capacity.
         let head = head?;
         if let Some((first, queue)) = too_large.filter(|(first, _)| *first < head) {
-            self.reserve(queue, Reservation { seq: first.seq, worker: id, is_for_age: false });
+            self.reserve(queue, Reservation { seq: first.seq, worker: id, is_for_oldest: false });
             return self.pick(now, id);
         }
         Some(head.seq)
@@ -299,7 +305,8 @@ impl Core {
         }
     }
 
-    /// A [`Core::recall`] that counts towards [`MAX_RECALLS`].
+    /// A [`Core::recall`] that counts towards [`MAX_RECALLS`], so that no task moves between
+    /// workers for ever.
     pub(super) fn recall_to_move(
         &mut self,
         assigned_worker: WorkerId,

@@ -33,7 +33,11 @@ impl Core {
         let queue = self.queues.get(&queue_id).or_bug()?;
         let fits = worker.vacancy(queue_id, queue) == Some(Vacancy::Slot);
         let reservation = queue.reserved.filter(|_| fits)?;
-        if reservation.is_for_age { Some(reservation.seq) } else { Some(queue.ready.head()?.seq) }
+        if reservation.is_for_oldest {
+            Some(reservation.seq)
+        } else {
+            Some(queue.ready.head()?.seq)
+        }
     }
 
     /// Cancels an action queue's reservation, so that the reserved worker takes other operations
@@ -60,7 +64,7 @@ impl Core {
     pub(super) fn review_reservations(&mut self, now: Now, queue: QueueId) {
         let Some(priority) = self.queues.get(&queue).and_then(head_priority) else { return };
         let outranked = self.queues.values().filter_map(|other| {
-            let reservation = other.reserved.filter(|reservation| !reservation.is_for_age)?;
+            let reservation = other.reserved.filter(|reservation| !reservation.is_for_oldest)?;
             (priority < head_priority(other)?).then_some(reservation.worker)
         });
         for id in outranked.collect::<Vec<_>>() {
@@ -74,7 +78,7 @@ impl Core {
         let Some(worker) = self.workers.get(&id) else { return };
         let Some(ReservedFor { queue: queue_id, .. }) = worker.reserved else { return };
         let Some(queue) = self.queues.get(&queue_id).or_bug() else { return };
-        if queue.reserved.is_some_and(|reservation| !reservation.is_for_age)
+        if queue.reserved.is_some_and(|reservation| !reservation.is_for_oldest)
             && self.queues_of(worker).filter_map(head_priority).min() < head_priority(queue)
         {
             self.clear_reservation(queue_id);

@@ -136,7 +136,7 @@ impl Core {
         };
         self.executing -= 1;
         queue.ready.ended(&operation.flow);
-        queue.last_turnover = now.since_start;
+        queue.last_lease_change = now.since_start;
         self.count_for_share(seq, /* has_started */ false);
         leased
     }
@@ -148,7 +148,7 @@ impl Core {
         if let Some(queue) = self.queues.get_mut(&operation.queue) {
             self.last_served += 1;
             queue.ready.started(&operation.flow, self.last_served);
-            queue.last_turnover = self.last_event;
+            queue.last_lease_change = self.last_event;
         }
         self.count_for_share(seq, /* has_started */ true);
         self.update_timer(seq);

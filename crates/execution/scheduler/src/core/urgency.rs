@@ -4,8 +4,11 @@
 //! A worker starts a prefetched task as soon as a slot is free, without asking the scheduler. So
 //! when an operation has to wait, less urgent prefetched tasks are recalled ("displaced") from
 //! every worker that could run it, and those workers prefetch nothing less urgent until it has a
-//! slot. The last urgent tasks are recalled too, because they would wait for their own
-//! worker while less urgent ones take the slots of others.
+//! slot.
+//!
+//! Prefetching can also delay urgent work. Once the urgent operations are too few to fill all
+//! slots, a prefetched one would wait for its own worker, while less urgent ones take the slots
+//! that become free elsewhere. These *last urgent* tasks are recalled too.
 //!
 //! Two exceptions prevent starvation: a task that overtook more urgent work because it had waited
 //! long stays, and so does one that was displaced [`MAX_DISPLACEMENTS`] times.
@@ -85,7 +88,7 @@ impl Core {
         }
     }
 
-    /// Recalls the last urgent prefetched tasks after the grant of the operation `seq` has
+    /// Recalls the last urgent prefetched tasks after the lease of the operation `seq` has
     /// shortened its queue.
     pub(super) fn recall_last_urgent_in_queue_of(&mut self, seq: OperationSeq) {
         if let Some(operation) = self.operations.get(&seq) {
@@ -128,7 +131,12 @@ impl Core {
 
     /// Protects a task that was just prefetched ahead of more urgent work, because it had waited
     /// long.
-    pub(super) fn mark_if_out_of_order(&mut self, id: WorkerId, lease: Lease, seq: OperationSeq) {
+    pub(super) fn exempt_from_recall_if_outranked(
+        &mut self,
+        id: WorkerId,
+        lease: Lease,
+        seq: OperationSeq,
+    ) {
         if self.workers.get(&id).is_some_and(|worker| worker.is_prefetched(lease))
             && self.is_outranked(id, seq)
             && let Some(worker) = self.workers.get_mut(&id)

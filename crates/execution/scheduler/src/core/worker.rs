@@ -265,6 +265,17 @@ impl Worker {
         self.waiting.contains(&lease)
     }
 
+    /// The operation that this worker holds under `lease`. `None` once the lease is revoked.
+    pub(super) fn operation_of(&self, lease: Lease) -> Option<OperationSeq> {
+        self.grants.get(&lease)?.operation()
+    }
+
+    /// How many of its tasks from `queue` have got a slot and are not revoked.
+    pub(super) fn started_tasks_of(&self, queue: QueueId) -> usize {
+        let started = self.grants.iter().filter(|(lease, _)| !self.is_prefetched(**lease));
+        started.filter(|(_, grant)| grant.queue == queue && grant.operation().is_some()).count()
+    }
+
     /// The grants that wait for a slot.
     pub(super) fn prefetched(&self) -> impl Iterator<Item = (Lease, Grant)> {
         self.waiting.iter().filter_map(|lease| Some((*lease, *self.grants.get(lease)?)))

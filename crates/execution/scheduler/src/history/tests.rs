@@ -82,7 +82,7 @@ fn reads_the_sample_of_format_1_and_what_it_writes() {
         };
         let instance = "main".parse().unwrap();
         assert_eq!(history.estimate((&instance, &described("Javac", "", ""))), Some(expected));
-        assert_eq!(history.scaled_at("gpu"), Some(UNIX_EPOCH + Duration::from_secs(60)));
+        assert_eq!(history.last_autoscaler_poll("gpu"), Some(UNIX_EPOCH + Duration::from_secs(60)));
         assert_eq!(history.worker_shapes[0].0.pools().collect::<Vec<_>>(), ["gpu"]);
     }
 }
