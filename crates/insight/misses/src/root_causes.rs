@@ -4,6 +4,8 @@
 //! A step is taken only with proof: one version of the generating action wrote the earlier content
 //! of the input, and another wrote the later content. Without that proof the generated file itself
 //! is the cause.
+//!
+//! A [`Request`] is one recorded cache hit or miss of an action.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -69,7 +71,7 @@ pub(crate) struct CauseTracer<'a> {
     /// The root causes of each change of a file from one content to another; `None` if they are
     /// ambiguous or were not found.
     changed_files: HashMap<(Digest, Digest), Option<RootCauses>>,
-    /// For each changed output directory, the build that it was compared with, and its roots.
+    /// For each changed output directory, the build that it was compared with, and its root causes.
     changed_directories: HashMap<String, (&'a str, RootCauses)>,
     /// The root causes of each test, by its label.
     tests: HashMap<&'a str, RootCauses>,
@@ -116,19 +118,20 @@ impl<'a> CauseTracer<'a> {
             // `test.xml` inherits the causes of its test.
             return Ok(self.tests.get(&*miss.target).cloned().unwrap_or_default());
         }
-        let roots = self.roots(compared.earlier, miss, &compared.changes, 0).await?;
+        let root_causes = self.root_causes(compared.earlier, miss, &compared.changes, 0).await?;
         if miss.is_test() {
-            self.tests.insert(&miss.target, roots.clone());
+            self.tests.insert(&miss.target, root_causes.clone());
         }
         let before: HashMap<_, _> = outputs.before.iter().map(|it| (&it.name, &it.node)).collect();
         for TreeEntry { name, node } in &outputs.after {
             match (before.get(name), node) {
                 (Some(TreeNode::File { digest: old, .. }), TreeNode::File { digest, .. }) => {
-                    self.record_file_change(*old, *digest, &roots);
+                    self.record_file_change(*old, *digest, &root_causes);
                 }
                 (Some(&old), TreeNode::Tree { .. } | TreeNode::Directory { .. }) if old != node => {
                     let compared_with = &*compared.earlier.invocation;
-                    self.changed_directories.insert(name.clone(), (compared_with, roots.clone()));
+                    self.changed_directories
+                        .insert(name.clone(), (compared_with, root_causes.clone()));
                 }
                 _ => {}
             }
@@ -136,49 +139,51 @@ impl<'a> CauseTracer<'a> {
                 self.writers.entry(*digest).or_default().push(miss);
             }
         }
-        Ok(roots)
+        Ok(root_causes)
     }
 
     /// Two actions can make the same change to their outputs. If their root causes differ, the
     /// change is recorded as ambiguous.
-    fn record_file_change(&mut self, before: Digest, after: Digest, roots: &RootCauses) {
+    fn record_file_change(&mut self, before: Digest, after: Digest, root_causes: &RootCauses) {
         if before != after {
             let known = self.changed_files.entry((before, after));
             known
-                .and_modify(|known| _ = known.take_if(|known| known.causes != roots.causes))
-                .or_insert_with(|| Some(roots.clone()));
+                .and_modify(|known| _ = known.take_if(|known| known.causes != root_causes.causes))
+                .or_insert_with(|| Some(root_causes.clone()));
         }
     }
 
-    fn roots<'s>(
+    /// The root causes of the `changes` between two versions of an action. `depth` counts the
+    /// nested searches that have led here.
+    fn root_causes<'s>(
         &'s mut self,
         before: &'s Request,
         after: &'s Request,
         changes: &'s ChangeSummary,
         depth: usize,
     ) -> BoxFuture<'s, Result<RootCauses>> {
-        let roots = async move {
-            let mut roots =
+        let root_causes = async move {
+            let mut root_causes =
                 RootCauses { has_more: changes.inputs.truncated, ..RootCauses::default() };
             for cause in &changes.settings {
                 let name =
                     if cause.kind == CauseKind::Command { &*after.target } else { &cause.name };
-                roots.add(self.cause(cause.kind, cause.change, name));
+                root_causes.add(self.cause(cause.kind, cause.change, name));
             }
             for input in &changes.inputs.changes {
-                match self.follow(before, after, input, depth).await? {
-                    Some(inherited) => roots.merge(&inherited),
-                    None => roots.add(self.cause_of_input(after, input)),
+                match self.inherited_causes(before, after, input, depth).await? {
+                    Some(inherited) => root_causes.merge(&inherited),
+                    None => root_causes.add(self.cause_of_input(after, input)),
                 }
             }
-            Ok(roots)
+            Ok(root_causes)
         };
-        roots.boxed()
+        root_causes.boxed()
     }
 
     /// The root causes of an input that an action of this build generated. `None` if the input
     /// itself counts as the cause.
-    async fn follow(
+    async fn inherited_causes(
         &mut self,
         before: &Request,
         after: &Request,
@@ -192,8 +197,16 @@ impl<'a> CauseTracer<'a> {
             return Ok(None);
         }
         let mut folders = input.path.match_indices('/').map(|(at, _)| &input.path[..at]);
-        if let Some((build, roots)) = folders.find_map(|path| self.changed_directories.get(path)) {
-            return Ok(self.earlier.share_origin(build, &before.invocation).then(|| roots.clone()));
+        if let Some((build, root_causes)) =
+            folders.find_map(|path| self.changed_directories.get(path))
+        {
+            // The input lies in a generated directory. That directory's causes apply only if its
+            // action was compared with the build of `before`, or with another of the same user and
+            // branch.
+            return Ok(self
+                .earlier
+                .share_origin(build, &before.invocation)
+                .then(|| root_causes.clone()));
         }
         let (Some(TreeNode::File { digest: old, .. }), Some(TreeNode::File { digest: new, .. })) =
             (&input.before, &input.after)
@@ -206,15 +219,15 @@ impl<'a> CauseTracer<'a> {
         if old == new || !is_generated(&input.path) || depth >= MAX_DEPTH {
             return Ok(None);
         }
-        let roots = self.search(before, &input.path, (*old, *new), depth).await?;
-        self.changed_files.insert((*old, *new), roots.clone());
-        Ok(roots)
+        let root_causes = self.search_history(before, &input.path, (*old, *new), depth).await?;
+        self.changed_files.insert((*old, *new), root_causes.clone());
+        Ok(root_causes)
     }
 
     /// Finds the two versions of the action that wrote an input, and returns the root causes of
     /// their difference. This is needed if that action was a cache hit in this build, or has run
     /// again since `reader`, the earlier request that read the input.
-    async fn search(
+    async fn search_history(
         &mut self,
         reader: &Request,
         path: &str,
@@ -228,6 +241,7 @@ impl<'a> CauseTracer<'a> {
         let candidates = self.possible_writers(path, new);
         let Some(writer) = self.first_to_write(candidates, new).await? else { return Ok(None) };
         let index = &self.comparer.sources.index;
+        // All versions of an action have the same `shape`.
         let mut rows = index.of_shape(writer.shape, Some(reader.ts), SEARCHED_ROWS).await?;
         // Another person's version can have the same output, and differ by that person's edits.
         rows.retain(|row| self.earlier.share_origin(&row.invocation, &reader.invocation));
@@ -238,7 +252,7 @@ impl<'a> CauseTracer<'a> {
         let versions = versions.iter().take(TRIED_ACTIONS).collect();
         let Some(version) = self.first_to_write(versions, old).await? else { return Ok(None) };
         let Some(changes) = self.comparer.compare(version, writer).await? else { return Ok(None) };
-        Ok(Some(self.roots(version, writer, &changes, depth + 1).await?))
+        Ok(Some(self.root_causes(version, writer, &changes, depth + 1).await?))
     }
 
     /// Guesses which actions wrote the file. The row of a cache hit has only its first output and
@@ -261,6 +275,7 @@ impl<'a> CauseTracer<'a> {
             .collect()
     }
 
+    /// The first of `requests` that has an output with the digest `content`.
     async fn first_to_write<'r>(
         &self,
         requests: Vec<&'r Request>,

@@ -1,5 +1,9 @@
-//! Words the most common causes of a build's cache misses for its page, as in "12 actions ran
-//! because a.c changed."
+//! Summarizes a build's cache misses in a few English sentences, for the web UI and the command
+//! `why`: "12 actions ran because a.c changed."
+//!
+//! Each sentence describes one [`MissGroup`]. If its actions differ from their earlier versions,
+//! the group has root *causes*, such as a changed file, and the sentence names them. A group
+//! without causes has only a *reason*, such as an evicted result.
 
 use std::fmt::{self, Display};
 
@@ -8,7 +12,7 @@ use bbb_rows::{Baseline, Cause, CauseKind, MissReason};
 
 use crate::misses::{MissGroup, Misses};
 
-/// How many groups, each of the misses with the same causes, get a sentence.
+/// How many of the largest groups get a sentence of their own.
 const MAX_SENTENCES: usize = 3;
 /// How many causes one sentence names.
 const MAX_NAMED_CAUSES: usize = 3;
@@ -32,36 +36,35 @@ pub enum SentencePiece {
     Name(String),
 }
 
-/// What the misses were compared with.
+/// What the actions were compared with, which decides the verb of a sentence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ComparedWith {
-    /// With their closest earlier versions.
+    /// The closest earlier version of each action, from any build.
     EarlierVersions,
-    /// With their counterparts in a build that the reader chose.
+    /// The same actions in the first of two builds that the user compares.
     ChosenBuild,
 }
 
 impl Misses {
     /// The answer to "why did actions run?" in a few sentences. It says nothing about misses
     /// without a known reason.
-    pub fn sentences(&self, wording: ComparedWith) -> Vec<MissSentence<'_>> {
+    pub fn sentences(&self, compared_with: ComparedWith) -> Vec<MissSentence<'_>> {
         let mut sentences: Vec<_> = Vec::new();
-        let mut left_out = 0;
+        let mut unnamed_causes = 0;
         for group in self.groups() {
             if sentences.len() < MAX_SENTENCES {
-                let pieces = sentence(group, wording);
+                let pieces = sentence(group, compared_with);
                 sentences.extend(pieces.map(|pieces| MissSentence { group: Some(group), pieces }));
-            } else if !group.causes.is_empty()
-                || reason_clause(group.reason, /* is_one */ true).is_some()
-            {
-                left_out += group.causes.len().max(1) as u64;
+            } else if is_explained(group) {
+                // A reason counts as one cause.
+                unnamed_causes += group.causes.len().max(1) as u64;
             }
         }
-        if left_out > 0 {
-            let verb = if left_out == 1 { "affects" } else { "each affect" };
+        if unnamed_causes > 0 {
+            let verb = if unnamed_causes == 1 { "affects" } else { "each affect" };
             let text = format!(
                 "{} {verb} no more actions than these.",
-                format::plural(left_out, "further cause")
+                format::plural(unnamed_causes, "further cause")
             );
             sentences.push(MissSentence { group: None, pieces: vec![SentencePiece::Words(text)] });
         }
@@ -77,9 +80,15 @@ impl Display for MissSentence<'_> {
     }
 }
 
-fn sentence(group: &MissGroup, wording: ComparedWith) -> Option<Vec<SentencePiece>> {
+/// Whether a sentence could say why the actions of `group` ran.
+fn is_explained(group: &MissGroup) -> bool {
+    !group.causes.is_empty() || reason_clause(group.reason, /* is_one */ true).is_some()
+}
+
+/// The sentence about `group`. `None` if it has neither causes nor a reason that can be worded.
+fn sentence(group: &MissGroup, compared_with: ComparedWith) -> Option<Vec<SentencePiece>> {
     let bound = if group.is_lower_bound { "At least " } else { "" };
-    let verb = if wording == ComparedWith::EarlierVersions {
+    let verb = if compared_with == ComparedWith::EarlierVersions {
         "ran"
     } else {
         "could not reuse the first build's results"
@@ -91,7 +100,12 @@ fn sentence(group: &MissGroup, wording: ComparedWith) -> Option<Vec<SentencePiec
     }
     let mut pieces = vec![SentencePiece::Words(start)];
     pieces.extend(cause_clauses(&group.causes));
-    pieces.push(SentencePiece::Words(format!("{}.{}", compared_with(group), other_causes(group))));
+    pieces.push(SentencePiece::Words(format!(
+        "{}.{}",
+        baseline_clause(group),
+        other_causes_remark(group)
+    )));
+    // `Inputs` means that the input roots differ, but the changed files are unknown.
     if group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
         pieces.push(SentencePiece::Words(
             " The cache does not have their names; Bazel reports them with ".into(),
@@ -112,6 +126,7 @@ fn cause_clauses(causes: &[Cause]) -> Vec<SentencePiece> {
             _ if at + 1 == named => " and ",
             _ => ", ",
         };
+        // The words around the name, such as "the variable " and " changed".
         let (before, after) = cause.words();
         pieces.push(SentencePiece::Words(format!("{separator}{before}")));
         pieces.extend((!cause.name.is_empty()).then(|| SentencePiece::Name(cause.name.clone())));
@@ -124,8 +139,10 @@ fn cause_clauses(causes: &[Cause]) -> Vec<SentencePiece> {
     pieces
 }
 
-/// Says so if the change is not one since the user's own last build of the branch.
-fn compared_with(group: &MissGroup) -> &'static str {
+/// Names the baselines, the builds that the earlier versions came from. Users assume their own last
+/// build of the same branch, so that baseline needs no clause.
+fn baseline_clause(group: &MissGroup) -> &'static str {
+    // The set is sorted, with `Own` first.
     let baselines: Vec<_> = group.baselines.iter().collect();
     match baselines[..] {
         [] | [Baseline::Own | Baseline::Unknown] => "",
@@ -138,7 +155,8 @@ fn compared_with(group: &MissGroup) -> &'static str {
     }
 }
 
-fn other_causes(group: &MissGroup) -> String {
+/// A further sentence, if some actions of the group would have run without its causes too.
+fn other_causes_remark(group: &MissGroup) -> String {
     match group.with_other_causes {
         0 => String::new(),
         _ if group.actions == 1 => " It had other causes too.".to_owned(),
