@@ -92,21 +92,21 @@ impl WorkerCapabilities {
     }
 
     fn sandbox(&self) -> String {
-        let SandboxFeatures { mode, action_user, notes, .. } = &self.sandbox_features;
+        let SandboxFeatures { mode, action_user: user, notes, .. } = &self.sandbox_features;
         let notes = notes.join("; ");
         match (mode, &self.namespace_refusal) {
             (Mode::None, None) => format!(
-                "actions run without a sandbox (--sandbox=none), as {action_user}, with the same \
+                "actions run without a sandbox (--sandbox=none), as {user}, with the same \
                  access as the node"
             ),
             (Mode::None, Some(NamespaceRefusal { cause, remedy })) => format!(
-                "actions run without a sandbox, as {action_user}, with the same access as the node; \
+                "actions run without a sandbox, as {user}, with the same access as the node; \
                  namespaces do not work here: {cause}. {remedy}"
             ),
             _ => {
                 let separator = if notes.is_empty() { "" } else { "; " };
                 format!(
-                    "actions run in namespaces with a system call filter, as {action_user}{separator}{notes}"
+                    "actions run in namespaces with a system call filter, as {user}{separator}{notes}"
                 )
             }
         }

@@ -11,7 +11,7 @@ use crate::os;
 ///
 /// Other file systems lack the flag, which is harmless. Do not use it for long-lived files: they
 /// are cheaper to create when groups fill one after another (docs/adr/0009).
-pub(crate) fn spread_subdirectories(parent: &Path) {
+pub(crate) fn spread_over_block_groups(parent: &Path) {
     if let Err(error) = os::set_topdir(parent) {
         tracing::debug!(path = %parent.display(), %error, "Could not set the ext4 TOPDIR flag; continuing without it");
     }
@@ -30,11 +30,11 @@ mod tests {
     fn sets_topdir_flag_only_on_ext4() {
         const EXT4: u64 = 0xef53;
         let folder = TempDir::new().unwrap();
-        spread_subdirectories(folder.path());
+        spread_over_block_groups(folder.path());
         let flags = ioctl_getflags(File::open(folder.path()).unwrap());
         let has_topdir = flags.is_ok_and(|flags| flags.contains(IFlags::TOPDIR));
         let is_ext4 = rustix::fs::statfs(folder.path()).unwrap().f_type as u64 == EXT4;
         assert_eq!(has_topdir, is_ext4);
-        spread_subdirectories(&folder.path().join("absent"));
+        spread_over_block_groups(&folder.path().join("absent"));
     }
 }

@@ -39,7 +39,7 @@ use bbb_staging::{ActionSpace, DIRECTORY_MODE, OverlayFolders};
 use tokio::sync::mpsc;
 
 use crate::{
-    block_groups::spread_subdirectories,
+    block_groups::spread_over_block_groups,
     error::Error,
     executor::TaskReporter,
     folder_parts::{FolderPart, FolderParts, reset},
@@ -63,10 +63,10 @@ const MAX_LARGE: usize = 64;
 const LAST_FOLDERS_WAIT: Duration = Duration::from_secs(5);
 
 /// The subdirectory for exec roots kept for debugging.
-pub(crate) const KEPT: &str = "kept";
+pub(crate) const KEPT_ROOTS_FOLDER: &str = "kept";
 
 /// The subdirectory for staged trees, managed by `bbb-staging`.
-pub(crate) const TREES: &str = "trees";
+pub(crate) const STAGED_TREES_FOLDER: &str = "trees";
 
 /// Makes folders for actions, and removes them.
 #[derive(Debug)]
@@ -128,11 +128,14 @@ impl Cleaner {
     /// If the folder cannot be created or read.
     pub(crate) fn start(parent: PathBuf, spare: usize, tasks: &TaskGroup) -> io::Result<Self> {
         fs::create_dir_all(&parent)?;
-        spread_subdirectories(&parent);
+        spread_over_block_groups(&parent);
         let mut leftovers = Vec::new();
         for entry in fs::read_dir(&parent)? {
             let entry = entry?;
-            if ![KEPT, TREES].map(OsStr::new).contains(&&*entry.file_name()) {
+            if ![KEPT_ROOTS_FOLDER, STAGED_TREES_FOLDER]
+                .map(OsStr::new)
+                .contains(&&*entry.file_name())
+            {
                 leftovers.push(UsedFolder {
                     path: entry.path(),
                     is_reusable: false,
@@ -186,7 +189,7 @@ impl Cleaner {
         let cleanup_permit =
             cleanup_permit.map_err(|error| Error::fault("create a folder", error))?;
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let kept_path = self.parent.join(KEPT).join(format!("{name}-{number:x}"));
+        let kept_path = self.parent.join(KEPT_ROOTS_FOLDER).join(format!("{name}-{number:x}"));
         let (path, parts) = match self.spare.take() {
             Some((path, parts)) => (path, Some(parts)),
             None => (self.parent.join(format!("{number:x}")), None),

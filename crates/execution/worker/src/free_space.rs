@@ -60,6 +60,11 @@ impl DiskSample {
         Shortfall { bytes, files }
     }
 
+    /// Whether fewer bytes or inodes are free than the worker keeps in reserve.
+    pub(crate) fn is_below_reserve(&self) -> bool {
+        !self.shortfall(/* more_bytes */ 0).is_zero()
+    }
+
     /// A lower bound for the time that writers need to use up all space or all inodes.
     pub(crate) fn time_to_fill(&self) -> Duration {
         const BYTES_PER_MS: u64 = 8 << 20;

@@ -9,7 +9,7 @@ use std::{fs::File, io, path::Path};
 
 use rustix::{fs::Mode, process::getegid};
 
-use crate::{cleanup::TREES, os};
+use crate::{cleanup::STAGED_TREES_FOLDER, os};
 
 /// Makes files that are created below a worker's `folder` belong to the node's group and follow the
 /// umask. Call it before the sandbox starts, whose self-tests depend on it too.
@@ -19,7 +19,7 @@ use crate::{cleanup::TREES, os};
 pub fn stop_inheritance(folder: &Path) -> io::Result<()> {
     reset(&File::open(folder)?)?;
     // The folder of staged trees survives a restart, so it may have inherited these settings.
-    match File::open(folder.join(TREES)) {
+    match File::open(folder.join(STAGED_TREES_FOLDER)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         trees => reset(&trees?),
     }

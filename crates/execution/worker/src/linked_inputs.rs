@@ -15,10 +15,10 @@ use crate::{
     settings::Settings,
 };
 
-pub(crate) const REPEATED: &str = "ran again in a plain folder, because it made a hard link to an \
-                                   input; the platform property staging=plain saves the first run";
-const NOT_REPEATED: &str = "made a hard link to an input, which has another inode number in an \
-                            overlay; if that matters, give it the platform property staging=plain";
+pub(crate) const REPEATED_NOTE: &str = "ran again in a plain folder, because it made a hard link \
+    to an input; the platform property staging=plain saves the first run";
+const NOT_REPEATED_NOTE: &str = "made a hard link to an input, which has another inode number \
+    in an overlay; if that matters, give it the platform property staging=plain";
 
 impl FinishedCommand {
     /// Whether the execution must be repeated in a plain folder. One that cannot be gets a note.
@@ -34,7 +34,7 @@ impl FinishedCommand {
             let _folder = folder;
             Ok(has_linked_input(upper, &tree))
         };
-        if self.disk_excess.is_some() || !blocking("look for links to inputs", search).await? {
+        if self.wrote_too_much() || !blocking("look for links to inputs", search).await? {
             return Ok(false);
         }
         // The scheduler allows both executions together little more than one timeout. A command
@@ -43,7 +43,7 @@ impl FinishedCommand {
             && !loaded.gets_network(settings.network)
             && !loaded.options.uses_devices_or_resources();
         if !may_repeat {
-            self.prepared.notes.push(NOT_REPEATED.to_owned());
+            self.prepared.notes.push(NOT_REPEATED_NOTE.to_owned());
         }
         Ok(may_repeat)
     }

@@ -1,5 +1,10 @@
-//! The executor that runs tasks on this machine. It takes each task through the stages in order,
-//! and sets their deadlines; a [`Stager`] builds the exec root and a [`Runner`] runs the command.
+//! The executor that runs tasks on this machine. `run_stages` takes each task through the stages,
+//! and the value of each stage contains that of the one before:
+//!
+//! 1. Load the action from the CAS ([`LoadedAction`]).
+//! 2. Have a [`Stager`] build the exec root ([`PreparedAction`]).
+//! 3. Wait for a slot, and have a [`Runner`] run the command ([`FinishedCommand`]).
+//! 4. Store the outputs and the result ([`Outcome`]).
 
 use std::{fmt, io, path::Path, sync::Arc};
 
@@ -14,8 +19,8 @@ use bbb_staging::{LayerBudget, StagingChoice};
 use prost::Message as _;
 
 use crate::{
-    block_groups::spread_subdirectories,
-    cleanup::{KEPT, TREES},
+    block_groups::spread_over_block_groups,
+    cleanup::{KEPT_ROOTS_FOLDER, STAGED_TREES_FOLDER},
     coordinator::Coordinator,
     devices::{DeviceGrant, Devices},
     error::{Error, within},
@@ -38,11 +43,12 @@ use crate::{
     usage,
 };
 
-/// The part of the store that staged trees may take. The rest is for outputs and new inputs.
+/// The part of the disk store that staged input trees may take. The rest is for outputs and new
+/// inputs.
 const STAGED_PERCENT: u64 = 70;
 
-/// The same if evicted blobs cannot be fetched again. Under half, so that staged trees do not evict
-/// the blobs that they are being copied from.
+/// Replaces [`STAGED_PERCENT`] if the disk has the only copy of each blob, as without a bucket.
+/// Under half, so that staged trees do not evict the blobs that they are being copied from.
 const STAGED_PERCENT_OF_ONLY_STORE: u64 = 45;
 
 /// Runs tasks on this machine: loads the action, has `S` stage it and `R` run it, and stores the
@@ -52,11 +58,15 @@ pub struct LocalExecutor<S = InputStager, R = PersistentRunner> {
     coordinator: Arc<dyn Coordinator>,
     /// What the sandbox can do.
     capabilities: Capabilities,
+    /// Evicts from the disk store when the file system runs low on space.
     reclaimer: Arc<Reclaimer>,
+    /// The devices, such as GPUs, that tasks take turns to use.
     devices: Devices,
+    /// The folders of `--sandbox_cache`, in which tools keep files from one action to the next.
     caches: Option<Arc<SandboxCaches>>,
     stager: S,
     runner: R,
+    /// The exec roots of finished actions that are kept for debugging.
     kept_roots: Option<Arc<KeptRoots>>,
 }
 
@@ -102,29 +112,31 @@ impl LocalExecutor {
         })
     }
 
-    /// Counts the writes of running actions and kept exec roots against the store's limit, which
-    /// also caps the size of each file. A task in `tasks` registers the roots kept by an earlier
-    /// process.
+    /// Makes the files that actions write count against the disk store's size limit. No single file
+    /// may exceed that limit.
+    ///
+    /// Also enables kept exec roots and `--sandbox_cache`, because both rely on the disk store to
+    /// evict their folders. Their background work runs in `tasks`.
     #[must_use]
     pub fn with_disk_accounting(
         mut self,
-        external_entries: Arc<dyn ExternalEntries>,
+        disk_store: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Self {
-        self.runner.sandbox_runner.limit_file_size(external_entries.limit_bytes());
-        self.stager.store = Some(Arc::clone(&external_entries));
-        let kept_roots = self.settings.folder.join(KEPT);
-        self.kept_roots = Some(KeptRoots::start(kept_roots, Arc::clone(&external_entries), tasks));
+        self.runner.sandbox_runner.limit_file_size(disk_store.limit_bytes());
+        self.stager.store = Some(Arc::clone(&disk_store));
+        let kept_roots = self.settings.folder.join(KEPT_ROOTS_FOLDER);
+        self.kept_roots = Some(KeptRoots::start(kept_roots, Arc::clone(&disk_store), tasks));
         let Settings { cache_points, folder, .. } = &self.settings;
         self.caches = (!cache_points.is_empty()).then(|| {
             SandboxCaches::start(
                 cache_points.clone(),
                 folder.clone(),
-                Arc::clone(&external_entries),
+                Arc::clone(&disk_store),
                 tasks,
             )
         });
-        self.reclaimer.set_store(external_entries);
+        self.reclaimer.set_store(disk_store);
         self
     }
 
@@ -138,40 +150,42 @@ impl LocalExecutor {
         self.runner.workers()
     }
 
-    /// Lets actions share staged trees through overlays. Removal runs in `tasks`.
+    /// Keeps staged input trees, so that later actions can use them as overlay layers. Evicted
+    /// trees are removed in `tasks`.
     ///
     /// # Errors
-    /// If their folder cannot be created or read.
+    /// If the folder for the trees cannot be created or read.
     pub fn with_tree_cache(
         mut self,
-        external_entries: Arc<dyn ExternalEntries>,
+        disk_store: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> io::Result<Self> {
-        let folder = self.settings.folder.join(TREES);
+        let folder = self.settings.folder.join(STAGED_TREES_FOLDER);
         let percent =
             if self.settings.can_refetch { STAGED_PERCENT } else { STAGED_PERCENT_OF_ONLY_STORE };
         let budget = LayerBudget {
-            disk_bytes: external_entries.limit_bytes() / 100 * percent,
+            disk_bytes: disk_store.limit_bytes() / 100 * percent,
             memory_bytes: self.settings.staging_metadata_bytes,
         };
-        self.stager.staging.share_layers(folder.clone(), external_entries, budget, tasks)?;
-        spread_subdirectories(&folder);
+        self.stager.staging.share_layers(folder.clone(), disk_store, budget, tasks)?;
+        spread_over_block_groups(&folder);
         Ok(self)
     }
 
-    /// Lets actions reuse the inodes of the tools among their inputs, because macOS scans each new
-    /// executable file before its first start.
+    /// Stages executable inputs as hard links to files that are kept between actions. macOS scans
+    /// each new executable file before its first start, so a fresh copy would delay every action.
     ///
     /// # Errors
-    /// If their folder cannot be created.
-    pub fn link_tools(&mut self, external_entries: Arc<dyn ExternalEntries>) -> io::Result<()> {
+    /// If the folder for those files cannot be created.
+    pub fn link_tools(&mut self, disk_store: Arc<dyn ExternalEntries>) -> io::Result<()> {
         // The name is random, because the cleaner may still be removing the folder of an earlier
         // process.
         let folder = self.settings.folder.join(format!("tools-{:x}", bbb_sync::random()));
-        self.stager.staging.link_tools(folder, external_entries)
+        self.stager.staging.link_tools(folder, disk_store)
     }
 
-    /// Replaces the stager and the runner by wrappers around them.
+    /// Replaces the stager and the runner by wrappers around them, which add features such as
+    /// container images.
     pub fn wrap<S: Stager, R: Runner>(
         self,
         stager: impl FnOnce(InputStager) -> S,
@@ -199,10 +213,10 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             return Ok(outcome);
         }
         let attempt = task.attempt;
-        let at_start = self.reclaimer.ensure_space().await?;
+        let space_at_start = self.reclaimer.ensure_space().await?;
         let outcome = self.run_stages(task, report).await;
         if outcome.as_ref().is_err_and(Error::is_out_of_space) {
-            self.reclaimer.prepare_retry(at_start, attempt).await?;
+            self.reclaimer.prepare_retry(space_at_start, attempt).await?;
         }
         outcome
     }
@@ -219,16 +233,18 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         self.stager.stage(self.load(task).await?, report).await
     }
 
-    /// Runs the command of `first` again in the same slot, without an overlay.
+    /// Runs the command of `first` again in the same slot, without an overlay. The command has made
+    /// a hard link to an input, and an overlay shows the two names as different files, which can
+    /// change the outputs.
     async fn rerun_without_overlay(
         &self,
         first: FinishedCommand,
         report: &TaskReporter,
     ) -> Result<FinishedCommand, Error> {
-        let mut loaded = self.load(first.prepared.loaded.task.clone()).await?;
+        let mut loaded = self.load(first.prepared.task().clone()).await?;
         loaded.options.plain_staging = true;
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
-        prepared.notes.push(linked_inputs::REPEATED.to_owned());
+        prepared.notes.push(linked_inputs::REPEATED_NOTE.to_owned());
         self.run_command(prepared).await
     }
 
@@ -249,13 +265,12 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         prepared.devices = self.take_devices(&prepared.loaded).await;
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
-        // The logs of a command that is stopped are read when they are dropped, so their files must
-        // outlive them.
+        // If the task is cancelled, dropping `live_logs` reads the rest of stdout and stderr from
+        // the action's folder. This reference keeps the folder until then.
         let _folder = Arc::clone(&prepared.folder);
         // Register the logs before reporting Running, because clients may read them immediately.
-        let mut live_logs = self
-            .coordinator
-            .begin_logs(&prepared.loaded.task, [prepared.stdout(), prepared.stderr()]);
+        let mut live_logs =
+            self.coordinator.begin_logs(prepared.task(), [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
         let mut finished = self.run_command(prepared).await?;
         if finished.needs_rerun_without_overlay(settings).await? {
@@ -263,42 +278,45 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             live_logs = None;
             finished = Box::pin(self.rerun_without_overlay(finished, report)).await?;
         }
-        finished.check_staging_limits(settings).await?;
+        finished.check_if_staging_caused_failure(settings).await?;
         // Release the devices now, so that the next task need not wait for the upload.
-        finished.prepared.devices = None;
+        finished.release_devices();
         self.check_space_after_failure(&finished)
-            .inspect_err(|_| finished.prepared.folder.report_command_ended())?;
+            .inspect_err(|_| finished.report_ended_without_result())?;
         let times = Times { fetched, ran: clock.now() };
         report.ran(usage::measurement(&finished.exit));
-        let worker = FinishContext {
+        let context = FinishContext {
             settings,
             coordinator: &*self.coordinator,
             kept_roots: self.kept_roots.as_ref(),
         };
-        let finishing = finished.finish(worker, self.capabilities, clock, times, live_logs);
+        let finishing = finished.finish(context, self.capabilities, clock, times, live_logs);
         within("storing outputs", settings.upload_deadline, finishing).await
     }
 
+    /// Waits for the devices that the action needs for itself. `None` if it needs none.
     async fn take_devices(&self, loaded: &LoadedAction) -> Option<Arc<DeviceGrant>> {
-        // The claim is computed from the action and not from the task, because a scheduler of 0.2.0
-        // does not say which devices are exclusive.
+        // The task lists its requirements too, but a leader of release 0.2.0 leaves out which
+        // devices are exclusive. So they are derived from the action again.
         let claim = self.devices.claim(requirement(loaded.properties().iter(), &loaded.options));
         if claim.is_empty() { None } else { Some(Arc::new(self.devices.take(claim).await)) }
     }
 
-    /// Runs the command, with the folders of `--sandbox_cache` unless its inputs are its whole file
-    /// system or it uses Docker.
+    /// Runs the command with the folders of `--sandbox_cache` mounted, and stops it if they outgrow
+    /// the disk store.
     async fn run_command(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let mount_point = sandbox_config::mount_point(
             &prepared,
             self.settings.input_root.as_deref(),
             self.capabilities,
         )?;
-        // Containers would leave files of user ids that other actions do not have.
+        // An action whose input root is mounted at `/` brings its own file system, and gets no
+        // caches. Nor does one that uses Docker: containers write as other users, so later actions
+        // could not change their files.
         let gets_caches = mount_point != Path::new("/") && !prepared.loaded.options.uses_docker;
         let caches = self.caches.as_ref().filter(|_| gets_caches);
         if let Some(caches) = caches {
-            prepared.cache = Some(caches.open(&prepared.loaded.task).await?);
+            prepared.cache = Some(caches.open(prepared.task()).await?);
         }
         let cache = prepared.cache.clone();
         let finished = tokio::select! {
@@ -306,21 +324,22 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             finished = input_layer::run(&self.runner, prepared, &self.settings) => finished,
             Some(overflow) = async { Some(cache.as_ref()?.overflow().await) } => Err(overflow),
         };
-        let lacked_space = finished
-            .as_ref()
-            .map_or_else(Error::is_out_of_space, |finished| finished.disk_excess.is_some());
+        // A write that failed for lack of space may have left a truncated file in the cache folder,
+        // so no later action may get that folder.
+        let lacked_space =
+            finished.as_ref().map_or_else(Error::is_out_of_space, FinishedCommand::wrote_too_much);
         if let Some((caches, cache)) = caches.zip(cache).filter(|_| lacked_space) {
             caches.discard(&cache);
         }
         finished
     }
 
-    /// Fails if the command failed while the disk was almost full, because a retry may then
-    /// succeed.
+    /// Turns a command's failure into a fault of the worker if the disk is almost full, so that the
+    /// action is retried. A command that has itself written too much keeps its failure.
     fn check_space_after_failure(&self, finished: &FinishedCommand) -> Result<(), Error> {
         if finished.exit.status.code() != 0
-            && finished.disk_excess.is_none()
-            && !DiskSample::of(&self.settings.folder)?.shortfall(0).is_zero()
+            && !finished.wrote_too_much()
+            && DiskSample::of(&self.settings.folder)?.is_below_reserve()
         {
             let reason = "the command failed while the worker's disk was almost full";
             return Err(Error::RanOutOfSpace(reason.to_owned()));
@@ -334,6 +353,8 @@ impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let operation = task.operation;
         let action = task.submission.key.action;
+        // An error of the action becomes the client's response (`Decided`). A fault of this worker
+        // becomes `Failed`.
         let outcome = self.attempt(task, &report).await.unwrap_or_else(|error| {
             error.into_outcome(|status| {
                 let response = reapi::ExecuteResponse {
@@ -352,6 +373,7 @@ impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
         outcome
     }
 
+    /// Stages the task and drops the exec root, which leaves its inputs in the local caches.
     async fn warm(&self, task: Task) {
         let action = task.submission.key.action;
         match self.stage(task, &TaskReporter::to(drop)).await {

@@ -69,7 +69,7 @@ impl FinishedCommand {
     ) -> Result<Outcome, Error> {
         let uploads_from = clock.now();
         let keeps_exec_root = self.is_kept(settings);
-        let function = self.prepared.loaded.task.submission.key.action.function();
+        let function = self.prepared.action_digest().function();
         let hashing =
             Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps_exec_root };
         let first = hashing.clone();
@@ -169,7 +169,7 @@ impl FinishedCommand {
         kept_roots: Option<&Arc<KeptRoots>>,
     ) -> Result<Option<PathBuf>, Error> {
         let path = self.keep(kept_roots).await?;
-        let action = self.prepared.loaded.task.submission.key.action;
+        let action = self.prepared.action_digest();
         match &path {
             Some(path) => tracing::info!(path = %path.display(), %action, "Kept the exec root"),
             None => tracing::info!(%action, "No space to keep the exec root"),
@@ -241,7 +241,7 @@ impl FinishedCommand {
             notes.push(format!("and {} more", scan.further_notes));
         }
         if self.exit.timed_out {
-            let limit = self.prepared.loaded.task.submission.timeout;
+            let limit = self.prepared.timeout();
             notes.push(format!("command took longer than its timeout of {limit:?}"));
         }
         if self.exit.out_of_memory {
@@ -345,7 +345,7 @@ fn metadata(
     let ran_from = finished.exit.started.clamp(times.fetched, times.ran);
     reapi::ExecutedActionMetadata {
         worker: settings.worker.clone(),
-        queued_timestamp: at(finished.prepared.loaded.task.queued_at.min(clock.started())),
+        queued_timestamp: at(finished.prepared.task().queued_at.min(clock.started())),
         worker_start_timestamp: at(clock.started()),
         input_fetch_start_timestamp: at(clock.started()),
         input_fetch_completed_timestamp: at(times.fetched),

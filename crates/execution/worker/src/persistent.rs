@@ -91,7 +91,7 @@ impl Runner for PersistentRunner {
                 has_tools.then(|| "not used: the worker has no --persistent_workers".to_owned());
             return self.sandbox_runner.run(prepared).await;
         };
-        let memory = pool.reserve(prepared.loaded.task.submission.demand.memory_bytes);
+        let memory = pool.reserve(prepared.task().submission.demand.memory_bytes);
         if !has_tools {
             return self.sandbox_runner.run(prepared).await;
         }
@@ -236,7 +236,7 @@ impl PersistentRunner {
         let monitored =
             self.sandbox_runner.disk_monitor.begin(folder.path(), Arc::clone(folder.space_claim()));
         let started = SystemTime::now();
-        let timeout = prepared.loaded.task.submission.timeout;
+        let timeout = prepared.timeout();
         let reply = time::timeout(timeout, process.call(&action.request, is_protocol_trial)).await;
         if let Some(excess) = monitored.excess_if_disk_was_full().await? {
             return decline(excess.to_string());

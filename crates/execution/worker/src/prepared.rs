@@ -5,10 +5,12 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
+use bbb_digest::Digest;
 use bbb_sandbox_api::{ExecRoot, ImageRoot, Sandbox, User};
-use bbb_scheduler::Staged;
+use bbb_scheduler::{Staged, Task};
 use bbb_staging::StagedInputs;
 
 use crate::{
@@ -78,6 +80,19 @@ impl PreparedAction {
             folder,
             damage_check,
         }
+    }
+
+    pub(crate) fn task(&self) -> &Task {
+        &self.loaded.task
+    }
+
+    pub(crate) fn action_digest(&self) -> Digest {
+        self.task().submission.key.action
+    }
+
+    /// How long the command may run.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.task().submission.timeout
     }
 
     /// The empty file to which the runner appends the command's stdout.

@@ -95,6 +95,20 @@ impl FinishedCommand {
         let has_succeeded = self.exit.status.code() == 0 && !self.exit.timed_out;
         settings.keep.keeps(has_succeeded) && self.disk_excess.is_none()
     }
+
+    /// Whether the command wrote more than the available disk space.
+    pub(crate) const fn wrote_too_much(&self) -> bool {
+        self.disk_excess.is_some()
+    }
+
+    pub(crate) fn release_devices(&mut self) {
+        self.prepared.devices = None;
+    }
+
+    /// Tells the scheduler that the command has run to its end, although a fault voids its result.
+    pub(crate) fn report_ended_without_result(&self) {
+        self.prepared.folder.report_command_ended();
+    }
 }
 
 /// The innermost runner: runs each command in a new sandbox, and kills it if it writes too much.
@@ -153,7 +167,7 @@ impl Runner for SandboxRunner {
             request.skipped_mounts =
                 root_mount::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
         }
-        let timeout = prepared.loaded.task.submission.timeout;
+        let timeout = prepared.timeout();
         let limit = timeout.saturating_add(request.grace).saturating_add(SANDBOX_GRACE);
         let mut monitored = self
             .disk_monitor
@@ -179,7 +193,7 @@ impl Runner for SandboxRunner {
                 })
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
-                if prepared.loaded.task.attempt as usize >= MAX_ATTEMPTS =>
+                if prepared.task().attempt as usize >= MAX_ATTEMPTS =>
             {
                 let memory_fault = Some(format!("{fault}, on the last of {MAX_ATTEMPTS} attempts"));
                 let exit = Exit::clone(exit);
@@ -191,7 +205,7 @@ impl Runner for SandboxRunner {
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
                 // A command that has survived the kill of some process may have had all its
                 // effects. The scheduler must know that before it decides on a retry.
-                let runs_once = prepared.loaded.task.submission.runs_once;
+                let runs_once = prepared.task().submission.runs_once;
                 if matches!(exit.status, Status::Exited(code) if code == 0 || runs_once) {
                     prepared.folder.report_command_ended();
                 }
@@ -229,7 +243,7 @@ impl PreparedAction {
             mount_point,
             working_directory: command.working_directory.as_str().into(),
             network,
-            timeout: Some(self.loaded.task.submission.timeout),
+            timeout: Some(self.timeout()),
             limits,
             guard: Some(Arc::new(ExecutionGuard {
                 _inputs: Arc::clone(&self.inputs),
@@ -256,7 +270,7 @@ impl PreparedAction {
         started: SystemTime,
         mount_point: PathBuf,
     ) -> Result<FinishedCommand, Error> {
-        let action = self.loaded.task.submission.key.action;
+        let action = self.action_digest();
         tracing::warn!(%action, %excess, "Killing an action that writes too much; if it needs the space, raise --cache_size or free the disk");
         if !excess.is_actions_fault() {
             return Err(match excess.full {

@@ -70,7 +70,8 @@ impl Stager for InputStager {
         loaded: LoadedAction,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
-        // Hard links are cheaper than copies at any size, but an overlay is not.
+        // Mounting an overlay costs more than copying a small tree. A worker without overlays
+        // shares files by hard links, which are cheaper than copies at any size.
         let is_cheaper_to_copy = self.staging.can_overlay(&loaded.inputs)
             && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
         let may_share_layers = !is_cheaper_to_copy && !loaded.options.plain_staging;
@@ -104,7 +105,8 @@ impl InputStager {
         })
     }
 
-    /// Whether the action may run below an [`InputLayer`](crate::InputLayer).
+    /// Whether the action may run below an [`InputLayer`](crate::InputLayer), the FUSE layer that
+    /// records reads and fetches inputs on demand.
     pub fn allows_input_layer(&self, loaded: &LoadedAction) -> bool {
         let point = loaded.options.input_root.as_deref().map(Path::new);
         // The sandbox's own mounts depend on a tree at `/`, and a persistent worker does not use
@@ -115,7 +117,8 @@ impl InputStager {
         let is_layer_forbidden = match submission.layer_use {
             LayerUse::Never => true,
             LayerUse::Always => false,
-            // Nodes of 0.2.0 ask for the plain execution of a recheck only by its scope.
+            // A recheck must run without shortcuts. Nodes of release 0.2.0 do not send `Never` for
+            // one, so it is recognized by its scope.
             LayerUse::Auto | LayerUse::OnlyIfLazy => loaded.is_recheck(),
         };
         // A failure that the layer may have caused needs a second attempt, without it.

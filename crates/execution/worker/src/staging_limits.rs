@@ -44,7 +44,10 @@ impl FinishedCommand {
     ///
     /// # Errors
     /// If the input layer may have caused the failure. The task is then retried without the layer.
-    pub(crate) async fn check_staging_limits(&mut self, settings: &Settings) -> Result<(), Error> {
+    pub(crate) async fn check_if_staging_caused_failure(
+        &mut self,
+        settings: &Settings,
+    ) -> Result<(), Error> {
         let is_overlay = matches!(self.prepared.root, ExecRoot::Overlay { .. });
         if self.exit.status.code() == 0 || !(is_overlay || self.prepared.inputs.are_hard_links()) {
             return Ok(());

@@ -57,7 +57,7 @@ fn input_layer(scrape: &mut Scrape, InputLayerCounts { eager, lazy }: &InputLaye
         "bbb_recorded_actions_total",
         "Actions on this worker whose reads were recorded, by whether their inputs were fetched whole or lazily.",
         ["inputs"],
-        [(["whole"], eager), (["lazy"], lazy)].map(|(how, count)| (how, count.load(Relaxed) as f64)),
+        [(["whole"], eager), (["lazy"], lazy)].map(|(how, n)| (how, n.load(Relaxed) as f64)),
     );
 }
 

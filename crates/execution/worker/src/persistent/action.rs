@@ -135,7 +135,7 @@ fn check_sandbox(
         decline("it asks for Docker or a secret")
     } else if prepared.image.as_ref().is_some_and(|image| !image.entrypoint.is_empty()) {
         decline("it runs below its image's entry point")
-    } else if prepared.loaded.task.attempt > 1 {
+    } else if prepared.task().attempt > 1 {
         decline("an earlier attempt failed")
     } else {
         Ok(())
