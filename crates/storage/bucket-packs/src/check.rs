@@ -1,6 +1,12 @@
-//! Implements `bucket check` for format 2: verifies the checksums in every pack, and that every
-//! index entry points to intact data. With `--repair`, it then rebuilds the index. Nodes may keep
-//! running.
+//! Implements `bucket check` for format 2.
+//!
+//! 1. Read every pack, and verify the checksum of each *item* in it: a small blob, a record, a
+//!    chunk of a large blob, or the list of a large blob's chunks.
+//! 2. Scan the pack index, and report each entry whose item is damaged or missing.
+//! 3. With `--repair`, run a recovery that drops the damaged items from the index.
+//!
+//! Nodes may keep writing and sweeping meanwhile, so an entry is looked up again before it is
+//! reported.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -41,14 +47,14 @@ pub(super) struct Check<'a> {
     index: &'a Arc<Index>,
     context: &'a Arc<Context>,
     report: &'a mut CheckReport,
-    /// The packs that were read, and the items in them that are damaged.
+    /// The packs that are known to exist.
     packs: HashSet<PackId>,
     damaged: DamagedItems,
     expiry: OnceCell<ExpiryRules>,
 }
 
 impl<'a> Check<'a> {
-    /// Checks the bucket, and rebuilds its index if `repair` is set.
+    /// Checks the bucket, and repairs its index if `repair` is set.
     pub(super) async fn run(
         index: &'a Arc<Index>,
         repair: bool,
@@ -71,8 +77,10 @@ impl<'a> Check<'a> {
         if repair { check.repair().await } else { Ok(()) }
     }
 
+    /// Runs a recovery, and retries it if another node changes the index meanwhile.
     async fn repair(self) -> Result<(), Failure> {
         self.context.clock.check().await?;
+        // The object that names the bucket's format may be lost too.
         self.context.restore_version().await?;
         let mut failures = 0;
         while failures < MAX_ATTEMPTS {
@@ -102,7 +110,7 @@ impl<'a> Check<'a> {
             .buffer_unordered(CONCURRENT_PACKS);
         while let Some((id, size_bytes, read)) = reads.next().await {
             match read {
-                // A sweep has deleted it since.
+                // A sweep has deleted the pack since the listing.
                 Err(Failure::Missing) => {}
                 read => self.add_pack(id, size_bytes, read?),
             }
@@ -112,6 +120,7 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
+    /// Records a pack that was read. An item without content has failed its checksum.
     fn add_pack(&mut self, id: PackId, size_bytes: u64, read: Result<Vec<StoredItem>, Damage>) {
         self.report.objects += 1;
         self.report.bytes += size_bytes;
@@ -134,26 +143,30 @@ impl<'a> Check<'a> {
         let mut scan = IndexScan::all(index).await?;
         while let Some(range) = scan.next().await? {
             for entry in range.entries {
-                if !index.local().retired.all.apply(entry).exists() {
+                // Tombstones and entries in retired packs promise no data.
+                if !index.retired().apply(entry).exists() {
                     continue;
                 }
                 self.report.entries += 1;
                 let Some(problem) = self.problem_of(entry).await? else { continue };
                 // A sweep may have moved or retired the item since the scan began.
-                if !problems.contains(&problem) && self.is_current(entry).await? {
+                if !problems.contains(&problem) && self.is_still_indexed(entry).await? {
                     problems.insert(problem);
                 }
             }
         }
-        problems.extend(index.local().losses.last.clone().map(|(_, description)| description));
+        // The scan skips lost index pages, but records the loss.
+        problems.extend(index.last_loss());
         Ok(problems)
     }
 
-    async fn is_current(&self, entry: Entry) -> Result<bool, Failure> {
+    /// Whether the up-to-date index still has the same location for `entry`.
+    async fn is_still_indexed(&self, entry: Entry) -> Result<bool, Failure> {
         let current = self.index.get(entry.key, Freshness::Complete).await?;
         Ok(current.is_some_and(|current| current.value == entry.value))
     }
 
+    /// Describes what is wrong with the data of `entry`. `None` if nothing is.
     async fn problem_of(&mut self, entry: Entry) -> Result<Option<String>, Failure> {
         let Some(location) = entry.value.location() else { return Ok(None) };
         let key = self.context.names.pack(location.pack);
@@ -170,6 +183,8 @@ impl<'a> Check<'a> {
         if !self.packs.contains(&location.pack) {
             match self.context.store.head(&key).await {
                 Ok(_) => _ = self.packs.insert(location.pack),
+                // No node serves an expired entry, so its pack may be gone. Such an entry remains
+                // if a repair has reinstated a retired pack just before a sweep deleted that pack.
                 Err(Failure::Missing)
                     if self.expiry().await?.stage(&entry) >= ExpiryStage::Dead =>
                 {
@@ -182,8 +197,8 @@ impl<'a> Check<'a> {
         Ok(self.lacks_chunk(entry).await?.then(|| format!("{description} lacks a chunk")))
     }
 
-    /// The nodes' expiry rules. An expired entry may lack its pack: a repair can withdraw the
-    /// retirement of packs that a concurrent sweep then deletes.
+    /// The rules by which the nodes expire entries. This command has no `--expire_after` of its
+    /// own, so it takes the value that a node registered last; zero means that none did.
     async fn expiry(&self) -> Result<ExpiryRules, Failure> {
         let read = || async {
             let (expire_after, state) = futures::try_join!(
@@ -195,15 +210,16 @@ impl<'a> Check<'a> {
             } else {
                 ExpiryPolicy::clamped(expire_after)
             };
-            // A check writes nothing, so it cannot measure the server's clock. The time of the
-            // newest object in `state/` stands in.
+            // Ages count by the bucket server's clock, which nodes read by writing an object. A
+            // check must not write, so it uses the time of the newest object in `state/`, a folder
+            // that running nodes keep writing to.
             Ok(ExpiryRules::new(state.newest, policy, &self.index.local().manifest))
         };
         self.expiry.get_or_try_init(read).await.copied()
     }
 
-    /// Whether `entry` is a large blob that lacks a whole chunk, and that nodes would report as
-    /// present.
+    /// Whether `entry` is a large blob that nodes would report as present, although one of its
+    /// chunks is missing or damaged.
     async fn lacks_chunk(&self, entry: Entry) -> Result<bool, Failure> {
         let Value::Chunked(location) = entry.value else { return Ok(false) };
         let key = self.context.names.pack(location.pack);
@@ -214,18 +230,19 @@ impl<'a> Check<'a> {
             {
                 Ok(Ok(chunks)) => chunks.keys(),
                 Ok(Err(_)) => return Ok(true),
-                // Repacking has moved the list.
+                // A sweep has moved the chunk list to another pack.
                 Err(Failure::Missing) => return Ok(false),
                 Err(failure) => return Err(failure),
             };
         let found = self.index.look_up(&keys, Freshness::Presence).await?;
-        // Nodes check the chunks of such a blob themselves before they report it present.
-        if entry.last_used < self.index.local().retired.all.verify_chunks_before {
+        // After packs were lost or deleted, nodes verify the chunks of each large blob that has not
+        // been used since. They would find the gap and report a miss, so it is harmless.
+        if entry.last_used < self.index.retired().verify_chunks_before {
             return Ok(false);
         }
-        let is_whole = |chunk: &Option<Entry>| {
+        let is_intact = |chunk: &Option<Entry>| {
             chunk.and_then(|it| it.value.location()).is_some_and(|at| !self.damaged.contains(&at))
         };
-        Ok(!found.iter().all(is_whole))
+        Ok(!found.iter().all(is_intact))
     }
 }

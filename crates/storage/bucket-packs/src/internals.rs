@@ -63,7 +63,7 @@ impl Internals {
     }
 
     pub fn is_rebuilt(&self) -> bool {
-        self.0.index.local().manifest.rebuilt_run_id != 0
+        self.0.index.last_rebuilt_run_id() != 0
     }
 
     pub fn is_closed(&self, series: u64) -> bool {

@@ -37,7 +37,7 @@ impl Index {
             if !missing.is_empty() {
                 self.hide_outdated_records(&mut found);
             }
-            let retired = Arc::clone(&self.local().retired.all);
+            let retired = self.retired();
             found.iter_mut().flatten().for_each(|entry| *entry = retired.apply(*entry));
             return Ok(found);
         }

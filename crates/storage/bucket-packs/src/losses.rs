@@ -2,7 +2,7 @@
 //! lifecycle rule. It logs the loss, requests a recovery (`recovery.rs`), and makes lookups wait
 //! briefly for that recovery.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::stats::add;
 use tokio::time::{self, Instant};
@@ -13,6 +13,21 @@ use super::{index::Index, pack_set::PackSet, retired::RetirementNotice, times::S
 const RECOVERY_WAIT: Duration = Duration::from_secs(5);
 
 impl Index {
+    /// All packs that this node knows to be lost, deleted or about to be deleted.
+    pub(super) fn retired(&self) -> Arc<RetirementNotice> {
+        Arc::clone(&self.local().retired.all)
+    }
+
+    /// The description of the loss that was logged last.
+    pub(super) fn last_loss(&self) -> Option<String> {
+        self.local().losses.last.clone().map(|(_, description)| description)
+    }
+
+    /// The ID of the last sorted run that was built from the packs' tables; 0 if there was none.
+    pub(super) fn last_rebuilt_run_id(&self) -> u64 {
+        self.local().manifest.rebuilt_run_id
+    }
+
     /// Wakes the recovery task, without logging a loss.
     pub(super) fn request_recovery(&self) {
         let now = self.context.now_s();

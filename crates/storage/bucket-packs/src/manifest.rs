@@ -6,7 +6,7 @@
 //! page     = entries in the order of their keys, checksum (32 bytes of BLAKE3, also over the page's name)
 //! ```
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use bbb_bucket_layout::damage::Damage;
 use bytes::Bytes;
@@ -82,8 +82,12 @@ impl SortedRun {
         runs.iter().map(|run| run.entries).sum()
     }
 
+    pub(super) const fn page_numbers(self) -> Range<u32> {
+        0..1 << self.bits
+    }
+
     pub(super) fn pages(self) -> impl Iterator<Item = PageId> {
-        (0..1 << self.bits).map(move |number| PageId { run: self.id, number })
+        self.page_numbers().map(move |number| PageId { run: self.id, number })
     }
 }
 

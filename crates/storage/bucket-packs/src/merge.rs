@@ -54,7 +54,8 @@ pub(super) async fn checkpoint(index: &Arc<Index>) -> Result<Manifest, Failure> 
     index.force_sync().await?;
     let Checkpoint { base, entries, series } = index.local().checkpoint(index.context.now_s());
     let run = if entries.is_empty() { None } else { Some(index.runs.write(&[], entries).await?) };
-    // Adding packs a second time could bring back entries that a sweep has dropped.
+    // If the manifest's series have changed, another node has made a checkpoint of the same packs.
+    // Decline then: adding them twice could bring back entries that a sweep has dropped.
     let edit = |parent: &Manifest| {
         let runs = parent.runs.iter().copied().chain(run).collect();
         (parent.series == base.series).then(|| Manifest { runs, series, ..parent.clone() })
@@ -131,6 +132,7 @@ impl MergePlan {
         Self { new: index.runs.new_run(SortedRun::total_entries(&old)), old, ..Self::default() }
     }
 
+    /// Whether all `1 << bits` pages of the new run are written.
     const fn is_written(&self) -> bool {
         self.next_page >> self.new.bits > 0
     }
@@ -151,6 +153,7 @@ impl MergePlan {
     ) -> Result<(), Failure> {
         let began = ClockPair::now();
         let is_resumed = self.next_page > 0;
+        // A merge that takes only one step has no progress worth saving.
         if !is_resumed && index.runs.step(self.new.bits, 0).end == 1 << self.new.bits {
             return self.run_at_once(index).await;
         }

@@ -72,7 +72,7 @@ impl Index {
             let ids = (0..count).map(|step| PackId { series, number: next.number + step });
             let heads = join_all(ids.clone().map(|id| self.context.read_head(id))).await;
             for (id, head) in ids.zip(heads) {
-                let is_retired = self.local().retired.all.packs.contains(id);
+                let is_retired = self.retired().packs.contains(id);
                 match head {
                     Ok(Ok(head)) => self.add(id, head.entries),
                     Ok(Err(damage)) => self.skip_damaged(id, &damage.0),

@@ -1,7 +1,12 @@
-//! Rebuilds the bucket's index from the entry tables in the packs: after index pages were lost, or
-//! for `bucket check --repair`. It also indexes stray packs, which exist but which no node would
-//! find by reading each series in order. Both only add information and use the normal manifest
-//! commit, so they are safe beside any other work.
+//! The two steps of a recovery that restore the pack index from the packs. Each pack begins with a
+//! *table* of its own index entries, so the index can be derived again.
+//!
+//! - [`rebuild_index`] merges all tables with what is left of the index. It runs after index pages
+//!   were lost, and for `bucket check --repair`.
+//! - [`index_stray_packs`] adds only the packs that nodes have overlooked.
+//!
+//! Both write a new sorted run, and commit it to the manifest as a checkpoint does. Other nodes can
+//! therefore keep working meanwhile.
 
 use std::{collections::HashSet, mem, sync::Arc};
 
@@ -31,10 +36,10 @@ const CONCURRENT_READS: usize = 64;
 /// How often a rebuild tries to commit.
 const MAX_COMMITS: usize = 4;
 
-/// The items that `bucket check --repair` has found damaged.
+/// The locations of the blobs and results that `bucket check --repair` has found damaged.
 pub(super) type DamagedItems = HashSet<Location>;
 
-/// The saved progress of a rebuild.
+/// The progress of a rebuild. It is saved in the bucket, so that any node can resume the work.
 #[derive(Clone, PartialEq, Message)]
 struct RebuildProgress {
     /// The manifest at the start. The rebuild replaces its runs.
@@ -55,8 +60,9 @@ struct RebuildProgress {
 /// (those left from format 1). Resumes an interrupted rebuild, except for a `repair`, which starts
 /// afresh and drops the damaged items.
 ///
-/// No entry is lost: the new run includes the pages of the old runs or of their successors, and the
-/// entries of a lost page come from packs that were written before any of the rebuild's listings.
+/// Replacing the old runs loses no entry. Their readable pages are merged into the new run. A lost
+/// page described packs that are older than the rebuild, so the listing finds those packs, and
+/// their tables supply the entries.
 pub(super) async fn rebuild_index(
     index: &Arc<Index>,
     repair: Option<&DamagedItems>,
@@ -66,14 +72,15 @@ pub(super) async fn rebuild_index(
         SavedProgress::load::<RebuildProgress>(context, MaintenanceJob::Recovery).await?;
     let base = Manifest::clone(&index.local().manifest);
     let now = context.now_s();
-    // Resume only recent progress. Tombstones are kept for at least `JOB_GRACE_S`, and tables that
-    // were read longer ago could bring deleted entries back. The commit may use up another half of
-    // that time.
-    let is_current = |interrupted: &RebuildProgress| {
+    // Saved progress is void if another rebuild has finished since, or if it is old: it may hold
+    // entries that were deleted later, and the tombstones that hide them are only sure to last
+    // `JOB_GRACE_S`. The rest of the rebuild may take half of that time, so a quarter is safe.
+    let is_resumable = |interrupted: &RebuildProgress| {
         interrupted.base.rebuilt_run_id == base.rebuilt_run_id
             && now.abs_diff(interrupted.began_at) < JOB_GRACE_S / 4
     };
-    let interrupted = interrupted.filter(|interrupted| repair.is_none() && is_current(interrupted));
+    let interrupted =
+        interrupted.filter(|interrupted| repair.is_none() && is_resumable(interrupted));
     let mut progress = interrupted.unwrap_or_else(|| RebuildProgress {
         base,
         began_at: now,
@@ -82,7 +89,9 @@ pub(super) async fn rebuild_index(
     let outcome = async {
         let began = ClockPair::now();
         let tables = read_tables(index, &mut progress, &mut saved).await?;
-        let new = combine(index, &progress, tables, repair.unwrap_or(&DamagedItems::new())).await?;
+        let new =
+            write_rebuilt_run(index, &progress, tables, repair.unwrap_or(&DamagedItems::new()))
+                .await?;
         commit(index, began, &progress.base, new).await?;
         tracing::info!(entries = new.entries, "Rebuilt the bucket's index from its packs");
         Ok(())
@@ -104,7 +113,8 @@ async fn read_tables<'a>(
     let context = &index.context;
     let inventory = PackInventory::list(context).await?;
     index.force_sync().await?;
-    let retired = Arc::clone(&index.local().retired.all);
+    let retired = index.retired();
+    // Retired packs count as deleted, and the next checkpoint indexes the packs of the tail.
     let is_wanted = |id: &PackId| !retired.packs.contains(*id) && !index.local().is_in_tail(*id);
     let next = PackId { series: progress.next_series, number: progress.next_number };
     let packs: Vec<_> =
@@ -112,9 +122,10 @@ async fn read_tables<'a>(
     let mut tables =
         TableSorter { index, entries: Vec::new(), runs: progress.temporary_runs.clone() };
     for batch in packs.chunks(CONCURRENT_READS) {
-        // The saved progress must not name runs that were merged and deleted since.
+        // Also save when the sorter's runs have changed, because it may have deleted runs that the
+        // saved progress names.
         if saved.is_due() || tables.runs != progress.temporary_runs {
-            tables.write().await?;
+            tables.spill().await?;
             progress.temporary_runs.clone_from(&tables.runs);
             (progress.next_series, progress.next_number) = (batch[0].series, batch[0].number);
             saved.save(progress).await;
@@ -129,7 +140,7 @@ async fn read_tables<'a>(
 }
 
 /// Writes the merge of the index with `tables`, and deletes their temporary runs.
-async fn combine(
+async fn write_rebuilt_run(
     index: &Arc<Index>,
     progress: &RebuildProgress,
     tables: TableSorter<'_>,
@@ -142,14 +153,18 @@ async fn combine(
     let count = SortedRun::total_entries(&progress.base.runs)
         .max(SortedRun::total_entries(&temporary_runs) + entries.len() as u64);
     let new = index.runs.new_run(count);
-    let stored = index.runs.merge(&temporary_runs, entries, new.bits, 0..1 << new.bits).boxed();
-    let scan = IndexScan::new(index, new.bits, 0..1 << new.bits);
-    let pages = stream::try_unfold((scan, stored), move |(mut scan, mut stored)| async move {
-        let Some((indexed, in_packs)) = scan.next().await?.zip(stored.try_next().await?) else {
-            return Ok(None);
-        };
-        Ok(Some((rules.combine(indexed, in_packs.into_complete()?), (scan, stored))))
-    });
+    // Walk the tables and the old index side by side, one page of the new run at a time.
+    let from_tables =
+        index.runs.merge(&temporary_runs, entries, new.bits, new.page_numbers()).boxed();
+    let scan = IndexScan::new(index, new.bits, new.page_numbers());
+    let pages =
+        stream::try_unfold((scan, from_tables), move |(mut scan, mut from_tables)| async move {
+            let Some((indexed, in_packs)) = scan.next().await?.zip(from_tables.try_next().await?)
+            else {
+                return Ok(None);
+            };
+            Ok(Some((rules.combine(indexed, in_packs.into_complete()?), (scan, from_tables))))
+        });
     let written = index.runs.write_pages(new, 0, pages.boxed()).await;
     index.runs.delete(&temporary_runs).await;
     if written.is_err() {
@@ -158,22 +173,23 @@ async fn combine(
     Ok(SortedRun { entries: written?, ..new })
 }
 
-/// Commits a rebuilt run. Retries after a conflict, unless the other node's manifest already
-/// includes the run.
+/// Commits a manifest in which `new` replaces the runs of `base`, unless another rebuild finishes
+/// first. A commit that reports a conflict may still have taken effect, so the manifest is checked
+/// before each retry.
 async fn commit(
     index: &Arc<Index>,
     began: ClockPair,
     base: &Manifest,
     new: SortedRun,
 ) -> Result<(), Failure> {
-    let before = index.local().manifest.rebuilt_run_id;
+    let before = index.last_rebuilt_run_id();
     let edit = |parent: &Manifest| {
         (parent.rebuilt_run_id == before)
             .then(|| Manifest { rebuilt_run_id: new.id, ..parent.replace_runs(&base.runs, new) })
     };
     for _ in 0..MAX_COMMITS {
         match commit_runs(index, began, &[], edit).await {
-            Err(Failure::Conflict) if index.local().manifest.rebuilt_run_id == new.id => {
+            Err(Failure::Conflict) if index.last_rebuilt_run_id() == new.id => {
                 return Ok(());
             }
             Err(Failure::Conflict) => {}
@@ -183,8 +199,11 @@ async fn commit(
     Err(Failure::Conflict)
 }
 
-/// Adds the listed packs that no reader would find, because their series has lost an earlier pack
-/// or its registration. Returns whether there were any.
+/// Indexes the packs of `inventory` that nodes have overlooked, and returns whether there were any.
+///
+/// Nodes learn of a series from its *registration*, an object that its writer keeps in the bucket,
+/// and read its packs in order until one is absent. So they overlook the packs behind a lost pack,
+/// and all new packs of a series whose registration is lost.
 pub(super) async fn index_stray_packs(
     index: &Arc<Index>,
     inventory: &PackInventory,
@@ -194,6 +213,8 @@ pub(super) async fn index_stray_packs(
     index.force_sync().await?;
     let mut has_gaps = false;
     for (id, _) in inventory.packs.iter().filter(|(_, pack)| pack.is_past_min_age(now)) {
+        // A pack of this age is still unread only if an earlier one is lost. Recording that the
+        // series reaches this far makes the checkpoint read past the gap.
         let mut local = index.local();
         if local.next_pack(id.series).is_some_and(|(next, _)| next <= *id) {
             local.record_position(PackId { number: id.number + 1, ..*id }, None);
@@ -206,8 +227,9 @@ pub(super) async fn index_stray_packs(
     if strays(index, inventory).is_empty() {
         return Ok(has_gaps);
     }
-    // Within `SYNC_LEASE`, any live writer of these series notices that its registration is gone,
-    // and stops acknowledging packs there. The second listing is therefore complete.
+    // The remaining packs have no registration, but their writer may still be adding more. Make all
+    // nodes reread the registrations. Within `SYNC_LEASE` the writer then notices the loss and
+    // stops using the series, so a second listing has all its acknowledged packs.
     context.publish_change().await?;
     time::sleep(SYNC_LEASE).await;
     let began = ClockPair::now();
@@ -223,6 +245,7 @@ pub(super) async fn index_stray_packs(
     index.runs.delete(&tables.runs).await;
     let edit = |parent: &Manifest| {
         let mut manifest = Manifest { rebuilt_run_id: new.id, ..parent.replace_runs(&[], new) };
+        // Record that the runs now cover these packs, and that their series have ended.
         for id in &packs {
             let end = manifest.end(id.series).max(id.number + 1);
             manifest.series.insert(id.series, SeriesCoverage { end, closed_at: now });
@@ -238,7 +261,8 @@ pub(super) async fn index_stray_packs(
 fn strays(index: &Index, inventory: &PackInventory) -> Vec<PackId> {
     let strays = inventory.packs.iter().filter(|(id, pack)| {
         let local = index.local();
-        local.status(id.series).is_none() && !local.manifest.covers(**id, pack.written)
+        let is_series_read = local.status(id.series).is_some();
+        !is_series_read && !local.manifest.covers(**id, pack.written)
     });
     strays.map(|(id, _)| *id).collect()
 }
@@ -262,6 +286,7 @@ impl TableSorter<'_> {
         for head in futures::future::join_all(reads).await {
             match head {
                 Ok(Ok(head)) => self.add(head.entries.into_iter().filter(&keep).collect()).await?,
+                // A damaged or deleted pack has no entries to offer.
                 Ok(Err(_)) | Err(Failure::Missing) => {}
                 Err(failure) => return Err(failure),
             }
@@ -271,11 +296,11 @@ impl TableSorter<'_> {
 
     async fn add(&mut self, entries: Vec<Entry>) -> Result<(), Failure> {
         self.entries.extend(entries);
-        if self.entries.len() > 2 * self.index.max_tail_len { self.write().await } else { Ok(()) }
+        if self.entries.len() > 2 * self.index.max_tail_len { self.spill().await } else { Ok(()) }
     }
 
     /// Moves the entries from memory to a run.
-    async fn write(&mut self) -> Result<(), Failure> {
+    async fn spill(&mut self) -> Result<(), Failure> {
         if self.entries.is_empty() {
             return Ok(());
         }
@@ -292,35 +317,41 @@ impl TableSorter<'_> {
 /// How a rebuild combines the index with the tables.
 struct CombineRules<'a> {
     expiry: ExpiryRules,
+    /// The last-use time to assume for entries whose index page is lost.
     floor: UseFloor,
+    /// A time before the bucket was listed, in Unix seconds.
     listed_at: u32,
     damaged: &'a DamagedItems,
 }
 
 impl CombineRules<'_> {
-    fn combine(&self, indexed: MergedRange, mut stored: Vec<Entry>) -> Vec<Entry> {
-        let MergedRange { mut entries, missing } = indexed;
+    /// Merges one key range of the old index with the same range of the tables.
+    fn combine(&self, indexed: MergedRange, mut from_tables: Vec<Entry>) -> Vec<Entry> {
+        let MergedRange { mut entries, missing: lost_pages } = indexed;
         let has =
             |entries: &[Entry], key| entries.binary_search_by_key(&key, |entry| entry.key).is_ok();
         let listed_version = u64::from(self.listed_at.saturating_sub(SYNC_TTL_S)) * 1_000_000;
-        // Drop the entries of loose objects that the listing lacks, unless they may be newer than
-        // the listing. Versions are in microseconds.
+        // A format 1 object that the listing lacks is gone, so drop its entry, unless the object
+        // may be newer than the listing. An entry's version is its write time in microseconds.
         entries.retain(|entry| {
-            entry.value != Value::Loose || entry.version > listed_version || has(&stored, entry.key)
+            entry.value != Value::Loose
+                || entry.version > listed_version
+                || has(&from_tables, entry.key)
         });
-        // Do not bring evicted entries back. With a page missing, they cannot be told from lost
-        // ones.
-        if missing.is_empty() {
-            stored.retain(|entry| {
+        // A table still lists the entries that eviction has dropped from the index, and they must
+        // not return. But if an index page is lost, absence from the index proves nothing, so all
+        // entries are kept.
+        if lost_pages.is_empty() {
+            from_tables.retain(|entry| {
                 !self.expiry.is_marked_for_eviction(entry) || has(&entries, entry.key)
             });
         }
-        entries.extend(stored);
+        entries.extend(from_tables);
         sort_and_merge(&mut entries);
         for entry in &mut entries {
-            // The uses that a lost page held were recorded in packs that are long deleted. Assume a
-            // recent use, so that nothing expires early.
-            if !missing.is_empty() {
+            // Entries expire by their last use. A lost page had those times, and the tables may
+            // have only older ones. Assume a recent use, so that nothing expires early.
+            if !lost_pages.is_empty() {
                 *entry = self.floor.raise(*entry);
             }
             if entry.value.location().is_some_and(|at| self.damaged.contains(&at)) {

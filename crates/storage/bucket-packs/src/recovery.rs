@@ -4,6 +4,9 @@
 //! The steps are the same for every loss, and for `bucket check --repair`: make all nodes reload
 //! the index, publish the absent packs as retired, make a checkpoint, rebuild the index if it is
 //! damaged, and index the packs that it lacks.
+//!
+//! Retired packs are published in *notices*, objects that every node reads. A [`UsageScan`] walks
+//! the index to find the packs that its entries point into.
 
 use std::sync::Arc;
 
@@ -138,8 +141,9 @@ async fn amend_notices(
     amend: impl FnOnce(&mut RetirementNotice),
 ) -> Result<(), Failure> {
     let PublishedNotices { union: mut notice, ids: replaced } = published_notices(index);
-    // Until then, a node that has not read this notice may record the use of a blob that lacks a
-    // chunk. So only a later use proves that a large blob is complete.
+    // A retired pack may have held a chunk of any large blob. Nodes take up to `SYNC_TTL_S` to read
+    // this notice, and may record a use of such a blob meanwhile. So only a later use proves that a
+    // large blob is complete.
     notice.verify_chunks_before = index.context.now_s() + SYNC_TTL_S;
     amend(&mut notice);
     index.publish_notice(&notice, &replaced).await

@@ -133,6 +133,7 @@ async fn take_step(
     context.check_clock().await?;
     let (policy, ()) = futures::try_join!(context.expiry_policies.refresh(), index.force_sync())?;
     let mut base = Manifest::clone(&index.local().manifest);
+    // Ignore an eviction that was planned for a smaller `--bucket_size` than the present one.
     if base.evicts_below(context.settings.limit_bytes.unwrap_or(u64::MAX)) {
         base = base.without_eviction();
     }
@@ -195,6 +196,8 @@ impl EvictionOrder {
             in_use.map(|(id, bytes)| (usage.last_use(id), id, bytes)).collect();
         let mut unused = Vec::new();
         for (&id, pack) in &inventory.packs {
+            // Zero used bytes prove a pack unused only if the scan was complete and the pack was
+            // already indexed. Any other pack counts as last used when it was written.
             let is_fully_counted =
                 !usage.is_partial && base.covers(id, pack.written) && pack.is_past_min_age(*now);
             match usage.used_bytes(id) {

@@ -134,7 +134,7 @@ impl Index {
                 None => match read.await {
                     // Either the notice was replaced, and the sync round lists again, or it is
                     // damaged, and the next sweep replaces it.
-                    Err(Failure::Missing) => Arc::clone(&self.local().retired.all),
+                    Err(Failure::Missing) => self.retired(),
                     notice => Arc::new(notice?),
                 },
             };

@@ -128,7 +128,7 @@ impl UsageScan {
         let bits = self.rules.base.bits();
         let mut scan = IndexScan::new(index, bits, index.runs.step(bits, self.next));
         let expiry = self.rules.expiry();
-        let retired = Arc::clone(&index.local().retired.all);
+        let retired = index.retired();
         while let Some(range) = scan.next().await? {
             range.entries.iter().for_each(|entry| self.count(entry, &expiry, &retired));
             self.is_partial |= !range.missing.is_empty();
