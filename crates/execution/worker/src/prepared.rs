@@ -5,10 +5,12 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
+use bbb_digest::Digest;
 use bbb_sandbox_api::{ExecRoot, ImageRoot, Sandbox, User};
-use bbb_scheduler::Staged;
+use bbb_scheduler::{Staged, Task};
 use bbb_staging::StagedInputs;
 
 use crate::{
@@ -80,6 +82,19 @@ impl PreparedAction {
         }
     }
 
+    pub(crate) fn task(&self) -> &Task {
+        &self.loaded.task
+    }
+
+    pub(crate) fn action_digest(&self) -> Digest {
+        self.task().submission.key.action
+    }
+
+    /// How long the command may run.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.task().submission.timeout
+    }
+
     /// The empty file to which the runner appends the command's stdout.
     pub fn stdout(&self) -> PathBuf {
         self.folder.part(FolderPart::Stdout)
@@ -149,7 +164,7 @@ impl PreparedAction {
 
 impl fmt::Debug for PreparedAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Prepared").field("root", &self.root).finish_non_exhaustive()
+        f.debug_struct("PreparedAction").field("root", &self.root).finish_non_exhaustive()
     }
 }
 

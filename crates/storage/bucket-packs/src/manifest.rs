@@ -6,7 +6,7 @@
 //! page     = entries in the order of their keys, checksum (32 bytes of BLAKE3, also over the page's name)
 //! ```
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use bbb_bucket_layout::damage::Damage;
 use bytes::Bytes;
@@ -52,7 +52,7 @@ pub(super) struct Manifest {
     /// The ID of the last sorted run that was built by reading pack tables again. Such a run can
     /// bring entries back, so a change invalidates running sweeps.
     #[prost(fixed64, tag = "9")]
-    pub(super) rebuild: u64,
+    pub(super) rebuilt_run_id: u64,
 }
 
 /// How much of a series the runs contain.
@@ -82,8 +82,12 @@ impl SortedRun {
         runs.iter().map(|run| run.entries).sum()
     }
 
+    pub(super) const fn page_numbers(self) -> Range<u32> {
+        0..1 << self.bits
+    }
+
     pub(super) fn pages(self) -> impl Iterator<Item = PageId> {
-        (0..1 << self.bits).map(move |number| PageId { run: self.id, number })
+        self.page_numbers().map(move |number| PageId { run: self.id, number })
     }
 }
 

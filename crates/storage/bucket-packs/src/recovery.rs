@@ -4,6 +4,9 @@
 //! The steps are the same for every loss, and for `bucket check --repair`: make all nodes reload
 //! the index, publish the absent packs as retired, make a checkpoint, rebuild the index if it is
 //! damaged, and index the packs that it lacks.
+//!
+//! Retired packs are published in *notices*, objects that every node reads. A [`UsageScan`] walks
+//! the index to find the packs that its entries point into.
 
 use std::sync::Arc;
 
@@ -15,7 +18,7 @@ use super::{
     inventory::{PackInventory, confirm_absent},
     merge::checkpoint,
     pack_set::PackSet,
-    rebuild::{DamagedItems, index_stray_packs, rebuild},
+    rebuild::{DamagedItems, index_stray_packs, rebuild_index},
     retired::RetirementNotice,
     times::SYNC_TTL_S,
     usage_scan::{SweepRules, UsageScan},
@@ -65,7 +68,7 @@ pub(super) async fn recover(
     context.publish_change().await?;
     index.reload().await?;
     let base = Arc::unwrap_or_clone(Arc::clone(&index.local().manifest));
-    let mut usage = UsageScan::new(SweepRules::new(now, context.registry.policy(), base));
+    let mut usage = UsageScan::new(SweepRules::new(now, context.expiry_policies.in_force(), base));
     // Keys are evenly distributed, so the first ranges of a large index already reveal most of what
     // is lost.
     usage.step(index).await?;
@@ -78,9 +81,9 @@ pub(super) async fn recover(
     if let Some(damaged) = repair {
         amend_notices(index, |notice| notice.packs = inventory.without_present(&notice.packs))
             .await?;
-        rebuild(index, Some(damaged)).await?;
+        rebuild_index(index, Some(damaged)).await?;
     } else if !index.local().losses.damaged_runs.is_empty() {
-        rebuild(index, None).await?;
+        rebuild_index(index, None).await?;
     }
     index_stray_packs(index, &inventory).await?;
     amend_notices(index, |notice| notice.recovered_at = now).await
@@ -138,8 +141,9 @@ async fn amend_notices(
     amend: impl FnOnce(&mut RetirementNotice),
 ) -> Result<(), Failure> {
     let PublishedNotices { union: mut notice, ids: replaced } = published_notices(index);
-    // Until then, a node that has not read this notice may record the use of a blob that lacks a
-    // chunk. So only a later use proves that a large blob is complete.
+    // A retired pack may have held a chunk of any large blob. Nodes take up to `SYNC_TTL_S` to read
+    // this notice, and may record a use of such a blob meanwhile. So only a later use proves that a
+    // large blob is complete.
     notice.verify_chunks_before = index.context.now_s() + SYNC_TTL_S;
     amend(&mut notice);
     index.publish_notice(&notice, &replaced).await
