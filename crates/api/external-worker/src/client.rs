@@ -215,6 +215,6 @@ impl RenewedCredential for LeaseCredential {
 /// Leaves out the credential.
 impl fmt::Debug for ClusterClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").field("server", &self.server.url()).finish_non_exhaustive()
+        f.debug_struct("ClusterClient").field("server", &self.server.url()).finish_non_exhaustive()
     }
 }

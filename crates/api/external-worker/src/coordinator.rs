@@ -146,6 +146,6 @@ impl Drop for GrowingLogs {
 
 impl fmt::Debug for RemoteCoordinator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DialledNode").field("link", &self.cluster).finish_non_exhaustive()
+        f.debug_struct("RemoteCoordinator").field("link", &self.cluster).finish_non_exhaustive()
     }
 }

@@ -4,7 +4,7 @@
 //! - Every accepted operation ends, because every phase has a deadline.
 //! - A command's own failure is replaced only if other actions show its worker to be at fault.
 //! - Every execution that started gives the operation its result, or is published as discarded.
-//! - A slot is granted to one task at a time.
+//! - A slot holds one task at a time.
 //! - Every collection is bounded; see [`Limits`].
 //! - A decision takes time logarithmic in queue length and worker count, and linear in the number
 //!   of queues that one worker serves.
@@ -20,13 +20,13 @@
 //! # Which lookups cannot fail
 //! These use `or_bug`, which panics on `None` in debug builds, so the property tests and the
 //! simulation check them.
-//! - An operation named by an id, queue, timer or valid grant exists. Only `drop_operation` removes
-//!   one, with its ids and timer, and only after `end` has dequeued it and revoked its grant.
+//! - An operation named by an id, queue, timer or valid lease exists. Only `drop_operation` removes
+//!   one, with its ids and timer, and only after `end` has dequeued it and revoked its lease.
 //! - The queue of an unfinished operation or of a worker exists. `drop_queue` takes only queues
 //!   without unfinished operations, and removes them from all workers.
 //! - A worker named by a timer or reservation exists, because `lose_worker` clears both.
 //!
-//! Ids and leases in events, the queue of a revoked grant and the receiver of a recall may be gone.
+//! Ids and leases in events, the queue of a revoked lease and the receiver of a recall may be gone.
 
 mod abandoned;
 mod action_queue;
@@ -138,7 +138,8 @@ pub struct Core {
     mergeable: HashMap<Arc<ActionKey>, OperationSeq>,
     /// Retained mergeable operations that have a result, with the worker that produced it.
     decided: HashMap<Arc<ActionKey>, (OperationSeq, Arc<str>)>,
-    /// Operations that wait for a worker to attach, by worker name.
+    /// Operations that were running before a failover or a lost connection, by the name of the
+    /// worker that is expected to attach again.
     awaited: BTreeSet<(Arc<str>, OperationSeq)>,
     /// Retained finished operations, ordered by the time of their end.
     finished: BTreeSet<(Duration, OperationSeq)>,
@@ -155,11 +156,14 @@ pub struct Core {
     idle_queues: BTreeSet<QueueId>,
     workers: BTreeMap<WorkerId, Worker>,
     worker_names: HashMap<Arc<str>, WorkerId>,
+    /// Routing hints: platform properties that an action requires only if some worker offers them.
     hints: OfferedHints,
+    /// The workers that have just left, and may be restarting.
     restarts: Restarts,
     locality: Locality,
     /// The most used inputs, with which new workers warm their caches.
     hot_parts: HotParts,
+    /// The statistics of earlier executions, from which estimates come.
     history: History,
     /// The fair-share state of each identity with unfinished operations.
     shares: HashMap<Arc<str>, ShareState>,
@@ -171,7 +175,7 @@ pub struct Core {
     preemptible: usize,
     timers: Timers,
     effects: Vec<Effect>,
-    /// How many queued operations were granted so far.
+    /// How many queued operations were leased so far.
     granted: u64,
     retries: crate::Retries,
     /// The total time that the operations counted in `granted` spent in the queue.

@@ -1,14 +1,16 @@
 //! Describes an action by target, mnemonic and output, and hashes these into the keys under which
-//! the history recognises the action in later builds.
+//! the scheduler keeps its estimates of time and memory. A digest cannot be that key, because it
+//! changes with each edit. The coarser keys serve actions that have not run before.
 
 use bbb_digest::InstanceName;
 
-/// Names an action in lists. The history's keys are derived from it. Unknown parts are empty.
+/// Names an action in lists. The keys of its estimates are derived from it. Unknown parts are
+/// empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Description {
     /// The label of the target.
     pub target: String,
-    /// The kind of action.
+    /// Bazel's name for the type of work, such as `CppCompile`.
     pub mnemonic: String,
     /// The first output path.
     pub output: String,

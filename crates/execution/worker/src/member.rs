@@ -1,5 +1,5 @@
-//! [`NodeCoordinator`]: a node in its role as coordinator. It caches the results of its own worker
-//! and of external workers, and gives them its stores and live logs.
+//! [`NodeCoordinator`]: a cluster member in its role as coordinator. It caches the results of its
+//! own worker and of external workers, and gives them its stores and live logs.
 
 mod destination;
 mod earlier_result;
@@ -74,7 +74,8 @@ impl NodeCoordinator {
         }
     }
 
-    /// [`Coordinator::record`] for any worker.
+    /// Caches the result of this node's worker or of an external one, in the scope that the
+    /// execution and its writer allow.
     ///
     /// # Errors
     /// If the outputs are not stored.

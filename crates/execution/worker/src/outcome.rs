@@ -6,11 +6,12 @@
 //! 1. The blobs are stored first, so a log or response names only acknowledged blobs. A few small
 //!    ones are written together with the result, to share its request. Should they fail, the result
 //!    is incomplete and is not served.
-//! 2. The check for lost writes follows the hashing and the upload, and precedes the log, the
-//!    result and the response.
+//! 2. `damage_check` fails if the disk has lost written data, and so perhaps outputs. It follows
+//!    the hashing and the upload, and precedes the log, the result and the response.
 //! 3. The size check precedes caching, so the cache gets no result that cannot be delivered.
 //! 4. Caching precedes the response, so a client that asks again finds the result if it was cached.
-//! 5. The exec root is kept last, because that removes the layer that the outputs are read from.
+//! 5. An exec root that is kept for debugging moves away last, because the outputs are read from
+//!    it.
 
 use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
@@ -91,8 +92,8 @@ impl FinishedCommand {
             && loaded.stores.index().is_some()
             && upload.fits_one_request()
             && facts.is_cacheable;
-        // If the store gets copies, the exec root retains its files, so no space moves to the
-        // store.
+        // Outputs move into the store, and their reserved disk space with them. A kept exec root
+        // retains both, and the store gets copies.
         let store = upload.store(
             &loaded.stores,
             (!keeps_exec_root).then(|| &**finished.prepared.folder.space_claim()),

@@ -1,6 +1,9 @@
 //! Reads, merges and writes the sorted runs of the bucket's index. A run is split by key prefix
 //! into pages, one object each, so a lookup reads one page per run. Lookups cache pages in memory,
 //! and those of large runs also on the node's disk.
+//!
+//! The first `bits` bits of a key are the number of its range. Each run has one page for each range
+//! at its own `bits`. A merge may use other `bits` than its inputs.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,7 +35,8 @@ use super::{
 const PAGE_ENTRIES: u64 = 4096;
 const MIN_CACHED_PAGES: u64 = 4;
 
-/// How many pages of the usual size make one step of a usage scan or a merge.
+/// How many pages of the usual size a sweep or a merge reads in one step. It can save its progress
+/// between steps.
 const STEP_PAGES: u64 = 64;
 
 /// How many pages all lookups read at once.
@@ -66,8 +70,8 @@ impl MergedRange {
 pub(super) struct SortedRuns {
     context: Arc<Context>,
     memory: Cache<PageId, Page, PageWeight>,
-    /// The disk cache for pages. It shares the namespace of assets, which a node with a bucket does
-    /// not otherwise use on its disk.
+    /// The disk cache for pages. Its keys share their folder with those of assets, which a node
+    /// with a bucket does not otherwise use on its disk.
     pub(super) disk: OnceLock<Arc<dyn Records>>,
     loading: SingleFlight<PageId, Result<Page, Failure>>,
     permits: Semaphore,

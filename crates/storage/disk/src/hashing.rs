@@ -193,7 +193,7 @@ mod tests {
                 _open: Arc::new(OpenUploadGuard { _uploads: Arc::default() }),
             };
             for pieces in pieces.chunks(5).chain([&[][..], &[Bytes::new()]]) {
-                hashers.update(&mut hash, &pieces.into()).await.unwrap();
+                hashers.submit(&hash, &pieces.into()).await.apply(&mut hash).await.unwrap();
             }
             hash.verify(Digest::of(Function::Sha256, &blob)).unwrap();
         };

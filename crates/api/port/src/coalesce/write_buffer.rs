@@ -13,7 +13,8 @@ use tokio::io::AsyncWrite;
 
 use super::BodyChunks;
 
-/// The most slices in one write. A full buffer of 16 KiB frames with their headers has half as many.
+/// The most slices in one write. A full buffer of 16 KiB frames with their headers has half as
+/// many.
 const MAX_SLICES: usize = 64;
 
 pub(super) struct WriteBuffer {
