@@ -245,8 +245,8 @@ pub(super) fn remove_empty_folders(folder: &Path, depth: u32) {
     let _ = fs::remove_dir(folder);
 }
 
-/// Writes the pieces one after another from `offset`. Bazel uploads 16 KiB at a time, and the
-/// kernel fills the page cache much faster from one large write than from many of that size.
+/// Writes the pieces one after another from `offset`. Bazel uploads 16 KiB at a time, so a write
+/// for each piece would take 64 system calls for a MiB.
 pub(super) fn write_all_vectored_at(
     file: &File,
     pieces: &[Bytes],
