@@ -65,6 +65,16 @@ mod tests {
         assert_eq!(set.encode(), b"\x01\0\0\0\0\x01\0\x01\x01a\x02\0\x04\x01b\x01\0\x02\x03out");
     }
 
+    #[test]
+    fn a_set_with_seen_modes_round_trips_as_the_released_sample() {
+        let sample = include_bytes!("../../../../tests/released/read-set-1.bin");
+        let mut set = ReadSet::default();
+        set.add(["bin"], AccessMarks::LISTED | AccessMarks::MODES);
+        set.add(["bin", "tool"], AccessMarks::NONE);
+        assert_eq!(set.encode(), sample);
+        assert_eq!(ReadSet::decode(sample).unwrap().encode(), sample);
+    }
+
     proptest! {
         #[test]
         fn the_order_of_lookups_leaves_no_trace(paths in vec((vec("[ab√]{1,2}", 0..4), 0..16_u8), 0..20)) {
