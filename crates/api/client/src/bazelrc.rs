@@ -168,3 +168,17 @@ impl BazelOptions {
         self.last(name).is_some_and(|value| ["true", "yes", "1"].contains(&value))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_server_is_found_after_many_other_remote_options() {
+        let text = "build:slow --remote_timeout=600\n".repeat(500)
+            + "build:ci --remote_cache=grpc://cache";
+        let options = BazelOptions::of(&bazelrc_lines(&text));
+        assert_eq!(options.config(), Some("ci"));
+        assert_eq!(options.last("remote_cache"), Some("grpc://cache"));
+    }
+}

@@ -35,6 +35,7 @@ mod reuse;
 mod rig;
 mod sandbox_cache;
 mod scheduling;
+mod servers;
 mod subcommands;
 mod summary;
 mod tool_caches;

@@ -112,3 +112,26 @@ impl Relay {
         answers.filter_map(std::future::ready).collect().await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+    use crate::proto::Position;
+
+    #[test]
+    fn the_largest_round_fits_in_a_message() {
+        let announcement = |head_bytes| AnnounceRequest {
+            position: Some(Position { series: u64::MAX, end: u32::MAX }),
+            head: vec![0; head_bytes].into(),
+            ..Default::default()
+        };
+        let small = announcement(MAX_ROUND_BYTES / MAX_ROUND_ANNOUNCEMENTS);
+        let mut relayed = vec![small; MAX_ROUND_ANNOUNCEMENTS];
+        // The last announcement may cross the bound on bytes.
+        relayed.push(announcement(MAX_RELAYED_BYTES));
+        let round = AnnounceRequest { relayed, ..Default::default() };
+        assert!(round.encoded_len() <= MAX_MESSAGE_BYTES, "{}", round.encoded_len());
+    }
+}

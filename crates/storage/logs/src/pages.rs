@@ -145,3 +145,25 @@ fn page_name(PageGroup { host, began, .. }: &PageGroup, number: u32) -> RecordNa
     let name = format!("log page {:016x} {began:08x} {number}", host.0);
     Digest::of(Function::Sha256, name.as_bytes()).into()
 }
+
+#[cfg(test)]
+mod tests {
+    use bbb_reapi::Channel;
+
+    use super::*;
+    use crate::tests::{Rig, log};
+
+    #[tokio::test]
+    async fn a_log_on_the_last_page_is_found() {
+        let rig = Rig::start();
+        let log = log(LogHost(1), 7, Channel::Stdout);
+        let pages = rig.instances.get(&log.instance).records;
+        for number in 0..LAST_PAGE {
+            pages.put(LogPages, &page_name(&group(&log), number), Record::default()).await.unwrap();
+        }
+        let index = LogIndex::new(Arc::clone(&rig.instances));
+        let digest = Digest::empty(Function::Sha256);
+        index.write(&group(&log), &[(log.id, digest)]).await.unwrap();
+        assert_eq!(index.find(&log).await.unwrap(), Some(digest));
+    }
+}

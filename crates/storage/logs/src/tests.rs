@@ -23,16 +23,16 @@ use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::*;
 
-struct Rig {
+pub(crate) struct Rig {
     folder: tempfile::TempDir,
-    instances: Arc<Instances>,
+    pub(crate) instances: Arc<Instances>,
     logs: Option<Arc<LocalLogs>>,
     group: TaskGroup,
     disk: Arc<Disk>,
 }
 
 impl Rig {
-    fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self::start_with_cas(|cas| cas)
     }
 
@@ -93,7 +93,11 @@ async fn read_all(bytes: LogBytes) -> Result<Vec<u8>, LogError> {
 }
 
 /// The name of a log in the default instance. `number` identifies the action's attempt.
-fn log(host: bbb_reapi::LogHost, number: u128, channel: bbb_reapi::Channel) -> LogResource {
+pub(crate) fn log(
+    host: bbb_reapi::LogHost,
+    number: u128,
+    channel: bbb_reapi::Channel,
+) -> LogResource {
     let id = bbb_reapi::LogId { host, number, channel };
     LogResource { instance: InstanceName::default(), id }
 }

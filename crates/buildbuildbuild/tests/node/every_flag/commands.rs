@@ -12,10 +12,10 @@ use buildbuildbuild::flags::Flags;
 use clap::CommandFactory as _;
 use tempfile::TempDir;
 
-use super::registry;
 use crate::{
     released_stores::unpack,
     rig::{Node, files},
+    servers::registry,
     subcommands::certificate,
 };
 

@@ -8,10 +8,10 @@ use bbb_reapi::proto::{
 };
 use tonic::Code;
 
-use super::{http_server, registry};
 use crate::{
     properties::action,
     rig::{Files, Node, files},
+    servers::{http_server, registry},
 };
 
 const BINARY: &str = env!("CARGO_BIN_EXE_buildbuildbuild");

@@ -98,3 +98,15 @@ async fn whoami_shows_a_header_that_is_left_in_the_workspace_beside_the_login() 
         assert!(text.contains("  You are token:fork.") && text.contains(unused), "{text}");
     }
 }
+
+#[tokio::test]
+async fn the_audit_says_that_a_cutoff_could_not_be_stored() {
+    let policy = PolicyFile::new(POLICY);
+    let mut node = policy.node().await;
+    // A file cannot replace a folder.
+    fs::create_dir(node.actions().with_file_name("distrust-results-before")).unwrap();
+    assert_eq!(node.acting_as(ADMIN).send("PUT", "/distrust", "2026-03-01").await.0, 503);
+    let change = "all results before 2026-03-01T00:00:00Z";
+    let rows = node.await_text("/data.json?q=SELECT+detail+FROM+audit", change).await;
+    assert!(rows.contains(&format!("{change} (the store did not confirm this)")), "{rows}");
+}

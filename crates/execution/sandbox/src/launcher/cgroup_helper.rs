@@ -314,3 +314,46 @@ fn remove_with_retries(folder: &Path) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
+
+    use super::*;
+
+    /// The control files that are opened for a new cgroup below `folders`.
+    fn opened(folders: Vec<(PathBuf, Vec<(ControlFile, &'static str)>)>) -> Vec<ControlFile> {
+        let parents = CgroupParents { folders, is_v2: false, delegating: None };
+        parents.create_cgroup(0).into_iter().map(|(purpose, _)| purpose).collect()
+    }
+
+    /// A plain folder with the file `control`. Its children reach that as `../control`, since they
+    /// get no files from the kernel.
+    fn hierarchy(mode: u32) -> tempfile::TempDir {
+        let folder = tempfile::tempdir().unwrap();
+        let file = File::create(folder.path().join("control")).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(mode)).unwrap();
+        folder
+    }
+
+    #[test]
+    fn controllers_that_share_a_hierarchy_all_get_their_files() {
+        let shared = hierarchy(0o644);
+        let purposes = [ControlFile::Memory, ControlFile::Cpu];
+        let folders = purposes.map(|it| (shared.path().into(), vec![(it, "../control")]));
+        assert_eq!(opened(folders.into()), purposes);
+    }
+
+    #[test]
+    fn an_ordinary_user_opens_a_write_only_file() {
+        let folder = hierarchy(0o200);
+        let own = capabilities(None).unwrap();
+        set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..own })
+            .unwrap();
+        let files = opened(vec![(folder.path().into(), vec![(ControlFile::Kill, "../control")])]);
+        set_capabilities(None, own).unwrap();
+        assert_eq!(files, [ControlFile::Kill]);
+    }
+}

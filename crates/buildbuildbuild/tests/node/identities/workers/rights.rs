@@ -5,6 +5,7 @@ use bbb_reapi::{
     TICKET_HEADER,
     proto::{
         bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
+        longrunning::{CancelOperationRequest, operations_client::OperationsClient},
         reapi::{
             self, ExecuteResponse, action_cache_client::ActionCacheClient,
             content_addressable_storage_client::ContentAddressableStorageClient,
@@ -28,7 +29,10 @@ use super::{
     super::{action, code},
     POLICY, PolicyFile, Running, worker_of,
 };
-use crate::rig::{Node, files};
+use crate::{
+    rig::{Node, files},
+    servers::{ARCHITECTURE, http_server, registry_answers},
+};
 
 /// A worker's stream, which sends a heartbeat for each message that it reads.
 struct Stream {
@@ -111,19 +115,40 @@ impl Stream {
         self.to.send(FromExternal { message, facts: Some(facts), ..Default::default() }).unwrap();
     }
 
+    async fn revocation(&mut self) -> Lease {
+        loop {
+            if let Some(to_external::Message::Order(order)) = self.next().await.message
+                && let ToWorker::Revoke(lease) = read(order).unwrap()
+            {
+                return lease;
+            }
+        }
+    }
+
     /// Also shows that the node has read all earlier messages.
     async fn ask_for_image(&mut self, leased: &Leased) -> Answer {
+        self.send_image_question(leased, "docker://registry.invalid/private");
+        self.answer().await.0
+    }
+
+    fn send_image_question(&self, leased: &Leased, reference: &str) {
         let question = proto::question::Question::Image(proto::ImageQuestion {
             operation: leased.ticket.operation.clone(),
-            reference: "docker://registry.invalid/private".into(),
+            reference: reference.into(),
+            architecture: ARCHITECTURE.into(),
             ..Default::default()
         });
         let message =
             from_external::Message::Question(proto::Question { id: 1, question: Some(question) });
         self.to.send(FromExternal { message: Some(message), ..Default::default() }).unwrap();
+    }
+
+    /// The next answer, and the tickets that come with it.
+    async fn answer(&mut self) -> (Answer, Vec<proto::LeaseTicket>) {
         loop {
-            if let Some(to_external::Message::Answer(answer)) = self.next().await.message {
-                return answer.answer.unwrap();
+            let ToExternal { message, tickets } = self.next().await;
+            if let Some(to_external::Message::Answer(answer)) = message {
+                return (answer.answer.unwrap(), tickets);
             }
         }
     }
@@ -235,6 +260,40 @@ async fn a_ticket_opens_no_result_no_tree_no_execution_and_no_other_image() {
         matches!(&answer, Answer::Refused(why) if why.contains("only the action's image")),
         "{answer:?}"
     );
+}
+
+#[tokio::test]
+async fn an_image_that_resolves_after_the_revocation_of_its_lease_brings_no_ticket() {
+    let (notify, mut requests) = mpsc::unbounded_channel();
+    let (hold, held) = std::sync::mpsc::channel::<()>();
+    let answer = registry_answers(None);
+    let registry = http_server(move |head| {
+        notify.send(()).unwrap();
+        let _released = held.recv();
+        answer(head)
+    });
+    let image = format!("docker://{registry}/tools");
+    let policy = PolicyFile::new(POLICY);
+    let allowed = format!("--allowed_images={registry}");
+    let default = format!("--default_image={image}");
+    let mut node =
+        Node::start(&[&policy.flags[0], &policy.flags[1], "--worker_slots=0", &allowed, &default])
+            .await;
+    let [ci, one] = ["ci", "worker/one"].map(|name| node.new_token(name));
+    let mut stream = Stream::open(&node, &one, hello("w", Vec::new())).await.unwrap();
+    let mut running = Running::start(node.acting_as(&ci), "true", Default::default()).await;
+    let leased = stream.lease().await;
+    stream.send_image_question(&leased, &image);
+    requests.recv().await.unwrap();
+
+    let name = running.0.message().await.unwrap().unwrap().name;
+    let cancel = node.signed(CancelOperationRequest { name });
+    OperationsClient::new(node.channel()).cancel_operation(cancel).await.unwrap();
+    assert_eq!(stream.revocation().await, leased.lease);
+    drop(hold);
+    let (answer, tickets) = stream.answer().await;
+    assert!(matches!(answer, Answer::Image(_)), "{answer:?}");
+    assert_eq!(tickets, []);
 }
 
 #[tokio::test]
