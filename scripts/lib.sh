@@ -113,6 +113,24 @@ debian_packages() {
   exec {lock}>&-
 }
 
+# cpu_of ARCH: prints the name that compilers and QEMU have for a Debian architecture.
+cpu_of() {
+  case $1 in
+    amd64) echo x86_64 ;;
+    arm64) echo aarch64 ;;
+    *) die "unknown architecture '$1'; there are: amd64 arm64" ;;
+  esac
+}
+
+# arch_of BINARY: prints the architecture in the ELF header.
+arch_of() {
+  case $(od -An -tx1 -N20 "$1" | tr -d ' \n') in
+    7f454c46*3e00) echo amd64 ;;
+    7f454c46*b700) echo arm64 ;;
+    *) die "$1 is not a Linux binary for amd64 or arm64" ;;
+  esac
+}
+
 # --- nodes -----------------------------------------------------------------------------------------------------
 
 # The binary under test. BBB_BINARY names another one.
