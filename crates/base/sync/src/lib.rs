@@ -5,6 +5,7 @@
 //! | bound the memory of concurrent work | [`Budget`] |
 //! | run equal concurrent requests once | [`SingleFlight`] |
 //! | space out retries | [`Backoff`] |
+//! | read a value that has no checksum | [`read_confirmed`] |
 //! | stop calling an unresponsive server | [`Breaker`] |
 //! | keep slow work off the async threads | [`spawn_blocking`] |
 //! | read the time of day or get a random number, also in a simulation | [`wall_clock`], [`random`] |
@@ -16,6 +17,7 @@ mod backoff;
 mod blocking;
 mod breaker;
 mod budget;
+mod confirm;
 mod machine;
 mod mutex;
 mod report;
@@ -26,6 +28,7 @@ pub use backoff::Backoff;
 pub use blocking::spawn_blocking;
 pub use breaker::{Breaker, Permit};
 pub use budget::{Budget, Reservation};
+pub use confirm::{ReadsDiffer, read_confirmed};
 pub use machine::{SimulatedMachine, random, replace_machine, wall_clock};
 pub use mutex::lock;
 pub use report::{OrBug, with_causes};

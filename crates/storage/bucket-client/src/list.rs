@@ -59,7 +59,7 @@ impl BucketClient {
             rest: Mutex::default(),
         };
         let pages = stream::try_unfold(Some(cursor), move |cursor| async move {
-            let Some(mut cursor) = cursor else { return Ok(None) };
+            let Some(mut cursor) = cursor else { return Ok::<_, Failure>(None) };
             let page = cursor
                 .store
                 .run(Request::List, /* body_bytes */ 0, || cursor.read_page(page_len))

@@ -8,7 +8,7 @@ use std::{error::Error as StdError, future::Future, io, time::Duration};
 
 use bbb_digest::Digest;
 use bbb_store::Error;
-use bbb_sync::{Backoff, with_causes};
+use bbb_sync::{Backoff, ReadsDiffer, with_causes};
 use tokio::time::{self, Instant};
 
 pub use super::answers::ErrorClass;
@@ -71,6 +71,12 @@ pub enum Failure {
         /// The last attempt's error.
         last: String,
     },
+}
+
+impl From<ReadsDiffer> for Failure {
+    fn from(error: ReadsDiffer) -> Self {
+        Self::Broken(error.to_string())
+    }
 }
 
 impl Failure {

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use bbb_sync::read_confirmed;
 use bytes::{Bytes, BytesMut};
 use futures::{TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 use object_store::{
@@ -181,6 +182,23 @@ impl BucketClient {
             .await?;
         add(&self.counters.bytes_in, fetched.bytes.len() as u64);
         Ok(fetched)
+    }
+
+    /// Reads a whole object that has no checksum, until two reads agree. `previous` is the content
+    /// that an earlier call has returned. `None` if the object is missing.
+    pub async fn get_confirmed(
+        &self,
+        key: &Path,
+        limit_bytes: u64,
+        previous: Option<Bytes>,
+    ) -> Result<Option<Bytes>, Failure> {
+        let read = || async {
+            match self.get(key, ReadRange::All, limit_bytes, None).await {
+                Err(Failure::Missing) => Ok(None),
+                fetched => Ok(Some(fetched?.bytes)),
+            }
+        };
+        read_confirmed(previous, read).await
     }
 
     async fn get_once(

@@ -10,6 +10,7 @@ use bbb_bucket_client::{
     retry::{Failure, unless_full},
     store::ReadRange,
 };
+use bbb_sync::read_confirmed;
 use object_store::path::Path;
 
 use super::{context::Context, times::JOB_GRACE_S};
@@ -30,7 +31,8 @@ impl Baseline {
         context: &Context,
         used_bytes: u64,
     ) -> Result<u64, Failure> {
-        self.bytes = self.bytes.max(used_bytes).max(read(context).await?.unwrap_or(0));
+        let stored = read_confirmed(Some(self.bytes), || read(context)).await?;
+        self.bytes = self.bytes.max(used_bytes).max(stored.unwrap_or(0));
         unless_full(context.store.put(&key(context), format!("{}\n", self.bytes).into()).await)?;
         Ok(self.bytes)
     }

@@ -2,6 +2,7 @@
 //! The other modules of this crate add its operations.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex},
     time::Duration,
@@ -14,6 +15,7 @@ use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{expiry_policies::ExpiryPolicies, format::FormatWatch, keys::ObjectKeys};
 use bbb_bucket_packs::{GUARANTEED_LIFETIME_WITH_LIMIT, Packs};
 use bbb_lifecycle::TaskGroup;
+use bytes::Bytes;
 use object_store::{ObjectStore, path::Path};
 
 use super::retention_finding::RetentionFinding;
@@ -26,6 +28,8 @@ pub struct Bucket {
     /// The latest findings about the bucket's lifecycle rules and versioning; `None` before the
     /// first check.
     pub(super) retention: Mutex<Option<Vec<RetentionFinding>>>,
+    /// The last value of each shared setting. A read that gives it again needs no confirmation.
+    pub(super) last_read_settings: Mutex<BTreeMap<&'static str, Bytes>>,
     pub(super) budget: Arc<BufferBudget>,
     pub(super) honours_conditions: bool,
     /// The values of `--expire_after` that the nodes of the bucket use.

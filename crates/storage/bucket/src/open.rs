@@ -166,6 +166,7 @@ impl Bucket {
             packs: Packs::new(&store, &settings, &expiry_policies, &budget, group),
             expiry_policies,
             retention: Mutex::default(),
+            last_read_settings: Mutex::default(),
             own_mark_check: tokio::sync::Notify::new(),
             honours_conditions,
             group: group.clone(),

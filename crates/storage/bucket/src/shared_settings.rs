@@ -3,8 +3,8 @@
 
 use std::io;
 
-use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_store::{Error, Result};
+use bbb_sync::lock;
 use bytes::Bytes;
 
 use super::Bucket;
@@ -18,12 +18,16 @@ impl Bucket {
     ///
     /// # Errors
     /// [`Error::Unavailable`] on any fault.
-    pub async fn read_setting(&self, name: &str) -> Result<Option<Bytes>> {
-        match self.store.get(&self.keys.meta(name), ReadRange::All, MAX_VALUE_BYTES, None).await {
-            Ok(fetched) => Ok(Some(fetched.bytes)),
-            Err(Failure::Missing) => Ok(None),
-            Err(failure) => Err(Error::unavailable("reading a setting", io::Error::other(failure))),
+    pub async fn read_setting(&self, name: &'static str) -> Result<Option<Bytes>> {
+        let previous = lock(&self.last_read_settings).get(name).cloned();
+        let read = self.store.get_confirmed(&self.keys.meta(name), MAX_VALUE_BYTES, previous).await;
+        let value = read.map_err(|failure| {
+            Error::unavailable("reading a setting", io::Error::other(failure))
+        })?;
+        if let Some(value) = &value {
+            lock(&self.last_read_settings).insert(name, value.clone());
         }
+        Ok(value)
     }
 
     /// Replaces a shared setting. The last writer wins.

@@ -6,6 +6,7 @@ mod format1;
 mod packs;
 mod proxy;
 mod servers;
+mod shared_settings;
 mod startup;
 
 use std::{sync::Arc, time::Duration};

@@ -1,5 +1,5 @@
 //! A thin wrapper around an `ObjectStore` for the entries of a synced list and their disk copies.
-//! It gives each request a timeout, treats "not found" as absence, and does not retry.
+//! It gives each request a timeout and a few retries, and treats "not found" as absence.
 
 use std::{
     collections::BTreeSet,
@@ -7,11 +7,18 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bbb_sync::{Backoff, ReadsDiffer};
 use futures::TryStreamExt as _;
 use object_store::{ObjectStore, ObjectStoreExt as _};
-use tokio::time::{error::Elapsed, timeout};
+use tokio::time::{error::Elapsed, sleep, timeout};
 
+/// The time for a request with its retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Without retries, one failed request among all those for a list would keep a node from starting.
+/// Their pauses add up to under a second, because clients may be waiting.
+const RETRIES: u32 = 4;
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(400));
 
 /// Why a request failed. A write or delete may have happened all the same.
 #[derive(Debug, thiserror::Error)]
@@ -22,6 +29,9 @@ pub enum Error {
     /// The store's error, which can name the bucket.
     #[error(transparent)]
     Store(#[from] object_store::Error),
+    /// An entry keeps being corrupted in transit.
+    #[error(transparent)]
+    Unconfirmed(#[from] ReadsDiffer),
     /// An entry has no JSON form.
     #[error("cannot encode an entry")]
     Encoding(#[from] serde_json::Error),
@@ -34,36 +44,55 @@ pub struct ObjectFolder(pub Arc<dyn ObjectStore>);
 impl ObjectFolder {
     /// Returns `None` if the object does not exist.
     pub async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        unless_missing(async { Ok(self.0.get(&name.into()).await?.bytes().await?.into()) }).await
+        let get = || async { Ok(self.0.get(&name.into()).await?.bytes().await?.into()) };
+        unless_missing(retried(get).await)
     }
 
     /// Writes an object, replacing any existing one.
     pub async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
-        timeout(REQUEST_TIMEOUT, self.0.put(&name.into(), bytes.into())).await??;
-        Ok(())
+        let key = name.into();
+        retried(|| self.0.put(&key, bytes.clone().into())).await.map(drop)
     }
 
     /// When an object was written, by the store's clock.
     pub async fn last_modified(&self, name: &str) -> Result<SystemTime, Error> {
-        Ok(timeout(REQUEST_TIMEOUT, self.0.head(&name.into())).await??.last_modified.into())
+        let key = name.into();
+        Ok(retried(|| self.0.head(&key)).await?.last_modified.into())
     }
 
     /// The names of all objects.
     pub async fn names(&self) -> Result<BTreeSet<String>, Error> {
-        let listing = self.0.list(None).map_ok(|meta| meta.location.to_string());
-        Ok(unless_missing(listing.try_collect()).await?.unwrap_or_default())
+        let list = || self.0.list(None).map_ok(|meta| meta.location.to_string()).try_collect();
+        Ok(unless_missing(retried(list).await)?.unwrap_or_default())
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
-        unless_missing(self.0.delete(&name.into())).await.map(drop)
+        let key = name.into();
+        unless_missing(retried(|| self.0.delete(&key)).await).map(drop)
     }
 }
 
-async fn unless_missing<T>(
-    request: impl Future<Output = object_store::Result<T>>,
-) -> Result<Option<T>, Error> {
-    match timeout(REQUEST_TIMEOUT, request).await? {
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        answer => Ok(Some(answer?)),
+/// Repeats a request after an error of the network or the server, which `object_store` reports as
+/// generic.
+async fn retried<T, F>(request: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = object_store::Result<T>>,
+{
+    let attempts = async {
+        for retries in 0..RETRIES {
+            match request().await {
+                Err(object_store::Error::Generic { .. }) => sleep(BACKOFF.jittered(retries)).await,
+                answer => return answer,
+            }
+        }
+        request().await
+    };
+    Ok(timeout(REQUEST_TIMEOUT, attempts).await??)
+}
+
+fn unless_missing<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
+    match answer {
+        Err(Error::Store(object_store::Error::NotFound { .. })) => Ok(None),
+        answer => answer.map(Some),
     }
 }

@@ -9,12 +9,15 @@
 //! The crate does not know what entries mean, or when to synchronize them.
 
 mod folder;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
+use bbb_sync::read_confirmed;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::ObjectStore;
 use serde::Serialize;
@@ -204,7 +207,9 @@ impl<R: ListRules> SyncedList<R> {
         name_of: fn(&str) -> Option<&str>,
     ) -> Result<Vec<String>, Error> {
         let read = |object: String| async move {
-            let found = name_of(&object).zip(folder.get(&object).await?);
+            // An entry is never read again, so corruption in transit would last.
+            let bytes = read_confirmed(None, || folder.get(&object)).await?;
+            let found = name_of(&object).zip(bytes);
             Ok::<_, Error>(found.map(|(name, bytes)| (name.to_owned(), R::parse(name, &bytes))))
         };
         let reads = stream::iter(objects).map(read).buffer_unordered(CONCURRENT_REQUESTS);

@@ -20,10 +20,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_bucket_client::{
-    retry::Failure,
-    store::{BucketClient, ReadRange},
-};
+use bbb_bucket_client::{retry::Failure, store::BucketClient};
 use bbb_bucket_layout::{
     clock::ServerClock,
     keys::{ANNOUNCED, IN_FLIGHT, ObjectKeys},
@@ -221,12 +218,9 @@ impl Deletions {
         let limit_bytes = (MAX_KEYS_PER_LIST * ObjectId::LEN) as u64;
         let mut ids = HashSet::new();
         for list in lists {
-            match self.store.get(&list.location, ReadRange::All, limit_bytes, None).await {
-                Ok(read) => {
-                    ids.extend(read.bytes.as_chunks().0.iter().copied().map(ObjectId::from_bytes));
-                }
-                Err(Failure::Missing) => {}
-                Err(failure) => return Err(failure),
+            if let Some(bytes) = self.store.get_confirmed(&list.location, limit_bytes, None).await?
+            {
+                ids.extend(bytes.as_chunks().0.iter().copied().map(ObjectId::from_bytes));
             }
         }
         Ok(ids)
