@@ -17,6 +17,9 @@ use super::BodyChunks;
 /// many.
 const MAX_SLICES: usize = 64;
 
+/// The least room that is reserved for copies, so that many frame headers share one allocation.
+const MIN_RESERVED_BYTES: usize = 4 << 10;
+
 pub(super) struct WriteBuffer {
     body_chunks: BodyChunks,
     /// Everything up to the last shared slice, in order.
@@ -38,12 +41,19 @@ impl WriteBuffer {
     pub(super) fn push(&mut self, slice: &[u8]) {
         self.len += slice.len();
         let Some(shared) = self.body_chunks.share(slice) else {
-            return self.tail.extend_from_slice(slice);
+            return self.copy(slice);
         };
         if !self.tail.is_empty() {
             self.parts.push_back(self.tail.split().freeze());
         }
         self.parts.push_back(shared);
+    }
+
+    fn copy(&mut self, slice: &[u8]) {
+        if self.tail.capacity() - self.tail.len() < slice.len() {
+            self.tail.reserve(slice.len().max(MIN_RESERVED_BYTES));
+        }
+        self.tail.extend_from_slice(slice);
     }
 
     /// Writes to `io` until the buffer is empty.
