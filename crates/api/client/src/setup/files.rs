@@ -95,8 +95,8 @@ impl FileEdit<'_> {
 
     fn content(&self) -> Vec<u8> {
         let old = &self.file.bytes[..];
-        let first_line = old.split_inclusive(|&it| it == b'\n').next().unwrap_or_default();
-        let newline = if first_line.ends_with(b"\r\n") { "\r\n" } else { "\n" };
+        let first_line = old.split(|&it| it == b'\n').next().unwrap_or_default();
+        let newline = if first_line.ends_with(b"\r") { "\r\n" } else { "\n" };
         let lines = self.lines.replace('\n', newline);
         if let Some(block) = &self.replaced {
             return [&old[..block.start], lines.as_bytes(), &old[block.end..]].concat();

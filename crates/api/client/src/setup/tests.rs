@@ -93,7 +93,8 @@ fn a_later_run_replaces_only_its_block() {
 proptest::proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(32))]
     #[test]
-    fn keeps_any_bytes(own in proptest::collection::vec(1u8.., 0..200)) {
+    fn keeps_any_bytes(own in proptest::collection::vec(1u8.., 0..200), end in "[\r\n]{0,2}") {
+        let own = [own, end.into()].concat();
         let root = workspace(&[]);
         let path = root.path().join("file");
         fs::write(&path, &own).unwrap();
