@@ -20,6 +20,8 @@ from .cold_worker import small_files
 CHAIN_LENGTH = 5
 SMALL_FILES = 2000
 LARGE_BLOB_BYTES = 12_000_000
+# BATCH_INTERVAL of the crate bbb-bucket-packs.
+SPOT_CHECK_INTERVAL_S = 30
 
 
 async def main(setup: Setup) -> None:
@@ -60,13 +62,25 @@ async def count_chain(cluster: Cluster, node: Node) -> None:
     traffic = await cluster.bucket.traffic(began)
     report("chain_executed", sum(not result.is_hit for result in results))
     report_requests("chain_pack_puts", traffic.of_kind("PUT").in_area("packs"))
-    report_requests("chain_heads", traffic.of_kind("HEAD").of_cache())
+    report_requests("chain_heads", without_spot_checks(traffic, began).of_kind("HEAD").of_cache())
 
-    began = time.time()
+    hits_began = time.time()
     results = await build_chain(cluster.client(node), CHAIN_LENGTH)
     report("chain_hits", sum(result.is_hit for result in results))
+    traffic = without_spot_checks(await cluster.bucket.traffic(hits_began), began)
     # Nodes renew their registrations in `state` on a timer.
-    report_requests("chain_hit_requests", (await cluster.bucket.traffic(began)).of_cache().outside("state"))
+    report_requests("chain_hit_requests", traffic.of_cache().outside("state"))
+
+
+def without_spot_checks(traffic: Traffic, first_lookup: float) -> Traffic:
+    """Leaves out the one HEAD of a pack that each node sends on a timer, in each interval after its first lookup."""
+    last_check: dict[str, float] = {}
+    checks = set()
+    for request in traffic.of_kind("HEAD").in_area("packs"):
+        if request.began >= last_check.get(request.node, first_lookup) + SPOT_CHECK_INTERVAL_S:
+            last_check[request.node] = request.began
+            checks.add(request)
+    return Traffic(request for request in traffic if request not in checks)
 
 
 async def count_changed_blob(cluster: Cluster, first_node: Node, second_node: Node) -> None:
