@@ -24,16 +24,20 @@ fn output(line: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn a_new_cache_has_a_unique_path_to_which_build_leads() {
+async fn a_new_cache_has_a_unique_path_whose_files_are_at_build_too() {
     bbb_testing::needs!(Sandbox);
     assert_eq!(bbb_platform::UNIQUE_EXEC_ROOT.1, bbb_sandbox::UNIQUE_MOUNT_POINT);
     let bucket = tempfile::tempdir().unwrap();
     for node in
         [Node::start(&[]).await.restart(&[]).await, Node::start_member(bucket.path(), &[]).await]
     {
-        let script = r#"echo made >/build/a; perl -e 'rename "/build/a", "b" or die $!'; cat b; cd /build; pwd -P"#;
-        assert_eq!(stdout(&node, "", script).await, "made\n/bbb-exec-root\n");
-        assert_eq!(stdout(&node, "InputRootAbsolutePath=/build", script).await, "made\n/build\n");
+        let script = "touch /build/a; mv /build/a b; find /build; tar -cP /build | tar -tP; pwd -P";
+        let listed = "/build\n/build/b\n/build/\n/build/b\n";
+        assert_eq!(stdout(&node, "", script).await, format!("{listed}/bbb-exec-root\n"));
+        assert_eq!(
+            stdout(&node, "InputRootAbsolutePath=/build", script).await,
+            format!("{listed}/build\n")
+        );
     }
 }
 

@@ -18,14 +18,14 @@ use crate::{Error, serde_paths};
 pub const DEFAULT_MOUNT_POINT: &str = "/build";
 
 /// A mount point whose name does not occur in ordinary text, so that tools which strip the exec
-/// root from their output replace nothing else. [`DEFAULT_MOUNT_POINT`] is then a symlink to it.
+/// root from their output replace nothing else. [`DEFAULT_MOUNT_POINT`] then shows it too.
 pub const UNIQUE_MOUNT_POINT: &str = "/bbb-exec-root";
 
 /// The rest of an absolute `path` that leads into the exec root at `mount_point`.
 pub fn below_exec_root<'a>(path: &'a Path, mount_point: &Path) -> Option<&'a Path> {
-    let has_link = mount_point == Path::new(UNIQUE_MOUNT_POINT);
-    let through_link = path.strip_prefix(DEFAULT_MOUNT_POINT).ok().filter(|_| has_link);
-    path.strip_prefix(mount_point).ok().or(through_link)
+    let is_also_at_build = mount_point == Path::new(UNIQUE_MOUNT_POINT);
+    let below_build = path.strip_prefix(DEFAULT_MOUNT_POINT).ok().filter(|_| is_also_at_build);
+    path.strip_prefix(mount_point).ok().or(below_build)
 }
 
 /// The `PATH` of a command whose environment has none. Without one, `gcc` does not find `ld`.

@@ -32,7 +32,6 @@ mod identity;
 mod image;
 mod inherited;
 mod init;
-mod linked_root;
 mod mount_paths;
 mod mount_points;
 mod mounts;
@@ -150,13 +149,12 @@ impl SharedState {
         let shares_node_memory_limit =
             !controllers.memory && !moves_commands_in_v2 && oom::has_memory_limit();
         let template = if settings.namespaces {
-            let mut template = RootTemplate::enter(settings)?;
+            let template = RootTemplate::enter(settings)?;
             if shares_node_memory_limit {
                 // All actions stay in the node's memory cgroup. If the mount fails, they run as on
                 // a machine without limits.
                 let _ = cgroup_mount.mount();
             }
-            template.linked_root = Some(linked_root::LinkedRoot::derive()?);
             Some(template)
         } else {
             // Adopt the orphans of an init that is killed.
@@ -343,10 +341,8 @@ impl Launcher<'_> {
         }
         let namespaces = match &self.shared.template {
             None => 0,
-            // These actions do not use the shared root, so they need no mount point in it.
-            Some(_) if launch.image.is_some() || linked_root::needs_build_symlink(&launch) => {
-                libc::CLONE_NEWPID
-            }
+            // An image replaces the shared root, so it needs no mount point there.
+            Some(_) if launch.image.is_some() => libc::CLONE_NEWPID,
             Some(template) => {
                 let in_use = self.running.values().map(|running| running.mount_point.as_path());
                 self.mount_points.make(template, &launch.mount_point, in_use)?;

@@ -26,7 +26,7 @@ use super::oom::NodeOomKillCounter;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
 use super::top_layer::MountedLayer;
-use super::{SharedState, bridge, linked_root, mounts, network};
+use super::{SharedState, bridge, mounts, network};
 use crate::message::{ExitReport, LaunchRequest, OomKill, Pipes, Report};
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::streams::{Stdio, Streams, Truncation};
@@ -214,14 +214,6 @@ fn isolate(
     pid_max: Option<u32>,
     PassedDescriptors { layer_socket, bridge_socket, port_socket, .. }: PassedDescriptors,
 ) -> Result<Isolation, SetupError> {
-    // Switch to the variant of the shared root in which `/build` is a symlink to the exec root. An
-    // image replaces the root, and gets that symlink in `mounts::add`.
-    if let Some(root) = &template.linked_root
-        && linked_root::needs_build_symlink(launch)
-        && launch.image.is_none()
-    {
-        root.enter()?;
-    }
     sys::unshare(
         libc::CLONE_NEWNS | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS,
         SetupStep::Namespaces,

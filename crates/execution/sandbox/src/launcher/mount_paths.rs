@@ -55,3 +55,8 @@ pub(super) fn mount_tmpfs(folder: &Path) -> io::Result<()> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     Ok(rustix::mount::mount("tmpfs", folder, "tmpfs", flags, c"mode=0755")?)
 }
+
+/// Whether `point` is in the action's private `/tmp`. `/var/tmp` is a symlink to it.
+pub(super) fn is_temporary(point: &Path) -> bool {
+    ["/tmp", "/var/tmp"].iter().any(|folder| point.starts_with(folder))
+}

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, Mode};
 
-use super::mounts::is_temporary;
+use super::mount_paths::is_temporary;
 use super::template::RootTemplate;
 use crate::setup_error::{SetupError, SetupStep};
 

@@ -14,18 +14,18 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::extra_mounts::ExtraMounts;
-use super::mount_paths::{inside, set_attributes};
+use super::mount_paths::{inside, is_temporary, set_attributes};
 use super::template::RootTemplate;
-use super::{bridge, containers, devices, image, linked_root, pid_limit, top_layer};
+use super::{bridge, containers, devices, image, pid_limit, top_layer};
 use crate::message::LaunchRequest;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
-use crate::{ExecRoot, Limits, Network, SkippedMounts};
+use crate::{DEFAULT_MOUNT_POINT, ExecRoot, Limits, Network, SkippedMounts, UNIQUE_MOUNT_POINT};
 
 /// Parts of `/proc` that host uid 0 can write even without capabilities.
 const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
 
 /// The temporary mount point of an image or an exec root that will be moved elsewhere.
-pub(super) const NEW_ROOT: &str = "/build";
+const NEW_ROOT: &str = "/build";
 
 /// Creates the mounts for `launch` in the current mount namespace. Returns whether `/sys` is the
 /// sandbox's rather than part of the exec root.
@@ -36,6 +36,7 @@ pub(crate) fn add(
     pid_max: Option<u32>,
 ) -> Result<bool, SetupError> {
     let is_at_root = launch.mount_point == Path::new("/");
+    let is_also_at_build = launch.mount_point == Path::new(UNIQUE_MOUNT_POINT);
     let has_new_root = is_at_root || launch.image.is_some();
     let root = Path::new(if has_new_root { NEW_ROOT } else { "/" });
     // Names the directories that hold inputs or outputs, and so must not be mounted over.
@@ -45,9 +46,12 @@ pub(crate) fn add(
         bridge::mount_resolver_files()?;
     }
     if let Some(image) = &launch.image {
-        if linked_root::needs_build_symlink(launch) {
-            // Makes `/build` in the image a symlink to the exec root.
-            linked_root::add_link(&template.locate(&image.upper)?)?;
+        if is_also_at_build {
+            // In the upper layer, these cover whatever the image has under their names.
+            let upper = template.locate(&image.upper)?;
+            for point in [UNIQUE_MOUNT_POINT, DEFAULT_MOUNT_POINT] {
+                image::make_mount_point(&upper, Path::new(point))?;
+            }
         }
         let lowers = [template.locate(&image.files)?];
         mount_overlay(&lowers, [&image.upper, &image.work], template, root, SetupStep::MountImage)?;
@@ -75,7 +79,13 @@ pub(crate) fn add(
         } else if is_temporary(&launch.mount_point) {
             fs::create_dir_all(&launch.mount_point).during(SetupStep::MountPoint)?;
         }
-        mount_exec_root(launch, template, &inside(root, &launch.mount_point))?;
+        let point = inside(root, &launch.mount_point);
+        mount_exec_root(launch, template, &point)?;
+        if is_also_at_build {
+            // Not a symlink, which `find` and `tar` would not follow.
+            rustix::mount::mount_bind(point, inside(root, Path::new(DEFAULT_MOUNT_POINT)))
+                .during(SetupStep::MountPlain)?;
+        }
     }
     if template.has_containers && has_sys {
         containers::mount_sysfs(root)?;
@@ -234,7 +244,7 @@ fn prepare_as_root(root: &Path, skipped_mounts: SkippedMounts) -> Result<bool, S
     Ok(has_sys)
 }
 
-pub(super) fn change_root(root: &Path) -> Result<(), SetupError> {
+fn change_root(root: &Path) -> Result<(), SetupError> {
     rustix::process::chdir(root).during(SetupStep::PivotRoot)?;
     rustix::process::pivot_root(".", ".").during(SetupStep::PivotRoot)?;
     rustix::mount::unmount(".", UnmountFlags::DETACH).during(SetupStep::PivotRoot)?;
@@ -250,11 +260,6 @@ fn protect_proc(proc: &Path) -> Result<(), SetupError> {
         }
     }
     Ok(())
-}
-
-/// Whether `point` is in the action's private `/tmp`. `/var/tmp` is a symlink to it.
-pub(super) fn is_temporary(point: &Path) -> bool {
-    ["/tmp", "/var/tmp"].iter().any(|folder| point.starts_with(folder))
 }
 
 /// Overlay options end at commas, and lists of layers at colons, unless escaped.

@@ -18,11 +18,9 @@ use rustix::mount::{
 
 use super::cgroupfs::CGROUP_ROOT;
 use super::identity::{self, Folder};
-use super::linked_root::LinkedRoot;
 use super::mount_paths::{
-    descriptor_path, inside, open_path, set_attributes, set_attributes_recursively,
+    descriptor_path, inside, is_temporary, open_path, set_attributes, set_attributes_recursively,
 };
-use super::mounts::is_temporary;
 use super::top_layer::{self, FuseDevice, MountedLayer};
 use super::{containers, devices, hiding};
 use crate::hidden::HiddenPaths;
@@ -79,9 +77,6 @@ pub(crate) struct RootTemplate {
     fuse: Option<FuseDevice>,
     /// The host folders that actions in images see too.
     pub(super) image_folders: Vec<PathBuf>,
-    /// A copy of this root in which `/build` is a symlink to the exec root. `None` until the
-    /// launcher has made its last mount.
-    pub(super) linked_root: Option<LinkedRoot>,
     /// A writable mount of the root, which is otherwise read-only.
     pub(super) root: OwnedFd,
     /// Whether actions have uid 0 on the host, without capabilities.
@@ -153,7 +148,6 @@ impl RootTemplate {
             has_containers: settings.containers,
             fuse,
             image_folders: settings.image_folders.clone(),
-            linked_root: None,
             root,
             is_host_root: identity.is_host_root,
             notes: identity.notes,
