@@ -45,14 +45,13 @@ use tokio::time;
 use tonic::{Request, Response, Status};
 
 use self::{
-    admission::{Admission, AdmissionOutcome},
-    dependencies::{ExpectedOutputs, RecentOutputs},
+    admission::{Admission, AdmissionOutcome, Completion},
+    dependencies::RecentOutputs,
     message::OperationName,
     platform_headers::LoggedHeaders,
 };
 use crate::{
     caller,
-    inline::Inlining,
     status::{self, IntoStatus as _},
 };
 
@@ -156,11 +155,11 @@ impl execution_server::Execution for Execution {
         let operations = match admission.admit(&caller, request, metadata, client, &headers).await?
         {
             AdmissionOutcome::Finished(operation) => stream::iter([Ok(*operation)]).boxed(),
-            AdmissionOutcome::Admitted(submission, inlining, pending, outputs) => {
+            AdmissionOutcome::Admitted(submission, pending, completion) => {
                 let watch = self.dispatch.submit(*submission).await;
                 let mut watch = watch.map_err(|error| error.into_status())?;
                 let tracked = pending.map(|pending| pending.submitted(&watch.current()));
-                updates(watch, inlining, tracked, outputs)
+                updates(watch, tracked, completion)
             }
         };
         Ok(Response::new(operations))
@@ -173,7 +172,7 @@ impl execution_server::Execution for Execution {
         let caller = caller::of(request.extensions());
         let name = &request.get_ref().name;
         let watch = find(&self.gate, &*self.dispatch, &caller, Rights::READ, name).await?;
-        Ok(Response::new(updates(watch, None, None, None)))
+        Ok(Response::new(updates(watch, None, Completion::default())))
     }
 }
 
@@ -202,13 +201,11 @@ pub(crate) async fn find(
 /// nothing.
 fn updates(
     mut watch: Watch,
-    inlining: Option<Inlining>,
     tracked: Option<TrackedExecution>,
-    outputs: Option<ExpectedOutputs>,
+    completion: Completion,
 ) -> Operations {
     watch.on_drop(Absence::Left);
-    let initial_state =
-        OperationStream { watch, inlining, tracked, outputs, next: NextUpdate::Current };
+    let initial_state = OperationStream { watch, tracked, completion, next: NextUpdate::Current };
     stream::unfold(initial_state, |mut stream_state| async move {
         let state = match stream_state.next {
             NextUpdate::Current => Some(stream_state.watch.current()),
@@ -223,7 +220,9 @@ fn updates(
         if let Some(tracked) = &mut stream_state.tracked {
             tracked.observe(&state);
         }
-        if let Some(outputs) = stream_state.outputs.take_if(|_| state.stage.is_completed()) {
+        if let Some(outputs) =
+            stream_state.completion.outputs.take_if(|_| state.stage.is_completed())
+        {
             outputs.record_finished();
         }
         stream_state.next =
@@ -236,9 +235,8 @@ fn updates(
 
 struct OperationStream {
     watch: Watch,
-    inlining: Option<Inlining>,
     tracked: Option<TrackedExecution>,
-    outputs: Option<ExpectedOutputs>,
+    completion: Completion,
     next: NextUpdate,
 }
 
@@ -258,13 +256,14 @@ impl OperationStream {
     }
 
     async fn operation(&self, state: &OperationState) -> Operation {
-        match (&self.inlining, &state.stage) {
-            (Some(inlining), Stage::Completed { end: End::Decided(response), .. }) => {
-                let response = inlining.fill_response(response.clone()).await;
-                message::with_response(state, response)
-            }
-            _ => message::operation(state),
-        }
+        let Stage::Completed { end: End::Decided(response), .. } = &state.stage else {
+            return message::operation(state);
+        };
+        let response = match &self.completion.inlining {
+            Some(inlining) => inlining.fill_response(response.clone()).await,
+            None => response.clone(),
+        };
+        message::with_response(state, response, self.completion.note)
     }
 }
 

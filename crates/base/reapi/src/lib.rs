@@ -8,6 +8,7 @@
 
 mod action;
 mod command;
+mod command_kind;
 mod digest;
 mod directory;
 #[cfg(any(test, feature = "hostile"))]
@@ -29,6 +30,7 @@ pub mod status;
 pub use action::Action;
 pub use bbb_platform::decimal;
 pub use command::{Command, Output, OutputDirectoryFormat, Outputs, Properties};
+pub use command_kind::CommandKind;
 pub use digest::{
     ToProto, digest, function_code, function_from_code, requested_function, required_digest,
 };

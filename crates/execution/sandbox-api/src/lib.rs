@@ -32,6 +32,7 @@ use async_trait::async_trait;
 
 pub use error::{Error, StartError};
 pub use features::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
+pub use masking::mask_report;
 pub use removal::remove_tree;
 pub use request::{
     CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,

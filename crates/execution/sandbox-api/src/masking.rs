@@ -1,9 +1,16 @@
 //! Replaces secrets in an action's stdout and stderr with `***`, even if a secret spans several
-//! writes. Used by `streams`.
+//! writes. Used by `streams`, and by `report` for the files of a test.
 //!
 //! Only bytes that may begin a secret are held back, so live logs stay current.
 
-use std::{collections::VecDeque, ops::Range};
+mod report;
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+};
+
+pub use self::report::mask_report;
 
 const MASK: &[u8] = b"***";
 
@@ -19,6 +26,9 @@ pub(crate) struct Masker {
     released: usize,
     /// The occurrences that are not masked yet, in order. Overlapping ones are joined.
     occurrences: VecDeque<Range<usize>>,
+    /// The position of each byte that may be part of an unfinished occurrence, the latest first.
+    /// Escapes make them differ by more than one.
+    undecided: VecDeque<usize>,
 }
 
 impl Masker {
@@ -28,25 +38,38 @@ impl Masker {
         let values = secrets.iter().map(|secret| secret.trim()).filter(|value| !value.is_empty());
         let lines = values.clone().filter(|value| value.contains('\n')).flat_map(str::lines);
         let lines = lines.map(str::trim).filter(|line| line.len() >= MIN_LINE_BYTES);
-        let patterns: Vec<_> = values.chain(lines).map(Pattern::new).collect();
+        let texts: BTreeSet<_> = values.chain(lines).flat_map(spellings).collect();
+        let patterns: Vec<_> = texts.iter().map(|text| Pattern::new(text)).collect();
         (!patterns.is_empty()).then(|| Self {
             patterns,
             buffered: VecDeque::new(),
             released: 0,
             occurrences: VecDeque::new(),
+            undecided: VecDeque::new(),
         })
     }
 
     /// Takes the next bytes of the stream, and returns those that can be shown now.
     pub(crate) fn push(&mut self, chunk: &[u8]) -> Vec<u8> {
-        for &byte in chunk {
-            self.buffered.push_back(byte);
+        chunk.chunks(1).for_each(|byte| self.add(byte, byte));
+        self.release_decided()
+    }
+
+    /// Takes the bytes `spelling` of the stream, which stand for `meaning`.
+    fn add(&mut self, spelling: &[u8], meaning: &[u8]) {
+        let start = self.end();
+        self.buffered.extend(spelling);
+        for &byte in meaning {
+            self.undecided.push_front(start);
             if let Some(length) = self.patterns.iter_mut().filter_map(|it| it.advance(byte)).max() {
-                self.add_occurrence(self.end() - length..self.end());
+                self.add_occurrence(self.undecided[length - 1]..self.end());
             }
         }
-        let undecided = self.patterns.iter().map(|pattern| pattern.matched).max().unwrap_or(0);
-        self.release(self.end() - undecided)
+    }
+
+    fn release_decided(&mut self) -> Vec<u8> {
+        self.undecided.truncate(self.patterns.iter().map(|it| it.matched).max().unwrap_or(0));
+        self.release(self.undecided.back().copied().unwrap_or(self.end()))
     }
 
     /// Returns what is left at the end of the stream.
@@ -89,6 +112,13 @@ impl Masker {
         self.released += count;
         self.buffered.drain(..count)
     }
+}
+
+/// `text` as it is, and as in the string literals with which a failed assertion shows it.
+fn spellings(text: &str) -> [String; 3] {
+    let escaped =
+        text.replace('\\', r"\\").replace('\t', r"\t").replace('\r', r"\r").replace('\n', r"\n");
+    [text.to_owned(), escaped.replace('"', r#"\""#), escaped.replace('\'', r"\'")]
 }
 
 /// A Knuth-Morris-Pratt search. Unlike a library's, it tells how long an unfinished match is.
@@ -143,6 +173,12 @@ mod tests {
     fn long_lines_of_a_secret_are_masked_alone() {
         let mut masker = Masker::new(&["{\r\n  first line\r\n}".into()]).unwrap();
         assert_eq!(masker.push(b"> {\n> first line\n> }\n"), b"> {\n> ***\n> }\n");
+    }
+
+    #[test]
+    fn a_secret_is_masked_in_string_literals() {
+        let mut masker = Masker::new(&[r#"a\b"c'd"#.into()]).unwrap();
+        assert_eq!(masker.push(br#"'a\\b"c\'d' "a\\b\"c'd""#), br#"'***' "***""#);
     }
 
     proptest! {

@@ -41,6 +41,7 @@ mod outcome;
 mod persistent;
 mod prepared;
 mod reclaim;
+mod reports;
 mod root_mount;
 mod run;
 mod sandbox_cache;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bbb_digest::Digest;
 use bbb_platform::{ActionOptions, CONTAINERS, ignored, is_provided, names::IMAGE};
 use bbb_reads::{CommandKey, ReadSetHistory};
-use bbb_reapi::{Action, Command, OutputPath, Properties};
+use bbb_reapi::{Action, Command, CommandKind, OutputPath, Properties};
 use bbb_scheduler::{Platform, Task};
 use bbb_staging::InputTree;
 use bbb_store::{
@@ -122,6 +122,16 @@ impl LoadedAction {
     /// The action's platform properties.
     pub fn properties(&self) -> &Properties {
         self.action.properties(&self.command)
+    }
+
+    /// Whether the command is known to be a test.
+    pub(crate) fn is_test(&self) -> bool {
+        self.command.kind() == CommandKind::Test
+    }
+
+    /// Whether the command is a known compiler, or a tool that can be a persistent worker.
+    pub(crate) fn is_compiler(&self) -> bool {
+        self.command.kind() == CommandKind::Compiler || self.inputs.totals().has_tools
     }
 
     /// The action's input tree.

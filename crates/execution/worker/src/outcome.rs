@@ -190,6 +190,8 @@ impl FinishedCommand {
             // Discard the outputs, because there is no space for them.
             Some(_) => (OutputScan::default(), truncate_streams(&hashing.folder, sandbox)?),
         };
+        let masked = self.prepared.mask_reports(&mut scan.files);
+        masked.map_err(|error| Error::fault("mask secrets in the outputs", error))?;
         let streams = [FolderPart::Stdout, FolderPart::Stderr]
             .map(|part| OutputFile::Created(hashing.folder.part(part)));
         let files = std::mem::take(&mut scan.files).into_iter().chain(streams);

@@ -151,6 +151,11 @@ impl PreparedAction {
         named.chain(self.devices.iter().flat_map(|grant| grant.paths.clone())).collect()
     }
 
+    /// The texts to mask in what the command prints.
+    pub(crate) fn secret_values(&self) -> Vec<String> {
+        self.task().submission.secrets.expose().iter().map(|(_, value)| value.clone()).collect()
+    }
+
     /// The variables of the image, the command and the secrets. Of equal names the latter wins.
     pub(crate) fn environment(&self) -> impl Iterator<Item = &(String, String)> {
         let own = &self.loaded.command.environment;

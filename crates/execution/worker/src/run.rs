@@ -232,13 +232,12 @@ impl PreparedAction {
         alive: oneshot::Sender<()>,
     ) -> Request {
         let command = &self.loaded.command;
-        let secrets = self.loaded.task.submission.secrets.expose();
         Request {
             environment: self
                 .environment()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
-            secrets: secrets.iter().map(|(_, value)| value.clone()).collect(),
+            secrets: self.secret_values(),
             top_layer: self.input_layer.clone().map(|layer| layer as _),
             image: self.image_root(&self.folder),
             user: self.user,

@@ -47,10 +47,19 @@ pub(super) struct Admission<'a> {
 pub(super) enum AdmissionOutcome {
     /// A cache hit or missing inputs: the finished operation to return.
     Finished(Box<Operation>),
-    /// The action is to be submitted, and the other fields serve its completion: the outputs to
-    /// inline, the row to record, and the output paths from which later actions' dependencies are
-    /// inferred.
-    Admitted(Box<Submission>, Option<Inlining>, Option<PendingExecution>, Option<ExpectedOutputs>),
+    /// The action is to be submitted, and its row to be recorded.
+    Admitted(Box<Submission>, Option<PendingExecution>, Completion),
+}
+
+/// What the accepting node does when an operation completes.
+#[derive(Default)]
+pub(super) struct Completion {
+    /// The outputs to inline.
+    pub(super) inlining: Option<Inlining>,
+    /// The output paths from which later actions' dependencies are inferred.
+    pub(super) outputs: Option<ExpectedOutputs>,
+    /// A line for the response's message.
+    pub(super) note: Option<&'static str>,
 }
 
 impl Admission<'_> {
@@ -110,7 +119,8 @@ impl Admission<'_> {
         let scope = caller.scope(&submission.key.instance);
         apply_routing_policy(self.gate.authenticator().identities(), scope, &mut submission);
         let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;
-        Ok(self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining).await)
+        let note = headers.secrets.unnamed_note(&options.secret_names, &loaded.command);
+        Ok(self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining, note).await)
     }
 
     /// Answers a valid cache miss with the `reusable` result if there is one and reuse is on.
@@ -122,6 +132,7 @@ impl Admission<'_> {
         reusable: Result<ReusableResult, NotReused>,
         tracked: ActionRequest,
         inlining: Option<Inlining>,
+        note: Option<&'static str>,
     ) -> AdmissionOutcome {
         let digest = submission.key.action;
         if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref().ok())
@@ -146,7 +157,11 @@ impl Admission<'_> {
             reusable: reusable.as_ref().map(|reusable| (&submission, reusable)).map_err(|why| *why),
         };
         let pending = self.tracker.execute(tracked, admitted);
-        AdmissionOutcome::Admitted(Box::new(submission), inlining, pending, outputs)
+        AdmissionOutcome::Admitted(
+            Box::new(submission),
+            pending,
+            Completion { inlining, outputs, note },
+        )
     }
 
     fn check_enabled(&self) -> Result<(), Status> {

@@ -76,7 +76,7 @@ pub(crate) fn parse_parent(parent: &str) -> Option<InstanceName> {
 pub(crate) fn operation(state: &OperationState) -> Operation {
     match &state.stage {
         Stage::Completed { end: End::Decided(response), .. } => {
-            with_response(state, response.clone())
+            with_response(state, response.clone(), None)
         }
         Stage::Completed { end: End::Failed(failure), .. } => {
             let response = ExecuteResponse {
@@ -84,7 +84,7 @@ pub(crate) fn operation(state: &OperationState) -> Operation {
                 message: failure.to_string(),
                 ..Default::default()
             };
-            with_response(state, response.encode_to_vec().into())
+            with_response(state, response.encode_to_vec().into(), None)
         }
         Stage::Queued(_) | Stage::Executing { .. } => Operation {
             name: name(state),
@@ -96,20 +96,25 @@ pub(crate) fn operation(state: &OperationState) -> Operation {
 }
 
 /// An operation that has ended with this encoded `ExecuteResponse`.
-pub(crate) fn with_response(state: &OperationState, response: Bytes) -> Operation {
-    let response = with_discarded_attempts(state, &response).unwrap_or_else(|| response.into());
+pub(crate) fn with_response(
+    state: &OperationState,
+    response: Bytes,
+    note: Option<&str>,
+) -> Operation {
+    let response = with_notes(state, &response, note).unwrap_or_else(|| response.into());
     finished(name(state), metadata(state), response)
 }
 
-/// Adds a line for each discarded attempt to the message of an encoded response. `None` if there
-/// are none.
-fn with_discarded_attempts(state: &OperationState, response: &[u8]) -> Option<Vec<u8>> {
-    if state.discarded_executions.is_empty() {
+/// Adds `note`, and a line for each discarded attempt, to the message of an encoded response.
+/// `None` if there is nothing to add.
+fn with_notes(state: &OperationState, response: &[u8], note: Option<&str>) -> Option<Vec<u8>> {
+    if state.discarded_executions.is_empty() && note.is_none() {
         return None;
     }
     let mut response = ExecuteResponse::decode(response).ok()?;
     let discarded = state.discarded_executions.iter().map(ToString::to_string);
-    let lines: Vec<_> = response.message.lines().map(str::to_owned).chain(discarded).collect();
+    let lines: Vec<_> =
+        response.message.lines().chain(note).map(str::to_owned).chain(discarded).collect();
     response.message = lines.join("\n");
     Some(response.encode_to_vec())
 }

@@ -12,6 +12,7 @@ use bbb_platform::{
     is_secret_name,
     names::{SECRET_NAMES, SECRET_VALUES},
 };
+use bbb_reapi::{Command, CommandKind};
 use bbb_scheduler::Secrets;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -22,6 +23,9 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// How many missing secrets an error names, and how much of each name.
 const MAX_NAMED: usize = 16;
 const MAX_QUOTED_BYTES: usize = 100;
+
+const UNNAMED_NOTE: &str = "ran without a secret of the request: an action gets only those that \
+                            its platform property env-secrets names";
 
 /// The values that a client has sent, by name. Of equal names the last counts.
 #[derive(Default)]
@@ -48,6 +52,17 @@ impl SentSecrets {
         let (name, value) = variable.split_once('=')?;
         (is_secret_name(name) && !value.contains('\0'))
             .then(|| drop(self.0.insert(name.to_owned(), value.to_owned())))
+    }
+
+    /// The line for the message of an action that does not name all of these secrets. A test may
+    /// skip itself without one, and pass.
+    pub(super) fn unnamed_note(
+        &self,
+        names: &BTreeSet<String>,
+        command: &Command,
+    ) -> Option<&'static str> {
+        let has_unnamed = self.0.keys().any(|name| !names.contains(name));
+        (has_unnamed && command.kind() != CommandKind::Compiler).then_some(UNNAMED_NOTE)
     }
 
     /// The secrets with these names. The error names the missing ones.

@@ -1,0 +1,46 @@
+//! Masks an action's secrets in the outputs of a test, such as `test.xml`, which the web UI shows.
+//! The outputs of other actions stay as they are, because a build depends on their bytes.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, BufRead as _, BufReader},
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+};
+
+use bbb_sandbox_api::mask_report;
+
+use crate::{collect::OutputFile, prepared::PreparedAction};
+
+impl PreparedAction {
+    /// Replaces each text file among a test's `outputs` by a masked copy. Blocks.
+    pub(crate) fn mask_reports(&self, outputs: &mut [OutputFile]) -> io::Result<()> {
+        let secrets = self.secret_values();
+        if secrets.is_empty() || !self.loaded.is_test() {
+            return Ok(());
+        }
+        let copies = self.folder.blobs();
+        fs::create_dir_all(&copies)?;
+        for (index, output) in outputs.iter_mut().enumerate() {
+            if let OutputFile::Created(path) = output
+                && let Some(report) = open_if_text(path)?
+            {
+                *path = copies.join(format!("masked-{index}"));
+                mask_report(&secrets, report, File::create_new(path)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `None` for a binary file, such as an archive or a picture, which a mask would corrupt.
+fn open_if_text(path: &Path) -> io::Result<Option<BufReader<File>>> {
+    // The test may have made it unreadable. Its mode is in the scan already.
+    let make_readable = |_| {
+        fs::set_permissions(path, Permissions::from_mode(0o400)).and_then(|()| File::open(path))
+    };
+    let mut file = BufReader::new(File::open(path).or_else(make_readable)?);
+    let is_text = path.extension().is_some_and(|it| it == "xml" || it == "log")
+        || !file.fill_buf()?.contains(&0);
+    Ok(is_text.then_some(file))
+}
