@@ -9,12 +9,12 @@ use crate::{
 pub(crate) const REQUIRED: (&str, &str) = (NETWORK, "on");
 
 /// The values that ask for ports of the action's own, as in Docker's bridge network.
-pub(crate) const BRIDGED: &[&str] = &["standard", "bridge"];
+pub(crate) const BRIDGED: &[&str] = &["standard", "bridge", "external"];
 
 /// Whether a value of `network` or `dockerNetwork` asks for the host's network. The error lists the
 /// valid values.
 pub(crate) fn parse(value: &str) -> Result<bool, &'static str> {
-    if is_one_of(value, &["on", "host", "external"]) || is_one_of(value, BRIDGED) {
+    if is_one_of(value, &["on", "host"]) || is_one_of(value, BRIDGED) {
         Ok(true)
     } else if is_one_of(value, &["off", "none"]) {
         Ok(false)

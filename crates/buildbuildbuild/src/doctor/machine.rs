@@ -198,7 +198,7 @@ async fn report_bridge_network(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
         None => check.ok("an action that sets dockerNetwork=standard has ports of its own"),
         Some(why) => check.warning(
             why,
-            "Actions that set dockerNetwork=standard or bridge share the host's ports, so a test can talk to another test's server.",
+            "Tests and scripts that ask for a bridge get the host's ports, so they run one at a time.",
             "Install slirp4netns, and let the node's user open /dev/net/tun.",
         ),
     }

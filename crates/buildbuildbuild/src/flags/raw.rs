@@ -251,8 +251,9 @@ pub struct Flags {
     /// CPU need cgroup v2, or cgroup v1 and root [default: auto]
     #[arg(long, value_name = "KIND", help_heading = ACTIONS)]
     pub sandbox: Option<String>,
-    /// Give actions the host's network without the platform property network=on [default: false]
-    #[arg(long, value_name = "BOOL", help_heading = ACTIONS,
+    /// Give actions the network without a platform property: bridge (with ports of their own), true
+    /// (the host's network and ports) or false [default: false]
+    #[arg(long, value_name = "KIND", help_heading = ACTIONS,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sandbox_network: Option<String>,
     /// Folder of the host that actions see read-only, besides the system's, repeatable [default:

@@ -72,6 +72,8 @@ pub struct Settings {
     pub sandbox: SandboxChoice,
     /// Whether actions have network access by default.
     pub sandbox_network: bool,
+    /// Whether that default gives each action ports of its own.
+    pub is_bridged: bool,
     /// The folders that actions see besides the system's.
     pub folders: FolderFlags,
     /// Features of actions that are off by default.
@@ -202,6 +204,7 @@ impl Settings {
             platform: platform(&flags.platform)?,
             sandbox,
             sandbox_network,
+            is_bridged: is_bridged(flags),
             folders,
             actions: ActionFlags::parse(flags)?,
             images: ImageFlags::parse(flags)?,
@@ -449,7 +452,13 @@ fn sandbox(flags: &Flags) -> Result<SandboxChoice, FlagError> {
 }
 
 fn sandbox_network(flags: &Flags) -> Result<bool, FlagError> {
-    parse_boolean("sandbox_network", flags.sandbox_network.as_deref(), false)
+    let Some(text) = flags.sandbox_network.as_deref() else { return Ok(false) };
+    let is_on = super::units::parse_bool(text).or(is_bridged(flags).then_some(true));
+    is_on.ok_or_else(|| FlagError::value("sandbox_network", text, "use bridge, true or false"))
+}
+
+fn is_bridged(flags: &Flags) -> bool {
+    flags.sandbox_network.as_deref().is_some_and(|text| text.trim().eq_ignore_ascii_case("bridge"))
 }
 
 fn hard_link_inputs(flags: &Flags) -> Result<bool, FlagError> {

@@ -329,8 +329,8 @@ pub(crate) const SHARED_PORTS: FindingKind = FindingKind {
     id: "shared_ports",
     state: HealthState::Degraded("shared ports"),
     severity: Severity::Warning,
-    title: "Actions that ask for ports of their own get the host's on {nodes}, so a test can talk to another test's server",
-    remedy: "The worker needs namespaces, slirp4netns on its PATH, and access to /dev/net/tun. The next such action tries again.",
+    title: "Tests and scripts that ask for ports of their own get the host's on {nodes}, so they run one at a time",
+    remedy: "Install slirp4netns on the worker's PATH, and give the worker namespaces and access to /dev/net/tun. The next such action tries again.",
 };
 
 pub(crate) const MIXED_ARCHITECTURES: FindingKind = FindingKind {

@@ -224,6 +224,7 @@ fn worker_settings(
     worker.memory_bytes = offer.capacity.memory_bytes;
     worker.hard_link_inputs = settings.hard_link_inputs;
     worker.network = settings.sandbox_network;
+    worker.is_bridged = settings.is_bridged;
     worker.input_root = (settings.platform.iter())
         .find(|(name, _)| name == INPUT_ROOT)
         .map(|(_, path)| path.into());

@@ -136,6 +136,9 @@ impl WorkerCapabilities {
             _ if self.sandbox_features.forbids_network => {
                 "no action can use the host network (--platform=network=off)"
             }
+            _ if settings.is_bridged => {
+                "all actions can use the network (--sandbox_network=bridge)"
+            }
             (_, true) => "all actions can use the host network (--sandbox_network)",
             (_, false) => "no network unless an action sets network=on",
         };

@@ -174,7 +174,7 @@ async fn a_bridged_action_has_its_own_ports_or_is_told_that_it_has_not() {
     let done = node.execute(request.clone()).await;
     assert!(done.stderr.contains("Address already in use"), "{done:?}");
     assert!(
-        done.message.starts_with("shared the host's ports") && done.message.contains("PATH"),
+        done.message.starts_with("had the host's ports") && done.message.contains("PATH"),
         "{done:?}"
     );
     node.await_text("/healthz", "shared ports").await;

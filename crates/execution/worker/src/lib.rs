@@ -27,6 +27,7 @@ mod executor;
 mod facts;
 mod folder_parts;
 mod free_space;
+mod host_ports;
 mod host_tools;
 mod image;
 mod inheritance;

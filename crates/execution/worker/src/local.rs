@@ -13,7 +13,7 @@ use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::requirement;
 use bbb_reapi::proto::reapi;
-use bbb_sandbox_api::{Capabilities, Sandbox};
+use bbb_sandbox_api::{Capabilities, Network, Sandbox};
 use bbb_scheduler::{Outcome, Progress, Task};
 use bbb_staging::{LayerBudget, StagingChoice};
 use prost::Message as _;
@@ -26,6 +26,7 @@ use crate::{
     error::{Error, within},
     executor::{Executor, TaskReporter},
     free_space::DiskSample,
+    host_ports::{HostPorts, PortUse},
     input_layer,
     kept_roots::KeptRoots,
     linked_inputs,
@@ -56,12 +57,14 @@ const STAGED_PERCENT_OF_ONLY_STORE: u64 = 45;
 pub struct LocalExecutor<S = InputStager, R = PersistentRunner> {
     settings: Settings,
     coordinator: Arc<dyn Coordinator>,
+    sandbox: Arc<dyn Sandbox>,
     /// What the sandbox can do.
     capabilities: Capabilities,
     /// Evicts from the disk store when the file system runs low on space.
     reclaimer: Arc<Reclaimer>,
     /// The devices, such as GPUs, that tasks take turns to use.
     devices: Devices,
+    ports: Arc<HostPorts>,
     /// The folders of `--sandbox_cache`, in which tools keep files from one action to the next.
     caches: Option<Arc<SandboxCaches>>,
     stager: S,
@@ -90,7 +93,7 @@ impl LocalExecutor {
         let stager =
             InputStager::start(&settings, Arc::clone(&coordinator), sandbox.features(), tasks)?;
         let sandbox_runner =
-            SandboxRunner::start(&settings, sandbox, Arc::clone(&reclaimer), tasks);
+            SandboxRunner::start(&settings, Arc::clone(&sandbox), Arc::clone(&reclaimer), tasks);
         let cleaner = Arc::clone(&stager.cleaner);
         let runner = PersistentRunner::start(
             sandbox_runner,
@@ -101,6 +104,8 @@ impl LocalExecutor {
         );
         Ok(Self {
             devices: Devices::new(&settings.offered),
+            ports: HostPorts::new(),
+            sandbox,
             settings,
             coordinator,
             capabilities,
@@ -197,6 +202,8 @@ impl LocalExecutor {
             capabilities: self.capabilities,
             reclaimer: self.reclaimer,
             devices: self.devices,
+            ports: self.ports,
+            sandbox: self.sandbox,
             caches: self.caches,
             stager: stager(self.stager),
             runner: runner(self.runner),
@@ -263,6 +270,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let fetched = clock.now();
         report.staged(prepared.staged);
         prepared.devices = self.take_devices(&prepared.loaded).await;
+        self.connect(&mut prepared, report).await?;
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
         // If the task is cancelled, dropping `live_logs` reads the rest of stdout and stderr from
@@ -279,8 +287,8 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             finished = Box::pin(self.rerun_without_overlay(finished, report)).await?;
         }
         finished.check_if_staging_caused_failure(settings).await?;
-        // Release the devices now, so that the next task need not wait for the upload.
-        finished.release_devices();
+        // The next task need not wait for the upload.
+        finished.release_grants();
         self.check_space_after_failure(&finished)
             .inspect_err(|_| finished.report_ended_without_result())?;
         let times = Times { fetched, ran: clock.now() };
@@ -300,6 +308,37 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         // devices are exclusive. So they are derived from the action again.
         let claim = self.devices.claim(requirement(loaded.properties().iter(), &loaded.options));
         if claim.is_empty() { None } else { Some(Arc::new(self.devices.take(claim).await)) }
+    }
+
+    /// Chooses the command's network. If that has the host's ports, waits until it may use them.
+    async fn connect(
+        &self,
+        prepared: &mut PreparedAction,
+        report: &TaskReporter,
+    ) -> Result<(), Error> {
+        let loaded = &prepared.loaded;
+        prepared.network =
+            sandbox_config::network(loaded, &self.settings, self.sandbox.features())?;
+        let mut port_use = PortUse::Shared;
+        // Docker has a sandbox of its own, whose bridge its stager has checked.
+        if prepared.network == Network::Bridge
+            && !loaded.options.uses_docker
+            && let Some(why) = self.sandbox.bridge_refusal().await
+        {
+            prepared.network = Network::Host;
+            prepared.notes.push(format!("had the host's ports instead of its own: {why}"));
+            report.activity("waiting for the host's ports, because the worker has no bridge");
+            port_use = PortUse::Exclusive;
+        }
+        let has_host_ports =
+            prepared.network == Network::Host || !self.capabilities.isolates_network;
+        if has_host_ports && !loaded.is_compiler() {
+            prepared.ports = Some(Arc::new(self.ports.take(port_use, loaded.is_test()).await));
+        }
+        if port_use == PortUse::Exclusive {
+            report.activity("");
+        }
+        Ok(())
     }
 
     /// Runs the command with the folders of `--sandbox_cache` mounted, and stops it if they outgrow

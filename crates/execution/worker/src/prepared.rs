@@ -9,7 +9,7 @@ use std::{
 };
 
 use bbb_digest::Digest;
-use bbb_sandbox_api::{ExecRoot, ImageRoot, Sandbox, User};
+use bbb_sandbox_api::{ExecRoot, ImageRoot, Network, Sandbox, User};
 use bbb_scheduler::{Staged, Task};
 use bbb_staging::StagedInputs;
 
@@ -19,6 +19,7 @@ use crate::{
     devices::DeviceGrant,
     error::{Error, blocking},
     folder_parts::FolderPart,
+    host_ports::PortGrant,
     image::StagedImage,
     input_layer::InputLayer,
     load::LoadedAction,
@@ -49,6 +50,9 @@ pub struct PreparedAction {
     pub(crate) persistent_worker: Option<String>,
     /// Set while the command runs, if it takes counted resources.
     pub(crate) devices: Option<Arc<DeviceGrant>>,
+    pub(crate) network: Network,
+    /// Set while the command runs, if it may open ports of the host.
+    pub(crate) ports: Option<Arc<PortGrant>>,
     /// The folders of `--sandbox_cache`, if the command gets them.
     pub(crate) cache: Option<Arc<CacheGuard>>,
     pub(crate) folder: SharedFolder,
@@ -76,6 +80,8 @@ impl PreparedAction {
             inputs,
             persistent_worker: None,
             devices: None,
+            network: Network::Loopback,
+            ports: None,
             cache: None,
             folder,
             damage_check,

@@ -25,6 +25,7 @@ use crate::{
     devices::DeviceGrant,
     error::Error,
     folder_parts::FolderPart,
+    host_ports::PortGrant,
     prepared::PreparedAction,
     reclaim::Reclaimer,
     root_mount,
@@ -105,8 +106,15 @@ impl FinishedCommand {
         self.disk_excess.is_some()
     }
 
-    pub(crate) fn release_devices(&mut self) {
+    /// Lets the next task have the devices and the host's ports.
+    pub(crate) fn release_grants(&mut self) {
         self.prepared.devices = None;
+        if self.prepared.ports.take().is_some_and(|ports| ports.was_disturbed()) {
+            self.lacked_dependency = true;
+            self.add_notes(
+                ["not cached, because it shared those ports with another action".into()],
+            );
+        }
     }
 
     /// Tells the scheduler that the command has run to its end, although a fault voids its result.
@@ -121,8 +129,6 @@ pub struct SandboxRunner {
     pub(crate) disk_monitor: DiskMonitor,
     /// Resource limits per command.
     pub(crate) limits: Limits,
-    /// Whether commands get the host's network by default.
-    pub(crate) network: bool,
     /// The default mount point of the input root.
     pub(crate) input_root: Option<PathBuf>,
 }
@@ -139,7 +145,6 @@ impl SandboxRunner {
             sandbox,
             disk_monitor: DiskMonitor::start(settings.folder.clone(), reclaimer, tasks),
             limits: settings.limits,
-            network: settings.network,
             input_root: settings.input_root.clone(),
         }
     }
@@ -156,8 +161,7 @@ impl Runner for SandboxRunner {
     async fn run(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let own_sandbox = prepared.sandbox.take();
         let sandbox = own_sandbox.as_ref().unwrap_or(&self.sandbox);
-        let mut sandbox_config = self.sandbox_config(&prepared)?;
-        prepared.notes.extend(sandbox_config.fall_back_from_bridge(&**sandbox).await);
+        let sandbox_config = self.sandbox_config(&prepared)?;
         let mount_point = sandbox_config.mount_point.clone();
         // Through a Unix socket on the host's network or in a shared cache, the action could pass
         // open files to other processes. They could then reach the next action in its folder.
@@ -252,6 +256,7 @@ impl PreparedAction {
                 _inputs: Arc::clone(&self.inputs),
                 _image: self.image.as_ref().map(|image| Arc::clone(&image.guard)),
                 _devices: self.devices.clone(),
+                _ports: self.ports.clone(),
                 _cache: self.cache.clone(),
                 _alive: alive,
             })),
@@ -309,6 +314,7 @@ struct ExecutionGuard {
     _inputs: Arc<StagedInputs>,
     _image: Option<Arc<dyn Any + Send + Sync>>,
     _devices: Option<Arc<DeviceGrant>>,
+    _ports: Option<Arc<PortGrant>>,
     _cache: Option<Arc<CacheGuard>>,
     _alive: oneshot::Sender<()>,
 }

@@ -9,11 +9,14 @@ use std::{
 
 use bbb_platform::{ActionOptions, UNIQUE_EXEC_ROOT, names::INPUT_ROOT};
 use bbb_sandbox_api::{
-    CacheMount, Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement, Limits, Network, Sandbox,
+    CacheMount, Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement, Limits, Network,
     SandboxFeatures, UNIQUE_MOUNT_POINT,
 };
 
-use crate::{error::Error, prepared::PreparedAction, run::SandboxRunner};
+use crate::{
+    error::Error, load::LoadedAction, prepared::PreparedAction, run::SandboxRunner,
+    settings::Settings,
+};
 
 /// The sandbox configuration of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,19 +25,6 @@ pub(crate) struct SandboxConfig {
     pub(crate) limits: Limits,
     pub(crate) network: Network,
     pub(crate) caches: Vec<CacheMount>,
-}
-
-impl SandboxConfig {
-    /// Replaces a bridge that `sandbox` cannot give by the host's network, and returns a note on
-    /// that.
-    pub(crate) async fn fall_back_from_bridge(&mut self, sandbox: &dyn Sandbox) -> Option<String> {
-        if self.network != Network::Bridge {
-            return None;
-        }
-        let why = sandbox.bridge_refusal().await?;
-        self.network = Network::Host;
-        Some(format!("shared the host's ports with other actions: {why}"))
-    }
 }
 
 impl SandboxRunner {
@@ -50,11 +40,7 @@ impl SandboxRunner {
             mount_point: mount_point(prepared, self.input_root.as_deref(), features.capabilities)?,
             caches: prepared.cache.iter().flat_map(|cache| cache.mounts.clone()).collect(),
             limits: action_limits(self.limits, options, features.limits),
-            network: network(
-                options,
-                prepared.loaded.gets_default_network(self.network),
-                features,
-            )?,
+            network: prepared.network,
         })
     }
 }
@@ -93,20 +79,22 @@ fn action_limits(limits: Limits, options: &ActionOptions, enforcement: Enforceme
 }
 
 /// The command's network: the action's choice, or else the worker's default.
-fn network(
-    options: &ActionOptions,
-    default: bool,
+pub(crate) fn network(
+    loaded: &LoadedAction,
+    settings: &Settings,
     features: &SandboxFeatures,
 ) -> Result<Network, Error> {
-    let unable = |why: &str| Err(Error::Unable(why.to_owned()));
-    match options.network {
-        Some(true) if features.forbids_network => unable(
-            "worker forbids the network (--platform=network=off), and the action asks for it",
-        ),
-        Some(true) if options.is_bridged => Ok(Network::Bridge),
-        requested if requested.unwrap_or(default) => Ok(Network::Host),
-        _ => Ok(Network::Loopback),
+    let options = &loaded.options;
+    if options.network == Some(true) && features.forbids_network {
+        let why = "worker forbids the network (--platform=network=off), and the action asks for it";
+        return Err(Error::Unable(why.to_owned()));
     }
+    if !loaded.gets_network(settings.network) {
+        return Ok(Network::Loopback);
+    }
+    let is_bridged =
+        if options.network.is_some() { options.is_bridged } else { settings.is_bridged };
+    Ok(if is_bridged || options.uses_docker { Network::Bridge } else { Network::Host })
 }
 
 /// The exec root's mount point: the action's choice, or else the worker's, or else the default that

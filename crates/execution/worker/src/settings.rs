@@ -42,6 +42,8 @@ pub struct Settings {
     /// Whether all actions see the host's network; else those with the platform property
     /// `network=on`.
     pub network: bool,
+    /// Whether the actions that get the network by that default have ports of their own.
+    pub is_bridged: bool,
     /// The mount point of the input root for actions without the platform property
     /// `InputRootAbsolutePath`. Requires namespaces.
     pub input_root: Option<PathBuf>,
@@ -112,6 +114,7 @@ impl Settings {
             spare_folders: SPARE_FOLDERS,
             limits: Limits { processes: Some(PROCESSES), ..Limits::default() },
             network: false,
+            is_bridged: false,
             input_root: None,
             cache_points: Vec::new(),
             offered: Platform::default(),
