@@ -101,7 +101,7 @@ impl NodeHealth {
             tasks.spawn_until_stop("bucket health", watching);
         }
         if peers.is_some() || this.identities.is_some() {
-            let watching = fleet::watch(scheduler, this.clone());
+            let watching = fleet::watch(scheduler, Arc::clone(&distrust), this.clone());
             tasks.spawn_until_stop("fleet health", watching);
         }
         let shortcut_bans = Arc::clone(&distrust.shortcut_bans);
@@ -255,13 +255,18 @@ impl NodeHealth {
     }
 }
 
-/// Calls `report` after each of the sandbox's tests of a bridge network, with the cause if actions
-/// must share the host's ports instead. Nodes and external workers both use it.
+/// Calls `report` if the sandbox lacks its service's cgroup, and after each of its tests of a
+/// bridge network. Nodes and external workers both use it.
 pub(crate) fn watch_sandbox(
     worker: &WorkerCapabilities,
     tasks: &TaskGroup,
     report: impl Fn(&'static FindingKind, Option<String>) + Send + 'static,
 ) {
+    if worker.sandbox_features.cgroup_version.is_none()
+        && let Some(unit) = bbb_sandbox::undelegated_service()
+    {
+        report(&kinds::NO_LIMITS, Some(format!("systemd does not delegate the cgroup of {unit}")));
+    }
     let mut trials = worker.bridge_trials.clone();
     tasks.spawn_until_stop("bridge health", async move {
         while trials.changed().await.is_ok() {

@@ -66,7 +66,8 @@ impl CacheExecRoot {
         Ok(this)
     }
 
-    pub(crate) fn is_unique(&self) -> bool {
+    /// Whether actions run at [`UNIQUE_MOUNT_POINT`].
+    pub fn is_unique(&self) -> bool {
         self.is_unique.load(Ordering::Relaxed)
     }
 

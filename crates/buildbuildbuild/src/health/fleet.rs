@@ -1,9 +1,10 @@
 //! The health check of all workers. Every node polls the scheduler for their state, so that
 //! `status` on any node can name a bad worker and the cause.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use bbb_platform::WRONG_DEFAULT_IMAGE;
+use bbb_distrust::Distrust;
+use bbb_platform::{UNIQUE_EXEC_ROOT, WRONG_DEFAULT_IMAGE};
 use bbb_scheduler::{WorkerState, is_external};
 use bbb_sync::lock;
 use tokio::time::sleep;
@@ -26,6 +27,8 @@ pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
     &kinds::DISK_NEARLY_FULL,
     &kinds::FILES_DELETED,
     &kinds::SHARED_PORTS,
+    &kinds::NO_LIMITS,
+    &kinds::OLD_WORKER,
     &kinds::WORKER_FAILING,
     &kinds::DEFAULT_IMAGE_DIFFERS,
     &kinds::DUPLICATE_WORKER,
@@ -44,7 +47,7 @@ pub(super) struct Fleet {
 }
 
 /// Reports on the workers until the future is dropped.
-pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
+pub(super) async fn watch(scheduler: SchedulerHandle, distrust: Arc<Distrust>, health: NodeHealth) {
     loop {
         sleep(CHECK_EVERY).await;
         let local_snapshot = scheduler.snapshot_if_leader().await;
@@ -53,7 +56,14 @@ pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
             Some(snapshot) => Ok(snapshot),
             None => scheduler.dispatch().snapshot().await,
         };
-        let Ok(snapshot) = snapshot else { continue };
+        let Ok(mut snapshot) = snapshot else { continue };
+        if distrust.exec_root.is_unique() {
+            for old in
+                snapshot.workers.iter_mut().filter(|it| !it.offer.satisfies(UNIQUE_EXEC_ROOT))
+            {
+                old.findings.insert(kinds::OLD_WORKER.id.into(), "it runs 0.2.0 or earlier".into());
+            }
+        }
         let fleet = Fleet::of(&snapshot.workers);
         for (kind, cause) in &fleet.leader_findings {
             health.report(kind, cause.clone().filter(|_| is_leader));
@@ -81,6 +91,7 @@ impl Fleet {
             external_slots: external.map(|offer| u64::from(offer.slots)).sum(),
             leader_findings: vec![
                 (&kinds::TOOLS_DIFFER, tools::difference(using_default_tools)),
+                (&kinds::MIXED_SANDBOXES, tools::mixed_sandboxes(active.clone())),
                 (&kinds::MIXED_ARCHITECTURES, tools::mixed_architectures(active)),
                 (&kinds::WORKER_OUT, joined(named_causes(quarantined))),
             ],

@@ -74,6 +74,9 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &NO_SANDBOX,
     &SHARED_PORTS,
     &MIXED_ARCHITECTURES,
+    &MIXED_SANDBOXES,
+    &OLD_WORKER,
+    &NO_LIMITS,
 ];
 
 /// The kind with this id, unless only a later release knows it.
@@ -340,6 +343,33 @@ pub(crate) const MIXED_ARCHITECTURES: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Workers of one pool have different architectures, so an action that names no Arch can run on either",
     remedy: "Give the workers of each further architecture a --pool=NAME, and name that Pool in their actions.",
+};
+
+pub(crate) const MIXED_SANDBOXES: FindingKind = FindingKind {
+    bit: 1 << 37,
+    id: "mixed_sandboxes",
+    state: HealthState::Degraded("mixed sandboxes"),
+    severity: Severity::Warning,
+    title: "Workers of one pool have different sandboxes, so a cached result depends on the worker that ran its action",
+    remedy: "Give them the same flags, or each group its own --pool=NAME. Then run buildbuildbuild distrust now.",
+};
+
+pub(crate) const OLD_WORKER: FindingKind = FindingKind {
+    bit: 1 << 38,
+    id: "old_worker",
+    state: HealthState::Degraded("old worker"),
+    severity: Severity::Warning,
+    title: "No action can run on {nodes}, whose release does not know this cache's exec root",
+    remedy: "Upgrade the worker, or start it with --platform=InputRootAbsolutePath=/bbb-exec-root.",
+};
+
+pub(crate) const NO_LIMITS: FindingKind = FindingKind {
+    bit: 1 << 39,
+    id: "no_limits",
+    state: HealthState::Degraded("no limits"),
+    severity: Severity::Warning,
+    title: "The memory of actions is not limited on {nodes}, so one action can use all of it",
+    remedy: "Add Delegate=yes to the section [Service] of the systemd unit, and restart it.",
 };
 
 #[cfg(test)]

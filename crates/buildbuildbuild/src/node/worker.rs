@@ -2,6 +2,7 @@
 //! executor with container images, the FUSE input layer and Docker.
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -12,7 +13,7 @@ use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{InputLayerCounts, LayerSettings, LayerStager};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
-use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures};
+use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
 use bbb_worker::{Coordinator, Executor, KeepExecRoots, LocalExecutor, PersistentWorkers, Slots};
@@ -109,7 +110,9 @@ pub(super) async fn start_executor(
     let mut worker = worker_settings(settings, &folder, offer, memory);
     let coordinator = (cluster.coordinator)(&mut worker);
     let is_isolated = features.mode == Mode::Namespaces && !settings.sandbox_network;
-    let offer = WorkerOffer { is_isolated, ..offer_with_images(offer, images.as_ref()) };
+    let sandbox_flags = sandbox_flags(settings, features.mode);
+    let offer =
+        WorkerOffer { is_isolated, sandbox_flags, ..offer_with_images(offer, images.as_ref()) };
     let local = LocalExecutor::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &groups.cleaning)
@@ -235,6 +238,33 @@ fn worker_settings(
         KeepExecRoot::All => KeepExecRoots::All,
     };
     worker
+}
+
+/// See [`WorkerOffer::sandbox_flags`]. Workers of different releases are compared by this text, so
+/// its spelling must not change.
+fn sandbox_flags(settings: &Settings, mode: Mode) -> String {
+    if mode == Mode::None {
+        return "--sandbox=none".to_owned();
+    }
+    let folders = &settings.folders;
+    let mut flags = BTreeSet::from(["--sandbox=namespaces".to_owned()]);
+    for path in &folders.shown {
+        let flag = if folders.in_images.contains(path) { "image_folder" } else { "sandbox_folder" };
+        flags.insert(format!("--{flag}={}", path.display()));
+    }
+    flags.extend(folders.caches.iter().map(|path| format!("--sandbox_cache={}", path.display())));
+    let input_roots = settings
+        .platform
+        .iter()
+        .filter(|(name, path)| name == INPUT_ROOT && path != UNIQUE_MOUNT_POINT);
+    flags.extend(input_roots.map(|(name, path)| format!("--platform={name}={path}")));
+    let network =
+        if settings.is_bridged { "--sandbox_network=bridge" } else { "--sandbox_network" };
+    flags.extend(settings.sandbox_network.then(|| network.to_owned()));
+    flags.extend(
+        settings.actions.nested_namespaces.then(|| "--sandbox_nested_namespaces".to_owned()),
+    );
+    Vec::from_iter(flags).join(" ")
 }
 
 /// Adds container images to the offer, if the sandbox supports them.

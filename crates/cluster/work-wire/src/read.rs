@@ -282,6 +282,7 @@ impl Read<proto::Offer> for WorkerOffer {
             uptime: message.uptime_ms.map(Duration::from_millis),
             is_draining: message.is_draining,
             tools: message.tools,
+            sandbox_flags: message.sandbox_flags,
             max_slots: message.max_slots,
             is_isolated: message.is_isolated,
             is_preemptible: message.is_preemptible,

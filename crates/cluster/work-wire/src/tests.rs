@@ -221,6 +221,7 @@ fn answers_round_trip() {
     assert_eq!(read::<Option<FoundOperation>, _>(proto::FindResponse::from(None)), Ok(None));
     let offer = WorkerOffer {
         tools: "0123456789ab".into(),
+        sandbox_flags: "--sandbox=none".into(),
         platform: submission().requirement,
         prefetch: 2,
         uptime: Some(Duration::ZERO),

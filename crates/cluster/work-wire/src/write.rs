@@ -282,6 +282,7 @@ impl From<WorkerOffer> for proto::Offer {
             uptime_ms: offer.uptime.map(ms),
             is_draining: offer.is_draining,
             tools: offer.tools,
+            sandbox_flags: offer.sandbox_flags,
             max_slots: offer.max_slots,
             is_isolated: offer.is_isolated,
             is_preemptible: offer.is_preemptible,

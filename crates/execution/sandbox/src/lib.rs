@@ -52,7 +52,7 @@ use std::path::PathBuf;
 
 pub use bbb_sandbox_api::*;
 pub use conceal::conceal_secrets;
-pub use launcher::oom_group_file;
+pub use launcher::{oom_group_file, undelegated_service};
 pub use linux_sandbox::{LinuxSandbox, start};
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 

@@ -34,6 +34,9 @@ pub struct WorkerOffer {
     /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the
     /// default image. Empty for a worker of an earlier version.
     pub tools: String,
+    /// The flags that change what its commands see, and that are in no result's key. Empty for a
+    /// worker of 0.3.0 or earlier.
+    pub sandbox_flags: String,
     /// The most slots that it may open with [`FromWorker::Slots`]; 0 if their number is fixed.
     pub max_slots: u32,
     /// Whether its actions have no network unless they ask for it.
@@ -80,6 +83,7 @@ impl WorkerOffer {
             uptime: None,
             is_draining: false,
             tools: String::new(),
+            sandbox_flags: String::new(),
             max_slots: 0,
             is_isolated: false,
             gives_network: false,

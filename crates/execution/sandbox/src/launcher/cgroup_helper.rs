@@ -34,6 +34,19 @@ const MAX_REMOVAL_ATTEMPTS: u32 = 100;
 const CREATE_REQUEST_BYTES: usize = 1;
 const REMOVE_REQUEST_BYTES: usize = 5;
 
+/// The systemd service of this process, if it needs `Delegate=yes` to give actions cgroups.
+pub fn undelegated_service() -> Option<String> {
+    let own = cgroupfs::v2_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?)?;
+    // systemd starts a service's processes itself. A terminal or a CI runner may be a service too,
+    // but its unit is not the node's.
+    let parent = rustix::process::getppid()?.as_raw_nonzero();
+    let is_own_unit = parent.get() == 1
+        || fs::read(format!("/proc/{parent}/comm")).is_ok_and(|it| it == b"systemd\n");
+    let name = own.file_name()?.to_str()?;
+    (is_own_unit && name.ends_with(".service") && own.is_dir() && !is_delegated(&own))
+        .then(|| name.to_owned())
+}
+
 /// The parent cgroups of one launcher's action cgroups, one for each hierarchy.
 pub(super) struct CgroupParents {
     /// Each parent cgroup, with the control files to open in its cgroups.
