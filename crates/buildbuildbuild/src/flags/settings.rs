@@ -246,8 +246,15 @@ impl Settings {
         self.platform.extend(named.map(|pool| (POOL.to_owned(), pool.clone())));
         self.platform.sort();
         self.platform.dedup();
-        if self.actions.reuse.is_some() && !self.folders.caches.is_empty() {
-            self.notes.push("--reuse does not apply to the actions that this worker runs, because it has --sandbox_cache".into());
+        let shortcuts = [
+            ("--reuse", self.actions.reuse.is_some()),
+            ("--lazy_inputs", self.actions.lazy_inputs),
+            ("--hard_link_inputs", self.hard_link_inputs),
+        ];
+        for (flag, is_set) in shortcuts {
+            if is_set && !self.folders.caches.is_empty() {
+                self.notes.push(format!("{flag} does not apply to the actions that this worker runs, because it has --sandbox_cache"));
+            }
         }
         self.notes.extend(oversize::cache_size(self.cache_size_bytes, &self.cache_dir));
         self.notes.extend(oversize::memory(self.memory_bytes, self.machine_memory_bytes));

@@ -192,7 +192,10 @@ async fn layer_settings(
     disk: &Arc<Disk>,
     sandbox: &LinuxSandbox,
 ) -> (LayerSettings, Option<String>) {
-    let Some(flags) = settings.actions.fuse_layer_flags() else { return Default::default() };
+    // What a command reads from a `--sandbox_cache` is not recorded, and the layer gives all inputs
+    // the same time.
+    let flags = settings.actions.fuse_layer_flags().filter(|_| settings.folders.caches.is_empty());
+    let Some(flags) = flags else { return Default::default() };
     if let Err(reason) = bbb_input_layer::trial(sandbox).await {
         tracing::warn!(
             flags,
@@ -205,9 +208,7 @@ async fn layer_settings(
     // Without a bucket, all inputs are on this machine, so lazy fetching would gain nothing.
     let is_lazy = settings.actions.lazy_inputs && settings.bucket.is_some();
     let lazy = is_lazy.then(|| Arc::clone(disk) as _);
-    // What a command reads from a `--sandbox_cache` is not recorded, so its result could not be
-    // reused.
-    let records = settings.actions.reuse.is_some() && settings.folders.caches.is_empty();
+    let records = settings.actions.reuse.is_some();
     (LayerSettings { records, lazy, counts: Arc::default() }, None)
 }
 

@@ -81,7 +81,8 @@ impl WorkerCapabilities {
     }
 
     fn layer(&self, settings: &Settings) -> Option<String> {
-        let flags = settings.actions.fuse_layer_flags()?;
+        let flags =
+            settings.actions.fuse_layer_flags().filter(|_| settings.folders.caches.is_empty())?;
         Some(match &self.layer_refused {
             Some(why) => format!("actions run without the FUSE layer of {flags}: {why}"),
             None if settings.actions.reuse.is_none() && settings.bucket.is_none() => {

@@ -4,7 +4,7 @@
 use std::{
     collections::{HashMap, HashSet},
     iter,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
 };
 
 use bbb_reads::SubtreeEntry;
@@ -39,6 +39,23 @@ pub(crate) struct DirectoryDiff<'a> {
     /// The names that only the base has.
     pub(crate) whiteouts: Vec<FileName>,
     pub(crate) names_differ_from_base: bool,
+}
+
+impl BaseEntry<'_> {
+    /// What is left of the match if the entry is to be moved, instead of shown through an overlay.
+    pub(crate) fn for_moving(self, may_move: bool) -> Self {
+        match self {
+            Self::SameFile(file) if may_move && !file.is_changed.load(Ordering::Relaxed) => self,
+            Self::SameDirectory(node)
+                if may_move && node.is_writable() && !node.is_changed.load(Ordering::Relaxed) =>
+            {
+                self
+            }
+            Self::SameDirectory(node) => Self::OtherDirectory(node),
+            Self::OtherDirectory(_) => self,
+            Self::SameFile(_) | Self::SameSymlink | Self::Unusable => Self::Unusable,
+        }
+    }
 }
 
 impl<'a> DirectoryDiff<'a> {

@@ -31,6 +31,10 @@ impl Error {
         Self::Fault { what: what.into(), source: source.into() }
     }
 
+    pub(crate) fn of_root(error: std::io::Error) -> Self {
+        Self::fault("create the exec root", error)
+    }
+
     pub(crate) fn of_fetch(digest: Digest, error: bbb_store::Error) -> Self {
         match error {
             bbb_store::Error::Missing(digest) => Self::Missing(digest),

@@ -11,6 +11,8 @@ use bbb_reads::SubtreeEntry;
 use bbb_reapi::{Invalid, OutputPath, Outputs};
 use bbb_store::Subtree;
 
+use crate::size::StagingCost;
+
 /// The limit on files, directories and symlinks in a tree. `Directory` messages form a DAG, so a
 /// few of them can expand to more than any disk holds.
 const MAX_NODES: u64 = 1 << 21;
@@ -79,6 +81,24 @@ impl InputTree {
             })?;
         }
         Ok(directories.into_iter().collect())
+    }
+
+    /// Splits the root's entries into the smallest that fit into `max_bytes` of disk, and the rest.
+    /// `None` if all fit.
+    pub(crate) fn split(&self, max_bytes: u64) -> Option<(Self, Self)> {
+        if StagingCost::of_tree(self.totals()).disk_bytes <= max_bytes {
+            return None;
+        }
+        let sized = SubtreeEntry::all_of(self)
+            .map(|(name, entry)| (StagingCost::of_entry(entry).disk_bytes, name));
+        let mut free_bytes = max_bytes;
+        let fitting = sized.collect::<BTreeSet<_>>().into_iter().map_while(|(bytes, name)| {
+            free_bytes = free_bytes.checked_sub(bytes)?;
+            Some(name)
+        });
+        let small: HashSet<_> = fitting.collect();
+        let part = |is_small| Self(self.filtered(|name| small.contains(name) == is_small));
+        Some((part(true), part(false)))
     }
 
     /// The size of the files that repeat the content of another one.

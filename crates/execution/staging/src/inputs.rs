@@ -16,10 +16,12 @@ use bbb_sandbox_api::ExecRoot;
 use crate::{
     error::{Error, blocking},
     fetch::BlobSources,
+    input_tree::InputTree,
     layout::FileCreation,
     node::{FileState, StagedDirectory, join},
     overlay::OverlayFolders,
-    pool::LayerGuard,
+    pool::{LayerGuard, Loan},
+    times::InputTimes,
     tree_writer::TreeWriter,
 };
 
@@ -52,7 +54,14 @@ pub struct StagedInputs {
     pub(crate) top: Arc<Path>,
     pub(crate) delta: Option<LayerGuard>,
     pub(crate) base: Option<LayerGuard>,
+    /// The tree that those two layers show.
+    pub(crate) lower_tree: Option<InputTree>,
+    /// Set if `top` is a pooled folder.
+    pub(crate) loan: Option<Loan>,
+    /// Set if `top` is the upper layer of an overlay with the rest of the action's inputs.
+    pub(crate) below: Option<Arc<StagedInputs>>,
     pub(crate) file_creation: FileCreation,
+    pub(crate) times: InputTimes,
     /// Set if files are hard links into the store: the user that must own them.
     pub(crate) link_owner: Option<u32>,
     pub(crate) sources: BlobSources,
@@ -89,10 +98,32 @@ impl StagedInputs {
     /// Keeps further actions away from these files, because they may be damaged.
     pub fn retire(&self) {
         self.guards().for_each(LayerGuard::retire);
+        self.below.iter().for_each(|below| below.retire());
+    }
+
+    /// Set this before the command starts. Clear it only once all its processes have ended and its
+    /// outputs are taken, which lets other actions have the intact inputs after this is dropped.
+    pub fn set_in_use(&self, is_in_use: bool) {
+        self.loan.iter().for_each(|loan| loan.set_in_use(is_in_use));
+    }
+
+    /// The inputs that lie in the lower layers of an overlay.
+    pub fn lower_tree(&self) -> Option<&InputTree> {
+        self.below.as_deref().unwrap_or(self).lower_tree.as_ref()
+    }
+
+    /// The disk space of the inputs that lie in the action's own folder, at most.
+    pub fn own_bytes(&self) -> u64 {
+        if self.base.is_some() { 0 } else { self.root.size.disk_bytes }
+    }
+
+    /// Whether the pool accounts for [`Self::own_bytes`].
+    pub fn are_pooled(&self) -> bool {
+        self.loan.is_some()
     }
 
     pub(crate) fn guards(&self) -> impl Iterator<Item = &LayerGuard> {
-        self.base.iter().chain(&self.delta)
+        self.base.iter().chain(&self.delta).chain(self.loan.as_ref().map(|loan| &loan.guard))
     }
 
     /// The input root.
@@ -104,7 +135,16 @@ impl StagedInputs {
 
     pub(crate) fn open_layer(&self, is_base: bool) -> io::Result<TreeWriter> {
         let base = self.base.as_ref().filter(|_| is_base);
-        TreeWriter::open(base.map_or(&self.top, |base| &base.layer.path))
+        Ok(TreeWriter::open(base.map_or(&self.top, |base| &base.layer.path))?
+            .with_times(self.times))
+    }
+}
+
+impl Drop for StagedInputs {
+    fn drop(&mut self) {
+        if let Some(loan) = self.loan.take() {
+            loan.give_back(&self.top, &self.root);
+        }
     }
 }
 

@@ -35,12 +35,22 @@ impl Plan {
         self.directories.iter().try_for_each(|planned| planned.lay_out(writer, files))
     }
 
+    /// Remembers the inode of each new directory.
+    pub(crate) fn record_inodes(&self, writer: &mut TreeWriter) -> io::Result<()> {
+        for PlannedDirectory { path, node, .. } in &self.directories {
+            let inode = rustix::fs::fstat(writer.directory(path)?)?.st_ino;
+            node.inode.get_or_init(|| inode);
+        }
+        Ok(())
+    }
+
     /// Sets the modes and times of the directories. Call it last: a new entry changes the time.
     pub(crate) fn finish_directories(&self, writer: &mut TreeWriter) -> Result<(), Error> {
         // A mode may forbid entering the directory, so children come first.
-        let set = self.directories.iter().rev().try_for_each(|planned| {
-            writer.set_properties(&planned.path, planned.node.directory.properties)
-        });
+        let set =
+            self.directories.iter().rev().try_for_each(|planned| {
+                writer.finish_directory(&planned.path, Some(&planned.tree))
+            });
         set.map_err(|error| Error::fault("set the properties of a directory", error))
     }
 }

@@ -1,7 +1,7 @@
 //! Turns an input tree into an exec root that behaves like a private copy of it.
 //!
-//! A small tree is copied into a plain folder. A large one is mounted as an overlay of these
-//! layers, from the top down:
+//! The exec root is a `plain` folder, whose entries the `pool` passes from one action to the next,
+//! or an overlay of these layers, from the top down:
 //!
 //! | layer | holds | belongs to |
 //! |---|---|---|
@@ -19,6 +19,7 @@
 //!
 //! This crate knows nothing of tasks, commands or results.
 
+mod changes;
 mod diff;
 mod error;
 mod fetch;
@@ -30,14 +31,17 @@ mod method;
 mod node;
 mod os;
 mod overlay;
+mod plain;
 mod plan;
 mod pool;
+mod request;
 mod size;
 mod staging;
 #[cfg(test)]
 mod test_trees;
 #[cfg(test)]
 mod tests;
+mod times;
 mod tools;
 mod tree_writer;
 
@@ -49,5 +53,7 @@ pub use method::{StagingChoice, StagingMethod};
 pub use os::{NOATIME, open_beneath};
 pub use overlay::OverlayFolders;
 pub use pool::LayerBudget;
-pub use staging::{Staging, StagingRequest};
+pub use request::{Pooling, Sharing, StagingRequest};
+pub use staging::Staging;
+pub use times::InputTimes;
 pub use tree_writer::{DIRECTORY_MODE, mode};

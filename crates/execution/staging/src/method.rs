@@ -105,7 +105,7 @@ impl StagingChoice {
 impl fmt::Display for StagingChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.best {
-            StagingMethod::Overlays => "inputs are overlays on shared copies",
+            StagingMethod::Overlays => "inputs are overlays on shared copies for compilers, and plain folders for other commands",
             StagingMethod::Reflinks => "inputs are copies that share their blocks with the store",
             StagingMethod::HardLinks => "inputs are hard links to files that actions cannot change",
             StagingMethod::Copies => "inputs are copies",

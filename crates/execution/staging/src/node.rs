@@ -30,7 +30,11 @@ pub(crate) struct StagedDirectory {
     pub(crate) is_complete: AtomicBool,
     /// Reports deletions by other programs. It would report ours too, so a node must be dropped
     /// before an entry leaves its directory.
-    pub(crate) watch: OnceLock<TreeWatch>,
+    pub(crate) watch: Mutex<Option<TreeWatch>>,
+    /// In a pooled folder: tells the directory from another that a command has put in its place.
+    pub(crate) inode: OnceLock<u64>,
+    /// Set if it differs from its `Directory` message, or anything below it does.
+    pub(crate) is_changed: AtomicBool,
 }
 
 /// Whether a staged file has its content yet. No action sees the file before that.
@@ -38,6 +42,8 @@ pub(crate) struct StagedDirectory {
 pub(crate) struct FileState {
     is_written: AtomicBool,
     writing: Mutex<()>,
+    /// Set if a command may have changed the file.
+    pub(crate) is_changed: AtomicBool,
 }
 
 /// A staged file or directory, which can move to another layer.
@@ -66,11 +72,28 @@ impl StagedDirectory {
         self.from_base.as_ref().is_some_and(|entries| entries[first + index])
     }
 
+    /// A rename needs the permission to write to the parent, and to a directory that is moved.
+    pub(crate) fn is_writable(&self) -> bool {
+        self.directory.properties.unix_mode.is_none_or(|mode| mode & 0o200 != 0)
+    }
+
+    /// This root and all directories below it, with their paths. Parents come first.
+    pub(crate) fn walk(&self) -> impl Iterator<Item = (String, &Self)> {
+        let mut pending = vec![(String::new(), self)];
+        std::iter::from_fn(move || {
+            let (path, node) = pending.pop()?;
+            let below = node.directory.directories.iter().zip(&node.below);
+            pending
+                .extend(below.map(|(entry, below)| (join(&path, entry.name.as_str()), &**below)));
+            Some((path, node))
+        })
+    }
+
     /// Ends the watches at and below it, except in the base.
     pub(crate) fn end_watches(&self) {
         let mut pending = vec![self];
         while let Some(node) = pending.pop() {
-            node.watch.get().into_iter().for_each(TreeWatch::end);
+            lock(&node.watch).take();
             let own = (0..node.below.len()).filter(|index| !node.is_directory_in_base(*index));
             pending.extend(own.map(|index| &*node.below[index]));
         }

@@ -13,13 +13,14 @@ use std::{
 };
 
 use bbb_reads::SubtreeEntry;
-use bbb_reapi::{NodeProperties, OutputPath};
+use bbb_reapi::OutputPath;
 use bbb_sandbox_api::ExecRoot;
 use bbb_store::Subtree;
 
 use crate::{
     node::{ancestors, join, split},
     plan::PlannedDirectory,
+    times::InputTimes,
     tree_writer::TreeWriter,
 };
 
@@ -44,6 +45,7 @@ pub(crate) struct Overlay<'a> {
     /// The directories that must exist: the parents of outputs, and the working directory.
     pub(crate) directories: &'a [OutputPath],
     pub(crate) outputs: &'a [OutputPath],
+    pub(crate) times: InputTimes,
 }
 
 impl Overlay<'_> {
@@ -96,7 +98,7 @@ impl Overlay<'_> {
         paths.extend(empty_outputs.clone());
         paths.remove("");
 
-        let mut writer = TreeWriter::open(upper)?;
+        let mut writer = TreeWriter::open(upper)?.with_times(self.times);
         for (parent, name) in paths.iter().map(|path| split(path)) {
             writer.make_directory(parent, name)?;
         }
@@ -108,12 +110,11 @@ impl Overlay<'_> {
             writer.make_opaque(path)?;
         }
         for path in paths.into_iter().rev().chain([""]) {
-            let mut properties = NodeProperties::default();
-            if let Some(input) = self.input_at(path) {
-                properties = input.directory().properties;
+            let input = self.input_at(path).map(Arc::as_ref);
+            if let Some(input) = input {
                 pad(&mut writer, path, input, plain_blocks(&mut lowers, path))?;
             }
-            writer.set_properties(path, properties)?;
+            writer.finish_directory(path, input)?;
         }
         Ok(())
     }

@@ -2,14 +2,14 @@
 //! whether it is created, left to the base layer, or moved from an idle layer.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashSet, VecDeque},
     iter,
     path::Path,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
 };
 
 use bbb_reads::SubtreeEntry;
-use bbb_reapi::FileName;
+use bbb_reapi::{FileName, OutputPath};
 use bbb_store::Subtree;
 
 use crate::{
@@ -51,10 +51,26 @@ pub(crate) struct Location {
 pub(crate) type TakeSpare<'a> =
     &'a mut dyn FnMut(SubtreeEntry<'_>) -> Option<(MovableEntry, Location)>;
 
+/// An idle folder whose entries are moved to the same paths in a new one.
+pub(crate) struct Donor {
+    pub(crate) root: Arc<StagedDirectory>,
+    pub(crate) layer: Arc<Path>,
+}
+
+/// What only the plan of a plain folder has.
+#[derive(Default)]
+struct PlainOptions<'a> {
+    donor: Option<&'a Donor>,
+    /// The directories that get entries besides their inputs, and so must be new.
+    extended: HashSet<&'a str>,
+}
+
 /// A planned directory whose subdirectories have no nodes yet.
 struct Draft<'a> {
     path: String,
     tree: &'a Arc<Subtree>,
+    /// The directory at the same path in the base or the donor.
+    old: Option<&'a StagedDirectory>,
     diff: Option<DirectoryDiff<'a>>,
     origins: Vec<Origin>,
     files: Vec<Arc<FileState>>,
@@ -69,11 +85,36 @@ impl Plan {
         base: Option<&StagedDirectory>,
         take_spare: TakeSpare<'_>,
     ) -> Self {
+        Self::with_options(tree, base, &PlainOptions::default(), take_spare)
+    }
+
+    /// Plans all of `tree`, for a folder in which the command needs `directories`.
+    pub(crate) fn plain(
+        tree: &Arc<Subtree>,
+        donor: Option<&Donor>,
+        directories: &[OutputPath],
+        take_spare: TakeSpare<'_>,
+    ) -> Self {
+        let extended = directories.iter().map(OutputPath::as_str).collect();
+        Self::with_options(
+            tree,
+            donor.map(|donor| &*donor.root),
+            &PlainOptions { donor, extended },
+            take_spare,
+        )
+    }
+
+    fn with_options(
+        tree: &Arc<Subtree>,
+        old: Option<&StagedDirectory>,
+        options: &PlainOptions<'_>,
+        take_spare: TakeSpare<'_>,
+    ) -> Self {
         // Trees can be too deep for recursion.
-        let mut pending = VecDeque::from([Draft::new(String::new(), tree, base)]);
+        let mut pending = VecDeque::from([Draft::new(String::new(), tree, old)]);
         let mut drafts = Vec::new();
         while let Some(mut draft) = pending.pop_front() {
-            pending.extend(draft.choose_origins(take_spare));
+            pending.extend(draft.choose_origins(options, take_spare));
             drafts.push(draft);
         }
         // Drafts were queued breadth first, so in reverse order each parent finds its children at
@@ -81,7 +122,7 @@ impl Plan {
         let mut finished = VecDeque::new();
         let mut directories = Vec::new();
         for draft in drafts.into_iter().rev() {
-            let planned = draft.finish(&mut finished);
+            let planned = draft.finish(options, &mut finished);
             finished.push_back(Arc::clone(&planned.node));
             directories.push(planned);
         }
@@ -97,21 +138,46 @@ impl Plan {
 impl<'a> Draft<'a> {
     fn new(path: String, tree: &'a Arc<Subtree>, base: Option<&'a StagedDirectory>) -> Self {
         let diff = base.map(|base| DirectoryDiff::between(base, tree));
-        Self { path, tree, diff, origins: Vec::new(), files: Vec::new(), below: Vec::new() }
+        Self {
+            path,
+            tree,
+            old: base,
+            diff,
+            origins: Vec::new(),
+            files: Vec::new(),
+            below: Vec::new(),
+        }
     }
 
     /// Returns the drafts of the subdirectories that have to be created.
-    fn choose_origins(&mut self, take_spare: TakeSpare<'_>) -> Vec<Self> {
+    fn choose_origins(
+        &mut self,
+        options: &PlainOptions<'_>,
+        take_spare: TakeSpare<'_>,
+    ) -> Vec<Self> {
         let mut drafts = Vec::new();
         let compared = self.diff.iter().flat_map(|diff| diff.entries.iter().copied());
         let compared = compared.chain(iter::repeat(BaseEntry::Unusable));
-        for ((name, entry), in_base) in SubtreeEntry::all_of(self.tree).zip(compared) {
-            let mut origin = match in_base {
-                BaseEntry::Unusable | BaseEntry::OtherDirectory(_) => Origin::Created,
-                _ => Origin::Base,
+        for ((name, entry), mut in_base) in SubtreeEntry::all_of(self.tree).zip(compared) {
+            let path = || join(&self.path, name);
+            let is_extended = !options.extended.is_empty()
+                && matches!(entry, SubtreeEntry::Directory(_))
+                && options.extended.contains(&*path());
+            if options.donor.is_some() {
+                in_base = in_base
+                    .for_moving(!is_extended && self.old.is_some_and(StagedDirectory::is_writable));
+            }
+            let mut origin = match (in_base, options.donor) {
+                (BaseEntry::Unusable | BaseEntry::OtherDirectory(_), _) => Origin::Created,
+                (_, None) => Origin::Base,
+                (_, Some(donor)) => Origin::Moved(Box::new(Location {
+                    layer: Arc::clone(&donor.layer),
+                    path: path(),
+                })),
             };
             let mut spare = None;
             if let BaseEntry::Unusable = in_base
+                && !is_extended
                 && let Some((part, location)) = take_spare(entry)
             {
                 origin = Origin::Moved(Box::new(location));
@@ -131,7 +197,7 @@ impl<'a> Draft<'a> {
                     } else {
                         None
                     };
-                    drafts.push(Self::new(join(&self.path, name), tree, base));
+                    drafts.push(Self::new(path(), tree, base));
                     self.below.push(None);
                 }
             }
@@ -140,11 +206,17 @@ impl<'a> Draft<'a> {
     }
 
     /// `finished` begins with the nodes of its drafted subdirectories, the last one first.
-    fn finish(mut self, finished: &mut VecDeque<Arc<StagedDirectory>>) -> PlannedDirectory {
+    fn finish(
+        mut self,
+        options: &PlainOptions<'_>,
+        finished: &mut VecDeque<Arc<StagedDirectory>>,
+    ) -> PlannedDirectory {
         for drafted in self.below.iter_mut().rev().filter(|node| node.is_none()) {
             *drafted = finished.pop_front();
         }
-        let Self { path, tree, diff, origins, files, below } = self;
+        let Self { path, tree, diff, origins, files, below, .. } = self;
+        // Only a base shows through.
+        let diff = diff.filter(|_| options.donor.is_none());
         let from_base = || origins.iter().map(|origin| matches!(origin, Origin::Base)).collect();
         let node = Arc::new(StagedDirectory {
             digest: tree.digest(),
@@ -154,7 +226,9 @@ impl<'a> Draft<'a> {
             below: below.into_iter().flatten().collect(),
             from_base: diff.is_some().then(from_base),
             is_complete: AtomicBool::new(false),
-            watch: OnceLock::new(),
+            watch: Mutex::default(),
+            inode: OnceLock::new(),
+            is_changed: options.extended.contains(&*path).into(),
         });
         let DirectoryDiff { whiteouts, names_differ_from_base, .. } = diff.unwrap_or_default();
         PlannedDirectory {

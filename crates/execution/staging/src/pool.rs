@@ -1,7 +1,8 @@
-//! [`LayerPool`]: a worker's cache of staged overlay layers, both bases (whole trees) and deltas
-//! (differences from a base). It lends them to actions, and counts them in the disk store, which
-//! evicts idle ones along with its blobs.
+//! [`LayerPool`]: a worker's cache of staged trees: the bases (whole trees) and deltas (differences
+//! from a base) of overlays, and the plain folders of `loans`. It lends them to actions, and counts
+//! them in the disk store, which evicts idle ones along with its blobs.
 
+mod loans;
 mod spares;
 mod table;
 
@@ -9,24 +10,43 @@ use std::{
     fs, io, mem,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, Once,
+        Arc, Mutex, MutexGuard, Once,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, SystemTime},
 };
 
-use bbb_digest::InstanceName;
 use bbb_disk::{ExternalEntries, ExternalEntry};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::remove_tree;
 use bbb_sync::{lock, spawn_blocking};
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::{Instant, timeout_at},
+};
 
-use self::table::{Layer, LayerChoice, LayerRecord, LayerTable};
+use self::{
+    loans::UsedFolder,
+    spares::SpareEntries,
+    table::{Layer, LayerChoice, LayerRecord, LayerTable},
+};
+pub(crate) use self::{
+    loans::{FolderPlan, Loan},
+    table::PoolKey,
+};
 use crate::{
-    error::Error, input_tree::InputTree, layout::FileCreation, node::StagedDirectory, plan::Plan,
+    error::{Error, blocking},
+    input_tree::InputTree,
+    layout::FileCreation,
+    node::StagedDirectory,
+    plan::Plan,
+    size::StagingCost,
+    times::InputTimes,
     tree_writer::TreeWriter,
 };
+
+/// How long an action waits for others to release their layers, before it exceeds the budget.
+const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(30);
 
 /// The store's scrubber does not check staged copies, so none is used for longer than this.
 const MAX_AGE: Duration = Duration::from_hours(24);
@@ -56,7 +76,8 @@ pub(crate) struct LayerPool {
     garbage: Mutex<Vec<LayerRecord>>,
     has_garbage: Notify,
     /// Notified whenever a layer's guard is dropped.
-    pub(crate) released: Notify,
+    released: Notify,
+    returns: mpsc::Sender<UsedFolder>,
     budget_warning: Once,
 }
 
@@ -117,6 +138,7 @@ impl LayerPool {
             garbage: Mutex::default(),
             has_garbage: Notify::new(),
             released: Notify::new(),
+            returns: loans::spawn_checks(tasks),
             budget_warning: Once::new(),
         });
         let remover = Arc::clone(&pool);
@@ -131,24 +153,50 @@ impl LayerPool {
         Ok(pool)
     }
 
-    /// Finds or lays out the layers for `tree`. `None` if it should wait for space. Blocks.
-    pub(crate) fn layers_for(
+    /// Calls `attempt` on a blocking thread until it has found space for `tree`.
+    pub(crate) async fn with_space<T: Send + 'static>(
         self: &Arc<Self>,
-        instance: &InstanceName,
         tree: &InputTree,
-        when_full: WhenFull,
-    ) -> Result<Option<ActionLayers>, Error> {
+        attempt: impl Fn(&Arc<Self>, WhenFull) -> Result<Option<T>, Error> + Clone + Send + 'static,
+    ) -> Result<T, Error> {
+        let deadline = Instant::now() + MAX_WAIT_FOR_SPACE;
+        loop {
+            let released = self.released.notified();
+            let when_full =
+                if Instant::now() < deadline { WhenFull::Wait } else { WhenFull::Exceed };
+            let (pool, tree, attempt) = (Arc::clone(self), tree.clone(), attempt.clone());
+            match blocking(move || pool.check_size(&tree).and_then(|()| attempt(&pool, when_full)))
+                .await?
+            {
+                Some(found) => return Ok(found),
+                None => drop(timeout_at(deadline, released).await),
+            }
+        }
+    }
+
+    fn check_size(&self, tree: &InputTree) -> Result<(), Error> {
         let limit_bytes = self.store.limit_bytes();
         if tree.totals().bytes > limit_bytes && tree.repeated_bytes() > limit_bytes {
             let why = "the inputs repeat files so often that their copies exceed the worker's --cache_size";
             return Err(Error::Unable(why.into()));
         }
+        Ok(())
+    }
+
+    /// Finds or lays out the layers for `tree`. `None` if it should wait for space. Blocks.
+    pub(crate) fn layers_for(
+        self: &Arc<Self>,
+        key: &PoolKey,
+        tree: &InputTree,
+        times: InputTimes,
+        when_full: WhenFull,
+    ) -> Result<Option<ActionLayers>, Error> {
         loop {
-            let Some(mut layers) = self.reserve(instance, tree, when_full) else { return Ok(None) };
+            let Some(mut layers) = self.reserve(key, tree, when_full) else { return Ok(None) };
             if let Some(plan) = &layers.plan {
                 self.make_space();
                 let new = layers.delta.as_ref().unwrap_or(&layers.base);
-                let laid_out = self.lay_out(plan, &new.layer.path);
+                let laid_out = self.lay_out(plan, &new.layer.path, times);
                 if laid_out.is_err() {
                     layers.donors.iter().chain([new]).for_each(LayerGuard::retire);
                     // Entries that were not moved are removed with their donors.
@@ -168,17 +216,12 @@ impl LayerPool {
     /// Chooses the layers and acquires their guards under the table's lock, without I/O.
     fn reserve(
         self: &Arc<Self>,
-        instance: &InstanceName,
+        key: &PoolKey,
         tree: &InputTree,
         when_full: WhenFull,
     ) -> Option<ActionLayers> {
-        let table = &mut *lock(&self.table);
-        let generation =
-            self.store.incident_count() + self.started.elapsed().as_secs() / MAX_AGE.as_secs();
-        if self.generation.swap(generation, Ordering::Relaxed) != generation {
-            table.records.iter_mut().for_each(|record| record.is_retired = true);
-        }
-        let (size, base) = match table.choose(instance, tree) {
+        let table = &mut *self.current_table();
+        let (size, base) = match table.choose(key, tree) {
             LayerChoice::NewLayer { size, base } => (size, base),
             LayerChoice::SameBase(index, root) => {
                 let base = self.acquire_guard(&mut table.records[index], Purpose::Mount);
@@ -197,24 +240,51 @@ impl LayerPool {
         }
         let shared =
             base_index.map(|index| self.acquire_guard(&mut table.records[index], Purpose::Mount));
-        if !table.fits(size) {
-            self.budget_warning.call_once(|| {
-                tracing::warn!(budget_bytes = table.disk_bytes, "The inputs of running actions exceed their part of --cache_size; they take space beyond it and are copied more often, so raise it");
-            });
-        }
-        let (plan, donors) = table.plan(instance, tree, size, base.as_ref());
+        let base_root = base.as_ref().map(|(_, root)| &**root);
+        let (plan, donors) =
+            table.plan(key, size, base_index, |take_spare| Plan::new(tree, base_root, take_spare));
         let root = Arc::clone(plan.root());
-        let name = format!("{:x}", self.next_name.fetch_add(1, Ordering::Relaxed));
-        let new = table.add(self.folder.join(name).into(), instance, &root, size);
-        let mut guard =
-            |index: usize, purpose| self.acquire_guard(&mut table.records[index], purpose);
-        let new = guard(new, Purpose::Mount);
-        let donors = donors.into_iter().map(|index| guard(index, Purpose::Donate)).collect();
+        let (new, donors) = self.add(table, key, SpareEntries::of(&root), size, donors);
         let (delta, base) = match shared {
             Some(base) => (Some(new), base),
             None => (None, new),
         };
         Some(ActionLayers { plan: Some(plan), root, delta, base, donors })
+    }
+
+    /// Locks the table, and retires its layers if the generation has changed.
+    fn current_table(&self) -> MutexGuard<'_, LayerTable> {
+        let mut table = lock(&self.table);
+        let generation =
+            self.store.incident_count() + self.started.elapsed().as_secs() / MAX_AGE.as_secs();
+        if self.generation.swap(generation, Ordering::Relaxed) != generation {
+            table.records.iter_mut().for_each(|record| record.is_retired = true);
+        }
+        table
+    }
+
+    /// Adds a layer to the table. Returns its guard, and those of its `donors`.
+    fn add(
+        self: &Arc<Self>,
+        table: &mut LayerTable,
+        key: &PoolKey,
+        spares: SpareEntries,
+        size: StagingCost,
+        donors: Vec<usize>,
+    ) -> (LayerGuard, Vec<LayerGuard>) {
+        if !table.fits(size) {
+            self.budget_warning.call_once(|| {
+                tracing::warn!(budget_bytes = table.disk_bytes, "The inputs of running actions exceed their part of --cache_size; they take space beyond it and are copied more often, so raise it");
+            });
+        }
+        let name = format!("{:x}", self.next_name.fetch_add(1, Ordering::Relaxed));
+        let new = table.add(self.folder.join(name).into(), key, spares, size);
+        let mut guard =
+            |index: usize, purpose| self.acquire_guard(&mut table.records[index], purpose);
+        (
+            guard(new, Purpose::Mount),
+            donors.into_iter().map(|index| guard(index, Purpose::Donate)).collect(),
+        )
     }
 
     fn acquire_guard(self: &Arc<Self>, record: &mut LayerRecord, purpose: Purpose) -> LayerGuard {
@@ -235,18 +305,23 @@ impl LayerPool {
         evicted.into_iter().for_each(remove);
     }
 
-    fn lay_out(&self, plan: &Plan, folder: &Path) -> Result<(), Error> {
+    fn lay_out(&self, plan: &Plan, folder: &Path, times: InputTimes) -> Result<(), Error> {
         // A clean-up job may have deleted the parent while it was empty.
         let writer = fs::create_dir_all(folder).and_then(|()| TreeWriter::open(folder));
-        let writer =
-            &mut writer.map_err(|error| Error::fault("create a layer of inputs", error))?;
+        let writer = &mut writer
+            .map_err(|error| Error::fault("create a layer of inputs", error))?
+            .with_times(times);
         plan.lay_out(writer, FileCreation::WithDirectories)?;
         // Watch for deletions by other programs. A directory that is merged with the base needs no
         // watch, because it serves only one action.
         for planned in plan.directories.iter().filter(|planned| planned.node.from_base.is_none()) {
-            planned.node.watch.get_or_init(|| self.store.watch_folder(&folder.join(&planned.path)));
+            self.watch(&planned.node, &folder.join(&planned.path));
         }
         plan.finish_directories(writer)
+    }
+
+    fn watch(&self, node: &StagedDirectory, path: &Path) {
+        lock(&node.watch).get_or_insert_with(|| self.store.watch_folder(path));
     }
 
     /// Retires a layer that the store evicts. Blocks.
@@ -291,6 +366,7 @@ impl Drop for LayerGuard {
         let mut table = lock(&self.pool.table);
         let Some(index) = table.index_of(&self.layer) else { return };
         let mut record = table.records.remove(index);
+        record.is_returning = false;
         record.guards -= 1;
         record.mounts -= usize::from(self.purpose == Purpose::Mount);
         if record.guards == 0 {

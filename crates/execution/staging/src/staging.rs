@@ -1,35 +1,25 @@
 //! [`Staging`], the crate's entry point: chooses between a plain folder and an overlay, and runs
 //! the steps `plan`, `layout` and `fill`.
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, sync::Arc};
 
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
-use bbb_reads::ReadSet;
-use bbb_reapi::{NodeProperties, OutputPath};
-use bbb_sandbox_api::ExecRoot;
-use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    error::{Error, blocking},
-    fetch::BlobSources,
+    error::Error,
     fill::UnwrittenFiles,
     input_tree::InputTree,
-    inputs::{ActionSpace, StagedInputs},
+    inputs::StagedInputs,
     layout::FileCreation,
     method::{StagingChoice, StagingMethod},
-    node::split,
-    os,
     overlay::Overlay,
-    plan::Plan,
-    pool::{ActionLayers, LayerBudget, LayerPool, WhenFull},
+    plain::PlainFolder,
+    pool::{ActionLayers, LayerBudget, LayerPool, PoolKey},
+    request::{Pooling, Sharing, StagingRequest},
     size::StagingCost,
     tools::ToolInodeCache,
-    tree_writer::TreeWriter,
 };
-
-/// How long an action waits for others to release their layers, before it exceeds the budget.
-const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(30);
 
 /// Stages the inputs of one worker's actions.
 pub struct Staging {
@@ -38,32 +28,14 @@ pub struct Staging {
     tools: Option<Arc<ToolInodeCache>>,
 }
 
-/// A request to stage one action's inputs.
-pub struct StagingRequest {
-    /// The inputs.
-    pub tree: InputTree,
-    /// The directories that must exist; see [`InputTree::directories_to_make`].
-    pub directories: Vec<OutputPath>,
-    /// The declared outputs.
-    pub outputs: Vec<OutputPath>,
-    /// Whether it may share files with other actions, through an overlay or else hard links.
-    pub may_share: bool,
-    /// For lazy inputs in an overlay: selects the files to write before the command starts.
-    pub prefetch: Option<ReadSet>,
-    /// Where the content comes from.
-    pub sources: BlobSources,
-    /// The action's folder.
-    pub space: Arc<dyn ActionSpace>,
-}
-
 impl Staging {
-    /// Stages plain folders, until [`Self::share_layers`] is called.
+    /// Stages new copies, until [`Self::share_layers`] is called.
     pub fn new(choice: StagingChoice) -> Self {
         Self { choice, pool: None, tools: None }
     }
 
-    /// Keeps the layers of overlays in `folder`, which must be on the file system of `store` and
-    /// counts against its limit. A task of `tasks` removes layers.
+    /// Keeps staged trees in `folder`, which must be on the file system of `store` and counts
+    /// against its limit. A task of `tasks` removes layers.
     ///
     /// # Errors
     /// If the folder cannot be created or read.
@@ -117,105 +89,66 @@ impl Staging {
     /// # Errors
     /// [`Error::Missing`] names only one of the missing blobs.
     pub async fn stage(&self, request: StagingRequest) -> Result<(Arc<StagedInputs>, u64), Error> {
-        match &self.pool {
-            Some(pool) if request.may_share && self.can_overlay(&request.tree) => {
-                stage_overlay(pool, Arc::new(request)).await
+        match (request.sharing.clone(), &self.pool) {
+            (Sharing::AtOnce, Some(pool)) if self.can_overlay(&request.tree) => {
+                stage_overlay(pool, request).await
             }
-            _ => {
-                let link_owner = self.choice.link_owner().filter(|_| request.may_share);
-                let tools =
-                    self.tools.as_ref().filter(|_| request.may_share && link_owner.is_none());
-                stage_plain(request, link_owner, tools).await
+            (Sharing::AtOnce, _) => {
+                let link_owner = self.choice.link_owner();
+                let tools = self.tools.clone().filter(|_| link_owner.is_none());
+                PlainFolder { link_owner, tools, ..PlainFolder::default() }.stage(request).await
             }
+            (Sharing::InTurn(pooling), Some(pool))
+                if !request.tree.totals().has_unreadable_entries =>
+            {
+                let may_overlay = self.can_overlay(&request.tree)
+                    && request.tree.directory().properties.unix_mode.is_none();
+                let Some((small, large)) =
+                    request.tree.split(pooling.max_bytes).filter(|_| may_overlay)
+                else {
+                    return stage_pooled(pool, request, pooling, /* below */ None).await;
+                };
+                let (small, large) = request.split(small, large);
+                let (below, large_bytes) = stage_overlay(pool, large).await?;
+                let (inputs, small_bytes) = stage_pooled(pool, small, pooling, Some(below)).await?;
+                Ok((inputs, large_bytes + small_bytes))
+            }
+            _ => PlainFolder::default().stage(request).await,
         }
     }
 }
 
-async fn stage_plain(
+async fn stage_pooled(
+    pool: &Arc<LayerPool>,
     request: StagingRequest,
-    link_owner: Option<u32>,
-    tools: Option<&Arc<ToolInodeCache>>,
+    Pooling { group, copied_files, .. }: Pooling,
+    below: Option<Arc<StagedInputs>>,
 ) -> Result<(Arc<StagedInputs>, u64), Error> {
-    let StagingRequest { tree, directories, mut sources, space, .. } = request;
-    // Only hard links need the store's files to be pinned.
-    sources.files.take_if(|_| link_owner.is_none());
-    // Links and clones cannot fill an existing file, and a declared mode may deny access. Then
-    // files are created with their content, and directories get their modes and times last.
-    let is_finished_late = link_owner.is_some()
-        || tools.is_some()
-        || os::CLONES_BY_NAME
-        || tree.totals().has_unreadable_entries;
-    let file_creation =
-        if is_finished_late { FileCreation::WithContent } else { FileCreation::WithDirectories };
-    let (inputs, unwritten, plan, mut writer) = blocking(move || {
-        let folder = space.make_plain().map_err(root_error)?;
-        let mut writer = TreeWriter::open(&folder).map_err(root_error)?;
-        let plan = Plan::new(&tree, /* base */ None, /* take_spare */ &mut |_| None);
-        plan.lay_out(&mut writer, file_creation)?;
-        make_directories(&mut writer, &tree, &directories).map_err(root_error)?;
-        if !is_finished_late {
-            plan.finish_directories(&mut writer)?;
-        }
-        let inputs = Arc::new(StagedInputs {
-            root: Arc::clone(plan.root()),
-            top: folder.as_path().into(),
-            exec_root: ExecRoot::Plain(folder),
-            delta: None,
-            base: None,
-            file_creation,
-            link_owner,
-            sources,
-            space,
+    let mut folder = PlainFolder { below, ..PlainFolder::default() };
+    if !Staging::is_as_small_as(&request.tree, copied_files) {
+        let key = PoolKey { instance: request.sources.instance.clone(), group: Some(group) };
+        let (tree, directories) = (request.tree.clone(), request.directories.clone());
+        let has_layers = folder.below.is_some();
+        let lent = pool.with_space(&request.tree, move |pool, when_full| {
+            Ok(pool.lend(&key, &tree, &directories, has_layers, when_full))
         });
-        Ok((Arc::clone(&inputs), inputs.unwritten(None), plan, writer))
-    })
-    .await?;
-    let fetched_bytes = match tools {
-        Some(tools) => tools.fill(&inputs, unwritten).await?,
-        None => inputs.fill(unwritten).await?,
-    };
-    if !is_finished_late {
-        return Ok((inputs, fetched_bytes));
+        folder.pooled = Some(lent.await?);
     }
-    blocking(move || plan.finish_directories(&mut writer).map(|()| (inputs, fetched_bytes))).await
-}
-
-/// Makes those of `directories` that are no inputs, with the mode and time of inputs.
-fn make_directories(
-    writer: &mut TreeWriter,
-    tree: &InputTree,
-    directories: &[OutputPath],
-) -> io::Result<()> {
-    let new: Vec<_> = directories.iter().filter(|path| tree.at(path).is_none()).collect();
-    for (parent, name) in new.iter().map(|path| split(path.as_str())) {
-        match writer.make_directory(parent, name) {
-            // Where case is ignored, an output may spell an input directory differently.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made?,
-        }
-    }
-    new.iter().try_for_each(|path| writer.set_properties(path.as_str(), NodeProperties::default()))
+    folder.stage(request).await
 }
 
 async fn stage_overlay(
     pool: &Arc<LayerPool>,
-    request: Arc<StagingRequest>,
+    request: StagingRequest,
 ) -> Result<(Arc<StagedInputs>, u64), Error> {
-    let deadline = Instant::now() + MAX_WAIT_FOR_SPACE;
-    let (inputs, unwritten) = loop {
-        let released = pool.released.notified();
-        let when_full = if Instant::now() < deadline { WhenFull::Wait } else { WhenFull::Exceed };
-        let (pool, request) = (Arc::clone(pool), Arc::clone(&request));
-        let attempt = blocking(move || {
-            let action_layers =
-                pool.layers_for(&request.sources.instance, &request.tree, when_full)?;
-            action_layers.map(|action_layers| prepare_overlay(action_layers, &request)).transpose()
-        });
-        match attempt.await? {
-            Some(prepared) => break prepared,
-            None => drop(timeout_at(deadline, released).await),
-        }
-    };
+    let key = PoolKey { instance: request.sources.instance.clone(), group: None };
+    let tree = request.tree.clone();
+    let request = Arc::new(request);
+    let prepared = pool.with_space(&tree, move |pool, when_full| {
+        let layers = pool.layers_for(&key, &request.tree, request.times, when_full)?;
+        layers.map(|layers| prepare_overlay(layers, &request)).transpose()
+    });
+    let (inputs, unwritten) = prepared.await?;
     for guard in inputs.guards() {
         guard.count_in_store().await;
     }
@@ -227,7 +160,7 @@ fn prepare_overlay(
     action_layers: ActionLayers,
     request: &StagingRequest,
 ) -> Result<(Arc<StagedInputs>, UnwrittenFiles), Error> {
-    let folders = request.space.make_overlay().map_err(root_error)?;
+    let folders = request.space.make_overlay().map_err(Error::of_root)?;
     let planned = action_layers.plan.iter().flat_map(|plan| &plan.directories);
     let layers = action_layers.delta.iter().chain([&action_layers.base]);
     let overlay = Overlay {
@@ -236,25 +169,26 @@ fn prepare_overlay(
         merged: planned.filter(|planned| planned.node.from_base.is_some()).collect(),
         directories: &request.directories,
         outputs: &request.outputs,
+        times: request.times,
     };
     // Another program may have moved the base away, which no watch reports. After an error, no
     // further action gets it.
     let exec_root = overlay.prepare(folders).inspect_err(|_| action_layers.base.retire());
     let inputs = Arc::new(StagedInputs {
-        exec_root: exec_root.map_err(root_error)?,
+        exec_root: exec_root.map_err(Error::of_root)?,
         root: action_layers.root,
         top: Arc::clone(&action_layers.delta.as_ref().unwrap_or(&action_layers.base).layer.path),
         delta: action_layers.delta,
         base: Some(action_layers.base),
         file_creation: FileCreation::WithDirectories,
+        lower_tree: Some(request.tree.clone()),
+        loan: None,
+        below: None,
+        times: request.times,
         link_owner: None,
         sources: request.sources.clone(),
         space: Arc::clone(&request.space),
     });
     let unwritten = inputs.unwritten(request.prefetch.as_ref());
     Ok((inputs, unwritten))
-}
-
-fn root_error(error: io::Error) -> Error {
-    Error::fault("create the exec root", error)
 }

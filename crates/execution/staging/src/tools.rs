@@ -7,7 +7,7 @@
 use std::{
     collections::HashMap,
     fs::{self, File},
-    io::{self, BufRead as _, BufReader, Read as _},
+    io::{self, Read as _},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{
@@ -16,12 +16,13 @@ use std::{
     },
 };
 
-use bbb_digest::{Digest, Hasher, InstanceName};
-use bbb_disk::{ExternalEntries, ExternalEntry, input_mode, input_mtime};
+use bbb_digest::{Digest, InstanceName};
+use bbb_disk::{ExternalEntries, ExternalEntry, input_mode};
 use bbb_reapi::NodeProperties;
 use bbb_sync::lock;
 
 use crate::{
+    changes::has_digest,
     error::{Error, blocking},
     fill::UnwrittenFiles,
     inputs::{InputFile, StagedInputs},
@@ -30,7 +31,6 @@ use crate::{
 /// Smaller files are not cached: no binary is smaller than one page on Apple silicon. The mode
 /// alone is no filter, because Bazel marks all inputs as executable.
 const MIN_BYTES: u64 = 16 << 10;
-const READ_BYTES: usize = 256 << 10;
 
 type ToolKey = (InstanceName, Digest);
 
@@ -95,6 +95,8 @@ impl ToolInodeCache {
             self.remove(&key, &path);
             return None;
         }
+        let time = file.parent.inputs.times.of(file.declared().digest);
+        File::open(&path).and_then(|spare| spare.set_modified(time)).ok()?;
         file.state().write_once(|| fs::hard_link(&path, staged_path(file))).ok()
     }
 
@@ -177,17 +179,7 @@ fn is_tool(path: &Path) -> bool {
 }
 
 fn is_intact(path: &Path, digest: Digest) -> io::Result<bool> {
-    let found = fs::metadata(path)?;
-    if found.mode() & 0o7777 != input_mode(/* is_executable */ true)
-        || found.modified()? != input_mtime()
-    {
-        return Ok(false);
-    }
-    let mut file = BufReader::with_capacity(READ_BYTES, File::open(path)?);
-    let mut hasher = Hasher::new(digest.function(), digest.size_bytes());
-    while !file.fill_buf()?.is_empty() {
-        hasher.update(file.buffer());
-        file.consume(file.buffer().len());
-    }
-    Ok(hasher.finish() == digest)
+    let file = File::open(path)?;
+    Ok(file.metadata()?.mode() & 0o7777 == input_mode(/* is_executable */ true)
+        && has_digest(file, digest)?)
 }

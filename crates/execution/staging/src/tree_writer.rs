@@ -12,16 +12,18 @@ use std::{
     time::SystemTime,
 };
 
-use bbb_disk::{input_mode, input_mtime};
+use bbb_digest::{Digest, Function};
+use bbb_disk::input_mode;
+use bbb_reads::SubtreeEntry;
 use bbb_reapi::{FileNode, NodeProperties, SymlinkNode};
-use bbb_store::{PinnedBlob, PinnedFile};
+use bbb_store::{PinnedBlob, PinnedFile, Subtree};
 use bytes::Bytes;
 use rustix::{
     fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, XattrFlags},
     process::Uid,
 };
 
-use crate::{node::split, os};
+use crate::{node::split, os, times::InputTimes};
 
 const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -44,17 +46,31 @@ pub(crate) enum FileContent {
 pub(crate) struct TreeWriter {
     root: OwnedFd,
     path: PathBuf,
+    times: InputTimes,
     /// Caches the last opened directory, because nodes arrive grouped by directory.
     last: Option<(String, OwnedFd)>,
     /// The directory and name of a whiteout. Further ones link to it, which saves their inodes.
     whiteout: Option<(OwnedFd, Vec<u8>)>,
+    /// The layer from which the last entry was moved in.
+    donor: Option<Box<Self>>,
 }
 
 impl TreeWriter {
     /// Opens a folder of this worker that no action can write to yet.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let root = rustix::fs::openat(CWD, path, DIRECTORY, Mode::empty())?;
-        Ok(Self { root, path: path.to_owned(), last: None, whiteout: None })
+        Ok(Self {
+            root,
+            path: path.to_owned(),
+            times: InputTimes::Constant,
+            last: None,
+            whiteout: None,
+            donor: None,
+        })
+    }
+
+    pub(crate) fn with_times(self, times: InputTimes) -> Self {
+        Self { times, ..self }
     }
 
     /// Opens a file or directory for reading, without a change that actions could see.
@@ -74,7 +90,7 @@ impl TreeWriter {
     }
 
     /// The open directory at a path; empty for the root.
-    fn directory(&mut self, path: &str) -> io::Result<BorrowedFd<'_>> {
+    pub(crate) fn directory(&mut self, path: &str) -> io::Result<BorrowedFd<'_>> {
         if path.is_empty() {
             return Ok(self.root.as_fd());
         }
@@ -90,11 +106,31 @@ impl TreeWriter {
     }
 
     pub(crate) fn make_symlink(&mut self, directory: &str, link: &SymlinkNode) -> io::Result<()> {
-        let directory = self.directory(directory)?;
-        let name = link.name.as_str();
-        rustix::fs::symlinkat(&link.target, directory, name)?;
-        let times = timestamps(link.properties);
-        Ok(rustix::fs::utimensat(directory, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+        rustix::fs::symlinkat(&link.target, self.directory(directory)?, link.name.as_str())?;
+        self.set_time(directory, link.name.as_str(), SubtreeEntry::Symlink(link))
+    }
+
+    /// Gives the existing entry `name` the time of `entry`.
+    pub(crate) fn set_time(
+        &mut self,
+        directory: &str,
+        name: &str,
+        entry: SubtreeEntry<'_>,
+    ) -> io::Result<()> {
+        let times = match entry {
+            SubtreeEntry::File(file) => self.timestamps(file.properties, file.digest),
+            SubtreeEntry::Directory(tree) => {
+                self.timestamps(tree.directory().properties, tree.digest())
+            }
+            SubtreeEntry::Symlink(link) => self
+                .timestamps(link.properties, Digest::of(Function::Sha256, link.target.as_bytes())),
+        };
+        Ok(rustix::fs::utimensat(
+            self.directory(directory)?,
+            name,
+            &times,
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
     }
 
     /// Hides `name` in the lower layers of an overlay.
@@ -137,9 +173,18 @@ impl TreeWriter {
         name: &str,
     ) -> io::Result<()> {
         let (old_directory, old_name) = split(from);
-        let mut layer = Self::open(layer)?;
-        let old_directory = layer.directory(old_directory)?;
-        Ok(rustix::fs::renameat(old_directory, old_name, self.directory(directory)?, name)?)
+        let mut donor = match self.donor.take().filter(|donor| donor.path == layer) {
+            Some(donor) => donor,
+            None => Box::new(Self::open(layer)?),
+        };
+        rustix::fs::renameat(
+            donor.directory(old_directory)?,
+            old_name,
+            self.directory(directory)?,
+            name,
+        )?;
+        self.donor = Some(donor);
+        Ok(())
     }
 
     /// Makes a hard link to the store's file, and gives that to `owner`. Leaves nothing if it
@@ -178,7 +223,8 @@ impl TreeWriter {
         content: &FileContent,
     ) -> io::Result<()> {
         // A failed attempt has left at most a part of the same content, so nothing is truncated.
-        write(self.open_in(directory, node.name.as_str(), OFlags::WRONLY)?, node, content)
+        let file = self.open_in(directory, node.name.as_str(), OFlags::WRONLY)?;
+        self.finish_file(&write(file, content)?, node)
     }
 
     /// Creates a file with its content, mode and time.
@@ -189,15 +235,17 @@ impl TreeWriter {
         content: &FileContent,
     ) -> io::Result<()> {
         let name = node.name.as_str();
-        if os::CLONES_BY_NAME && clone(content, self.directory(directory)?, name)? {
-            let file = self.open_in(directory, name, OFlags::RDONLY)?;
-            return set_mode_and_times(
-                file.as_fd(),
-                node.properties,
-                input_mode(node.is_executable),
-            );
-        }
-        write(self.make_empty_file(directory, name)?, node, content)
+        let file = if os::CLONES_BY_NAME && clone(content, self.directory(directory)?, name)? {
+            self.open_in(directory, name, OFlags::RDONLY)?
+        } else {
+            write(self.make_empty_file(directory, name)?, content)?
+        };
+        self.finish_file(&file, node)
+    }
+
+    fn finish_file(&self, file: &File, node: &FileNode) -> io::Result<()> {
+        let bits = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
+        set_mode_and_times(file.as_fd(), bits, &self.timestamps(node.properties, node.digest))
     }
 
     fn open_in(&mut self, directory: &str, name: &str, flags: OFlags) -> io::Result<File> {
@@ -206,24 +254,42 @@ impl TreeWriter {
         Ok(rustix::fs::openat(directory, name, flags, Mode::RUSR | Mode::WUSR)?.into())
     }
 
-    /// Sets the mode and times of a finished directory. The mode may forbid opening it, so call
-    /// this for children first.
-    pub(crate) fn set_properties(
+    /// Sets the mode and times of a finished directory, which need not be an `input`. The mode may
+    /// forbid opening it, so call this for children first.
+    pub(crate) fn finish_directory(
         &mut self,
         path: &str,
-        properties: NodeProperties,
+        input: Option<&Subtree>,
     ) -> io::Result<()> {
-        set_mode_and_times(self.directory(path)?, properties, DIRECTORY_MODE)
+        let properties = input.map(|it| it.directory().properties).unwrap_or_default();
+        let digest = input.map_or(Digest::empty(Function::Sha256), Subtree::digest);
+        let times = self.timestamps(properties, digest);
+        set_mode_and_times(
+            self.directory(path)?,
+            properties.unix_mode.unwrap_or(DIRECTORY_MODE),
+            &times,
+        )
+    }
+
+    /// The declared time of an input, or else the one for its `content`.
+    fn timestamps(&self, declared: NodeProperties, content: Digest) -> Timestamps {
+        let mtime = declared.mtime.unwrap_or_else(|| self.times.of(content));
+        let since_epoch = mtime.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let time = Timespec {
+            tv_sec: i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX),
+            tv_nsec: since_epoch.subsec_nanos().into(),
+        };
+        Timestamps { last_access: time, last_modification: time }
     }
 }
 
-fn write(mut file: File, node: &FileNode, content: &FileContent) -> io::Result<()> {
+fn write(mut file: File, content: &FileContent) -> io::Result<File> {
     match content {
         FileContent::Bytes(bytes) => io::Write::write_all(&mut file, bytes)?,
         FileContent::Stored(stored) => stored.copy_to(&mut file)?,
         FileContent::Downloaded(path) => copy_into(&mut file, path)?,
     }
-    set_mode_and_times(file.as_fd(), node.properties, input_mode(node.is_executable))
+    Ok(file)
 }
 
 /// Creates `name` with the blocks of `content`. Returns false if it has to be copied instead.
@@ -247,29 +313,14 @@ fn copy_into(file: &mut File, from: &Path) -> io::Result<()> {
 }
 
 /// Always sets both, so that neither the node's umask nor its clock shows in an input.
-fn set_mode_and_times(
-    file: BorrowedFd<'_>,
-    properties: NodeProperties,
-    default_mode: u32,
-) -> io::Result<()> {
-    rustix::fs::futimens(file, &timestamps(properties))?;
-    Ok(rustix::fs::fchmod(file, mode(properties.unix_mode.unwrap_or(default_mode)))?)
+fn set_mode_and_times(file: BorrowedFd<'_>, bits: u32, times: &Timestamps) -> io::Result<()> {
+    rustix::fs::futimens(file, times)?;
+    Ok(rustix::fs::fchmod(file, mode(bits))?)
 }
 
 /// Permission bits in the system's type, which has 16 bits on macOS.
 pub fn mode(bits: u32) -> Mode {
     Mode::from_raw_mode(bits as _)
-}
-
-/// The declared time of an input, or else the constant one.
-fn timestamps(properties: NodeProperties) -> Timestamps {
-    let mtime = properties.mtime.unwrap_or_else(input_mtime);
-    let since_epoch = mtime.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let time = Timespec {
-        tv_sec: i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX),
-        tv_nsec: since_epoch.subsec_nanos().into(),
-    };
-    Timestamps { last_access: time, last_modification: time }
 }
 
 #[cfg(test)]

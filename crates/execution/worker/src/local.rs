@@ -29,7 +29,6 @@ use crate::{
     host_ports::{HostPorts, PortUse},
     input_layer,
     kept_roots::KeptRoots,
-    linked_inputs,
     load::LoadedAction,
     outcome::FinishContext,
     persistent::{PersistentRunner, PersistentWorkers},
@@ -155,7 +154,7 @@ impl LocalExecutor {
         self.runner.workers()
     }
 
-    /// Keeps staged input trees, so that later actions can use them as overlay layers. Evicted
+    /// Keeps staged input trees, so that later actions can have their files. Evicted
     /// trees are removed in `tasks`.
     ///
     /// # Errors
@@ -240,18 +239,18 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         self.stager.stage(self.load(task).await?, report).await
     }
 
-    /// Runs the command of `first` again in the same slot, without an overlay. The command has made
-    /// a hard link to an input, and an overlay shows the two names as different files, which can
-    /// change the outputs.
+    /// Runs the command of `first` again in the same slot, without an overlay.
     async fn rerun_without_overlay(
         &self,
         first: FinishedCommand,
+        note: String,
         report: &TaskReporter,
     ) -> Result<FinishedCommand, Error> {
         let mut loaded = self.load(first.prepared.task().clone()).await?;
+        drop(first);
         loaded.options.plain_staging = true;
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
-        prepared.notes.push(linked_inputs::REPEATED_NOTE.to_owned());
+        prepared.notes.push(note);
         self.run_command(prepared).await
     }
 
@@ -281,12 +280,12 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             self.coordinator.begin_logs(prepared.task(), [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
         let mut finished = self.run_command(prepared).await?;
-        if finished.needs_rerun_without_overlay(settings).await? {
+        if let Some(note) = finished.reason_to_rerun(settings).await? {
             // Dropping the logs tells their readers that this execution was discarded.
             live_logs = None;
-            finished = Box::pin(self.rerun_without_overlay(finished, report)).await?;
+            finished = Box::pin(self.rerun_without_overlay(finished, note, report)).await?;
         }
-        finished.check_if_staging_caused_failure(settings).await?;
+        finished.note_staging_of_failure();
         // The next task need not wait for the upload.
         finished.release_grants();
         self.check_space_after_failure(&finished)
@@ -355,8 +354,11 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let gets_caches = mount_point != Path::new("/") && !prepared.loaded.options.uses_docker;
         let caches = self.caches.as_ref().filter(|_| gets_caches);
         if let Some(caches) = caches {
-            prepared.cache = Some(caches.open(prepared.task()).await?);
+            prepared.cache = Some(
+                caches.open(prepared.task(), prepared.image.as_ref().map(|it| it.manifest)).await?,
+            );
         }
+        prepared.inputs.set_in_use(true);
         let cache = prepared.cache.clone();
         let finished = tokio::select! {
             biased;

@@ -10,8 +10,8 @@
 //!    the hashing and the upload, and precedes the log, the result and the response.
 //! 3. The size check precedes caching, so the cache gets no result that cannot be delivered.
 //! 4. Caching precedes the response, so a client that asks again finds the result if it was cached.
-//! 5. An exec root that is kept for debugging moves away last, because the outputs are read from
-//!    it.
+//! 5. An exec root that is kept for debugging or goes back to the pool moves away last, because the
+//!    outputs are read from it.
 
 use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
@@ -127,6 +127,7 @@ impl FinishedCommand {
         }
         let kept_path =
             if keeps_exec_root { finished.keep_and_log(kept_roots).await? } else { None };
+        finished.prepared.inputs.set_in_use(keeps_exec_root);
         Ok(encode_response(result, status, finished.message(scan, facts, kept_path)))
     }
 

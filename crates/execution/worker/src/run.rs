@@ -68,8 +68,8 @@ pub struct FinishedCommand {
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
-    /// Set by a runner that could not give the command something it asked for, such as an image.
-    /// The command may have skipped work for that reason, so its result is not cached.
+    /// Set if the command did not get what it needs, such as an image or ports of its own.
+    /// It may have passed only for that reason, so its result is not cached.
     pub lacked_dependency: bool,
 }
 

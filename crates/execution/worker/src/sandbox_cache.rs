@@ -12,10 +12,10 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use bbb_digest::InstanceName;
+use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::{CacheMount, remove_tree};
@@ -63,6 +63,8 @@ pub(crate) struct SandboxCaches {
 struct SharingKey {
     instance: InstanceName,
     restrictions: Restrictions,
+    /// Reproducible images give all files one time, so a tool could take one's files for another's.
+    image: Option<Digest>,
     /// Changes when an operator withdraws results, so that files from before are not used either.
     trust_epoch: u64,
     /// Rises when the disk loses writes or files, which may have damaged the older folders.
@@ -73,6 +75,7 @@ struct SharingKey {
 struct CacheFolder {
     path: PathBuf,
     entry: ExternalEntry,
+    last_input_time: Arc<Mutex<Option<SystemTime>>>,
     /// Set when the store has no room for what the folder holds.
     has_overflowed: watch::Sender<bool>,
 }
@@ -112,12 +115,17 @@ impl SandboxCaches {
 
     /// The folder for `task`. Rechecks and probes get an empty one, so that they depend on no
     /// earlier action.
-    pub(crate) async fn open(self: &Arc<Self>, task: &Task) -> Result<Arc<CacheGuard>, Error> {
+    pub(crate) async fn open(
+        self: &Arc<Self>,
+        task: &Task,
+        image: Option<Digest>,
+    ) -> Result<Arc<CacheGuard>, Error> {
         let key = &task.submission.key;
         let is_shared = !key.restrictions.is_check();
         let sharing_key = SharingKey {
             instance: key.instance.clone(),
             restrictions: key.restrictions.clone(),
+            image,
             trust_epoch: task.submission.trust_epoch,
             damage_count: self.store.damage_count(),
         };
@@ -158,8 +166,12 @@ impl SandboxCaches {
         for CacheMount { folder, .. } in self.mounts(&path) {
             fs::create_dir_all(folder).map_err(|error| Error::fault(WHAT, error))?;
         }
-        let folder =
-            Arc::new(CacheFolder { path, entry, has_overflowed: watch::Sender::new(false) });
+        let folder = Arc::new(CacheFolder {
+            path,
+            entry,
+            last_input_time: Arc::default(),
+            has_overflowed: watch::Sender::new(false),
+        });
         lock(&self.current)
             .extend(sharing_key.map(|sharing_key| (sharing_key, Arc::clone(&folder))));
         Ok((pin, folder))
@@ -229,6 +241,11 @@ impl SandboxCaches {
 }
 
 impl CacheGuard {
+    /// The latest time that any persistent worker with this folder has given to its inputs.
+    pub(crate) fn last_input_time(&self) -> Arc<Mutex<Option<SystemTime>>> {
+        Arc::clone(&self.folder.last_input_time)
+    }
+
     /// Returns when the command must stop, because the folder does not fit into the store.
     pub(crate) async fn overflow(&self) -> Error {
         let _never_closed = self.folder.has_overflowed.subscribe().wait_for(|it| *it).await.is_ok();

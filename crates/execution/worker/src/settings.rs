@@ -24,9 +24,11 @@ pub struct Settings {
     pub batches_uploads: bool,
     /// Outputs up to this total size are stored without first asking whether the store has them.
     pub unasked_upload_bytes: u64,
-    /// A tree is copied instead of mounted as an overlay if that takes no longer than for this many
-    /// small files.
+    /// A tree is copied for each action if that takes no longer than for this many small files.
     pub copied_files: u64,
+    /// The most inputs that an action other than a test gets in a plain folder. The rest, such as a
+    /// toolchain, is shared through an overlay. With 0, all actions are staged like compilers.
+    pub plain_bytes: u64,
     /// The memory limit for the metadata of staged trees.
     pub staging_metadata_bytes: u64,
     /// Whether the worker can fetch an evicted blob again.
@@ -87,6 +89,9 @@ const DEADLINE: Duration = Duration::from_secs(30 * 60);
 /// An overlay costs about as much: the kernel creates ten files to mount it, and its layers more.
 const COPIED_FILES: u64 = 32;
 
+/// With 64 slots, the copies take 16 GiB.
+const PLAIN_BYTES: u64 = 256 << 20;
+
 /// Enough for 25 trees of 10,000 files.
 const STAGING_METADATA_BYTES: u64 = 64 << 20;
 
@@ -108,6 +113,7 @@ impl Settings {
             batches_uploads: false,
             unasked_upload_bytes: 0,
             copied_files: COPIED_FILES,
+            plain_bytes: PLAIN_BYTES,
             staging_metadata_bytes: STAGING_METADATA_BYTES,
             can_refetch: false,
             hard_link_inputs: false,

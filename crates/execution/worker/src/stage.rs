@@ -1,11 +1,6 @@
 //! The second stage: builds the exec root for a validated task. [`Stager`] is its interface.
 
-use std::{
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, path::Path, sync::Arc};
 
 use async_trait::async_trait;
 use bbb_disk::ExternalEntries;
@@ -14,7 +9,7 @@ use bbb_platform::names::PERSISTENT_WORKER_KEY;
 use bbb_reads::ReadSet;
 use bbb_sandbox_api::SandboxFeatures;
 use bbb_scheduler::{LayerUse, Staged, TOOL_PART_BYTES};
-use bbb_staging::{BlobSources, Staging, StagingChoice, StagingRequest};
+use bbb_staging::{BlobSources, Sharing, Staging, StagingChoice, StagingRequest};
 
 use crate::{
     cleanup::Cleaner,
@@ -25,6 +20,7 @@ use crate::{
     load::LoadedAction,
     prepared::PreparedAction,
     settings::Settings,
+    staging_policy::StagingPolicy,
 };
 
 /// Builds exec roots, either directly or by wrapping another stager to add to its work.
@@ -49,15 +45,7 @@ pub trait Stager: Send + Sync + 'static {
 pub struct InputStager {
     pub(crate) staging: Staging,
     pub(crate) cleaner: Arc<Cleaner>,
-    /// See [`Settings::copied_files`].
-    copied_files: u64,
-    /// How many blobs are transferred at once.
-    concurrency: usize,
-    /// See [`Settings::fetch_deadline`].
-    deadline: Duration,
-    /// See [`Settings::input_root`].
-    input_root: Option<PathBuf>,
-    has_persistent_workers: bool,
+    policy: StagingPolicy,
     coordinator: Arc<dyn Coordinator>,
     /// The store on the file system of the exec root.
     pub(crate) store: Option<Arc<dyn ExternalEntries>>,
@@ -70,12 +58,8 @@ impl Stager for InputStager {
         loaded: LoadedAction,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
-        // Mounting an overlay costs more than copying a small tree. A worker without overlays
-        // shares files by hard links, which are cheaper than copies at any size.
-        let is_cheaper_to_copy = self.staging.can_overlay(&loaded.inputs)
-            && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
-        let may_share_layers = !is_cheaper_to_copy && !loaded.options.plain_staging;
-        self.prepare(loaded, may_share_layers, None, report).await
+        let sharing = self.policy.sharing(&loaded, &self.staging);
+        self.prepare(loaded, sharing, None, report).await
     }
 }
 
@@ -91,15 +75,14 @@ impl InputStager {
         let spare = if features.capabilities.isolates_files { settings.spare_folders } else { 0 };
         // The cleaner creates the folder in which the staging methods are probed.
         let cleaner = Cleaner::start(settings.folder.clone(), spare, tasks)?;
-        let choice = StagingChoice::find(&settings.folder, features, settings.hard_link_inputs);
+        let policy = StagingPolicy { settings: settings.clone(), sandbox: features.capabilities };
+        // A hard link cannot have a time of its own.
+        let allows_hard_links = settings.hard_link_inputs && !policy.keeps_files();
+        let choice = StagingChoice::find(&settings.folder, features, allows_hard_links);
         Ok(Self {
             staging: Staging::new(choice),
             cleaner: Arc::new(cleaner),
-            copied_files: settings.copied_files,
-            concurrency: settings.download_concurrency,
-            deadline: settings.fetch_deadline,
-            input_root: settings.input_root.clone(),
-            has_persistent_workers: settings.persistent_workers > 0,
+            policy,
             coordinator,
             store: None,
         })
@@ -108,11 +91,12 @@ impl InputStager {
     /// Whether the action may run below an [`InputLayer`](crate::InputLayer), the FUSE layer that
     /// records reads and fetches inputs on demand.
     pub fn allows_input_layer(&self, loaded: &LoadedAction) -> bool {
+        let settings = &self.policy.settings;
         let point = loaded.options.input_root.as_deref().map(Path::new);
         // The sandbox's own mounts depend on a tree at `/`, and a persistent worker does not use
         // the staged tree.
-        let needs_whole_tree = point.or(self.input_root.as_deref()) == Some(Path::new("/"))
-            || self.has_persistent_workers && loaded.inputs.totals().has_tools;
+        let needs_whole_tree = point.or(settings.input_root.as_deref()) == Some(Path::new("/"))
+            || settings.persistent_workers > 0 && loaded.inputs.totals().has_tools;
         let submission = &loaded.task.submission;
         let is_layer_forbidden = match submission.layer_use {
             LayerUse::Never => true,
@@ -126,7 +110,7 @@ impl InputStager {
         // A layer can spare an execution or a download only if some input may stay unread, which is
         // unlikely for a single small file.
         let is_trivial = loaded.inputs.totals().files <= 1
-            && Staging::is_as_small_as(&loaded.inputs, self.copied_files);
+            && Staging::is_as_small_as(&loaded.inputs, settings.copied_files);
         self.staging.can_overlay(&loaded.inputs)
             && has_fallback
             && !loaded.options.uses_docker_or_secrets()
@@ -148,20 +132,20 @@ impl InputStager {
         prefetch: Option<ReadSet>,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
-        self.prepare(loaded, /* may_share_layers */ true, prefetch, report).await
+        self.prepare(loaded, Sharing::AtOnce, prefetch, report).await
     }
 
     async fn prepare(
         &self,
         loaded: LoadedAction,
-        may_share_layers: bool,
+        sharing: Sharing,
         prefetch: Option<ReadSet>,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
         if let Some(store) = &self.store {
             self.cleaner.discard_spares_if_damaged(store.damage_count());
         }
-        within("fetching inputs", self.deadline, async {
+        within("fetching inputs", self.policy.settings.fetch_deadline, async {
             let task = &loaded.task;
             let name = format!("{}-{}", task.operation, task.attempt);
             let folder = Arc::new(self.cleaner.folder(&name, report).await?);
@@ -170,13 +154,14 @@ impl InputStager {
                 tree: loaded.inputs.clone(),
                 directories: loaded.directories.clone(),
                 outputs: loaded.command.outputs.iter().map(|it| it.path.clone()).collect(),
-                may_share: may_share_layers,
+                sharing,
+                times: self.policy.times(&loaded),
                 prefetch,
                 sources: BlobSources {
                     instance: task.submission.key.instance.clone(),
                     stores: loaded.stores.clone(),
                     files: self.coordinator.local_files(task),
-                    concurrency: self.concurrency,
+                    concurrency: self.policy.settings.download_concurrency,
                 },
                 space: Arc::clone(&folder) as _,
             };

@@ -1,17 +1,21 @@
-//! Recognizes a command that has failed because its inputs were staged as an overlay, as hard links
-//! or below the FUSE layer, and adds a hint or causes a retry.
+//! Handles a command whose inputs were not all in a plain folder.
 //!
-//! The kernel reports errors such as `EXDEV` only to the command, so this searches the command's
-//! stdout and stderr.
+//! Without privileges, overlayfs refuses to rename an input directory, and shows a hard link to an
+//! input with another inode number. Compilers do not mind. Other commands meet an overlay only for
+//! a large toolchain, or below the FUSE layer.
 
 use std::{
-    fs::File,
-    io::{self, Read as _, Seek as _, SeekFrom},
-    path::Path,
+    collections::HashMap,
+    fs,
+    os::unix::fs::{FileTypeExt as _, MetadataExt as _},
+    path::PathBuf,
     sync::Arc,
 };
 
+use bbb_disk::input_mtime;
+use bbb_reads::SubtreeEntry;
 use bbb_sandbox_api::{ExecRoot, Status};
+use bbb_staging::InputTree;
 use rustix::process::Signal;
 
 use crate::{
@@ -20,75 +24,94 @@ use crate::{
     settings::Settings,
 };
 
-/// How much of the end of each stream is searched.
-const SEARCHED_BYTES: u64 = 256 << 10;
-
-/// How glibc, musl and the runtimes of languages describe `EXDEV` and `EOVERFLOW`, in lower case.
-const EXDEV: &[&str] = &["cross-device", "crossesdevices", "exdev"];
-const EOVERFLOW: &[&str] = &["value too large for", "eoverflow"];
-
-/// What a write, `chmod`, `tar` and `gzip` say about a hard link into the store.
-const HARD_LINK_ERRORS: &[&str] =
-    &["permission denied", "not permitted", "changed as we read", "other link"];
-
-const BAD_SECTOR_ERRORS: &[&str] = &["input/output error", "i/o error", "bus error"];
-
-const LINK_HINT: &str = "inputs are read-only hard links on this worker (--hard_link_inputs); if the \
-                         command needs copies, give it the platform property staging=plain";
-const RENAME_HINT: &str = "if the command renames an input directory, which an overlay refuses as \
-                           a cross-device link, give it the platform property staging=plain";
+const OVERLAY_HINT: &str =
+    "inputs were in an overlay; the platform property staging=plain avoids that";
+const LINK_HINT: &str =
+    "inputs were read-only hard links; the platform property staging=plain avoids that";
+const LINKED: &str =
+    "may have linked an input in an overlay, which the platform property staging=plain avoids";
 
 impl FinishedCommand {
-    /// Adds the remedy to the message of a command that may have failed because of an overlay or
-    /// hard links.
-    ///
-    /// # Errors
-    /// If the input layer may have caused the failure. The task is then retried without the layer.
-    pub(crate) async fn check_if_staging_caused_failure(
+    /// Returns a note if the execution must be repeated in a plain folder. If it cannot be, its
+    /// result is not cached.
+    pub(crate) async fn reason_to_rerun(
         &mut self,
         settings: &Settings,
-    ) -> Result<(), Error> {
-        let is_overlay = matches!(self.prepared.root, ExecRoot::Overlay { .. });
-        if self.exit.status.code() == 0 || !(is_overlay || self.prepared.inputs.are_hard_links()) {
-            return Ok(());
+    ) -> Result<Option<String>, Error> {
+        let loaded = &self.prepared.loaded;
+        let ExecRoot::Overlay { upper, .. } = &self.prepared.root else { return Ok(None) };
+        if loaded.tolerates_overlay(settings) || self.wrote_too_much() {
+            return Ok(None);
         }
-        let streams = [self.prepared.stdout(), self.prepared.stderr()];
-        let folder = Arc::clone(&self.prepared.folder);
-        let [is_rename, is_overflow, is_link, is_unreadable] =
-            blocking("read the command's output", move || {
-                let _folder = folder;
-                // A stream that cannot be read fails the action later, when it is hashed.
-                let text = streams.map(|path| tail(&path).unwrap_or_default()).concat();
-                Ok([EXDEV, EOVERFLOW, HARD_LINK_ERRORS, BAD_SECTOR_ERRORS]
-                    .map(|phrases| phrases.iter().any(|it| text.contains(it))))
-            })
-            .await?;
-        if is_unreadable || self.exit.status.code() == Status::Signaled(Signal::BUS.as_raw()).code()
+        let (upper, inputs) = (upper.clone(), Arc::clone(&self.prepared.inputs));
+        let search =
+            move || Ok(inputs.lower_tree().is_some_and(|tree| may_have_linked(upper, tree)));
+        if !blocking("look for links to inputs", search).await? {
+            return Ok(None);
+        }
+        // The scheduler allows both executions together little more than one timeout. A command
+        // with the network or a device may have side effects, which must not happen twice.
+        if self.exit.usage.wall < loaded.task.submission.timeout / 2
+            && !loaded.gets_network(settings.network)
+            && !loaded.options.uses_devices_or_resources()
         {
-            // The staged files may be damaged, so later actions must not share them.
-            self.prepared.inputs.retire();
+            let code = self.exit.status.code();
+            return Ok(Some(format!(
+                "ran again in a plain folder: its first run exited with {code}, and {LINKED}"
+            )));
         }
-        // The layer can cause both errors: it needs an overlay even for a small tree (`EXDEV`), and
-        // makes inode numbers exceed 32 bits (`EOVERFLOW`).
-        if self.prepared.input_layer.is_some() && (is_rename || is_overflow) {
-            let why = "the command failed with an error that the layer of --reuse and --lazy_inputs can cause";
-            return self.retry_without_layer(why.into(), settings);
+        self.lacked_dependency = true;
+        self.prepared.notes.push(format!("not cached: it {LINKED}"));
+        Ok(None)
+    }
+
+    /// Names the remedy in the message of a command that has failed without a plain folder.
+    pub(crate) fn note_staging_of_failure(&mut self) {
+        let code = self.exit.status.code();
+        let inputs = &self.prepared.inputs;
+        if code == Status::Signaled(Signal::BUS.as_raw()).code() {
+            // The staged files may be damaged, so later actions must not get them.
+            inputs.retire();
         }
-        let hint = if is_overlay {
-            is_rename.then_some(RENAME_HINT)
-        } else {
-            is_link.then_some(LINK_HINT)
-        };
-        self.prepared.notes.extend(hint.map(str::to_owned));
-        Ok(())
+        let hint = inputs
+            .lower_tree()
+            .map(|_| OVERLAY_HINT)
+            .or(inputs.are_hard_links().then_some(LINK_HINT));
+        let has_other_cause =
+            self.exit.timed_out || self.exit.out_of_memory || self.wrote_too_much();
+        self.add_notes(hint.filter(|_| code != 0 && !has_other_cause).map(str::to_owned));
     }
 }
 
-/// The end of a file, in lower case. Blocks.
-fn tail(path: &Path) -> io::Result<String> {
-    let mut file = File::open(path)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(SEARCHED_BYTES)))?;
-    let mut bytes = Vec::new();
-    file.take(SEARCHED_BYTES).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).to_ascii_lowercase())
+/// overlayfs copies a file into `upper` before it links it. That copy stays when the link is
+/// removed, and a whiteout stays when the input is. Blocks.
+fn may_have_linked(upper: PathBuf, inputs: &InputTree) -> bool {
+    let mut pending = vec![(upper, &**inputs)];
+    while let Some((folder, tree)) = pending.pop() {
+        let inputs: HashMap<_, _> = SubtreeEntry::all_of(tree).collect();
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            let input = entry.file_name().to_str().and_then(|name| inputs.get(name).copied());
+            let Some((input, Ok(found))) = input.map(|input| (input, entry.metadata())) else {
+                continue;
+            };
+            let is_suspect = match input {
+                SubtreeEntry::Directory(tree) if found.is_dir() => {
+                    pending.push((entry.path(), tree));
+                    false
+                }
+                SubtreeEntry::Directory(tree) => tree.totals().files > 0,
+                SubtreeEntry::Symlink(_) => false,
+                SubtreeEntry::File(file) => {
+                    let is_unwritten = found.modified().ok()
+                        == Some(file.properties.mtime.unwrap_or_else(input_mtime));
+                    found.file_type().is_char_device()
+                        || found.is_file() && (found.nlink() > 1 || is_unwritten)
+                }
+            };
+            if is_suspect {
+                return true;
+            }
+        }
+    }
+    false
 }

@@ -26,6 +26,12 @@ const NAMESPACES: u32 = (libc::CLONE_NEWUSER
     | libc::CLONE_NEWUTS
     | libc::CLONE_NEWCGROUP) as u32;
 
+// These ioctls exchange the blocks of two files and set no ctime, by which the worker finds changed
+// inputs. They are compared without the size of their argument, which depends on the ABI.
+const EXT4_IOC_MOVE_EXT: u32 = 0xc000_660f;
+const XFS_IOC_SWAPEXT: u32 = 0xc000_586d;
+const WITHOUT_SIZE: u32 = 0xc000_ffff;
+
 // Offsets in the kernel's `seccomp_data`; all supported ABIs are little-endian.
 const NUMBER: u32 = 0;
 const ARCH: u32 = 4;
@@ -71,8 +77,11 @@ pub(super) fn filter(profile: Profile) -> Vec<sock_filter> {
         return_value(SECCOMP_RET_ALLOW),
         // TIOCSTI types into a terminal, TIOCLINUX into the console.
         load(SECOND_ARGUMENT),
-        jump(BPF_JEQ, libc::TIOCSTI as u32, 1, 0),
-        jump(BPF_JEQ, libc::TIOCLINUX as u32, 0, 1),
+        jump(BPF_JEQ, libc::TIOCSTI as u32, 4, 0),
+        jump(BPF_JEQ, libc::TIOCLINUX as u32, 3, 0),
+        statement(BPF_ALU | BPF_AND | BPF_K, WITHOUT_SIZE),
+        jump(BPF_JEQ, EXT4_IOC_MOVE_EXT, 1, 0),
+        jump(BPF_JEQ, XFS_IOC_SWAPEXT, 0, 1),
         refuse(libc::EPERM),
         return_value(SECCOMP_RET_ALLOW),
         // Allow prlimit64 on all but pid 1 (the init), or as a query: both halves of the new-limit
@@ -235,7 +244,7 @@ mod tests {
             let harmless = (libc::CLONE_VM | libc::SIGCHLD) as u64;
             assert_eq!(with(call, [harmless, 0, 0]), SECCOMP_RET_ALLOW);
         }
-        for request in [libc::TIOCSTI, 0x541c] {
+        for request in [libc::TIOCSTI, 0x541c, 0xc028_660f, 0xc0c0_586d] {
             assert_eq!(with(libc::SYS_ioctl, [0, request, 0]), refused);
         }
         assert_eq!(with(libc::SYS_ioctl, [0, libc::TCGETS, 0]), SECCOMP_RET_ALLOW);

@@ -18,11 +18,11 @@ pub(super) enum Verdict {
     Enosys = 2,
     /// Refused if its flags create a namespace.
     CheckFlags = 3,
-    /// Refused if it injects input into a terminal.
+    /// Refused if it injects input into a terminal, or changes a file unnoticed.
     CheckIoctl = 8,
     /// Refused if it sets a limit of the init. An action could otherwise deny the init the CPU time
     /// or files that it needs to report the result.
-    CheckPrlimit = 13,
+    CheckPrlimit = 16,
 }
 
 /// Which calls the filter restricts.

@@ -44,3 +44,12 @@ pub(crate) fn clone_at(_from: &File, _at: BorrowedFd<'_>, _name: &Path) -> io::R
 pub(crate) fn make_whiteout(at: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     Ok(rustix::fs::mknodat(at, name, FileType::CharacterDevice, Mode::empty(), 0)?)
 }
+
+/// Whether every write through `mmap` has changed a file's ctime when the writer exits. That is not
+/// so on tmpfs and ZFS.
+pub(crate) fn ctime_shows_all_writes(folder: BorrowedFd<'_>) -> bool {
+    const EXT4: u32 = 0xef53;
+    const XFS: u32 = 0x5846_5342;
+    const BTRFS: u32 = 0x9123_683e;
+    rustix::fs::fstatfs(folder).is_ok_and(|it| matches!(it.f_type as u32, EXT4 | XFS | BTRFS))
+}

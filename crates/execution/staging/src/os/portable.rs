@@ -40,6 +40,10 @@ pub fn open_beneath(at: impl AsFd, path: impl Arg, flags: OFlags) -> Result<Owne
     opened.ok_or(Errno::NOENT)
 }
 
+pub(crate) fn ctime_shows_all_writes(_: BorrowedFd<'_>) -> bool {
+    false
+}
+
 pub(crate) fn reflink(_: &File, _: &File) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -13,6 +13,7 @@ use crate::{
 pub(super) const MIN_MOVABLE_WEIGHT: u64 = 8;
 
 /// The movable entries of one layer that are still complete.
+#[derive(Default)]
 pub(super) struct SpareEntries {
     /// The outermost complete entries, by path. Taking an entry from inside one replaces it by its
     /// remaining children.
@@ -35,6 +36,12 @@ impl SpareEntries {
             }
         }
         Self { whole, paths: None }
+    }
+
+    /// Like [`Self::of`], but prepares the search now, so that no action waits for that.
+    pub(super) fn indexed(root: &Arc<StagedDirectory>) -> Self {
+        let Self { whole, .. } = Self::of(root);
+        Self { paths: Some(index(&whole)), whole }
     }
 
     /// The root, if the layer is a whole tree and so can be a base.
@@ -96,13 +103,9 @@ fn index(whole: &HashMap<String, MovableEntry>) -> HashMap<ContentKey, Vec<Strin
 
 /// The children of `entry`, which has `path`, that lie in its layer and are worth moving.
 fn movable_children(path: &str, entry: &MovableEntry) -> Vec<(String, MovableEntry)> {
-    // A rename needs the permission to write to the parent, and to a directory that is moved.
-    let is_writable = |node: &StagedDirectory| {
-        node.directory.properties.unix_mode.is_none_or(|it| it & 0o200 != 0)
-    };
     let mut children = Vec::new();
     let MovableEntry::Directory(node) = entry else { return children };
-    if !is_writable(node) {
+    if !node.is_writable() {
         return children;
     }
     for (index, file) in node.directory.files.iter().enumerate() {
@@ -113,7 +116,7 @@ fn movable_children(path: &str, entry: &MovableEntry) -> Vec<(String, MovableEnt
     }
     for (index, below) in node.below.iter().enumerate() {
         if below.size.weight >= MIN_MOVABLE_WEIGHT
-            && is_writable(below)
+            && below.is_writable()
             && !node.is_directory_in_base(index)
         {
             let name = node.directory.directories[index].name.as_str();

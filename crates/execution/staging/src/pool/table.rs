@@ -15,7 +15,7 @@ use super::spares::{MIN_MOVABLE_WEIGHT, SpareEntries};
 use crate::{
     diff::delta_size,
     node::{ContentKey, StagedDirectory},
-    plan::{Location, Plan},
+    plan::{Location, Plan, TakeSpare},
     size::StagingCost,
 };
 
@@ -30,6 +30,14 @@ const NEGLIGIBLE_SHARE: u64 = 256;
 /// Bounds the search of all idle layers for each entry that a new layer needs.
 const MAX_IDLE_LAYERS: usize = 256;
 
+/// Entries pass only between layers with the same key.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct PoolKey {
+    pub(crate) instance: InstanceName,
+    /// `None` for the layers of overlays. See [`Pooling::group`](crate::Pooling::group).
+    pub(crate) group: Option<String>,
+}
+
 /// A staged layer, shared by the actions that use it.
 pub(crate) struct Layer {
     pub(crate) path: Arc<Path>,
@@ -42,10 +50,10 @@ pub(crate) struct Layer {
 /// The pool's bookkeeping for one layer.
 pub(super) struct LayerRecord {
     pub(super) layer: Arc<Layer>,
-    instance: InstanceName,
+    key: PoolKey,
     pub(super) spares: SpareEntries,
     pub(super) size: StagingCost,
-    /// How many actions have the layer in their overlay.
+    /// How many actions have the layer in their overlay, or as their plain folder.
     pub(super) mounts: usize,
     /// `mounts`, plus the actions that are moving entries out of the layer.
     pub(super) guards: usize,
@@ -53,6 +61,8 @@ pub(super) struct LayerRecord {
     delta_cost: u64,
     /// Whether it may be damaged, so that no further action gets anything of it.
     pub(super) is_retired: bool,
+    /// Whether it is a plain folder whose command has ended, and which is about to be idle.
+    pub(super) is_returning: bool,
     /// Whether it is still to be counted in the store.
     pub(super) awaits_counting: bool,
     /// Its space in the store. A layer without that goes as soon as it is idle.
@@ -79,27 +89,14 @@ pub(super) enum LayerChoice {
 }
 
 impl LayerTable {
-    pub(super) fn choose(&mut self, instance: &InstanceName, tree: &Subtree) -> LayerChoice {
+    pub(super) fn choose(&mut self, key: &PoolKey, tree: &Subtree) -> LayerChoice {
         let size = StagingCost::of_tree(tree.totals());
-        let bases = self.records.iter().enumerate().rev().filter_map(|(index, record)| {
-            Some((index, record.spares.root().filter(|_| record.serves(instance))?))
-        });
+        let bases = self.whole_trees(key);
         if let Some((index, root)) = bases.clone().find(|(_, root)| root.digest == tree.digest()) {
             return LayerChoice::SameBase(index, Arc::clone(root));
         }
         // A tree that differs in more than half becomes a base, which may suit later trees.
-        let mut max_weight = size.weight / 2;
-        let mut closest = None;
-        for (index, root) in bases {
-            if let Some(delta) = delta_size(root, tree, max_weight) {
-                closest = Some((index, Arc::clone(root), delta));
-                max_weight = delta.weight - 1;
-                if delta.weight <= NEGLIGIBLE_WEIGHT {
-                    break;
-                }
-            }
-        }
-        let Some((index, root, delta)) = closest else {
+        let Some((index, root, delta)) = closest(bases, tree) else {
             return LayerChoice::NewLayer { size, base: None };
         };
         // Make a new base once the deltas have together cost as much as one. As in the ski rental
@@ -111,6 +108,47 @@ impl LayerTable {
             return LayerChoice::NewLayer { size, base: None };
         }
         LayerChoice::NewLayer { size: delta, base: Some((index, root)) }
+    }
+
+    /// The layers that are whole trees, with their indices. The most recently used comes first.
+    fn whole_trees<'a>(
+        &'a self,
+        key: &'a PoolKey,
+    ) -> impl Iterator<Item = (usize, &'a Arc<StagedDirectory>)> + Clone {
+        self.records.iter().enumerate().rev().filter_map(|(index, record)| {
+            Some((index, record.spares.root().filter(|_| record.serves(key))?))
+        })
+    }
+
+    /// Retires and returns the idle folder that is most easily reshaped into `tree`. The rest of
+    /// that folder is lost, so it must not be much larger.
+    pub(super) fn take_closest(
+        &mut self,
+        key: &PoolKey,
+        tree: &Subtree,
+    ) -> Option<(usize, Arc<StagedDirectory>)> {
+        let weight = StagingCost::of_tree(tree.totals()).weight;
+        let similar = self.whole_trees(key).filter(|(_, root)| root.size.weight / 2 <= weight);
+        let (index, root, _) = closest(similar, tree)?;
+        let donor = &mut self.records[index];
+        donor.is_retired = true;
+        // The new folder is counted in its place.
+        donor.shrink_by(donor.size);
+        Some((index, root))
+    }
+
+    /// Whether a folder of about `size` is returning, and none is idle. Checking one is many times
+    /// faster than copying one.
+    pub(super) fn expects_return(&self, key: &PoolKey, size: StagingCost) -> bool {
+        let weights = size.weight / 2..=size.weight.saturating_mul(2);
+        let mut similar =
+            self.records.iter().filter(|it| it.serves(key) && weights.contains(&it.size.weight));
+        similar.clone().any(|it| it.is_returning) && similar.all(|it| it.mounts > 0)
+    }
+
+    /// Whether some action has a plain folder of the pool.
+    pub(super) fn has_loans(&self) -> bool {
+        self.records.iter().any(|record| record.mounts > 0 && record.key.group.is_some())
     }
 
     /// Whether a new layer stays within the budget, if idle ones make way.
@@ -126,33 +164,33 @@ impl LayerTable {
         self.mounted_bytes() - own_bytes > self.disk_bytes / NEGLIGIBLE_SHARE
     }
 
-    /// Plans a layer of `size`. Also returns the indices of the layers that it takes entries from.
+    /// Lets `plan` take spare entries for a layer of `size` above `base`. Also returns the indices
+    /// of the layers that they are in.
     pub(super) fn plan(
         &mut self,
-        instance: &InstanceName,
-        tree: &Arc<Subtree>,
+        key: &PoolKey,
         size: StagingCost,
-        base: Option<&(usize, Arc<StagedDirectory>)>,
+        base: Option<usize>,
+        plan: impl FnOnce(TakeSpare<'_>) -> Plan,
     ) -> (Plan, Vec<usize>) {
         let mut donors = Vec::new();
         let mut created = size;
         let mut take_spare = |entry: SubtreeEntry<'_>| {
             let is_heavy = StagingCost::of_entry(entry).weight >= MIN_MOVABLE_WEIGHT;
-            let key = ContentKey::of_entry(entry).filter(|_| is_heavy)?;
+            let content = ContentKey::of_entry(entry).filter(|_| is_heavy)?;
             let records = self.records.iter_mut().enumerate().rev();
-            let mut idle = records.filter(|(_, it)| it.mounts == 0 && it.serves(instance));
+            let mut idle = records.filter(|(_, it)| it.mounts == 0 && it.serves(key));
             idle.find_map(|(index, donor)| {
-                let (part, path) = donor.spares.take(key, size.weight)?;
+                let (part, path) = donor.spares.take(content, size.weight)?;
                 created -= part.size();
-                donor.size -= part.size();
-                donor.space.iter().for_each(|space| space.shrink_to(donor.size.disk_bytes));
+                donor.shrink_by(part.size());
                 donors.push(index);
                 Some((part, Location { layer: Arc::clone(&donor.layer.path), path }))
             })
         };
-        let plan = Plan::new(tree, base.map(|(_, root)| &**root), &mut take_spare);
-        if let Some((index, _)) = base {
-            let cost = &mut self.records[*index].delta_cost;
+        let plan = plan(&mut take_spare);
+        if let Some(index) = base {
+            let cost = &mut self.records[index].delta_cost;
             *cost = cost.saturating_add(created.weight.saturating_sub(NEGLIGIBLE_WEIGHT));
         }
         donors.sort_unstable();
@@ -164,20 +202,21 @@ impl LayerTable {
     pub(super) fn add(
         &mut self,
         path: Arc<Path>,
-        instance: &InstanceName,
-        root: &Arc<StagedDirectory>,
+        key: &PoolKey,
+        spares: SpareEntries,
         size: StagingCost,
     ) -> usize {
         let layer = Layer { path, is_laid_out: OnceLock::new(), filling: Default::default() };
         self.records.push(LayerRecord {
             layer: Arc::new(layer),
-            instance: instance.clone(),
-            spares: SpareEntries::of(root),
+            key: key.clone(),
+            spares,
             size,
             mounts: 0,
             guards: 0,
             delta_cost: 0,
             is_retired: false,
+            is_returning: false,
             awaits_counting: self.fits(size),
             space: None,
             pin: None,
@@ -228,9 +267,34 @@ impl LayerRecord {
             && (self.spares.root().is_some() || self.spares.weight() > NEGLIGIBLE_WEIGHT)
     }
 
-    fn serves(&self, instance: &InstanceName) -> bool {
-        !self.is_retired && self.instance == *instance
+    fn shrink_by(&mut self, size: StagingCost) {
+        self.size -= size;
+        self.space.iter().for_each(|space| space.shrink_to(self.size.disk_bytes));
     }
+
+    fn serves(&self, key: &PoolKey) -> bool {
+        !self.is_retired && self.key == *key
+    }
+}
+
+/// The candidate that differs least from `tree`, and by how much. `None` if all differ in more than
+/// half of it.
+fn closest<'a>(
+    candidates: impl Iterator<Item = (usize, &'a Arc<StagedDirectory>)>,
+    tree: &Subtree,
+) -> Option<(usize, Arc<StagedDirectory>, StagingCost)> {
+    let mut max_weight = StagingCost::of_tree(tree.totals()).weight / 2;
+    let mut closest = None;
+    for (index, root) in candidates {
+        if let Some(delta) = delta_size(root, tree, max_weight) {
+            closest = Some((index, Arc::clone(root), delta));
+            max_weight = delta.weight - 1;
+            if delta.weight <= NEGLIGIBLE_WEIGHT {
+                break;
+            }
+        }
+    }
+    closest
 }
 
 fn disk_bytes_of<'a>(records: impl Iterator<Item = &'a LayerRecord>) -> u64 {

@@ -30,6 +30,7 @@ fn fixture_and_tree() -> (Fixture, NodeSpec) {
 async fn a_tool_goes_to_one_action_at_a_time_until_it_is_evicted() {
     let (fixture, tree) = fixture_and_tree();
     let tool = open(&*fixture.stage(&tree).await, "tool");
+    tool.set_modified(std::time::SystemTime::now()).unwrap();
     let second = fixture.stage(&tree).await;
     assert!(is_same(&tool, &second, "tool"));
     assert_eq!(open(&second, "data").metadata().unwrap().nlink(), 1);
@@ -44,10 +45,9 @@ async fn a_tool_goes_to_one_action_at_a_time_until_it_is_evicted() {
 #[tokio::test]
 async fn a_changed_tool_reaches_neither_the_store_nor_the_next_action() {
     let (fixture, tree) = fixture_and_tree();
-    let changes: [fn(&File) -> std::io::Result<()>; 3] = [
+    let changes: [fn(&File) -> std::io::Result<()>; 2] = [
         |file| file.write_all_at(b"x", 9).and_then(|()| file.set_modified(input_mtime())),
         |file| file.set_permissions(Permissions::from_mode(0o700)),
-        |file| file.set_modified(std::time::SystemTime::now()),
     ];
     for change in changes {
         let inputs = fixture.stage(&tree).await;

@@ -107,7 +107,8 @@ impl WorkerProcess {
         let monitored = sandbox_runner
             .disk_monitor
             .begin(process_folder.path(), Arc::clone(process_folder.space_claim()));
-        let root = Arc::new(Mutex::new(PersistentRoot::new(Arc::clone(&process_folder))));
+        let root = PersistentRoot::new(Arc::clone(&process_folder), prepared.cache.as_deref());
+        let root = Arc::new(Mutex::new(root));
         update(&root, action, Arc::default()).await?;
         let (alive, all_exited) = oneshot::channel();
         let guard = Guard {

@@ -18,11 +18,13 @@ use std::{
     ffi::{CStr, CString},
     fs::File,
     io,
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
 use bbb_reapi::OutputPath;
 use bbb_sandbox_api::{ExecRootView, OpenFolders};
+use bbb_sync::lock;
 use rustix::{
     fs::{AtFlags, Dir, OFlags},
     io::Errno,
@@ -30,7 +32,9 @@ use rustix::{
 
 use self::inputs::{InputSync, PlacedFolder};
 pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
-use crate::{cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction};
+use crate::{
+    cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction, sandbox_cache::CacheGuard,
+};
 
 /// How deep folders may be nested. Each level takes a descriptor and a stack frame.
 const MAX_DEPTH: usize = 128;
@@ -44,14 +48,16 @@ pub(super) struct PersistentRoot {
     /// The process's folder, of which the exec root is a part.
     folder: SharedFolder,
     placed: PlacedFolder,
-    /// The time that the last update gave to the files that it wrote.
-    modified: Option<SystemTime>,
+    /// The time that the last update gave to the files that it wrote. Processes that share a
+    /// `--sandbox_cache` share this too, so that no two versions of a file have the same time.
+    modified: Arc<Mutex<Option<SystemTime>>>,
 }
 
 impl PersistentRoot {
     /// The empty exec root in `folder`.
-    pub(super) fn new(folder: SharedFolder) -> Self {
-        Self { folder, placed: PlacedFolder::default(), modified: None }
+    pub(super) fn new(folder: SharedFolder, cache: Option<&CacheGuard>) -> Self {
+        let modified = cache.map(CacheGuard::last_input_time).unwrap_or_default();
+        Self { folder, placed: PlacedFolder::default(), modified }
     }
 
     /// Makes the inputs those of `loaded`, which are staged in `staged`, and clears the paths of
@@ -62,10 +68,7 @@ impl PersistentRoot {
         staged: &ExecRootView,
         open: &OpenFolders,
     ) -> io::Result<Changes> {
-        // A new process sees the times of a plain execution.
-        let modified = (self.modified)
-            .map_or_else(bbb_disk::input_mtime, |last| SystemTime::now().max(last + TIME_STEP));
-        self.modified = Some(modified);
+        let modified = self.next_time();
         let root = self.open()?;
         remove_outputs(&root, loaded, open)?;
         InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)
@@ -83,6 +86,14 @@ impl PersistentRoot {
         let copied = CopiedOutputs::of(&root, loaded, folder, max_bytes)?;
         remove_outputs(&root, loaded, open)?;
         Ok(copied)
+    }
+
+    fn next_time(&self) -> SystemTime {
+        let mut last = lock(&self.modified);
+        // A new process sees the times of a plain execution.
+        let next =
+            last.map_or_else(bbb_disk::input_mtime, |last| SystemTime::now().max(last + TIME_STEP));
+        *last.insert(next)
     }
 
     /// The tool cannot replace the root itself, which is its mount point.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_reapi::{Directory, DirectoryNode, NodeProperties};
+use bbb_reapi::{Directory, DirectoryNode, NodeProperties, TreeBuilder};
 
 use self::index::INDEX_ENTRY_BYTES;
 pub(super) use self::index::SubtreeIndex;
@@ -107,6 +107,20 @@ impl Subtree {
     /// The subdirectory called `name`.
     pub fn child(&self, name: &str) -> Option<&Arc<Self>> {
         self.children().find_map(|(node, below)| (node.name.as_str() == name).then_some(below))
+    }
+
+    /// This tree with only those entries of its root whose names `keeps` accepts. The new root is
+    /// in no store.
+    pub fn filtered(&self, keeps: impl Fn(&str) -> bool) -> Arc<Self> {
+        let mut directory = Directory::clone(&self.directory);
+        directory.files.retain(|node| keeps(node.name.as_str()));
+        directory.symlinks.retain(|node| keeps(node.name.as_str()));
+        directory.directories.retain(|node| keeps(node.name.as_str()));
+        let kept = self.children().filter(|(node, _)| keeps(node.name.as_str()));
+        let below = kept.map(|(_, below)| Arc::clone(below)).collect();
+        let digest = TreeBuilder::default().add(self.digest.function(), directory.clone());
+        let unlisted = IndexRef { instance: self.instance().clone(), index: Weak::new() };
+        Arc::new(Self::new(digest, directory.into(), below, unlisted, Reservation::default()))
     }
 
     /// The statistics of the whole subtree.

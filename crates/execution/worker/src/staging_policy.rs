@@ -1,0 +1,73 @@
+//! Decides, before a command starts, whether its inputs are a plain folder or an overlay, and which
+//! times they have. Nothing that the worker has cached or is running plays a part.
+
+use bbb_sandbox_api::Capabilities;
+use bbb_staging::{InputTimes, Pooling, Sharing, Staging, StagingMethod};
+
+use crate::{load::LoadedAction, settings::Settings};
+
+/// The settings of a worker by which it stages.
+pub(crate) struct StagingPolicy {
+    pub(crate) settings: Settings,
+    pub(crate) sandbox: Capabilities,
+}
+
+impl StagingPolicy {
+    /// Whether the files of a tool can outlive an action.
+    pub(crate) fn keeps_files(&self) -> bool {
+        !self.settings.cache_points.is_empty() || !self.sandbox.isolates_files
+    }
+
+    pub(crate) fn times(&self, loaded: &LoadedAction) -> InputTimes {
+        if !self.keeps_files() {
+            InputTimes::Constant
+        } else if loaded.tolerates_overlay(&self.settings) {
+            InputTimes::OfEntry
+        } else {
+            InputTimes::OfTree(loaded.inputs.digest())
+        }
+    }
+
+    pub(crate) fn sharing(&self, loaded: &LoadedAction, staging: &Staging) -> Sharing {
+        let Settings { copied_files, plain_bytes, .. } = self.settings;
+        let asks_for_plain = loaded.options.plain_staging;
+        // Without a sandbox, a command could reach the pool. Hard links are the operator's choice.
+        if !self.sandbox.isolates_files || staging.choice().best() == StagingMethod::HardLinks {
+            return if asks_for_plain { Sharing::Nothing } else { Sharing::AtOnce };
+        }
+        if Staging::is_as_small_as(&loaded.inputs, copied_files) {
+            return Sharing::Nothing;
+        }
+        if !asks_for_plain
+            && loaded.tolerates_overlay(&self.settings)
+            && staging.can_overlay(&loaded.inputs)
+        {
+            return Sharing::AtOnce;
+        }
+        // Each test has its runfiles at a path of its own, so an overlay would share nothing.
+        let is_all_plain = asks_for_plain || loaded.is_test() || self.keeps_files();
+        let max_bytes = if is_all_plain { u64::MAX } else { plain_bytes };
+        Sharing::InTurn(Pooling { group: self.pool_group(loaded), copied_files, max_bytes })
+    }
+
+    /// Through a Unix socket on the host's network or in a `--sandbox_cache`, a command can leave
+    /// its open files with another process. Its files therefore go only to actions of the same
+    /// scope that it could reach in that way too.
+    fn pool_group(&self, loaded: &LoadedAction) -> String {
+        let is_isolated = !self.keeps_files()
+            && !loaded.gets_network(self.settings.network)
+            && !loaded.options.uses_docker;
+        if is_isolated {
+            String::new()
+        } else {
+            format!("{:?}", loaded.task.submission.key.restrictions)
+        }
+    }
+}
+
+impl LoadedAction {
+    /// Whether the command is known neither to link its inputs nor to rename their directories.
+    pub(crate) fn tolerates_overlay(&self, settings: &Settings) -> bool {
+        self.is_compiler() || settings.plain_bytes == 0
+    }
+}
