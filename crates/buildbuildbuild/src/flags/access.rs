@@ -39,9 +39,12 @@ impl AccessFlags {
             texts.iter().map(|text| parse_header(flag, text)).collect()
         };
         let ActionFlags { persistent_workers, reuse, .. } = ActionFlags::parse(flags)?;
-        // Rechecks are on by default with a policy file, and with the two shortcuts whose results
+        // Rechecks are on by default with a policy file, and with the shortcuts whose results
         // they verify.
-        let rechecks = flags.policy.is_some() || persistent_workers > 0 || reuse.is_some();
+        let rechecks = flags.policy.is_some()
+            || persistent_workers > 0
+            || reuse.is_some()
+            || !flags.sandbox_cache.is_empty();
         let access = Self {
             writers: headers("required_header", &flags.required_header)?,
             readers: headers("read_only_header", &flags.read_only_header)?,

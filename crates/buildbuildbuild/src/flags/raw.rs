@@ -177,7 +177,8 @@ pub struct Flags {
     pub policy: Option<String>,
 
     /// One of this many cache hits, reuses and results of persistent workers is run again, to find
-    /// wrong ones; 0 for none [default: 100 with --policy, --reuse or --persistent_workers, else 0]
+    /// wrong ones; 0 for none [default: 100 with --policy, --reuse, --persistent_workers or
+    /// --sandbox_cache, else 0]
     #[arg(long, value_name = "COUNT", help_heading = ACCESS)]
     pub recheck_every: Option<String>,
 

@@ -88,7 +88,7 @@ async fn a_result_that_could_depend_on_it_is_not_reused() {
 }
 
 #[tokio::test]
-async fn a_recheck_has_an_empty_folder_and_its_failure_proves_nothing() {
+async fn a_recheck_has_an_empty_folder_and_its_failure_is_reported() {
     bbb_testing::needs!(Sandbox);
     let node = Node::start(&[FLAG, "--recheck_every=1", "--loglevel=bbb_worker=debug"]).await;
     append(&node, "a").await;
@@ -102,7 +102,13 @@ async fn a_recheck_has_an_empty_folder_and_its_failure_proves_nothing() {
         );
     }
     // Rechecks run one at a time, and one that has failed lists no paths.
-    let rows = node.await_text("/data.json?q=SELECT+paths+FROM+rechecks", "rig.out").await;
+    let rows = node
+        .await_text("/data.json?q=SELECT+verdict,paths+FROM+rechecks+ORDER+BY+ts", "rig.out")
+        .await;
     let rows: serde_json::Value = serde_json::from_str(&rows).unwrap();
-    assert_eq!(rows["answer"]["rows"], serde_json::json!([["rig.out"]]));
+    assert_eq!(
+        rows["answer"]["rows"],
+        serde_json::json!([["inconclusive", ""], ["suspect_writer", "rig.out"]])
+    );
+    node.await_text("/", "fails without its files").await;
 }

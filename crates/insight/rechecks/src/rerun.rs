@@ -88,15 +88,6 @@ impl Candidate {
                 }
             };
             let execution = ResultSummary::of(self.key.action, &self.metadata.mnemonic, &result);
-            // An action may need what an earlier one has left in a `--sandbox_cache`, as in Pants.
-            // Its failure then says nothing about the cached result.
-            let may_have_had_cache = !self.writer.is_uploaded && !self.used_shortcut();
-            if !execution.has_passed
-                && may_have_had_cache
-                && worker_field(&result, "sandbox_cache").is_some()
-            {
-                break;
-            }
             if ran_as_requested(&result, layer_use) {
                 return Some(execution);
             }

@@ -78,6 +78,11 @@ impl Candidate {
         if second.agrees_with(first) {
             return if self.used_shortcut() {
                 Verdict::SuspectTool
+            } else if !first.has_passed && !self.writer.is_uploaded && self.cached.had_sandbox_cache
+            {
+                // A recheck gets an empty folder. The result may be stale, or the action may need
+                // what an earlier one has left there, as in Pants.
+                Verdict::Inconclusive
             } else {
                 Verdict::SuspectWriter
             };

@@ -53,7 +53,8 @@ text_enum! {
         /// command is not reused any more.
         WrongReuse = "wrong_reuse",
         /// The result is that of another action and both new runs agree, but too few further runs
-        /// were possible to rule out chance.
+        /// were possible to rule out chance. Or the action passed with a `--sandbox_cache`, and
+/// fails with an empty one.
         Inconclusive = "inconclusive",
     }
 }

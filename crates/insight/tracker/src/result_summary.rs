@@ -13,6 +13,8 @@ use crate::result::{self, is_test};
 pub struct ResultSummary {
     /// The worker's name, which is not compared.
     pub worker: String,
+    /// Whether that worker has a `--sandbox_cache`, which is not compared either.
+    pub had_sandbox_cache: bool,
     /// Whether the exit code is 0.
     pub has_passed: bool,
     /// The outputs, sorted by path. Empty for failures and tests, whose outputs may differ each
@@ -29,7 +31,10 @@ impl ResultSummary {
         if !has_passed || is_test(mnemonic) {
             outputs.clear();
         }
-        Self { worker: row.worker, has_passed, outputs }
+        let had_sandbox_cache = result.execution_metadata.as_ref().is_some_and(|it| {
+            result::worker_text(&it.auxiliary_metadata, "sandbox_cache").is_some()
+        });
+        Self { worker: row.worker, had_sandbox_cache, has_passed, outputs }
     }
 
     /// Whether both have failed, or both have passed with the same outputs.

@@ -53,6 +53,14 @@ fn notice(row: &RecheckRow) -> Option<Notice> {
             ),
             Some(format!("--node={first_worker}")),
         ),
+        Verdict::Inconclusive if row.reused_from.is_empty() => (
+            "inconclusive_sandbox_cache",
+            "A result that passed with a --sandbox_cache fails without its files".to_owned(),
+            format!(
+                "Two new runs of {action} failed. Unless it needs files of an earlier action, as with Pants, the cached result is wrong."
+            ),
+            writer(row).1,
+        ),
         Verdict::Inconclusive => (
             "inconclusive_reuse",
             "A reused result may be wrong".to_owned(),
