@@ -57,7 +57,7 @@ pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Err
         return Err(Error::Invalid("overlays require namespaces".into()));
     };
     let lock = start::spawn_lock();
-    let opened = Streams::open(&request.stdout, &request.stderr, request.limits.file_bytes);
+    let opened = Streams::open(&request.stdout, &request.stderr, request.limits.stream_bytes);
     drop(lock);
     let (mut streams, stdio) = opened.map_err(|OpenStreamError { path, source }| {
         setup_error(format!("open {}", path.display()))(source)

@@ -184,7 +184,7 @@ async fn programs_are_found_and_refused_as_in_a_shell() {
 async fn too_much_output_kills_the_command() {
     let rig = Rig::new();
     let mut request = rig.request(&["yes"]);
-    request.limits.file_bytes = Some(100_000);
+    request.limits.stream_bytes = Some(100_000);
     let status = rig.sandbox.run(request).await.unwrap().status;
     assert_eq!(status, Status::Signaled(rustix::process::Signal::XFSZ.as_raw()));
     assert_eq!(rig.read("out").len(), 100_000);

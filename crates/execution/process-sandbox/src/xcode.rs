@@ -159,7 +159,7 @@ impl Xcodes {
         request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
         request.environment.extend(developer_dir.map(|dir| (DEVELOPER_DIR.into(), dir.into())));
         request.timeout = Some(XCRUN_TIMEOUT);
-        request.limits.file_bytes = Some(MAX_XCRUN_BYTES);
+        request.limits.stream_bytes = Some(MAX_XCRUN_BYTES);
         let exit = process_group::run(&request, cancelled).map_err(io::Error::other)?;
         let take = |path| fs::read(path).and_then(|bytes| fs::remove_file(path).map(|()| bytes));
         let sdk = PathBuf::from(OsStr::from_bytes(take(&request.stdout)?.trim_ascii()));

@@ -63,7 +63,7 @@ pub trait Sandbox: Send + Sync {
     /// Starts a command with pipes to its stdin and stdout, and returns without waiting for it.
     ///
     /// Isolation and limits are those of [`Sandbox::run`], and [`Request::timeout`] bounds the
-    /// command's whole life. [`Request::stdout`] is not used, and [`Limits::file_bytes`] does not
+    /// command's whole life. [`Request::stdout`] is not used, and [`Limits::stream_bytes`] does not
     /// apply to the pipe.
     ///
     /// # Errors

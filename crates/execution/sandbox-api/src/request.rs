@@ -327,10 +327,9 @@ pub struct Limits {
     pub cpu_thousandths: Option<u32>,
     /// Open files per process.
     pub open_files: Option<u64>,
-    /// Size of any one file, in bytes, holes included: a process that exceeds it gets SIGXFSZ. If
-    /// stdout or stderr exceeds it, the whole action is killed and reported as ended by that
-    /// signal.
-    pub file_bytes: Option<u64>,
+    /// Size of stdout, and of stderr. If one exceeds it, the whole action is killed and reported as
+    /// ended by SIGXFSZ.
+    pub stream_bytes: Option<u64>,
     /// Size of `/dev/shm`, capped at `memory_bytes`. `None` stands for the sandbox's default.
     pub shared_memory_bytes: Option<u64>,
 }

@@ -46,7 +46,7 @@ pub struct OpenStreamError {
 /// Why a file does not hold everything that the command printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Truncation {
-    /// The stream exceeded [`crate::Limits::file_bytes`].
+    /// The stream exceeded [`crate::Limits::stream_bytes`].
     TooLarge,
     /// Copying failed with this error number.
     Failed(i32),

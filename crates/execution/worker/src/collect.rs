@@ -56,6 +56,8 @@ pub(crate) struct OutputScan {
     pub(crate) outputs: Vec<FoundOutput>,
     /// All output files, indexed by [`OutputNode::File`].
     pub(crate) files: Vec<OutputFile>,
+    /// The length of those that need hashing. Holes count, because the store fills them.
+    pub(crate) written_bytes: u64,
     /// Messages about omitted outputs.
     pub(crate) notes: Vec<String>,
     /// The number of omitted outputs beyond `MAX_NOTES`.
@@ -176,7 +178,11 @@ impl OutputScan {
             }
             FileKind::File if !self.reserve_text(entry.origin.path().as_os_str()) => Ok(None),
             FileKind::File => {
-                self.files.push(output_file(context, entry));
+                let file = output_file(context, entry);
+                if matches!(file, OutputFile::Created(_)) {
+                    self.written_bytes = self.written_bytes.saturating_add(entry.size_bytes);
+                }
+                self.files.push(file);
                 let index = self.files.len() - 1;
                 let is_executable = entry.mode & 0o111 != 0;
                 Ok(Some(OutputNode::File { index, is_executable, properties }))

@@ -116,8 +116,7 @@ impl LocalExecutor {
         })
     }
 
-    /// Makes the files that actions write count against the disk store's size limit. No single file
-    /// may exceed that limit.
+    /// Makes the files that actions write count against the disk store's size limit.
     ///
     /// Also enables kept exec roots and `--sandbox_cache`, because both rely on the disk store to
     /// evict their folders. Their background work runs in `tasks`.
@@ -127,7 +126,7 @@ impl LocalExecutor {
         disk_store: Arc<dyn ExternalEntries>,
         tasks: &TaskGroup,
     ) -> Self {
-        self.runner.sandbox_runner.limit_file_size(disk_store.limit_bytes());
+        self.runner.sandbox_runner.limit_streams(disk_store.limit_bytes());
         self.stager.store = Some(Arc::clone(&disk_store));
         let kept_roots = self.settings.folder.join(KEPT_ROOTS_FOLDER);
         self.kept_roots = Some(KeptRoots::start(kept_roots, Arc::clone(&disk_store), tasks));
@@ -296,6 +295,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             settings,
             coordinator: &*self.coordinator,
             kept_roots: self.kept_roots.as_ref(),
+            store_bytes: self.reclaimer.store().map(|store| store.limit_bytes()),
         };
         let finishing = finished.finish(context, self.capabilities, clock, times, live_logs);
         within("storing outputs", settings.upload_deadline, finishing).await

@@ -34,7 +34,8 @@ use crate::{
     error::{Error, blocking},
     folder_parts::FolderPart,
     kept_roots::KeptRoots,
-    run::{FinishedCommand, hit_file_size_limit},
+    run::{FinishedCommand, killed},
+    scratch::DiskExcess,
     settings::Settings,
     times::{Clock, Times},
     upload::{Hashing, OutputBlobs, PartlyHashed, Upload, assemble},
@@ -56,13 +57,15 @@ pub(crate) struct FinishContext<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) coordinator: &'a dyn Coordinator,
     pub(crate) kept_roots: Option<&'a Arc<KeptRoots>>,
+    /// The size limit of the disk store.
+    pub(crate) store_bytes: Option<u64>,
 }
 
 impl FinishedCommand {
     /// Stores the outputs and, if it is cacheable, the result.
     pub(crate) async fn finish(
-        self,
-        FinishContext { settings, coordinator, kept_roots }: FinishContext<'_>,
+        mut self,
+        FinishContext { settings, coordinator, kept_roots, store_bytes }: FinishContext<'_>,
         sandbox: Capabilities,
         clock: Clock,
         times: Times,
@@ -75,7 +78,8 @@ impl FinishedCommand {
             Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps_exec_root };
         let first = hashing.clone();
         let (finished, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
-            let (scan, partly_hashed, is_truncated) = self.collect_and_hash(&first, sandbox)?;
+            let (scan, partly_hashed, is_truncated) =
+                self.collect_and_hash(&first, sandbox, store_bytes)?;
             Ok((self, scan, partly_hashed, is_truncated))
         })
         .await?;
@@ -182,14 +186,15 @@ impl FinishedCommand {
     /// Collects the outputs and starts hashing them, followed by stdout and stderr. Also returns
     /// whether a stream was truncated.
     fn collect_and_hash(
-        &self,
+        &mut self,
         hashing: &Hashing,
         sandbox: Capabilities,
+        store_bytes: Option<u64>,
     ) -> Result<(OutputScan, PartlyHashed, bool), Error> {
-        let (mut scan, is_truncated) = match self.disk_excess {
-            None => (self.scan(sandbox)?, false),
+        let (mut scan, is_truncated) = match self.scan_within(sandbox, store_bytes)? {
+            Some(scan) => (scan, false),
             // Discard the outputs, because there is no space for them.
-            Some(_) => (OutputScan::default(), truncate_streams(&hashing.folder, sandbox)?),
+            None => (OutputScan::default(), truncate_streams(&hashing.folder, sandbox)?),
         };
         let masked = self.prepared.mask_reports(&mut scan.files);
         masked.map_err(|error| Error::fault("mask secrets in the outputs", error))?;
@@ -203,6 +208,27 @@ impl FinishedCommand {
             _ => {}
         }))?;
         Ok((scan, partly_hashed, is_truncated))
+    }
+
+    /// `None` if the command has written too much. One that has ended before the monitor saw that
+    /// fails like one that was killed.
+    fn scan_within(
+        &mut self,
+        sandbox: Capabilities,
+        store_bytes: Option<u64>,
+    ) -> Result<Option<OutputScan>, Error> {
+        if self.wrote_too_much() {
+            return Ok(None);
+        }
+        let scan = self.scan(sandbox)?;
+        // Inputs may be outputs too.
+        let bytes = scan.written_bytes.saturating_sub(self.prepared.inputs.own_bytes());
+        self.disk_excess = DiskExcess::of_outputs(bytes, scan.files.len() as u64, store_bytes);
+        if self.wrote_too_much() {
+            self.exit.status = killed(self.exit.started).status;
+            return Ok(None);
+        }
+        Ok(Some(scan))
     }
 
     fn scan(&self, sandbox: Capabilities) -> Result<OutputScan, Error> {
@@ -254,9 +280,6 @@ impl FinishedCommand {
         notes.extend(
             self.disk_excess.map(|excess| format!("killed for writing too much: {excess}")),
         );
-        if self.disk_excess.is_none() && hit_file_size_limit(self.exit.status) {
-            notes.push("a file may not become larger than the worker's --cache_size".into());
-        }
         if facts.was_denied_network {
             notes
                 .push("ran without the network, because the client lacks the right network".into());

@@ -232,9 +232,8 @@ impl PersistentRunner {
             is_reused: process.answered > 0,
             follows_edit: process.changes.edited > 0,
         };
-        let folder = &prepared.folder;
         let monitored =
-            self.sandbox_runner.disk_monitor.begin(folder.path(), Arc::clone(folder.space_claim()));
+            self.sandbox_runner.disk_monitor.begin(&prepared.folder, Some(&prepared.inputs));
         let started = SystemTime::now();
         let timeout = prepared.timeout();
         let reply = time::timeout(timeout, process.call(&action.request, is_protocol_trial)).await;

@@ -38,6 +38,10 @@ use crate::{
 /// Extra time for sandbox setup and teardown beyond the command's timeout.
 pub(crate) const SANDBOX_GRACE: Duration = Duration::from_secs(60);
 
+/// Stdout and stderr may each take 1/N of the store, and at most this many bytes.
+const STREAM_SHARE: u64 = 8;
+const MAX_STREAM_BYTES: u64 = 1 << 30;
+
 /// Runs commands, either directly or by wrapping another runner to which it leaves some of them.
 #[async_trait]
 pub trait Runner: Send + Sync + 'static {
@@ -149,10 +153,9 @@ impl SandboxRunner {
         }
     }
 
-    /// Lowers the size limit of each file that a command writes to at most `file_bytes`.
-    pub(crate) fn limit_file_size(&mut self, file_bytes: u64) {
-        let limit = &mut self.limits.file_bytes;
-        *limit = Some(limit.map_or(file_bytes, |bytes| bytes.min(file_bytes)));
+    /// Keeps a command that prints in a loop from evicting much of a store of `store_bytes`.
+    pub(crate) fn limit_streams(&mut self, store_bytes: u64) {
+        self.limits.stream_bytes.get_or_insert((store_bytes / STREAM_SHARE).min(MAX_STREAM_BYTES));
     }
 }
 
@@ -177,9 +180,7 @@ impl Runner for SandboxRunner {
         }
         let timeout = prepared.timeout();
         let limit = timeout.saturating_add(request.grace).saturating_add(SANDBOX_GRACE);
-        let mut monitored = self
-            .disk_monitor
-            .begin(prepared.folder.path(), Arc::clone(prepared.folder.space_claim()));
+        let mut monitored = self.disk_monitor.begin(&prepared.folder, Some(&prepared.inputs));
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive this call.
         prepared.folder.set_reusable(false);
@@ -196,7 +197,7 @@ impl Runner for SandboxRunner {
                 let excess = check_disk_usage(&exit, &monitored).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
                 Ok(FinishedCommand {
-                    disk_excess: excess,
+                    disk_excess: excess.or_else(|| prepared.log_excess(&exit, self.limits)),
                     ..FinishedCommand::new(prepared, mount_point, exit)
                 })
             }
@@ -270,6 +271,15 @@ impl PreparedAction {
         }
     }
 
+    /// Set if the sandbox has killed the command for what it printed.
+    fn log_excess(&self, exit: &Exit, limits: Limits) -> Option<DiskExcess> {
+        let limit_bytes = limits.stream_bytes?;
+        let is_full = |stream: PathBuf| stream.metadata().is_ok_and(|it| it.len() >= limit_bytes);
+        (exit.status == Status::Signaled(Signal::XFSZ.as_raw())
+            && (is_full(self.stdout()) || is_full(self.stderr())))
+        .then(|| DiskExcess::of_log(limit_bytes))
+    }
+
     /// Waits for the end of a command that is being killed for what it wrote.
     async fn await_kill(
         self,
@@ -332,17 +342,6 @@ async fn check_disk_usage(
     match monitored.excess_if_disk_was_full().await? {
         Some(excess) if has_failed && excess.is_actions_fault() => Ok(Some(excess)),
         Some(excess) => Err(Error::RanOutOfSpace(excess.to_string())),
-        // A sparse file can be too large without taking any space.
-        None if has_failed && hit_file_size_limit(exit.status) => {
-            Ok(Some(monitored.excess().await?).filter(DiskExcess::is_actions_fault))
-        }
         None => Ok(None),
     }
-}
-
-/// Whether the command was killed for exceeding the file size limit.
-pub(crate) fn hit_file_size_limit(status: Status) -> bool {
-    const XFSZ: i32 = Signal::XFSZ.as_raw();
-    // A shell reports a child's fatal signal as 128 plus its number.
-    matches!(status, Status::Signaled(XFSZ)) || status == Status::Exited(128 + XFSZ)
 }

@@ -3,20 +3,20 @@
 //! A [`DiskMonitor`] samples the file system while actions run, and measures the folders of
 //! long-running ones. Their usage is reserved in the store, which evicts blobs in LRU order. If the
 //! reservation fails or the file system fills up, the action that wrote most is killed, so that the
-//! node and other actions can continue.
+//! node and other actions can continue. So is an action that has written half of the store's limit.
 //!
 //! An action shorter than a second costs one table entry. Measuring uses constant memory and at
 //! most 5% of a core, or 20% while the file system is filling up. Space is released once the folder
 //! is emptied.
 //!
-//! Writes between two samples are not bounded, and unlinked open files are not measured. The caller
-//! does the killing.
+//! Writes between two samples are not bounded. The caller does the killing.
 
 mod claim;
 mod excess;
 mod measure;
 mod monitor;
 mod pace;
+mod unlinked;
 
 pub(crate) use claim::SpaceClaim;
 pub(crate) use excess::DiskExcess;

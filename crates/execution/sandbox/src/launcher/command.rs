@@ -250,7 +250,6 @@ impl Command {
         // handler (see core(5)).
         limit(Resource::Core, Some(1))?;
         limit(Resource::Nofile, self.policy.limits.open_files)?;
-        limit(Resource::Fsize, self.policy.limits.file_bytes)?;
         if !self.policy.controllers.memory {
             limit(Resource::Data, self.policy.limits.memory_bytes)?;
         }

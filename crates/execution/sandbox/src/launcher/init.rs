@@ -182,9 +182,9 @@ fn open_streams(
     let stderr = locate(&launch.stderr)?;
     match stdin_and_stdout {
         Some((stdin, stdout)) => {
-            Ok(Streams::open_with_pipes(stdin, stdout, &stderr, launch.limits.file_bytes)?)
+            Ok(Streams::open_with_pipes(stdin, stdout, &stderr, launch.limits.stream_bytes)?)
         }
-        None => Ok(Streams::open(&locate(&launch.stdout)?, &stderr, launch.limits.file_bytes)?),
+        None => Ok(Streams::open(&locate(&launch.stdout)?, &stderr, launch.limits.stream_bytes)?),
     }
 }
 
@@ -300,7 +300,6 @@ fn supervise(
         ..resource_usage(cgroup)
     };
     match streams.truncation() {
-        // Too much output is reported like a file that exceeds `RLIMIT_FSIZE`.
         Some(Truncation::TooLarge) => exit_report.wait_status = Signal::XFSZ.as_raw(),
         Some(Truncation::Failed(errno)) => exit_report.stream_error = Some(errno),
         None => {}

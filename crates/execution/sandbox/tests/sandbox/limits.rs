@@ -120,7 +120,7 @@ async fn file_size_is_limited() {
         let staged = rig.stage();
         let script = "truncate -s 1000000 a || echo refused; truncate -s 1000001 b || echo refused; exec head -c 2000000 /dev/zero >c";
         let mut request = staged.script(&rig.sandbox, script);
-        request.limits.file_bytes = Some(1_000_000);
+        request.limits.stream_bytes = Some(1_000_000);
         let finished = rig.run(&staged, request).await;
         assert_eq!(finished.stdout, "refused\n", "{}", finished.stderr);
         assert_eq!(

@@ -79,7 +79,7 @@ async fn a_stream_above_the_file_limit_fails_the_action() {
         ] {
             let staged = rig.stage();
             let mut request = staged.script(&rig.sandbox, script);
-            request.limits.file_bytes = Some(100_000);
+            request.limits.stream_bytes = Some(100_000);
             let finished = rig.run(&staged, request).await;
             assert_eq!(
                 (finished.exit.status, finished.exit.timed_out),

@@ -104,9 +104,7 @@ impl WorkerProcess {
         protocol: Protocol,
     ) -> Result<Self, Declined> {
         let process_folder = make_folder(cleaner, prepared.image.is_some()).await?;
-        let monitored = sandbox_runner
-            .disk_monitor
-            .begin(process_folder.path(), Arc::clone(process_folder.space_claim()));
+        let monitored = sandbox_runner.disk_monitor.begin(&process_folder, /* inputs */ None);
         let root = PersistentRoot::new(Arc::clone(&process_folder), prepared.cache.as_deref());
         let root = Arc::new(Mutex::new(root));
         update(&root, action, Arc::default()).await?;
@@ -278,7 +276,7 @@ impl WorkerProcess {
         let open = Arc::clone(&self.open);
         let loaded = Arc::clone(&action.prepared.loaded);
         let folder = Arc::clone(&action.prepared.folder);
-        let max_bytes = action.key.sandbox_config.limits.file_bytes.unwrap_or(u64::MAX);
+        let max_bytes = self.monitored.allowed_bytes();
         with_root(&self.root, "take the tool's outputs", move |root| {
             root.take_outputs(&loaded, folder, &open, max_bytes)
         })

@@ -7,8 +7,13 @@ use crate::free_space::{ByteSize, DiskSample};
 
 use super::measure::FolderUsage;
 
-/// An action that used more than 1/N of the capacity is assumed to fail on any worker.
+/// An action may use 1/N of the capacity. With more, it is assumed to fail on any worker.
 const OWN_SHARE: u64 = 2;
+
+/// How much one action may write beside a store of `limit_bytes`.
+pub(super) fn allowed_bytes(limit_bytes: Option<u64>) -> u64 {
+    limit_bytes.map_or(u64::MAX, |bytes| bytes / OWN_SHARE)
+}
 
 /// An action used more disk space or inodes than were available.
 #[derive(Clone, Copy, Debug)]
@@ -19,9 +24,33 @@ pub(crate) struct DiskExcess {
     pub(crate) limit_bytes: Option<u64>,
     /// Set if the file system was full. Otherwise the store's limit was reached.
     pub(crate) full: Option<DiskSample>,
+    /// Whether `usage` is that of stdout or stderr, which have a lower limit.
+    is_log: bool,
 }
 
 impl DiskExcess {
+    pub(super) fn new(
+        usage: FolderUsage,
+        limit_bytes: Option<u64>,
+        full: Option<DiskSample>,
+    ) -> Self {
+        Self { usage, limit_bytes, full, is_log: false }
+    }
+
+    /// A stream has reached its limit of `bytes`.
+    pub(crate) fn of_log(bytes: u64) -> Self {
+        Self {
+            is_log: true,
+            ..Self::new(FolderUsage { bytes, ..FolderUsage::default() }, None, None)
+        }
+    }
+
+    /// Set if outputs of this length are too much for a store of `limit_bytes`.
+    pub(crate) fn of_outputs(bytes: u64, files: u64, limit_bytes: Option<u64>) -> Option<Self> {
+        Some(Self::new(FolderUsage { bytes, files, is_incomplete: false }, limit_bytes, None))
+            .filter(Self::is_actions_fault)
+    }
+
     /// Whether the action would also fail elsewhere, as opposed to this worker being short of
     /// space.
     pub(crate) fn is_actions_fault(&self) -> bool {
@@ -34,6 +63,13 @@ impl DiskExcess {
 impl fmt::Display for DiskExcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let FolderUsage { bytes, files, is_incomplete } = self.usage;
+        if self.is_log {
+            return write!(
+                f,
+                "the action printed more than {}, the limit for stdout and stderr on this worker",
+                ByteSize(bytes)
+            );
+        }
         let least = if is_incomplete { "at least " } else { "" };
         write!(f, "the action wrote {least}{} in {files} files, ", ByteSize(bytes))?;
         match self.full {
@@ -46,6 +82,9 @@ impl fmt::Display for DiskExcess {
                 if disk.all_files.is_some() {
                     write!(f, ", and {} files", disk.free_files)?;
                 }
+            }
+            None if self.is_actions_fault() => {
+                f.write_str("more than half of the worker's space")?
             }
             None => f.write_str("and the worker had no more space")?,
         }
@@ -70,7 +109,7 @@ mod tests {
             all_files: Some(1000),
             free_files: 7,
         };
-        let excess = DiskExcess { usage: usage(60, 9), limit_bytes: Some(100), full: None };
+        let excess = DiskExcess::new(usage(60, 9), Some(100), None);
         assert!(excess.is_actions_fault());
         assert!(!DiskExcess { usage: usage(50, 9), ..excess }.is_actions_fault());
         assert!(
@@ -88,10 +127,10 @@ mod tests {
     fn message_names_usage_and_limit() {
         let usage = FolderUsage { bytes: 1536 << 20, files: 12, is_incomplete: false };
         let limit_bytes = Some(2 << 30);
-        let excess = DiskExcess { usage, limit_bytes, full: None };
+        let excess = DiskExcess::new(usage, limit_bytes, None);
         assert_eq!(
             excess.to_string(),
-            "the action wrote 1.5 GiB in 12 files, and the worker had no more space (its --cache_size is 2.0 GiB)"
+            "the action wrote 1.5 GiB in 12 files, more than half of the worker's space (its --cache_size is 2.0 GiB)"
         );
         let full = DiskSample {
             all_bytes: 100 << 20,
@@ -101,7 +140,7 @@ mod tests {
             free_files: 7,
         };
         let usage = FolderUsage { is_incomplete: true, ..usage };
-        let excess = DiskExcess { usage, limit_bytes: None, full: Some(full) };
+        let excess = DiskExcess::new(usage, None, Some(full));
         assert_eq!(
             excess.to_string(),
             "the action wrote at least 1.5 GiB in 12 files, and the worker's disk was full: 1000 bytes were free, and 7 files"

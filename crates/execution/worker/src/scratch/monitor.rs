@@ -5,12 +5,13 @@
 use std::{
     collections::HashMap,
     future,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::{Duration, Instant},
 };
 
 use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_staging::StagedInputs;
 use bbb_store::Error as Storage;
 use bbb_sync::with_causes;
 use tokio::{
@@ -19,6 +20,7 @@ use tokio::{
 };
 
 use crate::{
+    cleanup::ActionFolder,
     error::{Error, blocking},
     free_space::{DiskSample, RESERVE_BYTES},
     reclaim::Reclaimer,
@@ -26,8 +28,10 @@ use crate::{
 
 use super::{
     DiskExcess, MonitorId, SpaceClaim,
+    excess::allowed_bytes,
     measure::{FolderUsage, measure},
     pace::{MeasurementDue, MeasurementSchedule, choose_victim},
+    unlinked::UnlinkedFiles,
 };
 
 /// The sampling interval while actions run.
@@ -69,7 +73,9 @@ struct RunningActions {
 
 #[derive(Debug)]
 struct RunningAction {
-    folder: PathBuf,
+    folder: WatchedFolder,
+    /// The space of its inputs that nobody else has reserved.
+    unreserved_bytes: u64,
     began: Instant,
     claim: Arc<SpaceClaim>,
     /// The file system when it was last seen full while the action ran.
@@ -78,12 +84,27 @@ struct RunningAction {
     end: Option<oneshot::Sender<DiskExcess>>,
 }
 
+/// An action's folder, and the space in it that the command has not written.
+#[derive(Clone, Debug)]
+struct WatchedFolder {
+    path: PathBuf,
+    input_bytes: u64,
+}
+
+impl WatchedFolder {
+    /// What the command has written. Blocks.
+    fn measure(&self) -> rustix::io::Result<FolderUsage> {
+        let usage = measure(&self.path)?;
+        Ok(FolderUsage { bytes: usage.bytes.saturating_sub(self.input_bytes), ..usage })
+    }
+}
+
 /// The registration of a running command.
 #[derive(Debug)]
 pub(crate) struct MonitoredAction {
     shared: Arc<MonitorState>,
     id: MonitorId,
-    folder: PathBuf,
+    folder: WatchedFolder,
     claim: Arc<SpaceClaim>,
     ended: oneshot::Receiver<DiskExcess>,
 }
@@ -113,11 +134,24 @@ impl DiskMonitor {
     }
 
     /// Starts watching the folder of a command.
-    pub(crate) fn begin(&self, folder: &Path, claim: Arc<SpaceClaim>) -> MonitoredAction {
+    pub(crate) fn begin(
+        &self,
+        folder: &ActionFolder,
+        inputs: Option<&StagedInputs>,
+    ) -> MonitoredAction {
+        let claim = Arc::clone(folder.space_claim());
+        let copies = inputs.filter(|inputs| !inputs.are_hard_links());
+        let folder = WatchedFolder {
+            path: folder.path().to_owned(),
+            input_bytes: copies.map_or(0, StagedInputs::own_bytes),
+        };
         claim.open();
         let (end, ended) = oneshot::channel();
         let entry = RunningAction {
-            folder: folder.to_owned(),
+            folder: folder.clone(),
+            unreserved_bytes: copies
+                .filter(|it| !it.are_pooled())
+                .map_or(0, StagedInputs::own_bytes),
             began: Instant::now(),
             claim: Arc::clone(&claim),
             full: None,
@@ -133,7 +167,6 @@ impl DiskMonitor {
         self.0.action_started.notify_one();
         self.0.wake_detector.notify_one();
         let shared = Arc::clone(&self.0);
-        let folder = folder.to_owned();
         MonitoredAction { shared, id, folder, claim, ended }
     }
 }
@@ -159,22 +192,17 @@ impl MonitoredAction {
         if full.is_none() {
             return Ok(None);
         }
-        Ok(Some(DiskExcess { full, ..self.excess().await? }))
-    }
-
-    /// Measures the action and describes its usage as exceeding the limit.
-    ///
-    /// # Errors
-    /// If the folder cannot be read.
-    pub(crate) async fn excess(&self) -> Result<DiskExcess, Error> {
         let folder = self.folder.clone();
         let usage = blocking("measure the folder of an action", move || {
-            measure(&folder).map_err(|error| Error::fault("measure the folder of an action", error))
+            folder.measure().map_err(|error| Error::fault("measure the folder of an action", error))
         })
         .await?;
-        let limit_bytes =
-            self.shared.reclaimer.store().map(|external_entries| external_entries.limit_bytes());
-        Ok(DiskExcess { usage, limit_bytes, full: None })
+        Ok(Some(DiskExcess::new(usage, self.shared.limit_bytes(), full)))
+    }
+
+    /// How much the action may write.
+    pub(crate) fn allowed_bytes(&self) -> u64 {
+        allowed_bytes(self.shared.limit_bytes())
     }
 }
 
@@ -188,6 +216,10 @@ impl Drop for MonitoredAction {
 impl MonitorState {
     fn running(&self) -> MutexGuard<'_, RunningActions> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn limit_bytes(&self) -> Option<u64> {
+        self.reclaimer.store().map(|store| store.limit_bytes())
     }
 
     fn is_idle(&self) -> bool {
@@ -221,7 +253,7 @@ impl MonitorState {
         self.running().all.values_mut().for_each(|entry| entry.full = Some(disk));
     }
 
-    fn older_than(&self, age: Duration) -> Vec<(MonitorId, PathBuf)> {
+    fn older_than(&self, age: Duration) -> Vec<(MonitorId, WatchedFolder)> {
         let running = self.running();
         let old = running.all.iter().filter(|(_, entry)| entry.began.elapsed() >= age);
         old.map(|(id, entry)| (*id, entry.folder.clone())).collect()
@@ -231,11 +263,15 @@ impl MonitorState {
     async fn measure(&self, age: Duration) -> Result<Vec<(MonitorId, FolderUsage)>, Error> {
         let folders = self.older_than(age);
         blocking("measure what actions write", move || {
-            let usage = |folder: &Path| match measure(folder) {
-                Ok(usage) => Some(usage),
+            let unlinked = UnlinkedFiles::find();
+            let usage = |folder: &WatchedFolder| match folder.measure() {
+                Ok(usage) => {
+                    let bytes = usage.bytes + unlinked.bytes_of(&folder.path);
+                    Some(FolderUsage { bytes, ..usage })
+                }
                 // The action has probably ended. Skip it in any case.
                 Err(error) => {
-                    tracing::debug!(folder = %folder.display(), %error, "Failed to measure an action's folder");
+                    tracing::debug!(folder = %folder.path.display(), %error, "Failed to measure an action's folder");
                     None
                 }
             };
@@ -245,8 +281,9 @@ impl MonitorState {
         .await
     }
 
-    fn claim(&self, id: MonitorId) -> Option<Arc<SpaceClaim>> {
-        self.running().all.get(&id).map(|entry| Arc::clone(&entry.claim))
+    /// An action's claim, and what that must cover besides its writes.
+    fn claim(&self, id: MonitorId) -> Option<(Arc<SpaceClaim>, u64)> {
+        self.running().all.get(&id).map(|entry| (Arc::clone(&entry.claim), entry.unreserved_bytes))
     }
 }
 
@@ -289,19 +326,28 @@ impl Sampler {
         if disk.is_full() {
             self.shared.mark_all_full(disk);
         }
-        let expected_bytes = self.schedule.sample(disk).saturating_mul(SAMPLES_AHEAD);
+        let limit_bytes = self.shared.limit_bytes();
+        let written_bytes = self.schedule.sample(disk);
+        // One `fallocate` can take the whole disk. The cache must not make way for that.
+        if written_bytes > allowed_bytes(limit_bytes)
+            && self.kill_above_share(&self.shared.measure(Duration::ZERO).await?)
+        {
+            return Ok(());
+        }
+        let expected_bytes = written_bytes.saturating_mul(SAMPLES_AHEAD);
         let disk = self.shared.reclaimer.reclaim(disk, expected_bytes).await?;
         // Otherwise the evicted bytes would mask writes before the next sample.
         self.schedule.sample(disk);
         let shortfall = disk.shortfall(expected_bytes);
         let now = Instant::now();
         let Some(oldest) = self.shared.oldest(now) else { return Ok(()) };
-        let limit_bytes =
-            self.shared.reclaimer.store().map(|external_entries| external_entries.limit_bytes());
         let due = self.schedule.due(now, oldest, limit_bytes.unwrap_or(u64::MAX), shortfall);
         let MeasurementDue::Measure(age) = due else { return Ok(()) };
         let measured = self.shared.measure(age).await?;
         self.schedule.measured(Instant::now(), now.elapsed());
+        if self.kill_above_share(&measured) {
+            return Ok(());
+        }
         // If the store has space for all that was written, only a full file system is a reason to
         // kill.
         let (victim, full) = if self.reserve(&measured).await? {
@@ -312,17 +358,32 @@ impl Sampler {
         let Some(id) = victim else { return Ok(()) };
         let usage = measured.iter().find(|(of, _)| *of == id).map(|(_, usage)| *usage);
         let usage = usage.unwrap_or_default();
-        self.signal_kill(id, DiskExcess { usage, limit_bytes, full });
+        if !self.is_killing() {
+            self.signal_kill(id, DiskExcess::new(usage, limit_bytes, full));
+        }
         Ok(())
+    }
+
+    /// Stops the actions that have written more than one may. Returns whether there were any.
+    fn kill_above_share(&mut self, measured: &[(MonitorId, FolderUsage)]) -> bool {
+        let limit_bytes = self.shared.limit_bytes();
+        let mut has_killed = false;
+        for (id, usage) in measured.iter().filter(|(_, it)| it.bytes > allowed_bytes(limit_bytes)) {
+            has_killed |=
+                self.signal_kill(*id, DiskExcess::new(*usage, limit_bytes, None)).is_some();
+        }
+        has_killed
     }
 
     /// Reserves the measured usage in the store. Returns false if it does not all fit.
     async fn reserve(&self, measured: &[(MonitorId, FolderUsage)]) -> Result<bool, Error> {
         let Some(external_entries) = self.shared.reclaimer.store() else { return Ok(true) };
         let mut fits = true;
-        for (id, usage) in measured {
-            let Some(claim) = self.shared.claim(*id) else { continue };
-            match claim.reserve(usage.bytes, external_entries).await {
+        // An action that is being killed for its share must not evict any more.
+        let allowed_bytes = allowed_bytes(self.shared.limit_bytes());
+        for (id, usage) in measured.iter().filter(|(_, it)| it.bytes <= allowed_bytes) {
+            let Some((claim, input_bytes)) = self.shared.claim(*id) else { continue };
+            match claim.reserve(usage.bytes.saturating_add(input_bytes), external_entries).await {
                 Ok(()) => {}
                 Err(Storage::Full { .. }) => fits = false,
                 Err(error) => {
@@ -333,20 +394,20 @@ impl Sampler {
         Ok(fits)
     }
 
-    /// Signals an action to stop, unless an earlier kill is still in progress.
-    fn signal_kill(&mut self, id: MonitorId, excess: DiskExcess) {
-        let is_ending = |(claim, since): &(Weak<SpaceClaim>, Instant)| {
+    /// Whether the last victim has yet to free its space.
+    fn is_killing(&self) -> bool {
+        self.last_kill.as_ref().is_some_and(|(claim, since)| {
             claim.strong_count() > 0 && since.elapsed() < KILL_TIMEOUT
-        };
-        if self.last_kill.as_ref().is_some_and(is_ending) {
-            return;
-        }
+        })
+    }
+
+    /// Signals an action to stop. `None` if it has ended, or was signalled before.
+    fn signal_kill(&mut self, id: MonitorId, excess: DiskExcess) -> Option<()> {
         let mut running = self.shared.running();
-        let Some(entry) = running.all.get_mut(&id) else { return };
-        let Some(end) = entry.end.take() else { return };
+        let entry = running.all.get_mut(&id)?;
+        let end = entry.end.take()?;
         self.last_kill = Some((Arc::downgrade(&entry.claim), Instant::now()));
-        // The action may have ended meanwhile.
-        let _ = end.send(excess);
+        end.send(excess).ok()
     }
 }
 
