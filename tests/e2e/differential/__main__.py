@@ -19,7 +19,7 @@ from lab.node import Node
 from .comparison import compare, report, report_taken
 from .edits import Edit, series
 from .subject import Places, Remote, Subject
-from .subjects import SUBJECTS, Bazel
+from .subjects import SUBJECTS, Bazel, Kept, kept
 
 # The shortcuts that need a flag.
 PERSISTENT_WORKERS = "--persistent_workers=6"
@@ -31,7 +31,7 @@ METRICS = {
     "actions with lazy inputs": r'bbb_recorded_actions_total\{inputs="lazy',
 }
 # Those that show in the table of actions, with a condition for their rows.
-ROWS = {"actions of the external worker": "worker LIKE '%@worker'", "reuses": "reuse = 'served'"}
+ROWS = {"actions of the external worker": "worker = 'w0@worker'", "reuses": "reuse = 'served'"}
 # Nodes without access to /dev/fuse run their actions without these.
 NEED_FUSE = {"reuses", "actions with lazy inputs"}
 METRIC_TIMEOUT_S = 120
@@ -67,6 +67,9 @@ async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[E
         nodes = await cluster.add_nodes(0, 2, 2)
         worker_flags = [f"--sandbox_folder={places.gates}", PERSISTENT_WORKERS]
         await cluster.add_external_worker(nodes[1].port, 2, "bbb_worker", worker_flags)
+        if Kept in tools:
+            kept_flags = [f"--pool={kept.POOL}", f"--sandbox_cache={kept.FOLDER}", f"--cache_dir={places.work / 'ext4/cache'}"]
+            await cluster.add_external_worker(nodes[2].port, 1, "bbb_worker", kept_flags)
 
         def remote_of(edit: Edit) -> Remote:
             """Each build uses the next node. The last fifth of the edits is a pull request."""

@@ -13,7 +13,7 @@ use std::{
 use bbb_reapi::proto::reapi::{self, ExecuteRequest};
 use tempfile::TempDir;
 
-use crate::rig::{Files, Node, User, files};
+use crate::rig::{COMPILER, Files, Node, TEST, User, files};
 
 const VIEW: &str = include_str!("private_copy/view.sh");
 
@@ -123,7 +123,7 @@ async fn keep_busy(node: &Node, requests: &[ExecuteRequest], rounds: &Path) {
 }
 
 /// `proof` is in the node's summary or metrics only if it has staged in the intended way.
-async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
+async fn check(user: User, flags: &[&str], is_compiler: bool, proof: &str) {
     bbb_testing::needs!(Sandbox, Program("git"), Program("perl"), Program("rsync"), Program("zip"));
     let shared = open_folder("/var/tmp".as_ref());
     let rounds = shared.path().join("rounds");
@@ -132,16 +132,19 @@ async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
 
     // Another node takes the uploads, so that the worker begins with an empty disk.
     let mut front = start(user, &[&bucket_flag, "--worker_slots=0"]).await;
+    let with_program = |mut tree: Files| {
+        tree.extend(files([(COMPILER, "")]).into_iter().filter(|_| is_compiler));
+        tree
+    };
     let upload = async |tree: &Files, script: &str| {
-        let property = reapi::platform::Property { name: "staging".into(), value: staging.into() };
-        let platform = Some(reapi::Platform { properties: vec![property] });
-        let request = front.upload(tree, script, reapi::Action { platform, ..Default::default() });
-        ExecuteRequest { skip_cache_lookup: true, ..request.await }
+        let request =
+            front.upload(&with_program(tree.clone()), script, reapi::Action::default()).await;
+        ExecuteRequest { skip_cache_lookup: true, ..request }
     };
     let mut cases = Vec::new();
     for (name, tree) in trees() {
         let request = upload(&tree, &format!("set -- {}\n{VIEW}", rounds.display())).await;
-        cases.push((name, request, view_in_plain_folder(&tree)));
+        cases.push((name, request, view_in_plain_folder(&with_program(tree))));
     }
     let vandal = "echo >>src/text; chmod 700 src; ln src/twin linked; rm -r src/twin src/deep";
     let neighbours = [
@@ -171,21 +174,39 @@ async fn check(user: User, flags: &[&str], staging: &str, proof: &str) {
     assert!(!node.log().contains("Task failed"), "a second attempt has no layer: {}", node.log());
 }
 
-#[tokio::test]
-async fn an_archive_has_a_hard_link_to_an_input_as_a_link() {
-    bbb_testing::needs!(Sandbox);
-    let node = start(User::Same, &[]).await;
-    let script =
-        "ln src/deep/er/file linked; tar -c src/deep/er/file linked | tar -tv | grep -c ^h";
-    for (tree, is_repeated) in [(small(), false), (large("tools", 0..60), true)] {
-        let seen = node.run(&tree, script).await;
-        assert_eq!(
-            (&*seen.stdout, seen.message.contains("staging=plain")),
-            ("1\n", is_repeated),
-            "{seen:?}"
-        );
-        assert_eq!(node.run(&tree, "touch src/new; ln src/new src/linked").await.message, "");
+/// Commands that an overlay would break, and what they print in a plain folder.
+const LINKS_AND_RENAMES: [(&str, &str); 4] = [
+    ("git clone -q fixture.git work && git -C work log --format=%s", "first\n"),
+    ("cp -al src/wide copy; tar -c src/wide copy | tar -tv | grep -c ^h; rm -r copy", "60\n"),
+    ("rsync -a --link-dest=../src src/ copy && test src/text -ef copy/text && echo same", "same\n"),
+    (RENAME, ""),
+];
+
+fn with_repository(mut tree: Files) -> Files {
+    let folder = tempfile::tempdir().unwrap();
+    let script = "git init -q --template= && git -c user.name=a -c user.email=a@example.com \
+                  commit -qm first --allow-empty && mv .git fixture.git && find fixture.git -type f";
+    let paths =
+        Command::new("sh").args(["-c", script]).current_dir(&folder).output().unwrap().stdout;
+    let read = |path: &str| (path.to_owned(), (fs::read(folder.path().join(path)).unwrap(), false));
+    tree.extend(str::from_utf8(&paths).unwrap().lines().map(read));
+    tree
+}
+
+/// Returns the messages of the actions.
+async fn link_and_rename(user: User, flags: &[&str]) -> Vec<String> {
+    let node = start(user, flags).await;
+    let tree = with_repository(large("tools", 0..60));
+    let mut messages = Vec::new();
+    for (script, expected) in LINKS_AND_RENAMES {
+        for kind in ["", TEST] {
+            let request = node.upload(&tree, &format!("{kind}{script}"), Default::default()).await;
+            let seen = node.execute(request).await;
+            assert_eq!((seen.code, &*seen.stdout), (0, expected), "{script}: {seen:?}");
+            messages.push(seen.message);
+        }
     }
+    messages
 }
 
 macro_rules! ways {
@@ -194,27 +215,33 @@ macro_rules! ways {
             use super::*;
 
             #[tokio::test]
-            async fn by_default() {
+            async fn in_overlays() {
                 bbb_testing::needs!($need);
-                check($user, &[], "auto", "inputs are overlays").await;
+                check($user, &[], true, "inputs are overlays").await;
             }
 
             #[tokio::test]
-            async fn with_plain_staging() {
+            async fn in_pooled_folders() {
                 bbb_testing::needs!($need);
-                check($user, &[], "plain", "inputs are overlays").await;
+                check($user, &[], false, "plain folders").await;
+            }
+
+            #[tokio::test]
+            async fn tests_and_scripts_link_and_rename_at_their_first_run() {
+                bbb_testing::needs!($need, Program("git"), Program("perl"), Program("rsync"));
+                assert_eq!(link_and_rename($user, &[]).await, [""; 8]);
             }
 
             #[tokio::test]
             async fn with_reuse() {
                 bbb_testing::needs!($need, Fuse);
-                check($user, &["--reuse=compare"], "auto", r#"{inputs="whole"}"#).await;
+                check($user, &["--reuse=compare"], true, r#"{inputs="whole"}"#).await;
             }
 
             #[tokio::test]
             async fn with_lazy_inputs() {
                 bbb_testing::needs!($need, Fuse);
-                check($user, &["--lazy_inputs"], "auto", r#"{inputs="lazy"}"#).await;
+                check($user, &["--lazy_inputs"], true, r#"{inputs="lazy"}"#).await;
             }
         }
     };
@@ -226,18 +253,22 @@ ways!(without_privileges, User::Nobody, Nobody);
 const RENAME: &str = r#"perl -e 'rename "src", "moved" or die $!'"#;
 
 #[tokio::test]
-async fn a_refused_rename_of_an_input_directory_names_the_remedy() {
-    bbb_testing::needs!(Sandbox, Program("perl"));
+async fn a_failure_in_an_overlay_names_the_remedy() {
+    bbb_testing::needs!(Sandbox);
     let node = start(User::Same, &[]).await;
-    let refused = node.run(&large("tools", 0..1), RENAME).await;
-    assert!(refused.code != 0 && refused.message.contains("staging=plain"), "{refused:?}");
-    assert_eq!(node.run(&large("tools", 0..1), "false").await.message, "");
+    let mut tree = large("tools", 0..1);
+    assert_eq!(node.run(&tree, "false").await.message, "");
+    tree.extend(files([(COMPILER, "")]));
+    assert!(node.run(&tree, "false").await.message.contains("staging=plain"));
+    assert_eq!(node.run(&tree, "true").await.message, "");
 }
 
 #[tokio::test]
-async fn recording_fails_no_rename_that_works_without_it() {
-    bbb_testing::needs!(Sandbox, Fuse, Program("perl"));
-    let node = start(User::Same, &["--reuse=compare"]).await;
-    let renamed = node.execute(node.upload(&small(), RENAME, Default::default()).await).await;
-    assert_eq!(renamed.code, 0, "{renamed:?}");
+async fn recording_changes_no_link_or_rename_and_says_what_it_repeats() {
+    bbb_testing::needs!(Sandbox, Fuse, Program("git"), Program("perl"), Program("rsync"));
+    let messages = link_and_rename(User::Same, &["--reuse=compare"]).await;
+    assert!(
+        messages.iter().all(|it| it.contains("ran again") || it.contains("discarded")),
+        "{messages:?}"
+    );
 }

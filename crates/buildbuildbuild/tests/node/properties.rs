@@ -5,7 +5,7 @@ use tonic::Code;
 
 use crate::{
     findings::check,
-    rig::{Files, Node},
+    rig::{Files, Node, TEST},
 };
 
 /// Uploads a script with properties written as `name=value name=value`.
@@ -239,4 +239,36 @@ async fn actions_that_run_together_get_different_devices_of_a_resource() {
     let list = format!("ls {dev} || echo none");
     assert_eq!(stdout(&node, "resource:GPU=2", &list).await, "a\nb\nctl\n");
     assert_eq!(stdout(&node, "resources:gpu=0", &list).await, "none\n");
+}
+
+#[tokio::test]
+async fn external_and_the_workers_default_can_be_a_bridge() {
+    bbb_testing::needs!(Root, Sandbox, Program("slirp4netns"));
+    let node = Node::start(&["--sandbox_network=bridge"]).await;
+    for (property, is_bridged) in
+        [("", true), ("network=external", true), ("network=on", false), ("network=off", false)]
+    {
+        let hosts = stdout(&node, property, "cat /etc/hosts").await;
+        assert_eq!(hosts.contains("198.19.255.2"), is_bridged, "{property}: {hosts}");
+    }
+}
+
+#[tokio::test]
+async fn tests_that_get_no_bridge_run_one_at_a_time() {
+    let node = Node::start(&["--sandbox=none", "--worker_slots=4"]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let port = folder.path().join("port").display().to_string();
+    let script = format!("{TEST} mkdir {port} && sleep 0.3 && rmdir {port}");
+    let properties = ["network=external", "dockerNetwork=standard", "network=bridge", "network=on"];
+    futures::future::join_all(properties.map(|it| stdout(&node, it, &script))).await;
+}
+
+#[tokio::test]
+async fn different_sandboxes_in_one_pool_are_a_finding() {
+    bbb_testing::needs!(Sandbox);
+    let bucket = tempfile::tempdir().unwrap();
+    let node = Node::start_member(bucket.path(), &[]).await;
+    let flags = [&node.join_flag(), "--sandbox_network", "--node_name=open"];
+    let _open = Node::start_member(bucket.path(), &flags).await;
+    node.await_text("/status", "open has --sandbox=namespaces --sandbox_network").await;
 }

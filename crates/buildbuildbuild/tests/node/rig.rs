@@ -65,6 +65,12 @@ pub(crate) struct ActionOutcome {
     pub(crate) is_cached: bool,
 }
 
+/// An action with this input looks like a compiler.
+pub(crate) const COMPILER: &str = "cc -> /bin/sh";
+
+/// An action whose script begins with this looks like a test.
+pub(crate) const TEST: &str = ": test;";
+
 /// The files of an input tree: what each path holds, and whether it may be executed.
 /// The path `NAME/` is an empty directory, and `NAME -> TARGET` a symlink.
 pub(crate) type Files = BTreeMap<String, (Vec<u8>, bool)>;
@@ -266,12 +272,19 @@ impl Node {
         action: reapi::Action,
     ) -> ExecuteRequest {
         let mut blobs = Vec::new();
+        let shell = if files.contains_key(COMPILER) { "./cc" } else { "/bin/sh" };
+        let report = script.starts_with(TEST).then_some(("XML_OUTPUT_FILE", "rig.out"));
+        let variable = |(name, value): (&str, &str)| reapi::command::EnvironmentVariable {
+            name: name.into(),
+            value: value.into(),
+        };
         let command = reapi::Command {
-            arguments: ["/bin/sh", "-c", script].map(str::to_owned).to_vec(),
-            environment_variables: vec![reapi::command::EnvironmentVariable {
-                name: "PATH".into(),
-                value: "/usr/bin:/bin".into(),
-            }],
+            arguments: [shell, "-c", script].map(str::to_owned).to_vec(),
+            environment_variables: [("PATH", "/usr/bin:/bin")]
+                .into_iter()
+                .chain(report)
+                .map(variable)
+                .collect(),
             output_paths: script
                 .contains("rig.out")
                 .then(|| "rig.out".to_owned())

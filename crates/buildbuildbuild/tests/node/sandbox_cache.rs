@@ -6,7 +6,7 @@ use bbb_reapi::proto::reapi;
 
 use crate::{
     properties::{action, stdout},
-    rig::{Files, Node, User, files, until},
+    rig::{COMPILER, Files, Node, User, files, until},
 };
 
 pub(crate) const FLAG: &str = "--sandbox_cache=/tmp/kept";
@@ -111,4 +111,38 @@ async fn a_recheck_has_an_empty_folder_and_its_failure_is_reported() {
         serde_json::json!([["inconclusive", ""], ["suspect_writer", "rig.out"]])
     );
     node.await_text("/", "fails without its files").await;
+}
+
+#[tokio::test]
+async fn an_edit_of_equal_length_changes_the_second_wherever_files_outlive_an_action() {
+    bbb_testing::needs!(Sandbox);
+    for flag in [FLAG, "--sandbox=none"] {
+        let node = Node::start(&[flag]).await;
+        for (program, others) in [("", 0), ("", 50), (COMPILER, 0), (COMPILER, 50)] {
+            let mut seconds = Vec::new();
+            for limit in ["10", "99", "10"] {
+                let mut tree = files([("data/limit", limit), (program, "")]);
+                tree.remove("");
+                tree.extend((0..others).map(|it| (format!("sdk/{it}"), Default::default())));
+                let script = format!("stat -c %Y data/limit data # {}", seconds.len());
+                seconds.push(node.run(&tree, &script).await.stdout);
+            }
+            let changed = seconds[0].lines().zip(seconds[1].lines()).filter(|(a, b)| a != b);
+            assert_eq!(
+                (changed.count(), &seconds[0]),
+                (2, &seconds[2]),
+                "{flag} {program} {others}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn make_regenerates_no_input() {
+    bbb_testing::needs!(Sandbox, Program("make"));
+    let node = Node::start(&[FLAG]).await;
+    for rule in ["a: b\n\tfalse", "b: a\n\tfalse"] {
+        let done = node.run(&files([("Makefile", rule), ("a", "1"), ("b", "2")]), "make").await;
+        assert_eq!((done.code, &*done.stderr), (0, ""));
+    }
 }

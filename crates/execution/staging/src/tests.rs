@@ -2,6 +2,7 @@
 //! commands are in `bbb-worker`, and the conformance test `private_copy` is the binary's.
 
 mod fixture;
+mod loans;
 mod tools;
 
 use std::{fs, os::unix::fs::MetadataExt as _, pin::pin};

@@ -4,8 +4,9 @@ from ..subject import Subject
 from .bazel import Bazel
 from .ccache import Ccache
 from .go import Go
+from .kept import Kept
 from .restored import Cargo, Make
 
-__all__ = ["SUBJECTS", "Bazel"]
+__all__ = ["SUBJECTS", "Bazel", "Kept"]
 
-SUBJECTS: list[type[Subject]] = [Bazel, Go, Ccache, Cargo, Make]
+SUBJECTS: list[type[Subject]] = [Bazel, Go, Ccache, Cargo, Make, Kept]

@@ -114,19 +114,13 @@ async fn open_files_are_limited() {
 }
 
 #[tokio::test]
-async fn file_size_is_limited() {
+async fn the_limit_of_streams_does_not_apply_to_files() {
     bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
         let staged = rig.stage();
-        let script = "truncate -s 1000000 a || echo refused; truncate -s 1000001 b || echo refused; exec head -c 2000000 /dev/zero >c";
-        let mut request = staged.script(&rig.sandbox, script);
+        let mut request = staged.script(&rig.sandbox, "truncate -s 100G a; stat -c %s a");
         request.limits.stream_bytes = Some(1_000_000);
-        let finished = rig.run(&staged, request).await;
-        assert_eq!(finished.stdout, "refused\n", "{}", finished.stderr);
-        assert_eq!(
-            finished.exit.status,
-            bbb_sandbox::Status::Signaled(rustix::process::Signal::XFSZ.as_raw())
-        );
+        assert_eq!(rig.run(&staged, request).await.stdout, "107374182400\n");
     }
 }
 

@@ -16,15 +16,15 @@ pub(super) use bbb_testing::until;
 use tempfile::TempDir;
 
 use crate::{
-    ActionSpace, BlobSources, InputTree, LayerBudget, OverlayFolders, StagedInputs, Staging,
-    StagingChoice, StagingRequest, test_trees::NodeSpec,
+    ActionSpace, BlobSources, InputTimes, InputTree, LayerBudget, OverlayFolders, Sharing,
+    StagedInputs, Staging, StagingChoice, StagingRequest, test_trees::NodeSpec,
 };
 
 pub(super) struct Fixture {
     pub(super) staging: Staging,
     pub(super) disk: Arc<Disk>,
     _tasks: TaskGroup,
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 impl Fixture {
@@ -35,7 +35,10 @@ impl Fixture {
     /// Its folder of layers begins with a leftover, which [`Self::layer_count`] counts while it
     /// stays.
     pub(super) fn with_memory(limit_bytes: u64, memory_bytes: u64) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        Self::in_folder(tempfile::tempdir().unwrap(), limit_bytes, memory_bytes)
+    }
+
+    pub(super) fn in_folder(folder: TempDir, limit_bytes: u64, memory_bytes: u64) -> Self {
         let tasks = TaskGroup::new("test");
         let disk = Disk::open(DiskSettings::new(folder.path().join("store"), limit_bytes), &tasks)
             .unwrap();
@@ -44,7 +47,7 @@ impl Fixture {
         let mut staging = Staging::new(StagingChoice::OVERLAYS);
         let budget = LayerBudget { disk_bytes: limit_bytes / 100 * 45, memory_bytes };
         staging.share_layers(layers, disk.external_entries(), budget, &tasks).unwrap();
-        Self { staging, disk, _tasks: tasks, _folder: folder }
+        Self { staging, disk, _tasks: tasks, folder }
     }
 
     /// Stores the files of `tree`.
@@ -75,10 +78,11 @@ impl Fixture {
             tree: InputTree::new(tree.build().await).unwrap(),
             directories: Vec::new(),
             outputs: Vec::new(),
-            may_share: true,
+            sharing: Sharing::AtOnce,
+            times: InputTimes::Constant,
             prefetch: None,
             sources: BlobSources { instance, stores, files, concurrency: 4 },
-            space: Arc::new(tempfile::tempdir().unwrap()),
+            space: Arc::new(tempfile::tempdir_in(&self.folder).unwrap()),
         }
     }
 
@@ -96,7 +100,8 @@ impl Fixture {
 
 impl ActionSpace for TempDir {
     fn make_plain(&self) -> io::Result<PathBuf> {
-        Ok(self.path().to_owned())
+        let root = self.path().join("root");
+        fs::create_dir(&root).map(|()| root)
     }
 
     fn make_overlay(&self) -> io::Result<OverlayFolders> {

@@ -29,7 +29,7 @@ const DESCRIBE: &str = "find . -printf '%P %y %m %l\\n'
 /// One rig with shared bases and one without.
 async fn rigs() -> [Rig; 2] {
     let shared = Rig::new(Mode::Namespaces).await;
-    let unshared = Rig::plain(|_| {}).await;
+    let unshared = Rig::plain(|settings| settings.copied_files = u64::MAX).await;
     [shared, unshared]
 }
 
@@ -318,10 +318,45 @@ h = open(f\"/proc/self/fd/{g}\", \"r+b\"); h.write(b\"x\"); h.truncate(1)'",
 async fn a_base_goes_after_a_command_could_not_read_from_the_disk() {
     bbb_testing::needs!(Sandbox);
     let rig = Rig::new(Mode::Namespaces).await;
-    for (script, restaged) in
-        [("false", 0), ("echo Input/output error; false", 212), ("kill -BUS $$", 212)]
-    {
+    for (script, restaged) in [("false", 0), ("kill -BUS $$", 212)] {
         run_counted(&rig, &tree(), script).await;
         assert_eq!(describe(&rig, &tree()).await.1, restaged, "{script}");
     }
+}
+
+#[tokio::test]
+async fn a_script_beside_a_shared_toolchain_gets_the_result_of_a_plain_folder() {
+    bbb_testing::needs!(Sandbox, Program("perl"));
+    let rig = Rig::with(Mode::Namespaces, |settings| settings.plain_bytes = 100 << 10).await;
+    let links =
+        |folder| format!("cp -al {folder} copy; tar -c {folder} copy | tar -tv | grep -c ^h");
+    for (script, stdout, message) in [
+        (links("gone"), "2\n", ""),
+        ("perl -e 'print rename q(deep), q(moved)'".into(), "1", ""),
+        ("cat bulk/f7; touch bulk/new".into(), "7", ""),
+        (links("bulk") + "; rm -r copy", "200\n", "ran again in a plain folder"),
+        (links("bulk") + "; rm -r copy bulk", "200\n", "ran again in a plain folder"),
+        ("false".into(), "", "inputs were in an overlay"),
+    ] {
+        let done = rig.run(tree(), &command(&script, &[])).await;
+        assert_eq!(rig.stdout(&done).await, stdout, "{script}");
+        assert_eq!(done.response.message.split([':', ';']).next(), Some(message), "{script}");
+    }
+}
+
+#[tokio::test]
+async fn a_killed_command_leaves_nothing_in_a_pooled_folder() {
+    bbb_testing::needs!(Sandbox);
+    let rig = Rig::pooling().await;
+    let before = rig.stdout_of(tree(), DESCRIBE).await;
+    let script = command("while :; do echo x >>bulk/f1; touch started; done", &[]);
+    let mut task = rig.task(rig.action(tree(), &script, |_| {}).await);
+    tokio::select! {
+    _ = rig.execute(task.clone()) => panic!("it does not end"),
+    () = until(|| rig.folders().iter().any(|it| it.join("root/started").exists())) => {}
+    }
+    assert_eq!(rig.stdout_of(tree(), DESCRIBE).await, before);
+    task.submission.timeout = std::time::Duration::from_millis(300);
+    assert_eq!(rig.execute(task).await.error(), "execution timeout exceeded");
+    assert_eq!(rig.stdout_of(tree(), DESCRIBE).await, before);
 }

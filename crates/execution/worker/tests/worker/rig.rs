@@ -302,7 +302,8 @@ impl Rig {
             Arc::new(ProcessSandbox::new(Xcodes::new(folder.path().into(), "xcrun".into())))
         };
         let mut settings = Settings::new("worker-1", disk.scratch().join("actions"));
-        // Use overlays even for small test trees, as most real actions do.
+        // Use overlays even for small trees and shell scripts, as compilers do.
+        settings.plain_bytes = 0;
         settings.copied_files = 0;
         // Without reuse, a test can see that cleanup has finished.
         settings.spare_folders = 0;
@@ -321,12 +322,18 @@ impl Rig {
         Ok(Rig { local, stores, disk, launched, tasks, folder })
     }
 
+    /// A rig that gives all its scripts plain folders from the pool.
+    pub(crate) async fn pooling() -> Self {
+        Self::with(Mode::Namespaces, |settings| settings.plain_bytes = u64::MAX).await
+    }
+
     /// One rig for each kind of sandbox and of exec root.
-    pub(crate) async fn all() -> [Self; 4] {
+    pub(crate) async fn all() -> [Self; 5] {
         let copying = Self::with(Mode::Namespaces, |settings| settings.copied_files = 8).await;
         [
             Self::new(Mode::Namespaces).await,
             copying,
+            Self::pooling().await,
             Self::new(Mode::None).await,
             Self::portable().await,
         ]

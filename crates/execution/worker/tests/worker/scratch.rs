@@ -10,11 +10,13 @@ use crate::rig::{Done, FUNCTION, Rig, Tier, Tree, command, until};
 /// The store's size limit.
 const LIMIT_BYTES: u64 = 32 << 20;
 
-/// Commands that write forever.
+/// Commands that write too much.
 const FILLERS: &[(&str, &str)] = &[
     ("files", "i=0; while :; do head -c 8M /dev/zero >f$i; i=$((i+1)); done"),
     ("stdout", "while :; do head -c 8M /dev/zero; done"),
     ("stderr", "while :; do head -c 8M /dev/zero >&2; done"),
+    ("unlinked", "exec 3>f; rm f; head -c 20M /dev/zero >&3; sleep 600"),
+    ("a sparse output", "truncate -s 100G f0"),
     // Last: some file systems find new files slowly after many were removed.
     ("small files", "perl -e 'for (1..1e7) { open F, qq(>f$_) or sleep 1 }'"),
 ];
@@ -54,15 +56,17 @@ async fn fills(rig: &Rig, what: &str, script: &str) -> Done {
 }
 
 fn assert_killed_for_writing(done: &Done, what: &str) {
-    // SIGKILL, or SIGXFSZ for a file above the size limit.
-    let code = done.result().exit_code;
-    assert!(done.code() == 0 && [137, 153].contains(&code), "{what}: {code} {}", done.error());
+    let (code, limit) = if what.starts_with("std") {
+        (153, "printed more than 4.0 MiB")
+    } else {
+        (137, "its --cache_size is 32.0 MiB")
+    };
+    assert_eq!((done.code(), done.result().exit_code), (0, code), "{what}: {}", done.error());
     let message = &done.response.message;
     assert!(
-        message.starts_with("killed for writing too much: the action wrote "),
+        message.starts_with("killed for writing too much: ") && message.contains(limit),
         "{what}: {message}"
     );
-    assert!(message.contains("its --cache_size is 32.0 MiB"), "{what}: {message}");
     assert!(!message.contains("kept"), "{what}: {message}");
     assert!(done.result().output_files.is_empty(), "{what}");
 }
@@ -89,7 +93,7 @@ async fn kept_exec_roots_are_evicted_for_space() {
         let fails = async |script: &str| {
             let done = rig.execute(rig.task(action(&rig, script, &[]).await)).await;
             assert_eq!(done.result().exit_code, 1, "{}", done.response.message);
-            let path = done.response.message.strip_prefix("exec root kept at ").unwrap();
+            let path = done.response.message.split_once("exec root kept at ").unwrap().1;
             let path = std::path::PathBuf::from(path);
             until(|| path.exists()).await;
             path
@@ -105,4 +109,19 @@ async fn kept_exec_roots_are_evicted_for_space() {
         assert!(second.exists() && third.exists());
         rig.wait_until_clean().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_runaway_action_leaves_the_rest_of_the_cache() {
+    bbb_testing::needs!(Sandbox);
+    let rig = Rig::within(LIMIT_BYTES, Mode::Namespaces, |_| {}).await;
+    let cached = rig.put(vec![1; 8 << 20]).await;
+    for (what, script) in [("stdout", "yes"), ("file", "head -c 30M /dev/zero >f; sleep 600")] {
+        assert_killed_for_writing(&fills(&rig, what, script).await, what);
+        assert_eq!(rig.stores.cas.find_missing(&[cached]).await.unwrap(), [], "{what}");
+    }
+    assert_eq!(
+        rig.stdout_of(Tree::default(), "truncate -s 100G /tmp/disk; ulimit -f").await,
+        "unlimited\n"
+    );
 }

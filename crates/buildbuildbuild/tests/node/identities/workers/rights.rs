@@ -360,3 +360,18 @@ async fn another_version_and_the_name_of_another_worker_are_refused() {
         assert!(refusal.message().contains(cause), "{refusal:?}");
     }
 }
+
+#[tokio::test]
+async fn a_worker_that_does_not_know_the_exec_root_is_a_finding() {
+    let policy = PolicyFile::new("rule = [{ token = 'old', rights = 'work' }]");
+    let mut node = policy.node_without_slots().await;
+    let token = node.new_token("old");
+    let old =
+        proto::Hello { offer: Some(WorkerOffer::of("w", 1).into()), ..hello("w", Vec::new()) };
+    let mut stream = Stream::open(&node, &token, old).await.unwrap();
+    let node = node.acting_as(super::super::ADMIN);
+    tokio::select! {
+    _ = stream.lease() => panic!("there is no action"),
+    _ = node.await_text("/status", "No action can run on w@old") => {}
+    }
+}

@@ -4,7 +4,7 @@ use bbb_reapi::proto::reapi::{self, execution_client::ExecutionClient};
 use tonic::Code;
 
 use super::{super::ADMIN, PolicyFile, Running, WAITING, Worker, asking_for, worker_of};
-use crate::rig::{Files, Node};
+use crate::rig::{Files, Node, TEST};
 
 fn naming_token() -> reapi::Action {
     asking_for("env-secrets", "TOKEN")
@@ -65,4 +65,27 @@ async fn an_external_worker_needs_a_rule_for_secrets_and_masks_its_live_log() {
     assert_eq!(log.line().await, "*** hun");
     assert_eq!(worker_of(&running.response().await), "w@vault");
     assert!(run().await.response().await.cached_result);
+}
+
+#[tokio::test]
+async fn the_report_of_a_test_is_masked_and_the_output_of_another_action_is_not() {
+    let node = Node::start(&[]).await;
+    for (kind, expected) in [(TEST, "<a>***</a>\n"), ("", "<a>x&amp;y</a>\n")] {
+        let script = format!(r#"{kind} echo "<a>$TOKEN</a>" | sed 's/&/\&amp;/' >rig.out"#);
+        let response =
+            start(&node, &script, naming_token(), "TOKEN=x&y").await.unwrap().response().await;
+        let expected = crate::rig::blob(&mut Vec::new(), expected.into());
+        assert_eq!(response.result.unwrap().output_files[0].digest, Some(expected), "{kind}");
+        assert_eq!(response.message, "");
+    }
+}
+
+#[tokio::test]
+async fn a_test_is_told_of_a_secret_that_it_does_not_name() {
+    let node = Node::start(&[]).await;
+    for action in [reapi::Action::default(), naming_token()] {
+        let response =
+            start(&node, TEST, action, "TOKEN=a,OTHER=b").await.unwrap().response().await;
+        assert!(response.message.contains("env-secrets"), "{response:?}");
+    }
 }
