@@ -1,14 +1,13 @@
 //! Recognises the platform properties with which BUILD files written for BuildBuddy or EngFlow ask
 //! for a Docker daemon, so that they work here unchanged.
 
-use crate::table::{FALSE, Rule, Setting, is_one_of, rule};
+use crate::{
+    names::{ISOLATION_TYPE, RUNTIME},
+    table::{FALSE, Rule, Setting, is_one_of, rule},
+};
 
 /// A worker with `--sandbox_containers` offers this pair.
 pub const CONTAINERS: (&str, &str) = ("sandbox-containers", "true");
-
-pub(crate) const ISOLATION_TYPE: &str = "workload-isolation-type";
-pub(crate) const PRIVILEGED: &str = "dockerPrivileged";
-pub(crate) const RUNTIME: &str = "dockerRuntime";
 
 /// Whether the property asks for a Docker daemon.
 pub(crate) fn asks_for_daemon((name, value): (&str, &str)) -> bool {

@@ -2,22 +2,14 @@
 //! the policy file.
 
 use crate::{
+    internal::{ADMITTED_BY, DEDICATED, WRONG_DEFAULT_IMAGE},
     matching::{Routing, original_property, routing},
     names::{IMAGE, OS_FAMILY, POOL, WORKER},
-    offer::DEDICATED,
 };
 
 /// Every external worker offers this pair, and an action that must not run on a node's own worker
 /// requires it.
 pub const EXTERNAL: (&str, &str) = ("bbb-workers", "external");
-
-/// A worker whose rule in the policy file admits only some actions has the rule's id under this
-/// name. An action has the id of each such rule that admits it. No client and no worker can set it.
-pub const ADMITTED_BY: &str = "bbb-admitted-by";
-
-/// A node adds this pair to the offer of an external worker whose `--default_image` it will not
-/// pull.
-pub const WRONG_DEFAULT_IMAGE: (&str, &str) = ("bbb-default-image", "wrong");
 
 /// Why a worker with the properties `offered` declines an action although it may satisfy all that
 /// is `required`: a clause whose subject is "it".

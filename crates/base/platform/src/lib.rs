@@ -17,6 +17,7 @@ pub mod counted;
 pub mod decimal;
 mod docker;
 mod external;
+mod internal;
 mod matching;
 pub mod names;
 mod network;
@@ -30,13 +31,14 @@ mod table;
 mod tests;
 
 pub use docker::CONTAINERS;
-pub use external::{ADMITTED_BY, EXTERNAL, WRONG_DEFAULT_IMAGE, refusal_reason};
+pub use external::{EXTERNAL, refusal_reason};
+pub use internal::{ADMITTED_BY, DEDICATED, UNIQUE_EXEC_ROOT, WRONG_DEFAULT_IMAGE, is_internal};
 pub use matching::{
     Routing, advice, ignored, is_provided, is_satisfied, offered_or_obeyed, original_property,
     requirement, routing, satisfies,
 };
 pub use network::forbids_network;
-pub use offer::{DEDICATED, UNIQUE_EXEC_ROOT, implied_offers, is_internal, parse_pool};
+pub use offer::{implied_offers, parse_pool};
 pub use options::{ActionOptions, InvalidProperty, Resources, Sharing};
 pub use overrides::{Override, overridden};
 pub use redact::redacted;

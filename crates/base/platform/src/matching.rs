@@ -4,10 +4,12 @@
 use crate::{
     counted,
     docker::{self, CONTAINERS},
-    external::ADMITTED_BY,
-    names::{ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, is_own_property},
+    internal::{ADMITTED_BY, UNIQUE_EXEC_ROOT, is_internal},
+    names::{
+        ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, INPUT_ROOT, NETWORK, OS_FAMILY,
+        PRIVILEGED, is_own_property,
+    },
     network::{self, forbids_network},
-    offer::{UNIQUE_EXEC_ROOT, is_internal, satisfies_unique_exec_root},
     options::{ActionOptions, Sharing},
     secrets::TAKES_SECRETS,
     table::{EDITS_COMMAND, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rule, rules},
@@ -105,7 +107,7 @@ pub fn requirement<'a>(
             matches!(rule(name), Some(Rule::Obey(Setting::Devices | Setting::ExclusiveDevices)));
         // Other servers need `dockerPrivileged` to run a daemon. Here it is dropped, or it would
         // make the action unschedulable.
-        let is_for_docker = options.uses_docker && name.eq_ignore_ascii_case(docker::PRIVILEGED);
+        let is_for_docker = options.uses_docker && name.eq_ignore_ascii_case(PRIVILEGED);
         *name != NETWORK
             && !is_for_docker
             && !is_internal(name)
@@ -223,6 +225,13 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
         | Rule::UsedElsewhere
         | Rule::Credential => None,
     }
+}
+
+/// Whether a worker that offers this pair may run actions that require [`UNIQUE_EXEC_ROOT`]. It
+/// must not fall back to `/build`. That holds if it knows the new path, if its operator has set an
+/// input root, or if it is a Mac, which mounts no exec root.
+fn satisfies_unique_exec_root(offered @ (name, _): (&str, &str)) -> bool {
+    offered == UNIQUE_EXEC_ROOT || name == INPUT_ROOT || satisfies(offered, (OS_FAMILY, "macos"))
 }
 
 fn is_same_host(offered: &str, required: &str) -> bool {

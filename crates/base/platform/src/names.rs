@@ -90,3 +90,8 @@ pub const SECRET_VALUES: &str = "secret-env-overrides";
 
 /// Like [`SECRET_VALUES`], with each `NAME=VALUE` in Base64.
 pub const SECRET_VALUES_BASE64: &str = "secret-env-overrides-base64";
+
+// Other servers need these to run a Docker daemon.
+pub(crate) const ISOLATION_TYPE: &str = "workload-isolation-type";
+pub(crate) const PRIVILEGED: &str = "dockerPrivileged";
+pub(crate) const RUNTIME: &str = "dockerRuntime";

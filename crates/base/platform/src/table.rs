@@ -1,11 +1,10 @@
 //! The table of known platform properties, with the rule by which each is handled.
 //! A test keeps `docs/reference/properties.md` in step with it.
 
-use crate::docker;
 use crate::names::{
-    CPUS, DEVICE, EXCLUSIVE_DEVICE, IMAGE, INPUT_ROOT, MEMORY, NETWORK, PRIORITY,
-    REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, SECRET_NAMES, SECRET_VALUES, SECRET_VALUES_BASE64,
-    STAGING, USE_ENTRYPOINT, WORKER, is_own_property,
+    CPUS, DEVICE, EXCLUSIVE_DEVICE, IMAGE, INPUT_ROOT, ISOLATION_TYPE, MEMORY, NETWORK, PRIORITY,
+    PRIVILEGED, REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, RUNTIME, SECRET_NAMES, SECRET_VALUES,
+    SECRET_VALUES_BASE64, STAGING, USE_ENTRYPOINT, WORKER, is_own_property,
 };
 
 /// How a property is handled. Lists of values are compared without case.
@@ -143,16 +142,16 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["debug-disable-measured-task-size", "debug-disable-predicted-task-size"], Rule::Ignore),
     (&["gceMachineType", "EstimatedFreeDiskBytes"], Rule::Ignore),
     (&[PRIORITY], Rule::Ignore),
-    (&[docker::ISOLATION_TYPE], Rule::RefuseValue { value: "firecracker", reason: NO_VM }),
+    (&[ISOLATION_TYPE], Rule::RefuseValue { value: "firecracker", reason: NO_VM }),
     (&["unixUID", "unixGID"], Rule::Refuse { except: &["1000"], reason: OTHER_USER }),
-    (&[docker::PRIVILEGED], Rule::Refuse { except: FALSE, reason: NO_PRIVILEGES }),
+    (&[PRIVILEGED], Rule::Refuse { except: FALSE, reason: NO_PRIVILEGES }),
     // Sanitizers and debuggers ask for SYS_PTRACE. An action can trace its own processes without
     // it.
     (
         &["dockerAddCapabilities"],
         Rule::Refuse { except: &["SYS_PTRACE", "CAP_SYS_PTRACE"], reason: NO_PRIVILEGES },
     ),
-    (&[docker::RUNTIME], Rule::Refuse { except: &["runc"], reason: NO_PRIVILEGES }),
+    (&[RUNTIME], Rule::Refuse { except: &["runc"], reason: NO_PRIVILEGES }),
     (&["persistent-volumes"], Rule::Refuse { except: &[], reason: NO_VOLUMES }),
     (&[SECRET_VALUES, SECRET_VALUES_BASE64, "run-under"], Rule::RefuseCommandEdit),
     (
