@@ -16,7 +16,7 @@ const NOISY_LIBRARIES: [&str; 7] =
 const WITHOUT_FUSER: &str = "fuser=off";
 
 /// The path of a crate or module in a released version, and a path that has its lines today.
-const RELEASED_PATHS: [(&str, &str); 40] = [
+const RELEASED_PATHS: &[(&str, &str)] = &[
     ("bbb_access::registry", "bbb_access::access_store"),
     ("bbb_asset", "bbb_assets"),
     ("bbb_bucket", "bbb_bucket_client"),
@@ -55,6 +55,13 @@ const RELEASED_PATHS: [(&str, &str); 40] = [
     ("bbb_storage::tiered", "bbb_tiers"),
     ("bbb_storage::trees", "bbb_store::trees"),
     ("bbb_worker::bases", "bbb_staging"),
+    ("bbb_worker::persistent", "bbb_worker::run::persistent"),
+    ("bbb_worker::sandbox_cache", "bbb_worker::run::sandbox_cache"),
+    ("bbb_worker::kept_roots", "bbb_worker::outcome::kept_roots"),
+    ("bbb_worker::block_groups", "bbb_worker::folder::block_groups"),
+    ("bbb_worker::cleanup", "bbb_worker::folder::cleanup"),
+    ("bbb_worker::reclaim", "bbb_worker::folder::reclaim"),
+    ("bbb_worker::scratch", "bbb_worker::folder::scratch"),
     ("buildbuildbuild::distrust::cold_tools", "bbb_distrust::shortcut_bans"),
     ("buildbuildbuild::distrust::cutoff", "bbb_distrust::distrust"),
 ];
@@ -101,7 +108,7 @@ fn translate_released(directives: &str) -> Vec<String> {
 /// Today's paths of the modules that `target` selected in a released version. Paths that `target`
 /// still matches are left out.
 fn current_paths(target: &str) -> impl Iterator<Item = String> {
-    RELEASED_PATHS.into_iter().filter_map(move |(released, current)| {
+    RELEASED_PATHS.iter().filter_map(move |&(released, current)| {
         if released.starts_with(target) {
             return (!current.starts_with(target)).then(|| current.to_owned());
         }

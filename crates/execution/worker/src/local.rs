@@ -19,28 +19,33 @@ use bbb_staging::{LayerBudget, StagingChoice};
 use prost::Message as _;
 
 use crate::{
-    block_groups::spread_over_block_groups,
-    cleanup::{KEPT_ROOTS_FOLDER, STAGED_TREES_FOLDER},
     coordinator::Coordinator,
-    devices::{DeviceGrant, Devices},
     error::{Error, within},
     executor::{Executor, TaskReporter},
-    free_space::DiskSample,
-    host_ports::{HostPorts, PortUse},
-    input_layer,
-    kept_roots::KeptRoots,
+    folder::{
+        block_groups::spread_over_block_groups,
+        cleanup::{KEPT_ROOTS_FOLDER, STAGED_TREES_FOLDER},
+        free_space::DiskSample,
+        reclaim::Reclaimer,
+    },
     load::LoadedAction,
-    outcome::FinishContext,
-    persistent::{PersistentRunner, PersistentWorkers},
-    prepared::PreparedAction,
-    reclaim::Reclaimer,
-    run::{FinishedCommand, Runner, SandboxRunner},
-    sandbox_cache::SandboxCaches,
-    sandbox_config::{self, check_input_root},
+    outcome::{
+        FinishContext,
+        kept_roots::KeptRoots,
+        times::{Clock, Times},
+        usage,
+    },
+    run::{
+        FinishedCommand, Runner, SandboxRunner,
+        devices::{DeviceGrant, Devices},
+        host_ports::{HostPorts, PortUse},
+        input_layer,
+        persistent::{PersistentRunner, PersistentWorkers},
+        sandbox_cache::SandboxCaches,
+        sandbox_config::{self, check_input_root},
+    },
     settings::Settings,
-    stage::{InputStager, Stager},
-    times::{Clock, Times},
-    usage,
+    stage::{InputStager, Stager, prepared::PreparedAction},
 };
 
 /// The part of the disk store that staged input trees may take. The rest is for outputs and new

@@ -13,6 +13,14 @@
 //! 5. An exec root that is kept for debugging or goes back to the pool moves away last, because the
 //!    outputs are read from it.
 
+mod collect;
+mod facts;
+pub(crate) mod kept_roots;
+mod reports;
+pub(crate) mod times;
+mod upload;
+pub(crate) mod usage;
+
 use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
 use bbb_digest::Digest;
@@ -27,19 +35,18 @@ use bbb_scheduler::Outcome;
 use prost::Message as _;
 use rustix::fs::OFlags;
 
-use crate::{
-    cleanup::ActionFolder,
+use self::{
     collect::{OutputContext, OutputFile, OutputScan},
-    coordinator::{Coordinator, ExecutionFacts, FinishedExecution, LiveLogs, UploadState},
-    error::{Error, blocking},
-    folder_parts::FolderPart,
     kept_roots::KeptRoots,
-    run::{FinishedCommand, killed},
-    scratch::DiskExcess,
-    settings::Settings,
     times::{Clock, Times},
     upload::{Hashing, OutputBlobs, PartlyHashed, Upload, assemble},
-    usage,
+};
+use crate::{
+    coordinator::{Coordinator, ExecutionFacts, FinishedExecution, LiveLogs, UploadState},
+    error::{Error, blocking},
+    folder::{cleanup::ActionFolder, parts::FolderPart, scratch::DiskExcess},
+    run::{FinishedCommand, killed},
+    settings::Settings,
 };
 
 /// Outputs that are hashed and described in a result.

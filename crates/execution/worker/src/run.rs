@@ -1,5 +1,15 @@
 //! The third stage: runs the command of a staged action. [`Runner`] is its interface.
 
+pub(crate) mod devices;
+pub(crate) mod host_ports;
+pub(crate) mod host_tools;
+pub(crate) mod input_layer;
+pub(crate) mod persistent;
+mod root_mount;
+pub(crate) mod sandbox_cache;
+pub(crate) mod sandbox_config;
+mod staging_limits;
+
 use std::{
     any::Any,
     path::{Path, PathBuf},
@@ -20,19 +30,20 @@ use bbb_staging::StagedInputs;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 
+use self::{
+    devices::DeviceGrant, host_ports::PortGrant, sandbox_cache::CacheGuard,
+    sandbox_config::SandboxConfig,
+};
 use crate::{
     coordinator::PersistentExecution,
-    devices::DeviceGrant,
     error::Error,
-    folder_parts::FolderPart,
-    host_ports::PortGrant,
-    prepared::PreparedAction,
-    reclaim::Reclaimer,
-    root_mount,
-    sandbox_cache::CacheGuard,
-    sandbox_config::SandboxConfig,
-    scratch::{DiskExcess, DiskMonitor, MonitoredAction},
+    folder::{
+        parts::FolderPart,
+        reclaim::Reclaimer,
+        scratch::{DiskExcess, DiskMonitor, MonitoredAction},
+    },
     settings::Settings,
+    stage::prepared::PreparedAction,
 };
 
 /// Extra time for sandbox setup and teardown beyond the command's timeout.

@@ -21,18 +21,15 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-pub use self::{auto::MAX_SLOTS_PER_CORE, connection::Attach};
-use crate::{
-    Executor, TaskReporter,
-    executor::TaskUpdate,
-    slots::{
-        auto::AutoSlots,
-        connection::{Connection, ConnectionEvent},
-        probing::Probing,
-        task_table::{Effect, TaskId, TaskTable},
-        warming::Warming,
-    },
+use self::{
+    auto::AutoSlots,
+    connection::{Connection, ConnectionEvent},
+    probing::Probing,
+    task_table::{Effect, TaskId, TaskTable},
+    warming::Warming,
 };
+pub use self::{auto::MAX_SLOTS_PER_CORE, connection::Attach};
+use crate::{Executor, TaskReporter, executor::TaskUpdate};
 
 /// How long a finished task waits for its remaining work to stop. Longer than any kill takes; the
 /// scheduler drops a worker that needs this long to stop a revoked task.

@@ -1,5 +1,10 @@
 //! The second stage: builds the exec root for a validated task. [`Stager`] is its interface.
 
+pub(crate) mod damage_check;
+pub(crate) mod image;
+mod policy;
+pub(crate) mod prepared;
+
 use std::{io, path::Path, sync::Arc};
 
 use async_trait::async_trait;
@@ -11,16 +16,14 @@ use bbb_sandbox_api::SandboxFeatures;
 use bbb_scheduler::{LayerUse, Staged, TOOL_PART_BYTES};
 use bbb_staging::{BlobSources, Sharing, Staging, StagingChoice, StagingRequest};
 
+use self::{damage_check::DiskDamageCheck, policy::StagingPolicy, prepared::PreparedAction};
 use crate::{
-    cleanup::Cleaner,
     coordinator::Coordinator,
-    damage_check::DiskDamageCheck,
     error::{Error, within},
     executor::TaskReporter,
+    folder::cleanup::Cleaner,
     load::LoadedAction,
-    prepared::PreparedAction,
     settings::Settings,
-    staging_policy::StagingPolicy,
 };
 
 /// Builds exec roots, either directly or by wrapping another stager to add to its work.

@@ -27,13 +27,15 @@ use super::{
     root::{Changes, CopiedOutputs, PersistentRoot},
 };
 use crate::{
-    cleanup::{Cleaner, SharedFolder},
-    damage_check::DiskDamageCheck,
     error::{Error, blocking},
     executor::TaskReporter,
-    folder_parts::FolderPart,
+    folder::{
+        cleanup::{Cleaner, SharedFolder},
+        parts::FolderPart,
+        scratch::MonitoredAction,
+    },
     run::{SANDBOX_GRACE, SandboxRunner},
-    scratch::MonitoredAction,
+    stage::damage_check::DiskDamageCheck,
 };
 
 /// A tool that gets a request in the wrong protocol may wait for more, and text may look like the
@@ -91,7 +93,7 @@ pub(super) struct MeasuredResponse {
 struct Guard {
     _folder: SharedFolder,
     _image: Option<Arc<dyn Any + Send + Sync>>,
-    _cache: Option<Arc<crate::sandbox_cache::CacheGuard>>,
+    _cache: Option<Arc<crate::run::sandbox_cache::CacheGuard>>,
     _alive: oneshot::Sender<()>,
 }
 

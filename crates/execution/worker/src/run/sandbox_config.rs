@@ -14,8 +14,8 @@ use bbb_sandbox_api::{
 };
 
 use crate::{
-    error::Error, load::LoadedAction, prepared::PreparedAction, run::SandboxRunner,
-    settings::Settings,
+    error::Error, load::LoadedAction, run::SandboxRunner, settings::Settings,
+    stage::prepared::PreparedAction,
 };
 
 /// The sandbox configuration of one action.

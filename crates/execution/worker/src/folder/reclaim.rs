@@ -18,7 +18,7 @@ use bbb_disk::ExternalEntries;
 
 use crate::{
     error::Error,
-    free_space::{ByteSize, DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
+    folder::free_space::{ByteSize, DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
 };
 
 /// Free space that an action should find beyond the reserve, but at most 1/`HEADROOM_SHARE` of the

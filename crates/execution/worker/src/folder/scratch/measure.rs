@@ -14,7 +14,7 @@ use rustix::{
     io::{self, Errno},
 };
 
-use crate::{folder_parts::FolderPart, os};
+use crate::{folder::parts::FolderPart, os};
 
 /// Bounds the walk's resources: each level needs a descriptor and about 5 KiB of stack.
 const MAX_DEPTH: usize = 128;

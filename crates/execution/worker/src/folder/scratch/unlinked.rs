@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::folder_parts::FolderPart;
+use crate::folder::parts::FolderPart;
 
 /// A device and an inode number.
 type FileId = (u64, u64);

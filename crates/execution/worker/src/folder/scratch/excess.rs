@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::free_space::{ByteSize, DiskSample};
+use crate::folder::free_space::{ByteSize, DiskSample};
 
 use super::measure::FolderUsage;
 
@@ -84,7 +84,7 @@ impl fmt::Display for DiskExcess {
                 }
             }
             None if self.is_actions_fault() => {
-                f.write_str("more than half of the worker's space")?
+                f.write_str("more than half of the worker's space")?;
             }
             None => f.write_str("and the worker had no more space")?,
         }

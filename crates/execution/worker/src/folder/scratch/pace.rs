@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::free_space::{DiskSample, Shortfall};
+use crate::folder::free_space::{DiskSample, Shortfall};
 
 use super::{
     MonitorId,
@@ -127,7 +127,7 @@ pub(crate) fn choose_victim(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::free_space::RESERVE_BYTES;
+    use crate::folder::free_space::RESERVE_BYTES;
 
     const GIB: u64 = 1 << 30;
     const SECOND: Duration = Duration::from_secs(1);

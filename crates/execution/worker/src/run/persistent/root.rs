@@ -33,7 +33,9 @@ use rustix::{
 use self::inputs::{InputSync, PlacedFolder};
 pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
 use crate::{
-    cleanup::SharedFolder, folder_parts::FolderPart, load::LoadedAction, sandbox_cache::CacheGuard,
+    folder::{cleanup::SharedFolder, parts::FolderPart},
+    load::LoadedAction,
+    run::sandbox_cache::CacheGuard,
 };
 
 /// How deep folders may be nested. Each level takes a descriptor and a stack frame.

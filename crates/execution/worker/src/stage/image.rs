@@ -5,7 +5,7 @@ use std::{any::Any, fmt, fs, io, path::PathBuf, sync::Arc};
 
 use bbb_digest::Digest;
 
-use crate::{cleanup::ActionFolder, folder_parts::FolderPart};
+use crate::folder::{cleanup::ActionFolder, parts::FolderPart};
 
 /// An image that is unpacked on this machine.
 #[derive(Clone)]

@@ -9,7 +9,7 @@ use std::{fs::File, io, path::Path};
 
 use rustix::{fs::Mode, process::getegid};
 
-use crate::{cleanup::STAGED_TREES_FOLDER, os};
+use crate::{folder::cleanup::STAGED_TREES_FOLDER, os};
 
 /// Makes files that are created below a worker's `folder` belong to the node's group and follow the
 /// umask. Call it before the sandbox starts, whose self-tests depend on it too.

@@ -18,9 +18,9 @@ use bbb_staging::StagedInputs;
 use crate::{
     error::{Error, blocking, within},
     load::LoadedAction,
-    prepared::PreparedAction,
     run::{FinishedCommand, Runner},
     settings::Settings,
+    stage::prepared::PreparedAction,
 };
 
 /// A command that fails after waiting longer than this for lazy inputs is retried without the

@@ -39,11 +39,13 @@ use bbb_staging::{ActionSpace, DIRECTORY_MODE, OverlayFolders};
 use tokio::sync::mpsc;
 
 use crate::{
-    block_groups::spread_over_block_groups,
     error::Error,
     executor::TaskReporter,
-    folder_parts::{FolderPart, FolderParts, reset},
-    scratch::SpaceClaim,
+    folder::{
+        block_groups::spread_over_block_groups,
+        parts::{FolderPart, FolderParts, reset},
+        scratch::SpaceClaim,
+    },
 };
 
 /// The limit on folders in use or queued for cleanup, not counting the current batch and large

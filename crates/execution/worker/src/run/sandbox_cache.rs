@@ -28,7 +28,7 @@ use tokio::{
 
 use crate::{
     error::{Error, blocking},
-    scratch::measure,
+    folder::scratch::measure,
 };
 
 /// Folders in use are measured this often, or so rarely that it takes a twentieth of a core.

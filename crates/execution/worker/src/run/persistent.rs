@@ -33,12 +33,12 @@ pub use self::{
     stats::PersistentStats,
 };
 use crate::{
-    cleanup::Cleaner,
     coordinator::{Coordinator, PersistentExecution},
     error::{Error, blocking},
-    prepared::PreparedAction,
+    folder::cleanup::Cleaner,
     run::{FinishedCommand, Runner, SandboxRunner, killed},
     settings::Settings,
+    stage::prepared::PreparedAction,
 };
 
 /// Gives actions whose client has marked inputs as tools (`bazel_tool_input`) to persistent

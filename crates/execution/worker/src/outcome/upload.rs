@@ -23,10 +23,9 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
-    cleanup::SharedFolder,
-    collect::{DeclaredKind, FoundOutput, OutputFile, OutputNode, OutputScan},
     error::{Error, blocking},
-    scratch::SpaceClaim,
+    folder::{cleanup::SharedFolder, scratch::SpaceClaim},
+    outcome::collect::{DeclaredKind, FoundOutput, OutputFile, OutputNode, OutputScan},
     settings::Settings,
 };
 

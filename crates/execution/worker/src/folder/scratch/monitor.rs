@@ -20,10 +20,12 @@ use tokio::{
 };
 
 use crate::{
-    cleanup::ActionFolder,
     error::{Error, blocking},
-    free_space::{DiskSample, RESERVE_BYTES},
-    reclaim::Reclaimer,
+    folder::{
+        cleanup::ActionFolder,
+        free_space::{DiskSample, RESERVE_BYTES},
+        reclaim::Reclaimer,
+    },
 };
 
 use super::{

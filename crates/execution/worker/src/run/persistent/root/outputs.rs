@@ -24,14 +24,17 @@ use rustix::{
 };
 
 use super::{deeper, names, open_at, open_parent};
-use crate::{cleanup::SharedFolder, load::LoadedAction, scratch::BLOCK_BYTES};
+use crate::{
+    folder::{cleanup::SharedFolder, scratch::BLOCK_BYTES},
+    load::LoadedAction,
+};
 
 /// Copies of the outputs of one request.
-pub(in crate::persistent) struct CopiedOutputs {
+pub(in crate::run::persistent) struct CopiedOutputs {
     /// Each output, and where its copy is.
     copies: Vec<(OutputPath, PathBuf)>,
     /// The first declared output that the tool has not created.
-    pub(in crate::persistent) missing: Option<OutputPath>,
+    pub(in crate::run::persistent) missing: Option<OutputPath>,
     _folder: SharedFolder,
 }
 
@@ -69,7 +72,7 @@ impl CopiedOutputs {
     }
 
     /// Moves the copies into `root`, in which no command has run.
-    pub(in crate::persistent) fn accept(self, root: &ExecRoot) -> io::Result<()> {
+    pub(in crate::run::persistent) fn accept(self, root: &ExecRoot) -> io::Result<()> {
         let (ExecRoot::Plain(root) | ExecRoot::Overlay { upper: root, .. }) = root;
         for (path, copy) in &self.copies {
             let to = root.join(path.as_str());

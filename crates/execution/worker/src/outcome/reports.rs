@@ -10,7 +10,7 @@ use std::{
 
 use bbb_sandbox_api::mask_report;
 
-use crate::{collect::OutputFile, prepared::PreparedAction};
+use crate::{outcome::collect::OutputFile, stage::prepared::PreparedAction};
 
 impl PreparedAction {
     /// Replaces each text file among a test's `outputs` by a masked copy. Blocks.

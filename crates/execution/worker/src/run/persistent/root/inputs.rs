@@ -25,11 +25,11 @@ use crate::load::LoadedAction;
 
 /// How many files and symlinks an update has changed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::persistent) struct Changes {
+pub(in crate::run::persistent) struct Changes {
     /// Entries that were written in place.
-    pub(in crate::persistent) edited: usize,
+    pub(in crate::run::persistent) edited: usize,
     /// Entries that were added, replaced or removed.
-    pub(in crate::persistent) added_or_removed: usize,
+    pub(in crate::run::persistent) added_or_removed: usize,
 }
 
 /// The entries that the node has put into a folder, as opposed to the tool's own.

@@ -14,16 +14,17 @@ use bbb_scheduler::{Staged, Task};
 use bbb_staging::StagedInputs;
 
 use crate::{
-    cleanup::{ActionFolder, SharedFolder},
-    damage_check::DiskDamageCheck,
-    devices::DeviceGrant,
     error::{Error, blocking},
-    folder_parts::FolderPart,
-    host_ports::PortGrant,
-    image::StagedImage,
-    input_layer::InputLayer,
+    folder::{
+        cleanup::{ActionFolder, SharedFolder},
+        parts::FolderPart,
+    },
     load::LoadedAction,
-    sandbox_cache::CacheGuard,
+    run::{
+        devices::DeviceGrant, host_ports::PortGrant, input_layer::InputLayer,
+        sandbox_cache::CacheGuard,
+    },
+    stage::{damage_check::DiskDamageCheck, image::StagedImage},
 };
 
 /// A task whose exec root is complete. Dropping it releases the action's folder.

@@ -23,9 +23,8 @@ use bbb_sync::with_causes;
 
 use crate::{
     error::{Error, blocking},
-    folder_parts::FolderPart,
+    folder::{parts::FolderPart, scratch::measure_with_links_in_full},
     run::FinishedCommand,
-    scratch::measure_with_links_in_full,
 };
 
 /// A worker's kept exec roots and their space in the store.

@@ -17,7 +17,8 @@ use super::{
     protocol::{Input, Protocol, WorkRequest},
 };
 use crate::{
-    error::blocking, load::LoadedAction, prepared::PreparedAction, sandbox_config::SandboxConfig,
+    error::blocking, load::LoadedAction, run::sandbox_config::SandboxConfig,
+    stage::prepared::PreparedAction,
 };
 
 /// The most bytes of paths and hashes in a request, which lists every input.
