@@ -13,7 +13,7 @@ use std::{
 use bbb_reapi::proto::reapi::{self, ExecuteRequest};
 use tempfile::TempDir;
 
-use crate::rig::{COMPILER, Files, Node, TEST, User, files};
+use crate::rig::{Files, Node, TEST, User, files, with_compiler};
 
 const VIEW: &str = include_str!("private_copy/view.sh");
 
@@ -132,19 +132,16 @@ async fn check(user: User, flags: &[&str], is_compiler: bool, proof: &str) {
 
     // Another node takes the uploads, so that the worker begins with an empty disk.
     let mut front = start(user, &[&bucket_flag, "--worker_slots=0"]).await;
-    let with_program = |mut tree: Files| {
-        tree.extend(files([(COMPILER, "")]).into_iter().filter(|_| is_compiler));
-        tree
-    };
     let upload = async |tree: &Files, script: &str| {
-        let request =
-            front.upload(&with_program(tree.clone()), script, reapi::Action::default()).await;
+        let request = front
+            .upload(&with_compiler(tree.clone(), is_compiler), script, reapi::Action::default())
+            .await;
         ExecuteRequest { skip_cache_lookup: true, ..request }
     };
     let mut cases = Vec::new();
     for (name, tree) in trees() {
         let request = upload(&tree, &format!("set -- {}\n{VIEW}", rounds.display())).await;
-        cases.push((name, request, view_in_plain_folder(&with_program(tree))));
+        cases.push((name, request, view_in_plain_folder(&with_compiler(tree, is_compiler))));
     }
     let vandal = "echo >>src/text; chmod 700 src; ln src/twin linked; rm -r src/twin src/deep";
     let neighbours = [
@@ -256,9 +253,9 @@ const RENAME: &str = r#"perl -e 'rename "src", "moved" or die $!'"#;
 async fn a_failure_in_an_overlay_names_the_remedy() {
     bbb_testing::needs!(Sandbox);
     let node = start(User::Same, &[]).await;
-    let mut tree = large("tools", 0..1);
+    let tree = large("tools", 0..1);
     assert_eq!(node.run(&tree, "false").await.message, "");
-    tree.extend(files([(COMPILER, "")]));
+    let tree = with_compiler(tree, true);
     assert!(node.run(&tree, "false").await.message.contains("staging=plain"));
     assert_eq!(node.run(&tree, "true").await.message, "");
 }

@@ -65,8 +65,13 @@ pub(crate) struct ActionOutcome {
     pub(crate) is_cached: bool,
 }
 
-/// An action with this input looks like a compiler.
-pub(crate) const COMPILER: &str = "cc -> /bin/sh";
+/// Adds an input with which an action looks like a compiler, if `is_compiler`.
+pub(crate) fn with_compiler(mut tree: Files, is_compiler: bool) -> Files {
+    tree.extend(
+        is_compiler.then(|| ("cc".into(), (b"#!/bin/sh\nexec /bin/sh \"$@\"".into(), true))),
+    );
+    tree
+}
 
 /// An action whose script begins with this looks like a test.
 pub(crate) const TEST: &str = ": test;";
@@ -272,7 +277,7 @@ impl Node {
         action: reapi::Action,
     ) -> ExecuteRequest {
         let mut blobs = Vec::new();
-        let shell = if files.contains_key(COMPILER) { "./cc" } else { "/bin/sh" };
+        let shell = if files.contains_key("cc") { "./cc" } else { "/bin/sh" };
         let report = script.starts_with(TEST).then_some(("XML_OUTPUT_FILE", "rig.out"));
         let variable = |(name, value): (&str, &str)| reapi::command::EnvironmentVariable {
             name: name.into(),

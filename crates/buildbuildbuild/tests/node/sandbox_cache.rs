@@ -6,7 +6,7 @@ use bbb_reapi::proto::reapi;
 
 use crate::{
     properties::{action, stdout},
-    rig::{COMPILER, Files, Node, User, files, until},
+    rig::{Files, Node, User, files, until, with_compiler},
 };
 
 pub(crate) const FLAG: &str = "--sandbox_cache=/tmp/kept";
@@ -118,11 +118,10 @@ async fn an_edit_of_equal_length_changes_the_second_wherever_files_outlive_an_ac
     bbb_testing::needs!(Sandbox);
     for flag in [FLAG, "--sandbox=none"] {
         let node = Node::start(&[flag]).await;
-        for (program, others) in [("", 0), ("", 50), (COMPILER, 0), (COMPILER, 50)] {
+        for (is_compiler, others) in [(false, 0), (false, 50), (true, 0), (true, 50)] {
             let mut seconds = Vec::new();
             for limit in ["10", "99", "10"] {
-                let mut tree = files([("data/limit", limit), (program, "")]);
-                tree.remove("");
+                let mut tree = with_compiler(files([("data/limit", limit)]), is_compiler);
                 tree.extend((0..others).map(|it| (format!("sdk/{it}"), Default::default())));
                 let script = format!("stat -c %Y data/limit data # {}", seconds.len());
                 seconds.push(node.run(&tree, &script).await.stdout);
@@ -131,7 +130,7 @@ async fn an_edit_of_equal_length_changes_the_second_wherever_files_outlive_an_ac
             assert_eq!(
                 (changed.count(), &seconds[0]),
                 (2, &seconds[2]),
-                "{flag} {program} {others}"
+                "{flag} {is_compiler} {others}"
             );
         }
     }

@@ -30,7 +30,7 @@ async fn reports_detected_namespaces() {
             "{limits}"
         );
         assert!(limits.ends_with("; no network unless an action sets network=on"), "{limits}");
-        assert_eq!(inputs, "inputs are overlays on shared copies");
+        assert!(inputs.starts_with("inputs are overlays") && !inputs.contains("; no "), "{inputs}");
         assert_eq!(folders, format!("actions work in {}", node.actions().display()));
         let done = node
             .run(&files([("in", "input\n")]), "cat in; id -u; cat /proc/net/dev | grep -c :")

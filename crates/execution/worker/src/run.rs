@@ -50,7 +50,7 @@ use crate::{
 pub(crate) const SANDBOX_GRACE: Duration = Duration::from_secs(60);
 
 /// Stdout and stderr may each take 1/N of the store, and at most this many bytes.
-const STREAM_SHARE: u64 = 8;
+const STREAM_SHARE: u64 = 4;
 const MAX_STREAM_BYTES: u64 = 1 << 30;
 
 /// Runs commands, either directly or by wrapping another runner to which it leaves some of them.

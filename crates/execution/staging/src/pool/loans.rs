@@ -129,10 +129,12 @@ impl Loan {
 pub(super) fn spawn_checks(tasks: &TaskGroup) -> mpsc::Sender<UsedFolder> {
     let (queue, mut folders) = mpsc::channel::<UsedFolder>(MAX_QUEUED);
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let checks = stream::poll_fn(move |context| folders.poll_recv(context))
-        .for_each_concurrent(cores, |used| async {
+    let checks = stream::poll_fn(move |context| folders.poll_recv(context)).for_each_concurrent(
+        cores,
+        |used| async {
             drop(spawn_blocking(|| used.take_back()).await);
-        });
+        },
+    );
     tasks.spawn_until_stop("checks of used folders", checks);
     queue
 }

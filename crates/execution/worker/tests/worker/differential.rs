@@ -19,6 +19,7 @@ async fn random_actions_give_the_results_of_plain_sh() {
     let rigs = [
         ("overlays", Rig::with(Mode::Namespaces, |settings| settings.spare_folders = 2).await),
         ("copies", Rig::plain(|settings| settings.spare_folders = 2).await),
+        ("pooled folders", Rig::pooling().await),
         ("no sandbox", Rig::new(Mode::None).await),
         ("plain processes", Rig::portable().await),
     ];

@@ -157,7 +157,7 @@ async fn exec_roots_are_kept_on_request() {
     let tree = Tree::default().below("d", below);
     let script = "echo -n x > f; rm d/removed; mkdir -m 500 d/new; exit 1";
     let bad = rig.run(tree, &command(script, &["f"])).await;
-    let path = bad.response.message.strip_prefix("exec root kept at ").unwrap();
+    let path = bad.response.message.split_once("exec root kept at ").unwrap().1;
     until(|| Path::new(path).exists()).await;
     // One folder as the action left it, with the inputs that it shared with others.
     let root = Path::new(path).join("root");

@@ -303,7 +303,9 @@ impl Rig {
         };
         let mut settings = Settings::new("worker-1", disk.scratch().join("actions"));
         // Use overlays even for small trees and shell scripts, as compilers do.
-        settings.plain_bytes = 0;
+        if sandbox.features().capabilities.isolates_files {
+            settings.plain_bytes = 0;
+        }
         settings.copied_files = 0;
         // Without reuse, a test can see that cleanup has finished.
         settings.spare_folders = 0;

@@ -57,7 +57,7 @@ async fn fills(rig: &Rig, what: &str, script: &str) -> Done {
 
 fn assert_killed_for_writing(done: &Done, what: &str) {
     let (code, limit) = if what.starts_with("std") {
-        (153, "printed more than 4.0 MiB")
+        (153, "printed more than 8.0 MiB")
     } else {
         (137, "its --cache_size is 32.0 MiB")
     };

@@ -40,16 +40,13 @@ const CHANGES: [&str; 13] = [
     "echo more >>$p; cat $p",
     "mv $p moved; cat moved moved/a",
     "mv -T $p $q",
-    HARD_LINK,
+    "ln $p linked; cat linked",
     // A copy of a directory into itself would depend on the order of its listing.
     "cp -R $p /tmp/copy; rm -rf $o; cp -R /tmp/copy $o",
     "echo made >$o",
     "rm -rf $o; ln -s $PWD/$p $o",
     "rm -rf ${o%/*}; ln -s $PWD/$p ${o%/*}",
 ];
-
-/// If this succeeds, the worker runs the command again in a plain folder, which records nothing.
-pub(super) const HARD_LINK: &str = "ln $p linked; cat linked";
 
 #[derive(Clone, Debug)]
 pub(super) struct Case {

@@ -24,7 +24,7 @@ use bbb_worker::{Executor, LocalExecutor, NodeCoordinator, Settings, TaskReporte
 use prost::Message as _;
 use tempfile::TempDir;
 
-use super::cases::{Case, Content, HARD_LINK, Input};
+use super::cases::{Case, Content, Input};
 use crate::reuse::stores_on;
 
 const FUNCTION: Function = Function::Sha256;
@@ -101,8 +101,8 @@ impl Workers {
         self.run(&*self.executors[0], self.action(case).await).await
     }
 
-    /// `None` if the action is invalid, or has made a [`HARD_LINK`]. A lazy one runs twice, the
-    /// second time with what it has read staged.
+    /// `None` if the action is invalid. A lazy one runs twice, the second time with what it has
+    /// read staged.
     pub(super) async fn record(&self, case: &Case, is_lazy: bool) -> Option<Recorded> {
         let action = self.action(case).await;
         let command = CommandKey::of(&InstanceName::default(), FUNCTION, &action);
@@ -117,15 +117,9 @@ impl Workers {
         }
         let history =
             ReadSetHistory { stores: &self.stores, command, function: FUNCTION, scope: None };
-        let tree = self.tree(case).await;
-        let mut runs = history.executions().await.unwrap().into_iter();
-        let Some(run) = runs.find(|run| run.input_root == tree.digest()) else {
-            assert!(case.script.contains(HARD_LINK), "nothing was recorded: {case:#?}");
-            assert_eq!(result, self.run_plainly(case).await, "{case:#?}");
-            return None;
-        };
+        let run = history.executions().await.unwrap().remove(0);
         let reads = history.reads(&run).await.unwrap().unwrap();
-        Some(Recorded { result, tree, reads, command, run })
+        Some(Recorded { result, tree: self.tree(case).await, reads, command, run })
     }
 
     pub(super) async fn tree(&self, case: &Case) -> Arc<Subtree> {
@@ -216,7 +210,12 @@ async fn executor(
         files: Some(Box::new(move |instance| files.local_files(instance))),
         ..NodeCoordinator::new("worker", Arc::new(Instances::new(move |_| stores.clone())))
     };
-    let settings = Settings { host_tools: Some("tools".into()), ..Settings::new("worker", folder) };
+    // As compilers, the scripts are recorded whatever they do to their inputs.
+    let settings = Settings {
+        host_tools: Some("tools".into()),
+        plain_bytes: 0,
+        ..Settings::new("worker", folder)
+    };
     let local =
         LocalExecutor::new(settings, Arc::new(member), Arc::new(sandbox.await.unwrap()), tasks)
             .unwrap();

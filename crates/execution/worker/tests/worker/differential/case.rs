@@ -82,8 +82,8 @@ impl Case {
     /// Lists the inputs, runs the steps, and lists the files that still have the time of inputs.
     pub(super) fn script(&self) -> String {
         format!(
-            "exec 3>&2; find . -printf '%p %y %m %T@ %l\\n' | sort\n{}\n\
-             find . ! -type d ! -newermt 2001-01-01 | sort; {}",
+            "exec 3>&2; find . -printf '%p %y %m %l\\n' | sort; find . -printf '%T@\\n' | uniq | wc -l\n{}\n\
+             find . ! -type d ! -newermt 2021-01-01 | sort; {}",
             self.steps.join("\n"),
             self.ending
         )

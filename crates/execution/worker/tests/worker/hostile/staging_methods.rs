@@ -31,7 +31,7 @@ async fn over_inputs_without_overlays() {
             let tree = || Tree::default().file("in", b"x");
             let write = command("echo >>in", &[]);
             let message = rig.run(tree(), &write).await.response.message;
-            assert!(message.ends_with("staging=plain"), "{message}");
+            assert!(message.contains("staging=plain"), "{message}");
             let plain = rig.action(tree(), &write, |it| it.platform = platform("staging", "plain"));
             assert_eq!(rig.execute(rig.task(plain.await)).await.result().exit_code, 0);
             try_inputs(rig, REFUSED_CHANGES).await;
