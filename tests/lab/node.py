@@ -40,7 +40,7 @@ class Node:
             f"--advertise_host={HOST}",
             "--autojoin_udp=false",
             f"--cache_dir={folder / 'cache'}",
-            *(f"{name}={size}" for name, size in SIZES.items() if not any(flag.startswith(f"{name}=") for flag in flags)),
+            *_unless_given(SIZES, flags),
             f"--worker_slots={slots}",
             f"--sandbox={os.environ.get('BBB_SANDBOX', 'auto')}",
             *flags,
@@ -126,8 +126,7 @@ class ExternalWorker(Node):
         self._command = [
             *("env", f"BBB_TOKEN={token}", str(binary), "worker"),
             f"--node_name={self.name}",
-            f"--cache_dir={folder / 'cache'}",
-            *(f"{name}={size}" for name, size in SIZES.items()),
+            *_unless_given({"--cache_dir": str(folder / "cache"), **SIZES}, flags),
             f"--worker_slots={slots}",
             f"--sandbox={os.environ.get('BBB_SANDBOX', 'auto')}",
             *flags,
@@ -141,3 +140,7 @@ class ExternalWorker(Node):
 
         self._spawn([f"--server=grpc://{HOST}:{port}"])
         await wait_until(f"worker {self.name} has attached", has_attached, START_TIMEOUT_S)
+
+
+def _unless_given(defaults: dict[str, str], flags: Sequence[str]) -> list[str]:
+    return [f"{name}={value}" for name, value in defaults.items() if not any(flag.startswith(f"{name}=") for flag in flags)]
