@@ -13,6 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
         Ok(Manifest::Image { config, .. }) => Ok(config),
         Err(error) => Err(error),
     };
+    assert!(Manifest::parse_any(bytes).is_ok() || document.is_err());
     match document {
         Ok(digest) => assert!(digest.size_bytes() <= 4 << 20),
         Err(error) => assert!(!error.to_string().contains(char::is_control)),

@@ -109,7 +109,7 @@ fn parse(query: &[(String, String)], headers: &HeaderMap) -> anyhow::Result<Imag
 const fn status(error: &PullError) -> StatusCode {
     match error {
         PullError::Invalid(_) => StatusCode::BAD_REQUEST,
-        PullError::Refused(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        PullError::Absent(_) | PullError::Refused(_) => StatusCode::UNPROCESSABLE_ENTITY,
         PullError::Unreachable(_) => StatusCode::BAD_GATEWAY,
         PullError::Storage(_) => StatusCode::SERVICE_UNAVAILABLE,
     }

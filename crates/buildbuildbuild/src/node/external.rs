@@ -94,6 +94,7 @@ impl LeasedImages {
             reference: pull.reference.clone(),
             architecture: pull.architecture.clone(),
             needs_layers,
+            knows_absent: true,
         };
         let why = match self.worker.image(question).await {
             Answer::Image(image) => match bbb_node_rpc::read_image(Some(image)) {
@@ -101,6 +102,7 @@ impl LeasedImages {
                 Err(status) => status.message().to_owned(),
             },
             Answer::Invalid(why) => return Err(PullError::Invalid(why)),
+            Answer::Absent(why) => return Err(PullError::Absent(why)),
             Answer::Refused(why) => return Err(PullError::Refused(why)),
             Answer::Failed(why) => why,
             Answer::IsCold(_) | Answer::Chunks(_) => "the answer is to another question".to_owned(),

@@ -13,6 +13,8 @@ mod daemon;
 mod proxy;
 mod pulls;
 mod registry_api;
+mod route;
 mod stages;
 
+pub use route::Route;
 pub use stages::{Docker, WithDocker};

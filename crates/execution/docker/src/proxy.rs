@@ -59,8 +59,8 @@ async fn serve_connection(
     let tls = ca.acceptor(target.host())?.accept(TokioIo::new(tunnel)).await?;
     let registry = target.as_str().strip_suffix(":443").unwrap_or(target.as_str());
     let answer = |request: Request<Incoming>| async move {
-        let (method, path) = (request.method(), request.uri().path());
-        Ok::<_, Infallible>(registry_api::answer(pulls, registry, method, path).await)
+        let (head, _) = request.into_parts();
+        Ok::<_, Infallible>(registry_api::answer(pulls, registry, &head).await)
     };
     Ok(http_server().serve_connection(TokioIo::new(tls), service_fn(answer)).await?)
 }

@@ -2,13 +2,15 @@
 //! [`ImageSource`], so its cache, its registry credentials and the operator's rules apply.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap, HashSet},
     sync::{Arc, Mutex},
 };
 
 use bbb_digest::{Digest, Function};
 use bbb_images::{ARCHITECTURE, registry_credentials_for};
-use bbb_registry::{Image, ImageRequest, ImageSource, PullError, oci_digest};
+use bbb_registry::{
+    ANY_ARCHITECTURE, Image, ImageRequest, ImageSource, Manifest, PullError, Reference, Version,
+};
 use bbb_store::ReadOptions;
 use bbb_sync::{lock, with_causes};
 use bbb_worker::LoadedAction;
@@ -16,12 +18,12 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use tokio::sync::{Semaphore, SetOnce, watch};
 
-/// How many images one action may pull.
+/// How many images one action may pull, and how many foreign entries of their indexes.
 const MAX_IMAGES: usize = 128;
 
-/// The limits on the refusals in the response's message.
-const MAX_REFUSALS: usize = 16;
-const MAX_REFUSAL_BYTES: usize = 1 << 10;
+/// The limits on the refusals in the response's message, and on the absent images.
+const MAX_FAILURES: usize = 16;
+const MAX_FAILURE_BYTES: usize = 1 << 10;
 
 /// One more than Docker's parallel downloads. A node drops an external worker that asks too much
 /// at once.
@@ -37,25 +39,36 @@ pub(crate) struct Pulls {
 
 #[derive(Default)]
 struct PullState {
-    /// By reference, so that a tag means one image for the whole action.
-    images: BTreeMap<String, Arc<Image>>,
-    /// The parts of those images by [`oci_digest`]. The action can read no other blob of the CAS.
-    contents: HashMap<String, ImageBlob>,
+    /// The answers of the source, by what Docker has asked for.
+    images: HashMap<Reference, PulledImage>,
+    /// Their manifests and indexes. A tag means one image for the whole action.
+    manifests: HashMap<Reference, Bytes>,
+    /// The attestations and images for other platforms that those indexes list.
+    foreign_entries: HashSet<Version>,
+    /// The blobs of those images. The action can read no other blob of the CAS.
+    blobs: HashMap<[u8; 32], ImageBlob>,
     refusals: BTreeSet<String>,
+    absences: BTreeSet<String>,
+}
+
+#[derive(Clone)]
+struct PulledImage {
+    image: Arc<Image>,
+    /// The worker's, or [`ANY_ARCHITECTURE`] for a foreign entry of an index.
+    architecture: &'static str,
 }
 
 /// A part of an image.
 #[derive(Clone)]
 pub(crate) enum ImageBlob {
-    /// An index, a manifest or a configuration.
-    Document(Bytes),
+    Configuration(Bytes),
     Layer(Layer),
 }
 
 #[derive(Clone)]
 pub(crate) struct Layer {
     pub(crate) digest: Digest,
-    image: Arc<Image>,
+    of: PulledImage,
 }
 
 impl Pulls {
@@ -66,55 +79,49 @@ impl Pulls {
 
     /// The index or manifest that `reference` names. The image's other parts can be read
     /// afterwards.
-    pub(crate) async fn resolve(&self, reference: String) -> Result<Bytes, PullError> {
+    pub(crate) async fn manifest(&self, reference: &Reference) -> Result<Bytes, PullError> {
+        if let Some(known) = lock(&self.state).manifests.get(reference) {
+            return Ok(known.clone());
+        }
         let resolving = async {
-            let image = self.image(reference).await?;
-            image.documents.first().cloned().ok_or_else(|| {
-                PullError::Refused(format!(
-                    "the manifest and configuration of {} are too large, or only a node of 0.2.0 \
-                     has read them",
-                    image.digest_reference
-                ))
-            })
+            let _permit = self.calls.acquire().await;
+            let architecture = lock(&self.state).admit(reference)?;
+            let pull = self.image_request_of(&reference.to_string(), architecture);
+            let image = self.source.resolve(&pull).await?;
+            lock(&self.state).insert(reference, PulledImage { image, architecture })
         };
-        resolving.await.inspect_err(|error| self.record_failure(error))
+        resolving.await.inspect_err(|error| match error {
+            PullError::Absent(why) => add_note(
+                &mut lock(&self.state).absences,
+                format!("Docker found no image, and a result stays cached when it appears: {why}"),
+            ),
+            _ => self.record_failure(error),
+        })
     }
 
-    async fn image(&self, reference: String) -> Result<Arc<Image>, PullError> {
-        if let Some(known) = lock(&self.state).images.get(&reference) {
-            return Ok(Arc::clone(known));
-        }
-        let _permit = self.calls.acquire().await;
-        if lock(&self.state).images.len() >= MAX_IMAGES {
-            return Err(PullError::Refused(format!("an action may pull {MAX_IMAGES} images")));
-        }
-        let image = self.source.resolve(&self.image_request_of(&reference)).await?;
-        let PullState { images, contents, .. } = &mut *lock(&self.state);
-        let image = images.entry(reference).or_insert(image);
-        for &digest in &image.layers {
-            let layer = Layer { digest, image: Arc::clone(image) };
-            contents.insert(oci_digest(digest), ImageBlob::Layer(layer));
-        }
-        for body in &image.documents {
-            let digest = Digest::of(Function::Sha256, body);
-            contents.insert(oci_digest(digest), ImageBlob::Document(body.clone()));
-        }
-        Ok(Arc::clone(image))
+    /// The blob of a resolved image that has this SHA-256 hash.
+    pub(crate) fn blob(&self, hash: [u8; 32]) -> Option<ImageBlob> {
+        lock(&self.state).blobs.get(&hash).cloned()
     }
 
-    /// The part of a resolved image that has this digest.
-    pub(crate) fn content(&self, digest: &str) -> Option<ImageBlob> {
-        lock(&self.state).contents.get(digest).cloned()
+    /// Records the refusal of a `docker login`, and returns the reason.
+    pub(crate) fn refuse_login(&self, registry: &str) -> String {
+        let why = format!(
+            "Docker cannot log in to {registry}: remove the login, because the cluster pulls with \
+             --registry_config, or with container-registry-username and container-registry-password"
+        );
+        add_note(&mut lock(&self.state).refusals, why.clone());
+        why
     }
 
     /// The packed bytes of a layer, once the cluster has its image.
     pub(crate) async fn read(
         self: Arc<Self>,
-        Layer { digest, image }: Layer,
+        Layer { digest, of: PulledImage { image, architecture } }: Layer,
     ) -> Result<impl Stream<Item = Result<Bytes, PullError>>, PullError> {
         let opening = async {
             let _permit = self.calls.acquire().await;
-            let pull = self.image_request_of(&image.digest_reference);
+            let pull = self.image_request_of(&image.digest_reference, architecture);
             self.source.fetch_layers(&pull, &image, &watch::Sender::default()).await?;
             Ok(self.action.stores.cas.get(digest, ReadOptions::ALL).await?)
         };
@@ -131,42 +138,95 @@ impl Pulls {
         !lock(&self.state).refusals.is_empty()
     }
 
-    /// The pulled and the refused images, for the response's message, because tests often hide
+    /// The pulled, absent and refused images, for the response's message, because tests often hide
     /// Docker's errors.
-    pub(crate) fn notes(&self) -> Vec<String> {
+    pub(crate) fn notes(&self) -> BTreeSet<String> {
         let state = lock(&self.state);
-        let pulled = state.images.values().map(|image| match &image.unconfirmed {
-            None => format!("Docker asked for {}", image.digest_reference),
-            Some(why) => {
-                format!(
-                    "Docker asked for {}, whose tag may have moved: {why}",
-                    image.digest_reference
-                )
-            }
-        });
-        let refused =
-            state.refusals.iter().map(|why| format!("Docker did not get an image: {why}"));
-        pulled.chain(refused).collect::<BTreeSet<_>>().into_iter().collect()
+        let images = state.images.iter().filter(|(_, it)| it.architecture != ANY_ARCHITECTURE);
+        let pulled = images.map(|(reference, it)| pull_note(reference, &it.image));
+        pulled.chain(state.refusals.union(&state.absences).cloned()).collect()
     }
 
-    fn image_request_of(&self, reference: &str) -> ImageRequest {
+    fn image_request_of(&self, reference: &str, architecture: &str) -> ImageRequest {
         let submission = &self.action.task.submission;
         ImageRequest {
             instance: submission.key.instance.clone(),
             reference: reference.to_owned(),
-            architecture: ARCHITECTURE.to_owned(),
+            architecture: architecture.to_owned(),
             credentials: registry_credentials_for(reference, submission, self.action.properties()),
         }
     }
 
     fn record_failure(&self, error: &PullError) {
-        let mut why = with_causes(error);
-        why.truncate(why.floor_char_boundary(MAX_REFUSAL_BYTES));
-        let refusals = &mut lock(&self.state).refusals;
+        let why = with_causes(error);
         if let PullError::Storage(_) = error {
             let _first_counts = self.storage_fault.set(why);
-        } else if refusals.len() < MAX_REFUSALS {
-            refusals.insert(why);
+        } else {
+            add_note(
+                &mut lock(&self.state).refusals,
+                format!("Docker did not get an image: {why}"),
+            );
         }
+    }
+}
+
+impl PullState {
+    /// Applies [`MAX_IMAGES`], and returns the architecture to ask for.
+    fn admit(&self, reference: &Reference) -> Result<&'static str, PullError> {
+        let is_foreign = self.foreign_entries.contains(reference.version());
+        let architecture = if is_foreign { ANY_ARCHITECTURE } else { ARCHITECTURE };
+        if self.images.values().filter(|it| it.architecture == architecture).count() >= MAX_IMAGES {
+            return Err(PullError::Refused(format!("an action may pull {MAX_IMAGES} images")));
+        }
+        Ok(architecture)
+    }
+
+    /// Makes the parts of an image readable, and returns the document that `reference` names.
+    fn insert(&mut self, reference: &Reference, pulled: PulledImage) -> Result<Bytes, PullError> {
+        // Of concurrent requests for a tag, the first answer counts.
+        let pulled = &*self.images.entry(reference.clone()).or_insert(pulled);
+        let named = pulled.image.documents.first().ok_or_else(|| {
+            PullError::Refused(format!(
+                "the manifest and configuration of {} are too large, or only a node of 0.2.0 has \
+                 read them",
+                pulled.image.digest_reference
+            ))
+        })?;
+        let hash_of = |digest: Digest| digest.hash().try_into().unwrap_or_default();
+        for &digest in &pulled.image.layers {
+            self.blobs
+                .insert(hash_of(digest), ImageBlob::Layer(Layer { digest, of: pulled.clone() }));
+        }
+        for body in &pulled.image.documents {
+            let hash = hash_of(Digest::of(Function::Sha256, body));
+            let Ok(manifest) = Manifest::parse_any(body) else {
+                self.blobs.insert(hash, ImageBlob::Configuration(body.clone()));
+                continue;
+            };
+            if let Manifest::Index(index) = manifest {
+                self.foreign_entries
+                    .extend(index.foreign_entries(ARCHITECTURE).map(Version::Digest));
+            }
+            self.manifests.insert(reference.with_digest(hash), body.clone());
+        }
+        self.manifests.insert(reference.clone(), named.clone());
+        Ok(named.clone())
+    }
+}
+
+fn pull_note(reference: &Reference, image: &Image) -> String {
+    let asked = format!("Docker asked for {}", image.digest_reference);
+    let Version::Tag(tag) = reference.version() else { return asked };
+    let doubt = image.unconfirmed.as_ref().map(|why| format!(", which may have moved ({why})"));
+    format!(
+        "{asked} by the tag {tag}{}; a result stays cached when the tag moves, so pull by digest",
+        doubt.unwrap_or_default()
+    )
+}
+
+fn add_note(notes: &mut BTreeSet<String>, mut note: String) {
+    if notes.len() < MAX_FAILURES {
+        note.truncate(note.floor_char_boundary(MAX_FAILURE_BYTES));
+        notes.insert(note);
     }
 }

@@ -71,7 +71,7 @@ impl Docker {
         }));
         let pulls = Arc::new(Pulls::new((self.source_of)(&loaded.task), loaded));
         // A test may skip its work and pass if a pull fails. So a fault of the cluster ends the
-        // attempt, and any other failed pull keeps the result out of the cache.
+        // attempt, and a refusal or a registry's outage keeps the result out of the cache.
         let mut finished = tokio::select! {
             biased;
             fault = pulls.storage_fault() => return Err(Error::fault("get an image for Docker", fault)),

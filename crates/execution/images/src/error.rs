@@ -30,12 +30,7 @@ impl ImageError {
     /// Copies the error for another waiter.
     pub(crate) fn duplicate(&self) -> Self {
         match self {
-            Self::Pull(error) => Self::Pull(match error {
-                PullError::Invalid(why) => PullError::Invalid(why.clone()),
-                PullError::Refused(why) => PullError::Refused(why.clone()),
-                PullError::Unreachable(why) => PullError::Unreachable(why.clone()),
-                PullError::Storage(error) => PullError::Storage(error.duplicate()),
-            }),
+            Self::Pull(error) => Self::Pull(error.clone()),
             Self::Broken(why) => Self::Broken(why.clone()),
             Self::TooLarge(why) => Self::TooLarge(why.clone()),
             Self::Fault(error) => Self::Fault(io::Error::new(error.kind(), with_causes(error))),

@@ -319,7 +319,9 @@ fn check_mount_point(image: &Path, point: &Path) -> Result<(), Invalid> {
 fn pull_error(error: PullError) -> Error {
     match error {
         PullError::Invalid(what) => Invalid::new(format!("platform.{IMAGE}"), what).into(),
-        PullError::Refused(why) | PullError::Unreachable(why) => Error::Refused(why),
+        PullError::Absent(why) | PullError::Refused(why) | PullError::Unreachable(why) => {
+            Error::Refused(why)
+        }
         PullError::Storage(error) => Error::fault("store the image", error),
     }
 }

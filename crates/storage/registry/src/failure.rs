@@ -21,7 +21,10 @@ pub(crate) enum RegistryError {
     /// The server or the fetch policy denies access.
     #[error("{0}")]
     Denied(String),
-    /// The server lacks the tag, manifest or blob.
+    /// The server lacks a manifest or blob. The image may exist nevertheless.
+    #[error("{0}")]
+    Lacking(String),
+    /// The server lacks the tag or digest that the reference names.
     #[error("{0}")]
     Absent(String),
     /// The image itself is unusable, so no other server is asked.
@@ -37,7 +40,7 @@ impl RegistryError {
         let text = format!("cannot get {what} from {server}: {error}");
         match error {
             TransferError::Rejected(rejection) => match rejection.status.as_u16() {
-                404 | 410 => Self::Absent(format!("{server} does not have {what}")),
+                404 | 410 => Self::Lacking(format!("{server} does not have {what}")),
                 401 | 403 | 451 => Self::Denied(text),
                 _ => Self::Faulty(text),
             },
@@ -68,7 +71,9 @@ impl RegistryError {
             Self::Unavailable(_, delay) => Self::Unavailable(text, delay),
             Self::Faulty(_) => Self::Faulty(text),
             Self::Denied(_) => Self::Denied(text),
-            Self::Absent(_) => Self::Absent(text),
+            Self::Absent(_) if matches!(mirror, Self::Absent(_)) => Self::Absent(text),
+            // A mirror that has failed otherwise may have the image.
+            Self::Absent(_) | Self::Lacking(_) => Self::Lacking(text),
             Self::Unusable(_) | Self::Storage(_) => self,
         }
     }
@@ -80,6 +85,7 @@ impl RegistryError {
             Self::Unavailable(why, _) => {
                 PullError::Unreachable(format!("cannot pull {reference}: {why}"))
             }
+            Self::Absent(why) => PullError::Absent(format!("cannot pull {reference}: {why}")),
             _ => PullError::Refused(format!("cannot pull {reference}: {self}")),
         }
     }

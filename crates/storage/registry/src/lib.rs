@@ -39,4 +39,6 @@ pub use reference::{Reference, ReferenceError, Version};
 pub use registries::Registries;
 pub use repository::oci_digest;
 pub use settings::{AllowedImages, Mirror, SettingError, Settings};
-pub use source::{Image, ImageRequest, ImageSource, PullCredentials, PullError, PullProgress};
+pub use source::{
+    ANY_ARCHITECTURE, Image, ImageRequest, ImageSource, PullCredentials, PullError, PullProgress,
+};

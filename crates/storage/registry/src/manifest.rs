@@ -142,6 +142,18 @@ impl Manifest {
     /// # Errors
     /// If it is malformed, or not that of an image whose layers can be unpacked.
     pub fn parse(body: &[u8]) -> Result<Self, ManifestError> {
+        Self::parse_with(body, /* checks_types */ true)
+    }
+
+    /// Like [`Self::parse`], but accepts any media types, such as those of an attestation.
+    ///
+    /// # Errors
+    /// If it is malformed, or exceeds a limit.
+    pub fn parse_any(body: &[u8]) -> Result<Self, ManifestError> {
+        Self::parse_with(body, /* checks_types */ false)
+    }
+
+    fn parse_with(body: &[u8], checks_types: bool) -> Result<Self, ManifestError> {
         let json: ManifestJson = from_json("manifest", body)?;
         let malformed = |why: &str| Err(ManifestError::Malformed("manifest", why.to_owned()));
         match json.schema_version {
@@ -152,7 +164,7 @@ impl Manifest {
         match (json.manifests, json.config, json.layers) {
             (Some(manifests), None, None) => Ok(Self::Index(Index(manifests))),
             (None, Some(config), layers) => {
-                if !CONFIG_TYPES.contains(&config.media_type.as_str()) {
+                if checks_types && !CONFIG_TYPES.contains(&config.media_type.as_str()) {
                     let media_type = json.artifact_type.unwrap_or(config.media_type);
                     return Err(ManifestError::Artifact(quoted(&media_type)));
                 }
@@ -160,7 +172,8 @@ impl Manifest {
                 if layers.len() > MAX_LAYERS {
                     return Err(ManifestError::Limit(MAX_LAYERS, "layers"));
                 }
-                let layers = layers.iter().map(Descriptor::layer).collect::<Result<_, _>>()?;
+                let layer = if checks_types { Descriptor::layer } else { Descriptor::digest };
+                let layers = layers.iter().map(layer).collect::<Result<_, _>>()?;
                 Ok(Self::Image { config: config.document("bytes of configuration")?, layers })
             }
             _ => malformed("it must have either manifests, or config and layers"),
@@ -169,6 +182,14 @@ impl Manifest {
 }
 
 impl Index {
+    /// The SHA-256 hashes of the entries that are not marked as Linux on `architecture`.
+    pub fn foreign_entries(&self, architecture: &str) -> impl Iterator<Item = [u8; 32]> {
+        let is_own = |platform: &Platform| platform.is_linux_on(architecture);
+        let foreign =
+            self.0.iter().filter(move |entry| !entry.platform.as_ref().is_some_and(is_own));
+        foreign.filter_map(|entry| parse_sha256(&entry.digest))
+    }
+
     /// The manifest for Linux on `architecture`. Prefers the variant that all such processors run.
     ///
     /// # Errors

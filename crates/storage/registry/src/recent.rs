@@ -79,7 +79,7 @@ impl RecentImages {
             let outcome = lookup.await;
             let expires = match &outcome {
                 Ok(resolved) => resolved.expires,
-                Err(PullError::Refused(_) | PullError::Unreachable(_)) => {
+                Err(PullError::Absent(_) | PullError::Refused(_) | PullError::Unreachable(_)) => {
                     Instant::now() + failure_remembered_for
                 }
                 Err(PullError::Invalid(_) | PullError::Storage(_)) => return outcome,

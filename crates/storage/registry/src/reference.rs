@@ -87,7 +87,8 @@ impl Reference {
     }
 
     /// The same repository at a digest.
-    pub(crate) fn with_digest(&self, hash: [u8; 32]) -> Self {
+    #[must_use]
+    pub fn with_digest(&self, hash: [u8; 32]) -> Self {
         Self { version: Version::Digest(hash), ..self.clone() }
     }
 }

@@ -254,7 +254,10 @@ impl Repository {
         let transfer = self.transfer(url, self.basic(), DOCUMENT_TIMEOUT);
         let document = match transfer.read(Method::GET, "application/json", MAX_TOKEN_BYTES).await {
             Ok(document) => document,
-            Err(TransferError::Rejected(it)) if matches!(it.status.as_u16(), 401 | 403) => {
+            // The 404 of a token server does not say that the image is absent.
+            Err(TransferError::Rejected(it))
+                if matches!(it.status.as_u16(), 401 | 403 | 404 | 410) =>
+            {
                 return Err(self.denied(it.status));
             }
             Err(error) => {

@@ -22,7 +22,8 @@ use tokio::{
 };
 
 use crate::{
-    Image, ImageRequest, ImageResolution, Manifest, Reference, Settings, Version,
+    ANY_ARCHITECTURE, Image, ImageRequest, ImageResolution, Manifest, ManifestError, Reference,
+    Settings, Version,
     failure::RegistryError,
     parse_entrypoint, parse_environment,
     record::{CredentialsId, CredentialsIds, ImageRecord},
@@ -330,35 +331,52 @@ impl Lookup {
         repository: &Repository,
         confirmed: SystemTime,
     ) -> Result<ImageRecord, RegistryError> {
+        let is_for_any = self.architecture == ANY_ARCHITECTURE;
+        let parse = if is_for_any { Manifest::parse_any } else { Manifest::parse };
         let mut documents = Vec::new();
-        let (mut digest, mut manifest) =
-            read_manifest(repository, self.reference.version(), &mut documents).await?;
-        let target = sha256(digest);
-        for _ in 0..MAX_INDEX_DEPTH {
-            let Manifest::Index(index) = manifest else { break };
-            let chosen = Version::Digest(sha256(index.choose(&self.architecture)?));
-            (digest, manifest) = read_manifest(repository, &chosen, &mut documents).await?;
-        }
-        let Manifest::Image { config, layers } = manifest else {
-            let why = format!("the image has more than {MAX_INDEX_DEPTH} nested indexes");
-            return Err(RegistryError::Unusable(why));
+        let named =
+            read_manifest(repository, self.reference.version(), parse, &mut documents).await;
+        let (digest, mut manifest) = named.map_err(|failure| match failure {
+            RegistryError::Lacking(why) => RegistryError::Absent(why),
+            failure => failure,
+        })?;
+        let mut record = ImageRecord {
+            target: sha256(digest),
+            manifest: digest,
+            layers: Vec::new(),
+            environment: Vec::new(),
+            entrypoint: None,
+            documents: None,
+            confirmed,
         };
-        let body = repository.configuration(config).await?.body;
-        verify(repository, "configuration", Digest::of(Function::Sha256, &body), sha256(config))?;
-        let environment = parse_environment(&body, &self.architecture)?;
-        documents.push(body.clone());
+        while !is_for_any && let Manifest::Index(index) = &manifest {
+            if documents.len() > MAX_INDEX_DEPTH {
+                let why = format!("the image has more than {MAX_INDEX_DEPTH} nested indexes");
+                return Err(RegistryError::Unusable(why));
+            }
+            let chosen = Version::Digest(sha256(index.choose(&self.architecture)?));
+            (record.manifest, manifest) =
+                read_manifest(repository, &chosen, parse, &mut documents).await?;
+        }
+        if let Manifest::Image { config, layers } = manifest {
+            let body = repository.configuration(config).await?.body;
+            verify(
+                repository,
+                "configuration",
+                Digest::of(Function::Sha256, &body),
+                sha256(config),
+            )?;
+            if !is_for_any {
+                record.environment = parse_environment(&body, &self.architecture)?;
+                record.entrypoint = parse_entrypoint(&body);
+            }
+            record.layers = layers;
+            documents.push(body);
+        }
         if documents.iter().map(Bytes::len).sum::<usize>() > MAX_RECORDED_DOCUMENT_BYTES {
             documents.clear();
         }
-        Ok(ImageRecord {
-            target,
-            manifest: digest,
-            layers,
-            environment,
-            entrypoint: parse_entrypoint(&body),
-            documents: Some(documents),
-            confirmed,
-        })
+        Ok(ImageRecord { documents: Some(documents), ..record })
     }
 
     /// Writes the record. A tag's new image is also recorded under its digest, so that a later
@@ -387,6 +405,7 @@ impl Lookup {
 async fn read_manifest(
     repository: &Repository,
     version: &Version,
+    parse: fn(&[u8]) -> Result<Manifest, ManifestError>,
     documents: &mut Vec<Bytes>,
 ) -> Result<(Digest, Manifest), RegistryError> {
     let document = repository.manifest(Method::GET, version).await?;
@@ -395,10 +414,10 @@ async fn read_manifest(
         Version::Digest(hash) => Some(*hash),
         Version::Tag(_) => stated_hash(&document),
     };
-    let manifest = Manifest::parse(&document.body);
+    let manifest = parse(&document.body);
     // The digest of a schema 1 manifest leaves out its signature, so it never matches.
     if let Some(expected) = expected
-        && !matches!(manifest, Err(crate::ManifestError::Schema1))
+        && !matches!(manifest, Err(ManifestError::Schema1))
     {
         verify(repository, "manifest", digest, expected)?;
     }

@@ -8,6 +8,13 @@ use bbb_digest::{Digest, InstanceName};
 use bytes::Bytes;
 use tokio::sync::watch;
 
+/// As [`ImageRequest::architecture`], asks for the named manifest or index itself, whatever its
+/// platform and media types. The answer may be an attestation, so it must not be unpacked.
+///
+/// The architecture is a part of a record's name, so no other request gets such an answer. Release
+/// 0.3.0 refuses the request, like one for an architecture that the image lacks.
+pub const ANY_ARCHITECTURE: &str = "any";
+
 /// Resolves references to images and brings their layers into the CAS.
 #[async_trait]
 pub trait ImageSource: Send + Sync + 'static {
@@ -37,7 +44,7 @@ pub struct ImageRequest {
     pub instance: InstanceName,
     /// The reference as the user wrote it, with `docker://`.
     pub reference: String,
-    /// The architecture, in the spelling of OCI: `amd64` or `arm64`.
+    /// The architecture, in the spelling of OCI: `amd64` or `arm64`. Or [`ANY_ARCHITECTURE`].
     pub architecture: String,
     /// The client's credentials. Without them, the operator's apply.
     pub credentials: Option<PullCredentials>,
@@ -103,8 +110,11 @@ pub enum PullError {
     /// The reference is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// Another attempt would fail too: the image is absent, broken, too large, forbidden or for
-    /// another architecture, or the credentials were refused.
+    /// The registry and all its mirrors say that the tag or digest does not exist.
+    #[error("{0}")]
+    Absent(String),
+    /// Another attempt would fail too: the image is broken, too large, forbidden or for another
+    /// architecture, or the credentials were refused.
     #[error("{0}")]
     Refused(String),
     /// The registry did not answer, even after retries.
@@ -119,6 +129,7 @@ impl Clone for PullError {
     fn clone(&self) -> Self {
         match self {
             Self::Invalid(why) => Self::Invalid(why.clone()),
+            Self::Absent(why) => Self::Absent(why.clone()),
             Self::Refused(why) => Self::Refused(why.clone()),
             Self::Unreachable(why) => Self::Unreachable(why.clone()),
             Self::Storage(error) => Self::Storage(error.duplicate()),

@@ -76,7 +76,7 @@ impl Images for ImagesService {
 fn status(error: PullError) -> Status {
     match error {
         PullError::Invalid(why) => Status::invalid_argument(why),
-        PullError::Refused(why) => Status::failed_precondition(why),
+        PullError::Absent(why) | PullError::Refused(why) => Status::failed_precondition(why),
         PullError::Unreachable(_) | PullError::Storage(_) => Status::unavailable(error.to_string()),
     }
 }

@@ -6,7 +6,7 @@ use bbb_registry::{ImageSource as _, Settings};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    rig::{Rig, assert_refused, assert_unreachable, eventually, fetch, forgetful, pull},
+    rig::{Rig, assert_absent, assert_unreachable, eventually, fetch, forgetful, pull},
     server::{Response, Server, gated},
 };
 
@@ -139,7 +139,7 @@ async fn an_outage_does_not_bring_back_a_deleted_tag() {
     server.push("1", &[b"a"]);
     source.resolve(&pull).await.unwrap();
     server.script(|_, _| Response::new(404, ""));
-    assert_refused(source.resolve(&pull).await, "does not have the tag 1");
+    assert_absent(source.resolve(&pull).await, "does not have the tag 1");
     server.script(|_, _| Response::new(503, ""));
     assert_unreachable(source.resolve(&pull).await, "503");
 }

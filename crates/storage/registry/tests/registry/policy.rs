@@ -4,7 +4,10 @@ use bbb_registry::{ImageSource as _, Mirror, Settings};
 
 use crate::{
     logins::{basic, require, write_config},
-    rig::{Rig, assert_refused, assert_unreachable, fetch, forgetful, pull, with_password},
+    rig::{
+        Rig, assert_absent, assert_refused, assert_unreachable, fetch, forgetful, pull,
+        with_password,
+    },
     server::{Response, Server, digest, name},
 };
 
@@ -127,7 +130,10 @@ async fn the_registry_supplies_what_its_mirror_lacks_or_corrupts() {
     rig.assert_has(b"bad").await;
     let both =
         format!("does not have the tag 2; the mirror {} does not have the tag 2", mirror.host);
-    assert_refused(source.resolve(&pull(server.reference(":2"))).await, &both);
+    assert_absent(source.resolve(&pull(server.reference(":2"))).await, &both);
+    // Only the mirror may have this one.
+    mirror.script(|_, _| Response::new(503, ""));
+    assert_refused(source.resolve(&pull(server.reference(":3"))).await, "503");
 }
 
 #[tokio::test]

@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bbb_registry::{Image, ImageRequest, ImageSource as _, PullError, Settings};
+use bbb_registry::{ANY_ARCHITECTURE, Image, ImageRequest, ImageSource as _, PullError, Settings};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
 use crate::{
-    rig::{Rig, assert_refused, assert_unreachable, fetch, forgetful, pull},
+    rig::{Rig, assert_absent, assert_refused, assert_unreachable, fetch, forgetful, pull},
     server::{Response, Server, digest, name},
 };
 
@@ -71,6 +71,51 @@ async fn an_index_gives_each_architecture_its_image() {
 }
 
 #[tokio::test]
+async fn any_architecture_gets_what_no_action_may_run_in() {
+    let server = Server::start().await;
+    let rig = Rig::new();
+    let source = rig.start(Settings::default());
+    let arm64 = server.manifest("arm64", &[b"arm"]);
+    let nested = index(&server, &[(Some("arm64"), &arm64)]);
+    let mut attestation = server.manifest("unknown", &[b"statement"]);
+    attestation["layers"][0]["mediaType"] = "application/vnd.in-toto+json".into();
+    let artifact = json!({"schemaVersion": 2, "config": server.add("text/plain", b"no JSON")});
+    for (manifest, refusal) in
+        [(arm64, "arm64"), (nested, "arm64"), (attestation, "in-toto"), (artifact, "artifact")]
+    {
+        let own = pull(server.reference(&format!("@{}", name(server.tag("1", &manifest)))));
+        let any = ImageRequest { architecture: ANY_ARCHITECTURE.into(), ..own.clone() };
+        assert_eq!(fetch(&source, &any).await.unwrap().documents[0], manifest.to_string());
+        assert_refused(source.resolve(&own).await, refusal);
+    }
+    rig.assert_has(b"arm").await;
+    rig.assert_has(b"statement").await;
+}
+
+#[tokio::test]
+async fn only_a_404_for_the_named_manifest_means_absent() {
+    let server = Server::start().await;
+    let rig = Rig::new();
+    let source = rig.start(forgetful());
+    let pull = pull(server.reference(":1"));
+    assert_absent(source.resolve(&pull).await, "does not have the tag 1");
+    server.tag("1", &index(&server, &[(Some("amd64"), &server.manifest("amd64", &[b"a"]))]));
+    for lost in ["/manifests/sha256:", "/blobs/"] {
+        server.script(
+            move |request, usual| {
+                if request.line.contains(lost) { Response::new(404, "") } else { usual }
+            },
+        );
+        assert_refused(source.resolve(&pull).await, "does not have");
+    }
+    server.script(|request, _| {
+        let status = if request.line.contains("/token") { 404 } else { 401 };
+        Response::new(status, "").with("www-authenticate", r#"Bearer realm="/token""#)
+    });
+    assert_refused(source.resolve(&pull).await, "404");
+}
+
+#[tokio::test]
 async fn unusable_images_are_refused_with_the_cause() {
     let server = Server::start().await;
     let rig = Rig::new();
@@ -86,7 +131,6 @@ async fn unusable_images_are_refused_with_the_cause() {
         (":nested", "more than 3 nested indexes"),
         (":old", "schema 1"),
         (":huge", "more than 4194304 bytes"),
-        (":absent", "does not have the tag absent"),
     ] {
         assert_refused(source.resolve(&pull(server.reference(suffix))).await, expected);
     }

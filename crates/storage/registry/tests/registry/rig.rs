@@ -144,6 +144,14 @@ pub(crate) async fn fetch(
 }
 
 #[track_caller]
+pub(crate) fn assert_absent(outcome: Result<Arc<Image>, PullError>, expected: &str) {
+    match outcome {
+        Err(PullError::Absent(why)) if why.contains(expected) => {}
+        other => panic!("expected an absent image with {expected:?}: {other:?}"),
+    }
+}
+
+#[track_caller]
 pub(crate) fn assert_refused(outcome: Result<Arc<Image>, PullError>, expected: &str) {
     match outcome {
         Err(PullError::Refused(why)) if why.contains(expected) => {}
