@@ -80,6 +80,15 @@ check_verdicts() {
   done <"$1"
 }
 
+# check_pytest: runs the suite's test_*.py, and counts each test. BBB_PARTS selects tests by words of their names.
+check_pytest() {
+  local parts=${BBB_PARTS:-}
+  BBB_BINARY=$(realpath "$binary") BBB_CLIENTS=$clients BBB_WORK=$work PYTHONPATH=$root/tests "$clients/pytest/bin/python" -B -m pytest \
+    -p no:cacheprovider --verbose --tb=short --basetemp="$work/tmp" -k "${parts// / or }" "$here" | tee "$work/pytest.log"
+  check "pytest passes" equal $? 0
+  passed=$((passed + $(grep -c '::.* PASSED' "$work/pytest.log")))
+}
+
 # gone PATTERN: waits up to 10 s until no process's command line matches.
 gone() {
   local deadline=$((SECONDS + 10))

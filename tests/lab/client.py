@@ -108,14 +108,17 @@ class Client:
             return None
 
     async def execute(self, action: Action) -> Result:
+        response = await self.response_to(action)
+        if response.status.code or response.result.exit_code:
+            raise ActionFailed(f"{action.target}: exit code {response.result.exit_code}, status {response.status}")
+        return Result.from_message(response.result, response.cached_result)
+
+    async def response_to(self, action: Action) -> reapi.ExecuteResponse:
         request = reapi.ExecuteRequest(action_digest=action.digest.message(), execution_policy={"priority": self._priority})
         operations = [operation async for operation in self._execution.Execute(request, **self._options(action))]
         if not operations or not operations[-1].done:
             raise WrongAnswer(f"{action.target}: the stream ended before the operation")
-        response = reapi.ExecuteResponse.FromString(operations[-1].response.value)
-        if response.status.code or response.result.exit_code:
-            raise ActionFailed(f"{action.target}: exit code {response.result.exit_code}, status {response.status}")
-        return Result.from_message(response.result, response.cached_result)
+        return reapi.ExecuteResponse.FromString(operations[-1].response.value)
 
     async def passes(self, action: Action) -> bool:
         """Builds the action. False if its command or all its attempts failed."""
