@@ -100,7 +100,7 @@ impl BazelOptions {
     }
 
     /// The options without `--config`, and those with each config that the lines define.
-    pub(crate) fn of_each_config(lines: &[BazelrcLine]) -> Vec<Self> {
+    pub fn of_each_config(lines: &[BazelrcLine]) -> Vec<Self> {
         let configs = lines.iter().map(|line| line.config.clone()).chain([None]);
         let configs = BTreeSet::from_iter(configs).into_iter().take(MAX_CONFIGS);
         configs.map(|config| Self::with(lines, config)).collect()
@@ -112,7 +112,7 @@ impl BazelOptions {
     }
 
     /// Applies the lines without a config, then those of `config`.
-    pub(crate) fn with(lines: &[BazelrcLine], config: Option<String>) -> Self {
+    pub fn with(lines: &[BazelrcLine], config: Option<String>) -> Self {
         let mut options = Self { config: config.clone(), ..Self::default() };
         options.apply(lines, None);
         options.apply(lines, config);
@@ -133,18 +133,7 @@ impl BazelOptions {
 
     /// A `--config` is expanded in its place, so later options override it.
     fn add(&mut self, words: &[String], lines: &[BazelrcLine]) {
-        let mut words = words.iter().peekable();
-        while let Some(word) = words.next() {
-            let Some(option) = word.strip_prefix("--").or((word == "-j").then_some("jobs")) else {
-                continue;
-            };
-            let (name, value) = match (option.split_once('='), option.strip_prefix("no")) {
-                (Some(pair), _) => pair,
-                (None, Some(name)) => (name, "false"),
-                (None, None) => {
-                    (option, words.next_if(|next| !next.starts_with('-')).map_or("true", |it| it))
-                }
-            };
+        for (name, value) in options_in(words) {
             if name == "config" {
                 self.apply(lines, Some(value.to_owned()));
             } else {
@@ -167,6 +156,25 @@ impl BazelOptions {
     pub fn is_on(&self, name: &str) -> bool {
         self.last(name).is_some_and(|value| ["true", "yes", "1"].contains(&value))
     }
+}
+
+/// The names and values of the options among the words of a line.
+pub(crate) fn options_in(words: &[String]) -> Vec<(&str, &str)> {
+    let mut options = Vec::new();
+    let mut words = words.iter().peekable();
+    while let Some(word) = words.next() {
+        let Some(option) = word.strip_prefix("--").or((word == "-j").then_some("jobs")) else {
+            continue;
+        };
+        options.push(match (option.split_once('='), option.strip_prefix("no")) {
+            (Some(pair), _) => pair,
+            (None, Some(name)) => (name, "false"),
+            (None, None) => {
+                (option, words.next_if(|next| !next.starts_with('-')).map_or("true", |it| it))
+            }
+        });
+    }
+    options
 }
 
 #[cfg(test)]

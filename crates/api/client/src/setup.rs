@@ -3,6 +3,7 @@
 //! remote execution instead.
 
 mod bazel;
+mod conflicts;
 mod files;
 mod generate;
 mod modules;

@@ -2,18 +2,16 @@
 //! container image (docs/adr/0103-setup-asks-the-image-for-its-compiler.md). No file changes until
 //! all checks have passed.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    env, fs,
-    path::Path,
-};
+use std::{collections::BTreeMap, env, fs, path::Path};
 
 use anyhow::Context as _;
+use bbb_action_diff::Printable;
 use bbb_digest::InstanceName;
 use bbb_platform::names::{IMAGE, REGISTRY_PASSWORD, REGISTRY_USERNAME};
 use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
 use super::{
+    conflicts::{self, KEEP_TOOLCHAIN},
     files::{FileEdit, UserFile},
     generate::{CONFIG, RemoteBuildConfig},
     modules::BazelModules,
@@ -31,8 +29,8 @@ pub(super) struct ImageArgs {
     /// Write them into the workspace, and keep its other lines
     #[arg(long, requires = "image")]
     write: bool,
-    /// The image's C compiler, like clang or /opt/gcc/bin/gcc [default: its CC, or else gcc, or
-    /// else clang]
+    /// The image's C compiler, like clang or /opt/gcc/bin/gcc, or none for a platform without a C++
+    /// toolchain [default: its CC, or else gcc, or else clang]
     #[arg(long, value_name = "PROGRAM", requires = "image")]
     compiler: Option<String>,
     /// A further property of the platform, like Pool=large or Arch=arm64; repeatable
@@ -48,6 +46,8 @@ pub(super) struct WorkspaceFiles {
     build: UserFile,
     modules: BazelModules,
     bazelrc: UserFile,
+    /// The lines of `.bazelrc` and its imports without the block, or why they cannot be read.
+    own_lines: Result<Vec<BazelrcLine>, String>,
 }
 
 /// Returns the lines, or with `--write` a report of the changes.
@@ -85,6 +85,9 @@ pub(super) async fn run(
     };
     let files = WorkspaceFiles::read(root, &args.package)?;
     let changes = files.changes(&build);
+    for conflict in files.conflicts(&build) {
+        warn(&Printable(&conflict).to_string());
+    }
     if !connection.headers.is_empty() || server.tls.is_given() {
         warn("the lines contain no credentials or certificates; give Bazel yours in ~/.bazelrc");
     }
@@ -92,17 +95,13 @@ pub(super) async fn run(
         return Ok(Vec::from_iter(changes.iter().map(FileEdit::preview)).join("\n"));
     }
     let mut report = vec![format!("Image: {pinned}")];
-    report.extend(
-        build.tools.compiler.as_ref().map(|it| format!("Compiler: {} ({})", it.path, it.version)),
-    );
+    if let Some(compiler) = &build.tools.compiler {
+        report.push(format!("Compiler: {} ({})", compiler.path, compiler.version));
+        // Macros and other modules register toolchains too, which `conflicts` cannot see.
+        report.push(format!("It takes precedence over any other; {KEEP_TOOLCHAIN}."));
+    }
     for change in &changes {
         report.push(change.write()?);
-    }
-    let lines = read_bazelrc(&root.join(".bazelrc")).inspect_err(|why| warn(why));
-    for flag in conflicts(&lines.unwrap_or_default(), &build.bazelrc()) {
-        warn(&format!(
-            "your own lines for --config={CONFIG} also set {flag}; the later line takes precedence"
-        ));
     }
     Ok(format!("{}\nNow run: bazel test --config={CONFIG} //...\n", report.join("\n")))
 }
@@ -121,30 +120,52 @@ impl WorkspaceFiles {
             build.has_block() || !is_used,
             "{package} has files that this command did not write; {advice}"
         );
-        Ok(Self {
-            build,
-            modules: BazelModules::read(root)?,
-            bazelrc: UserFile::read(root, ".bazelrc")?,
-        })
+        let bazelrc = UserFile::read(root, ".bazelrc")?;
+        let own_lines = lines_outside(&bazelrc.block_text(), &root.join(".bazelrc"));
+        Ok(Self { build, modules: BazelModules::read(root)?, bazelrc, own_lines })
+    }
+
+    /// Warnings about the workspace's choices that the config overrides.
+    pub(super) fn conflicts(&self, build: &RemoteBuildConfig<'_>) -> Vec<String> {
+        let mut all = match &self.own_lines {
+            Ok(own) => conflicts::warnings(own, build),
+            Err(why) => vec![format!("cannot tell which of your flags are overridden: {why}")],
+        };
+        let toolchains = self.modules.toolchains.join(", ");
+        if !toolchains.is_empty() && build.tools.compiler.is_some() {
+            all.push(format!(
+                "the image's compiler takes precedence over any C++ toolchain among those that \
+                 MODULE.bazel registers ({toolchains}); {KEEP_TOOLCHAIN}"
+            ));
+        }
+        let platforms = self.modules.execution_platforms.join(", ");
+        if !platforms.is_empty() {
+            all.push(format!(
+                "the image's platform takes precedence over the execution platforms that \
+                 MODULE.bazel registers ({platforms}), which get only actions that it does not suit"
+            ));
+        }
+        all
     }
 
     /// `.bazelrc` is last, so that it never names a target that a failed write has left out.
     pub(super) fn changes(&self, build: &RemoteBuildConfig<'_>) -> Vec<FileEdit<'_>> {
         let mut all = vec![self.build.with_block(&build.build_file(&self.modules))];
         all.extend(self.modules.add_missing(build.tools.compiler.is_some()));
-        all.push(self.bazelrc.with_block(&build.bazelrc()));
+        let own = self.own_lines.as_deref().unwrap_or_default();
+        all.push(self.bazelrc.with_block(&build.bazelrc(own)));
         all
     }
 }
 
-/// The flags of `written` to which other lines of the config give another value.
-pub(super) fn conflicts(lines: &[BazelrcLine], written: &str) -> BTreeSet<String> {
-    let name = |word: &String| word.split('=').next().unwrap_or_default().to_owned();
-    let written = Vec::from_iter(bazelrc_lines(written).into_iter().flat_map(|it| it.words));
-    let words =
-        lines.iter().filter(|it| it.config.as_deref() == Some(CONFIG)).flat_map(|it| &it.words);
-    let others = words.filter(|word| !written.contains(word)).map(name);
-    others.filter(|other| written.iter().any(|it| name(it) == *other)).collect()
+fn lines_outside(block: &str, bazelrc: &Path) -> Result<Vec<BazelrcLine>, String> {
+    let mut lines = if bazelrc.exists() { read_bazelrc(bazelrc)? } else { Vec::new() };
+    for generated in bazelrc_lines(block) {
+        if let Some(at) = lines.iter().position(|it| *it == generated) {
+            lines.remove(at);
+        }
+    }
+    Ok(lines)
 }
 
 fn parse_property(text: &str) -> Result<(String, String), &'static str> {

@@ -63,6 +63,11 @@ impl UserFile {
         self.block.is_some()
     }
 
+    /// Empty if there is no block.
+    pub(super) fn block_text(&self) -> String {
+        bbb_textfile::decode(&self.bytes[self.block.clone().unwrap_or_default()])
+    }
+
     /// Replaces the block, or adds one.
     pub(super) fn with_block(&self, lines: &str) -> FileEdit<'_> {
         let lines = format!(

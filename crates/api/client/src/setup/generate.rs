@@ -2,20 +2,19 @@
 //! `setup bazel --image`. Nothing in them depends on the client's machine, so they can be
 //! committed.
 
-use std::{collections::BTreeMap, path::Path};
+use std::collections::BTreeMap;
 
 use bbb_digest::InstanceName;
+use bbb_textfile::BazelrcLine;
 
 use super::{
     modules::{BazelModules, PLATFORMS, RULES_CC},
     probe::{Compiler, Cpu, ImageTools},
 };
+use crate::bazelrc::BazelOptions;
 
 /// The name for Bazel's `--config`.
 pub(super) const CONFIG: &str = "remote";
-/// The image's digest is in the key of each action, so all headers there may count as the
-/// compiler's own.
-const SYSTEM_FOLDERS: [&str; 2] = ["/opt", "/usr"];
 const REPRODUCIBLE_FLAGS: [&str; 4] = [
     "-Wno-builtin-macro-redefined",
     r#"-D__DATE__="redacted""#,
@@ -37,7 +36,8 @@ pub(super) struct RemoteBuildConfig<'a> {
 }
 
 impl RemoteBuildConfig<'_> {
-    pub(super) fn bazelrc(&self) -> String {
+    /// `own` are the workspace's other lines.
+    pub(super) fn bazelrc(&self, own: &[BazelrcLine]) -> String {
         let Self { server, origin, package, .. } = self;
         let platform = format!("//{package}:linux");
         let mut lines = vec![
@@ -47,14 +47,23 @@ impl RemoteBuildConfig<'_> {
             format!("--bes_backend={server} --bes_results_url={origin}/i/"),
             "--incompatible_strict_action_env --jobs=200".to_owned(),
             // The host platform is replaced because it is an execution platform too, whose actions
-            // would otherwise run remotely without the image.
-            format!(
-                "--platforms={platform} --host_platform={platform} --extra_execution_platforms={platform}"
-            ),
-            // These name the output folders, which are in the key of each action. Fixed values let
-            // different clients share results.
-            format!("--cpu={0} --host_cpu={0}", self.tools.cpu.flag),
+            // would otherwise run remotely without the image. It is also the default of
+            // `--platforms`, which remains the workspace's choice.
+            format!("--host_platform={platform} --extra_execution_platforms={platform}"),
+            "--noremote_upload_local_results --disk_cache=  # A local action has the image's \
+             cache key, but not its tools."
+                .to_owned(),
+            // This and `--cpu` name the output folders, which are in the key of each action. Fixed
+            // values let different clients share results.
+            format!("--host_cpu={}", self.tools.cpu.flag),
         ];
+        let own = BazelOptions::with(own, Some(CONFIG.to_owned()));
+        // Bazel's default of five retries does not outlast a short fault of the bucket.
+        for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "10")] {
+            if own.last(flag).is_none() {
+                lines.push(format!("--{flag}={default}"));
+            }
+        }
         if !self.instance.is_empty() {
             lines.push(format!(
                 "--remote_instance_name={0} --bes_instance_name={0}",
@@ -62,7 +71,7 @@ impl RemoteBuildConfig<'_> {
             ));
         }
         if let Some(compiler) = &self.tools.compiler {
-            lines.push(format!("--extra_toolchains=//{package}:cc"));
+            lines.push(format!("--extra_toolchains=//{package}:cc  # Takes precedence over registered C++ toolchains."));
             if compiler.is_clang {
                 // The check would need a module map that lists every header of the image.
                 lines.push("--features=-layering_check --host_features=-layering_check".to_owned());
@@ -71,20 +80,24 @@ impl RemoteBuildConfig<'_> {
         Vec::from_iter(lines.iter().map(|flags| format!("build:{CONFIG} {flags}\n"))).concat()
     }
 
-    pub(super) fn build_file(&self, modules: &BazelModules) -> String {
-        let cpu = self.tools.cpu;
+    pub(super) fn all_properties(&self) -> BTreeMap<&str, &str> {
         let mut properties = self.properties.clone();
-        for (name, value) in [("OSFamily", "linux"), ("Arch", cpu.property)] {
+        for (name, value) in [("OSFamily", "linux"), ("Arch", self.tools.cpu.property)] {
             if !properties.keys().any(|it| it.eq_ignore_ascii_case(name)) {
                 properties.insert(name, value);
             }
         }
+        properties
+    }
+
+    pub(super) fn build_file(&self, modules: &BazelModules) -> String {
+        let cpu = self.tools.cpu;
         let platform = format!(
             include_str!("platform.txt"),
             platforms = modules.repository(PLATFORMS),
             cpu = cpu.constraint,
             image = self.image,
-            properties = dict(properties),
+            properties = dict(self.all_properties()),
         );
         match &self.tools.compiler {
             Some(compiler) => with_toolchain(&platform, compiler, cpu, modules),
@@ -96,11 +109,6 @@ impl RemoteBuildConfig<'_> {
 /// The flags follow those that Bazel gives a local compiler, so that a workspace builds in the same
 /// way with both.
 fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &BazelModules) -> String {
-    let is_elsewhere =
-        |path: &&str| !SYSTEM_FOLDERS.iter().any(|it| Path::new(path).starts_with(it));
-    let includes = compiler.include_folders.iter().map(String::as_str).filter(is_elsewhere);
-    // With `--as-needed`, LLD would drop the C++ library from a test that needs it only through a
-    // shared library.
     let library = compiler.library.as_ref().map(|it| format!("-l{it}"));
     let libcxx = (compiler.library.as_deref() == Some("c++")).then_some("-stdlib=libc++");
     format!(
@@ -109,7 +117,8 @@ fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &Bazel
         platform = platform,
         kind = if compiler.is_clang { "clang" } else { "gcc" },
         cpu = cpu.flag,
-        includes = list(SYSTEM_FOLDERS.into_iter().chain(includes)),
+        // Bazel rejects a compile that has read other headers, such as another compiler's.
+        includes = list(compiler.include_folders.iter().map(String::as_str)),
         cxx_flags = list(compiler.standard_flag.as_deref().into_iter().chain(libcxx)),
         link_flags = list(
             compiler
@@ -118,7 +127,12 @@ fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &Bazel
                 .into_iter()
                 .chain(["-Wl,--no-as-needed", "-Wl,-z,relro,-z,now"])
         ),
-        link_libs = list(library.as_deref().into_iter().chain(["-lm"])),
+        link_libs = list(
+            ["-Wl,--as-needed"]
+                .into_iter()
+                .chain(library.as_deref())
+                .chain(["-lm", "-Wl,--no-as-needed"])
+        ),
         has_start_lib = if compiler.linker_flag.is_some() { "True" } else { "False" },
         tools = dict(compiler.tools.iter().map(|(name, path)| (&**name, &**path))),
         unfiltered_flags =

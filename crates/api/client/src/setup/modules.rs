@@ -1,5 +1,5 @@
 //! Finds the `bazel_dep`s of `MODULE.bazel`, and adds `platforms` and `rules_cc` if the BUILD file
-//! that `setup bazel --image` generates needs them.
+//! that `setup bazel --image` generates needs them. Also finds what the file registers.
 //!
 //! It reads calls whose arguments are string literals, and evaluates nothing.
 
@@ -24,12 +24,18 @@ pub(super) struct BazelModules {
     file: Option<UserFile>,
     /// The name of each module's repository.
     repositories: BTreeMap<String, String>,
+    /// The labels in `register_toolchains`. A label does not tell the toolchain's language.
+    pub(super) toolchains: Vec<String>,
+    /// The labels in `register_execution_platforms`.
+    pub(super) execution_platforms: Vec<String>,
 }
 
 impl BazelModules {
     pub(super) fn read(root: &Path) -> anyhow::Result<Self> {
         let file = root.join(FILE).exists().then(|| UserFile::read(root, FILE)).transpose()?;
         let mut repositories = BTreeMap::new();
+        let mut toolchains = Vec::new();
+        let mut execution_platforms = Vec::new();
         let mut pending = Vec::from_iter(file.as_ref().map(UserFile::text));
         let mut files = 1;
         while let Some(text) = pending.pop() {
@@ -42,6 +48,11 @@ impl BazelModules {
                     repositories.insert(name.to_owned(), repository.to_owned());
                 }
             }
+            let labels = |function| {
+                calls(&tokens, function).flatten().filter_map(|it| unquoted(it)).map(str::to_owned)
+            };
+            toolchains.extend(labels("register_toolchains"));
+            execution_platforms.extend(labels("register_execution_platforms"));
             for label in calls(&tokens, "include").filter_map(|it| unquoted(it.first()?)) {
                 files += 1;
                 anyhow::ensure!(
@@ -53,7 +64,7 @@ impl BazelModules {
                 );
             }
         }
-        Ok(Self { file, repositories })
+        Ok(Self { file, repositories, toolchains, execution_platforms })
     }
 
     /// The name by which BUILD files know a module.

@@ -16,6 +16,8 @@ pub(super) struct ImageTools {
     pub(super) cpu: Cpu,
     pub(super) compiler: Option<Compiler>,
     has_bash: bool,
+    /// Whether the user has asked for no compiler.
+    is_platform_only: bool,
 }
 
 /// The names of an architecture.
@@ -104,12 +106,18 @@ impl ImageTools {
             library: one("library"),
             include_folders: all("include").map(normalized).collect(),
         });
-        Ok(Self { cpu, compiler, has_bash: one("bash").is_some() })
+        Ok(Self {
+            cpu,
+            compiler,
+            has_bash: one("bash").is_some(),
+            is_platform_only: one("platform_only").is_some(),
+        })
     }
 
     /// What will not work in the image.
     pub(super) fn warnings(&self) -> impl Iterator<Item = &'static str> {
         let compiler = match &self.compiler {
+            None if self.is_platform_only => None,
             None => Some(
                 "the image has no GCC or Clang on its PATH, so it gets no C++ toolchain; --compiler names one elsewhere",
             ),

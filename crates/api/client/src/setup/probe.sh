@@ -37,7 +37,10 @@ print_include_folders() {
 
 echo "machine=$(uname -m)"
 [ ! -x /bin/bash ] || echo bash=yes
-if [ -n "$1" ]; then
+if [ "$1" = none ]; then
+  echo platform_only=yes
+  exit 0
+elif [ -n "$1" ]; then
   cc=$(first_of "$1" || newest "$1") || fail "it has no program $1; correct --compiler"
 else
   cc=$(first_of "${CC:-gcc}" gcc clang cc || newest gcc || newest clang) || exit 0
@@ -52,6 +55,14 @@ case $(compile -E -dM probe.c) in
   *) fail "$cc is neither GCC nor Clang; name one with --compiler" ;;
 esac
 version=$(compile -dumpversion)
+folder=${cc%/*} major=${version%%.*}
+# A local action runs this path on the client. With the version in the name, it fails there instead of using another compiler.
+for versioned in "$folder/$kind-$major" "$folder/$(compile -dumpmachine)-$kind-$version"; do
+  # Clang takes its target and its configuration from other names.
+  case ${cc##*/} in cc | "$kind") ;; *) break ;; esac
+  # shellcheck disable=SC3013 # POSIX has -ef since 2024, and dash and BusyBox have it
+  if [ "$versioned" -ef "$cc" ]; then cc=$versioned; fi
+done
 printf '%s\n' "compiler=$cc" "kind=$kind" "version=$version" "path_flag=$paths"
 
 # Bazel prefers these linkers for local builds too.
@@ -68,11 +79,11 @@ if builds $linker $paths probe.cc -lstdc++; then
   print_include_folders $paths probe.cc
 elif builds $linker $paths -stdlib=libc++ probe.cc -lc++; then
   echo library=c++
-  print_include_folders $paths -stdlib=libc++ probe.cc
 fi
+# A workspace can choose this library with its own flags.
+print_include_folders $paths -stdlib=libc++ probe.cc
 ! builds -E -std=c++17 probe.cc || echo standard_flag=-std=c++17
 
-folder=${cc%/*} major=${version%%.*}
 for tool in ar cpp dwp gcov ld llvm-cov llvm-profdata nm objcopy objdump strip; do
   path=$(first_of "$folder/$tool-$major" "$folder/$tool" "$folder/llvm-$tool" "$tool" "llvm-$tool-$major" "llvm-$tool")
   echo "tool=$tool ${path:-$folder/$tool}"

@@ -8,11 +8,10 @@ use std::{
     process::Command,
 };
 
-use bbb_textfile::bazelrc_lines;
 use tempfile::TempDir;
 
 use super::{
-    bazel::{WorkspaceFiles, conflicts},
+    bazel::WorkspaceFiles,
     files::UserFile,
     generate::RemoteBuildConfig,
     probe::{ImageTools, SCRIPT},
@@ -33,7 +32,7 @@ fn workspace(files: &[(&str, &str)]) -> TempDir {
     root
 }
 
-/// Writes the files for an image whose probe prints `facts`, and returns the report.
+/// Writes the files for an image whose probe prints `facts`, and returns what is printed.
 fn set_up(root: &TempDir, facts: &str) -> anyhow::Result<String> {
     let build = RemoteBuildConfig {
         server: "grpc://node:1".into(),
@@ -44,11 +43,13 @@ fn set_up(root: &TempDir, facts: &str) -> anyhow::Result<String> {
         properties: [("Pool", r#"a"b\"#), ("osfamily", "Linux")].into(),
         tools: ImageTools::parse(0, facts)?,
     };
-    WorkspaceFiles::read(root.path(), "remote")?
-        .changes(&build)
-        .iter()
-        .map(|it| it.write())
-        .collect()
+    let files = WorkspaceFiles::read(root.path(), "remote")?;
+    let warnings = files.conflicts(&build).into_iter().map(|it| Ok(it + "\n"));
+    warnings.chain(files.changes(&build).iter().map(|it| it.write())).collect()
+}
+
+fn remote_options(root: &TempDir) -> BazelOptions {
+    BazelOptions::of(&read_bazelrc(&root.path().join(".bazelrc")).unwrap())
 }
 
 fn read(root: &TempDir, name: &str) -> String {
@@ -66,7 +67,7 @@ fn keeps_the_users_lines_however_they_are_saved() {
         assert!(text.starts_with(own), "{text}");
         let endings = if own.contains('\r') { text.lines().count() } else { 0 };
         assert_eq!(text.matches("\r\n").count(), endings, "{text:?}");
-        let options = BazelOptions::of(&read_bazelrc(&root.path().join(".bazelrc")).unwrap());
+        let options = remote_options(&root);
         assert_eq!(options.config(), Some("remote"));
         assert_eq!(options.last("remote_instance_name"), Some("team/a"));
         assert!(!set_up(&root, GCC).unwrap().contains("Wrote"), "{own:?}");
@@ -106,7 +107,7 @@ proptest::proptest! {
     }
 
     #[test]
-    fn reads_any_module_file(text in r#"(bazel_dep\(|name=|[ä"'\\#\n()]){0,30}"#) {
+    fn reads_any_module_file(text in r#"(bazel_dep\(|register_toolchains\(|name=|[ä"'\\#\n()]){0,30}"#) {
         WorkspaceFiles::read(workspace(&[(MODULE, &text)]).path(), "remote").unwrap();
     }
 }
@@ -201,16 +202,60 @@ fn an_image_without_a_compiler_gets_only_a_platform() {
         text.contains("platform(") && !text.contains("toolchain") && !text.contains("rules_cc")
     );
     let warnings = |facts| ImageTools::parse(0, facts).unwrap().warnings().count();
-    assert_eq!(["machine=x86_64", GCC].map(warnings), [2, 0]);
+    assert_eq!(
+        ["machine=x86_64", "machine=x86_64\nplatform_only=yes", GCC].map(warnings),
+        [2, 1, 0]
+    );
 }
 
 #[test]
-fn reports_flags_that_the_user_sets_differently() {
-    let written = "build:remote --jobs=200 --cpu=k8 --remote_cache=a\n";
-    let lines = bazelrc_lines(&format!(
-        "build --cpu=x\ncommon:remote --jobs 8 --remote_cache=a -k\n{written}"
-    ));
-    assert_eq!(Vec::from_iter(conflicts(&lines, written)), ["--jobs"]);
+fn local_results_reach_no_cache() {
+    let root = workspace(&[(".bazelrc", "build --remote_upload_local_results --disk_cache=/a")]);
+    set_up(&root, &format!("{GCC}include=/usr/include")).unwrap();
+    let options = remote_options(&root);
+    assert_eq!(options.last("remote_upload_local_results"), Some("false"));
+    assert_eq!(options.last("disk_cache"), None);
+    assert!(read(&root, BUILD).contains(r#"include_directories = ["/usr/include"]"#));
+}
+
+#[test]
+fn keeps_the_workspaces_target_and_retries() {
+    let chosen = "\u{feff}build --platforms=//:board --cpu arm\r\ncommon --remote_retries=3\r\n";
+    for (own, expected) in
+        [("", [None, Some("k8"), Some("10")]), (chosen, [Some("//:board"), Some("arm"), Some("3")])]
+    {
+        let root = workspace(&[(".bazelrc", "import %workspace%/own"), ("own", own)]);
+        // The second run must not take the block for the workspace's choice.
+        for _ in 0..2 {
+            assert_eq!(set_up(&root, GCC).unwrap().lines().count(), 1);
+            let options = remote_options(&root);
+            assert_eq!(["platforms", "cpu", "remote_retries"].map(|it| options.last(it)), expected);
+        }
+    }
+}
+
+#[test]
+fn names_each_choice_that_it_overrides() {
+    for (name, text, expected) in [
+        ("own", "common:remote --jobs 8\nbuild -j 2", "--jobs for `build`, `common:remote`"),
+        ("own", "build:arm --cpu=arm", "--cpu for `build:arm`"),
+        ("own", "build --host_platform=//:mine", "`parents`"),
+        ("own", "build --extra_toolchains=//:mine", "--compiler=none"),
+        ("own", "build --features=layering_check", "no layering_check"),
+        ("own", "build:ci --config=remote --remote_upload_local_results", "a client's tools"),
+        ("own", "build --remote_cache=https://me:secret@cache", "--remote_cache"),
+        ("own", "test --remote_default_exec_properties Pool=secret", "properties for Pool;"),
+        ("own", "import absent", "cannot tell"),
+        (MODULE, "register_toolchains(\r\n'//:a', '@b//:all')", "(//:a, @b//:all)"),
+        (MODULE, "register_execution_platforms('//:gpu')", "(//:gpu)"),
+    ] {
+        let agreeing = "try-import own\nbuild --jobs=200 --features=pic --remote_upload_local_results=no \
+                        --remote_default_exec_properties=Arch=amd64";
+        let root = workspace(&[(".bazelrc", agreeing), (name, text)]);
+        let report = set_up(&root, &GCC.replace("gcc", "clang")).unwrap();
+        assert!(report.contains(expected) && !report.contains("secret"), "{text}: {report}");
+        assert_eq!(report.lines().count(), 2, "{text}: {report}");
+    }
 }
 
 /// Runs the script with a PATH that has only `uname`, and this machine's C compiler under each of
@@ -248,6 +293,7 @@ fn the_script_takes_the_flag_or_else_the_variable_or_else_a_usual_name() {
         (&["gcc", "clang"], "clang", "", Some("clang")),
         (&["gcc", "clang-9", "clang-19"], "gcc", "clang", Some("clang-19")),
         (&[], "", "", None),
+        (&["gcc"], "gcc", "none", None),
     ] {
         assert_eq!(probe(names, variable, flag).unwrap(), expected.map(PathBuf::from));
     }

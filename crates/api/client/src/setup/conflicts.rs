@@ -1,0 +1,70 @@
+//! Names the flags of a workspace's `.bazelrc` that `--config=remote` overrides. The messages have
+//! no values, which may be credentials.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bbb_textfile::{BazelrcLine, bazelrc_lines};
+
+use super::generate::{CONFIG, RemoteBuildConfig};
+use crate::bazelrc::options_in;
+
+pub(super) const KEEP_TOOLCHAIN: &str = "--compiler=none keeps your own C++ toolchain";
+
+/// One warning for each flag or property. `own` are the lines outside the generated block.
+pub(super) fn warnings(own: &[BazelrcLine], build: &RemoteBuildConfig<'_>) -> Vec<String> {
+    let written = bazelrc_lines(&build.bazelrc(own));
+    let written = BTreeMap::from_iter(written.iter().flat_map(|it| options_in(&it.words)));
+    let properties = build.all_properties();
+    let mut ignored = BTreeSet::new();
+    let mut overridden = BTreeMap::<_, BTreeSet<_>>::new();
+    // All configs count, because a command can combine any of them with this one.
+    for line in own {
+        for (flag, value) in options_in(&line.words) {
+            if flag == "remote_default_exec_properties" {
+                let property = value.split_once('=');
+                let missing = property.filter(|(name, value)| properties.get(name) != Some(value));
+                ignored.extend(missing.map(|(name, _)| name));
+            } else if written.get(flag).is_some_and(|written| overrides(written, value)) {
+                let config = line.config.as_ref().map(|it| format!(":{it}")).unwrap_or_default();
+                overridden.entry(flag).or_default().insert(format!("`{}{config}`", line.command));
+            }
+        }
+    }
+    let ignored = ignored.into_iter().map(|name| {
+        format!(
+            "with --config={CONFIG}, Bazel ignores your --remote_default_exec_properties for {name}; \
+             give this command such properties with --image or --platform=NAME=VALUE"
+        )
+    });
+    let overridden = overridden.into_iter().map(|(flag, lines)| {
+        format!(
+            "--config={CONFIG} overrides your --{flag} for {}, unless Bazel applies yours later; {}",
+            Vec::from_iter(lines).join(", "),
+            advice(flag)
+        )
+    });
+    ignored.chain(overridden).collect()
+}
+
+fn overrides(written: &str, own: &str) -> bool {
+    match written {
+        "true" => !["true", "yes", "1"].contains(&own),
+        "false" => !["false", "no", "0"].contains(&own),
+        // Features add up, and `-NAME` turns off only that one.
+        _ => written.strip_prefix('-').map_or(written != own, |feature| feature == own),
+    }
+}
+
+fn advice(flag: &str) -> &'static str {
+    match flag {
+        "remote_upload_local_results" | "disk_cache" => {
+            "yours would cache the results of a client's tools as those of the image"
+        }
+        "extra_toolchains" => KEEP_TOOLCHAIN,
+        "host_platform" | "extra_execution_platforms" => {
+            "your platform has the image only if the generated one is in its `parents`"
+        }
+        "features" | "host_features" => "the image's toolchain has no layering_check",
+        _ => "a line for that config after the block keeps yours",
+    }
+}

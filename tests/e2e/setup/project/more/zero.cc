@@ -1,0 +1,3 @@
+#include <string>
+
+extern "C" int zero() { return std::stoi("0"); }

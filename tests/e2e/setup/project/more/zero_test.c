@@ -1,0 +1,3 @@
+int zero(void);
+
+int main(void) { return zero(); }
