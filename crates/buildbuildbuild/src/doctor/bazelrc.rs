@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use bbb_client::{BazelOptions, read_bazelrc};
+use bbb_textfile::BazelrcLine;
 use reqwest::Url;
 
 use super::finding::Check;
@@ -13,10 +14,11 @@ use crate::flags::{Settings, read_text};
 const TRUNCATING_VERSIONS: [&str; 2] = ["8.7.0", "9.1.0"];
 
 pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
-    let options = match read_bazelrc(path) {
-        Ok(lines) => BazelOptions::of(&lines),
+    let lines = match read_bazelrc(path) {
+        Ok(lines) => lines,
         Err(what) => return check.error(what, "Nothing of it is checked.", "Correct the path."),
     };
+    let options = BazelOptions::of(&lines);
     let Some(server) = options.last("remote_executor").or_else(|| options.last("remote_cache"))
     else {
         return check.error(
@@ -25,8 +27,7 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
             format!("Add: build --remote_cache={}", own_url(settings)),
         );
     };
-    let with = options.config().map(|name| format!(" with --config={name}")).unwrap_or_default();
-    check.ok(format!("Bazel{with} uses {server}"));
+    check.ok(format!("Bazel{} uses {server}", with_config(&options)));
     for flag in ["remote_executor", "remote_cache", "bes_backend"] {
         if let Some(url) = options.last(flag) {
             check_url(&mut check, flag, url, settings);
@@ -34,6 +35,7 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
     }
     check_credentials(&mut check, &options, settings);
     check_execution(&mut check, &options, settings);
+    check_image_config(&mut check, &lines);
     if let Some(version) = truncating_version(&options, path) {
         check.error(
             format!("Bazel {version} has --experimental_remote_cache_chunking and --disk_cache"),
@@ -159,11 +161,56 @@ fn check_execution(check: &mut Check<'_>, options: &BazelOptions, settings: &Set
     }
 }
 
+/// Checks that no config caches local results under the platform of `setup bazel --image`.
+fn check_image_config(check: &mut Check<'_>, lines: &[BazelrcLine]) {
+    let Some((line, platform)) = lines.iter().find_map(|it| Some((it, image_platform(it)?))) else {
+        return;
+    };
+    let consequence = "A result of a client's own tools can be cached as that of the image.";
+    if line.words.contains(&format!("--platforms={platform}")) {
+        return check.error(
+            "--config=remote has the lines that `setup bazel` wrote in version 0.3.0",
+            consequence,
+            "Run `setup bazel --image=IMAGE --write` again. Once all clients have the new lines, \
+             run `distrust now`.",
+        );
+    }
+    for options in BazelOptions::of_each_config(lines) {
+        let upload = "remote_upload_local_results";
+        let is_cached =
+            options.last(upload).is_none() || options.is_on(upload) || has_disk_cache(&options);
+        if is_cached && options.all("host_platform").iter().any(|it| it == platform) {
+            return check.error(
+                format!("Bazel{} caches local results for {platform}", with_config(&options)),
+                consequence,
+                "End those options with: --noremote_upload_local_results --disk_cache=",
+            );
+        }
+    }
+}
+
+/// The platform, if this is the line with which `setup bazel --image` selects it.
+fn image_platform(line: &BazelrcLine) -> Option<&str> {
+    let [.., host, execution] = &line.words[..] else { return None };
+    let platform = host.strip_prefix("--host_platform=")?;
+    let is_generated = line.config.as_deref() == Some("remote")
+        && platform.ends_with(":linux")
+        && execution.strip_prefix("--extra_execution_platforms=") == Some(platform);
+    is_generated.then_some(platform)
+}
+
+fn has_disk_cache(options: &BazelOptions) -> bool {
+    options.last("disk_cache").is_some_and(|folder| folder != "false")
+}
+
+fn with_config(options: &BazelOptions) -> String {
+    options.config().map(|name| format!(" with --config={name}")).unwrap_or_default()
+}
+
 /// The version in the `.bazelversion` beside `bazelrc`, if that Bazel can truncate outputs with
 /// these options.
 fn truncating_version(options: &BazelOptions, bazelrc: &Path) -> Option<&'static str> {
-    let has_disk_cache = options.last("disk_cache").is_some_and(|folder| folder != "false");
-    if !(has_disk_cache && options.is_on("experimental_remote_cache_chunking")) {
+    if !(has_disk_cache(options) && options.is_on("experimental_remote_cache_chunking")) {
         return None;
     }
     let text = read_text(bazelrc.with_file_name(".bazelversion")).ok()?;

@@ -290,3 +290,19 @@ fn names_wrong_lines_of_a_bazelrc() {
         folder.expect(&format!("--bazelrc=rc {flags}"), &format!("{kind} bazelrc"), text);
     }
 }
+
+#[test]
+fn names_a_config_that_caches_local_results_for_an_image() {
+    let folder = DoctorFolder::new();
+    let platform = "--host_platform=//a:linux --extra_execution_platforms=//a:linux";
+    let safe = format!("{platform}\nbuild:remote --noremote_upload_local_results --disk_cache=\n");
+    for (rest, text) in [
+        (format!("--platforms=//a:linux {platform}\r\n"), "version 0.3.0"),
+        (platform.to_owned(), "--config=remote caches local"),
+        (format!("{safe}test:x --config=remote --remote_upload_local_results"), "=x caches local"),
+        (format!("{safe}build --config=remote --disk_cache=/a"), "Bazel caches local"),
+    ] {
+        folder.write("rc", &format!("build --remote_cache=grpc://node:0\nbuild:remote {rest}"));
+        folder.expect("--bazelrc=rc", "error bazelrc", text);
+    }
+}
