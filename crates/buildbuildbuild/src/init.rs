@@ -204,6 +204,11 @@ fn bazelrc(settings: &Settings, token: Option<&str>) -> String {
         format!("--bes_backend={server}"),
         format!("--bes_results_url={}/i/", settings.web_ui_url(settings.listen)),
     ];
+    // Bazel's default of five retries does not outlast a short fault of the bucket.
+    let workspace = bbb_client::read_bazelrc(Path::new(".bazelrc")).unwrap_or_default();
+    if bbb_client::BazelOptions::with(&workspace, None).last("remote_retries").is_none() {
+        options.push("--remote_retries=10".to_owned());
+    }
     if token.is_some() {
         options.push("--noremote_upload_local_results".to_owned());
     }

@@ -216,3 +216,14 @@ async fn a_node_keeps_its_default_name_across_restarts() {
     let first = node.summary[0].clone();
     assert_eq!(node.restart(&[]).await.summary[0], first);
 }
+
+#[test]
+fn raises_bazels_retries_unless_the_workspace_sets_them() {
+    for (own, is_written) in [("", true), ("common --remote_retries=30\r\n", false)] {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join(".bazelrc"), own).unwrap();
+        assert_eq!(run(folder.path(), &["init", "--dir=made", "--listen=127.0.0.1"]).0, Some(0));
+        let written = fs::read_to_string(folder.path().join("made/bazelrc")).unwrap();
+        assert_eq!(written.contains("build --remote_retries=10\n"), is_written, "{written}");
+    }
+}
