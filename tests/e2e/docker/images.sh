@@ -50,4 +50,10 @@ push_images() {
   push postgres library/postgres:17
   push shell library/shell:1
   push shell acme/shell:1
+  # Bazel starts its scripts for tests with this program.
+  mkdir -p "$work/env/usr/bin"
+  ln -s /bin/busybox "$work/env/usr/bin/env"
+  make_image toolchain shell
+  add_files toolchain "$work/env"
+  push toolchain acme/toolchain:2
 }
