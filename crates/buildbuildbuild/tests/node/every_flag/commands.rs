@@ -168,12 +168,12 @@ async fn setup_for_an_image(terminal: &mut Terminal, registry: &str) {
         Node::start(&[&provided, "--pool=large", &format!("--allowed_images={registry}")]).await;
     terminal.write("MODULE.bazel", "");
     let line = format!(
-        "setup bazel --server=grpc://{} --image={registry}/tools --write --compiler=cc \
+        "setup bazel --server=grpc://{} --image={registry}/tools --write --compiler=none \
          --platform=Pool=large --package=far && cat far/BUILD.bazel && rm MODULE.bazel .bazelrc",
         node.address()
     );
     let text = terminal.run(&line, r#""Pool": "large""#);
-    assert!(text.contains(pinned.trim()) && text.contains("bin/cc\""), "{text}");
+    assert!(text.contains(pinned.trim()) && !text.contains("cc_toolchain"), "{text}");
 }
 
 fn other_tools(terminal: &mut Terminal) {
