@@ -120,6 +120,7 @@ impl LinuxSandbox {
                 .iter()
                 .chain(&TOPOLOGY_FOLDERS)
                 .chain(&package_store())
+                .chain(&[GHC_PACKAGES])
                 .map(PathBuf::from)
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
@@ -376,6 +377,9 @@ fn unavailable_reason(error: StartError) -> String {
         error => error.to_string(),
     }
 }
+
+/// Debian's GHC links from `/usr` to its package database here.
+const GHC_PACKAGES: &str = "/var/lib/ghc";
 
 /// On NixOS and Guix System, the system folders hold only links into this folder.
 fn package_store() -> Option<&'static str> {
