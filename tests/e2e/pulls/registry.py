@@ -1,4 +1,4 @@
-"""A registry with the one repository `registry.test/db`. Its tags `401` and `429` answer with that status."""
+"""A registry with the one repository `registry.test/db`. Its tags `401` and `429` answer with that status, and `hung` never."""
 
 import hashlib
 import io
@@ -22,6 +22,9 @@ contents: dict[str, bytes] = {}
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         last = self.path.rpartition("/")[2]
+        if last == "hung":
+            self.rfile.read()
+            return
         body = contents.get(self.path, b"")
         self.send_response(int(last) if last in ("401", "429") else 200 if body else 404)
         # A node does not wait for so long, and gives up at once.

@@ -105,6 +105,12 @@ def test_a_refusal_or_outage_is_not_cached(run: Run, image: str, cause: str) -> 
     assert not outcome.is_cached
 
 
+def test_an_abandoned_pull_is_not_cached(run: Run) -> None:
+    outcome = run(f"! timeout 10 docker pull {DB}:hung")
+    assert "Docker did not get an image" in outcome.message
+    assert not outcome.is_cached
+
+
 def test_a_login_is_refused(run: Run) -> None:
     outcome = run("! echo wrong | docker --config=. login --username=me --password-stdin registry.test")
     assert "Docker cannot log in to registry.test" in outcome.message

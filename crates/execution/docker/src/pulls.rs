@@ -49,6 +49,8 @@ struct PullState {
     blobs: HashMap<[u8; 32], ImageBlob>,
     refusals: BTreeSet<String>,
     absences: BTreeSet<String>,
+    /// The calls to the source that still wait, or that Docker has given up.
+    unanswered: usize,
 }
 
 #[derive(Clone)]
@@ -84,13 +86,12 @@ impl Pulls {
             return Ok(known.clone());
         }
         let resolving = async {
-            let _permit = self.calls.acquire().await;
             let architecture = lock(&self.state).admit(reference)?;
             let pull = self.image_request_of(&reference.to_string(), architecture);
             let image = self.source.resolve(&pull).await?;
             lock(&self.state).insert(reference, PulledImage { image, architecture })
         };
-        resolving.await.inspect_err(|error| match error {
+        self.call(resolving).await.inspect_err(|error| match error {
             PullError::Absent(why) => add_note(
                 &mut lock(&self.state).absences,
                 format!("Docker found no image, and a result stays cached when it appears: {why}"),
@@ -120,12 +121,11 @@ impl Pulls {
         Layer { digest, of: PulledImage { image, architecture } }: Layer,
     ) -> Result<impl Stream<Item = Result<Bytes, PullError>>, PullError> {
         let opening = async {
-            let _permit = self.calls.acquire().await;
             let pull = self.image_request_of(&image.digest_reference, architecture);
             self.source.fetch_layers(&pull, &image, &watch::Sender::default()).await?;
             Ok(self.action.stores.cas.get(digest, ReadOptions::ALL).await?)
         };
-        let blob = opening.await.inspect_err(|error| self.record_failure(error))?;
+        let blob = self.call(opening).await.inspect_err(|error| self.record_failure(error))?;
         Ok(blob.into_stream().err_into().inspect_err(move |error| self.record_failure(error)))
     }
 
@@ -134,8 +134,9 @@ impl Pulls {
         self.storage_fault.wait().await.clone()
     }
 
-    pub(crate) fn has_refusals(&self) -> bool {
-        !lock(&self.state).refusals.is_empty()
+    pub(crate) fn has_failures(&self) -> bool {
+        let state = lock(&self.state);
+        !state.refusals.is_empty() || state.unanswered > 0
     }
 
     /// The pulled, absent and refused images, for the response's message, because tests often hide
@@ -144,7 +145,17 @@ impl Pulls {
         let state = lock(&self.state);
         let images = state.images.iter().filter(|(_, it)| it.architecture != ANY_ARCHITECTURE);
         let pulled = images.map(|(reference, it)| pull_note(reference, &it.image));
-        pulled.chain(state.refusals.union(&state.absences).cloned()).collect()
+        let unanswered = (state.unanswered > 0)
+            .then(|| "Docker did not get an image: it stopped waiting for a pull".into());
+        pulled.chain(state.refusals.union(&state.absences).cloned()).chain(unanswered).collect()
+    }
+
+    async fn call<T>(&self, call: impl Future<Output = T>) -> T {
+        lock(&self.state).unanswered += 1;
+        let _permit = self.calls.acquire().await;
+        let answer = call.await;
+        lock(&self.state).unanswered -= 1;
+        answer
     }
 
     fn image_request_of(&self, reference: &str, architecture: &str) -> ImageRequest {

@@ -80,7 +80,7 @@ impl Docker {
             }
             finished = runner.run(prepared) => finished?,
         };
-        finished.lacked_dependency = pulls.has_refusals();
+        finished.lacked_dependency = pulls.has_failures();
         finished.add_notes(pulls.notes());
         Ok(finished)
     }
