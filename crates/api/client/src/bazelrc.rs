@@ -106,6 +106,13 @@ impl BazelOptions {
         configs.map(|config| Self::with(lines, config)).collect()
     }
 
+    /// The options that one line sets itself.
+    pub fn of_line(line: &BazelrcLine) -> Self {
+        let mut options = Self::default();
+        options.add(&line.words, &[]);
+        options
+    }
+
     /// The `--config` for which these options were computed; `None` for a build without one.
     pub fn config(&self) -> Option<&str> {
         self.config.as_deref()

@@ -27,10 +27,10 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
             format!("Add: build --remote_cache={}", own_url(settings)),
         );
     };
-    check.ok(format!("Bazel{} uses {server}", with_config(&options)));
+    check.ok(format!("Bazel{} uses {}", with_config(&options), without_login(server)));
     for flag in ["remote_executor", "remote_cache", "bes_backend"] {
         if let Some(url) = options.last(flag) {
-            check_url(&mut check, flag, url, settings);
+            check_url(&mut check, flag, &without_login(url), settings);
         }
     }
     check_credentials(&mut check, &options, settings);
@@ -57,6 +57,12 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
             format!("Add: build --bes_results_url={}/i/", settings.web_ui_url(settings.listen)),
         );
     }
+}
+
+/// A password must not be printed.
+fn without_login(url: &str) -> String {
+    let Some((login, host)) = url.rsplit_once('@') else { return url.into() };
+    login.split_once("://").map_or_else(|| host.into(), |(scheme, _)| format!("{scheme}://{host}"))
 }
 
 fn own_url(settings: &Settings) -> String {
@@ -185,6 +191,14 @@ fn check_image_config(check: &mut Check<'_>, lines: &[BazelrcLine]) {
                 consequence,
                 "End those options with: --noremote_upload_local_results --disk_cache=",
             );
+        }
+    }
+    // A command can give any config after `--config=remote`.
+    for (line, config) in lines.iter().filter_map(|it| Some((it, it.config.as_ref()?))) {
+        let options = BazelOptions::of_line(line);
+        if options.is_on("remote_upload_local_results") || has_disk_cache(&options) {
+            check.warning(format!("`{}:{config}` caches local results for {platform} if Bazel applies it last", line.command), consequence,
+"Remove --remote_upload_local_results and --disk_cache there, or give --config=remote last.");
         }
     }
 }

@@ -305,4 +305,12 @@ fn names_a_config_that_caches_local_results_for_an_image() {
         folder.write("rc", &format!("build --remote_cache=grpc://node:0\nbuild:remote {rest}"));
         folder.expect("--bazelrc=rc", "error bazelrc", text);
     }
+    for line in ["build:ci --remote_upload_local_results", "coverage:remote --disk_cache=/a"] {
+        folder.write(
+            "rc",
+            &format!("build:remote --remote_cache=grpc://me:secret@node:1 {safe}{line}"),
+        );
+        folder.expect("--bazelrc=rc", "warning bazelrc", "if Bazel applies it last");
+    }
+    folder.expect("--bazelrc=rc", "warning bazelrc", "=grpc://node:1 names another port");
 }

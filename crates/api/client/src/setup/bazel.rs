@@ -142,7 +142,9 @@ impl WorkspaceFiles {
         if !platforms.is_empty() {
             all.push(format!(
                 "the image's platform takes precedence over the execution platforms that \
-                 MODULE.bazel registers ({platforms}), which get only actions that it does not suit"
+                 MODULE.bazel registers ({platforms}), which get the actions that it does not suit, \
+                 such as Bazel 9's tests for your --platforms; if they have exec_properties, they \
+                 have the image only with the generated platform in their `parents`"
             ));
         }
         all

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use bbb_digest::InstanceName;
+use bbb_platform::names::IMAGE;
 use bbb_textfile::BazelrcLine;
 
 use super::{
@@ -57,6 +58,14 @@ impl RemoteBuildConfig<'_> {
             // values let different clients share results.
             format!("--host_cpu={}", self.tools.cpu.flag),
         ];
+        // An execution platform of the workspace would otherwise have the worker's own tools. Bazel
+        // may refuse two defaults for one property.
+        let has_default = own.iter().flat_map(|it| &it.words).any(|it| it.contains(IMAGE));
+        if let Some(image) = self.properties.get(IMAGE).filter(|_| !has_default) {
+            lines.push(format!(
+                "--remote_default_exec_properties={IMAGE}={image}  # For your own platforms."
+            ));
+        }
         let own = BazelOptions::with(own, Some(CONFIG.to_owned()));
         // Bazel's default of five retries does not outlast a short fault of the bucket.
         for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "10")] {
