@@ -4,6 +4,7 @@
 //! Only bytes that may begin a secret are held back, so live logs stay current.
 
 mod report;
+mod search;
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -11,6 +12,7 @@ use std::{
 };
 
 pub use self::report::mask_report;
+use self::search::Search;
 
 const MASK: &[u8] = b"***";
 
@@ -18,9 +20,13 @@ const MASK: &[u8] = b"***";
 /// line, such as a brace of JSON, is common in other text.
 const MIN_LINE_BYTES: usize = 8;
 
+/// A part of a secret is masked from this length on. pytest shortens a long value to that many
+/// characters of each end.
+const PART_CHARS: usize = 12;
+
 /// Masks one stream. Positions count from the start of that stream.
 pub(crate) struct Masker {
-    patterns: Vec<Pattern>,
+    search: Search,
     /// The bytes from the position `released` on.
     buffered: VecDeque<u8>,
     released: usize,
@@ -39,9 +45,9 @@ impl Masker {
         let lines = values.clone().filter(|value| value.contains('\n')).flat_map(str::lines);
         let lines = lines.map(str::trim).filter(|line| line.len() >= MIN_LINE_BYTES);
         let texts: BTreeSet<_> = values.chain(lines).flat_map(spellings).collect();
-        let patterns: Vec<_> = texts.iter().map(|text| Pattern::new(text)).collect();
-        (!patterns.is_empty()).then(|| Self {
-            patterns,
+        let patterns = texts.iter().flat_map(|text| parts(text).chain([text.as_str()]));
+        (!texts.is_empty()).then(|| Self {
+            search: Search::new(patterns),
             buffered: VecDeque::new(),
             released: 0,
             occurrences: VecDeque::new(),
@@ -61,14 +67,14 @@ impl Masker {
         self.buffered.extend(spelling);
         for &byte in meaning {
             self.undecided.push_front(start);
-            if let Some(length) = self.patterns.iter_mut().filter_map(|it| it.advance(byte)).max() {
+            if let Some(length) = self.search.advance(byte) {
                 self.add_occurrence(self.undecided[length - 1]..self.end());
             }
         }
     }
 
     fn release_decided(&mut self) -> Vec<u8> {
-        self.undecided.truncate(self.patterns.iter().map(|it| it.matched).max().unwrap_or(0));
+        self.undecided.truncate(self.search.unfinished());
         self.release(self.undecided.back().copied().unwrap_or(self.end()))
     }
 
@@ -114,44 +120,51 @@ impl Masker {
     }
 }
 
-/// `text` as it is, and as in the string literals with which a failed assertion shows it.
-fn spellings(text: &str) -> [String; 3] {
-    let escaped =
-        text.replace('\\', r"\\").replace('\t', r"\t").replace('\r', r"\r").replace('\n', r"\n");
-    [text.to_owned(), escaped.replace('"', r#"\""#), escaped.replace('\'', r"\'")]
+/// `text` as it is, and as in the string literals of a failed assertion or a shell.
+fn spellings(text: &str) -> Vec<String> {
+    let literal = |text: &str, quote: char| {
+        let text = text.replace('\\', r"\\").replace(quote, &format!(r"\{quote}"));
+        text.replace('\t', r"\t").replace('\r', r"\r").replace('\n', r"\n")
+    };
+    let unicode = |it: char| {
+        Vec::from_iter(it.encode_utf16(&mut [0; 2]).iter().map(|unit| format!(r"\u{unit:04x}")))
+            .concat()
+    };
+    let json = literal(text, '"');
+    let ascii_json = escape(&json, |it| (!it.is_ascii()).then(|| unicode(it)));
+    let python = literal(text, '\'');
+    let python_bytes = escape(&python, |it| {
+        (!it.is_ascii()).then(|| it.to_string().as_bytes().escape_ascii().to_string())
+    });
+    let json_in_python = literal(&ascii_json, '\'');
+    let go_json = escape(&json, |it| "<>&".contains(it).then(|| unicode(it)));
+    let php_json = ascii_json.replace('/', r"\/");
+    let shell_export = escape(text, |it| "$`\"\\".contains(it).then(|| format!(r"\{it}")));
+    let shell_trace = text.replace('\'', r"'\''");
+    vec![
+        text.into(),
+        json,
+        ascii_json,
+        python,
+        python_bytes,
+        json_in_python,
+        go_json,
+        php_json,
+        shell_export,
+        shell_trace,
+    ]
 }
 
-/// A Knuth-Morris-Pratt search. Unlike a library's, it tells how long an unfinished match is.
-struct Pattern {
-    bytes: Vec<u8>,
-    /// For each length of a match, the length of its longest proper suffix that matches too.
-    fallback: Vec<usize>,
-    /// How many of the latest bytes match the start of `bytes`; never all of it.
-    matched: usize,
+fn escape(text: &str, escaped: impl Fn(char) -> Option<String>) -> String {
+    text.chars().map(|it| escaped(it).unwrap_or_else(|| it.into())).collect()
 }
 
-impl Pattern {
-    fn new(text: &str) -> Self {
-        let mut pattern = Self { bytes: text.into(), fallback: vec![0, 0], matched: 0 };
-        for byte in text.bytes().skip(1) {
-            pattern.advance(byte);
-            pattern.fallback.push(pattern.matched);
-        }
-        Self { matched: 0, ..pattern }
-    }
-
-    /// Returns the pattern's length if `byte` completes it.
-    fn advance(&mut self, byte: u8) -> Option<usize> {
-        while self.matched > 0 && self.bytes[self.matched] != byte {
-            self.matched = self.fallback[self.matched];
-        }
-        self.matched += usize::from(self.bytes[self.matched] == byte);
-        if self.matched < self.bytes.len() {
-            return None;
-        }
-        self.matched = self.fallback[self.matched];
-        Some(self.bytes.len())
-    }
+/// The parts of `text` that have [`PART_CHARS`] characters of one line.
+fn parts(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).flat_map(|line| {
+        let bounds = || line.char_indices().map(|(at, _)| at).chain([line.len()]);
+        bounds().zip(bounds().skip(PART_CHARS)).map(|(start, end)| &line[start..end])
+    })
 }
 
 #[cfg(test)]
@@ -179,6 +192,27 @@ mod tests {
     fn a_secret_is_masked_in_string_literals() {
         let mut masker = Masker::new(&[r#"a\b"c'd"#.into()]).unwrap();
         assert_eq!(masker.push(br#"'a\\b"c\'d' "a\\b\"c'd""#), br#"'***' "***""#);
+        for (secret, printed) in [
+            ("aäb", r"a\u00e4b"),
+            ("aäb", r"a\xc3\xa4b"),
+            ("a$b", r"a\$b"),
+            ("a'b", r"a'\''b"),
+            ("a\"b", r#"a\\"b"#),
+            ("a&/", r"a\u0026/"),
+            ("a&/", r"a&\/"),
+        ] {
+            assert_eq!(
+                Masker::new(&[secret.into()]).unwrap().push(printed.as_bytes()),
+                MASK,
+                "{printed}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_shortened_secret_is_masked() {
+        let mut masker = Masker::new(&["abcdefghijklmnopqrstuvwxyz0123456789".into()]).unwrap();
+        assert_eq!(masker.push(b"'abcdefghijkl...xyz0123456789' klmnop."), b"'***...***' klmnop.");
     }
 
     proptest! {

@@ -293,7 +293,7 @@ impl FinishedCommand {
         }
         notes.extend(self.prepared.notes.iter().cloned());
         notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));
-        notes.join("\n")
+        self.prepared.mask(&notes.join("\n"))
     }
 }
 

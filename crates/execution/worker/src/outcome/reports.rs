@@ -13,6 +13,13 @@ use bbb_sandbox_api::mask_report;
 use crate::{outcome::collect::OutputFile, stage::prepared::PreparedAction};
 
 impl PreparedAction {
+    /// `text` without the action's secrets.
+    pub(crate) fn mask(&self, text: &str) -> String {
+        let mut masked = Vec::new();
+        let _cannot_fail = mask_report(&self.secret_values(), text.as_bytes(), &mut masked);
+        String::from_utf8_lossy(&masked).into()
+    }
+
     /// Replaces each text file among a test's `outputs` by a masked copy. Blocks.
     pub(crate) fn mask_reports(&self, outputs: &mut [OutputFile]) -> io::Result<()> {
         let secrets = self.secret_values();
