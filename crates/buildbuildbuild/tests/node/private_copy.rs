@@ -176,7 +176,7 @@ const LINKS_AND_RENAMES: [(&str, &str); 4] = [
     ("git clone -q fixture.git work && git -C work log --format=%s", "first\n"),
     ("cp -al src/wide copy; tar -c src/wide copy | tar -tv | grep -c ^h; rm -r copy", "60\n"),
     ("rsync -a --link-dest=../src src/ copy && test src/text -ef copy/text && echo same", "same\n"),
-    (RENAME, ""),
+    (r#"perl -e 'print rename "src", "moved"'"#, "1"),
 ];
 
 fn with_repository(mut tree: Files) -> Files {
@@ -247,8 +247,6 @@ macro_rules! ways {
 ways!(as_this_user, User::Same, Sandbox);
 ways!(without_privileges, User::Nobody, Nobody);
 
-const RENAME: &str = r#"perl -e 'rename "src", "moved" or die $!'"#;
-
 #[tokio::test]
 async fn a_failure_in_an_overlay_names_the_remedy() {
     bbb_testing::needs!(Sandbox);
@@ -264,8 +262,18 @@ async fn a_failure_in_an_overlay_names_the_remedy() {
 async fn recording_changes_no_link_or_rename_and_says_what_it_repeats() {
     bbb_testing::needs!(Sandbox, Fuse, Program("git"), Program("perl"), Program("rsync"));
     let messages = link_and_rename(User::Same, &["--reuse=compare"]).await;
-    assert!(
-        messages.iter().all(|it| it.contains("ran again") || it.contains("discarded")),
-        "{messages:?}"
-    );
+    assert!(messages.iter().all(|it| it.contains("ran again")), "{messages:?}");
+}
+
+#[tokio::test]
+async fn recording_repeats_no_command_that_renames_and_links_its_own_files() {
+    bbb_testing::needs!(Sandbox, Fuse, Nobody);
+    for user in [User::Same, User::Nobody] {
+        let node = start(user, &["--reuse=compare"]).await;
+        let script = "cp -r src/deep src/a && cp -al src/a b && mv src/a c && rm -r src";
+        let seen = node.run(&small(), script).await;
+        assert_eq!((seen.code, &*seen.message), (0, ""));
+        let seen = node.run(&small(), "touch src/new && mv src moved").await;
+        assert!(seen.message.contains("tried to rename an input directory"), "{seen:?}");
+    }
 }

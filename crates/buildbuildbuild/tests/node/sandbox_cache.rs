@@ -123,8 +123,8 @@ async fn an_edit_of_equal_length_changes_the_second_wherever_files_outlive_an_ac
             for limit in ["10", "99", "10"] {
                 let mut tree = with_compiler(files([("data/limit", limit)]), is_compiler);
                 tree.extend((0..others).map(|it| (format!("sdk/{it}"), Default::default())));
-                let script = format!("stat -c %Y data/limit data # {}", seconds.len());
-                seconds.push(node.run(&tree, &script).await.stdout);
+                // A failure is not cached.
+                seconds.push(node.run(&tree, "stat -c %Y data/limit data; false").await.stdout);
             }
             let changed = seconds[0].lines().zip(seconds[1].lines()).filter(|(a, b)| a != b);
             assert_eq!(
@@ -144,4 +144,15 @@ async fn make_regenerates_no_input() {
         let done = node.run(&files([("Makefile", rule), ("a", "1"), ("b", "2")]), "make").await;
         assert_eq!((done.code, &*done.stderr), (0, ""));
     }
+}
+
+#[tokio::test]
+async fn times_follow_the_command_unless_it_names_a_precompiled_header() {
+    bbb_testing::needs!(Sandbox);
+    let node = Node::start(&[FLAG]).await;
+    let time = async |words| {
+        node.run(&files([("a.h", "")]), &format!("stat -c %Y a.h # {words}")).await.stdout
+    };
+    assert_ne!(time("-O1").await, time("-O2").await);
+    assert_eq!(time("-o a.pch").await, time("-include-pch a.pch").await);
 }

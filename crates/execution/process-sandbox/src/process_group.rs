@@ -84,7 +84,7 @@ pub(crate) fn run(request: &Request, cancelled: &PipeReader) -> Result<Exit, Err
         Some(Truncation::TooLarge) => status = Status::Signaled(Signal::XFSZ.as_raw()),
         None => {}
     }
-    Ok(Exit { status, timed_out, out_of_memory: false, started, usage })
+    Ok(Exit { status, timed_out, out_of_memory: false, overlay_effect: None, started, usage })
 }
 
 /// Returns the status of `leader` and whether it timed out. Its group is gone afterwards, also

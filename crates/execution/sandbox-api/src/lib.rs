@@ -36,8 +36,9 @@ pub use masking::mask_report;
 pub use removal::remove_tree;
 pub use request::{
     CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,
-    Limits, LoopbackPort, Network, Request, SkippedMounts, Staging, Status, TopLayer,
-    UNIQUE_MOUNT_POINT, Usage, User, below_exec_root, is_normal_path, is_valid_mount_point,
+    Limits, LoopbackPort, Network, OverlayEffect, Request, SkippedMounts, Staging, Status,
+    TopLayer, UNIQUE_MOUNT_POINT, Usage, User, below_exec_root, is_normal_path,
+    is_valid_mount_point,
 };
 pub use spawned::{Control, OpenFolders, Process, Spawned, UsageSample};
 pub use view::{ExecRootEntry, ExecRootView, FileKind, Origin, ViewError};

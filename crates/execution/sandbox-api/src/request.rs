@@ -49,6 +49,8 @@ pub struct Request {
     /// A FUSE layer between the upper and the lower layers of `root`, which must be an overlay.
     /// Only for [`crate::Sandbox::run`].
     pub top_layer: Option<Arc<dyn TopLayer>>,
+    /// Whether [`Exit::overlay_effect`] covers links and renames, which slows them down.
+    pub watches_links_and_renames: bool,
     /// The root file system, instead of the host's system folders. Requires overlays, and a
     /// `mount_point` other than `/`.
     pub image: Option<ImageRoot>,
@@ -108,6 +110,7 @@ impl Request {
             environment: Vec::new(),
             root,
             top_layer: None,
+            watches_links_and_renames: false,
             image: None,
             user: User::DEFAULT,
             devices: Vec::new(),
@@ -236,7 +239,7 @@ pub struct ImageRoot {
     /// The image's files, which belong to the node's user. Many actions may share them at once.
     #[serde(with = "serde_paths::path")]
     pub files: PathBuf,
-    /// An empty folder that takes all changes.
+    /// The folder that takes all changes.
     #[serde(with = "serde_paths::path")]
     pub upper: PathBuf,
     /// An empty folder on the same file system as `upper`, for the kernel's own use.
@@ -365,10 +368,25 @@ pub struct Exit {
     /// Whether [`Limits::memory_bytes`] killed one of its processes. Other out-of-memory kills are
     /// an [`crate::Error`].
     pub out_of_memory: bool,
+    /// Set if the command may have had another result in a plain folder.
+    pub overlay_effect: Option<OverlayEffect>,
     /// When the command was started, by the host's clock.
     pub started: SystemTime,
     /// Resource usage.
     pub usage: Usage,
+}
+
+/// What a command has done that works differently in an overlay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OverlayEffect {
+    /// It tried to rename a directory of a lower layer, which fails with EXDEV.
+    Rename,
+    /// It linked a file of a lower layer. The link has another inode number.
+    Link,
+    /// It started a 32-bit program with a [`TopLayer`], whose inode numbers need more bits.
+    WideInodes,
+    /// A call could not be looked at, or a signal has interrupted it meanwhile.
+    Unknown,
 }
 
 /// The resource usage of all processes of an action.

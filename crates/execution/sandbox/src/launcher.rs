@@ -39,6 +39,7 @@ mod netlink;
 mod network;
 mod oom;
 mod open_folders;
+mod overlay_watch;
 mod pid_limit;
 mod process_tree;
 mod remount;

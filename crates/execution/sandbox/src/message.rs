@@ -14,8 +14,8 @@ use crate::hidden::HiddenPaths;
 use crate::trial::Trial;
 use crate::wire;
 use crate::{
-    CacheMount, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot, Limits, Network, Request, SkippedMounts,
-    User,
+    CacheMount, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot, Limits, Network, OverlayEffect, Request,
+    SkippedMounts, User,
 };
 
 /// The first message to a launcher: settings for all actions.
@@ -86,6 +86,7 @@ pub(crate) struct LaunchRequest {
     /// Whether a socket comes with the frame instead, on which the init sends the device of the top
     /// layer.
     pub(crate) has_top_layer: bool,
+    pub(crate) watches_links_and_renames: bool,
     /// For a bridge network, a further socket comes with the frame, on which the init sends its
     /// namespaces.
     pub(crate) network: Network,
@@ -125,6 +126,7 @@ impl LaunchRequest {
             stderr: request.stderr,
             has_pipes,
             has_top_layer: request.top_layer.is_some(),
+            watches_links_and_renames: request.watches_links_and_renames,
             network: request.network,
             loopback_port: request.loopback_port.map(|port| port.number),
             secrets: request.secrets,
@@ -191,6 +193,7 @@ pub(crate) struct ExitReport {
     pub(crate) wait_status: i32,
     pub(crate) timed_out: bool,
     pub(crate) oom_kill: Option<OomKill>,
+    pub(crate) overlay_effect: Option<OverlayEffect>,
     /// The error number with which storing stdout or stderr failed.
     pub(crate) stream_error: Option<i32>,
     /// The errno of the FUSE top layer, if its server had gone when the command ended.

@@ -128,6 +128,7 @@ fn to_exit(exit_report: &ExitReport) -> Exit {
         status,
         timed_out: exit_report.timed_out,
         out_of_memory: exit_report.oom_kill == Some(OomKill::OwnLimit),
+        overlay_effect: exit_report.overlay_effect,
         started: SystemTime::UNIX_EPOCH + exit_report.started,
         usage: Usage {
             wall: exit_report.wall,

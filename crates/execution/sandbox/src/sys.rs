@@ -4,7 +4,7 @@
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use rustix::process::Pid;
@@ -174,6 +174,62 @@ pub(crate) fn install_filter(filter: &[libc::sock_filter]) -> Result<(), SetupEr
     SetupError::check_return(rc, SetupStep::Seccomp)
 }
 
+/// Installs a seccomp filter on this thread, and returns the listener for the calls that it pauses.
+pub(crate) fn install_listening_filter(filter: &[libc::sock_filter]) -> io::Result<OwnedFd> {
+    let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
+    let program = libc::sock_fprog { len, filter: filter.as_ptr().cast_mut() };
+    let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
+    // SAFETY: `program` points to `filter`, which outlives the call.
+    let fd = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
+    if fd < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the descriptor is new, and nothing else owns it.
+    Ok(unsafe { std::os::fd::FromRawFd::from_raw_fd(fd as c_int) })
+}
+
+/// Waits for the next call that the filter of `listener` pauses.
+pub(crate) fn receive_paused_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
+    let data = libc::seccomp_data { nr: 0, arch: 0, instruction_pointer: 0, args: [0; 6] };
+    let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
+    // SAFETY: `call` has the type that this request writes.
+    let rc =
+        unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut call) };
+    if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(call) }
+}
+
+/// Lets the kernel carry out a paused call. Fails if a signal has interrupted it.
+pub(crate) fn continue_paused_call(listener: BorrowedFd<'_>, id: u64) -> io::Result<()> {
+    let flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
+    let answer = libc::seccomp_notif_resp { id, val: 0, error: 0, flags };
+    // SAFETY: `answer` has the type that this request reads.
+    let rc = unsafe {
+        libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw const answer)
+    };
+    if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Makes a system call in `call` fail with EINTR if it blocks. Only for a process with one thread
+/// that has no other use for SIGALRM.
+pub(crate) fn without_blocking<T>(call: impl FnOnce() -> T) -> T {
+    extern "C" fn do_nothing(_signal: c_int) {}
+    let set_timer = |tv_usec| {
+        let period = libc::timeval { tv_sec: 0, tv_usec };
+        let timer = libc::itimerval { it_interval: period, it_value: period };
+        // SAFETY: `timer` is valid for reading, and the old value is not asked for.
+        unsafe { libc::syscall(libc::SYS_setitimer, libc::ITIMER_REAL, &raw const timer, 0_usize) };
+    };
+    // SAFETY: all zeros are an action without flags and with an empty mask.
+    let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
+    action.sa_sigaction = do_nothing as *const () as usize;
+    // SAFETY: the handler does nothing, and the old action is not asked for.
+    unsafe { libc::sigaction(libc::SIGALRM, &raw const action, std::ptr::null_mut()) };
+    set_timer(500);
+    let result = call();
+    set_timer(0);
+    result
+}
+
 /// Changes the attributes (`MOUNT_ATTR_*`) of the mount at `tree`, and of all below it where
 /// `recursive`.
 pub(crate) fn set_mount_attributes(
@@ -263,14 +319,14 @@ fn close_each_on_exec(first: u32) -> io::Result<()> {
 }
 
 /// Opens a signalfd for [`WATCHED_SIGNALS`]. Those signals must be blocked.
-pub(crate) fn signal_descriptor() -> Result<std::os::fd::OwnedFd, SetupError> {
+pub(crate) fn signal_descriptor() -> Result<OwnedFd, SetupError> {
     use std::os::fd::FromRawFd;
     let set = signal_set(&WATCHED_SIGNALS);
     // SAFETY: `set` is a valid set; -1 asks for a new descriptor.
     let fd = unsafe { libc::signalfd(-1, &raw const set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) };
     SetupError::check_return(fd, SetupStep::SignalDescriptor)?;
     // SAFETY: the descriptor is new and nobody else has it.
-    Ok(unsafe { std::os::fd::OwnedFd::from_raw_fd(fd) })
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// Sets a variable, for which the C library copies it to the heap. Only for a process with one

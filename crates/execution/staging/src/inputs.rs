@@ -16,7 +16,6 @@ use bbb_sandbox_api::ExecRoot;
 use crate::{
     error::{Error, blocking},
     fetch::BlobSources,
-    input_tree::InputTree,
     layout::FileCreation,
     node::{FileState, StagedDirectory, join},
     overlay::OverlayFolders,
@@ -54,8 +53,6 @@ pub struct StagedInputs {
     pub(crate) top: Arc<Path>,
     pub(crate) delta: Option<LayerGuard>,
     pub(crate) base: Option<LayerGuard>,
-    /// The tree that those two layers show.
-    pub(crate) lower_tree: Option<InputTree>,
     /// Set if `top` is a pooled folder.
     pub(crate) loan: Option<Loan>,
     /// Set if `top` is the upper layer of an overlay with the rest of the action's inputs.
@@ -105,11 +102,6 @@ impl StagedInputs {
     /// outputs are taken, which lets other actions have the intact inputs after this is dropped.
     pub fn set_in_use(&self, is_in_use: bool) {
         self.loan.iter().for_each(|loan| loan.set_in_use(is_in_use));
-    }
-
-    /// The inputs that lie in the lower layers of an overlay.
-    pub fn lower_tree(&self) -> Option<&InputTree> {
-        self.below.as_deref().unwrap_or(self).lower_tree.as_ref()
     }
 
     /// The disk space of the inputs that lie in the action's own folder, at most.

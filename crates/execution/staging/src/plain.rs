@@ -112,7 +112,7 @@ impl PlainFolder {
             exec_root,
             delta: None,
             base: None,
-            lower_tree: None,
+
             loan,
             below,
             file_creation,

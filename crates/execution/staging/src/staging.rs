@@ -181,7 +181,7 @@ fn prepare_overlay(
         delta: action_layers.delta,
         base: Some(action_layers.base),
         file_creation: FileCreation::WithDirectories,
-        lower_tree: Some(request.tree.clone()),
+
         loan: None,
         below: None,
         times: request.times,

@@ -20,9 +20,9 @@ pub enum InputTimes {
     Constant,
     /// Each entry's time follows from its own content, so that actions can share it.
     OfEntry,
-    /// All entries have the time that follows from this input root, so that `make` finds none newer
+    /// All entries have the time that follows from this action, so that `make` finds none newer
     /// than another. Not for overlays.
-    OfTree(Digest),
+    OfAction(Digest),
 }
 
 impl InputTimes {
@@ -31,7 +31,7 @@ impl InputTimes {
         let digest = match self {
             Self::Constant => return input_mtime(),
             Self::OfEntry => digest,
-            Self::OfTree(root) => root,
+            Self::OfAction(action) => action,
         };
         let number = digest.hash().first_chunk().copied().map_or(0, u64::from_be_bytes);
         SystemTime::UNIX_EPOCH + EARLIEST + Duration::from_nanos(number % SPAN_NANOS)

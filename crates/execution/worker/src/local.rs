@@ -38,7 +38,7 @@ use crate::{
     run::{
         FinishedCommand, Runner, SandboxRunner,
         devices::{DeviceGrant, Devices},
-        host_ports::{HostPorts, PortUse},
+        host_ports::{HostPorts, NETWORK_NAMESPACE, PortUse},
         input_layer,
         persistent::{PersistentRunner, PersistentWorkers},
         sandbox_cache::SandboxCaches,
@@ -108,7 +108,7 @@ impl LocalExecutor {
         );
         Ok(Self {
             devices: Devices::new(&settings.offered),
-            ports: HostPorts::new(),
+            ports: HostPorts::new(NETWORK_NAMESPACE.into()),
             sandbox,
             settings,
             coordinator,
@@ -251,9 +251,11 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         report: &TaskReporter,
     ) -> Result<FinishedCommand, Error> {
         let mut loaded = self.load(first.prepared.task().clone()).await?;
+        let (network, devices) = (first.prepared.network, first.prepared.devices.clone());
         drop(first);
         loaded.options.plain_staging = true;
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
+        (prepared.network, prepared.devices) = (network, devices);
         prepared.notes.push(note);
         self.run_command(prepared).await
     }
@@ -284,7 +286,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             self.coordinator.begin_logs(prepared.task(), [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
         let mut finished = self.run_command(prepared).await?;
-        if let Some(note) = finished.reason_to_rerun(settings).await? {
+        if let Some(note) = finished.reason_to_rerun()? {
             // Dropping the logs tells their readers that this execution was discarded.
             live_logs = None;
             finished = Box::pin(self.rerun_without_overlay(finished, note, report)).await?;

@@ -144,8 +144,7 @@ pub struct SandboxRunner {
     pub(crate) disk_monitor: DiskMonitor,
     /// Resource limits per command.
     pub(crate) limits: Limits,
-    /// The default mount point of the input root.
-    pub(crate) input_root: Option<PathBuf>,
+    pub(crate) settings: Settings,
 }
 
 impl SandboxRunner {
@@ -160,7 +159,7 @@ impl SandboxRunner {
             sandbox,
             disk_monitor: DiskMonitor::start(settings.folder.clone(), reclaimer, tasks),
             limits: settings.limits,
-            input_root: settings.input_root.clone(),
+            settings: settings.clone(),
         }
     }
 
@@ -184,6 +183,7 @@ impl Runner for SandboxRunner {
             && own_sandbox.is_none();
         let (alive, all_exited) = oneshot::channel();
         let mut request = prepared.request(sandbox_config, alive);
+        request.watches_links_and_renames = !prepared.loaded.tolerates_overlay(&self.settings);
         request.grace = prepared.loaded.options.termination_grace.unwrap_or(request.grace);
         if mount_point == Path::new("/") {
             request.skipped_mounts =
@@ -324,6 +324,7 @@ pub(crate) fn killed(started: SystemTime) -> Exit {
         status: Status::Signaled(Signal::KILL.as_raw()),
         timed_out: false,
         out_of_memory: false,
+        overlay_effect: None,
         started,
         usage: Usage { wall: started.elapsed().unwrap_or_default(), ..Usage::default() },
     }

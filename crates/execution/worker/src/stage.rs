@@ -116,6 +116,7 @@ impl InputStager {
             && Staging::is_as_small_as(&loaded.inputs, settings.copied_files);
         self.staging.can_overlay(&loaded.inputs)
             && has_fallback
+            && (loaded.tolerates_overlay(settings) || self.policy.may_run_again(loaded))
             && !loaded.options.uses_docker_or_secrets()
             && !(loaded.options.plain_staging
                 || needs_whole_tree

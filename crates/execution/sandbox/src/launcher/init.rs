@@ -22,7 +22,9 @@ use super::cgroups::Cgroup;
 use super::command::{Command, SandboxPolicy};
 use super::containers::InnerNamespaces;
 use super::control::ControlServer;
+use super::mount_paths::open_path;
 use super::oom::NodeOomKillCounter;
+use super::overlay_watch::OverlayWatch;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
 use super::top_layer::MountedLayer;
@@ -32,7 +34,7 @@ use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::streams::{Stdio, Streams, Truncation};
 use crate::sys;
 use crate::wire;
-use crate::{ExecRoot, Network};
+use crate::{ExecRoot, Network, OverlayEffect};
 
 /// Host name inside of a sandbox.
 const HOST_NAME: &[u8] = b"localhost";
@@ -103,6 +105,7 @@ struct PreparedSandbox {
     /// The FUSE layer above the inputs, through which the node records reads and serves lazy
     /// inputs.
     top_layer: Option<MountedLayer>,
+    overlay_watch: std::io::Result<Option<OverlayWatch>>,
     timeout: Option<Duration>,
     /// The time between SIGTERM and SIGKILL after a timeout.
     grace: Duration,
@@ -127,22 +130,14 @@ fn prepare(
     let (pipes, socket) = passed.pipes.take().map(split).unzip();
     let (mut streams, stdio) = open_streams(&launch, shared.template.as_ref(), pipes)?;
     streams.mask(&launch.secrets);
+    let watched_upper = open_watched_upper(&launch, shared.template.as_ref())?;
     let Isolation { folder, filter, network, bridge, top_layer, has_sys } = match &shared.template {
         Some(template) => {
             isolate(&launch, template, shared, network, inner.as_ref(), pid_max, passed)?
         }
-        None => {
-            rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
-                .during(SetupStep::ChildSubreaper)?;
-            let ExecRoot::Plain(folder) = &launch.root else {
-                return Err(SetupError::new(
-                    SetupStep::MountOverlay,
-                    std::io::ErrorKind::Unsupported.into(),
-                ));
-            };
-            Isolation { folder: folder.clone(), ..Isolation::default() }
-        }
+        None => adopt_orphans(&launch)?,
     };
+    let overlay_watch = watched_upper.map(|upper| OverlayWatch::start(&launch, upper)).transpose();
     let folder = folder.join(&launch.working_directory);
     let is_limited =
         launch.limits.memory_bytes.is_some() || launch.limits.cpu_thousandths.is_some();
@@ -165,8 +160,17 @@ fn prepare(
     // The control server signals every process that it can see, so it needs a pid namespace.
     let socket = socket.filter(|_| shared.template.is_some());
     let control = socket.map(|socket| ControlServer { socket: socket.into() });
-    let LaunchRequest { timeout, grace, .. } = launch;
-    Ok(PreparedSandbox { command, control, streams, network, bridge, top_layer, timeout, grace })
+    Ok(PreparedSandbox {
+        command,
+        control,
+        streams,
+        network,
+        bridge,
+        top_layer,
+        overlay_watch,
+        timeout: launch.timeout,
+        grace: launch.grace,
+    })
 }
 
 /// Opens the files that receive the command's output. They are in the node's folders, so this must
@@ -188,6 +192,20 @@ fn open_streams(
     }
 }
 
+/// Opens the upper layer of an exec root that needs an [`OverlayWatch`], also before [`isolate`].
+fn open_watched_upper(
+    launch: &LaunchRequest,
+    template: Option<&RootTemplate>,
+) -> Result<Option<OwnedFd>, SetupError> {
+    let is_watched = launch.watches_links_and_renames || launch.has_top_layer;
+    match (&launch.root, template) {
+        (ExecRoot::Overlay { upper, .. }, Some(template)) if is_watched => {
+            open_path(&template.locate(upper)?, SetupStep::MountOverlay).map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
 /// The settings of a command that depend on whether it has namespaces.
 #[derive(Default)]
 struct Isolation {
@@ -201,6 +219,19 @@ struct Isolation {
     /// False if the sandbox has not mounted `/sys`, because the action's own root lacks that folder
     /// or has inputs or outputs in it.
     has_sys: bool,
+}
+
+/// Takes the place of [`isolate`] where actions have no namespaces.
+fn adopt_orphans(launch: &LaunchRequest) -> Result<Isolation, SetupError> {
+    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
+        .during(SetupStep::ChildSubreaper)?;
+    let ExecRoot::Plain(folder) = &launch.root else {
+        return Err(SetupError::new(
+            SetupStep::MountOverlay,
+            std::io::ErrorKind::Unsupported.into(),
+        ));
+    };
+    Ok(Isolation { folder: folder.clone(), ..Isolation::default() })
 }
 
 /// Moves this init into its own mount, IPC, UTS and network namespaces, and mounts the action's
@@ -253,7 +284,10 @@ fn supervise(
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
     let main = prepared.command.spawn()?;
-    let mut tree = ProcessTree { has_pid_namespace, main, main_status: None, signals };
+    let unwatched = prepared.overlay_watch.is_err().then_some(OverlayEffect::Unknown);
+    let overlay_watch = prepared.overlay_watch.unwrap_or_default();
+    let mut tree =
+        ProcessTree { has_pid_namespace, main, main_status: None, signals, overlay_watch };
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
     let cgroup = prepared.command.cgroup();
     let oom_kill = || {
@@ -293,6 +327,7 @@ fn supervise(
         wait_status: tree.main_status.unwrap_or(Signal::KILL.as_raw()),
         timed_out,
         oom_kill: oom_kill(),
+        overlay_effect: tree.overlay_watch.map_or(unwatched, OverlayWatch::finish),
         top_layer_error: prepared.top_layer.as_ref().and_then(MountedLayer::error),
         has_lost_bridge: prepared.bridge.as_ref().is_some_and(bridge::Connection::is_lost),
         started,
@@ -360,6 +395,7 @@ mod tests {
             oom_kill: Some(OomKill::Unattributed),
             stream_error: Some(i32::MIN),
             has_lost_bridge: true,
+            overlay_effect: Some(OverlayEffect::WideInodes),
             top_layer_error: Some(i32::MIN),
             started: Duration::MAX,
             wall: Duration::MAX,

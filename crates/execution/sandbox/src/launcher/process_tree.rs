@@ -9,6 +9,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions};
 
+use super::overlay_watch::OverlayWatch;
 use crate::streams::Streams;
 use crate::sys;
 
@@ -25,6 +26,8 @@ pub(crate) struct ProcessTree {
     pub(crate) main_status: Option<i32>,
     /// Readable while one of [`sys::WATCHED_SIGNALS`] is pending.
     pub(crate) signals: OwnedFd,
+    /// Its paused calls are handled during every wait.
+    pub(crate) overlay_watch: Option<OverlayWatch>,
 }
 
 impl ProcessTree {
@@ -99,7 +102,7 @@ impl ProcessTree {
     /// Sleeps until there is output, a signal or a call, for at most `timeout`. Returns the signal,
     /// and whether there is a call.
     fn next_event(
-        &self,
+        &mut self,
         streams: &Streams,
         control: Option<BorrowedFd<'_>>,
         timeout: Option<Duration>,
@@ -107,12 +110,19 @@ impl ProcessTree {
         let mut events = vec![PollFd::new(&self.signals, PollFlags::IN)];
         events.extend(control.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)));
         events.extend(streams.events());
+        events.extend(self.overlay_watch.iter().map(|watch| PollFd::new(watch, PollFlags::IN)));
         let timeout = timeout.and_then(|timeout| timeout.try_into().ok());
         // After an error no event is set.
         let _ = rustix::event::poll(&mut events, timeout.as_ref());
         let is_ready = |index: usize| !events[index].revents().is_empty();
         let signal = is_ready(0).then(|| sys::wait_signal(Some(Duration::ZERO))).flatten();
-        (signal, control.is_some() && is_ready(1))
+        let has_control_call = control.is_some() && is_ready(1);
+        if is_ready(events.len() - 1)
+            && let Some(watch) = &mut self.overlay_watch
+        {
+            watch.handle_call();
+        }
+        (signal, has_control_call)
     }
 }
 

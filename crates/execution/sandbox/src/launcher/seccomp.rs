@@ -11,7 +11,7 @@ use libc::{
     SECCOMP_RET_ALLOW, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS, sock_filter,
 };
 
-use super::syscalls::{ABIS, Profile, Verdict};
+use super::syscalls::{ABIS, Profile, Verdict, Watched};
 
 /// The bit that marks x32 call numbers, an unused second entry to every system call.
 const X32: u32 = 0x4000_0000;
@@ -95,6 +95,25 @@ pub(super) fn filter(profile: Profile) -> Vec<sock_filter> {
         refuse(libc::EPERM),
         return_value(SECCOMP_RET_ALLOW),
     ]);
+    program
+}
+
+/// A further filter, which pauses the wanted calls until its listener has seen them.
+pub(super) fn watching_filter(is_wanted: impl Fn(Watched) -> bool) -> Vec<sock_filter> {
+    let mut program = Vec::new();
+    for abi in ABIS {
+        let calls = abi.watched().filter(|(_, call)| is_wanted(*call));
+        let pause = return_value(libc::SECCOMP_RET_USER_NOTIF);
+        let checks: Vec<_> =
+            calls.flat_map(|(number, _)| [jump(BPF_JEQ, number, 0, 1), pause]).collect();
+        program.extend([
+            load(ARCH),
+            jump(BPF_JEQ, abi.arch, 0, checks.len() as u8 + 1),
+            load(NUMBER),
+        ]);
+        program.extend(checks);
+    }
+    program.push(return_value(SECCOMP_RET_ALLOW));
     program
 }
 

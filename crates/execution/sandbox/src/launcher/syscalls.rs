@@ -1,4 +1,4 @@
-//! The system calls that the `seccomp` filter restricts, with their numbers in each ABI.
+//! The system calls that the `seccomp` filters restrict or watch, with their numbers in each ABI.
 //!
 //! One table serves 64-bit and 32-bit programs, so a call cannot be refused for one and forgotten
 //! for the other.
@@ -23,6 +23,18 @@ pub(super) enum Verdict {
     /// Refused if it sets a limit of the init. An action could otherwise deny the init the CPU time
     /// or files that it needs to report the result.
     CheckPrlimit = 16,
+}
+
+/// A call that can work differently in an overlay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Watched {
+    Link,
+    LinkAt,
+    Rename,
+    RenameAt,
+    RenameAt2,
+    /// The call with which a 32-bit program sets up its first thread.
+    Start32Bit,
 }
 
 /// Which calls the filter restricts.
@@ -72,6 +84,12 @@ impl Abi {
         });
         calls.filter(|(number, _)| *number != NONE)
     }
+
+    /// The numbers of the watched calls that this ABI has.
+    pub(super) fn watched(self) -> impl Iterator<Item = (u32, Watched)> {
+        let calls = WATCHED.iter().map(move |(_, call, numbers)| (numbers[self.column], *call));
+        calls.filter(|(number, _)| *number != NONE)
+    }
 }
 
 const KEYRING_CALLS: [&str; 3] = ["keyctl", "add_key", "request_key"];
@@ -80,7 +98,18 @@ const KEYRING_CALLS: [&str; 3] = ["keyctl", "add_key", "request_key"];
 const NONE: u32 = u32::MAX;
 
 /// Name, verdict, and the numbers on x86-64, i386, AArch64 and ARM EABI.
-type Syscall = (&'static str, Verdict, [u32; 4]);
+type Syscall<T = Verdict> = (&'static str, T, [u32; 4]);
+
+#[rustfmt::skip]
+const WATCHED: &[Syscall<Watched>] = &[
+    ("link",            Watched::Link,       [  86,    9, NONE,    9]),
+    ("linkat",          Watched::LinkAt,     [ 265,  303,   37,  330]),
+    ("rename",          Watched::Rename,     [  82,   38, NONE,   38]),
+    ("renameat",        Watched::RenameAt,   [ 264,  302,   38,  329]),
+    ("renameat2",       Watched::RenameAt2,  [ 316,  353,  276,  382]),
+    // x86-64 only reserves the number. ARM calls it set_tls.
+    ("set_thread_area", Watched::Start32Bit, [ 205,  243, NONE, 0xf_0005]),
+];
 
 /// The calls that create and use namespaces. The operator may allow them.
 #[rustfmt::skip]
@@ -161,7 +190,8 @@ mod tests {
             let arguments = ["-E", "-dM", "-include", header, "-xc", "/dev/null"];
             let output = std::process::Command::new("cc").args(arguments).output().unwrap();
             let macros = String::from_utf8(output.stdout).unwrap();
-            for (name, _, numbers) in RESTRICTED.iter().chain(NAMESPACE_CALLS) {
+            let restricted = RESTRICTED.iter().chain(NAMESPACE_CALLS).map(|it| (it.0, it.2));
+            for (name, numbers) in restricted.chain(WATCHED.iter().map(|it| (it.0, it.2))) {
                 let prefix = format!("#define __NR_{name} ");
                 match macros.lines().find_map(|line| line.strip_prefix(&prefix)) {
                     Some(number) => assert_eq!(numbers[abi.column].to_string(), number, "{name}"),

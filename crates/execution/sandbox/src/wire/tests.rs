@@ -49,6 +49,7 @@ prop_compose! {
             stderr: paths[6].clone(),
             has_pipes: !network,
             has_top_layer: network,
+            watches_links_and_renames: network,
 loopback_port: None, secrets: Vec::new(),
             trial: None,
             network: if network { crate::Network::Bridge } else { crate::Network::Loopback },

@@ -138,8 +138,9 @@ async fn all_entries_get_the_time_of_the_new_tree() {
     let mut times = Vec::new();
     for source in ["1", "2", "1"] {
         let tree = NodeSpec::directory([("sdk", sdk()), ("main.c", NodeSpec::file(source))]);
-        let inputs =
-            fixture.lend_with(&tree, |it, _| it.times = InputTimes::OfTree(it.tree.digest())).await;
+        let inputs = fixture
+            .lend_with(&tree, |it, _| it.times = InputTimes::OfAction(it.tree.digest()))
+            .await;
         times.push(run(&inputs, "find . -printf '%Ts\\n' | uniq").trim().parse::<u64>().unwrap());
     }
     assert!(times[0] != times[1] && times[0] == times[2], "{times:?}");

@@ -2,13 +2,7 @@
 //! every lookup (`--reuse`) and may fetch files on demand (`--lazy_inputs`). The read set becomes a
 //! [`Recording`]. `bbb-input-layer` implements the layer.
 
-use std::{
-    fmt, fs,
-    io::{self, Read as _, Seek as _, SeekFrom},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bbb_reads::{AccessMarks, ReadSet, Recording, SubtreeEntry};
@@ -26,21 +20,6 @@ use crate::{
 /// A command that fails after waiting longer than this for lazy inputs is retried without the
 /// layer. The limit is not relative to its duration, because tests set deadlines for single steps.
 const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(10);
-
-/// The layer needs an overlay, which refuses to rename an input directory (`EXDEV`), and makes
-/// inode numbers exceed 32 bits (`EOVERFLOW`). The kernel tells only the command, so these are the
-/// words of glibc, musl and the runtimes of languages, in lower case.
-const LAYER_ERRORS: &[&str] = &[
-    "cross-device",
-    "crossesdevices",
-    "exdev",
-    "directorynotemptyexception",
-    "value too large for",
-    "eoverflow",
-];
-
-/// How much of the end of each stream is searched for them.
-const SEARCHED_BYTES: u64 = 256 << 10;
 
 /// The top overlay layer of one execution.
 #[async_trait]
@@ -107,9 +86,6 @@ pub(crate) async fn run(
         let how = if finished.exit.timed_out { "timed out" } else { "failed" };
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
         finished.retry_without_layer(why, settings)?;
-    } else if finished.exit.status.code() != 0 && finished.printed_layer_error().await? {
-        let why = "the command failed with an error that the layer of --reuse and --lazy_inputs can cause";
-        finished.retry_without_layer(why.into(), settings)?;
     }
     let (has_linked_output, recording) = finished.record(reads, settings).await?;
     finished.recording = recording.map(Arc::new);
@@ -132,16 +108,6 @@ impl FinishedCommand {
         }
         self.prepared.notes.push(format!("{why}; the platform property staging=plain avoids that"));
         Ok(())
-    }
-
-    async fn printed_layer_error(&self) -> Result<bool, Error> {
-        let streams = [self.prepared.stdout(), self.prepared.stderr()];
-        blocking("read the command's output", move || {
-            // A stream that cannot be read fails the action later, when it is hashed.
-            let text = streams.map(|path| tail(&path).unwrap_or_default()).concat();
-            Ok(LAYER_ERRORS.iter().any(|words| text.contains(words)))
-        })
-        .await
     }
 
     /// Returns [`LoadedAction::has_linked_output`], and the recording of a command that has passed.
@@ -189,13 +155,4 @@ impl FinishedCommand {
             (Some(_), named) => named.as_ref().filter(has_digest).map(|_| String::new()),
         }
     }
-}
-
-/// The end of a file, in lower case. Blocks.
-fn tail(path: &Path) -> io::Result<String> {
-    let mut file = fs::File::open(path)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(SEARCHED_BYTES)))?;
-    let mut bytes = Vec::new();
-    file.take(SEARCHED_BYTES).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).to_ascii_lowercase())
 }

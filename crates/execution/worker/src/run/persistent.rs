@@ -258,7 +258,14 @@ impl PersistentRunner {
         })
         .await?;
         let status = Status::Exited(response.exit_code);
-        let exit = Exit { status, timed_out: false, out_of_memory: false, started, usage };
+        let exit = Exit {
+            status,
+            timed_out: false,
+            out_of_memory: false,
+            overlay_effect: None,
+            started,
+            usage,
+        };
         Ok(Served { exit, note: format!("request {number} of its process"), warm })
     }
 }

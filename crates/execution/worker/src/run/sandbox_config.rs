@@ -37,7 +37,11 @@ impl SandboxRunner {
             return Err(Error::Refused(why.into()));
         }
         Ok(SandboxConfig {
-            mount_point: mount_point(prepared, self.input_root.as_deref(), features.capabilities)?,
+            mount_point: mount_point(
+                prepared,
+                self.settings.input_root.as_deref(),
+                features.capabilities,
+            )?,
             caches: prepared.cache.iter().flat_map(|cache| cache.mounts.clone()).collect(),
             limits: action_limits(self.limits, options, features.limits),
             network: prepared.network,

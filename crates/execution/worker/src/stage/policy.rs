@@ -21,10 +21,10 @@ impl StagingPolicy {
     pub(crate) fn times(&self, loaded: &LoadedAction) -> InputTimes {
         if !self.keeps_files() {
             InputTimes::Constant
-        } else if loaded.tolerates_overlay(&self.settings) {
+        } else if loaded.tolerates_overlay(&self.settings) || loaded.names_precompiled_header() {
             InputTimes::OfEntry
         } else {
-            InputTimes::OfTree(loaded.inputs.digest())
+            InputTimes::OfAction(loaded.task.submission.key.action)
         }
     }
 
@@ -45,9 +45,20 @@ impl StagingPolicy {
             return Sharing::AtOnce;
         }
         // Each test has its runfiles at a path of its own, so an overlay would share nothing.
-        let is_all_plain = asks_for_plain || loaded.is_test() || self.keeps_files();
+        let is_all_plain =
+            asks_for_plain || loaded.is_test() || self.keeps_files() || !self.may_run_again(loaded);
         let max_bytes = if is_all_plain { u64::MAX } else { plain_bytes };
         Sharing::InTurn(Pooling { group: self.pool_group(loaded), copied_files, max_bytes })
+    }
+
+    /// Whether a run that an overlay has affected can be repeated without one. A command that
+    /// reaches beyond its sandbox may have side effects, which must not happen twice.
+    pub(crate) fn may_run_again(&self, loaded: &LoadedAction) -> bool {
+        loaded.task.attempt == 1
+            && !loaded.task.submission.runs_once
+            && !loaded.gets_network(self.settings.network)
+            && !loaded.options.uses_devices_or_resources()
+            && !loaded.options.uses_docker
     }
 
     /// Through a Unix socket on the host's network or in a `--sandbox_cache`, a command can leave
@@ -66,6 +77,12 @@ impl StagingPolicy {
 }
 
 impl LoadedAction {
+    /// Clang refuses such a file if a header has had another time in the action that compiled it.
+    fn names_precompiled_header(&self) -> bool {
+        let mut arguments = self.command.arguments.iter();
+        arguments.any(|text| [".pch", ".pcm", ".gch"].iter().any(|suffix| text.contains(suffix)))
+    }
+
     /// Whether the command is known neither to link its inputs nor to rename their directories.
     pub(crate) fn tolerates_overlay(&self, settings: &Settings) -> bool {
         self.is_compiler() || settings.plain_bytes == 0

@@ -324,6 +324,10 @@ async fn a_base_goes_after_a_command_could_not_read_from_the_disk() {
     }
 }
 
+/// Perl restarts no call that a signal has interrupted.
+const UNDER_SIGNALS: &str = r#"perl -MTime::HiRes=ualarm -e '$SIG{ALRM} = sub {}; ualarm 500, 500;
+    rename "deep", "deep" or exit for 1..50000; ualarm 0; print "done"'"#;
+
 #[tokio::test]
 async fn a_script_beside_a_shared_toolchain_gets_the_result_of_a_plain_folder() {
     bbb_testing::needs!(Sandbox, Program("perl"));
@@ -336,6 +340,20 @@ async fn a_script_beside_a_shared_toolchain_gets_the_result_of_a_plain_folder() 
         ("cat bulk/f7; touch bulk/new".into(), "7", ""),
         (links("bulk") + "; rm -r copy", "200\n", "ran again in a plain folder"),
         (links("bulk") + "; rm -r copy bulk", "200\n", "ran again in a plain folder"),
+        ("rm -r bulk; mkdir bulk; >bulk/a; ln bulk/a bulk/b; mv bulk c; ls c".into(), "a\nb\n", ""),
+        ("mkdir /tmp/a; mv /tmp/a /tmp/b; mv bulk/f7 c; cat c".into(), "7", ""),
+        ("perl -e 'print rename q(bulk), q(moved)'".into(), "1", "ran again in a plain folder"),
+        (
+            r#">bulk/a; perl -e 'print rename "$ENV{PWD}/bulk/", q(b)'"#.into(),
+            "1",
+            "ran again in a plain folder",
+        ),
+        (
+            "echo >>bulk/f7; ln bulk/f7 a; [ a -ef bulk/f7 ] && cat a".into(),
+            "7\n",
+            "ran again in a plain folder",
+        ),
+        (UNDER_SIGNALS.into(), "done", "ran again in a plain folder"),
         ("false".into(), "", "inputs were in an overlay"),
     ] {
         let done = rig.run(tree(), &command(&script, &[])).await;

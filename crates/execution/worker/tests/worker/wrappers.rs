@@ -51,6 +51,7 @@ impl<R: Runner> Runner for Greeting<R> {
             status: Status::Exited(0),
             timed_out: false,
             out_of_memory: false,
+            overlay_effect: None,
             started: SystemTime::now(),
             usage: Usage::default(),
         };

@@ -1,0 +1,140 @@
+//! Notices when a command does something that works differently in an overlay.
+//!
+//! The kernel tells only the command that it has refused a rename, and the command may go on and
+//! exit with 0. So a seccomp filter pauses each rename and link until the init has looked at it.
+//! Every call then proceeds unchanged: this is no security boundary.
+
+use std::ffi::{CStr, OsStr};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::{ffi::OsStrExt as _, fs::FileExt as _};
+use std::path::{Path, PathBuf};
+
+use libc::seccomp_notif;
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+
+use super::mount_paths::{descriptor_path, inside};
+use super::seccomp;
+use super::syscalls::{ABIS, Watched};
+use crate::message::LaunchRequest;
+use crate::{DEFAULT_MOUNT_POINT, OverlayEffect, sys};
+
+/// Watches all processes that this init starts from now on.
+pub(crate) struct OverlayWatch {
+    listener: OwnedFd,
+    upper: OwnedFd,
+    mount_point: PathBuf,
+    device: u64,
+    first_effect: Option<OverlayEffect>,
+}
+
+impl OverlayWatch {
+    /// Call this once the exec root is mounted. It fails below a container runtime that has a
+    /// seccomp listener of its own.
+    pub(super) fn start(launch: &LaunchRequest, upper: OwnedFd) -> io::Result<Self> {
+        let filter = seccomp::watching_filter(|call| match call {
+            Watched::Start32Bit => launch.has_top_layer,
+            _ => launch.watches_links_and_renames,
+        });
+        Ok(Self {
+            device: rustix::fs::stat(&launch.mount_point)?.st_dev,
+            listener: sys::install_listening_filter(&filter)?,
+            upper,
+            mount_point: launch.mount_point.clone(),
+            first_effect: None,
+        })
+    }
+
+    /// Looks at one paused call, and lets it proceed. Blocks unless the watch is readable.
+    pub(super) fn handle_call(&mut self) {
+        let effect = sys::receive_paused_call(self.as_fd()).and_then(|call| {
+            let effect = if self.first_effect.is_some() { Ok(None) } else { self.effect(&call) };
+            sys::continue_paused_call(self.as_fd(), call.id).and(effect)
+        });
+        self.first_effect = self.first_effect.or(effect.unwrap_or(Some(OverlayEffect::Unknown)));
+    }
+
+    /// Call this after all processes have ended.
+    pub(super) fn finish(self) -> Option<OverlayEffect> {
+        // A signal can make a paused call fail with EINTR before the init has seen it. For each
+        // such call, the listener has one ENOENT left. Otherwise it blocks.
+        let left = sys::without_blocking(|| sys::receive_paused_call(self.as_fd()));
+        let saw_all = left.is_err_and(|error| error.kind() == io::ErrorKind::Interrupted);
+        self.first_effect.or((!saw_all).then_some(OverlayEffect::Unknown))
+    }
+
+    fn effect(&self, call: &seccomp_notif) -> io::Result<Option<OverlayEffect>> {
+        let abis = ABIS.into_iter().filter(|abi| abi.arch == call.data.arch);
+        let mut known = abis.flat_map(|abi| abi.watched());
+        let (_, watched) = known
+            .find(|(number, _)| *number == call.data.nr as u32)
+            .ok_or(io::ErrorKind::Unsupported)?;
+        let [first, second, third, fourth, flags, _] = call.data.args;
+        let shared = |directory: u64, name, follows| {
+            self.shared_type(&argument_path(call.pid, directory as i32, name)?, follows)
+        };
+        let rename = |directory, name| {
+            let is_refused = shared(directory, name, false)? == Some(FileType::Directory);
+            io::Result::Ok(is_refused.then_some(OverlayEffect::Rename))
+        };
+        let working_directory = libc::AT_FDCWD as u64;
+        Ok(match watched {
+            Watched::Start32Bit => Some(OverlayEffect::WideInodes),
+            Watched::Link => shared(working_directory, first, false)?.map(|_| OverlayEffect::Link),
+            Watched::LinkAt => {
+                let follows = flags as i32 & (libc::AT_SYMLINK_FOLLOW | libc::AT_EMPTY_PATH) != 0;
+                shared(first, second, follows)?.map(|_| OverlayEffect::Link)
+            }
+            Watched::Rename => rename(working_directory, first)?,
+            Watched::RenameAt2 if flags as u32 & libc::RENAME_EXCHANGE != 0 => {
+                rename(first, second)?.or(rename(third, fourth)?)
+            }
+            Watched::RenameAt | Watched::RenameAt2 => rename(first, second)?,
+        })
+    }
+
+    /// The type of the entry at `path`, if it comes from a lower layer. The overlay then shows it
+    /// with that layer's inode number, even if the upper layer has a copy.
+    fn shared_type(&self, path: &Path, follows: bool) -> io::Result<Option<FileType>> {
+        let flags = OFlags::PATH | if follows { OFlags::empty() } else { OFlags::NOFOLLOW };
+        // If this fails, so will the call.
+        let Ok(entry) = rustix::fs::open(path, flags, Mode::empty()) else { return Ok(None) };
+        let shown = rustix::fs::fstat(&entry)?;
+        if shown.st_dev != self.device || shown.st_nlink == 0 {
+            return Ok(None);
+        }
+        let path = fs::read_link(descriptor_path(&entry))?;
+        let is_own = [&self.mount_point, Path::new(DEFAULT_MOUNT_POINT)]
+            .into_iter()
+            .filter_map(|root| path.strip_prefix(root).ok())
+            .filter_map(|path| {
+                rustix::fs::statat(&self.upper, path, AtFlags::SYMLINK_NOFOLLOW).ok()
+            })
+            .any(|upper| upper.st_ino == shown.st_ino);
+        Ok((!is_own).then(|| FileType::from_raw_mode(shown.st_mode)))
+    }
+}
+
+impl AsFd for OverlayWatch {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.listener.as_fd()
+    }
+}
+
+/// The init's path for what `thread` names by the descriptor `directory` and the text at `address`.
+fn argument_path(thread: u32, directory: i32, address: u64) -> io::Result<PathBuf> {
+    let proc = PathBuf::from(format!("/proc/{thread}"));
+    let mut bytes = [0; libc::PATH_MAX as usize];
+    let length = File::open(proc.join("mem"))?.read_at(&mut bytes, address)?;
+    let name = CStr::from_bytes_until_nul(&bytes[..length]).map_err(io::Error::other)?;
+    let name = Path::new(OsStr::from_bytes(name.to_bytes()));
+    let path = match name.strip_prefix("/proc/self") {
+        Ok(rest) => proc.join(rest),
+        Err(_) if name.is_absolute() => inside(&proc.join("root"), name),
+        Err(_) if directory == libc::AT_FDCWD => proc.join("cwd").join(name),
+        Err(_) => proc.join(format!("fd/{directory}")).join(name),
+    };
+    // An empty name has left a slash at the end.
+    Ok(path.components().collect())
+}
