@@ -270,10 +270,13 @@ async fn recording_repeats_no_command_that_renames_and_links_its_own_files() {
     bbb_testing::needs!(Sandbox, Fuse, Nobody);
     for user in [User::Same, User::Nobody] {
         let node = start(user, &["--reuse=compare"]).await;
+        let run = async |script| {
+            node.execute(node.upload(&small(), script, Default::default()).await).await
+        };
         let script = "cp -r src/deep src/a && cp -al src/a b && mv src/a c && rm -r src";
-        let seen = node.run(&small(), script).await;
+        let seen = run(script).await;
         assert_eq!((seen.code, &*seen.message), (0, ""));
-        let seen = node.run(&small(), "touch src/new && mv src moved").await;
+        let seen = run("touch src/new && mv src moved").await;
         assert!(seen.message.contains("tried to rename an input directory"), "{seen:?}");
     }
 }

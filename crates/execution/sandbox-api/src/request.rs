@@ -368,7 +368,7 @@ pub struct Exit {
     /// Whether [`Limits::memory_bytes`] killed one of its processes. Other out-of-memory kills are
     /// an [`crate::Error`].
     pub out_of_memory: bool,
-    /// Set if the command may have had another result in a plain folder.
+    /// Set if the command may have had another result in a plain folder. It is then stopped early.
     pub overlay_effect: Option<OverlayEffect>,
     /// When the command was started, by the host's clock.
     pub started: SystemTime,

@@ -90,8 +90,8 @@ impl PlainFolder {
     ) -> Result<(Arc<StagedInputs>, Plan, TreeWriter), Error> {
         let Self { link_owner, pooled, below, .. } = self;
         let StagingRequest { tree, directories, times, mut sources, space, .. } = request;
-        // Only hard links need the store's files to be pinned.
-        sources.files.take_if(|_| link_owner.is_none());
+        // Hard links need pins. Pins also tell what was downloaded, which matters for a large tree.
+        sources.files.take_if(|_| link_owner.is_none() && pooled.is_none());
         let exec_root = match &below {
             Some(overlay) => overlay.exec_root.clone(),
             None => ExecRoot::Plain(space.make_plain().map_err(Error::of_root)?),
@@ -112,7 +112,6 @@ impl PlainFolder {
             exec_root,
             delta: None,
             base: None,
-
             loan,
             below,
             file_creation,

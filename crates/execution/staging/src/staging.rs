@@ -181,7 +181,6 @@ fn prepare_overlay(
         delta: action_layers.delta,
         base: Some(action_layers.base),
         file_creation: FileCreation::WithDirectories,
-
         loan: None,
         below: None,
         times: request.times,

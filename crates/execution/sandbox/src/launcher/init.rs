@@ -298,7 +298,7 @@ fn supervise(
     let mut control = prepared.control;
     let mut outcome = loop {
         let socket = control.as_ref().map(AsFd::as_fd);
-        match tree.wait(&mut streams, socket, deadline, |tree| tree.main_status.is_some()) {
+        match tree.wait(&mut streams, socket, deadline, ProcessTree::is_decided) {
             WaitOutcome::ControlCall => {
                 // Answers the call, and drops the server if the node has closed the socket.
                 control.take_if(|it| !it.handle_call(|| oom_kill().is_some()))

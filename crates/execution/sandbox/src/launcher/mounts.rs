@@ -19,7 +19,9 @@ use super::template::RootTemplate;
 use super::{bridge, containers, devices, image, pid_limit, top_layer};
 use crate::message::LaunchRequest;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
-use crate::{DEFAULT_MOUNT_POINT, ExecRoot, Limits, Network, SkippedMounts, UNIQUE_MOUNT_POINT};
+use crate::{
+    DEFAULT_MOUNT_POINT, ExecRoot, ImageRoot, Limits, Network, SkippedMounts, UNIQUE_MOUNT_POINT,
+};
 
 /// Parts of `/proc` that host uid 0 can write even without capabilities.
 const WRITABLE_PROC: [&str; 5] = ["sys", "sysrq-trigger", "irq", "bus", "fs"];
@@ -46,18 +48,7 @@ pub(crate) fn add(
         bridge::mount_resolver_files()?;
     }
     if let Some(image) = &launch.image {
-        if is_also_at_build {
-            // In the upper layer, these cover whatever the image has under their names.
-            let upper = template.locate(&image.upper)?;
-            for point in [UNIQUE_MOUNT_POINT, DEFAULT_MOUNT_POINT] {
-                image::make_mount_point(&upper, Path::new(point))?;
-            }
-        }
-        let lowers = [template.locate(&image.files)?];
-        mount_overlay(&lowers, [&image.upper, &image.work], template, root, SetupStep::MountImage)?;
-        if launch.network != Network::Loopback {
-            image::mount_resolver_files(root)?;
-        }
+        mount_image(image, launch, template, root)?;
     } else if is_at_root {
         mount_exec_root(launch, template, root)?;
     }
@@ -102,6 +93,27 @@ pub(crate) fn add(
     }
     extra_mounts.attach()?;
     Ok(has_sys)
+}
+
+fn mount_image(
+    image: &ImageRoot,
+    launch: &LaunchRequest,
+    template: &RootTemplate,
+    root: &Path,
+) -> Result<(), SetupError> {
+    if launch.mount_point == Path::new(UNIQUE_MOUNT_POINT) {
+        // In the upper layer, these cover whatever the image has under their names.
+        let upper = template.locate(&image.upper)?;
+        for point in [UNIQUE_MOUNT_POINT, DEFAULT_MOUNT_POINT] {
+            image::make_mount_point(&upper, Path::new(point))?;
+        }
+    }
+    let lowers = [template.locate(&image.files)?];
+    mount_overlay(&lowers, [&image.upper, &image.work], template, root, SetupStep::MountImage)?;
+    if launch.network != Network::Loopback {
+        image::mount_resolver_files(root)?;
+    }
+    Ok(())
 }
 
 fn mount_proc(

@@ -12,9 +12,10 @@ use std::os::unix::{ffi::OsStrExt as _, fs::FileExt as _};
 use std::path::{Path, PathBuf};
 
 use libc::seccomp_notif;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
 
-use super::mount_paths::{descriptor_path, inside};
+use super::mount_paths::descriptor_path;
 use super::seccomp;
 use super::syscalls::{ABIS, Watched};
 use crate::message::LaunchRequest;
@@ -49,10 +50,14 @@ impl OverlayWatch {
     /// Looks at one paused call, and lets it proceed. Blocks unless the watch is readable.
     pub(super) fn handle_call(&mut self) {
         let effect = sys::receive_paused_call(self.as_fd()).and_then(|call| {
-            let effect = if self.first_effect.is_some() { Ok(None) } else { self.effect(&call) };
+            let effect = self.effect(&call);
             sys::continue_paused_call(self.as_fd(), call.id).and(effect)
         });
         self.first_effect = self.first_effect.or(effect.unwrap_or(Some(OverlayEffect::Unknown)));
+    }
+
+    pub(super) const fn has_seen_effect(&self) -> bool {
+        self.first_effect.is_some()
     }
 
     /// Call this after all processes have ended.
@@ -72,7 +77,8 @@ impl OverlayWatch {
             .ok_or(io::ErrorKind::Unsupported)?;
         let [first, second, third, fourth, flags, _] = call.data.args;
         let shared = |directory: u64, name, follows| {
-            self.shared_type(&argument_path(call.pid, directory as i32, name)?, follows)
+            let entry = open_argument(call.pid, directory as i32, name, follows)?;
+            entry.map_or(Ok(None), |entry| self.shared_type(&entry))
         };
         let rename = |directory, name| {
             let is_refused = shared(directory, name, false)? == Some(FileType::Directory);
@@ -83,7 +89,7 @@ impl OverlayWatch {
             Watched::Start32Bit => Some(OverlayEffect::WideInodes),
             Watched::Link => shared(working_directory, first, false)?.map(|_| OverlayEffect::Link),
             Watched::LinkAt => {
-                let follows = flags as i32 & (libc::AT_SYMLINK_FOLLOW | libc::AT_EMPTY_PATH) != 0;
+                let follows = flags as i32 & libc::AT_SYMLINK_FOLLOW != 0;
                 shared(first, second, follows)?.map(|_| OverlayEffect::Link)
             }
             Watched::Rename => rename(working_directory, first)?,
@@ -94,17 +100,14 @@ impl OverlayWatch {
         })
     }
 
-    /// The type of the entry at `path`, if it comes from a lower layer. The overlay then shows it
+    /// The type of `entry`, if it comes from a lower layer. The overlay then shows it
     /// with that layer's inode number, even if the upper layer has a copy.
-    fn shared_type(&self, path: &Path, follows: bool) -> io::Result<Option<FileType>> {
-        let flags = OFlags::PATH | if follows { OFlags::empty() } else { OFlags::NOFOLLOW };
-        // If this fails, so will the call.
-        let Ok(entry) = rustix::fs::open(path, flags, Mode::empty()) else { return Ok(None) };
-        let shown = rustix::fs::fstat(&entry)?;
+    fn shared_type(&self, entry: &OwnedFd) -> io::Result<Option<FileType>> {
+        let shown = rustix::fs::fstat(entry)?;
         if shown.st_dev != self.device || shown.st_nlink == 0 {
             return Ok(None);
         }
-        let path = fs::read_link(descriptor_path(&entry))?;
+        let path = fs::read_link(descriptor_path(entry))?;
         let is_own = [&self.mount_point, Path::new(DEFAULT_MOUNT_POINT)]
             .into_iter()
             .filter_map(|root| path.strip_prefix(root).ok())
@@ -122,19 +125,40 @@ impl AsFd for OverlayWatch {
     }
 }
 
-/// The init's path for what `thread` names by the descriptor `directory` and the text at `address`.
-fn argument_path(thread: u32, directory: i32, address: u64) -> io::Result<PathBuf> {
+/// Opens what `thread` names by the descriptor `directory` and the path at `address`. `None` if the
+/// thread's own call will fail too.
+fn open_argument(
+    thread: u32,
+    directory: i32,
+    address: u64,
+    follows: bool,
+) -> io::Result<Option<OwnedFd>> {
     let proc = PathBuf::from(format!("/proc/{thread}"));
     let mut bytes = [0; libc::PATH_MAX as usize];
     let length = File::open(proc.join("mem"))?.read_at(&mut bytes, address)?;
     let name = CStr::from_bytes_until_nul(&bytes[..length]).map_err(io::Error::other)?;
     let name = Path::new(OsStr::from_bytes(name.to_bytes()));
-    let path = match name.strip_prefix("/proc/self") {
-        Ok(rest) => proc.join(rest),
-        Err(_) if name.is_absolute() => inside(&proc.join("root"), name),
-        Err(_) if directory == libc::AT_FDCWD => proc.join("cwd").join(name),
-        Err(_) => proc.join(format!("fd/{directory}")).join(name),
+    let open = |link: &Path| rustix::fs::open(proc.join(link), OFlags::PATH, Mode::empty());
+    // That is how a file of `O_TMPFILE` gets its name.
+    if let Some(number) =
+        name.file_name().filter(|_| name.parent() == Some("/proc/self/fd".as_ref()))
+    {
+        return Ok(Some(open(&Path::new("fd").join(number))?));
+    }
+    let (start, scope) = match directory {
+        _ if name.is_absolute() => ("root".into(), ResolveFlags::IN_ROOT),
+        libc::AT_FDCWD => ("cwd".into(), ResolveFlags::empty()),
+        _ => (format!("fd/{directory}"), ResolveFlags::empty()),
     };
-    // An empty name has left a slash at the end.
-    Ok(path.components().collect())
+    let start = open(start.as_ref())?;
+    if name.as_os_str().is_empty() {
+        return Ok(Some(start));
+    }
+    let flags = OFlags::PATH | if follows { OFlags::empty() } else { OFlags::NOFOLLOW };
+    let resolve = |links| rustix::fs::openat2(&start, name, flags, Mode::empty(), scope | links);
+    match resolve(ResolveFlags::NO_SYMLINKS) {
+        Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+        // A symlink may lead to `/proc/self`, which is another process here. That gives an error.
+        found => Ok(Some(found.or_else(|_| resolve(ResolveFlags::NO_MAGICLINKS))?)),
+    }
 }

@@ -47,6 +47,12 @@ impl ProcessTree {
         }
     }
 
+    /// Whether the command has ended, or will have to run again anyway.
+    pub(crate) fn is_decided(&self) -> bool {
+        self.main_status.is_some()
+            || self.overlay_watch.as_ref().is_some_and(OverlayWatch::has_seen_effect)
+    }
+
     /// Sends `signal` to every process of the tree.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.has_pid_namespace {

@@ -123,8 +123,7 @@ async fn caches_and_host_folders_are_mounted_through_the_links_of_an_image() {
     let with_link_to = |target: &str| {
         let _ = fs::remove_file(files.join("kept"));
         symlink(target, files.join("kept")).unwrap();
-        let script =
-            "echo kept >/etc/files/a; echo /usr/bin/en[v]; cd /build; pwd -P; : >/usr/bin/new";
+        let script = "echo kept >/etc/files/a; echo /usr/bin/en[v]; [ /build -ef . ] && pwd -P; : >/usr/bin/new";
         let (staged, request) = in_image(&rig, &files, script);
         (
             staged,

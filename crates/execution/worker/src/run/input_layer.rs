@@ -82,6 +82,9 @@ pub(crate) async fn run(
         finished = runner.run(prepared) => finished?,
     };
     let ObservedReads { reads, waited } = layer.finish();
+    if finished.exit.overlay_effect.is_some() {
+        return Ok(finished);
+    }
     if (finished.exit.timed_out || finished.exit.status.code() != 0) && waited > NEGLIGIBLE_WAIT {
         let how = if finished.exit.timed_out { "timed out" } else { "failed" };
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");

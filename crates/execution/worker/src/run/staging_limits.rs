@@ -25,12 +25,10 @@ impl FinishedCommand {
             Some(OverlayEffect::Rename) => "tried to rename an input directory",
             Some(OverlayEffect::Link) => "linked an input",
             Some(OverlayEffect::WideInodes) => "started a 32-bit program",
-            Some(OverlayEffect::Unknown) => "could not be watched throughout",
+            Some(OverlayEffect::Unknown) => "may have linked or renamed an input",
         };
         let why = format!(
-            "its first run, which exited with {}, {cause} in an overlay; \
-             the platform property staging=plain saves that run",
-            self.exit.status.code()
+            "its first run {cause} in an overlay; the platform property staging=plain saves that run"
         );
         // The scheduler allows one attempt little more than one timeout.
         if self.exit.usage.wall >= self.prepared.task().submission.timeout / 2 {

@@ -334,26 +334,22 @@ async fn a_script_beside_a_shared_toolchain_gets_the_result_of_a_plain_folder() 
     let rig = Rig::with(Mode::Namespaces, |settings| settings.plain_bytes = 100 << 10).await;
     let links =
         |folder| format!("cp -al {folder} copy; tar -c {folder} copy | tar -tv | grep -c ^h");
+    let again = "ran again in a plain folder";
     for (script, stdout, message) in [
         (links("gone"), "2\n", ""),
         ("perl -e 'print rename q(deep), q(moved)'".into(), "1", ""),
         ("cat bulk/f7; touch bulk/new".into(), "7", ""),
-        (links("bulk") + "; rm -r copy", "200\n", "ran again in a plain folder"),
-        (links("bulk") + "; rm -r copy bulk", "200\n", "ran again in a plain folder"),
+        (links("bulk") + "; rm -r copy", "200\n", again),
+        (links("bulk") + "; rm -r copy bulk", "200\n", again),
         ("rm -r bulk; mkdir bulk; >bulk/a; ln bulk/a bulk/b; mv bulk c; ls c".into(), "a\nb\n", ""),
         ("mkdir /tmp/a; mv /tmp/a /tmp/b; mv bulk/f7 c; cat c".into(), "7", ""),
-        ("perl -e 'print rename q(bulk), q(moved)'".into(), "1", "ran again in a plain folder"),
-        (
-            r#">bulk/a; perl -e 'print rename "$ENV{PWD}/bulk/", q(b)'"#.into(),
-            "1",
-            "ran again in a plain folder",
-        ),
-        (
-            "echo >>bulk/f7; ln bulk/f7 a; [ a -ef bulk/f7 ] && cat a".into(),
-            "7\n",
-            "ran again in a plain folder",
-        ),
-        (UNDER_SIGNALS.into(), "done", "ran again in a plain folder"),
+        ("perl -e 'print rename q(bulk), q(moved)'".into(), "1", again),
+        (r#">bulk/a; perl -e 'print rename "$ENV{PWD}/bulk/", q(b)'"#.into(), "1", again),
+        ("echo >>bulk/f7; ln bulk/f7 a; [ a -ef bulk/f7 ] && cat a".into(), "7\n", again),
+        ("ln -L /dev/stdin a <bulk/f7; [ a -ef bulk/f7 ] && cat a".into(), "7", again),
+        ("perl -e '1 until rename q(/dev/fd/7/bulk), q(a)' 7<.".into(), "", again),
+        ("ln -s deep a; >a/b; mv a/b c; mv absent d || echo no".into(), "no\n", ""),
+        (UNDER_SIGNALS.into(), "done", again),
         ("false".into(), "", "inputs were in an overlay"),
     ] {
         let done = rig.run(tree(), &command(&script, &[])).await;
