@@ -18,7 +18,7 @@ use bbb_digest::Digest;
 use bbb_reapi::proto::reapi;
 use bbb_sandbox::Mode;
 use bbb_scheduler::Outcome;
-use bbb_worker::{Executor as _, TaskReporter};
+use bbb_worker::{Executor as _, StagingMethod, TaskReporter};
 use prost::Message as _;
 
 use super::{
@@ -242,7 +242,10 @@ impl Trial {
     fn files(&self) -> BTreeMap<PathBuf, FileState> {
         let store = self.rig.path().join("store");
         let mut states = BTreeMap::new();
-        let mut open = vec![store.join("cas"), store.join("ac"), store.join(TREES)];
+        let mut open = vec![store.join("cas"), store.join("ac")];
+        // Plain folders move from action to action, so `assert_next_action_works` checks those.
+        let has_layers = self.rig.local.staging_choice().best() == StagingMethod::Overlays;
+        open.extend(has_layers.then(|| store.join(TREES)));
         while let Some(folder) = open.pop() {
             for entry in fs::read_dir(folder).into_iter().flatten() {
                 let path = entry.unwrap().path();
