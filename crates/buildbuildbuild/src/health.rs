@@ -5,6 +5,7 @@
 //! possible findings.
 
 mod bucket;
+mod capacity;
 mod disk;
 mod findings;
 mod fleet;
@@ -28,7 +29,7 @@ use bbb_disk::Disk;
 use bbb_distrust::Distrust;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
-use bbb_port::{Health, HealthState};
+use bbb_port::{Admission, Health, HealthState};
 use bbb_sync::lock;
 use bbb_telemetry::Telemetry;
 use tokio::{
@@ -36,15 +37,16 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(crate) use self::{
-    bucket::BUCKET_CHECK_DEADLINE, findings::Finding, fleet::WORKER_KINDS, peers::PeerSources,
-};
 use self::{
+    bucket::BUCKET_CHECK_DEADLINE,
     findings::Diagnosis,
     fleet::Fleet,
     kinds::FindingKind,
     peers::PeerCheck,
     workers::{WorkerCheck, WorkerSample},
+};
+pub(crate) use self::{
+    bucket::WatchedBucket, findings::Finding, fleet::WORKER_KINDS, peers::PeerSources,
 };
 use crate::{
     flags::Settings, namespaces::NamespaceRefusal, scheduler_handle::SchedulerHandle,
@@ -60,8 +62,8 @@ pub(crate) struct NodeHealth {
     pub(crate) healthz: Health,
     name: Arc<str>,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
-    /// This node's own findings, by the id of their kind.
-    diagnoses: Arc<Mutex<BTreeMap<&'static str, Diagnosis>>>,
+    /// This node's own findings, by the id of their kind, each with the time at which it began.
+    diagnoses: Arc<Mutex<BTreeMap<&'static str, (Instant, Diagnosis)>>>,
     /// The findings and slots of the cluster's workers, from the scheduler.
     fleet: Arc<Mutex<Fleet>>,
     /// When the latest finished round of [`bucket::watch`] began. `None` without a bucket.
@@ -94,6 +96,8 @@ impl NodeHealth {
             bucket_check_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
             identities,
         };
+        tasks
+            .spawn_until_stop("disk probe", disk::watch_for_hangs(Arc::clone(&disk), this.clone()));
         let watching = disk::watch(disk, bucket.is_some(), this.clone());
         tasks.spawn_until_stop("disk health", watching);
         if let Some(bucket) = bucket {
@@ -119,6 +123,11 @@ impl NodeHealth {
         tasks.spawn("health", async move {
             while stop.until_requested(sleep(UPDATE_EVERY)).await.is_some() {
                 health.report(&kinds::NO_PEERS, peer_check.as_mut().and_then(PeerCheck::problem));
+                health.report(&kinds::UNFIT, peer_check.as_ref().and_then(PeerCheck::unfit));
+                health.report(
+                    &kinds::NODE_UNREACHABLE,
+                    peer_check.as_ref().and_then(PeerCheck::unreachable),
+                );
                 let slots = own_slots + lock(&health.fleet).external_slots;
                 health.check_workers(&mut workers, slots, telemetry.metrics.refusals());
             }
@@ -142,12 +151,16 @@ impl NodeHealth {
         watch_sandbox(worker, tasks, move |kind, cause| health.report(kind, cause));
     }
 
+    /// Reports when the clients of the node's port come near its limits.
+    pub(crate) fn watch_port(&self, admission: Arc<Admission>, tasks: &TaskGroup) {
+        tasks.spawn_until_stop("port health", capacity::watch(admission, self.clone()));
+    }
+
     fn set(&self, kind: &'static FindingKind, diagnosis: Option<Diagnosis>) {
         let mut diagnoses = lock(&self.diagnoses);
-        let before = match &diagnosis {
-            Some(diagnosis) => diagnoses.insert(kind.id, diagnosis.clone()),
-            None => diagnoses.remove(kind.id),
-        };
+        let before = diagnoses.remove(kind.id).map(|(since, _)| since);
+        let since = before.unwrap_or_else(Instant::now);
+        diagnoses.extend(diagnosis.clone().map(|diagnosis| (kind.id, (since, diagnosis))));
         if before.is_some() == diagnosis.is_some() {
             return;
         }
@@ -226,7 +239,11 @@ impl NodeHealth {
     }
 
     fn diagnosis(&self, kind: &FindingKind) -> Option<Diagnosis> {
-        lock(&self.diagnoses).get(kind.id).cloned()
+        lock(&self.diagnoses).get(kind.id).map(|(_, diagnosis)| diagnosis.clone())
+    }
+
+    fn since(&self, kind: &FindingKind) -> Option<Instant> {
+        lock(&self.diagnoses).get(kind.id).map(|(since, _)| *since)
     }
 
     fn view(&self) -> Option<Arc<ClusterView>> {

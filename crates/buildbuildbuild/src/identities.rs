@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     extract::{Query, State},
     http::{Extensions, HeaderMap, StatusCode},
     routing::get,
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use crate::{
     flags::{Settings, WebUiMode},
     insight,
+    propagation::Propagation,
     route_rules::caller,
 };
 
@@ -150,6 +151,7 @@ async fn create(
 
 async fn revoke(
     State(gate): State<Gate>,
+    Extension(propagation): Extension<Propagation>,
     headers: HeaderMap,
     extensions: Extensions,
     Query(TokenQuery { name, .. }): Query<TokenQuery>,
@@ -159,5 +161,5 @@ async fn revoke(
         .map_err(http_error)?
         .into_iter()
         .map(|it| format!("Revoked {} of {}.\n", it.id, it.identity));
-    Ok(lines.collect::<String>() + "Other nodes follow within 10 s.\n")
+    Ok(lines.collect::<String>() + &propagation.confirm().await)
 }

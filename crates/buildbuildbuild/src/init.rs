@@ -207,7 +207,7 @@ fn bazelrc(settings: &Settings, token: Option<&str>) -> String {
     // Bazel's default of five retries does not outlast a short fault of the bucket.
     let workspace = bbb_client::read_bazelrc(Path::new(".bazelrc")).unwrap_or_default();
     if bbb_client::BazelOptions::with(&workspace, None).last("remote_retries").is_none() {
-        options.push("--remote_retries=10".to_owned());
+        options.push("--remote_retries=15".to_owned());
     }
     if token.is_some() {
         options.push("--noremote_upload_local_results".to_owned());

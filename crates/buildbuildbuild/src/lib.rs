@@ -30,6 +30,7 @@ pub mod node;
 mod open_files;
 mod operator;
 pub mod process;
+mod propagation;
 pub mod replay;
 mod route_rules;
 mod sampling;

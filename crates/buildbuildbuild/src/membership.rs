@@ -24,8 +24,8 @@ use bbb_membership::{
     RefusalLog, SealPurpose, Sealer, UdpAnnouncer,
 };
 use bbb_node_rpc::{
-    Connections, Introductions, NodeServer, NodeService, PeerTier, PeerTierSettings, SharedImages,
-    SharedLogs,
+    Connections, Fitness, FitnessSources, Introductions, LocalNode, NodeServer, NodeService,
+    PeerTier, PeerTierSettings, SharedImages, SharedLogs,
     assets::SharedAssets,
     work::{ClusterDispatch, MakeScheduler, PeerTransport, WorkSettings},
 };
@@ -56,6 +56,8 @@ struct AdvertisedProperties {
     fixed: MemberProperties,
     load: watch::Sender<MemberLoad>,
     is_leaving: AtomicBool,
+    /// Why the node has stepped aside.
+    unfit: watch::Sender<Option<String>>,
 }
 
 impl AdvertisedProperties {
@@ -70,13 +72,16 @@ impl AdvertisedProperties {
         };
         let load = watch::Sender::new(MemberLoad::default());
         let is_leaving = AtomicBool::new(false);
-        Self { fixed, load, is_leaving }
+        Self { fixed, load, is_leaving, unfit: watch::Sender::default() }
     }
 
     fn properties(&self) -> MemberProperties {
+        let is_stopping = self.is_leaving.load(Ordering::Relaxed);
+        let unfit = self.unfit.borrow().clone().filter(|_| !is_stopping);
         MemberProperties {
             load: *self.load.borrow(),
-            is_leaving: self.is_leaving.load(Ordering::Relaxed),
+            is_leaving: is_stopping || unfit.is_some(),
+            unfit,
             ..self.fixed.clone()
         }
     }
@@ -197,6 +202,26 @@ impl Membership {
         let transport = PeerTransport::new(Arc::clone(&self.connections), peers);
         let settings = WorkSettings { scheduler: start, ..WorkSettings::default() };
         ClusterDispatch::start(settings, self.cluster.view(), transport, scheduler)
+    }
+
+    /// The part that decides when this node steps aside.
+    pub(crate) fn fitness(
+        &self,
+        node: impl LocalNode,
+        dispatch: Arc<ClusterDispatch>,
+    ) -> Arc<Fitness> {
+        Fitness::new(FitnessSources {
+            node: Arc::new(node),
+            introductions: Arc::clone(&self.introductions),
+            dispatch,
+            view: self.view(),
+            unfit: self.advertised.unfit.clone(),
+        })
+    }
+
+    /// Has the cause while this node has stepped aside.
+    pub(crate) fn unfit(&self) -> watch::Receiver<Option<String>> {
+        self.advertised.unfit.subscribe()
     }
 
     /// Forwards each asset fetch to the node that owns the asset.

@@ -3,6 +3,9 @@
 /// The tables below count in 1/N of `--memory`.
 const TOTAL_SHARES: u64 = 32;
 
+/// The memory of a waiting `Execute` call, with its operation.
+const OPERATION_BYTES: u64 = 8 << 10;
+
 /// The memory budgets, which add up to `--memory`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemorySplit {
@@ -86,6 +89,11 @@ impl MemorySplit {
     /// The split of a node with a bucket.
     pub(crate) const fn with_bucket(memory_bytes: u64) -> Self {
         WITH_BUCKET.scaled_to(memory_bytes)
+    }
+
+    /// How many calls may wait for actions. They take half of `--memory` then.
+    pub(crate) const fn max_operations(self) -> usize {
+        (self.sum() / 2 / OPERATION_BYTES) as usize
     }
 
     /// The part of `blobs_bytes` that the tracker gets for its history of recent actions.

@@ -7,6 +7,7 @@ mod components;
 mod coordinator;
 mod data;
 mod external;
+mod fitness;
 mod worker;
 
 use std::{
@@ -67,7 +68,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     if let Some(capabilities) = &capabilities {
         health.watch_sandbox(capabilities, &groups.services);
     }
-    let dependencies = components.dependencies(&settings, &stores, &health);
+    let fitness = fitness::start(&stores, &components.scheduler, &health, &groups.services);
+    let dependencies = components.dependencies(&settings, &stores, &health, fitness.as_ref());
     let gate = dependencies.gate()?;
     let NodeStores { bucket, membership, disk, storage, .. } = &stores;
     let scheduler = &components.scheduler;
@@ -95,6 +97,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         drain_timeout: settings.drain_timeout,
         has_external_workers: OnceLock::new(),
     };
+    health.watch_port(Arc::clone(&shutdown.port.admission), &groups.services);
     let gossip = membership.as_ref().map(Membership::bound);
     print_summary(&summary(
         &settings,
@@ -145,6 +148,7 @@ fn start_health(
         stores.membership.as_ref().zip(settings.cluster.as_ref()).map(|(membership, flags)| {
             PeerSources {
                 view: membership.view(),
+                unfit: membership.unfit(),
                 ring: membership.ring().clone(),
                 has_join_list: !flags.join.is_empty(),
             }

@@ -19,6 +19,7 @@ use bbb_telemetry::Telemetry;
 use bbb_tiers::Tiers;
 use bbb_tool_caches::ToolCaches;
 use bbb_tracker::Tracker;
+use bbb_web::BucketUsage;
 use tokio::time::timeout;
 
 pub(crate) use self::metrics::WorkerMetrics;
@@ -82,4 +83,8 @@ impl NodeState {
             Err(_) => Err("the scheduler does not answer".to_owned()),
         }
     }
+}
+
+pub(crate) fn bucket_usage(bucket: &Bucket) -> BucketUsage {
+    BucketUsage { stored_bytes: bucket.stored_bytes(), limit_bytes: bucket.limit_bytes() }
 }

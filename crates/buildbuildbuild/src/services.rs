@@ -6,8 +6,8 @@ mod tool_caches;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use axum::Router;
-use bbb_access::{AccessRules, Audit, Gate, Identities};
+use axum::{Extension, Router};
+use bbb_access::{AccessRules, Audit, Gate, Identities, OutageGuard};
 use bbb_assets::Assets;
 use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
@@ -19,7 +19,7 @@ use bbb_grpc::{
     execution::{Execution, ExecutionSettings, Reuse},
     operations::Operations,
 };
-use bbb_node_rpc::{ImagesService, work::WorkService};
+use bbb_node_rpc::{Fitness, ImagesService, work::WorkService};
 use bbb_port::{CallMetrics, ClientTls, Port, TlsFiles};
 use bbb_rechecks::Rechecks;
 use bbb_scheduler::WorkerOffer;
@@ -36,7 +36,7 @@ use crate::{
     distrust,
     flags::{RequiredHeader, Settings, TlsFlags, WebUiMode},
     forget,
-    health::NodeHealth,
+    health::{NodeHealth, WatchedBucket},
     identities,
     images::NodeImages,
     insight::Insight,
@@ -44,6 +44,7 @@ use crate::{
     membership::Membership,
     memory::MemorySplit,
     operator::NodeState,
+    propagation::Propagation,
     route_rules,
     scheduler_handle::SchedulerHandle,
     task_groups::TaskGroups,
@@ -65,6 +66,8 @@ pub(crate) struct ServiceDependencies<'a> {
     pub(crate) scheduler: &'a SchedulerHandle,
     pub(crate) offer: &'a WorkerOffer,
     pub(crate) health: &'a NodeHealth,
+    /// `None` outside a cluster.
+    pub(crate) fitness: Option<&'a Arc<Fitness>>,
     pub(crate) tracker: &'a Tracker,
     pub(crate) rechecks: &'a Arc<Rechecks>,
     pub(crate) telemetry: &'a Arc<Telemetry>,
@@ -110,16 +113,27 @@ impl ServiceDependencies<'_> {
             .with_spools(Arc::clone(self.disk))
             .with_compressed_blobs(memory.compressed_bytes());
         let calls = CallMetrics::default();
-        let tool_caches = tool_caches::start(self, gate.clone(), &budgets, &groups.recording);
+        let outage = self.bucket.cloned().map(|bucket| {
+            OutageGuard::new(Arc::new(WatchedBucket { bucket, health: self.health.clone() }))
+        });
+        let tool_caches = tool_caches::start(
+            self,
+            gate.clone(),
+            outage.clone().unwrap_or_default(),
+            &budgets,
+            &groups.recording,
+        );
         let routes = self.operator_routes(gate.clone(), calls.clone(), Arc::clone(&tool_caches));
         let clients = self
             .client_services(&budgets, gate.clone())
+            .with_outage_guard(outage, gate.clone())
             .with_service(self.gateway(gate, groups).into_server())
             .with_operator_routes(routes, route_rules::RULES)
             .with_other_protocol(Arc::new(tool_caches::ToolCacheProtocol(tool_caches)))
             .with_web_ui(web_ui);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
+            .with_max_operations(memory.max_operations())
             .with_open_files(crate::open_files::limit());
         if let Some(tls) = client_tls {
             port = port.with_client_tls(tls);
@@ -131,6 +145,9 @@ impl ServiceDependencies<'_> {
             if let SchedulerHandle::Cluster(dispatch) = self.scheduler {
                 let scheduler = Arc::clone(dispatch) as Arc<dyn bbb_node_rpc::work::Work>;
                 services = services.with_service(WorkService::new(scheduler, &groups.scheduler));
+            }
+            if let Some(fitness) = self.fitness {
+                services = services.with_service(fitness.service());
             }
             port = port
                 .with_nodes(services, membership.server_tls())
@@ -283,6 +300,10 @@ impl ServiceDependencies<'_> {
                 self.audit.clone(),
                 settings.client_results,
             ))
+            .layer(Extension(Propagation {
+                fitness: self.fitness.cloned(),
+                has_bucket: self.bucket.is_some(),
+            }))
     }
 }
 

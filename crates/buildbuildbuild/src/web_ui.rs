@@ -6,18 +6,22 @@ use std::{net::SocketAddr, sync::Arc};
 use anyhow::Context as _;
 use axum::Router;
 use bbb_access::Gate;
+use bbb_bucket::Bucket;
 use bbb_grpc::Services;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{MemberLoad, MemberProperties};
 use bbb_port::{ClientTls, Port};
 use bbb_row_archive::RowWriter;
 use bbb_rows::Timestamp;
-use bbb_web::{BrowserAccess, ClusterStatusSource, Finding, GrpcEndpoint, NodeSummary, Site};
+use bbb_web::{
+    BrowserAccess, BucketUsage, ClusterStatusSource, Finding, GrpcEndpoint, NodeSummary, Site,
+};
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     flags::{Settings, WebUiMode},
     health::{NodeHealth, kinds::Severity},
+    operator::bucket_usage,
     services::ServiceDependencies,
 };
 
@@ -46,7 +50,10 @@ pub(crate) async fn start(
     let listener = listener.with_context(|| {
         format!("cannot listen on {address} (--pages_listen); use a free port and a local address")
     })?;
-    let mut port = Port::new(WINDOW_BYTES, Services::only_web_ui(router));
+    let mut port = Port::new(
+        WINDOW_BYTES,
+        Services::only_web_ui(router).with_health(node.health.healthz.clone()),
+    );
     if let Some(tls) = tls {
         port = port.with_client_tls(tls);
     }
@@ -83,7 +90,7 @@ fn site(
         cluster: Box::new(ClusterState {
             members,
             health: node.health.clone(),
-            has_bucket: node.bucket.is_some(),
+            bucket: node.bucket.cloned(),
             row_writer: insight.row_writer.clone(),
         }),
         gate: gate.clone(),
@@ -114,7 +121,7 @@ fn access(settings: &Settings) -> BrowserAccess {
 struct ClusterState {
     members: Members,
     health: NodeHealth,
-    has_bucket: bool,
+    bucket: Option<Arc<Bucket>>,
     row_writer: RowWriter,
 }
 
@@ -170,8 +177,8 @@ impl ClusterStatusSource for ClusterState {
         findings.collect()
     }
 
-    fn has_bucket(&self) -> bool {
-        self.has_bucket
+    fn bucket(&self) -> Option<BucketUsage> {
+        self.bucket.as_deref().map(bucket_usage)
     }
 
     fn row_writer_problem(&self) -> Option<String> {
@@ -180,7 +187,7 @@ impl ClusterStatusSource for ClusterState {
 }
 
 fn node(name: &str, address: SocketAddr, properties: &MemberProperties) -> NodeSummary {
-    let MemberProperties { version, slots, platform, is_leaving, load, .. } = properties;
+    let MemberProperties { version, slots, platform, load, .. } = properties;
     let platform = platform
         .iter()
         .map(|(name, value)| (name.clone(), bbb_platform::redacted(name, value).to_owned()));
@@ -188,7 +195,7 @@ fn node(name: &str, address: SocketAddr, properties: &MemberProperties) -> NodeS
         name: name.to_owned(),
         address: address.to_string(),
         version: version.clone(),
-        leaving: *is_leaving,
+        leaving: properties.is_stopping(),
         platform: platform.collect(),
         slots: *slots,
         busy_slots: load.running,

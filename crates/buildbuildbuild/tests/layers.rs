@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 68] = [
+const LAYERS: [(&str, u8); 69] = [
     ("bbb-digest", 0),
     ("bbb-html", 0),
     ("bbb-lifecycle", 0),
@@ -34,9 +34,10 @@ const LAYERS: [(&str, u8); 68] = [
     ("bbb-reapi", 1),
     ("bbb-sandbox", 1),
     ("bbb-scheduler", 1),
-    ("bbb-synced-list", 1),
+    ("bbb-bucket-errors", 1),
     ("bbb-tool-wire", 1),
     ("bbb-archive", 2),
+    ("bbb-synced-list", 2),
     ("bbb-process-sandbox", 2),
     ("bbb-store", 2),
     ("bbb-work-wire", 2),

@@ -59,11 +59,15 @@ impl DistrustedWriters {
     /// # Errors
     /// If the store fails. The known list stays in force.
     pub async fn refresh(&self) -> Result<(), Error> {
-        if self.is_refreshed_in_background {
-            Ok(())
-        } else {
-            self.access_store.list_if_changed().await
-        }
+        if self.is_refreshed_in_background { Ok(()) } else { self.catch_up().await }
+    }
+
+    /// Reads the changes of other nodes now. On a node with a policy file, they include tokens.
+    ///
+    /// # Errors
+    /// As [`Self::refresh`].
+    pub async fn catch_up(&self) -> Result<(), Error> {
+        self.access_store.list_if_changed().await
     }
 
     /// The time before which the results and assets of `writer` are not trusted; the Unix epoch if

@@ -4,13 +4,13 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::Context as _;
 use bbb_bucket::Bucket;
 use bbb_disk::write_durably;
-use tokio::fs;
+use tokio::{fs, time::timeout};
 
 use crate::{cutoff_time, stored_setting::StoredSetting};
 
@@ -20,6 +20,9 @@ const SETTING_NAME: &str = "distrust-results-before";
 /// The file in `--cache_dir` with a copy of the bucket's cutoff. It keeps the cutoff in force if
 /// the bucket's object is deleted while no node runs.
 const LOCAL_COPY_FILE: &str = "access/cutoff-of-bucket";
+
+/// A disk that hangs must not keep a cutoff from taking effect.
+const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the cutoff is stored: beside the results that it applies to.
 #[derive(Debug)]
@@ -49,7 +52,7 @@ impl CutoffStore {
         let time = cutoff_time::parse(&text).with_context(|| {
             format!("{} does not contain a time; correct or delete it", self.setting)
         })?;
-        self.update_copy(time).await;
+        let _repeated_later = timeout(COPY_TIMEOUT, self.update_copy(time)).await;
         Ok(Some(time))
     }
 
@@ -75,7 +78,7 @@ impl CutoffStore {
 
     pub(crate) async fn write(&self, cutoff: SystemTime) -> anyhow::Result<()> {
         self.setting.write(cutoff_time::format(cutoff) + "\n").await?;
-        self.update_copy(cutoff).await;
+        let _repeated_later = timeout(COPY_TIMEOUT, self.update_copy(cutoff)).await;
         Ok(())
     }
 }

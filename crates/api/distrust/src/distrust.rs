@@ -92,9 +92,9 @@ impl Distrust {
         }
     }
 
-    /// Whether other nodes read the stored cutoff.
-    pub const fn is_shared(&self) -> bool {
-        self.is_shared
+    /// Reads the cutoffs and the tokens now. Returns whether that worked.
+    pub async fn catch_up(&self) -> bool {
+        matches!(tokio::join!(self.reload_cutoff(), self.writers.catch_up()), (Ok(()), Ok(())))
     }
 
     /// Stores `time`, unless the stored cutoff is later: distrusting some results must not bring

@@ -24,5 +24,5 @@ mod stored_setting;
 pub use cutoff_store::CutoffStore;
 pub use distrust::{Distrust, describe_writer};
 pub use exec_root::{CacheExecRoot, EXEC_ROOT_SETTING, EXEC_ROOT_SETTING_NAME, ExecRootChoice};
-pub use refresh::MAX_STALENESS;
+
 pub use shortcut_bans::{Shortcut, ShortcutBans};

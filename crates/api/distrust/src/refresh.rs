@@ -9,7 +9,7 @@ use tokio::{
 };
 
 /// The age at which lookups wait for a value to be read from the bucket again.
-pub const MAX_STALENESS: Duration = Duration::from_secs(5);
+pub(crate) const MAX_STALENESS: Duration = Duration::from_secs(5);
 
 /// From this age on a lookup starts a refresh in the background, so that a busy node never waits
 /// for one.

@@ -3,8 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_disk::{Disk, DiskProblem};
-use bbb_scheduler::findings::WorkerFindings;
-use tokio::{sync::watch, time::sleep};
+use bbb_scheduler::findings::{DISK_HANGS, WorkerFindings};
+use bbb_sync::Probation;
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 const CHECK_DISK_EVERY: Duration = Duration::from_secs(1);
 
@@ -35,6 +39,30 @@ impl Findings {
         let mut changes = self.0.subscribe();
         changes.mark_changed();
         changes
+    }
+
+    /// Gives `unfit` a cause from when `disk` hangs until it has worked for a while. Runs until the
+    /// future is dropped.
+    pub(crate) async fn watch_for_hangs(
+        self,
+        disk: Arc<Disk>,
+        unfit: watch::Sender<Option<String>>,
+    ) {
+        let (hang, mut hangs) = watch::channel(None);
+        let publish = |cause: Option<String>| {
+            self.report(DISK_HANGS, cause.as_ref());
+            unfit.send_replace(cause);
+        };
+        let stepping_aside = async {
+            let mut probation = Probation::default();
+            while let Ok(cause) = hangs.wait_for(Option::is_some).await.map(|it| it.clone()) {
+                publish(cause);
+                let length = probation.after_fault();
+                while timeout(length, hangs.changed()).await.is_ok() || hangs.borrow().is_some() {}
+                publish(None);
+            }
+        };
+        tokio::join!(disk.watch_for_hangs(|cause| drop(hang.send_replace(cause))), stepping_aside);
     }
 
     /// Reports on `disk` until the future is dropped.

@@ -24,6 +24,7 @@ use bbb_lifecycle::{Signals, TaskGroup};
 use bbb_scheduler::{Outcome, Task, WorkerOffer, findings::DEFAULT_IMAGE_DIFFERS};
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
 use bbb_worker::{Coordinator, Executor, Settings, Slots, TaskReporter};
+use tokio::sync::watch;
 
 use crate::{client::ClusterClient, coordinator::RemoteCoordinator, stream::Dialler};
 
@@ -43,6 +44,8 @@ pub struct ExternalWorker {
     cluster: Arc<ClusterClient>,
     /// Streams and batched calls.
     tasks: TaskGroup,
+    /// Why the worker takes no actions for now.
+    unfit: watch::Sender<Option<String>>,
 }
 
 impl ExternalWorker {
@@ -51,7 +54,11 @@ impl ExternalWorker {
     /// # Errors
     /// If a certificate or a proxy's variable cannot be used.
     pub fn new(server: WorkerServer) -> anyhow::Result<Self> {
-        Ok(Self { cluster: Arc::new(ClusterClient::new(server)?), tasks: TaskGroup::new("link") })
+        Ok(Self {
+            cluster: Arc::new(ClusterClient::new(server)?),
+            tasks: TaskGroup::new("link"),
+            unfit: watch::Sender::default(),
+        })
     }
 
     /// The coordinator for a worker with `settings`, whose transfers it adapts to a remote cluster.
@@ -70,6 +77,9 @@ impl ExternalWorker {
         settings.can_refetch = true;
         let watching = self.cluster.findings.clone().watch_disk(Arc::clone(&disk));
         self.tasks.spawn_until_stop("disk health", watching);
+        let findings = self.cluster.findings.clone();
+        let probing = findings.watch_for_hangs(Arc::clone(&disk), self.unfit.clone());
+        self.tasks.spawn_until_stop("disk probe", probing);
         Arc::new(RemoteCoordinator::new(
             Arc::clone(&self.cluster),
             disk,
@@ -134,6 +144,7 @@ impl ExternalWorker {
         let executor = Killable { executor, stop: kill_switch.stop() };
         Slots::through(offer, Arc::new(self.dialler()), Arc::new(executor))
             .with_drain_timeout(drain)
+            .stepping_aside_while(self.unfit.subscribe())
             .start(tasks);
         let outcome = tokio::select! {
             signal = signals.next() => {

@@ -25,6 +25,7 @@ use crate::{
     ServiceContext, Settings, caller,
     context::{instance, undecodable},
     limits::MAX_BATCH_BYTES,
+    outage::UploadsFail,
     wire::{Message, Request},
 };
 
@@ -56,14 +57,16 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
         &format!("/{NAME}/GetCapabilities"),
         any(move |request: Request| async move {
             let caller = caller::of(request.extensions());
+            let takes_uploads = request.extensions().get::<UploadsFail>().is_none();
             context
                 .wire
                 .unary(request, async |message| {
                     let request = GetCapabilitiesRequest::decode(message).map_err(undecodable)?;
                     let instance = instance(&request.instance_name)?;
                     let rights = context.authorize(&caller, &instance, Rights::READ)?;
-                    let has = |right| usize::from(rights.allows_any(right));
-                    Ok(responses[has(Rights::UPLOAD)][has(Rights::EXECUTE)].clone())
+                    let may_upload = takes_uploads && rights.allows_any(Rights::UPLOAD);
+                    let may_execute = rights.allows_any(Rights::EXECUTE);
+                    Ok(responses[usize::from(may_upload)][usize::from(may_execute)].clone())
                 })
                 .await
         }),

@@ -31,6 +31,7 @@ pub mod logstream;
 mod memory;
 mod methods;
 pub mod operations;
+mod outage;
 pub mod reflection;
 mod request_metadata;
 mod router;

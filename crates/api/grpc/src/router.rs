@@ -21,6 +21,7 @@ use tower::ServiceExt as _;
 use crate::{
     Budget,
     early_refusal::{AuthCheck, RouteRule},
+    outage::OutageRules,
     status,
     wire::{inflated, refuse},
 };
@@ -64,6 +65,8 @@ struct ApiMiddleware {
     is_from_node: bool,
     /// `None` if callers need no credential.
     auth_check: Option<AuthCheck>,
+    /// `None` without a bucket, and for other nodes.
+    outage: Option<OutageRules>,
     gzip: Budget,
 }
 
@@ -71,6 +74,7 @@ impl RequestRouter {
     pub(crate) fn new(
         api: Router,
         callers: Callers,
+        outage: Option<OutageRules>,
         gzip: Budget,
         other_protocol: Option<Arc<dyn OtherProtocol>>,
         web_ui: Option<Router>,
@@ -82,7 +86,7 @@ impl RequestRouter {
             }
             _ => None,
         };
-        let api_middleware = Arc::new(ApiMiddleware { is_from_node, auth_check, gzip });
+        let api_middleware = Arc::new(ApiMiddleware { is_from_node, auth_check, outage, gzip });
         // Without a state, axum would build a route anew for each request.
         let services = api.fallback(unknown).with_state(());
         let route_middleware = Arc::clone(&api_middleware);
@@ -131,7 +135,11 @@ impl ApiMiddleware {
         {
             return refusal;
         }
-        next(inflated(Request::from_parts(head, body), &self.gzip)).await
+        let request = inflated(Request::from_parts(head, body), &self.gzip);
+        match &self.outage {
+            Some(outage) => outage.answer(request, next).await,
+            None => next(request).await,
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{Router, extract::Request, response::IntoResponse, routing::get};
-use bbb_access::Gate;
+use bbb_access::{Gate, OutageGuard};
 use bbb_build_events::Ingest;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_logs::Logs;
@@ -28,7 +28,9 @@ use crate::{
     early_refusal::RouteRule,
     limits::{MAX_MESSAGE_BYTES, MAX_SMALL_MESSAGE_BYTES},
     logstream::LogStreams,
-    methods, reflection, request_metadata,
+    methods,
+    outage::OutageRules,
+    reflection, request_metadata,
     router::{Callers, OtherProtocol, RequestRouter, unknown},
     wire::{RequestReader, counted},
 };
@@ -45,6 +47,7 @@ pub struct Services {
     gzip: Budget,
     other_protocol: Option<Arc<dyn OtherProtocol>>,
     callers: Callers,
+    outage: Option<OutageRules>,
     uploads: Vec<Arc<Uploads>>,
     health: Health,
     /// `None` for other nodes, which learn each other's health by gossip.
@@ -94,6 +97,7 @@ impl Services {
             replies: budgets.replies.clone(),
             web_ui: None,
             other_protocol: None,
+            outage: None,
             callers: Callers::Clients(gate, &[]),
             uploads: services.uploads,
             health: services.health,
@@ -175,6 +179,7 @@ impl Services {
             callers: Callers::Nodes,
             web_ui: None,
             other_protocol: None,
+            outage: None,
             uploads: vec![uploads],
             health: Health::default(),
             grpc_health: None,
@@ -227,6 +232,12 @@ impl Services {
         Self { health, ..self }
     }
 
+    /// With a `guard`, builds that use only the cache do not wait for a bucket that is down.
+    #[must_use]
+    pub fn with_outage_guard(self, guard: Option<OutageGuard>, gate: Gate) -> Self {
+        Self { outage: guard.map(|guard| OutageRules::new(guard, gate)), ..self }
+    }
+
     /// Adds HTTP routes for operators, which need the same credentials as gRPC calls. `rules` has
     /// the rights that each needs.
     #[must_use]
@@ -258,6 +269,7 @@ impl Services {
             router: Router::new(),
             web_ui: Some(web_ui),
             other_protocol: None,
+            outage: None,
             gzip: Budget::new(0),
             replies: Budget::new(0),
             callers: Callers::Browsers,
@@ -290,7 +302,14 @@ impl Services {
             Some(_) => self.router.route(health::PATH, get(page)),
             None => self.router,
         };
-        RequestRouter::new(router, self.callers, self.gzip, self.other_protocol, self.web_ui)
+        RequestRouter::new(
+            router,
+            self.callers,
+            self.outage,
+            self.gzip,
+            self.other_protocol,
+            self.web_ui,
+        )
     }
 }
 

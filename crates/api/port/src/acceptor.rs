@@ -1,19 +1,25 @@
 //! The port's accept loop. For each connection it detects the protocol, completes any TLS
 //! handshake, and waits for a connection slot (see `flow_control`). At the connection limit it
-//! evicts idle connections, or else answers with an error that names the limit.
+//! evicts idle connections, or else answers with an error that names the limit. Health checks and
+//! metrics need no slot.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use axum::{Router, response::IntoResponse as _};
 use bbb_lifecycle::{Stop, TaskGroup};
-use http::{HeaderMap, StatusCode};
+use bbb_sync::lock;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{Notify, Semaphore},
+    sync::{Notify, watch},
     time::{sleep, timeout},
 };
 
 use crate::{
+    admission::Admission,
     connection::{Connection, MIN_IDLE},
     drain::Drain,
     failure_log::ConnectionLog,
@@ -22,7 +28,6 @@ use crate::{
     metrics::CallMetrics,
     pending::{PendingConnection, PendingConnections},
     sniff::Rewound,
-    status::{self, is_grpc},
 };
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
@@ -35,9 +40,10 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// report the refusal.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many connections without a slot get an error response at once, and for how long. Further
-/// ones are just closed.
-const MAX_REFUSING: usize = 64;
+/// How many connections may wait for a slot. At the limit the oldest is closed, so that a health
+/// check always gets through.
+const MAX_WAITING: usize = 1024;
+/// How long a connection that has got no slot stays open, to deliver the refusals.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The accept loop of a port and the state that its connections share.
@@ -49,7 +55,7 @@ pub(crate) struct Acceptor {
     metrics: CallMetrics,
     /// Asks one idle client connection to close.
     evictions: Notify,
-    refusing: Semaphore,
+    waiting: Mutex<PendingConnections>,
     tasks: TaskGroup,
     stop: Stop,
 }
@@ -60,23 +66,20 @@ impl Acceptor {
         slots: ConnectionSlots,
         log: ConnectionLog,
         metrics: CallMetrics,
+        drain: Drain,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
         Arc::new(Self {
             routers,
             slots,
             log,
-            drain: Drain::default(),
+            drain,
             metrics,
             evictions: Notify::new(),
-            refusing: Semaphore::new(MAX_REFUSING),
+            waiting: Mutex::new(PendingConnections::new(MAX_WAITING)),
             tasks: tasks.clone(),
             stop: tasks.stop(),
         })
-    }
-
-    pub(crate) fn drain(&self) -> Drain {
-        self.drain.clone()
     }
 
     /// Accepts connections until it is dropped.
@@ -105,23 +108,23 @@ impl Acceptor {
         pending: PendingConnection,
     ) {
         // Each stage is boxed, so a connection holds only the memory of its current stage.
-        let admission = pending.run(Box::pin(self.admit(stream, from)));
+        let identifying = pending.run(Box::pin(self.identify(stream, from)));
         // Each of three layers may give `None`: the port closes, the pending connection is evicted,
-        // or `admit` fails.
-        if let Some((identified, permit)) =
-            self.stop.until_requested(admission).await.flatten().flatten()
-        {
-            self.serve(identified, from, permit.window_bytes()).await;
+        // or `identify` fails.
+        let Some(Some(Some(identified))) = self.stop.until_requested(identifying).await else {
+            return;
+        };
+        match self.slots.try_open(identified.caller_kind) {
+            Some(permit) => {
+                let (_, has_slot) = watch::channel(Some(true));
+                self.serve(identified, from, permit.window_bytes(), has_slot).await;
+            }
+            None => Box::pin(self.serve_at_limit(identified, from)).await,
         }
     }
 
-    /// Identifies a connection and gets it a slot. Returns `None` if the connection is to be
-    /// closed.
-    async fn admit(
-        &self,
-        stream: TcpStream,
-        from: SocketAddr,
-    ) -> Option<(IdentifiedConnection, ConnectionPermit)> {
+    /// Returns `None` if the connection is to be closed.
+    async fn identify(&self, stream: TcpStream, from: SocketAddr) -> Option<IdentifiedConnection> {
         let Ok(identified) = timeout(IDENTIFY_TIMEOUT, self.routers.identify(stream)).await else {
             tracing::debug!(%from, "Closing a connection that did not identify its protocol in time");
             return None;
@@ -130,23 +133,34 @@ impl Acceptor {
         if identified.is_plain() && self.routers.requires_tls() {
             self.log.plain(from);
         }
-        if let Some(permit) = self.acquire_slot(identified.caller_kind).await {
-            return Some((identified, permit));
+        Some(identified)
+    }
+
+    /// Serves a connection while it waits for a slot. Until then, only diagnostic calls proceed.
+    async fn serve_at_limit(&self, identified: IdentifiedConnection, from: SocketAddr) {
+        let caller_kind = identified.caller_kind;
+        let (grant, has_slot) = watch::channel(None);
+        let mut serving = pin!(self.serve(identified, from, MIN_WINDOW_BYTES as u32, has_slot));
+        let waiting = lock(&self.waiting).add().run(async {
+            let permit = self.acquire_slot(caller_kind).await;
+            grant.send_replace(Some(permit.is_some()));
+            if permit.is_none() {
+                self.log.too_many(from, self.slots.client_limit());
+                sleep(REFUSAL_TIMEOUT).await;
+            }
+            permit
+        });
+        let permit = tokio::select! {
+            () = &mut serving => return,
+            permit = waiting => permit.flatten(),
+        };
+        if permit.is_some() {
+            serving.await;
         }
-        let limit = self.slots.client_limit();
-        self.log.too_many(from, limit);
-        let _permit = self.refusing.try_acquire().ok()?;
-        let routes = identified.routes.with_router(refusing_router(limit));
-        let refused = IdentifiedConnection { routes, ..identified };
-        let _ = timeout(REFUSAL_TIMEOUT, self.serve(refused, from, MIN_WINDOW_BYTES as u32)).await;
-        None
     }
 
     /// Waits for a slot, asking idle connections to close meanwhile.
     async fn acquire_slot(&self, caller_kind: CallerKind) -> Option<ConnectionPermit> {
-        if let Some(permit) = self.slots.try_open(caller_kind) {
-            return Some(permit);
-        }
         let evicting = async {
             loop {
                 self.evictions.notify_one();
@@ -160,7 +174,13 @@ impl Acceptor {
         }
     }
 
-    async fn serve(&self, identified: IdentifiedConnection, from: SocketAddr, window_bytes: u32) {
+    async fn serve(
+        &self,
+        identified: IdentifiedConnection,
+        from: SocketAddr,
+        window_bytes: u32,
+        has_slot: watch::Receiver<Option<bool>>,
+    ) {
         let is_client = identified.caller_kind == CallerKind::Client;
         let connection = Connection {
             version: identified.version,
@@ -171,7 +191,12 @@ impl Acceptor {
             window_bytes,
             // A drain ignores other nodes: their streams stay open for as long as this node is a
             // member.
-            drain: if is_client { self.drain() } else { Drain::default() },
+            drain: if is_client {
+                self.drain.clone()
+            } else {
+                Drain::new(Admission::new(self.slots.client_limit(), usize::MAX))
+            },
+            has_slot,
             evictions: is_client.then_some(&self.evictions),
             stop: &self.stop,
         };
@@ -180,18 +205,4 @@ impl Acceptor {
             Io::Tls(io) => Box::pin(connection.serve(io, None)).await,
         }
     }
-}
-
-/// Answers every request with the limit that was reached.
-fn refusing_router(limit: usize) -> Router {
-    Router::new().fallback(async move |headers: HeaderMap| {
-        let message = format!(
-            "the node is at its limit of {limit} busy connections: raise its --memory or its limit of open files"
-        );
-        if is_grpc(&headers) {
-            status::exhausted("connections", message).into_http()
-        } else {
-            (StatusCode::SERVICE_UNAVAILABLE, message + "\n").into_response()
-        }
-    })
 }

@@ -1,8 +1,8 @@
 //! Tracks each call from its request to the end of its response, for metrics, idle detection and
 //! the drain.
 //!
-//! When the port closes, this module also ends the open-ended streams (operations and
-//! subscriptions) with a status that makes the client retry.
+//! When the port closes or the node steps aside, this module also ends the open-ended streams
+//! (operations and subscriptions) with a status that makes the client retry.
 
 use std::{
     pin::Pin,
@@ -23,6 +23,7 @@ use http_body::{Frame, SizeHint};
 use tonic::Status;
 
 use crate::{
+    admission::{self, Admission},
     application::{CallKind, CallType},
     coalesce::BodyChunks,
     drain::{CallGuard, Drain},
@@ -35,13 +36,40 @@ use crate::{
 const STREAM_GRACE: Duration = Duration::from_millis(100);
 
 /// How many calls of one connection have started and ended.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct CallCounts {
     started: AtomicU64,
     ended: AtomicU64,
+    open: AtomicU64,
+    admission: Arc<Admission>,
 }
 
 impl CallCounts {
+    pub(crate) fn new(admission: &Arc<Admission>) -> Arc<Self> {
+        let [started, ended, open] = Default::default();
+        Arc::new(Self { started, ended, open, admission: Arc::clone(admission) })
+    }
+
+    fn start(&self, call_type: CallType) {
+        self.started.fetch_add(1, Ordering::Relaxed);
+        if self.open.fetch_add(1, Ordering::Relaxed) == 0 {
+            self.admission.busy_connections.take();
+        }
+        if call_type == CallType::Operation {
+            self.admission.operations.take();
+        }
+    }
+
+    fn end(&self, call_type: CallType) {
+        self.ended.fetch_add(1, Ordering::Relaxed);
+        if self.open.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.admission.busy_connections.release();
+        }
+        if call_type == CallType::Operation {
+            self.admission.operations.release();
+        }
+    }
+
     pub(crate) fn started(&self) -> u64 {
         self.started.load(Ordering::Relaxed)
     }
@@ -51,13 +79,14 @@ impl CallCounts {
     }
 
     pub(crate) fn open(&self) -> u64 {
-        self.started().saturating_sub(self.ended())
+        self.open.load(Ordering::Relaxed)
     }
 }
 
 /// A call that is open until this is dropped.
 pub(crate) struct OpenCall {
     call_counts: Arc<CallCounts>,
+    call_type: CallType,
     _guard: Option<CallGuard>,
     timer: Option<CallTimer>,
     /// Resolves when an open-ended stream must end.
@@ -73,9 +102,9 @@ impl OpenCall {
         metrics: Option<&CallMetrics>,
         stop: &Stop,
     ) -> Self {
-        call_counts.started.fetch_add(1, Ordering::Relaxed);
         let timer = metrics.zip(kind).map(|(metrics, kind)| metrics.start(kind));
         let call_type = kind.map_or(CallType::Transfer, |kind| kind.call_type);
+        call_counts.start(call_type);
         let guard = match call_type {
             CallType::Operation => drain.operations.register(),
             CallType::Transfer | CallType::Lookup => drain.transfers.register(),
@@ -86,7 +115,7 @@ impl OpenCall {
                 let status_if_lost = kind.and_then(|kind| kind.status_if_lost);
                 interruption(stop.clone(), drain.clone(), status_if_lost).boxed()
             });
-        Self { call_counts: Arc::clone(call_counts), _guard: guard, timer, interrupt }
+        Self { call_counts: Arc::clone(call_counts), call_type, _guard: guard, timer, interrupt }
     }
 
     /// Keeps the call open for as long as the body of `response` is being sent.
@@ -108,13 +137,16 @@ impl OpenCall {
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        self.call_counts.ended.fetch_add(1, Ordering::Relaxed);
+        self.call_counts.end(self.call_type);
     }
 }
 
 /// Waits until an open-ended stream must end, and returns its status.
 async fn interruption(stop: Stop, drain: Drain, status_if_lost: Option<fn() -> Status>) -> Status {
-    stop.requested().await;
+    tokio::select! {
+        () = stop.requested() => {}
+        () = drain.admission.next_refusal() => return admission::unfit(),
+    }
     tokio::time::sleep(STREAM_GRACE).await;
     match status_if_lost {
         // Clients were not redirected, so no other node continues the work and the operation is

@@ -1,10 +1,12 @@
 //! Serves HTTP on one identified connection, and decides when to close it.
 
-use std::{convert::Infallible, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible, future::ready, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration,
+};
 
-use axum::{BoxError, body::Body};
+use axum::{BoxError, body::Body, extract::Request, response::Response};
 use bbb_lifecycle::Stop;
-use futures::FutureExt as _;
+use futures::{FutureExt as _, future::BoxFuture};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -12,14 +14,15 @@ use hyper_util::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    sync::Notify,
+    sync::{Notify, watch},
     time::sleep,
 };
-use tonic::transport::server::TcpConnectInfo;
+use tonic::{Code, transport::server::TcpConnectInfo};
 
 use crate::{
+    admission::{is_diagnostic, refuse},
     application::Routes,
-    call::{CallCounts, OpenCall},
+    call::{CallCounts, OpenCall, TrackedBody},
     client::{self, ClientCertificate},
     coalesce::{BodyChunks, coalesce},
     drain::Drain,
@@ -77,6 +80,8 @@ pub(crate) struct Connection<'a> {
     pub(crate) drain: Drain,
     /// Asks one idle connection to close. `None` if this connection is never evicted.
     pub(crate) evictions: Option<&'a Notify>,
+    /// Whether the connection has a slot. `None` while it waits for one.
+    pub(crate) has_slot: watch::Receiver<Option<bool>>,
     /// Closes the port.
     pub(crate) stop: &'a Stop,
 }
@@ -89,45 +94,37 @@ impl Connection<'_> {
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self {
-            version,
-            from,
-            certificate,
-            metrics,
-            routes,
-            window_bytes,
-            drain,
-            evictions,
-            stop,
-        } = self;
-        let call_counts = Arc::new(CallCounts::default());
-        let mut redirects = drain.redirects.subscribe();
+        let Self { version, from, window_bytes, evictions, stop, .. } = self;
+        let call_counts = CallCounts::new(&self.drain.admission);
+        let mut redirects = self.drain.redirects.subscribe();
+        let closing = closing(stop.clone(), self.drain.admission.next_refusal()).boxed().shared();
+        let evicted = eviction(evictions, self.has_slot.clone(), &call_counts);
         let executor = CallExecutor::default();
         let builder = builder(version, window_bytes, executor.clone());
         let files = socket_of
             .filter(|_| version == HttpVersion::Http1)
             .map(|it| (FileSender::default(), it));
         let body_chunks = BodyChunks::default();
-        let service = {
-            let extensions = RequestExtensions {
+        let refused = Arc::new(Notify::new());
+        let calls = CallHandler {
+            extensions: RequestExtensions {
                 connect_info: TcpConnectInfo { local_addr: None, remote_addr: Some(from) },
                 wait_budget: WaitBudget::of_window(u64::from(window_bytes)),
                 file_sender: files.as_ref().map(|(sender, _)| sender.clone()),
-                certificate,
+                certificate: self.certificate,
                 open: bbb_telemetry::OpenConnection::default(),
-            };
-            let call_counts = Arc::clone(&call_counts);
-            let (stop, body_chunks) = (stop.clone(), body_chunks.clone());
-            service_fn(move |mut request: http::Request<Incoming>| {
-                extensions.add_to(&mut request);
-                let kind = (routes.classify)(request.uri().path(), request.headers());
-                executor.set_next_call_type(kind.map(|kind| kind.call_type));
-                let call = OpenCall::start(kind, &call_counts, &drain, metrics.as_ref(), &stop);
-                let response = (routes.handler)(request.map(Body::new));
-                let chunks = body_chunks.clone();
-                response.map(|response| Ok::<_, Infallible>(call.respond(response, chunks)))
-            })
+            },
+            routes: self.routes,
+            executor,
+            call_counts: Arc::clone(&call_counts),
+            drain: self.drain,
+            metrics: self.metrics,
+            has_slot: self.has_slot,
+            refused: Arc::clone(&refused),
+            body_chunks: body_chunks.clone(),
+            stop: stop.clone(),
         };
+        let service = service_fn(move |request| calls.answer(request).map(Ok::<_, Infallible>));
         let buffer_bytes = (window_bytes / WRITE_BUFFER_DIVISOR).min(MAX_WRITE_BUFFER_BYTES);
         let (io, flusher) = coalesce(io, buffer_bytes as usize, body_chunks);
         let has_many_calls = || call_counts.open() > 1;
@@ -135,22 +132,88 @@ impl Connection<'_> {
         let mut connection = pin!(builder.serve_connection(io, service));
         let is_evicted = tokio::select! {
             ended = flusher.run(connection.as_mut(), has_many_calls) => return log_end(from, ended),
-            () = stop.requested() => false,
+            () = closing.clone() => false,
+            () = refused.notified() => false,
             Ok(()) = redirects.changed() => false,
-            () = eviction(evictions, &call_counts) => true,
+            () = evicted => true,
         };
         connection.as_mut().graceful_shutdown();
         tokio::select! {
             ended = flusher.run(connection, has_many_calls) => log_end(from, ended),
             () = flushed(&call_counts), if is_evicted => {}
-            () = async { stop.requested().await; sleep(CLOSE_GRACE).await } => {
+            () = async { closing.await; sleep(CLOSE_GRACE).await } => {
                 let calls = call_counts.open();
                 if calls > 0 {
-                    tracing::info!(%from, calls, "Interrupting open calls because the node stops");
+                    tracing::info!(%from, calls, "Interrupting open calls because the node stops or steps aside");
                 }
             }
         }
     }
+}
+
+/// Starts the calls of one connection.
+struct CallHandler {
+    extensions: RequestExtensions,
+    routes: Routes,
+    executor: CallExecutor,
+    call_counts: Arc<CallCounts>,
+    drain: Drain,
+    metrics: Option<CallMetrics>,
+    has_slot: watch::Receiver<Option<bool>>,
+    /// Makes the connection send GOAWAY, so that a load balancer can give the retry to another node.
+    refused: Arc<Notify>,
+    body_chunks: BodyChunks,
+    stop: Stop,
+}
+
+impl CallHandler {
+    fn answer(
+        &self,
+        mut request: http::Request<Incoming>,
+    ) -> impl Future<Output = http::Response<TrackedBody>> + use<> {
+        let Self { call_counts, drain, metrics, stop, .. } = self;
+        self.extensions.add_to(&mut request);
+        let kind = (self.routes.classify)(request.uri().path(), request.headers());
+        self.executor.set_next_call_type(kind.map(|kind| kind.call_type));
+        let response = match drain.admission.refusal(request.uri().path(), kind) {
+            Some(refusal) => {
+                if refusal.code() == Code::Unavailable {
+                    self.refused.notify_one();
+                }
+                ready(refuse(request.headers(), refusal)).boxed()
+            }
+            None => self.route(request.map(Body::new)),
+        };
+        let call = OpenCall::start(kind, call_counts, drain, metrics.as_ref(), stop);
+        let chunks = self.body_chunks.clone();
+        response.map(|response| call.respond(response, chunks))
+    }
+
+    /// Passes a request to its service, once the connection has the slot that it needs.
+    fn route(&self, request: Request) -> BoxFuture<'static, Response> {
+        if *self.has_slot.borrow() == Some(true) || is_diagnostic(request.uri().path()) {
+            return (self.routes.handler)(request);
+        }
+        let handler = Arc::clone(&self.routes.handler);
+        let admission = Arc::clone(&self.drain.admission);
+        let has_slot = self.has_slot.clone();
+        Box::pin(async move {
+            if gets_slot(has_slot).await {
+                handler(request).await
+            } else {
+                refuse(request.headers(), admission.no_slot())
+            }
+        })
+    }
+}
+
+/// Resolves when the open calls must end: the port closes, or the node has stepped aside.
+async fn closing(stop: Stop, refusal: impl Future<Output = ()>) {
+    stop.until_requested(refusal).await;
+}
+
+async fn gets_slot(mut has_slot: watch::Receiver<Option<bool>>) -> bool {
+    has_slot.wait_for(Option::is_some).await.is_ok_and(|it| *it == Some(true))
 }
 
 /// The connection's properties, which are attached to each request.
@@ -182,8 +245,14 @@ impl RequestExtensions {
 
 /// Resolves when a new connection needs a slot and this one is idle. A busy connection passes the
 /// request to the next one.
-async fn eviction(evictions: Option<&Notify>, call_counts: &CallCounts) {
-    let Some(evictions) = evictions else { return std::future::pending().await };
+async fn eviction(
+    evictions: Option<&Notify>,
+    has_slot: watch::Receiver<Option<bool>>,
+    call_counts: &CallCounts,
+) {
+    let (Some(evictions), true) = (evictions, gets_slot(has_slot).await) else {
+        return std::future::pending().await;
+    };
     loop {
         let ended = call_counts.ended();
         sleep(MIN_IDLE).await;

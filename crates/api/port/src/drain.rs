@@ -1,10 +1,16 @@
 //! Lets a stopping node wait for the open calls of clients while its port keeps serving.
 
+use std::sync::Arc;
+
 use tokio::sync::watch;
 
+use crate::admission::Admission;
+
 /// A handle to a port that is being served.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Drain {
+    /// The load of the port's clients.
+    pub admission: Arc<Admission>,
     pub(crate) operations: OpenCalls,
     pub(crate) transfers: OpenCalls,
     /// Whether clients were redirected to other nodes.
@@ -12,6 +18,15 @@ pub struct Drain {
 }
 
 impl Drain {
+    pub(crate) fn new(admission: Arc<Admission>) -> Self {
+        Self {
+            admission,
+            operations: OpenCalls::default(),
+            transfers: OpenCalls::default(),
+            redirects: watch::Sender::default(),
+        }
+    }
+
     /// Sends GOAWAY on the current connections of clients. Open calls continue; further calls use a
     /// new connection, which a load balancer can give to another node. Call this only if other
     /// nodes continue the operations.

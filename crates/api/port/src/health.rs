@@ -5,17 +5,25 @@
 use std::{
     fmt,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use bbb_sync::lock;
 use http::{StatusCode, Uri};
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// The path of the health page.
 pub const PATH: &str = "/healthz";
 
-/// The condition of a node. It answers calls in every state.
+/// How long an unfit node answers 503 before it sends its clients away. A load balancer that has not
+/// noticed yet would send them back, and use up their retries.
+pub const BALANCER_LAG: Duration = Duration::from_secs(5);
+
+/// The condition of a node. It answers calls in every state but [`Self::Unfit`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthState {
     /// The node is ready.
@@ -32,18 +40,21 @@ pub enum HealthState {
     /// The node has another problem, with this name, which sending its clients elsewhere would not
     /// cure.
     Degraded(&'static str),
+    /// The node has stepped aside, because it cannot work and other nodes can.
+    Unfit,
     /// The node is draining. This state is final.
     Stopping,
 }
 
 impl HealthState {
     /// All states but [`Self::Degraded`].
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Ok,
         Self::DiskFull,
         Self::DiskFailing,
         Self::BucketFailing,
         Self::NoPeers,
+        Self::Unfit,
         Self::Stopping,
     ];
 
@@ -64,6 +75,7 @@ impl HealthState {
             Self::BucketFailing => "bucket failing",
             Self::NoPeers => "no peers",
             Self::Degraded(name) => name,
+            Self::Unfit => "unfit",
             Self::Stopping => "stopping",
         }
     }
@@ -105,6 +117,18 @@ impl Health {
         self.state.send_if_modified(|state| {
             *state != HealthState::Stopping && std::mem::replace(state, new) != new
         });
+    }
+
+    /// Sets `is_refusing` while the node has been unfit for [`BALANCER_LAG`]. Never returns.
+    pub(crate) async fn refuse_while_unfit(self, is_refusing: watch::Sender<bool>) {
+        let mut states = self.state.subscribe();
+        while states.wait_for(|state| *state == HealthState::Unfit).await.is_ok() {
+            sleep(BALANCER_LAG).await;
+            is_refusing.send_replace(true);
+            let is_back = |state: &_| !matches!(state, HealthState::Unfit | HealthState::Stopping);
+            let _never_closed = states.wait_for(is_back).await.is_ok();
+            is_refusing.send_replace(false);
+        }
     }
 
     /// The response to `GET /healthz`. With the query `strict`, every state but `ok` is an error.

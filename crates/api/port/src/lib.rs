@@ -11,6 +11,7 @@
 //! service and no store, nor how nodes get their certificates.
 
 mod acceptor;
+mod admission;
 mod application;
 mod call;
 pub mod client;
@@ -30,6 +31,7 @@ mod sniff;
 pub mod status;
 pub mod tls;
 
+pub use admission::{Admission, Usage};
 pub use application::{Application, CallKind, CallType, Classify, RequestHandler, Routes};
 pub use drain::Drain;
 pub use failure_log::OnRefusedNode;

@@ -10,6 +10,7 @@ use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
     acceptor::Acceptor,
+    admission::Admission,
     application::Application,
     drain::Drain,
     failure_log::{ConnectionLog, OnRefusedNode},
@@ -33,6 +34,7 @@ const MIN_PENDING: usize = 1_024;
 pub struct Port {
     window_bytes: u64,
     open_files: u64,
+    max_operations: usize,
     clients: Box<dyn Application>,
     metrics: CallMetrics,
     client_tls: Option<Arc<ClientTls>>,
@@ -47,6 +49,7 @@ impl Port {
         Self {
             window_bytes,
             open_files: MAX_OPEN_FILES,
+            max_operations: usize::MAX,
             clients: Box::new(clients),
             metrics: CallMetrics::default(),
             client_tls: None,
@@ -60,6 +63,12 @@ impl Port {
     #[must_use]
     pub fn with_open_files(self, limit: u64) -> Self {
         Self { open_files: limit.min(MAX_OPEN_FILES), ..self }
+    }
+
+    /// Limits the calls that wait for an action.
+    #[must_use]
+    pub fn with_max_operations(self, max_operations: usize) -> Self {
+        Self { max_operations, ..self }
     }
 
     /// Measures the calls of clients in `metrics`.
@@ -111,14 +120,18 @@ impl Port {
         let max_pending = max_pending.min(self.open_files as usize / 4);
         let nodes = self.nodes.map(|(nodes, tls)| (nodes.start(tasks), tls));
         let routers = Routers::new(self.clients.start(tasks), self.client_tls, nodes);
+        let drain = Drain::new(Admission::new(slots.client_limit(), self.max_operations));
+        let refusing = health.clone().refuse_while_unfit(drain.admission.is_refusing.clone());
+        tasks.spawn_until_stop("refusals", refusing);
         let acceptor = Acceptor::new(
             routers,
             slots,
             ConnectionLog::new(self.on_refused_node),
             self.metrics,
+            drain.clone(),
             tasks,
         );
-        let drain = acceptor.drain();
+
         tasks.spawn("accept", async move {
             let accepting = acceptor.run(listener, max_pending);
             if let Some(grpc_health) = grpc_health {

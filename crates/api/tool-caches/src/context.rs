@@ -8,7 +8,7 @@ use std::{
 };
 
 use axum::body::Body;
-use bbb_access::{Caller, Rights};
+use bbb_access::{Caller, Operation, OutageGuard, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{ActionResult, Stores};
 use bbb_sync::Budget;
@@ -18,7 +18,6 @@ use quick_cache::sync::Cache;
 use crate::{
     entry::{Entry, record_name},
     error::{Error, Result},
-    outage::{Operation, OutageGuard},
     settings::Settings,
     usage::UsageCounts,
 };
@@ -71,7 +70,7 @@ impl<'a> RequestContext<'a> {
     ) -> impl Future<Output = Result<Option<Arc<ActionResult>>>> + use<> {
         let results = self.stores.action_cache.clone();
         let outage = self.outage.clone();
-        async move { outage.run(Operation::Lookup, results.get(key)).await }
+        async move { Ok(outage.run(Operation::Lookup, results.get(key)).await??) }
     }
 
     /// Stores an entry without counting an upload. Its content must already be in the CAS.
@@ -93,7 +92,7 @@ impl<'a> RequestContext<'a> {
         self.settings.gate.attach_provenance(&self.caller, &self.instance, "", &mut result);
         let results = self.stores.action_cache.clone();
         let outage = self.outage.clone();
-        async move { outage.run(Operation::Write, results.put(key, result)).await }
+        async move { Ok(outage.run(Operation::Write, results.put(key, result)).await??) }
     }
 
     /// Refuses an upload before its body is read, unless the caller has one of `needed`.

@@ -3,6 +3,7 @@
 //! content.
 
 use axum::{body::Body, response::Response};
+use bbb_access::Operation;
 use bbb_digest::Digest;
 use bbb_port::FileSender;
 use bbb_store::{Blob, Content, Encoding, PinnedFile, READ_CHUNK_BYTES, ReadOptions};
@@ -14,7 +15,6 @@ use http::{HeaderValue, Method, StatusCode, header};
 use crate::{
     context::RequestContext,
     error::{Error, Result},
-    outage::Operation,
     range::ByteRange,
 };
 
@@ -59,7 +59,7 @@ impl RequestContext<'_> {
             let part = ReadOptions::part(part.start, Some(length));
             let read_options = if length == size_bytes { ReadOptions::ALL } else { part };
             let blob = self.stores.cas.get(digest, read_options);
-            let blob = self.outage.run(Operation::Download, blob).await?;
+            let blob = self.outage.run(Operation::Download, blob).await??;
             body = self.body_of(blob).await?;
             self.counts.read_bytes += length;
         }
@@ -78,7 +78,7 @@ impl RequestContext<'_> {
             blob => {
                 let state = (blob.into_stream(), self.outage.clone());
                 let pieces = stream::try_unfold(state, async |(mut pieces, outage)| {
-                    let piece = outage.run(Operation::Download, pieces.try_next()).await?;
+                    let piece = outage.run(Operation::Download, pieces.try_next()).await??;
                     Ok::<_, Error>(piece.map(|piece| (piece, (pieces, outage))))
                 });
                 let mut pieces = pieces.fuse().boxed();

@@ -32,6 +32,12 @@ pub(crate) enum Error {
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
+impl From<bbb_access::Outage> for Error {
+    fn from(outage: bbb_access::Outage) -> Self {
+        Self::Unavailable(outage.to_string())
+    }
+}
+
 impl From<bbb_store::Error> for Error {
     fn from(error: bbb_store::Error) -> Self {
         use bbb_store::Error as Store;

@@ -33,7 +33,6 @@ mod tools;
 mod upload;
 mod usage;
 
-pub use outage::BucketState;
 pub use path::Target;
 pub use range::ByteRange;
 pub use server::ToolCaches;

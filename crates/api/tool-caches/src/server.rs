@@ -13,12 +13,12 @@ use axum::{
     extract::Request,
     response::{IntoResponse as _, Response},
 };
-use bbb_access::{Caller, Credential, Rights};
+use bbb_access::{Caller, Credential, Operation, OutageGuard, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_metrics::Scrape;
 use bbb_sync::{Budget, Throttle};
-use futures::{FutureExt as _, StreamExt as _, future::poll_immediate};
+use futures::{StreamExt as _, future::poll_immediate};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use quick_cache::sync::Cache;
 use serde::Deserialize;
@@ -29,7 +29,6 @@ use crate::{
     credential,
     error::{Error, Result},
     metrics::Metrics,
-    outage::{Operation, OutageGuard},
     path::Target,
     settings::Settings,
     setup::Setup,
@@ -69,7 +68,7 @@ impl ToolCaches {
         let misses = Cache::new(MAX_MISSES);
         let store_buffers = Budget::new(settings.memory.total_bytes());
         let caches = Arc::new(Self {
-            outage: OutageGuard::new(settings.bucket.clone()),
+            outage: settings.outage.clone(),
             settings,
             misses,
             store_buffers,
@@ -196,7 +195,8 @@ impl ToolCaches {
             )
         })?;
         if is_health_check(target, head) {
-            return self.outage.check().await.map(|()| StatusCode::OK.into_response());
+            self.outage.check().await?;
+            return Ok(StatusCode::OK.into_response());
         }
         let tool = target.tool;
         let mut context = RequestContext {
@@ -230,7 +230,7 @@ impl ToolCaches {
         // outage.
         let mut caller = match poll_immediate(&mut sent).await {
             Some(caller) => caller,
-            None => self.outage.run(Operation::Authentication, sent.map(Result::Ok)).await?,
+            None => self.outage.run(Operation::Authentication, sent).await?,
         };
         // A CI job without a token sends a placeholder. Retry without it, as an anonymous caller.
         let rest =

@@ -3,14 +3,12 @@
 
 use std::sync::Arc;
 
-use bbb_access::Gate;
+use bbb_access::{Gate, OutageGuard};
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::Disk;
 use bbb_rows::Recorder;
 use bbb_sync::Budget;
 use futures::future::BoxFuture;
-
-use crate::outage::BucketState;
 
 /// The configuration of the tool caches.
 #[derive(Debug)]
@@ -19,8 +17,8 @@ pub struct Settings {
     pub gate: Gate,
     /// Spools uploads until their digest is known, and finds blobs by their hash.
     pub disk: Arc<Disk>,
-    /// The bucket's health. `None` without a bucket.
-    pub bucket: Option<Arc<dyn BucketState>>,
+    /// Keeps requests from waiting for a bucket that is down.
+    pub outage: OutageGuard,
     /// The pending write-backs of other nodes. `None` outside a cluster.
     pub pending: Option<Arc<dyn PendingBlobs>>,
     /// The memory for bodies. A transfer that gets none continues in small pieces.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bbb_access::Operation;
 use bbb_digest::{Digest, Function};
 use bbb_disk::ScratchWriter;
 use bbb_store::zstd;
@@ -16,7 +17,6 @@ use tokio::time::timeout;
 use crate::{
     context::RequestContext,
     error::{Error, Result},
-    outage::Operation,
 };
 
 /// How long a client may send nothing.
@@ -63,7 +63,7 @@ impl RequestContext<'_> {
             Some(memory) => {
                 let bytes = memory.holding(reader.collect().await?);
                 let digest = check(Digest::of(Function::Sha256, &bytes))?;
-                outage.run(Operation::Write, self.stores.cas.put(digest, bytes.into())).await?;
+                outage.run(Operation::Write, self.stores.cas.put(digest, bytes.into())).await??;
                 digest
             }
             None => {
@@ -82,7 +82,7 @@ impl RequestContext<'_> {
                 let buffer_bytes = MAX_STORING_BYTES.min(2 * received.digest().size_bytes());
                 let _storing = self.store_buffers.reserve(buffer_bytes).await;
                 let put = self.stores.cas.put(check(received.digest())?, received.source());
-                outage.run(Operation::Write, put).await?;
+                outage.run(Operation::Write, put).await??;
                 received.digest()
             }
         };

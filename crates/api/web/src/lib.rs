@@ -42,4 +42,4 @@ pub use access::BrowserAccess;
 pub use memo::BuildMemos;
 pub use router::router;
 pub use s3_server::S3Server;
-pub use site::{ClusterStatusSource, Finding, GrpcEndpoint, NodeSummary, Site};
+pub use site::{BucketUsage, ClusterStatusSource, Finding, GrpcEndpoint, NodeSummary, Site};

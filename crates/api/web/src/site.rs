@@ -2,9 +2,7 @@
 //! [`ClusterStatusSource`] trait gives pages the nodes' status without a dependency on membership.
 //! This file also builds the site-wide banners about incomplete data.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc};
 
 use bbb_access::Gate;
 use bbb_build_events::Builds;
@@ -16,8 +14,7 @@ use bbb_tracker::Tracker;
 use maud::{Markup, Render};
 use serde::Serialize;
 
-use crate::access::BrowserAccess;
-use crate::memo::BuildMemos;
+use crate::{access::BrowserAccess, memo::BuildMemos};
 
 /// The state that all pages share.
 pub struct Site {
@@ -78,8 +75,8 @@ pub trait ClusterStatusSource: Send + Sync {
     /// What is wrong with any node or with the cluster, the most important first.
     fn findings(&self) -> Vec<Finding>;
 
-    /// Whether the cache is in a bucket.
-    fn has_bucket(&self) -> bool;
+    /// How full the bucket is. `None` without one.
+    fn bucket(&self) -> Option<BucketUsage>;
 
     /// Why this node's rows do not reach the row archive, if they do not.
     fn row_writer_problem(&self) -> Option<String>;
@@ -198,5 +195,22 @@ impl Site {
             warn("history_loading", "History is still loading", detail);
         }
         notices
+    }
+}
+
+/// The size of the cache in the bucket.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct BucketUsage {
+    /// `None` in format 1, and until this release has swept the bucket of an earlier one.
+    pub stored_bytes: Option<u64>,
+    /// The value of `--bucket_size`.
+    pub limit_bytes: Option<u64>,
+}
+
+impl fmt::Display for BucketUsage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let stored = self.stored_bytes.map_or("an unmeasured amount".to_owned(), format::bytes);
+        write!(f, "{stored} of blobs and results")?;
+        self.limit_bytes.map_or(Ok(()), |it| write!(f, "; --bucket_size is {}", format::bytes(it)))
     }
 }

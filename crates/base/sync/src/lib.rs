@@ -7,6 +7,7 @@
 //! | space out retries | [`Backoff`] |
 //! | read a value that has no checksum | [`read_confirmed`] |
 //! | stop calling an unresponsive server | [`Breaker`] |
+//! | notice a device that hangs, and keep it from flapping | [`watch_for_hangs`], [`Probation`] |
 //! | keep slow work off the async threads | [`spawn_blocking`] |
 //! | read the time of day or get a random number, also in a simulation | [`wall_clock`], [`random`] |
 //! | log a failure | [`Throttle`], [`with_causes`], [`OrBug`] |
@@ -22,6 +23,7 @@ mod machine;
 mod mutex;
 mod report;
 mod single_flight;
+mod stall;
 mod throttle;
 
 pub use backoff::Backoff;
@@ -33,4 +35,5 @@ pub use machine::{SimulatedMachine, random, replace_machine, wall_clock};
 pub use mutex::lock;
 pub use report::{OrBug, with_causes};
 pub use single_flight::{SharedCall, SingleFlight};
+pub use stall::{HANGS_AFTER, Probation, watch_for_hangs};
 pub use throttle::Throttle;

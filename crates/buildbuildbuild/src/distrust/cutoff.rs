@@ -4,20 +4,20 @@
 use std::{sync::Arc, time::SystemTime};
 
 use axum::{
-    Router,
+    Extension, Router,
     extract::{DefaultBodyLimit, State},
     http::{Extensions, HeaderMap, StatusCode},
     routing::get,
 };
 use bbb_access::Audit;
 use bbb_distrust::{
-    Distrust, MAX_STALENESS,
+    Distrust,
     cutoff_time::{self, parse_past},
 };
 use bbb_port::client;
 use bbb_rows::AuditEvent;
 
-use crate::route_rules::caller;
+use crate::{propagation::Propagation, route_rules::caller};
 
 /// The largest request body. It holds one time.
 const MAX_BODY_BYTES: usize = 256;
@@ -39,6 +39,7 @@ async fn show(State((distrust, _)): State<(Arc<Distrust>, Audit)>) -> String {
 
 async fn raise(
     State((distrust, audit)): State<(Arc<Distrust>, Audit)>,
+    Extension(propagation): Extension<Propagation>,
     headers: HeaderMap,
     extensions: Extensions,
     body: String,
@@ -48,7 +49,7 @@ async fn raise(
     let detail =
         audit_detail(&format!("all results before {}", cutoff_time::format(time)), &stored);
     audit.record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
-    respond(&distrust, stored)
+    respond(&distrust, &propagation, stored).await
 }
 
 /// Parses a request body: `now`, or a time in the past.
@@ -61,13 +62,14 @@ pub(super) fn parse_body(body: &str) -> Result<SystemTime, (StatusCode, String)>
 
 async fn clear(
     State((distrust, audit)): State<(Arc<Distrust>, Audit)>,
+    Extension(propagation): Extension<Propagation>,
     headers: HeaderMap,
     extensions: Extensions,
 ) -> TextResponse {
     let stored = distrust.clear_cutoff(&client::of(&headers, &extensions)).await;
     let detail = audit_detail("withdrawn for all results", &stored);
     audit.record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
-    respond(&distrust, stored)
+    respond(&distrust, &propagation, stored).await
 }
 
 /// A change whose write has failed is audited too, because the write may still take effect.
@@ -80,11 +82,11 @@ async fn forbidden() -> (StatusCode, &'static str) {
     (StatusCode::FORBIDDEN, "clients cannot withdraw the cutoff here (--client_results=false)\n")
 }
 
-fn respond(distrust: &Distrust, stored: anyhow::Result<()>) -> TextResponse {
+async fn respond(
+    distrust: &Distrust,
+    propagation: &Propagation,
+    stored: anyhow::Result<()>,
+) -> TextResponse {
     stored.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, format!("{error:#}\n")))?;
-    let mut text = distrust.describe();
-    if distrust.is_shared() {
-        text += &format!(" The bucket's other nodes follow within {} s.", MAX_STALENESS.as_secs());
-    }
-    Ok(text + "\n")
+    Ok(distrust.describe() + "\n" + &propagation.confirm().await)
 }

@@ -6,7 +6,7 @@
 //! warns that the name matches nothing.
 
 use axum::{
-    Router,
+    Extension, Router,
     extract::{Query, State},
     http::{Extensions, HeaderMap, Method, StatusCode},
     routing::get,
@@ -19,6 +19,7 @@ use bbb_rows::AuditEvent;
 use super::cutoff::parse_body;
 use crate::{
     identities::{HttpError, http_error, identities},
+    propagation::Propagation,
     route_rules::caller,
 };
 
@@ -33,6 +34,7 @@ pub(crate) fn routes(gate: Gate, index: RowIndex) -> Router {
 
 async fn handle(
     State((gate, index)): State<(Gate, RowIndex)>,
+    Extension(propagation): Extension<Propagation>,
     method: Method,
     headers: HeaderMap,
     extensions: Extensions,
@@ -72,7 +74,8 @@ async fn handle(
     let state = entry(name)
         .as_ref()
         .map_or_else(|| format!("The {kind} {name:?} has no cutoff of its own."), describe_writer);
-    let propagation_note = if method.is_safe() { "" } else { " Other nodes follow within 10 s." };
+    let propagation_note =
+        if method.is_safe() { String::new() } else { propagation.confirm().await };
     let builds_text = match affected_builds(&index, kind, name).await {
         (false, _) if !is_known().await => format!(
             "Warning: the name matches nothing that is recorded, so check the spelling of the {kind}. \
@@ -80,7 +83,7 @@ async fn handle(
         ),
         (_, lines) => lines,
     };
-    Ok(format!("{state}{propagation_note}\n{builds_text}"))
+    Ok(format!("{state}\n{propagation_note}{builds_text}"))
 }
 
 fn parse_writer(query: &[(String, String)]) -> Result<(WriterKind, &str), HttpError> {

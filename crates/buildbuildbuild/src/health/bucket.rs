@@ -1,17 +1,21 @@
 //! The health check of the bucket. It reports failing requests, lack of space, lost objects,
 //! overdue garbage collection, and lifecycle rules or versioning that work against the cache.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
+use bbb_access::BucketState;
 use bbb_bucket::{Bucket, BucketFindings, RetentionKind};
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::{NodeHealth, UPDATE_EVERY, kinds};
 
 /// How long a successful request or check counts as proof that the bucket works.
 const BUCKET_TRUSTED_FOR: Duration = Duration::from_secs(4);
+/// A build that starts within this time of a successful request causes no check.
+const ANSWER_RECENT_FOR: Duration = Duration::from_millis(250);
 /// How long a check of the bucket may retry.
-pub(crate) const BUCKET_CHECK_DEADLINE: Duration = Duration::from_secs(4);
+pub(super) const BUCKET_CHECK_DEADLINE: Duration = Duration::from_secs(4);
 /// The bucket is checked only for this long after a health query or a failed bucket request, or
 /// while it is failing. Requests cost money, so an idle node sends none.
 const BUCKET_WATCHED_FOR: Duration = Duration::from_secs(60);
@@ -55,5 +59,42 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
         if let Some(round_began) = &health.bucket_check_began {
             round_began.send_replace(began);
         }
+    }
+}
+
+/// Tells the breaker for clients' requests whether the bucket is down.
+pub(crate) struct WatchedBucket {
+    pub(crate) bucket: Arc<Bucket>,
+    pub(crate) health: NodeHealth,
+}
+
+impl BucketState for WatchedBucket {
+    fn down_since(&self) -> Option<Instant> {
+        self.health.since(&kinds::BUCKET_FAILING)
+    }
+
+    fn failing_writes_since(&self) -> Option<Instant> {
+        self.bucket.recent_attempts().failing_writes_since()
+    }
+
+    /// A health query makes the node check the bucket for a while.
+    fn watch(&self) {
+        self.health.healthz.query();
+    }
+
+    fn has_just_answered(&self) -> bool {
+        let recent = self.bucket.recent_attempts();
+        recent.succeeded > recent.failed
+            && recent.succeeded.is_some_and(|at| at.elapsed() < ANSWER_RECENT_FOR)
+    }
+
+    fn is_reachable(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.bucket.problem(BUCKET_CHECK_DEADLINE).await.is_none() })
+    }
+}
+
+impl fmt::Debug for WatchedBucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "WatchedBucket({})", self.bucket)
     }
 }

@@ -38,6 +38,11 @@ pub(super) async fn watch(disk: Arc<Disk>, has_bucket: bool, health: NodeHealth)
     }
 }
 
+/// Reports while `disk` hangs. This is apart from [`watch`], whose samples can hang too.
+pub(super) async fn watch_for_hangs(disk: Arc<Disk>, health: NodeHealth) {
+    disk.watch_for_hangs(|cause| health.report(&kinds::DISK_HANGS, cause)).await;
+}
+
 /// Finds out whether the store evicts entries within [`MIN_RETENTION`] of their write. It has done
 /// so if, since some moment within that time, it has evicted more than it held at that moment.
 #[derive(Default)]

@@ -60,6 +60,10 @@ impl Finding {
     }
 }
 
+pub(super) fn joined(causes: impl Iterator<Item = String>) -> Option<String> {
+    causes.reduce(|all, one| format!("{all}; {one}"))
+}
+
 /// Whether a member advertises a kind. Earlier releases advertise only the state of their disk.
 pub(super) fn advertises(load: &MemberLoad, kind: &FindingKind) -> bool {
     load.findings & kind.bit != 0
@@ -84,6 +88,13 @@ pub(super) fn merge(
         let others = view.into_iter().flat_map(ClusterView::others);
         let others = others.filter(|member| advertises(&member.properties.load, kind));
         nodes.extend(others.map(|member| member.id.name.to_string()));
+        // Of all causes, members advertise only that of stepping aside.
+        let unfit =
+            view.filter(|_| *kind == kinds::UNFIT).into_iter().flat_map(ClusterView::others);
+        let unfit = unfit.filter_map(|it| {
+            Some(format!("node {}: {}", it.id.name, it.properties.unfit.as_ref()?))
+        });
+        let cause = joined(cause.into_iter().chain(unfit.take(MAX_NAMED)));
         let mut finding = Finding { kind, nodes, cause, remedy };
         fleet.add_to(&mut finding);
         finding

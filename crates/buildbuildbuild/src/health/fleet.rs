@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{
     NodeHealth,
-    findings::{Finding, MAX_NAMED},
+    findings::{Finding, MAX_NAMED, joined},
     kinds::{self, FindingKind},
     tools,
 };
@@ -23,6 +23,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// are ignored if an external worker reports them.
 pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
     &kinds::DISK_FAILING,
+    &kinds::DISK_HANGS,
     &kinds::DISK_FULL,
     &kinds::DISK_NEARLY_FULL,
     &kinds::FILES_DELETED,
@@ -122,8 +123,4 @@ fn named_causes<'a>(
     causes: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> impl Iterator<Item = String> {
     causes.take(MAX_NAMED).map(|(name, cause)| format!("worker {name}: {cause}"))
-}
-
-fn joined(causes: impl Iterator<Item = String>) -> Option<String> {
-    causes.reduce(|all, one| format!("{all}; {one}"))
 }

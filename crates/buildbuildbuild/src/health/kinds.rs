@@ -34,7 +34,7 @@ pub(crate) struct FindingKind {
     pub(super) bit: u64,
     /// Its name in JSON and in metrics.
     pub(crate) id: &'static str,
-    /// What `/healthz` says. Only the states of a node's own disk take the node out of service.
+    /// What `/healthz` says. Only `unfit` and a full or failing disk take the node out of service.
     pub(crate) state: HealthState,
     pub(crate) severity: Severity,
     /// `{nodes}` stands for the names of the nodes and external workers that have it.
@@ -42,13 +42,15 @@ pub(crate) struct FindingKind {
     pub(crate) remedy: &'static str,
 }
 
-/// All kinds. `/healthz` names the first that a node has. The first four stay first, because alerts
+/// All kinds. `/healthz` names the first that a node has. The first five stay first, because alerts
 /// read their states.
 pub(crate) const ALL: &[&FindingKind] = &[
+    &UNFIT,
     &DISK_FAILING,
     &DISK_FULL,
     &BUCKET_FAILING,
     &NO_PEERS,
+    &DISK_HANGS,
     &NO_WORKER,
     &CACHE_TOO_SMALL,
     &BUCKET_FULL,
@@ -77,6 +79,8 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &MIXED_SANDBOXES,
     &OLD_WORKER,
     &NO_LIMITS,
+    &NODE_UNREACHABLE,
+    &NEAR_LIMIT,
 ];
 
 /// The kind with this id, unless only a later release knows it.
@@ -171,7 +175,7 @@ pub(crate) const BUCKET_FULL: FindingKind = FindingKind {
     state: HealthState::Degraded("bucket full"),
     severity: Severity::Critical,
     title: "The bucket is full, so uploads wait or fail",
-    remedy: "Nodes delete the least recently used packs. If this lasts, raise the quota or delete other data. Set --bucket_size well below the quota.",
+    remedy: "Nodes delete the least recently used packs. If this lasts, raise the quota or delete other data. Set --bucket_size at least a day's writes below the quota.",
 };
 
 pub(crate) const BUCKET_DAMAGED: FindingKind = FindingKind {
@@ -370,6 +374,42 @@ pub(crate) const NO_LIMITS: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "The memory of actions is not limited on {nodes}, so one action can use all of it",
     remedy: "Add Delegate=yes to the section [Service] of the systemd unit, and restart it.",
+};
+
+pub(crate) const UNFIT: FindingKind = FindingKind {
+    bit: 1 << 40,
+    id: "unfit",
+    state: HealthState::Unfit,
+    severity: Severity::Warning,
+    title: "Other nodes have taken over from {nodes}, which cannot work",
+    remedy: "Mend the cause, or replace the machine. A node returns by itself once it has worked for a while.",
+};
+
+pub(crate) const DISK_HANGS: FindingKind = FindingKind {
+    bit: 1 << 41,
+    id: findings::DISK_HANGS,
+    state: HealthState::Degraded("disk hangs"),
+    severity: Severity::Critical,
+    title: "The disk hangs on {nodes}",
+    remedy: "Check the kernel log, and the device or network volume of --cache_dir.",
+};
+
+pub(crate) const NODE_UNREACHABLE: FindingKind = FindingKind {
+    bit: 1 << 42,
+    id: "node_unreachable",
+    state: HealthState::Degraded("node unreachable"),
+    severity: Severity::Warning,
+    title: "A node that gossips fails the handshake with {nodes}",
+    remedy: "Allow TCP between all nodes in both directions, and check that both can use the bucket.",
+};
+
+pub(crate) const NEAR_LIMIT: FindingKind = FindingKind {
+    bit: 1 << 43,
+    id: "near_limit",
+    state: HealthState::Degraded("near limit"),
+    severity: Severity::Warning,
+    title: "Clients come near a limit of {nodes}, beyond which calls are refused",
+    remedy: "Add nodes behind the load balancer, or raise --memory. Connections also need a limit of open files twice their number.",
 };
 
 #[cfg(test)]

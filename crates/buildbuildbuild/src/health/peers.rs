@@ -1,10 +1,12 @@
-//! The health check for a node that has failed to join its cluster: its `--secret_key` differs, or
-//! no node of `--join` answers.
+//! The health checks of a node's place in its cluster: it has failed to join, it cannot reach
+//! another node, or it has stepped aside.
 
 use std::{sync::Arc, time::Duration};
 
 use bbb_membership::{ClusterView, KeyRing};
 use tokio::{sync::watch, time::Instant};
+
+use super::findings::{MAX_NAMED, joined};
 
 /// How long a node with `--join` may be alone after its start.
 const JOIN_WITHIN: Duration = Duration::from_secs(10);
@@ -14,6 +16,7 @@ const MISMATCH_COUNTS_FOR: Duration = Duration::from_secs(60);
 /// The membership state that [`PeerCheck`] reads.
 pub(crate) struct PeerSources {
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
+    pub(crate) unfit: watch::Receiver<Option<String>>,
     pub(crate) ring: KeyRing,
     pub(crate) has_join_list: bool,
 }
@@ -37,6 +40,18 @@ impl PeerCheck {
             mismatches: 0,
             last_mismatch: None,
         }
+    }
+
+    /// Why this node has stepped aside.
+    pub(super) fn unfit(&self) -> Option<String> {
+        self.sources.unfit.borrow().clone()
+    }
+
+    /// The nodes that gossip with this one, but fail its introductions.
+    pub(super) fn unreachable(&self) -> Option<String> {
+        let view = self.sources.view.borrow();
+        let named = view.unreachable().iter().take(MAX_NAMED);
+        joined(named.map(|(id, error)| format!("node {} at {}: {error}", id.name, id.port)))
     }
 
     pub(super) fn problem(&mut self) -> Option<String> {

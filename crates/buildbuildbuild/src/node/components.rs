@@ -9,6 +9,7 @@ use bbb_assets::Assets;
 use bbb_grpc::execution::Reruns;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
+use bbb_node_rpc::Fitness;
 use bbb_platform::{CONTAINERS, implied_offers, names::DEVICE};
 use bbb_rechecks::Rechecks;
 use bbb_registry::Registries;
@@ -112,6 +113,7 @@ impl Components {
         settings: &'a Settings,
         stores: &'a NodeStores,
         health: &'a NodeHealth,
+        fitness: Option<&'a Arc<Fitness>>,
     ) -> ServiceDependencies<'a> {
         ServiceDependencies {
             settings,
@@ -124,6 +126,7 @@ impl Components {
             scheduler: &self.scheduler,
             offer: &self.offer,
             health,
+            fitness,
             tracker: &self.tracker,
             rechecks: &self.rechecks,
             telemetry: &self.telemetry,

@@ -55,7 +55,7 @@ pub(super) struct StartedWorker<E> {
 /// Starts the worker of a node, which attaches to the scheduler. Returns the probed capabilities.
 pub(super) async fn start(
     settings: &Settings,
-    NodeStores { disk, storage, memory, .. }: &NodeStores,
+    NodeStores { disk, storage, memory, membership, .. }: &NodeStores,
     Components { coordinator, scheduler, offer, images, .. }: &Components,
     groups: &TaskGroups,
 ) -> anyhow::Result<WorkerCapabilities> {
@@ -76,9 +76,11 @@ pub(super) async fn start(
     };
     let worker = start_executor(settings, disk, *memory, offer, cluster, groups).await?;
     images.metrics.set_worker(worker.unpacked, worker.persistent, worker.layer_counts);
-    Slots::new(worker.offer, scheduler.dispatch(), Arc::new(worker.executor))
-        .with_drain_timeout(settings.drain_timeout)
-        .start(&groups.worker);
+    let mut slots = Slots::new(worker.offer, scheduler.dispatch(), Arc::new(worker.executor));
+    if let Some(membership) = membership {
+        slots = slots.stepping_aside_while(membership.unfit());
+    }
+    slots.with_drain_timeout(settings.drain_timeout).start(&groups.worker);
     Ok(worker.capabilities)
 }
 

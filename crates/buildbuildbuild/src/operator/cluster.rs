@@ -117,7 +117,7 @@ fn member(member: &Member) -> Value {
         "version": properties.version,
         "slots": properties.slots,
         "platform": platform,
-        "leaving": properties.is_leaving,
+        "leaving": properties.is_stopping(),
         "zone": properties.zone,
         "preemptible": properties.is_preemptible,
         "load": {

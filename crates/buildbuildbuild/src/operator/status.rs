@@ -20,7 +20,7 @@ use bbb_tracker::LiveAction;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::NodeState;
+use super::{NodeState, bucket_usage};
 use crate::health::Finding;
 
 /// How long the scheduler and the index may take to answer.
@@ -93,6 +93,7 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
         "findings": Vec::from_iter(findings.iter().map(Finding::as_json)),
         "members": node.view().map_or(1, |view| view.members().len()),
         "work": work,
+        "bucket": node.bucket.as_deref().map(bucket_usage),
         "last_hour": last_hour,
     });
     ([(header::CONTENT_TYPE, "application/json")], format!("{page:#}\n"))
@@ -124,12 +125,14 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
     speed.extend(latency.map(|time| {
         format!("this node's latest bucket requests took {} each", format::duration(time))
     }));
+    let mut cache = history(cache);
+    cache.extend(node.bucket.as_deref().map(|it| format!("the bucket holds {}", bucket_usage(it))));
     let sections = [
         ("Health", health(&node, state, &findings)),
         ("Work", work),
         ("Speed", speed),
         ("Users", history(users)),
-        ("Cache", history(cache)),
+        ("Cache", cache),
         ("Version", node.view().map_or_else(|| vec![VERSION.to_owned()], |view| versions(&view))),
     ];
     let mut text = String::new();
@@ -171,7 +174,7 @@ fn members(view: &ClusterView) -> Vec<String> {
                     plural(load.bucket_faults, "bucket request")
                 ),
             ),
-            (properties.is_leaving, "stopping".to_owned()),
+            (properties.is_stopping(), "stopping".to_owned()),
         ];
         problems.into_iter().find(|(has, _)| *has).map(|(_, what)| format!("{}: {what}", id.name))
     };

@@ -224,6 +224,6 @@ fn raises_bazels_retries_unless_the_workspace_sets_them() {
         fs::write(folder.path().join(".bazelrc"), own).unwrap();
         assert_eq!(run(folder.path(), &["init", "--dir=made", "--listen=127.0.0.1"]).0, Some(0));
         let written = fs::read_to_string(folder.path().join("made/bazelrc")).unwrap();
-        assert_eq!(written.contains("build --remote_retries=10\n"), is_written, "{written}");
+        assert_eq!(written.contains("build --remote_retries=15\n"), is_written, "{written}");
     }
 }

@@ -12,7 +12,7 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use bbb_lifecycle::TaskGroup;
 use tokio::{
     net::UdpSocket,
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     time::{self, Instant},
 };
 
@@ -76,6 +76,7 @@ pub struct MembershipHandle {
     introduction_events: mpsc::Sender<IntroductionEvent>,
     is_leaving: Arc<watch::Sender<bool>>,
     leave: mpsc::Sender<oneshot::Sender<()>>,
+    rejoin: Arc<Notify>,
 }
 
 /// The node's identity cannot be advertised.
@@ -125,8 +126,17 @@ impl MembershipHandle {
             [],
         )));
         let gossip = Gossip::new(node, rand::random(), Duration::ZERO);
-        let gossip_task =
-            GossipTask { gossip, socket, cipher, candidates, leave, live: live_sender, start };
+        let rejoin = Arc::default();
+        let gossip_task = GossipTask {
+            gossip,
+            socket,
+            cipher,
+            candidates,
+            leave,
+            rejoin: Arc::clone(&rejoin),
+            live: live_sender,
+            start,
+        };
         let introduction_task = IntroductionTask {
             live,
             introduction_events,
@@ -144,6 +154,7 @@ impl MembershipHandle {
             introduction_events: events_sender,
             is_leaving: Arc::new(is_leaving_sender),
             leave: leave_sender,
+            rejoin,
         })
     }
 
@@ -191,6 +202,11 @@ impl MembershipHandle {
     /// Marks this node as leaving in its own view and notifies all members.
     pub fn set_leaving(&self) {
         self.is_leaving.send_replace(true);
+    }
+
+    /// Takes a new generation, which makes this node the youngest member.
+    pub fn rejoin(&self) {
+        self.rejoin.notify_one();
     }
 
     /// Leaves the cluster and stops gossip, within 2 s. Nodes that miss the announcement rely on

@@ -226,6 +226,13 @@ impl Gossip {
         log_error("farewell", self.me().gossip, outcome);
     }
 
+    /// Takes a generation above those of all members.
+    pub(crate) fn rejoin(&mut self, now: Duration) {
+        self.effects.now = now;
+        self.rejoin_above(self.active().map(|id| id.generation).max().unwrap_or(0));
+        self.apply_effects();
+    }
+
     /// Takes the packets that are to be sent.
     pub(crate) fn take_outbox(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         std::mem::take(&mut self.effects.outbox)
@@ -402,7 +409,7 @@ impl Gossip {
         }
         tracing::info!(
             generation = renewed.id().generation,
-            "The cluster declared this node down; rejoining with a new generation"
+            "This node was declared down or has stepped aside; rejoining with a new generation"
         );
         let outcome = self.foca.change_identity(renewed, &mut self.effects);
         log_error("new generation", self.me().gossip, outcome);

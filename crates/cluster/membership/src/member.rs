@@ -36,8 +36,11 @@ pub struct MemberProperties {
     pub slots: u32,
     /// The platform properties of the node's workers.
     pub platform: BTreeMap<String, String>,
-    /// Whether the node is draining. It then owns no digests and takes no work.
+    /// Whether the node is draining or has stepped aside. It then owns no digests and takes no
+    /// work.
     pub is_leaving: bool,
+    /// Why the node has stepped aside. Unlike a draining node, it returns when the cause is gone.
+    pub unfit: Option<String>,
     /// The zone of the node's machine; empty if it has none. Each zone has its own owners.
     pub zone: String,
     /// Whether the node's machine may be taken away at any time. It then owns digests only if no
@@ -45,6 +48,13 @@ pub struct MemberProperties {
     pub is_preemptible: bool,
     /// Usage and health figures, which may be a few seconds old.
     pub load: MemberLoad,
+}
+
+impl MemberProperties {
+    /// Whether the node is draining, and will exit.
+    pub const fn is_stopping(&self) -> bool {
+        self.is_leaving && self.unfit.is_none()
+    }
 }
 
 /// A node's load and health figures.

@@ -15,6 +15,7 @@ pub struct ClusterView {
     /// because every owner lookup needs them.
     pub(crate) owner_candidates: Arc<[(usize, u64)]>,
     departures: Arc<[Departure]>,
+    unreachable: Arc<[(MemberId, String)]>,
 }
 
 impl ClusterView {
@@ -37,13 +38,31 @@ impl ClusterView {
             .filter(|(_, member)| !(has_non_preemptible && member.properties.is_preemptible))
             .map(|(index, member)| (index, seed(&member.id.name)))
             .collect();
-        Self { me: id, members: members.into(), owner_candidates, departures: Arc::default() }
+        Self {
+            me: id,
+            members: members.into(),
+            owner_candidates,
+            departures: Arc::default(),
+            unreachable: Arc::default(),
+        }
     }
 
     /// Makes this the view that follows `previous`: it remembers the members that are gone.
     pub(crate) fn with_departures_since(self, previous: &Self) -> Self {
         let departures = departure::record(&previous.departures, previous.others(), &self.members);
         Self { departures, ..self }
+    }
+
+    /// Sets [`Self::unreachable`].
+    #[must_use]
+    pub fn with_unreachable(self, nodes: impl IntoIterator<Item = (MemberId, String)>) -> Self {
+        Self { unreachable: nodes.into_iter().collect(), ..self }
+    }
+
+    /// The nodes that gossip but are no members, because introductions to them keep failing. Each
+    /// comes with the last error.
+    pub fn unreachable(&self) -> &[(MemberId, String)] {
+        &self.unreachable
     }
 
     /// The latest nodes that stopped being members, newest first.

@@ -46,11 +46,11 @@ type OnIntroduced = Box<dyn Fn(&MemberId, MemberProperties) + Send + Sync>;
 
 /// Introduces this node to others and validates their introductions.
 pub struct Introductions {
-    mark: NodeMark,
-    bucket: Arc<Bucket>,
+    pub(crate) mark: NodeMark,
+    pub(crate) bucket: Arc<Bucket>,
     own: OwnProperties,
-    connections: Arc<Connections>,
-    subscribers: Arc<Subscribers>,
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) subscribers: Arc<Subscribers>,
     relay: Arc<Relay>,
     writers: Arc<WriteBackNodes>,
     on_introduced: OnceLock<OnIntroduced>,

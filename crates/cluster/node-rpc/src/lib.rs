@@ -8,6 +8,7 @@
 //! - [`WriteBackNodes`] finds the writes that nodes with `--write_back` have not uploaded yet, and
 //!   replicates each of them to a second such node.
 //! - [`SharedImages`] has one node pull a container image for all.
+//! - [`Fitness`] takes a node out of service while it alone cannot work.
 //! - [`work`] connects all nodes' clients and workers to one scheduler.
 //!
 //! Every wait for a peer has a named timeout. A slow or dead peer is skipped in favour of the
@@ -24,6 +25,7 @@ mod call;
 mod connections;
 mod departures;
 mod dial;
+mod fitness;
 mod hint_sender;
 mod hints;
 mod images;
@@ -43,6 +45,7 @@ pub use bounds::PeerTimeouts;
 pub use call::CallError;
 pub use connections::{Connections, Peer};
 pub use dial::{Dialer, PeerChannel};
+pub use fitness::{Fitness, FitnessSources, LocalNode};
 pub use images::{ImagesService, SharedImages, read_image, write_image};
 pub use introduce::{Introductions, PROTOCOL};
 pub use logs::SharedLogs;

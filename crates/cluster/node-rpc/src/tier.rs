@@ -119,11 +119,11 @@ impl PeerTier {
         // A draining node uploads its queue at once. If it has peers, it also writes new entries
         // through, because they cannot read pending entries once its port is closed.
         let end_write_back = async move {
-            if view.wait_for(|view| view.own().properties.is_leaving).await.is_ok() {
+            if view.wait_for(|view| view.own().properties.is_stopping()).await.is_ok() {
                 entries.prepare_stop();
             }
             let leaves =
-                |view: &Arc<ClusterView>| view.own().properties.is_leaving && !view.is_alone();
+                |view: &Arc<ClusterView>| view.own().properties.is_stopping() && !view.is_alone();
             if view.wait_for(leaves).await.is_ok() {
                 entries.stop_adding();
             }

@@ -24,13 +24,22 @@ pub(crate) fn read_member(introduction: &proto::Introduction) -> Option<MemberId
 
 impl From<MemberProperties> for proto::Properties {
     fn from(properties: MemberProperties) -> Self {
-        let MemberProperties { version, slots, platform, is_leaving, load, zone, is_preemptible } =
-            properties;
+        let MemberProperties {
+            version,
+            slots,
+            platform,
+            is_leaving,
+            unfit,
+            load,
+            zone,
+            is_preemptible,
+        } = properties;
         Self {
             version,
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
+            unfit,
             zone,
             is_preemptible,
             load: Some(proto::Load {
@@ -52,14 +61,23 @@ impl From<MemberProperties> for proto::Properties {
 
 impl From<proto::Properties> for MemberProperties {
     fn from(message: proto::Properties) -> Self {
-        let proto::Properties { version, slots, platform, is_leaving, load, zone, is_preemptible } =
-            message;
+        let proto::Properties {
+            version,
+            slots,
+            platform,
+            is_leaving,
+            unfit,
+            load,
+            zone,
+            is_preemptible,
+        } = message;
         let load = load.unwrap_or_default();
         Self {
             version,
             slots,
             platform: platform.into_iter().collect(),
             is_leaving,
+            unfit,
             zone,
             is_preemptible,
             load: MemberLoad {

@@ -32,6 +32,7 @@
 
 mod accepting;
 mod batches;
+mod contact;
 mod dispatch;
 
 mod client;
@@ -45,6 +46,7 @@ mod transport;
 
 pub use bbb_work_wire::{FoundOperation, FromScheduler, ToScheduler};
 pub use client::PeerTransport;
+pub(crate) use contact::SchedulerContact;
 pub use dispatch::{ClusterDispatch, WorkSettings};
 pub use server::{WorkServer, WorkService};
 pub use table::{OperationCounts, TableLimits};

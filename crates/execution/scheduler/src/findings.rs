@@ -16,3 +16,5 @@ pub const DUPLICATE_WORKER: &str = "duplicate_worker";
 pub const TOKEN_EXPIRING: &str = "token_expiring";
 /// The worker's `--default_image` is not that of its node.
 pub const DEFAULT_IMAGE_DIFFERS: &str = "default_image_differs";
+/// Writes to the worker's disk do not return, so it has given up its tasks.
+pub const DISK_HANGS: &str = "disk_hangs";

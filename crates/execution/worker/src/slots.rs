@@ -58,6 +58,7 @@ pub struct Slots {
     dispatch: Arc<dyn Attach>,
     executor: Arc<dyn Executor>,
     drain: Duration,
+    unfit: watch::Receiver<Option<String>>,
 }
 
 impl Slots {
@@ -77,7 +78,19 @@ impl Slots {
         dispatch: Arc<dyn Attach>,
         executor: Arc<dyn Executor>,
     ) -> Self {
-        Self { offer, dispatch, executor, drain: DEFAULT_DRAIN_TIMEOUT }
+        Self {
+            offer,
+            dispatch,
+            executor,
+            drain: DEFAULT_DRAIN_TIMEOUT,
+            unfit: watch::channel(None).1,
+        }
+    }
+
+    /// While `unfit` has a cause, the worker has returned all its tasks and takes none.
+    #[must_use]
+    pub fn stepping_aside_while(self, unfit: watch::Receiver<Option<String>>) -> Self {
+        Self { unfit, ..self }
     }
 
     /// Sets how long running tasks may take to end when the worker stops.
@@ -99,6 +112,7 @@ impl Slots {
             connection: Connection::new(self.dispatch, self.offer),
             executor: self.executor,
             drain: self.drain,
+            unfit: self.unfit,
             handles: HashMap::new(),
             warming: Warming::default(),
             probing: Probing::default(),
@@ -146,6 +160,7 @@ struct WorkerLoop {
     connection: Connection,
     executor: Arc<dyn Executor>,
     drain: Duration,
+    unfit: watch::Receiver<Option<String>>,
     handles: HashMap<TaskId, TaskHandle>,
     warming: Warming,
     probing: Probing,
@@ -176,6 +191,7 @@ impl WorkerLoop {
                     self.table.drain();
                     shutdown = ShutdownPhase::Draining(Instant::now() + self.drain);
                 }
+                Ok(()) = self.unfit.changed() => self.on_fitness_changed(),
                 event = self.connection.next() => self.on_connection_event(event),
                 Some((id, event)) = events.recv() => self.on_task_event(id, event),
                 Some(()) = OptionFuture::from(self.auto.as_mut().map(|it| it.due(self.table.usage()))) => self.adjust_slots(),
@@ -223,6 +239,16 @@ impl WorkerLoop {
                 self.on_scheduler_lost();
             }
         }
+    }
+
+    fn on_fitness_changed(&mut self) {
+        if self.unfit.borrow_and_update().is_some() {
+            return self.table.step_aside(Instant::now());
+        }
+        // A scheduler gives tasks to a draining worker only after it has attached again.
+        self.table.resume();
+        self.connection.disconnect();
+        self.on_scheduler_lost();
     }
 
     fn adjust_slots(&mut self) {

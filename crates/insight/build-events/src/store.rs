@@ -11,6 +11,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bbb_bucket_errors::retried;
 use bbb_sync::{Backoff, with_causes};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -31,7 +32,7 @@ const SPOOL_AFTER: Duration = Duration::from_secs(3);
 const SPOOL_READ_WITHIN: Duration = Duration::from_millis(200);
 /// The deadline of other requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-const RETRIES: u32 = 2;
+/// The pauses between attempts to upload the spool.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// How many requests one operation makes at once.
 pub(crate) const CONCURRENT_REQUESTS: usize = 8;
@@ -110,7 +111,7 @@ impl EventStore {
 
     /// Writes to the bucket.
     pub(crate) async fn put(&self, path: &Path, bytes: Bytes) -> Result<(), Error> {
-        retried(|| self.bucket.put(path, bytes.clone().into())).await.map(drop)
+        send(|| self.bucket.put(path, bytes.clone().into())).await.map(drop)
     }
 
     /// Writes to the bucket if it answers soon, or else to the spool.
@@ -134,7 +135,7 @@ impl EventStore {
             let source = "it is full".into();
             return Err(object_store::Error::Generic { store: "spool", source }.into());
         }
-        retried(|| spool.objects.put(path, bytes.clone().into())).await.map(drop)
+        send(|| spool.objects.put(path, bytes.clone().into())).await.map(drop)
     }
 
     pub(crate) async fn get(&self, path: &Path) -> Result<Bytes, Error> {
@@ -143,7 +144,7 @@ impl EventStore {
         {
             return Ok(bytes);
         }
-        retried(|| read(&*self.bucket, path)).await
+        send(|| read(&*self.bucket, path)).await
     }
 
     /// Lists both stores. While the bucket is unreachable, it is skipped if the spool has events in
@@ -237,7 +238,7 @@ async fn read(objects: &dyn ObjectStore, path: &Path) -> object_store::Result<By
 }
 
 async fn list(objects: &dyn ObjectStore, folder: &Path) -> Result<Vec<ObjectMeta>, Error> {
-    retried(|| objects.list(Some(folder)).try_collect()).await
+    send(|| objects.list(Some(folder)).try_collect()).await
 }
 
 async fn delete(objects: &dyn ObjectStore, paths: &[Path]) -> Result<(), Error> {
@@ -250,17 +251,9 @@ async fn delete(objects: &dyn ObjectStore, paths: &[Path]) -> Result<(), Error> 
     Ok(())
 }
 
-async fn retried<T, F>(request: impl Fn() -> F) -> Result<T, Error>
+async fn send<T, F>(request: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = object_store::Result<T>>,
 {
-    let mut retries = 0;
-    loop {
-        match timeout(REQUEST_TIMEOUT, request()).await?.map_err(Error::from) {
-            Err(error) if retries < RETRIES && !error.is_not_found() => {}
-            result => return result,
-        }
-        sleep(BACKOFF.jittered(retries)).await;
-        retries += 1;
-    }
+    Ok(timeout(REQUEST_TIMEOUT, retried(request)).await??)
 }

@@ -3,22 +3,17 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use bbb_sync::Backoff;
+use bbb_bucket_errors::retried;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::{
     GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The pauses between the attempts of one request. Callers retry longer outages on their own
-/// schedule.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-const RETRIES: u32 = 3;
 
 /// The size of each part of a large upload. Some servers require equal parts.
 const PART_BYTES: usize = 8 << 20;
@@ -42,7 +37,7 @@ impl RowArchive {
         parse: fn(&ObjectMeta) -> Option<T>,
     ) -> Result<Vec<T>> {
         let folder = Path::from(folder);
-        retried(|| async {
+        let list = || async {
             let mut listing = match after {
                 Some(after) => self.0.list_with_offset(Some(&folder), after),
                 None => self.0.list(Some(&folder)),
@@ -52,8 +47,8 @@ impl RowArchive {
                 found.extend(parse(&meta));
             }
             Ok(found)
-        })
-        .await
+        };
+        Ok(retried(list).await?)
     }
 
     pub(crate) async fn head(&self, key: &Path) -> Result<Option<ObjectMeta>> {
@@ -61,7 +56,7 @@ impl RowArchive {
     }
 
     pub(crate) async fn get(&self, key: &Path) -> Result<Bytes> {
-        retried(|| with_timeout(async { self.0.get(key).await?.bytes().await })).await
+        Ok(retried(|| with_timeout(async { self.0.get(key).await?.bytes().await })).await?)
     }
 
     /// Reads a part of one version of an object.
@@ -71,23 +66,24 @@ impl RowArchive {
         version: &str,
         range: Range<u64>,
     ) -> Result<Bytes> {
-        retried(|| async {
+        let get = || async {
             let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
             let response = with_timeout(self.0.get_opts(key, options)).await?;
             if version_of(&response.meta) != version {
-                return Err(Error::Changed(key.to_string()));
+                return Ok(None);
             }
             let bytes = with_timeout(response.bytes()).await?;
             if bytes.len() as u64 != range.end - range.start {
-                return Err(Error::Unavailable(format!("{key} arrived truncated")));
+                return Err(fault(format!("{key} arrived truncated")));
             }
-            Ok(bytes)
-        })
-        .await
+            Ok(Some(bytes))
+        };
+        retried(get).await?.ok_or_else(|| Error::Changed(key.to_string()))
     }
 
     pub(crate) async fn put(&self, key: &Path, bytes: Bytes) -> Result<()> {
-        retried(|| with_timeout(self.0.put(key, bytes.clone().into()))).await.map(drop)
+        retried(|| with_timeout(self.0.put(key, bytes.clone().into()))).await?;
+        Ok(())
     }
 
     pub(crate) async fn delete(&self, key: &Path) -> Result<()> {
@@ -142,13 +138,19 @@ impl Replacement {
         if let Some(upload) = parts {
             with_timeout(upload.put_part(rest.into())).await?;
             archive.expect_version(key, old.as_deref()).await?;
-            return with_timeout(upload.complete()).await.map(drop);
+            with_timeout(upload.complete()).await?;
+            return Ok(());
         }
-        retried(|| async {
-            archive.expect_version(key, old.as_deref()).await?;
-            with_timeout(archive.0.put(key, rest.clone().into())).await.map(drop)
-        })
-        .await
+        // A retry checks again, because the failed attempt may have taken long.
+        let put = || async {
+            match archive.expect_version(key, old.as_deref()).await {
+                Ok(()) => {
+                    with_timeout(archive.0.put(key, rest.clone().into())).await.map(|_| Ok(()))
+                }
+                failed => Ok(failed),
+            }
+        };
+        retried(put).await?
     }
 
     pub(crate) async fn abort(&mut self) {
@@ -165,27 +167,20 @@ pub(crate) fn version_of(meta: &ObjectMeta) -> String {
     format!("{}/{}", meta.e_tag.as_deref().unwrap_or_default().trim_matches('"'), meta.size)
 }
 
-/// `None` for an absent object, which the conversion from the object store's error reports as
-/// `Error::Changed`.
-fn if_present<T>(response: Result<T>) -> Result<Option<T>> {
+fn if_present<T>(response: object_store::Result<T>) -> Result<Option<T>> {
     match response {
-        Err(Error::Changed(_)) => Ok(None),
-        other => other.map(Some),
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        other => Ok(Some(other?)),
     }
 }
 
-async fn with_timeout<T>(request: impl Future<Output = object_store::Result<T>>) -> Result<T> {
+async fn with_timeout<T>(
+    request: impl Future<Output = object_store::Result<T>>,
+) -> object_store::Result<T> {
     let response = timeout(REQUEST_TIMEOUT, request).await;
-    Ok(response.map_err(|_| Error::Unavailable(format!("no answer in {REQUEST_TIMEOUT:?}")))??)
+    response.map_err(|_| fault(format!("no answer in {REQUEST_TIMEOUT:?}")))?
 }
 
-async fn retried<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
-    for retries in 0..RETRIES {
-        match attempt().await {
-            Err(Error::Unavailable(_)) => {}
-            response => return response,
-        }
-        sleep(BACKOFF.jittered(retries)).await;
-    }
-    attempt().await
+fn fault(what: String) -> object_store::Error {
+    object_store::Error::Generic { store: "row archive", source: what.into() }
 }

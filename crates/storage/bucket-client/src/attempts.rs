@@ -44,19 +44,24 @@ pub struct RecentAttempts {
     pub failed: Option<Instant>,
     /// The moving average of request latency.
     pub latency: Option<Duration>,
-    /// When a write last succeeded, and when one was last refused for lack of space.
-    written: Option<Instant>,
+    /// When a write last succeeded.
+    pub written: Option<Instant>,
+    /// When a write was last refused for lack of space.
     full: Option<Instant>,
     /// The first and the last of the writes that have failed in a row.
     failed_writes: Option<(Instant, Instant)>,
 }
 
 impl RecentAttempts {
-    /// Whether the bucket has been failing all writes. Reads may still work.
-    pub fn fails_writes(&self) -> bool {
-        self.failed_writes.is_some_and(|(first, last)| {
-            last - first >= WRITES_FAIL_AFTER && last.elapsed() < WRITES_FAIL_FOR
-        })
+    /// Whether the latest write failed for another reason than a lack of space.
+    pub const fn has_last_write_failed(&self) -> bool {
+        self.failed_writes.is_some()
+    }
+
+    /// Since when the bucket has been failing all writes, if it has. Reads may still work.
+    pub fn failing_writes_since(&self) -> Option<Instant> {
+        let (first, last) = self.failed_writes?;
+        (last - first >= WRITES_FAIL_AFTER && last.elapsed() < WRITES_FAIL_FOR).then_some(first)
     }
 }
 

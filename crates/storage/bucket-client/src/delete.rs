@@ -9,7 +9,7 @@ use tokio::time;
 
 use crate::{
     answers::ServerFault,
-    retry::{ErrorClass, Failure, cause},
+    retry::{ErrorClass, Failure, cause, class_of},
     stats::Request,
     store::{Backend, BucketClient, LIST_PAGE},
 };
@@ -89,13 +89,13 @@ impl BucketClient {
         deleted.is_unconfirmed |= match cause::<ServerFault>(&error) {
             Some(fault) => fault.may_still_run(),
             None if matches!(self.objects.backend, Backend::Files) => false,
-            None => ErrorClass::of(&error) == ErrorClass::Fault,
+            None => class_of(&error) == ErrorClass::Fault,
         };
         deleted.failure.get_or_insert_with(|| Failure::of(error));
     }
 }
 
 fn is_refusal(error: &object_store::Error) -> bool {
-    matches!(ErrorClass::of(error), ErrorClass::Refused | ErrorClass::Missing)
+    matches!(class_of(error), ErrorClass::Refused | ErrorClass::Missing)
         || cause(error).is_some_and(ServerFault::is_bare_not_found)
 }

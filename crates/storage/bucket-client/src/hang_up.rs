@@ -11,7 +11,7 @@ use object_store::{
     path::Path,
 };
 
-use super::retry::{ErrorClass, cause};
+use super::retry::{ErrorClass, cause, class_of};
 
 /// A body up to this size is sent before an answer can arrive.
 const MAX_SENT_AT_ONCE_BYTES: u64 = 16 << 10;
@@ -26,5 +26,5 @@ pub(super) fn may_hide_answer(error: &object_store::Error, body_bytes: u64) -> b
 /// Writes one byte to `key`, and returns the error if the server says that it is full.
 pub(super) async fn full_error(store: &dyn ObjectStore, key: &Path) -> Option<object_store::Error> {
     let error = store.put(key, PutPayload::from_static(b"?")).await.err()?;
-    (ErrorClass::of(&error) == ErrorClass::Full).then_some(error)
+    (class_of(&error) == ErrorClass::Full).then_some(error)
 }

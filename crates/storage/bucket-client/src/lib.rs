@@ -6,7 +6,6 @@
 //! crate does not know what objects contain.
 
 mod advice;
-pub mod answers;
 mod attempts;
 mod aws;
 pub mod budget;
@@ -37,6 +36,7 @@ mod wire;
 
 pub use attempts::RecentAttempts;
 pub use aws::{AwsEnvironment, aws_endpoint, aws_region};
+pub use bbb_bucket_errors as answers;
 pub use cloud::{CloudEnvironment, CloudVariable};
 pub use error::BucketError;
 pub use location::{BucketLocation, LocationError};

@@ -14,7 +14,7 @@ use object_store::{
 use tokio::runtime::Handle;
 
 use super::{
-    retry::{ErrorClass, Failure},
+    retry::{ErrorClass, Failure, class_of},
     stats::{Request, add},
     store::BucketClient,
 };
@@ -170,5 +170,5 @@ impl Drop for Upload {
 }
 
 fn is_retried(error: &object_store::Error) -> bool {
-    matches!(ErrorClass::of(error), ErrorClass::Fault | ErrorClass::Throttled)
+    matches!(class_of(error), ErrorClass::Fault | ErrorClass::Throttled)
 }

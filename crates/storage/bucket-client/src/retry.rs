@@ -11,7 +11,7 @@ use bbb_store::Error;
 use bbb_sync::{Backoff, ReadsDiffer, with_causes};
 use tokio::time::{self, Instant};
 
-pub use super::answers::ErrorClass;
+pub use super::answers::{ErrorClass, cause};
 use super::{
     answers::ServerFault,
     attempts::AttemptOutcome,
@@ -82,7 +82,7 @@ impl From<ReadsDiffer> for Failure {
 impl Failure {
     /// Converts the error of a request that is not retried.
     pub fn of(error: object_store::Error) -> Self {
-        Self::new(ErrorClass::of(&error), describe(&error))
+        Self::new(class_of(&error), describe(&error))
     }
 
     /// An unknown outcome whose cause is not an error from the bucket.
@@ -125,54 +125,54 @@ pub fn unless_full<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Failure>
     }
 }
 
-impl ErrorClass {
-    /// Classifies an error by the types in its chain.
-    pub fn of(error: &object_store::Error) -> Self {
-        let mut source: Option<&(dyn StdError + 'static)> = Some(error);
-        while let Some(cause) = source {
-            if let Some(fault) = cause.downcast_ref::<ServerFault>() {
-                return fault.class();
-            }
-            if cause.is::<WrongRegion>() {
-                return Self::WrongRegion;
-            }
-            if cause.is::<FolderGone>() {
-                return Self::Gone;
-            }
-            if let Some(error) = cause.downcast_ref::<io::Error>() {
-                match error.kind() {
-                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => return Self::Full,
-                    io::ErrorKind::PermissionDenied => return Self::Refused,
-                    _ => {}
+/// Classifies an error by the types in its chain.
+pub fn class_of(error: &object_store::Error) -> ErrorClass {
+    let mut source: Option<&(dyn StdError + 'static)> = Some(error);
+    while let Some(cause) = source {
+        if let Some(fault) = cause.downcast_ref::<ServerFault>() {
+            return fault.class();
+        }
+        if cause.is::<WrongRegion>() {
+            return ErrorClass::WrongRegion;
+        }
+        if cause.is::<FolderGone>() {
+            return ErrorClass::Gone;
+        }
+        if let Some(error) = cause.downcast_ref::<io::Error>() {
+            match error.kind() {
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    return ErrorClass::Full;
                 }
+                io::ErrorKind::PermissionDenied => return ErrorClass::Refused,
+                _ => {}
             }
-            source = cause.source();
         }
-        match error {
-            object_store::Error::NotFound { .. } => Self::Missing,
-            object_store::Error::AlreadyExists { .. }
-            | object_store::Error::Precondition { .. }
-            | object_store::Error::NotModified { .. } => Self::Conflict,
-            object_store::Error::PermissionDenied { .. }
-            | object_store::Error::Unauthenticated { .. }
-            | object_store::Error::NotSupported { .. }
-            | object_store::Error::NotImplemented { .. }
-            | object_store::Error::InvalidPath { .. }
-            | object_store::Error::UnknownConfigurationKey { .. } => Self::Refused,
-            _ => Self::Fault,
-        }
+        source = cause.source();
     }
+    match error {
+        object_store::Error::NotFound { .. } => ErrorClass::Missing,
+        object_store::Error::AlreadyExists { .. }
+        | object_store::Error::Precondition { .. }
+        | object_store::Error::NotModified { .. } => ErrorClass::Conflict,
+        object_store::Error::PermissionDenied { .. }
+        | object_store::Error::Unauthenticated { .. }
+        | object_store::Error::NotSupported { .. }
+        | object_store::Error::NotImplemented { .. }
+        | object_store::Error::InvalidPath { .. }
+        | object_store::Error::UnknownConfigurationKey { .. } => ErrorClass::Refused,
+        _ => ErrorClass::Fault,
+    }
+}
 
-    const fn outcome(self, body_bytes: u64) -> AttemptOutcome {
-        match self {
-            Self::Missing => AttemptOutcome::Declined("missing"),
-            Self::Conflict => AttemptOutcome::Declined("precondition_failed"),
-            Self::Full => AttemptOutcome::Full { body_bytes },
-            Self::NoBucket | Self::Gone => AttemptOutcome::Failed("no_bucket"),
-            Self::Refused | Self::WrongRegion => AttemptOutcome::Failed("refused"),
-            Self::Throttled => AttemptOutcome::Failed("throttled"),
-            Self::Fault => AttemptOutcome::Failed("fault"),
-        }
+const fn outcome_of(class: ErrorClass, body_bytes: u64) -> AttemptOutcome {
+    match class {
+        ErrorClass::Missing => AttemptOutcome::Declined("missing"),
+        ErrorClass::Conflict => AttemptOutcome::Declined("precondition_failed"),
+        ErrorClass::Full => AttemptOutcome::Full { body_bytes },
+        ErrorClass::NoBucket | ErrorClass::Gone => AttemptOutcome::Failed("no_bucket"),
+        ErrorClass::Refused | ErrorClass::WrongRegion => AttemptOutcome::Failed("refused"),
+        ErrorClass::Throttled => AttemptOutcome::Failed("throttled"),
+        ErrorClass::Fault => AttemptOutcome::Failed("fault"),
     }
 }
 
@@ -201,10 +201,10 @@ where
                 counters.attempts.record(request.name(), began, AttemptOutcome::Ok);
                 return Ok(done);
             }
-            Ok(Err(error)) => (describe(&error), ErrorClass::of(&error)),
+            Ok(Err(error)) => (describe(&error), class_of(&error)),
             Err(_) => (format!("no answer within {time:?}"), ErrorClass::Fault),
         };
-        counters.attempts.record(request.name(), began, class.outcome(body_bytes));
+        counters.attempts.record(request.name(), began, outcome_of(class, body_bytes));
         match class {
             ErrorClass::Throttled | ErrorClass::Fault => add(&counters.faults, 1),
             other => return Err(Failure::new(other, last)),
@@ -225,12 +225,6 @@ fn describe(error: &object_store::Error) -> String {
     cause::<WrongRegion>(error).map_or_else(|| with_causes(error), |wrong| with_causes(wrong))
 }
 
-/// The first cause of an error that has the type `T`.
-pub fn cause<T: StdError + 'static>(error: &object_store::Error) -> Option<&T> {
-    std::iter::successors(error.source(), |&cause| cause.source())
-        .find_map(|cause| cause.downcast_ref())
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -249,12 +243,12 @@ mod tests {
     fn classifies_errors() {
         let missing =
             object_store::Error::NotFound { path: String::new(), source: "absent".into() };
-        assert_eq!(ErrorClass::of(&missing), ErrorClass::Missing);
-        assert_eq!(ErrorClass::of(&server(404, "NoSuchBucket")), ErrorClass::NoBucket);
+        assert_eq!(class_of(&missing), ErrorClass::Missing);
+        assert_eq!(class_of(&server(404, "NoSuchBucket")), ErrorClass::NoBucket);
         let full = io::Error::from(io::ErrorKind::StorageFull);
-        assert_eq!(ErrorClass::of(&generic(full)), ErrorClass::Full);
+        assert_eq!(class_of(&generic(full)), ErrorClass::Full);
         let reset = io::Error::from(io::ErrorKind::ConnectionReset);
-        assert_eq!(ErrorClass::of(&generic(reset)), ErrorClass::Fault);
+        assert_eq!(class_of(&generic(reset)), ErrorClass::Fault);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 //! Tests of the real clients against servers on loopback, and the helpers that they share.
 
+mod answers;
 mod aws;
 mod dialects;
 mod renewal;

@@ -10,7 +10,7 @@ use std::{
 
 use bbb_bucket_client::{
     answers::ServerFault,
-    retry::{ErrorClass, Failure, cause, unless_full},
+    retry::{ErrorClass, Failure, cause, class_of, unless_full},
     stats::Request,
     store::BucketClient,
 };
@@ -132,7 +132,7 @@ impl ServerClock {
         let put = || async {
             self.store.objects.store.put(key, TIMESTAMP_OBJECT_CONTENT.into()).await.inspect_err(
                 |error| {
-                    if ErrorClass::of(error) == ErrorClass::Full {
+                    if class_of(error) == ErrorClass::Full {
                         refused_at
                             .get_or_init(|| cause::<ServerFault>(error).and_then(|it| it.date));
                     }

@@ -52,6 +52,8 @@ pub(super) struct Garbage {
     /// The size of the packs during repacking: all that are not `unused`, plus the copies from the
     /// sparse ones.
     pub(super) peak_bytes: u64,
+    /// The size of the packs that the sweep's manifest covers, without the `unused` ones.
+    pub(super) covered_bytes: u64,
 }
 
 impl Garbage {
@@ -75,11 +77,13 @@ impl Garbage {
         }
         sparse.sort_unstable();
         let size_of = |id: &PackId| inventory.packs[id].size_bytes;
-        let peak_bytes = inventory.packs.keys().map(size_of).sum::<u64>()
-            - unused.iter().map(size_of).sum::<u64>()
+        let unused_bytes: u64 = unused.iter().map(size_of).sum();
+        let covered = inventory.packs.iter().filter(|(id, pack)| base.covers(**id, pack.written));
+        let covered_bytes = covered.map(|(_, pack)| pack.size_bytes).sum::<u64>() - unused_bytes;
+        let peak_bytes = inventory.packs.keys().map(size_of).sum::<u64>() - unused_bytes
             + sparse.iter().map(|id| usage.used_bytes(*id)).sum::<u64>();
         let sparse = sparse.iter().rev().map(|id| SparsePack::new(*id, size_of(id))).collect();
-        Self { unused, sparse, peak_bytes }
+        Self { unused, sparse, peak_bytes, covered_bytes }
     }
 }
 

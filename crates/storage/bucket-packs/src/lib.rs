@@ -168,7 +168,8 @@ impl Packs {
         // The object's modification time tells the server's time.
         store.put_shared(&names.changed(), "new\n".into()).await?;
         let swept_at = store.head(&names.changed()).await?.last_modified.timestamp() as u32;
-        store.put_shared(&key, Manifest { swept_at, ..Manifest::default() }.to_bytes().into()).await
+        let manifest = Manifest { swept_at, stored_bytes: Some(0), ..Manifest::default() };
+        store.put_shared(&key, manifest.to_bytes().into()).await
     }
 
     /// Whether the bucket has an index, or has had one.
@@ -430,6 +431,13 @@ impl Packs {
     /// The bucket's health findings, as far as this node knows.
     pub fn findings(&self) -> BucketFindings {
         BucketFindings::of(&self.items.index)
+    }
+
+    /// The size of all packs, by this node's index. `None` from a commit of an earlier release
+    /// until the next sweep.
+    pub fn stored_bytes(&self) -> Option<u64> {
+        let local = self.items.index.local();
+        Some(local.manifest.stored_bytes? + local.tail_bytes())
     }
 
     /// Adds all objects of format 1 to the index, with their ages. Returns their number.

@@ -18,6 +18,7 @@ use super::{
     names::{Ballot, CountObject, SeriesStatus, StateListing},
     retired::RetiredPacks,
 };
+use crate::pack;
 
 /// How current the local index must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -109,6 +110,8 @@ impl SeriesTail {
 pub(super) struct Checkpoint {
     pub(super) base: Arc<Manifest>,
     pub(super) entries: Vec<Entry>,
+    /// The size of the packs that `entries` come from.
+    pub(super) pack_bytes: u64,
     /// The coverage of the new manifest, which adds `entries` to the runs of `base`.
     pub(super) series: BTreeMap<SeriesId, SeriesCoverage>,
 }
@@ -143,6 +146,15 @@ impl LocalIndex {
 
     pub(super) fn tail_packs(&self) -> usize {
         self.series.values().map(|series| series.tables.len()).sum()
+    }
+
+    /// The size of the packs in the tail, computed from their tables.
+    pub(super) fn tail_bytes(&self) -> u64 {
+        let of_series = |(&series, tail): (&SeriesId, &SeriesTail)| -> u64 {
+            let tables = (tail.first..).zip(&tail.tables);
+            tables.map(|(number, table)| pack::size_bytes(PackId { series, number }, table)).sum()
+        };
+        self.series.iter().map(of_series).sum()
     }
 
     /// Adds the table of a pack. If earlier packs of its series are missing, only notes that it
@@ -387,7 +399,12 @@ impl LocalIndex {
             covered.insert(*id, SeriesCoverage { end: series.end(), closed_at });
         }
         let entries = self.tail().collect();
-        Checkpoint { base: Arc::clone(&self.manifest), entries, series: covered }
+        Checkpoint {
+            base: Arc::clone(&self.manifest),
+            entries,
+            pack_bytes: self.tail_bytes(),
+            series: covered,
+        }
     }
 }
 

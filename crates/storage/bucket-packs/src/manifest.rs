@@ -53,6 +53,9 @@ pub(super) struct Manifest {
     /// bring entries back, so a change invalidates running sweeps.
     #[prost(fixed64, tag = "9")]
     pub(super) rebuilt_run_id: u64,
+    /// The size of the packs that the runs cover. A sweep measures it, and checkpoints add to it.
+    #[prost(uint64, optional, tag = "10")]
+    pub(super) stored_bytes: Option<u64>,
 }
 
 /// How much of a series the runs contain.

@@ -52,13 +52,20 @@ pub(super) struct MergePlan {
 pub(super) async fn checkpoint(index: &Arc<Index>) -> Result<Manifest, Failure> {
     let began = ClockPair::now();
     index.force_sync().await?;
-    let Checkpoint { base, entries, series } = index.local().checkpoint(index.context.now_s());
+    let Checkpoint { base, entries, pack_bytes, series } =
+        index.local().checkpoint(index.context.now_s());
     let run = if entries.is_empty() { None } else { Some(index.runs.write(&[], entries).await?) };
     // If the manifest's series have changed, another node has made a checkpoint of the same packs.
     // Decline then: adding them twice could bring back entries that a sweep has dropped.
     let edit = |parent: &Manifest| {
         let runs = parent.runs.iter().copied().chain(run).collect();
-        (parent.series == base.series).then(|| Manifest { runs, series, ..parent.clone() })
+        let stored_bytes = parent.stored_bytes.map(|bytes| bytes + pack_bytes);
+        (parent.series == base.series).then(|| Manifest {
+            runs,
+            series,
+            stored_bytes,
+            ..parent.clone()
+        })
     };
     commit_runs(index, began, run.as_slice(), edit).await
 }

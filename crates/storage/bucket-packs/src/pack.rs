@@ -150,3 +150,10 @@ fn checksum(id: PackId, fields: &[u8], table: &[u8]) -> blake3::Hash {
     hasher.update(&id.series.to_le_bytes()).update(&id.number.to_le_bytes());
     hasher.update(fields).update(table).finalize()
 }
+
+/// The size of the pack `id` with this table. An entry that records a use points to another pack.
+pub(super) fn size_bytes(id: PackId, table: &[Entry]) -> u64 {
+    let items = table.iter().filter_map(|entry| entry.value.location()).filter(|at| at.pack == id);
+    (HEADER_BYTES + table.len() * ENTRY_BYTES) as u64
+        + items.map(|at| u64::from(at.len)).sum::<u64>()
+}

@@ -36,8 +36,8 @@ const CONCURRENT_READS: usize = 16;
 /// The most packs in one batch.
 const MAX_BATCH: usize = 1024;
 
-/// Repacks one batch from the end of `packs`, and removes it from that list. Deletes the old packs
-/// at once if the bucket `lacks_space`.
+/// Repacks one batch from the end of `packs`, and removes it from that list. If the bucket
+/// `lacks_space`, it deletes the old packs at once and does not pause: the next eviction waits.
 pub(super) async fn repack_next(
     items: &ItemStore,
     packs: &mut Vec<SparsePack>,
@@ -60,7 +60,9 @@ pub(super) async fn repack_next(
         delete_packs(&items.context, &copied).await?;
     }
     packs.truncate(left);
-    time::sleep_until(began + Duration::from_millis(paced_bytes * 1000 / BYTES_PER_S)).await;
+    if !lacks_space {
+        time::sleep_until(began + Duration::from_millis(paced_bytes * 1000 / BYTES_PER_S)).await;
+    }
     Ok(())
 }
 

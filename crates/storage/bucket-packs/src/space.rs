@@ -159,7 +159,7 @@ async fn take_step(
         tracing::warn!(
             evicted_bytes = bytes(&evicted),
             stored_bytes = inventory.packs.values().map(|pack| pack.size_bytes).sum::<u64>(),
-            "The bucket is full; deleting the least recently used packs. Set --bucket_size well below the quota"
+            "The bucket is full; deleting the least recently used packs. Set --bucket_size at least a day's writes below the quota"
         );
     } else if !unused.is_empty() {
         tracing::info!(unused_bytes = bytes(&unused), "The bucket is full; deleting unused packs");

@@ -59,6 +59,9 @@ pub(super) struct Sweep {
     deleted: u64,
     #[prost(uint64, tag = "7")]
     repacked: u64,
+    /// The size of the packs that the sweep's first manifest covers, and that outlast the sweep.
+    #[prost(uint64, optional, tag = "8")]
+    kept_bytes: Option<u64>,
 }
 
 /// Resumes an interrupted sweep, or else runs a new one.
@@ -151,7 +154,8 @@ impl Sweep {
         }
         let absent = find_absent(index, usage, &inventory).await?;
         let has_lost = usage.packs().any(|(id, bytes)| bytes > 0 && absent.contains(id));
-        let Garbage { unused, sparse, peak_bytes } = Garbage::find(usage, &inventory);
+        let Garbage { unused, sparse, peak_bytes, covered_bytes } =
+            Garbage::find(usage, &inventory);
         let known = published_notices(index).union;
         // A lost pack may have held a chunk of any large blob, an unused pack only of an expired
         // one.
@@ -173,6 +177,8 @@ impl Sweep {
         garbage::delete_orphans(index, &usage.rules).await?;
 
         self.lacks_space = context.settings.limit_bytes.is_some_and(|limit| peak_bytes > limit);
+        let repacked = sparse.iter().filter(|_| self.lacks_space).map(|pack| pack.size_bytes);
+        self.kept_bytes = Some(covered_bytes - repacked.sum::<u64>());
         // Compact if packs are lost (older releases read no notices, and learn of the loss only
         // this way), if expired entries take needed space, or if too few entries are current.
         usage.must_compact |= has_lost
@@ -187,6 +193,12 @@ impl Sweep {
         Ok(())
     }
 
+    /// What this sweep has kept, and what checkpoints have added to `newest` since it began.
+    fn stored_bytes(&self, newest: &Manifest) -> Option<u64> {
+        let sizes = newest.stored_bytes.zip(self.usage.rules.base.stored_bytes);
+        Some(self.kept_bytes? + sizes.map_or(0, |(now, before)| now.saturating_sub(before)))
+    }
+
     /// Step 5. Plans no new eviction while the previous one is still in progress.
     async fn finish(&self, index: &Arc<Index>) -> Result<(), Failure> {
         let context = &index.context;
@@ -197,9 +209,11 @@ impl Sweep {
             .and_then(|limit| Eviction::plan(bytes_by_last_use, limit, rules.now - SYNC_TTL_S));
         let edit = |parent: &Manifest| {
             let now = context.now_s();
-            let mut manifest = rules
-                .are_valid_for(parent)
-                .then(|| Manifest { swept_at: now, ..parent.clone() })?;
+            let mut manifest = rules.are_valid_for(parent).then(|| Manifest {
+                swept_at: now,
+                stored_bytes: self.stored_bytes(parent),
+                ..parent.clone()
+            })?;
             if let Some(eviction) = eviction {
                 let at = ExpiryRules::new(now, context.expiry_policies.in_force(), parent)
                     .next_eviction();

@@ -51,6 +51,17 @@ impl Bucket {
         self.packs.findings()
     }
 
+    /// The size of the packs, which is what `--bucket_size` limits, if it is known. Sends no
+    /// request.
+    pub fn stored_bytes(&self) -> Option<u64> {
+        self.packs()?.stored_bytes()
+    }
+
+    /// This node's `--bucket_size`.
+    pub const fn limit_bytes(&self) -> Option<u64> {
+        self.settings.limit_bytes
+    }
+
     /// Notes how far another node has written, and that it announces its packs to this one until
     /// `until`.
     pub fn follow(&self, position: SeriesPosition, until: Instant) {

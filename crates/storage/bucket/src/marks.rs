@@ -12,7 +12,8 @@
 use std::{fmt, io, str::FromStr, sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
-    retry::{Failure, unless_full},
+    retry::{self, Failure, unless_full},
+    stats::Request,
     store::BucketClient,
 };
 use bbb_bucket_layout::{clock::ServerClock, keys::ObjectKeys};
@@ -20,7 +21,7 @@ use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_store::{Error, Result};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use object_store::path::Path;
+use object_store::{ObjectStoreExt as _, path::Path};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
@@ -112,10 +113,18 @@ impl Bucket {
         }
     }
 
+    /// Checks that the bucket takes a write within `deadline`, by rewriting this node's `mark`.
+    /// Returns the problem otherwise. Like [`Self::problem`], it waits for no other request.
+    pub async fn write_problem(&self, mark: NodeMark, deadline: Duration) -> Option<String> {
+        let key = self.mark_key(mark);
+        let put = || self.store.objects.store.put(&key, content(mark).into());
+        let written =
+            retry::run(deadline, &self.store.counters, Request::Put, /* body_bytes */ 0, put);
+        written.await.err().map(|failure| failure.to_string())
+    }
+
     async fn write_mark(&self, mark: NodeMark) -> Result<(), Failure> {
-        self.store
-            .put(&self.mark_key(mark), Bytes::from(format!("{mark} reads format 2\n")).into())
-            .await
+        self.store.put(&self.mark_key(mark), content(mark).into()).await
     }
 
     /// Writes the mark again if it is missing when this node meets a new peer. Never returns.
@@ -194,6 +203,10 @@ pub(crate) async fn count_format1_members(
     let clock = ServerClock::new(Arc::clone(store), keys);
     clock.check().await?;
     Ok(old.iter().filter(|meta| clock.age(meta.last_modified.into()) < STALE_AFTER).count())
+}
+
+fn content(mark: NodeMark) -> Bytes {
+    format!("{mark} reads format 2\n").into()
 }
 
 fn unavailable(what: &str, failure: Failure) -> Error {

@@ -1,13 +1,16 @@
-//! Tracks from failed writes whether the store's file system is full or failing. `problems.rs`
-//! turns that state into health findings.
+//! Tracks whether the store's file system is full, failing or hanging. `problems.rs` turns the
+//! first two into health findings.
 
 use std::{
+    fs::File,
     io,
+    os::unix::fs::FileExt as _,
     sync::{MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bbb_store::Error;
+use bbb_sync::HANGS_AFTER;
 use tokio::time::Instant;
 
 use super::{Disk, free_space::free_bytes};
@@ -65,6 +68,23 @@ impl Disk {
             self.recent_failures().needed_bytes = None;
         }
         DiskHealth::Healthy
+    }
+
+    /// Probes the device until the future is dropped. Calls `report` with the cause when it hangs,
+    /// and with `None` when it answers again.
+    pub async fn watch_for_hangs(&self, report: impl Fn(Option<String>)) {
+        let probe = || {
+            let path = self.layout.lock();
+            // Overwriting one block reaches the device, and waits for no other file's data. An
+            // error is an answer too.
+            bbb_sync::spawn_blocking(move || {
+                let file = File::options().write(true).open(path)?;
+                file.write_all_at(b"\n", 0).and_then(|()| file.sync_data())
+            })
+        };
+        let dir = self.dir().display();
+        let cause = format!("a write to {dir} has not returned for {} s", HANGS_AFTER.as_secs());
+        bbb_sync::watch_for_hangs(probe, |hangs| report(hangs.then(|| cause.clone()))).await;
     }
 
     /// Records that `size_bytes` did not fit despite eviction, and returns the error for the

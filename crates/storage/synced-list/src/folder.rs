@@ -7,18 +7,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_sync::{Backoff, ReadsDiffer};
+use bbb_bucket_errors::retried;
+use bbb_sync::ReadsDiffer;
 use futures::TryStreamExt as _;
 use object_store::{ObjectStore, ObjectStoreExt as _};
-use tokio::time::{error::Elapsed, sleep, timeout};
+use tokio::time::{error::Elapsed, timeout};
 
 /// The time for a request with its retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Without retries, one failed request among all those for a list would keep a node from starting.
-/// Their pauses add up to under a second, because clients may be waiting.
-const RETRIES: u32 = 4;
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(400));
 
 /// Why a request failed. A write or delete may have happened all the same.
 #[derive(Debug, thiserror::Error)]
@@ -45,49 +41,38 @@ impl ObjectFolder {
     /// Returns `None` if the object does not exist.
     pub async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let get = || async { Ok(self.0.get(&name.into()).await?.bytes().await?.into()) };
-        unless_missing(retried(get).await)
+        unless_missing(send(get).await)
     }
 
     /// Writes an object, replacing any existing one.
     pub async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
         let key = name.into();
-        retried(|| self.0.put(&key, bytes.clone().into())).await.map(drop)
+        send(|| self.0.put(&key, bytes.clone().into())).await.map(drop)
     }
 
     /// When an object was written, by the store's clock.
     pub async fn last_modified(&self, name: &str) -> Result<SystemTime, Error> {
         let key = name.into();
-        Ok(retried(|| self.0.head(&key)).await?.last_modified.into())
+        Ok(send(|| self.0.head(&key)).await?.last_modified.into())
     }
 
     /// The names of all objects.
     pub async fn names(&self) -> Result<BTreeSet<String>, Error> {
         let list = || self.0.list(None).map_ok(|meta| meta.location.to_string()).try_collect();
-        Ok(unless_missing(retried(list).await)?.unwrap_or_default())
+        Ok(unless_missing(send(list).await)?.unwrap_or_default())
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
         let key = name.into();
-        unless_missing(retried(|| self.0.delete(&key)).await).map(drop)
+        unless_missing(send(|| self.0.delete(&key)).await).map(drop)
     }
 }
 
-/// Repeats a request after an error of the network or the server, which `object_store` reports as
-/// generic.
-async fn retried<T, F>(request: impl Fn() -> F) -> Result<T, Error>
+async fn send<T, F>(request: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = object_store::Result<T>>,
 {
-    let attempts = async {
-        for retries in 0..RETRIES {
-            match request().await {
-                Err(object_store::Error::Generic { .. }) => sleep(BACKOFF.jittered(retries)).await,
-                answer => return answer,
-            }
-        }
-        request().await
-    };
-    Ok(timeout(REQUEST_TIMEOUT, attempts).await??)
+    Ok(timeout(REQUEST_TIMEOUT, retried(request)).await??)
 }
 
 fn unless_missing<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {

@@ -6,7 +6,7 @@
 use std::{process::ExitCode, str::FromStr, time::Instant};
 
 use anyhow::Context as _;
-use bbb_sim::{Sabotage, Verdict, simulate};
+use bbb_sim::{Outage, Sabotage, Verdict, simulate};
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
 
@@ -19,6 +19,9 @@ struct Flags {
     /// Runs a single seed.
     #[arg(long)]
     seed: Option<u64>,
+    /// Breaks one part in each seed. 144 seeds in a row cover the matrix of outages.
+    #[arg(long)]
+    outages: bool,
     /// Prints every event.
     #[arg(long)]
     trace: bool,
@@ -65,10 +68,13 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut count = 0;
     for seed in seeds {
         let sabotage = flags.hide_pending.then_some(Sabotage::HidePendingWriteBacks);
-        let verdict = run(seed, flags.trace, sabotage)?;
+        let matrix = Outage::matrix();
+        let outage = flags.outages.then(|| matrix[seed as usize % matrix.len()]);
+        let verdict = run(seed, outage, flags.trace, sabotage)?;
         count += 1;
         show(&verdict, flags.list || flags.seed.is_some(), flags.trace);
         if !verdict.violations.is_empty() {
+            outage.inspect(|outage| println!("seed {seed} has {outage:?}"));
             failed += 1;
             if !flags.keep_going {
                 break;
@@ -79,10 +85,15 @@ fn main() -> anyhow::Result<ExitCode> {
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn run(seed: u64, prints: bool, sabotage: Option<Sabotage>) -> anyhow::Result<Verdict> {
+fn run(
+    seed: u64,
+    outage: Option<Outage>,
+    prints: bool,
+    sabotage: Option<Sabotage>,
+) -> anyhow::Result<Verdict> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    Ok(runtime.block_on(simulate(seed, prints, sabotage)))
+    Ok(runtime.block_on(simulate(seed, outage, prints, sabotage)))
 }
 
 fn show(verdict: &Verdict, is_listed: bool, is_printed: bool) {

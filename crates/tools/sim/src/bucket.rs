@@ -7,18 +7,26 @@ use bbb_lifecycle::TaskGroup;
 use bbb_test_bucket::{Faults, TestBucket};
 use futures::FutureExt as _;
 
-use crate::world::{World, note};
+use crate::{
+    mode::Mode,
+    net::Host,
+    world::{World, note},
+};
 
 /// How long a request takes without a fault.
 const HEALTHY_LATENCY: Duration = Duration::from_millis(15);
+const SLOW_LATENCY: Duration = Duration::from_secs(1);
 
 /// Objects in memory, behind a server that can be slow, fail, lose responses and return corrupt
 /// data.
 #[derive(Debug)]
-pub(crate) struct ObjectServer(Arc<TestBucket>);
+pub(crate) struct ObjectServer {
+    /// The connection of each machine, with its own faults.
+    connections: Vec<Arc<TestBucket>>,
+}
 
 impl ObjectServer {
-    pub(crate) fn new(world: &World) -> Self {
+    pub(crate) fn new(world: &World, machines: usize) -> Self {
         let objects = TestBucket::simulated(world.wall());
         // Without latency, this finishes at once.
         let created =
@@ -27,14 +35,16 @@ impl ObjectServer {
         if created != Some(true) {
             world.report_violation("cannot set up the bucket".to_owned());
         }
-        let server = Self(objects.connect(world.bits() as u64));
+        let connections = (0..machines).map(|_| objects.connect(world.bits() as u64)).collect();
+        let server = Self { connections };
         server.heal();
         server
     }
 
     /// A node's client, for format 2. Objects never expire.
-    pub(crate) fn connect(&self, tasks: &TaskGroup) -> Arc<Bucket> {
-        Bucket::over_packs(ObjectClients::basic(Arc::clone(&self.0) as _), settings(), tasks)
+    pub(crate) fn connect(&self, host: Host, tasks: &TaskGroup) -> Arc<Bucket> {
+        let objects = ObjectClients::basic(Arc::clone(&self.connections[host]) as _);
+        Bucket::over_packs(objects, settings(), tasks)
     }
 
     /// Begins a random fault, which lasts until [`Self::heal`].
@@ -49,11 +59,21 @@ impl ObjectServer {
             _ => faults.wrong_bytes = 0.1,
         }
         note!(world, "{faults:?}");
-        self.0.set(faults);
+        self.connections.iter().for_each(|connection| connection.set(faults));
     }
 
     pub(crate) fn heal(&self) {
-        self.0.set(Faults { latency: HEALTHY_LATENCY, ..Faults::default() });
+        (0..self.connections.len()).for_each(|host| self.set_mode(host, None));
+    }
+
+    /// Breaks the bucket for one machine, or heals it.
+    pub(crate) fn set_mode(&self, host: Host, mode: Option<Mode>) {
+        self.connections[host].set(Faults {
+            outage: mode == Some(Mode::Fails),
+            hangs: mode == Some(Mode::Hangs),
+            latency: if mode == Some(Mode::Slow) { SLOW_LATENCY } else { HEALTHY_LATENCY },
+            ..Faults::default()
+        });
     }
 }
 

@@ -333,6 +333,21 @@ impl Clients {
 }
 
 impl ActionRequest {
+    /// A short action that any worker can run, and whose client stays.
+    pub(crate) fn plain(number: u64) -> Self {
+        Self {
+            job: Job { number, inputs: 1, outputs: 1, runs_for: Duration::from_secs(2) },
+            invocation: "build".into(),
+            priority: 0,
+            requirement: Platform::default(),
+            demand: Demand::default(),
+            inputs: Arc::default(),
+            is_impossible: false,
+            timeout: Duration::from_secs(20),
+            behaviour: Behaviour::Stays,
+        }
+    }
+
     fn submission(&self) -> Submission {
         let key = ActionKey::new(Default::default(), self.job.digest());
         Submission {

@@ -9,7 +9,7 @@ use std::{
 use bbb_scheduler::{Ids, OperationId};
 use bbb_sync::{SimulatedMachine, lock};
 
-use crate::world::World;
+use crate::{mode::Mode, world::World};
 
 /// The clock of one machine. It outlives the processes there.
 #[derive(Debug)]
@@ -17,11 +17,13 @@ pub(crate) struct Clock {
     world: World,
     /// The offset from true time: (ahead, behind).
     off: Mutex<(Duration, Duration)>,
+    /// A fault, and the simulated time at which it began.
+    fault: Mutex<Option<(Mode, Duration)>>,
 }
 
 impl Clock {
     pub(crate) fn new(world: &World) -> Self {
-        Self { world: world.clone(), off: Mutex::default() }
+        Self { world: world.clone(), off: Mutex::default(), fault: Mutex::default() }
     }
 
     /// Sets the offset from true time.
@@ -29,9 +31,24 @@ impl Clock {
         *lock(&self.off) = (ahead, behind);
     }
 
+    /// Breaks the clock, or sets it right.
+    pub(crate) fn set_mode(&self, mode: Option<Mode>) {
+        *lock(&self.fault) = mode.map(|mode| (mode, self.world.now()));
+    }
+
+    /// The time that [`Self::set_mode`] has cost the clock.
+    pub(crate) fn lag(&self) -> Duration {
+        match *lock(&self.fault) {
+            None => Duration::ZERO,
+            Some((Mode::Fails, _)) => Duration::from_hours(1),
+            Some((Mode::Hangs, since)) => self.world.now() - since,
+            Some((Mode::Slow, since)) => (self.world.now() - since) / 2,
+        }
+    }
+
     pub(crate) fn now(&self) -> SystemTime {
         let (ahead, behind) = *lock(&self.off);
-        self.world.wall() + ahead - behind
+        self.world.wall() + ahead - behind - self.lag()
     }
 }
 

@@ -46,7 +46,7 @@ async fn call(
     request: Request<Body>,
 ) -> Result<Response<Body>, Broken> {
     let to = to.ok_or(Broken)?;
-    cluster.net.travel(from, to).await?;
+    cluster.net.dial(from, to).await?;
     let node = cluster.machines[to].node().ok_or(Broken)?;
     let services = node.storage.services().ok_or(Broken)?;
     let (mut reply, replied) = oneshot::channel();

@@ -1,7 +1,7 @@
 //! A machine's simulated disk store: maps behind the traits that the real tiers use.
 //!
 //! It keeps the promises of `bbb-disk`: it never serves wrong bytes, and never evicts a pending
-//! write-back. It can be slow, fail, and find blobs damaged. It takes only small blobs of one
+//! write-back. It can be slow, fail, hang, and find blobs damaged. It takes only small blobs of one
 //! instance, which is all that clients write here.
 
 use std::{
@@ -21,9 +21,12 @@ use bbb_store::{
 use bbb_sync::lock;
 use bytes::Bytes;
 use futures::{TryStreamExt as _, future::BoxFuture};
-use tokio::time;
+use tokio::{sync::watch, time};
 
-use crate::world::{World, note};
+use crate::{
+    mode::Mode,
+    world::{World, note},
+};
 
 const LIMIT_BYTES: u64 = 1 << 20;
 
@@ -33,6 +36,7 @@ pub(crate) struct Disk {
     world: World,
     content: Mutex<DiskContent>,
     faults: Mutex<DiskFaults>,
+    hangs: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -56,7 +60,12 @@ struct DiskFaults {
 
 impl Disk {
     pub(crate) fn new(world: &World) -> Self {
-        Self { world: world.clone(), content: Mutex::default(), faults: Mutex::default() }
+        Self {
+            world: world.clone(),
+            content: Mutex::default(),
+            faults: Mutex::default(),
+            hangs: watch::Sender::new(false),
+        }
     }
 
     pub(crate) fn wipe(&self) {
@@ -87,8 +96,19 @@ impl Disk {
         *lock(&self.faults) = DiskFaults::default();
     }
 
+    /// Breaks the disk, or heals it.
+    pub(crate) fn set_mode(&self, mode: Option<Mode>) {
+        self.hangs.send_replace(mode == Some(Mode::Hangs));
+        *lock(&self.faults) = DiskFaults {
+            slow_ms: if mode == Some(Mode::Slow) { 2000 } else { 0 },
+            fails: (mode == Some(Mode::Fails)).into(),
+            damages: 0,
+        };
+    }
+
     /// Simulates the latency and the possible failure of one call.
-    async fn access(&self) -> io::Result<()> {
+    pub(crate) async fn access(&self) -> io::Result<()> {
+        let _never_closed = self.hangs.subscribe().wait_for(|hangs| !hangs).await.is_ok();
         let faults = *lock(&self.faults);
         time::sleep(self.world.millis(0, 2 + faults.slow_ms)).await;
         if self.world.one_in(faults.fails) {

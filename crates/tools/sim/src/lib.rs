@@ -13,6 +13,7 @@
 //! - No operation, command or pending write-back remains at the end.
 //!
 //! A cluster is *stable* if its nodes have had no fault for a while; `judge.rs` has the details.
+//! `outage.rs` also checks progress while a part stays broken.
 
 mod bucket;
 mod client;
@@ -24,14 +25,17 @@ mod external;
 mod faults;
 mod job;
 mod judge;
+mod mode;
 mod net;
 mod node;
+mod outage;
 mod process;
 mod startup;
 mod storage;
 mod trace;
 mod transport;
 mod views;
+mod vitals;
 mod workload;
 mod world;
 
@@ -40,9 +44,11 @@ use std::{future::ready, pin::Pin, sync::Arc, time::Duration};
 use bbb_sync::lock;
 use tokio::{sync::oneshot, time};
 
-use crate::{client::Clients, node::Cluster, world::World};
+use crate::{client::Clients, node::Cluster, workload::Plan, world::World};
 pub use external::EXTERNAL_WORKERS;
 pub use judge::Tally;
+pub use mode::Mode;
+pub use outage::{Outage, Part};
 pub use workload::BAD_WORKER;
 
 /// Deadline for all clients to finish after the last fault.
@@ -75,16 +81,24 @@ pub struct Verdict {
 pub enum Sabotage {
     /// Nodes with write-back do not let their peers find what is not uploaded yet.
     HidePendingWriteBacks,
+    /// A node stays in service as long as it answers.
+    NeverStepAside,
 }
 
-/// Runs the simulation for `seed`. Prints every event if `prints` is set.
-pub async fn simulate(seed: u64, prints: bool, sabotage: Option<Sabotage>) -> Verdict {
+/// Runs the simulation for `seed`. Without an `outage`, the faults are random and short. Prints
+/// every event if `prints` is set.
+pub async fn simulate(
+    seed: u64,
+    outage: Option<Outage>,
+    prints: bool,
+    sabotage: Option<Sabotage>,
+) -> Verdict {
     let world = World::new(seed, prints);
     let (sender, receiver) = oneshot::channel();
     let simulated = world.clone();
     world.spawn("simulation", async move {
         // Fails only if the caller dropped this future.
-        let _ = sender.send(run(&simulated, sabotage).await);
+        let _ = sender.send(run(&simulated, outage, sabotage).await);
     });
     let tally = receiver.await.unwrap_or_default();
     world.panics().into_iter().for_each(|message| world.report_violation(message));
@@ -100,14 +114,18 @@ pub async fn simulate(seed: u64, prints: bool, sabotage: Option<Sabotage>) -> Ve
     }
 }
 
-async fn run(world: &World, sabotage: Option<Sabotage>) -> Tally {
-    let plan = workload::Plan::generate(world);
+async fn run(world: &World, outage: Option<Outage>, sabotage: Option<Sabotage>) -> Tally {
+    let plan = if outage.is_some() { Plan::of_three_nodes(world) } else { Plan::generate(world) };
     let cluster = Arc::new(plan.cluster(world, sabotage));
     (0..cluster.machines.len()).for_each(|host| cluster.start(host));
     world.spawn("views", views::run(Arc::clone(&cluster)));
     let clients = Clients::new(&cluster);
-    plan.start(world, &clients);
-    faults::run(&cluster, plan.fault_kinds, plan.faults_for, plan.fault_every_ms).await;
+    if let Some(outage) = outage {
+        outage.run(&cluster, &clients).await;
+    } else {
+        plan.start(world, &clients);
+        faults::run(&cluster, plan.fault_kinds, plan.faults_for, plan.fault_every_ms).await;
+    }
     settle(world, &cluster, &clients).await;
     for machine in &cluster.machines {
         if let Some(node) = machine.node() {

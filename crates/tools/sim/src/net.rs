@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::world::World;
+use crate::{mode::Mode, world::World};
 
 /// The simulated keepalive timeout.
 pub(crate) const BREAKS_AFTER: Duration = Duration::from_secs(4);
@@ -35,6 +35,8 @@ pub(crate) struct Net {
     world: World,
     /// The number of active cuts per directed link.
     cuts: Arc<watch::Sender<BTreeMap<(Host, Host), u32>>>,
+    /// The faults of the TCP connections that one host opens to another. Gossip is not affected.
+    tcp_faults: Arc<watch::Sender<BTreeMap<(Host, Host), Mode>>>,
 }
 
 /// The link is cut or the remote node is gone.
@@ -43,7 +45,7 @@ pub(crate) struct Broken;
 
 impl Net {
     pub(crate) fn new(world: &World) -> Self {
-        Self { world: world.clone(), cuts: Arc::new(watch::Sender::default()) }
+        Self { world: world.clone(), cuts: Arc::default(), tcp_faults: Arc::default() }
     }
 
     /// Cuts the link from `from` to `to`. Cuts nest.
@@ -68,9 +70,35 @@ impl Net {
         self.cuts.borrow().contains_key(&(from, to))
     }
 
+    /// Breaks the connections that `from` opens to `to`, or heals them.
+    pub(crate) fn set_mode(&self, from: Host, to: Host, mode: Option<Mode>) {
+        self.tcp_faults.send_modify(|faults| {
+            faults.remove(&(from, to));
+            faults.extend(mode.map(|mode| ((from, to), mode)));
+        });
+    }
+
+    fn mode(&self, from: Host, to: Host) -> Option<Mode> {
+        self.tcp_faults.borrow().get(&(from, to)).copied()
+    }
+
+    /// Whether `from` can open a connection to `to`.
+    pub(crate) fn can_dial(&self, from: Host, to: Host) -> bool {
+        !self.is_cut(from, to) && !self.is_cut(to, from) && !blocks(self.mode(from, to))
+    }
+
+    /// Carries the first message of a call between nodes.
+    pub(crate) async fn dial(&self, from: Host, to: Host) -> Result<(), Broken> {
+        self.travel(from, to).await?;
+        if self.mode(from, to) == Some(Mode::Hangs) {
+            time::sleep(BREAKS_AFTER).await;
+        }
+        if blocks(self.mode(from, to)) { Err(Broken) } else { Ok(()) }
+    }
+
     /// Waits as long as one message takes. Fails if the link stays cut.
     pub(crate) async fn travel(&self, from: Host, to: Host) -> Result<(), Broken> {
-        time::sleep(self.latency()).await;
+        time::sleep(self.latency(from, to)).await;
         let open = self.until(move |cuts| !cuts.contains_key(&(from, to)));
         time::timeout(BREAKS_AFTER, open).await.map_err(|_| Broken)
     }
@@ -116,7 +144,7 @@ impl Net {
                     () = arrive.closed() => 0,
                     count = sent.recv_many(&mut messages, BATCH) => count,
                 };
-                time::sleep(self.latency()).await;
+                time::sleep(self.latency(from, to)).await;
                 self.until(|cuts| !cuts.contains_key(&(from, to))).await;
                 for message in messages.drain(..) {
                     if arrive.send(message).await.is_err() {
@@ -147,10 +175,13 @@ impl Net {
                 }
             }
         };
+        let mut faults = self.tcp_faults.subscribe();
+        let blocked = faults.wait_for(|faults| blocks(faults.get(&(one, other)).copied()));
         tokio::select! {
             biased;
             () = broken.cancelled() => {}
             () = silence => broken.cancel(),
+            _ = blocked => broken.cancel(),
         }
     }
 
@@ -160,10 +191,17 @@ impl Net {
     }
 
     /// Data centre latency with occasional spikes.
-    fn latency(&self) -> Duration {
+    fn latency(&self, from: Host, to: Host) -> Duration {
+        if self.mode(from, to) == Some(Mode::Slow) {
+            return self.world.millis(200, 600);
+        }
         match self.world.below(20) {
             0 => self.world.millis(5, 80),
             _ => self.world.millis(1, 4),
         }
     }
+}
+
+const fn blocks(mode: Option<Mode>) -> bool {
+    matches!(mode, Some(Mode::Fails | Mode::Hangs))
 }

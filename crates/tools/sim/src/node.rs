@@ -27,6 +27,7 @@ use crate::{
     net::{Broken, CLIENTS, Host, Net},
     process::Process,
     storage::NodeStorage,
+    vitals::Vitals,
     world::{World, note},
 };
 
@@ -69,6 +70,7 @@ pub(crate) struct Node {
     pub(crate) tasks: TaskGroup,
     pub(crate) dispatch: Arc<dyn Dispatch>,
     pub(crate) storage: Arc<NodeStorage>,
+    pub(crate) vitals: Arc<Vitals>,
 }
 
 /// A client request.
@@ -211,8 +213,10 @@ impl Node {
             // A client that has gone needs no answer.
             let _ = client.to.send(last).await;
         };
+        let mut is_refusing = self.vitals.is_refusing.subscribe();
         tokio::select! {
             biased;
+            _ = is_refusing.wait_for(|it| *it) => {}
             () = answer => {}
             () = client.to.closed() => {}
         }

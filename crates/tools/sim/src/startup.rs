@@ -41,7 +41,7 @@ impl Node {
         let seen = views::alone(world, machine.host);
         let generation = seen.me().generation;
         let (view, views) = watch::channel(Arc::new(seen));
-        let storage = NodeStorage::start(cluster, machine, views.clone(), &tasks);
+
         let clock = Arc::clone(&machine.clock);
         let scheduler = move |tasks: &TaskGroup| {
             Scheduler::start_with(tasks, Limits::default(), Arc::clone(&clock) as _)
@@ -52,7 +52,9 @@ impl Node {
             ..WorkSettings::default()
         };
         let connector = Connector { cluster: Arc::clone(cluster), from: machine.host };
-        let work = ClusterDispatch::start(settings, views, Arc::new(connector), &tasks);
+        let work = ClusterDispatch::start(settings, views.clone(), Arc::new(connector), &tasks);
+        let (storage, vitals) =
+            NodeStorage::start(cluster, machine, views, Arc::clone(&work), &tasks);
         let executor = SimulatedExecutor {
             cluster: Arc::clone(cluster),
             host: machine.host,
@@ -64,7 +66,9 @@ impl Node {
         } else {
             Arc::new(Arc::clone(&dispatch))
         };
-        Slots::through(machine.offer.clone(), attach, Arc::new(executor)).start(&tasks);
-        Self { process, generation, view, work, tasks, dispatch, storage }
+        Slots::through(machine.offer.clone(), attach, Arc::new(executor))
+            .stepping_aside_while(vitals.unfit.subscribe())
+            .start(&tasks);
+        Self { process, generation, view, work, tasks, dispatch, storage, vitals }
     }
 }

@@ -50,7 +50,7 @@ impl RemoteWork {
     {
         let net = &self.cluster.net;
         let to = self.to.ok_or(Broken).map_err(unreachable)?;
-        net.travel(self.from, to).await.map_err(unreachable)?;
+        net.dial(self.from, to).await.map_err(unreachable)?;
         let node = self.cluster.machines[to].node().ok_or(Broken).map_err(unreachable)?;
         let (reply, answer) = oneshot::channel();
         let asked = ask(Arc::clone(&node.work));

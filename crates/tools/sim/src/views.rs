@@ -4,6 +4,9 @@
 //! node, and adds it shortly after it becomes reachable. The delays are random, so views disagree
 //! for seconds. As in real gossip, a dropped member returns with a new *generation*: the time at
 //! which it started or rejoined, in Unix milliseconds.
+//!
+//! As with real introductions, properties travel only over a direct connection, and a node that
+//! gossips but cannot be dialled stops being a member.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,6 +20,10 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a member may fail its introductions.
+const DROP_AFTER: Duration = Duration::from_secs(30);
+/// Gossip refuses the packets of a clock that is further off.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_mins(2);
 
 /// What all nodes know of each other.
 #[derive(Debug, Default)]
@@ -39,11 +46,15 @@ struct Pair {
     since: Duration,
     /// The delay until the observer notices that change.
     notices_after: Duration,
+    /// When the observer could last dial the observed node.
+    dialled: Duration,
+    /// Whether the observed node has stepped aside, as the observer last heard.
+    is_unfit: bool,
 }
 
 /// The initial view of a node that starts now.
 pub(crate) fn alone(world: &World, host: Host) -> ClusterView {
-    ClusterView::new(member(host, generation(world)), [])
+    ClusterView::new(member(host, generation(world), /* is_unfit */ false), [])
 }
 
 /// The host of a member.
@@ -65,11 +76,15 @@ fn generation(world: &World) -> u64 {
     world.wall().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-fn member(host: Host, generation: u64) -> Member {
+fn member(host: Host, generation: u64, is_unfit: bool) -> Member {
     let at = |port| ([10, 0, 0, host as u8 + 1], port).into();
     let name = format!("node-{host}").into();
     let id = MemberId { name, generation, gossip: at(1), port: at(2) };
-    Member { id, properties: MemberProperties::default() }
+    let unfit = is_unfit.then(String::new);
+    Member {
+        id,
+        properties: MemberProperties { is_leaving: is_unfit, unfit, ..MemberProperties::default() },
+    }
 }
 
 impl Views {
@@ -82,6 +97,9 @@ impl Views {
             if self.generations.get(host).is_none_or(|known| *known < node.generation) {
                 self.generations.insert(*host, node.generation);
                 self.pairs.retain(|(observer, _), _| observer != host);
+            }
+            if node.vitals.take_rejoin() {
+                self.generations.insert(*host, generation(&cluster.world));
             }
         }
         let running: Vec<Host> = (nodes.iter())
@@ -111,7 +129,15 @@ impl Views {
             reachable: false,
             since: now,
             notices_after: Duration::ZERO,
+            dialled: now,
+            is_unfit: false,
         });
+        if cluster.net.can_dial(observer, other) {
+            pair.dialled = now;
+        }
+        if pair.dialled == now || cluster.net.can_dial(other, observer) {
+            pair.is_unfit = cluster.machines[other].node().is_some_and(|it| it.vitals.is_unfit());
+        }
         if pair.reachable != reachable {
             let notices_after =
                 if reachable { world.millis(100, 1500) } else { world.millis(1500, 4500) };
@@ -144,8 +170,18 @@ impl Views {
     fn publish(&self, cluster: &Cluster, host: Host, node: &Node) {
         let own = self.generations.get(&host).copied().unwrap_or(node.generation);
         let others = self.pairs.iter().filter(|((observer, _), _)| *observer == host);
-        let others = others.filter_map(|((_, other), pair)| Some(member(*other, pair.seen?)));
-        let view = ClusterView::new(member(host, own), others);
+        let (mut members, mut unreachable) = (Vec::new(), Vec::new());
+        for ((_, other), pair) in others {
+            let Some(generation) = pair.seen else { continue };
+            let other = member(*other, generation, pair.is_unfit);
+            if cluster.world.now() < pair.dialled + DROP_AFTER {
+                members.push(other);
+            } else {
+                unreachable.push((other.id, String::new()));
+            }
+        }
+        let me = member(host, own, node.vitals.is_unfit());
+        let view = ClusterView::new(me, members).with_unreachable(unreachable);
         let is_new = node.view.send_if_modified(|shown| {
             let is_new = **shown != view;
             if is_new {
@@ -179,7 +215,12 @@ impl Views {
 
 /// Whether two nodes can communicate, directly or through a third.
 fn can_reach(cluster: &Cluster, running: &[Host], one: Host, other: Host) -> bool {
-    let is_open = |one, other| !cluster.net.is_cut(one, other) && !cluster.net.is_cut(other, one);
+    let lag = |host: Host| cluster.machines[host].clock.lag();
+    let is_open = |one, other| {
+        !cluster.net.is_cut(one, other)
+            && !cluster.net.is_cut(other, one)
+            && lag(one).abs_diff(lag(other)) <= MAX_CLOCK_DIFFERENCE
+    };
     let by = |third: &Host| is_open(one, *third) && is_open(*third, other);
     is_open(one, other) || running.iter().filter(|third| ![one, other].contains(third)).any(by)
 }

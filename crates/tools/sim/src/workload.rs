@@ -63,6 +63,11 @@ impl Plan {
         plan
     }
 
+    /// Three nodes, whose faults and actions the caller supplies.
+    pub(crate) fn of_three_nodes(world: &World) -> Self {
+        Self { nodes: 3, executor_faults: ExecutorFaults::default(), ..Self::generate(world) }
+    }
+
     /// No worker is lost then, which would cost an attempt. The first worker can run all that the
     /// bad one can.
     fn with_bad_worker(self) -> Self {
@@ -94,7 +99,7 @@ impl Plan {
             world: world.clone(),
             net,
             judge: Judge::new(world),
-            object_server: ObjectServer::new(world),
+            object_server: ObjectServer::new(world, self.nodes),
             sabotage,
             machines,
             executor_faults: self.executor_faults,

@@ -4,17 +4,17 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bbb_sim::{BAD_WORKER, EXTERNAL_WORKERS, Sabotage, Verdict, simulate};
+use bbb_sim::{BAD_WORKER, EXTERNAL_WORKERS, Mode, Outage, Part, Sabotage, Verdict, simulate};
 use bbb_testing::seed_count;
 
 fn run(seed: u64) -> Verdict {
-    run_with(seed, None)
+    run_with(seed, None, None)
 }
 
-fn run_with(seed: u64, sabotage: Option<Sabotage>) -> Verdict {
+fn run_with(seed: u64, outage: Option<Outage>, sabotage: Option<Sabotage>) -> Verdict {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(simulate(seed, false, sabotage))
+    runtime.block_on(simulate(seed, outage, false, sabotage))
 }
 
 fn passes(seed: u64) -> Verdict {
@@ -81,9 +81,33 @@ fn a_worker_that_refuses_every_task_costs_no_attempt() {
 /// uploaded.
 #[test]
 fn finds_write_backs_that_peers_cannot_see() {
-    let verdicts = (0..40).map(|seed| run_with(seed, Some(Sabotage::HidePendingWriteBacks)));
+    let verdicts = (0..40).map(|seed| run_with(seed, None, Some(Sabotage::HidePendingWriteBacks)));
     let mut failed = verdicts.filter(|verdict| !verdict.violations.is_empty());
     let Verdict { seed, violations, .. } = failed.next().expect("no seed finds the fault");
     assert!(violations[0].contains("acknowledged blob"), "seed {seed}: {violations:?}");
     passes(seed);
+}
+
+/// The main tier takes every thirteenth cell. The example `bbb-sim` runs all with `--outages`.
+#[test]
+fn builds_and_revocations_progress_during_outages() {
+    for (seed, outage) in (0..).zip(Outage::matrix()).step_by(13) {
+        let Verdict { violations, tally, .. } = run_with(seed, Some(outage), None);
+        assert!(violations.is_empty(), "--outages --seed={seed}, {outage:?}: {violations:?}");
+        assert!(tally.decided > 10, "{outage:?}: {tally:?}");
+    }
+}
+
+#[test]
+fn finds_half_dead_nodes_that_stay_in_service() {
+    for (part, mode, expected) in [
+        (Part::Disk, Mode::Hangs, "has not ended"),
+        (Part::Bucket, Mode::Fails, "still takes a revoked token"),
+        (Part::Links, Mode::Hangs, "has not ended"),
+    ] {
+        let outage = Some(Outage { part, mode, node: Some(2), lasts: true });
+        let violations = run_with(1, outage, Some(Sabotage::NeverStepAside)).violations;
+        assert!(violations.iter().any(|it| it.contains(expected)), "{part:?}: {violations:?}");
+        assert_eq!(run_with(1, outage, None).violations, [""; 0], "{part:?}");
+    }
 }

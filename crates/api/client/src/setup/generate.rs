@@ -68,7 +68,7 @@ impl RemoteBuildConfig<'_> {
         }
         let own = BazelOptions::with(own, Some(CONFIG.to_owned()));
         // Bazel's default of five retries does not outlast a short fault of the bucket.
-        for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "10")] {
+        for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "15")] {
             if own.last(flag).is_none() {
                 lines.push(format!("--{flag}={default}"));
             }

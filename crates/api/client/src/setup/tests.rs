@@ -222,7 +222,7 @@ fn local_results_reach_no_cache() {
 fn keeps_the_workspaces_target_and_retries() {
     let chosen = "\u{feff}build --platforms=//:board --cpu arm\r\ncommon --remote_retries=3\r\n";
     for (own, expected) in
-        [("", [None, Some("k8"), Some("10")]), (chosen, [Some("//:board"), Some("arm"), Some("3")])]
+        [("", [None, Some("k8"), Some("15")]), (chosen, [Some("//:board"), Some("arm"), Some("3")])]
     {
         let root = workspace(&[(".bazelrc", "import %workspace%/own"), ("own", own)]);
         // The second run must not take the block for the workspace's choice.

@@ -9,7 +9,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::response::{IntoResponse as _, Response};
-use bbb_access::Rights;
+use bbb_access::{Operation, Rights};
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{accept_result, parts, timestamp};
 use bbb_store::{ActionResult, Provenance, WithOffline};
@@ -21,7 +21,7 @@ use crate::{
     download::as_attachment,
     entry::record_name,
     error::{Error, Result},
-    outage::{Operation, as_miss},
+    outage::as_miss,
     settings::Settings,
     setup::Setup,
     tool::Tool,
@@ -116,7 +116,7 @@ async fn put_result(context: &mut RequestContext<'_>, hash: Digest) -> Result<Re
 async fn exists(context: &mut RequestContext<'_>, digest: Digest) -> Result<bool> {
     let digests = [digest];
     let missing = context.stores.cas.find_missing(&digests);
-    Ok(context.outage.run(Operation::Lookup, missing).await?.is_empty())
+    Ok(context.outage.run(Operation::Lookup, missing).await??.is_empty())
 }
 
 /// Completes `hash` with the size of the stored or pending blob, if one is known.
@@ -132,8 +132,9 @@ async fn find_digest(context: &mut RequestContext<'_>, hash: Digest) -> Result<O
         (on_disk, _) => return Ok(on_disk?),
     };
     let outage = context.outage;
-    let stored = || {
-        outage.run(Operation::Lookup, index.find_by_hash(instance, Function::Sha256, hash.hash()))
+    let stored = || async move {
+        let found = index.find_by_hash(instance, Function::Sha256, hash.hash());
+        Result::Ok(outage.run(Operation::Lookup, found).await??)
     };
     match (stored().await?, pending) {
         // Another node may have finished its write-back since the first lookup, so the index is

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use axum::response::Response;
+use bbb_access::Operation;
 use bbb_store::ReadOptions;
 use futures::TryStreamExt as _;
 use http::Method;
@@ -15,7 +16,7 @@ use crate::{
     context::RequestContext,
     entry::Entry,
     error::{Error, Result},
-    outage::{Operation, as_miss},
+    outage::as_miss,
     setup::Setup,
     tool::Tool,
 };
@@ -52,7 +53,7 @@ async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
 async fn is_manifest(context: &mut RequestContext<'_>, entry: &Entry) -> Result<bool> {
     let blob = context.stores.cas.get(entry.digest, ReadOptions::part(TYPE_OFFSET, Some(1)));
     let byte = async { blob.await?.into_stream().try_next().await };
-    let byte = context.outage.run(Operation::Download, byte).await?;
+    let byte = context.outage.run(Operation::Download, byte).await??;
     Ok(byte.is_some_and(|byte| *byte == [MANIFEST]))
 }
 

@@ -18,7 +18,7 @@ use axum::{
     Json,
     response::{IntoResponse as _, Response},
 };
-use bbb_access::Rights;
+use bbb_access::{Operation, Rights};
 use bbb_digest::{Digest, Function};
 use bbb_tool_wire::{
     WireDigest,
@@ -34,7 +34,7 @@ use crate::{
     context::RequestContext,
     entry::{Entry, record_name},
     error::{Error, Result},
-    outage::{Operation, as_fault},
+    outage::as_fault,
     setup::Setup,
     tool::Tool,
 };
@@ -205,7 +205,7 @@ async fn find_one(
     let key = record_name(TOOL.name, &format!("key/{}", metadata.saved.key)).key();
     let removals = context.removals()?;
     let is_removed =
-        context.outage.run(Operation::Lookup, removals.is_removed(key, &result)).await?;
+        context.outage.run(Operation::Lookup, removals.is_removed(key, &result)).await??;
     Ok((!is_removed).then_some((metadata, entry.build_time)))
 }
 

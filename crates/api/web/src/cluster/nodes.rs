@@ -10,16 +10,21 @@ use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::external_workers::{self, WorkerView};
-use super::headlines;
-use super::notices::{self, health};
-use super::state::ClusterState;
-use crate::error::Error;
-use crate::headline::{self, Headline};
-use crate::listings::quiet_link;
-use crate::request::{PageRequest, PageResult};
-use crate::site::{Finding, NodeSummary};
-use crate::{live, urls};
+use super::{
+    external_workers::{self, WorkerView},
+    headlines,
+    notices::{self, health},
+    state::ClusterState,
+};
+use crate::{
+    error::Error,
+    headline::{self, Headline},
+    listings::quiet_link,
+    live,
+    request::{PageRequest, PageResult},
+    site::{BucketUsage, Finding, NodeSummary},
+    urls,
+};
 
 #[derive(Serialize)]
 struct NodeListView {
@@ -27,6 +32,8 @@ struct NodeListView {
     state: ClusterState,
     #[serde(rename = "conclusions")]
     headlines: Vec<Headline>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bucket: Option<BucketUsage>,
 }
 
 #[derive(Serialize)]
@@ -39,8 +46,12 @@ struct NodeView {
 
 pub(super) async fn list(request: PageRequest) -> PageResult {
     let state = ClusterState::read(&request.site).await;
-    let view = NodeListView { headlines: vec![headlines::of_nodes(&state)], state };
-    request.respond(&view, |NodeListView { state, headlines }| {
+    let view = NodeListView {
+        headlines: vec![headlines::of_nodes(&state)],
+        state,
+        bucket: request.site.cluster.bucket(),
+    };
+    request.respond(&view, |NodeListView { state, headlines, bucket }| {
         let notices = notices::of_nodes(&state.nodes, &state.findings);
         state
             .page("/nodes")
@@ -50,6 +61,9 @@ pub(super) async fn list(request: PageRequest) -> PageResult {
             .body(html! {
                 @if !state.external_workers.is_empty() {
                     (section("External workers", external_workers::table(&state.external_workers, &state.findings)))
+                }
+                @if let Some(bucket) = bucket {
+                    (section("Bucket", html! { p { "The bucket holds " (bucket) "." } }))
                 }
             })
     })

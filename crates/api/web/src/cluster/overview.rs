@@ -79,7 +79,7 @@ pub(super) async fn page(request: PageRequest, refused_actions: Arc<RefusalMemo>
         state,
         actions,
         history: history.ok().and_then(Result::ok),
-        has_bucket: site.cluster.has_bucket(),
+        has_bucket: site.cluster.bucket().is_some(),
         bazelrc: connect::bazelrc(&request),
         worker_command: connect::worker_command(&request),
     };

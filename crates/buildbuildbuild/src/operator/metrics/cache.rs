@@ -45,6 +45,15 @@ pub(super) fn add(scrape: &mut Scrape, node: &NodeState) {
     );
     if let Some((bucket, stats)) = node.bucket.as_ref().zip(bucket) {
         bucket.add_metrics(scrape);
+        let known = |bytes: Option<u64>| bytes.map(|bytes| ([], bytes as f64));
+        let help = "Size of the blobs and results in the bucket.";
+        scrape.gauges("bbb_bucket_stored_bytes", help, [], known(bucket.stored_bytes()));
+        scrape.gauges(
+            "bbb_bucket_limit_bytes",
+            "The value of --bucket_size.",
+            [],
+            known(bucket.limit_bytes()),
+        );
         let bytes = [(["get"], stats.bytes_in as f64), (["put"], stats.bytes_out as f64)];
         scrape.counters(
             "bbb_bucket_bytes_total",

@@ -63,6 +63,8 @@ struct LiveNode {
     sent_stale_properties: bool,
     /// Whether the refusal or unreachability has been logged.
     is_failure_logged: bool,
+    /// The last error, once the node has been unreachable for longer than its grace period.
+    lasting_error: Option<String>,
 }
 
 impl Admission {
@@ -124,6 +126,7 @@ impl Admission {
     ) {
         let Some(node) = self.nodes.get_mut(id) else { return };
         node.is_in_flight = false;
+        node.lasting_error = None;
         match outcome {
             Ok(properties) => node.admit(id, properties, now, jitter),
             Err(IntroduceError::Unreachable(error)) => node.record_failure(id, &*error, now),
@@ -177,6 +180,11 @@ impl Admission {
         }
     }
 
+    /// See [`ClusterView::unreachable`](crate::ClusterView::unreachable).
+    pub(super) fn unreachable(&self) -> impl Iterator<Item = (MemberId, String)> {
+        self.nodes.iter().filter_map(|(id, node)| Some((id.clone(), node.lasting_error.clone()?)))
+    }
+
     pub(super) fn members(&self) -> impl Iterator<Item = Member> {
         self.nodes.iter().filter_map(|(id, node)| {
             Some(Member { id: id.clone(), properties: node.properties.clone()? })
@@ -206,6 +214,7 @@ impl LiveNode {
             is_in_flight: false,
             sent_stale_properties: false,
             is_failure_logged: false,
+            lasting_error: None,
         }
     }
 
@@ -252,6 +261,7 @@ impl LiveNode {
             return;
         }
         self.properties = None;
+        self.lasting_error = Some(error.clone());
         if !self.is_failure_logged {
             self.is_failure_logged = true;
             tracing::warn!(

@@ -6,7 +6,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use bbb_lifecycle::Stop;
 use tokio::{
     net::UdpSocket,
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     time::{self, Instant},
 };
 
@@ -33,6 +33,8 @@ pub(super) struct GossipTask<E> {
     pub(super) candidates: mpsc::Receiver<SocketAddr>,
     /// Requests to leave the cluster. The task replies once it has announced the departure.
     pub(super) leave: mpsc::Receiver<oneshot::Sender<()>>,
+    /// Requests to take a new generation.
+    pub(super) rejoin: Arc<Notify>,
     pub(super) live: watch::Sender<Arc<LiveNodes>>,
     pub(super) start: Instant,
 }
@@ -56,6 +58,7 @@ impl<E: PacketCipher> GossipTask<E> {
                     let _ = done.send(());
                     return;
                 }
+                () = self.rejoin.notified() => self.gossip.rejoin(self.start.elapsed()),
                 Some(address) = self.candidates.recv() => self.gossip.found(address, self.start.elapsed()),
                 readable = self.socket.readable() => {
                     if let Err(error) = readable {

@@ -43,6 +43,7 @@ struct UrgentState {
     /// One bit for each kind of health finding.
     findings: u64,
     has_bucket_faults: bool,
+    is_unfit: bool,
     /// The fingerprint of the policy file.
     policy: Option<u64>,
 }
@@ -94,7 +95,8 @@ impl IntroductionTask {
             for id in admission.take_due(self.start.elapsed()) {
                 running.push(self.introduction(me.clone(), id, admission.longest_pause()));
             }
-            self.publish(ClusterView::new(me, admission.members()), is_load_due);
+            let view = ClusterView::new(me, admission.members());
+            self.publish(view.with_unreachable(admission.unreachable()), is_load_due);
         }
     }
 
@@ -112,6 +114,7 @@ impl IntroductionTask {
             revision: self.introduce.revision(),
             findings,
             has_bucket_faults: bucket_faults > 0,
+            is_unfit: me.properties.unfit.is_some(),
             policy,
         }
     }

@@ -269,7 +269,9 @@ impl AcceptingTask {
         let is_local = *self.view.borrow().me() == self.scheduler;
         let opening: Pin<Box<dyn Future<Output = _> + Send>> = if is_local {
             let terms = Arc::clone(&self.terms);
-            Box::pin(async move { terms.operations() })
+            Box::pin(async move {
+                terms.operations(/* is_for_peer */ false)
+            })
         } else {
             let node = self.transport.to(&self.scheduler);
             Box::pin(async move {
@@ -299,6 +301,9 @@ impl AcceptingTask {
         self.table.on_message(now, message);
         let Connection::Up { stream, last_received } = &mut self.connection else { return };
         *last_received = Instant::now();
+        if *self.view.borrow().me() != self.scheduler {
+            self.terms.contact.record();
+        }
         for _ in 0..BURST {
             let Ok(message) = stream.from.try_recv() else { return };
             self.table.on_message(now, message);

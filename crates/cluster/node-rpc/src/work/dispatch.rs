@@ -26,8 +26,8 @@ use tokio::{
 };
 
 use super::{
-    FromScheduler, MakeScheduler, OperationCounts, StreamEnds, ToScheduler, Transport, Work,
-    WorkError, WorkRequest, WorkResponse,
+    FromScheduler, MakeScheduler, OperationCounts, SchedulerContact, StreamEnds, ToScheduler,
+    Transport, Work, WorkError, WorkRequest, WorkResponse,
     accepting::{AcceptingTask, MAX_QUEUED_REQUESTS, Reply, Request, accepted_by},
     relay,
     table::TableLimits,
@@ -109,6 +109,10 @@ impl ClusterDispatch {
     /// The scheduler, if this node currently runs it.
     pub fn local_scheduler(&self) -> Option<Arc<Scheduler>> {
         self.terms.scheduler()
+    }
+
+    pub(crate) fn contact(&self) -> &SchedulerContact {
+        &self.terms.contact
     }
 
     async fn request<T>(
@@ -270,7 +274,7 @@ impl ClusterDispatch {
 #[async_trait]
 impl Work for ClusterDispatch {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
-        self.terms.operations()
+        self.terms.operations(/* is_for_peer */ true)
     }
 
     async fn worker(
@@ -284,6 +288,10 @@ impl Work for ClusterDispatch {
     async fn unary(&self, work_request: WorkRequest) -> Result<WorkResponse, WorkError> {
         let stopped = |stopped: DispatchError| WorkError::Unreachable(stopped.into());
         let is_known = match work_request {
+            // This node may never submit the operation, so its client must not wait for that.
+            WorkRequest::Find(_) if self.view.borrow().own().properties.unfit.is_some() => {
+                return Ok(WorkResponse::Found(None));
+            }
             WorkRequest::Find(id) => {
                 let found = self.request(|reply| Request::FindForPeer(id, reply)).await;
                 return found.map(WorkResponse::Found).map_err(stopped);

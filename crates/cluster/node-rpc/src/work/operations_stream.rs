@@ -25,7 +25,7 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-use super::{FromScheduler, StreamEnds, ToScheduler, transport::SILENCE_TIMEOUT};
+use super::{FromScheduler, SchedulerContact, StreamEnds, ToScheduler, transport::SILENCE_TIMEOUT};
 
 /// With this many unsent replies, no further events are processed.
 const MAX_REPLIES: usize = 64;
@@ -65,6 +65,7 @@ enum StreamEvent {
 pub(super) async fn run(
     scheduler: Arc<Scheduler>,
     ends: StreamEnds<FromScheduler, ToScheduler>,
+    contact: Option<SchedulerContact>,
     stop: Stop,
 ) {
     let StreamEnds { to, from } = ends;
@@ -102,6 +103,7 @@ pub(super) async fn run(
                     StreamEvent::Changed(changed) => operations.changed(changed),
                     StreamEvent::Received(message) => {
                         last_received = Instant::now();
+                        contact.iter().for_each(SchedulerContact::record);
                         match operations.handle(message).await {
                             Ok(change) => change,
                             Err(Stopped) => return,

@@ -14,7 +14,7 @@ use bbb_scheduler::{
 use tokio::{sync::watch, time};
 
 use super::{
-    FromScheduler, StreamEnds, ToScheduler, WorkError, WorkRequest, WorkResponse,
+    FromScheduler, SchedulerContact, StreamEnds, ToScheduler, WorkError, WorkRequest, WorkResponse,
     operations_stream, transport::STREAM_CAPACITY,
 };
 
@@ -30,6 +30,7 @@ pub type MakeScheduler = Arc<dyn Fn(&TaskGroup) -> Arc<Scheduler> + Send + Sync>
 /// Holds this node's current term, if any.
 pub(super) struct SchedulerTerms {
     current: watch::Sender<Option<Term>>,
+    pub(super) contact: SchedulerContact,
 }
 
 #[derive(Clone)]
@@ -45,7 +46,8 @@ impl SchedulerTerms {
         make: MakeScheduler,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        let terms = Arc::new(Self { current: watch::Sender::new(None) });
+        let terms =
+            Arc::new(Self { current: watch::Sender::new(None), contact: SchedulerContact::new() });
         if is_leader(&view.borrow()) {
             terms.begin(&make);
         }
@@ -106,12 +108,15 @@ impl SchedulerTerms {
     }
 
     /// See [`Work::operations`](super::Work::operations).
-    pub(super) fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
+    pub(super) fn operations(
+        &self,
+        is_for_peer: bool,
+    ) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let Term { scheduler, tasks } = self.term()?;
         let (node_ends, scheduler_ends) = StreamEnds::pair(STREAM_CAPACITY, STREAM_CAPACITY);
-        let stop = tasks.stop();
-        tasks
-            .spawn("operations of a node", operations_stream::run(scheduler, scheduler_ends, stop));
+        let contact = is_for_peer.then(|| self.contact.clone());
+        let serving = operations_stream::run(scheduler, scheduler_ends, contact, tasks.stop());
+        tasks.spawn("operations of a node", serving);
         Ok(node_ends)
     }
 

@@ -10,7 +10,8 @@
 //! - Ready tasks get slots in arrival order, but leave a slot for each more urgent task that
 //!   arrived earlier and is still staging.
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
-//! - Each lease ends with one report, sent after the task has fully stopped.
+//! - Each lease ends with one report, sent after the task has fully stopped, unless the worker
+//!   steps aside.
 //!
 //! This file follows a task from its start to its end. `leases` handles the scheduler's messages,
 //! and `slot_grants` decides which task runs next.
@@ -74,6 +75,8 @@ pub(super) struct TaskTable {
     retained: RetainedOutcomes,
     is_attached: bool,
     is_draining: bool,
+    /// Whether the worker takes no tasks until [`Self::resume`].
+    is_aside: bool,
     effects: Vec<Effect>,
     last_task_id: u64,
 }
@@ -139,6 +142,7 @@ impl TaskTable {
             retained: RetainedOutcomes::default(),
             is_attached: false,
             is_draining: false,
+            is_aside: false,
             effects: Vec::new(),
             last_task_id: 0,
         }
@@ -151,7 +155,7 @@ impl TaskTable {
 
     /// Whether the worker takes no further tasks.
     pub(super) fn is_draining(&self) -> bool {
-        self.is_draining
+        self.is_draining || self.is_aside
     }
 
     /// Whether draining is complete and the worker can exit.
@@ -244,6 +248,29 @@ impl TaskTable {
             );
         }
         self.return_tasks(|_| true);
+    }
+
+    /// Stops all tasks and returns their leases at once, because a task on a hung disk cannot stop.
+    /// The worker stays attached as a draining one, so actions that only it can run wait for it.
+    pub(super) fn step_aside(&mut self, now: Instant) {
+        self.is_aside = true;
+        if self.is_attached {
+            self.report(FromWorker::Draining);
+        }
+        self.waiting.clear();
+        self.return_tasks(|_| true);
+        self.leases.clear();
+        for entry in self.entries.values_mut() {
+            if let LeaseState::Leased(lease) = entry.claim {
+                entry.claim = LeaseState::Unclaimed { since: now };
+                self.effects.push(Effect::Report(FromWorker::Returned(lease)));
+            }
+        }
+    }
+
+    /// Takes tasks again after [`Self::step_aside`].
+    pub(super) fn resume(&mut self) {
+        self.is_aside = false;
     }
 
     /// Checks timeouts. Call about once a second.

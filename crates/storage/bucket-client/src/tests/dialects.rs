@@ -128,9 +128,9 @@ async fn recognizes_errors_without_a_body_and_under_status_200() {
     });
     let objects = opened.await.objects();
     let head = objects.head(&Path::from("busy")).await.unwrap_err();
-    assert_eq!(retry::ErrorClass::of(&head), retry::ErrorClass::Throttled);
+    assert_eq!(retry::class_of(&head), retry::ErrorClass::Throttled);
     let copy = objects.copy(&Path::from("a"), &Path::from("copy")).await.unwrap_err();
-    assert_eq!(retry::ErrorClass::of(&copy), retry::ErrorClass::Fault);
+    assert_eq!(retry::class_of(&copy), retry::ErrorClass::Fault);
 }
 
 #[tokio::test]
@@ -189,7 +189,7 @@ async fn answers_of_a_proxy_are_faults() {
             objects.delete(&key).await.unwrap_err(),
             objects.list(None).try_next().await.unwrap_err(),
         ] {
-            assert_eq!(retry::ErrorClass::of(&error), retry::ErrorClass::Fault, "{error}");
+            assert_eq!(retry::class_of(&error), retry::ErrorClass::Fault, "{error}");
         }
         assert_eq!(store.delete_all(&[key]).await.count, 0);
     }
@@ -199,7 +199,7 @@ async fn answers_of_a_proxy_are_faults() {
 async fn maintenance_page_is_no_empty_listing() {
     let store = open(|_| Some((200, "<html><body>Back soon</body></html>".into()))).await;
     let error = store.objects().list(None).try_next().await.unwrap_err();
-    assert_eq!(retry::ErrorClass::of(&error), retry::ErrorClass::Fault, "{error}");
+    assert_eq!(retry::class_of(&error), retry::ErrorClass::Fault, "{error}");
 }
 
 #[tokio::test]

@@ -113,11 +113,7 @@ async fn valid_keys_of_aws_outlast_their_service() {
     write_later(&objects).await.unwrap();
     let error = write_later(&objects).await.unwrap_err();
     assert!(bbb_sync::with_causes(&error).contains("503"), "{error}");
-    assert_eq!(
-        retry::ErrorClass::of(&error),
-        retry::ErrorClass::Throttled,
-        "the request is retried"
-    );
+    assert_eq!(retry::class_of(&error), retry::ErrorClass::Throttled, "the request is retried");
 }
 
 #[tokio::test]

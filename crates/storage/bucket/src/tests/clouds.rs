@@ -3,7 +3,11 @@
 
 pub(super) mod server;
 
-use bbb_bucket_client::{CloudEnvironment, retry::ErrorClass, store::ReadRange};
+use bbb_bucket_client::{
+    CloudEnvironment,
+    retry::{ErrorClass, class_of},
+    store::ReadRange,
+};
 use futures::TryStreamExt as _;
 use object_store::UpdateVersion;
 
@@ -129,7 +133,7 @@ async fn classifies_the_errors_of_google() {
     ] {
         let key = Path::from(format!("error/{answer}"));
         let error = objects.store.put(&key, "x".into()).await.unwrap_err();
-        assert_eq!(ErrorClass::of(&error), verdict, "{error}");
+        assert_eq!(class_of(&error), verdict, "{error}");
     }
 }
 
@@ -154,7 +158,7 @@ async fn classifies_the_errors_of_azure_also_without_a_body() {
         let put = objects.store.put(&key, "x".into()).await.unwrap_err();
         let head = objects.store.head(&key).await.unwrap_err();
         for error in [put, head, objects.store.delete(&key).await.unwrap_err()] {
-            assert_eq!(ErrorClass::of(&error), verdict, "{answer}: {error}");
+            assert_eq!(class_of(&error), verdict, "{answer}: {error}");
             assert!(!bbb_sync::with_causes(&error).contains("hunter"), "{error}");
         }
     }

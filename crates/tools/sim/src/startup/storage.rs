@@ -15,8 +15,8 @@ use bbb_membership::{
     ClusterView, Introduce as _, MemberId, MemberProperties, SMALL_CLUSTER_PAUSE,
 };
 use bbb_node_rpc::{
-    Connections, Introductions, NodeService, PeerTier, PeerTierSettings, PeerTimeouts,
-    WriteBackNodes,
+    Connections, Fitness, FitnessSources, Introductions, NodeService, PeerTier, PeerTierSettings,
+    PeerTimeouts, WriteBackNodes, work::ClusterDispatch,
 };
 use bbb_store::{BackingStore, Complete, Instances, Stores, TreeCache, Trees};
 use bbb_sync::lock;
@@ -30,6 +30,7 @@ use crate::{
     disk::Disk,
     node::{Cluster, Machine},
     storage::NodeStorage,
+    vitals::Vitals,
 };
 
 /// Each memory limit of a node. The blobs of a simulation have a few bytes.
@@ -45,6 +46,9 @@ struct CacheParts {
     writers: Arc<WriteBackNodes>,
     peers: Arc<PeerTier>,
     tiers: Tiers,
+    vitals: Arc<Vitals>,
+    dispatch: Arc<ClusterDispatch>,
+    may_step_aside: bool,
 }
 
 impl NodeStorage {
@@ -52,10 +56,12 @@ impl NodeStorage {
         cluster: &Arc<Cluster>,
         machine: &Machine,
         view: watch::Receiver<Arc<ClusterView>>,
+        dispatch: Arc<ClusterDispatch>,
         tasks: &TaskGroup,
-    ) -> Arc<Self> {
+    ) -> (Arc<Self>, Arc<Vitals>) {
         let disk = Arc::clone(&machine.disk);
-        let bucket = cluster.object_server.connect(tasks);
+        let bucket = cluster.object_server.connect(machine.host, tasks);
+        let vitals = Vitals::start(Arc::clone(&disk), bucket.objects(), tasks);
         let dialer = SimulatedDialer { cluster: Arc::clone(cluster), from: machine.host };
         let connections = Connections::over(Box::new(dialer), PeerTimeouts::default());
         connections.follow(view.clone(), tasks);
@@ -92,9 +98,19 @@ impl NodeStorage {
             services: OnceLock::new(),
             introduced: Mutex::default(),
         });
-        let parts = CacheParts { disk, bucket, connections, writers, peers, tiers };
+        let parts = CacheParts {
+            disk,
+            bucket,
+            connections,
+            writers,
+            peers,
+            tiers,
+            vitals: Arc::clone(&vitals),
+            dispatch,
+            may_step_aside: cluster.sabotage != Some(Sabotage::NeverStepAside),
+        };
         tasks.spawn("introductions", Arc::clone(&storage).join_cluster(parts, tasks.clone()));
-        storage
+        (storage, vitals)
     }
 
     /// Starts to serve peers, then introduces this node to every member, forever.
@@ -115,7 +131,19 @@ impl NodeStorage {
             Arc::clone(&parts.writers),
         );
         introductions.follow(self.view.clone(), &tasks);
-        self.services.get_or_init(|| parts.services(&introductions).into_router(tasks.stop()));
+        let fitness = Fitness::new(FitnessSources {
+            node: Arc::clone(&parts.vitals) as _,
+            introductions: Arc::clone(&introductions),
+            dispatch: Arc::clone(&parts.dispatch),
+            view: self.view.clone(),
+            unfit: parts.vitals.unfit.clone(),
+        });
+        parts.vitals.fitness.get_or_init(|| Arc::downgrade(&fitness));
+        if parts.may_step_aside {
+            tasks.spawn("fitness", Arc::clone(&fitness).run());
+        }
+        let services = parts.services(&introductions).with_service(fitness.service());
+        self.services.get_or_init(|| services.into_router(tasks.stop()));
         let mut view = self.view.clone();
         loop {
             let members = Arc::clone(&view.borrow_and_update());

@@ -39,7 +39,7 @@ impl TaskTable {
     /// Records that a scheduler accepted the worker.
     pub(in crate::slots) fn attached(&mut self) {
         self.is_attached = true;
-        if self.is_draining {
+        if self.is_draining() {
             self.report(FromWorker::Draining);
         }
     }
@@ -80,7 +80,7 @@ impl TaskTable {
         // idle.
         let set_aside =
             active().filter(|entry| entry.awaits_image).take(MAX_AWAITING_IMAGE as usize);
-        if self.is_draining || active().count() - set_aside.count() >= self.max_tasks {
+        if self.is_draining() || active().count() - set_aside.count() >= self.max_tasks {
             return self.report(FromWorker::Returned(lease));
         }
         self.last_task_id += 1;

@@ -118,7 +118,7 @@ impl Fixture {
         let message = with_causes(&error);
         assert!(expected.iter().all(|part| message.contains(part)), "{expected:?}: {message}");
         assert!(!format!("{message} {error:?}").contains(SECRET), "{error:?}");
-        crate::retry::ErrorClass::of(&error) == crate::retry::ErrorClass::Refused
+        crate::retry::class_of(&error) == crate::retry::ErrorClass::Refused
     }
 }
 

@@ -38,7 +38,7 @@ pub struct ServerFault {
 
 impl ServerFault {
     /// Parses the XML of a storage server, or the JSON of a token service (RFC 6749, section 5.2).
-    pub(crate) fn parse(status: u16, body: &[u8]) -> Self {
+    pub fn parse(status: u16, body: &[u8]) -> Self {
         let text = String::from_utf8_lossy(body);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         // JSON's `error` counts as a code only beside `error_description`, as token services send
@@ -58,7 +58,7 @@ impl ServerFault {
     }
 
     /// Classifies the response. The first matching row counts.
-    pub(crate) fn class(&self) -> ErrorClass {
+    pub fn class(&self) -> ErrorClass {
         let says = |text| self.message.contains(text);
         match (self.status, self.code.as_str()) {
             // A rate limit, even if its code mentions a quota. A response to a HEAD has no body for
@@ -116,73 +116,19 @@ impl ServerFault {
     }
 
     /// Whether this is a 404 without a code, which says nothing about the object.
-    pub(crate) fn is_bare_not_found(&self) -> bool {
+    pub fn is_bare_not_found(&self) -> bool {
         self.status == 404 && self.code.is_empty()
     }
 
     /// Whether a proxy may have given up on the request while the store still works on it.
-    pub(crate) fn may_still_run(&self) -> bool {
+    pub fn may_still_run(&self) -> bool {
         matches!((self.status, self.code.as_str()), (502 | 504, _) | (408 | 500 | 503 | 505.., ""))
     }
 }
 
 /// The text of the first XML element with this name.
-pub(crate) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+pub fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     let (text, _) = rest.split_once(&format!("</{name}>"))?;
     Some(text.trim())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn answers_of_stores_have_their_meanings() {
-        for (status, code, message, expected) in [
-            (404, "NoSuchKey", "", ErrorClass::Missing),
-            (404, "NoSuchUpload", "", ErrorClass::Missing),
-            (403, "QuotaExceeded", "", ErrorClass::Full),
-            (429, "QuotaExceeded", "", ErrorClass::Throttled),
-            (507, "XMinioStorageFull", "", ErrorClass::Full),
-            (400, "XMinioAdminBucketQuotaExceeded", "", ErrorClass::Full),
-            (403, "AccessDenied", "Forbidden: Bucket size quota is reached", ErrorClass::Full),
-            (403, "AccessDenied", "Forbidden: Object quota is reached", ErrorClass::Full),
-            (403, "AccessDenied", "storage cap exceeded", ErrorClass::Full),
-            (403, "AccessDenied", "transaction cap exceeded", ErrorClass::Refused),
-            (409, "ConditionalRequestConflict", "", ErrorClass::Conflict),
-            (409, "BlobAlreadyExists", "", ErrorClass::Conflict),
-            (409, "OperationAborted", "", ErrorClass::Fault),
-            (503, "SlowDown", "", ErrorClass::Throttled),
-            (503, "", "", ErrorClass::Throttled),
-            (429, "", "", ErrorClass::Throttled),
-            (500, "InternalError", "", ErrorClass::Fault),
-            (400, "RequestTimeout", "", ErrorClass::Fault),
-        ] {
-            let body = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
-            assert_eq!(
-                ServerFault::parse(status, body.as_bytes()).class(),
-                expected,
-                "{status} {body}"
-            );
-        }
-    }
-
-    #[test]
-    fn no_status_alone_means_missing_or_full() {
-        for status in 100..600 {
-            for body in ["", "<h1>quota is reached</h1>", r#"{"error":"QuotaExceeded"}"#] {
-                crate::hostile::any_error_response(status, body.as_bytes());
-            }
-        }
-    }
-
-    #[test]
-    fn elements_are_found_in_errors() {
-        let xml = "<?xml version=\"1.0\"?><Error><Code>SlowDown</Code><Message>Please\n</Message></Error>";
-        assert_eq!(element(xml, "Code"), Some("SlowDown"));
-        assert_eq!(element(xml, "Message"), Some("Please"));
-        assert_eq!(element(xml, "Resource"), None);
-        assert_eq!(element("<Code>cut", "Code"), None);
-    }
 }

@@ -1,0 +1,54 @@
+//! Starts the task that takes a cluster's node out of service while it alone cannot work.
+
+use std::sync::Arc;
+
+use bbb_distrust::Distrust;
+use bbb_lifecycle::TaskGroup;
+use bbb_membership::MembershipHandle;
+use bbb_node_rpc::{Fitness, LocalNode};
+
+use super::data::NodeStores;
+use crate::{
+    health::{NodeHealth, kinds},
+    scheduler_handle::SchedulerHandle,
+};
+
+/// `None` outside a cluster.
+pub(super) fn start(
+    stores: &NodeStores,
+    scheduler: &SchedulerHandle,
+    health: &NodeHealth,
+    tasks: &TaskGroup,
+) -> Option<Arc<Fitness>> {
+    let membership = stores.membership.as_ref()?;
+    let SchedulerHandle::Cluster(dispatch) = scheduler else { return None };
+    let node = ThisNode {
+        health: health.clone(),
+        distrust: Arc::clone(&stores.distrust),
+        cluster: membership.cluster().clone(),
+    };
+    let fitness = membership.fitness(node, Arc::clone(dispatch));
+    tasks.spawn_until_stop("fitness", Arc::clone(&fitness).run());
+    Some(fitness)
+}
+
+struct ThisNode {
+    health: NodeHealth,
+    distrust: Arc<Distrust>,
+    cluster: MembershipHandle,
+}
+
+#[tonic::async_trait]
+impl LocalNode for ThisNode {
+    fn disk_hang(&self) -> Option<String> {
+        self.health.cause(&kinds::DISK_HANGS)
+    }
+
+    async fn catch_up(&self) -> bool {
+        self.distrust.catch_up().await
+    }
+
+    fn rejoin(&self) {
+        self.cluster.rejoin();
+    }
+}

@@ -1,0 +1,192 @@
+//! Decides when a node that still answers is *unfit*, and steps aside (ADR 122).
+//!
+//! A node has a fault if its disk hangs, if it cannot use the bucket, or if it shares a scheduler
+//! with no other node. It steps aside only if, for [`CONFIRM_FOR`], other nodes keep confirming that
+//! they have no fault. So a fault of all nodes takes none of them out of service.
+//!
+//! This module only publishes the cause. The port, the worker and the membership act on it.
+
+mod peers;
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bbb_membership::ClusterView;
+use bbb_sync::Probation;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use crate::{Introductions, work::ClusterDispatch};
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long a node must be alone with a fault. Nodes notice a common fault within half of this.
+const CONFIRM_FOR: Duration = Duration::from_secs(10);
+/// A bucket that answers no request in this time is lost, and not merely slow.
+const BUCKET_DEADLINE: Duration = Duration::from_secs(10);
+/// Longer than members take to replace a leader that none of them can reach.
+const MAX_SILENCE: Duration = Duration::from_secs(35);
+/// A silence of several heartbeats.
+const SUSPECT_SILENCE: Duration = Duration::from_secs(5);
+
+/// What [`Fitness`] needs from the rest of its node.
+#[async_trait]
+pub trait LocalNode: Send + Sync + 'static {
+    /// The cause, while the disk hangs.
+    fn disk_hang(&self) -> Option<String>;
+    /// Reads the tokens and the distrusted results from the bucket. Returns whether that worked.
+    async fn catch_up(&self) -> bool;
+    /// Makes this node the youngest member.
+    fn rejoin(&self);
+}
+
+/// The parts that [`Fitness`] watches, and where it publishes.
+pub struct FitnessSources {
+    /// The disk and the shared records.
+    pub node: Arc<dyn LocalNode>,
+    /// The bucket, and the connections to peers.
+    pub introductions: Arc<Introductions>,
+    /// The streams between this node and the scheduler.
+    pub dispatch: Arc<ClusterDispatch>,
+    /// The peers to ask.
+    pub view: watch::Receiver<Arc<ClusterView>>,
+    /// Gets the cause while the node has stepped aside.
+    pub unfit: watch::Sender<Option<String>>,
+}
+
+/// Watches one node, and answers its peers' questions about it.
+#[derive(Debug)]
+pub struct Fitness {
+    sources: FitnessSources,
+    /// The verdict of the last check of the bucket.
+    has_lost_bucket: AtomicBool,
+    /// When a probe of the bucket for a peer last succeeded.
+    last_good_probe: Mutex<Option<Instant>>,
+}
+
+impl Fitness {
+    /// Decides nothing until [`Self::run`].
+    pub fn new(sources: FitnessSources) -> Arc<Self> {
+        Arc::new(Self {
+            sources,
+            has_lost_bucket: AtomicBool::new(false),
+            last_good_probe: Mutex::default(),
+        })
+    }
+
+    /// Takes the node out of service and back into it. Never returns.
+    pub async fn run(self: Arc<Self>) {
+        let mut probation = Probation::default();
+        loop {
+            let cause = self.until_alone_with_fault().await;
+            self.sources.unfit.send_replace(Some(cause));
+            self.until_recovered(probation.after_fault()).await;
+            self.sources.unfit.send_replace(None);
+        }
+    }
+
+    async fn until_alone_with_fault(&self) -> String {
+        let mut since = None;
+        loop {
+            sleep(CHECK_EVERY).await;
+            match self.fault().await {
+                Some(cause) if self.has_fit_peer().await => {
+                    if since.get_or_insert_with(Instant::now).elapsed() >= CONFIRM_FOR {
+                        return cause;
+                    }
+                }
+                _ => since = None,
+            }
+        }
+    }
+
+    /// Waits until the node has had no fault for `probation`, and knows what was revoked meanwhile.
+    async fn until_recovered(&self, probation: Duration) {
+        let mut last_fault = Instant::now();
+        loop {
+            sleep(CHECK_EVERY).await;
+            if self.fault().await.is_some() {
+                last_fault = Instant::now();
+                continue;
+            }
+            let view = self.view();
+            let is_needed = view.others().all(|member| member.properties.is_leaving);
+            // Taking the leadership back would cost a failover, and can bring the fault back.
+            if view.me().generation <= view.leader().id.generation && !is_needed {
+                self.sources.node.rejoin();
+            }
+            if (is_needed || last_fault.elapsed() >= probation)
+                && self.sources.node.catch_up().await
+            {
+                return;
+            }
+        }
+    }
+
+    async fn fault(&self) -> Option<String> {
+        let link_fault = self.link_fault();
+        let bucket_fault = self.bucket_fault().await;
+        self.has_lost_bucket.store(bucket_fault.is_some(), Relaxed);
+        self.sources.node.disk_hang().or(bucket_fault).or(link_fault)
+    }
+
+    /// Sends requests only after one has failed.
+    async fn bucket_fault(&self) -> Option<String> {
+        let Introductions { bucket, mark, .. } = &*self.sources.introductions;
+        let view = self.view();
+        // Without a peer the verdict cannot take the node out of service, so save the requests.
+        if view.is_alone() && view.unreachable().is_empty() && !self.has_stepped_aside() {
+            return None;
+        }
+        let before = bucket.recent_attempts();
+        let problem = if before.has_last_write_failed() {
+            let problem = bucket.write_problem(*mark, BUCKET_DEADLINE).await;
+            problem.filter(|_| bucket.recent_attempts().written == before.written)
+        } else if before.failed > before.succeeded {
+            let problem = bucket.problem(BUCKET_DEADLINE).await;
+            problem.filter(|_| bucket.recent_attempts().succeeded == before.succeeded)
+        } else {
+            None
+        };
+        Some(format!("it cannot use the bucket, although other nodes can: {}", problem?))
+    }
+
+    fn link_fault(&self) -> Option<String> {
+        let contact = self.sources.dispatch.contact();
+        let view = self.view();
+        if view.is_alone() {
+            contact.record();
+        }
+        if contact.silence() > SUSPECT_SILENCE {
+            // In a large cluster the next introduction can be minutes away, and only a failed one
+            // starts the time after which a member is dropped.
+            self.sources.introductions.subscribers.introduce_again(&view.leader().id);
+        }
+        (contact.silence() > MAX_SILENCE)
+            .then(|| "it has no connection to the scheduler that other nodes use".to_owned())
+    }
+
+    fn has_stepped_aside(&self) -> bool {
+        self.sources.unfit.borrow().is_some()
+    }
+
+    fn view(&self) -> Arc<ClusterView> {
+        Arc::clone(&self.sources.view.borrow())
+    }
+}
+
+impl fmt::Debug for FitnessSources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FitnessSources")
+            .field("unfit", &*self.unfit.borrow())
+            .finish_non_exhaustive()
+    }
+}

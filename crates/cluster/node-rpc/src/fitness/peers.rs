@@ -1,0 +1,127 @@
+//! Both sides of the gRPC service `bbb.peer.v1.Condition`: whether a peer can work, and whether it
+//! has read a revocation. A release without the service confirms neither.
+
+use std::{
+    future::ready,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use bbb_membership::{ClusterView, MemberId};
+use bbb_sync::lock;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use tokio::time::{Instant, timeout};
+use tonic::{Request, Response, Status};
+
+use super::{Fitness, SUSPECT_SILENCE};
+use crate::{
+    Introductions,
+    proto::{
+        CatchUpRequest, CheckRequest, Confirmation,
+        condition_server::{Condition, ConditionServer},
+    },
+};
+
+/// How many peers are asked at once whether they can work.
+const MAX_ASKED: usize = 8;
+const CALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// Far below the deadline of the asking node's own probe, so that a bucket which is slow for all
+/// cannot pass here and fail there.
+const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+/// How long a probe answers further questions. Some servers take one write a second to a key.
+const PROBE_VALID_FOR: Duration = Duration::from_secs(2);
+
+impl Fitness {
+    /// The service for peers.
+    pub fn service(self: &Arc<Self>) -> ConditionServer<Self> {
+        ConditionServer::from_arc(Arc::clone(self))
+    }
+
+    /// Has all other nodes read the tokens and the distrusted results now. Returns the name of
+    /// each, and whether it has confirmed that.
+    pub async fn have_peers_catch_up(&self) -> Vec<(Arc<str>, bool)> {
+        let view = self.view();
+        let ask = async |node: MemberId| {
+            let has_confirmed =
+                self.confirms(&node, "/bbb.peer.v1.Condition/CatchUp", CatchUpRequest {}).await;
+            (node.name, has_confirmed)
+        };
+        join_all(peers(&view).into_iter().map(ask)).await
+    }
+
+    pub(super) async fn has_fit_peer(&self) -> bool {
+        let mut asked = peers(&self.view());
+        asked.sort_by_cached_key(|_| bbb_sync::random());
+        asked.truncate(MAX_ASKED);
+        let request = CheckRequest { probes_bucket: self.has_lost_bucket.load(Relaxed) };
+        let ask = |node| async move {
+            self.confirms(&node, "/bbb.peer.v1.Condition/Check", request).await
+        };
+        FuturesUnordered::from_iter(asked.into_iter().map(ask)).any(ready).await
+    }
+
+    async fn confirms(
+        &self,
+        node: &MemberId,
+        path: &'static str,
+        request: impl prost::Message + 'static,
+    ) -> bool {
+        let peer = self.sources.introductions.connections.to(node);
+        let answer = peer.call(peer.force_permits(), path, request, CALL_TIMEOUT).await;
+        matches!(answer, Ok(Confirmation {}))
+    }
+
+    fn seems_fit(&self) -> bool {
+        !self.has_stepped_aside()
+            && !self.view().own().properties.is_leaving
+            && !self.has_lost_bucket.load(Relaxed)
+            && self.sources.node.disk_hang().is_none()
+            && self.sources.dispatch.contact().silence() < SUSPECT_SILENCE
+    }
+
+    async fn can_use_bucket(&self) -> bool {
+        if lock(&self.last_good_probe).is_some_and(|at| at.elapsed() < PROBE_VALID_FOR) {
+            return true;
+        }
+        let Introductions { bucket, mark, .. } = &*self.sources.introductions;
+        let (read, write) = tokio::join!(
+            bucket.problem(PROBE_DEADLINE),
+            bucket.write_problem(*mark, PROBE_DEADLINE)
+        );
+        let works = read.or(write).is_none();
+        *lock(&self.last_good_probe) = works.then(Instant::now);
+        works
+    }
+}
+
+#[tonic::async_trait]
+impl Condition for Fitness {
+    async fn check(
+        &self,
+        request: Request<CheckRequest>,
+    ) -> Result<Response<Confirmation>, Status> {
+        let CheckRequest { probes_bucket } = request.into_inner();
+        confirm_if(self.seems_fit() && (!probes_bucket || self.can_use_bucket().await))
+    }
+
+    async fn catch_up(&self, _: Request<CatchUpRequest>) -> Result<Response<Confirmation>, Status> {
+        // An idle node has not noticed that it has lost the bucket. A failed request shows it.
+        let probe = self.sources.introductions.bucket.problem(PROBE_DEADLINE);
+        let reading = timeout(CALL_TIMEOUT - Duration::from_secs(1), self.sources.node.catch_up());
+        let (has_read, _) = tokio::join!(reading, probe);
+        confirm_if(has_read == Ok(true))
+    }
+}
+
+/// The other live nodes. They include those that are no members, because a node that has lost the
+/// bucket cannot admit one that has restarted.
+fn peers(view: &ClusterView) -> Vec<MemberId> {
+    let members = view.others().map(|member| &member.id);
+    members.chain(view.unreachable().iter().map(|(node, _)| node)).cloned().collect()
+}
+
+fn confirm_if(is_true: bool) -> Result<Response<Confirmation>, Status> {
+    is_true
+        .then(|| Response::new(Confirmation {}))
+        .ok_or_else(|| Status::failed_precondition("this node has a fault"))
+}
