@@ -199,8 +199,7 @@ fn header_advice(name: &str, value: &str, request: &Parts) -> String {
 }
 
 fn read_only_advice(request: &Parts) -> &'static str {
-    // Bazel uploads the files that build events name even with --noremote_upload_local_results.
-    if request_metadata::of(&request.headers).action_id == "bes-upload" {
+    if request_metadata::is_for_build_events(&request_metadata::of(&request.headers)) {
         "with Bazel: --experimental_build_event_upload_strategy=local keeps the files of build events on the client"
     } else {
         "with Bazel: --remote_cache instead of --remote_executor, --noremote_upload_local_results, \

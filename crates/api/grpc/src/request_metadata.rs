@@ -33,6 +33,11 @@ pub(crate) fn is_bazel(metadata: &RequestMetadata) -> bool {
     metadata.tool.split(' ').next() == Some("bazel")
 }
 
+/// Whether Bazel uploads a file that build events name. It does so even if it uploads no results.
+pub(crate) fn is_for_build_events(metadata: &RequestMetadata) -> bool {
+    metadata.action_id == "bes-upload"
+}
+
 /// Whether the client may be a Bazel older than this major and minor version. Rolling and
 /// development builds count as older, because their version says too little.
 pub(crate) fn is_bazel_before(metadata: &RequestMetadata, version: (u32, u32)) -> bool {

@@ -118,8 +118,12 @@ impl Outage {
                 Part::Clock => cluster.machines[host].clock.set_mode(mode),
                 links => {
                     for other in HOSTS.into_iter().filter(is_affected) {
-                        cluster.net.set_mode(host, other, mode.filter(|_| links != Part::LinksIn));
-                        cluster.net.set_mode(other, host, mode.filter(|_| links != Part::LinksOut));
+                        if links != Part::LinksIn {
+                            cluster.net.set_mode(host, other, mode);
+                        }
+                        if links != Part::LinksOut {
+                            cluster.net.set_mode(other, host, mode);
+                        }
                     }
                 }
             }

@@ -184,3 +184,22 @@ async fn a_fifth_stays_while_recoveries_retire_the_deleted_packs_and_nodes_resta
     sleep(5 * MINUTE).await;
     assert_eq!(world.delete("upkeep/baseline").await, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_stored_bytes_follow_writes_checkpoints_and_sweeps() {
+    let world = World::new(1);
+    let node = world.start(expiring(MINUTE * 120)).await;
+    let checked_bytes = async || {
+        let listed: u64 = world.list("v2/packs").await.iter().map(|meta| meta.size).sum();
+        assert_eq!(node.bucket.stored_bytes(), Some(listed));
+        listed
+    };
+    node.put_all(&blobs(5, BLOB_BYTES)).await;
+    node.put_result("action", 0).await.unwrap();
+    assert!(checked_bytes().await > 5 * BLOB_BYTES as u64);
+    node.checkpoint().await;
+    node.put_all(&blobs(1, 5 << 20)).await;
+    assert!(checked_bytes().await > 5 << 20);
+    sleep(MINUTE * 360).await;
+    assert!(checked_bytes().await < BLOB_BYTES as u64);
+}
