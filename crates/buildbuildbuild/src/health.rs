@@ -9,6 +9,7 @@ mod capacity;
 mod disk;
 mod findings;
 mod fleet;
+mod history;
 pub(crate) mod kinds;
 mod peers;
 mod policy;
@@ -30,6 +31,7 @@ use bbb_distrust::Distrust;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_port::{Admission, Health, HealthState};
+use bbb_row_archive::RowArchive;
 use bbb_sync::lock;
 use bbb_telemetry::Telemetry;
 use tokio::{
@@ -79,13 +81,15 @@ pub(crate) struct HealthSources {
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) scheduler: SchedulerHandle,
     pub(crate) distrust: Arc<Distrust>,
+    /// `None` if this node records no rows.
+    pub(crate) rows: Option<RowArchive>,
     pub(crate) identities: Option<Arc<Identities>>,
 }
 
 impl NodeHealth {
     /// Keeps the findings up to date until `tasks` stops.
     pub(crate) fn start(settings: &Settings, sources: HealthSources, tasks: &TaskGroup) -> Self {
-        let HealthSources { disk, bucket, peers, telemetry, scheduler, distrust, identities } =
+        let HealthSources { disk, bucket, peers, telemetry, scheduler, distrust, rows, identities } =
             sources;
         let this = Self {
             healthz: Health::default(),
@@ -115,6 +119,9 @@ impl NodeHealth {
         );
         tasks.spawn_until_stop("records health", records::watch(distrust, this.clone()));
         tasks.spawn_until_stop("policy health", policy::watch(this.clone()));
+        if let Some(archive) = rows {
+            tasks.spawn_until_stop("history health", history::watch(archive, this.clone()));
+        }
         let mut peer_check = peers.map(PeerCheck::new);
         let mut workers = WorkerCheck::new(!settings.worker_wait.is_zero());
         let own_slots = settings.worker_slots as u64;

@@ -75,6 +75,11 @@ impl Insight {
             .spawn(disk.external_entries(), tasks);
         Ok(Self { objects, recorder, row_writer, index })
     }
+
+    /// The row archive, if this node takes part in its compaction.
+    pub(crate) fn compacted_archive(&self) -> Option<RowArchive> {
+        self.recorder.is_on().then(|| RowArchive::new(Arc::clone(&self.objects)))
+    }
 }
 
 /// The root of the objects as other tools name it: an `s3://` URL or a folder.
@@ -117,6 +122,6 @@ fn compaction_schedule(keep: Duration) -> CompactionSchedule {
         pass_every: COMPACTION.shorten(hourly.pass_every),
         compact_after: COMPACTION.shorten(hourly.compact_after),
         delete_segments_after: COMPACTION.shorten(hourly.delete_segments_after),
-        keep,
+        ..hourly
     }
 }

@@ -5,6 +5,8 @@ const TOTAL_SHARES: u64 = 32;
 
 /// The memory of a waiting `Execute` call, with its operation.
 const OPERATION_BYTES: u64 = 8 << 10;
+/// The memory of an operation in the scheduler.
+const SCHEDULED_BYTES: u64 = 3 << 10;
 
 /// The memory budgets, which add up to `--memory`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +96,11 @@ impl MemorySplit {
     /// How many calls may wait for actions. They take half of `--memory` then.
     pub(crate) const fn max_operations(self) -> usize {
         (self.sum() / 2 / OPERATION_BYTES) as usize
+    }
+
+    /// How many operations of all nodes the scheduler takes. They take 3/8 of `--memory` then.
+    pub(crate) const fn max_scheduled(self) -> usize {
+        (self.sum() / 8 * 3 / SCHEDULED_BYTES) as usize
     }
 
     /// The part of `blobs_bytes` that the tracker gets for its history of recent actions.

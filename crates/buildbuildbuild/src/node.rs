@@ -160,6 +160,7 @@ fn start_health(
         telemetry: Arc::clone(&components.telemetry),
         scheduler: components.scheduler.clone(),
         distrust: Arc::clone(&stores.distrust),
+        rows: stores.insight.compacted_archive(),
         identities: stores.identities.clone(),
     };
     NodeHealth::start(settings, sources, &groups.services)

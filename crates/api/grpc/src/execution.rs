@@ -18,11 +18,13 @@ pub(crate) mod message;
 mod platform_headers;
 mod reuse;
 mod secret_headers;
+mod server;
 
 pub use cache_state::{CacheState, CacheStateSource};
 pub use loaded::Reruns;
 pub use platform_headers::registry_credentials;
 pub use reuse::{Reuse, ReuseBans, ReuseMode};
+pub use server::ExecutionServer;
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,10 +34,7 @@ use bbb_reapi::{
     RequestMetadata,
     proto::{
         longrunning::Operation,
-        reapi::{
-            ExecuteRequest, WaitExecutionRequest,
-            execution_server::{self, ExecutionServer},
-        },
+        reapi::{ExecuteRequest, WaitExecutionRequest, execution_server},
     },
 };
 use bbb_scheduler::{Absence, Dispatch, End, OperationState, Stage, Watch};
@@ -54,9 +53,6 @@ use crate::{
     caller,
     status::{self, IntoStatus as _},
 };
-
-/// The maximum request size in bytes. Only `inline_output_files` can make a request large.
-const MAX_REQUEST_BYTES: usize = 1 << 20;
 
 /// The interval at which an unchanged state is resent, so that clients and proxies do not time out.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
@@ -124,8 +120,8 @@ impl Execution {
     }
 
     /// Converts into a tonic server.
-    pub fn into_server(self) -> ExecutionServer<Self> {
-        ExecutionServer::new(self).max_decoding_message_size(MAX_REQUEST_BYTES)
+    pub fn into_server(self) -> ExecutionServer {
+        ExecutionServer(Arc::new(self))
     }
 }
 
@@ -260,7 +256,8 @@ impl OperationStream {
             return message::operation(state);
         };
         let response = match &self.completion.inlining {
-            Some(inlining) => inlining.fill_response(response.clone()).await,
+            // Boxed, because each waiting call holds this future.
+            Some(inlining) => Box::pin(inlining.fill_response(response.clone())).await,
             None => response.clone(),
         };
         message::with_response(state, response, self.completion.note)

@@ -1,7 +1,7 @@
 //! Assigns connection slots and HTTP/2 flow-control windows (RFC 9113, section 5.2) within a memory
 //! bound. Used by the acceptor.
 //!
-//! Up to half of the memory provides [`MIN_WINDOW_BYTES`] per slot, which bounds the number of
+//! Up to 3/4 of the memory provides [`MIN_WINDOW_BYTES`] per slot, which bounds the number of
 //! connections. Each new connection also takes a fraction of the remaining memory, up to
 //! [`MAX_WINDOW_BYTES`], until it closes. A few clients thus get windows large enough for fast
 //! high-latency uploads, and thousands can still be served.
@@ -77,7 +77,7 @@ impl ConnectionSlots {
     /// Shares `bytes` among at most `max_connections`. There is always a slot for one client, and
     /// one node if `has_nodes`.
     pub(crate) fn new(bytes: u64, max_connections: u64, has_nodes: bool) -> Self {
-        let slots = (bytes / 2 / MIN_WINDOW_BYTES).min(max_connections).max(1);
+        let slots = (bytes / 4 * 3 / MIN_WINDOW_BYTES).min(max_connections).max(1);
         let for_nodes = if has_nodes { slots.div_ceil(NODE_SLOT_DIVISOR) } else { 0 };
         let for_clients = (slots - for_nodes).max(1);
         let slots = for_clients + for_nodes;

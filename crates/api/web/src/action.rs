@@ -5,6 +5,7 @@
 mod discarded;
 mod output;
 mod overview;
+mod request_tally;
 mod reuse;
 mod runs;
 mod viewed;

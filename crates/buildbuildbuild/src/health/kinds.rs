@@ -81,6 +81,7 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &NO_LIMITS,
     &NODE_UNREACHABLE,
     &NEAR_LIMIT,
+    &COMPACTION_BEHIND,
 ];
 
 /// The kind with this id, unless only a later release knows it.
@@ -410,6 +411,15 @@ pub(crate) const NEAR_LIMIT: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Clients come near a limit of {nodes}, beyond which calls are refused",
     remedy: "Add nodes behind the load balancer, or raise --memory. Connections also need a limit of open files twice their number.",
+};
+
+pub(crate) const COMPACTION_BEHIND: FindingKind = FindingKind {
+    bit: 1 << 44,
+    id: "compaction_behind",
+    state: HealthState::Degraded("compaction behind"),
+    severity: Severity::Warning,
+    title: "Recorded rows are not compacted in time, so indexes grow and the Parquet files lack rows",
+    remedy: "Search the nodes' logs for \"compact\" and \"damaged segment\". Without such lines, the nodes lack CPU or the bucket is slow.",
 };
 
 #[cfg(test)]

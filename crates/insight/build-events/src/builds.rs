@@ -299,7 +299,8 @@ impl Builds {
                 model
             })
             .await?;
-            let bytes = model.fold.memory_bytes() as u64;
+            // The counts of a huge build exceed the limit. The cache must keep it all the same.
+            let bytes = model.fold.memory_bytes().min(self.max_model_bytes) as u64;
             let cached = CachedModel { model: Arc::clone(OwnedMutexGuard::mutex(&model)), bytes };
             lock(&self.cache).insert(key.clone(), cached);
         }

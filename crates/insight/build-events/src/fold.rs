@@ -5,13 +5,16 @@
 //! divided into chunks or how often they were sent.
 
 mod convert;
+mod entries;
 mod memory_limit;
 mod selection;
+mod tally;
 mod targets;
 
 use std::sync::Arc;
 
-use self::{convert::millis, memory_limit::MemoryLimit, targets::TargetIndex};
+pub(crate) use self::entries::{Entries, Entry, OutputSize};
+use self::{convert::millis, memory_limit::MemoryLimit, tally::Tally, targets::TargetIndex};
 use crate::{
     chunk,
     model::{Build, BuildOption, Configuration, Outcome},
@@ -28,6 +31,7 @@ const MAX_LOG_BYTES: usize = 32 << 20;
 pub(crate) struct Fold {
     build: Arc<Build>,
     targets: TargetIndex,
+    tally: Tally,
     memory: MemoryLimit,
     /// The most console output that the model keeps.
     log_bytes: usize,
@@ -44,6 +48,7 @@ impl Fold {
         Self {
             build: Arc::default(),
             targets: TargetIndex::default(),
+            tally: Tally::default(),
             memory: MemoryLimit::new(limit_bytes - log_bytes),
             log_bytes,
             analyzed_ms: 0,
@@ -57,7 +62,10 @@ impl Fold {
 
     /// An estimate of the memory in use.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.memory.used_bytes() + self.build.log.head.len() + self.build.log.tail.len()
+        self.memory.used_bytes()
+            + self.tally.memory_bytes()
+            + self.build.log.head.len()
+            + self.build.log.tail.len()
     }
 
     /// Applies the events that follow those already applied.
@@ -125,6 +133,8 @@ impl Fold {
         if let Payload::Configured(_) = payload {
             self.analyzed_ms = build.updated_ms;
         }
+        self.tally.apply(id.as_ref(), &payload, self.targets.selection.as_ref());
+        build.totals = self.tally.totals;
         let fits = self.memory.take(&payload, bytes.len());
         build.omitted.oversize_events += u64::from(stored.shortened || !fits);
         if fits {

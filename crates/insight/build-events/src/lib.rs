@@ -45,7 +45,7 @@ pub use maintenance::{BuildMaintenance, MaintenanceHost, Retention};
 pub use model::{
     Build, BuildOption, Configuration, Counts, FailedAction, File, FileSet, Log, Metrics,
     MnemonicCount, Omitted, Origin, Outcome, OutputGroup, Problem, REDACTED, RunnerCount, Target,
-    TargetStatus, Test, TestAttempt, TestStatus, takes_arguments,
+    TargetStatus, Test, TestAttempt, TestStatus, Totals, takes_arguments,
 };
 pub use origin::describes_origin;
 pub use profile::{Profile, Span};

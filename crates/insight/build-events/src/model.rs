@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde::Serialize;
 
 pub use self::{
-    counts::Counts,
+    counts::{Counts, Totals},
     file::{File, FileSet},
     log::Log,
     metrics::{Metrics, MnemonicCount, RunnerCount},
@@ -104,6 +104,9 @@ pub struct Build {
     pub tool_logs: Vec<File>,
     /// What this model lacks.
     pub omitted: Omitted,
+    /// For [`Self::target_counts`] and [`Self::test_counts`].
+    #[serde(skip)]
+    pub totals: Totals,
     /// The console output.
     #[serde(skip)]
     pub log: Log,

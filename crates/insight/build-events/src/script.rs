@@ -9,7 +9,7 @@ use crate::{
     chunk,
     filter::{Filter, REQUEST},
     fold::Fold,
-    model::Build,
+    model::{Build, Counts},
     proto::{self, Envelope, Event, Id, Request, event::Payload, event_id::Kind},
     redact::Redactor,
 };
@@ -106,7 +106,18 @@ pub fn fold<'a>(requests: impl IntoIterator<Item = &'a [u8]>, piece_bytes: usize
     let events = chunk::redact(requests.collect(), &mut Redactor::new(&Arc::default()));
     let mut fold = Fold::new(1 << 20);
     fold.apply(proto::Chunk { first_sequence: 1, events, ..Default::default() });
-    Arc::clone(fold.build())
+    let build = Arc::clone(fold.build());
+    if build.omitted.oversize_events == 0 {
+        let [mut targets, mut tests] = [Counts::default(); 2];
+        build.targets.iter().for_each(|target| targets.count_target(target.status, 1));
+        build.tests.iter().for_each(|test| tests.count_test(test.status, 1));
+        assert_eq!(
+            (build.target_counts(), build.test_counts()),
+            (targets, tests),
+            "the counts differ from the lists"
+        );
+    }
+    build
 }
 
 fn file(name: &str, content: &str) -> proto::File {

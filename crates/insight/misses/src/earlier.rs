@@ -2,17 +2,20 @@
 //! same action digest, and earlier versions of the action ([`ActionIdentity`]).
 //!
 //! Builds of the same user and branch are preferred, so that a diff shows the user's own edits and
-//! not someone else's.
+//! not someone else's. If there are such builds, only the latest rows of all others are searched,
+//! so that an explanation costs the same in a large company.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
-use bbb_row_index::{ActionSearch, BuildFilter, LookupKey, RowIndex};
-use bbb_rows::spelling::DEFAULT_BRANCHES;
-use bbb_rows::{ActionRow, Baseline, InvocationRow, Outcome, Timestamp};
+use bbb_row_index::{ActionSearch, BuildFilter, LookupKey, RowIndex, SearchedBuilds};
+use bbb_rows::{
+    ActionRow, Baseline, InvocationRow, Outcome, Timestamp, spelling::DEFAULT_BRANCHES,
+};
 
-use crate::Result;
-use crate::request::{ActionIdentity, Interner, MatchKey, Request, Requests, hash};
+use crate::{
+    Result,
+    request::{ActionIdentity, Interner, MatchKey, Request, Requests, hash},
+};
 
 /// How many of the latest builds of a user, and of a branch, are searched.
 const MAX_BUILDS: usize = 100;
@@ -58,14 +61,19 @@ impl EarlierRequests {
         earlier.has_origin = !build.user_name.is_empty() || !build.branch.is_empty();
         earlier.related = related_builds(index, build, until).await?;
         let search = SearchScope { index, own_id: build.invocation.as_str().into(), until };
-        earlier.find_same(&search, misses).await?;
+        let related = earlier.related_ids(|_| true);
+        let others =
+            if earlier.related.is_empty() { SearchedBuilds::All } else { SearchedBuilds::Latest };
+        for builds in [related.clone(), others.clone()] {
+            earlier.find_same(&search, misses, builds).await?;
+        }
         for &baseline in Baseline::ALL {
             let builds = earlier.related_ids(|related| related.baseline == baseline);
-            earlier.find_versions(&search, misses, Some(builds), ConfigurationMatch::Exact).await?;
+            earlier.find_versions(&search, misses, builds, ConfigurationMatch::Exact).await?;
         }
         // Another configuration of one's own sources is a better baseline than the same
         // configuration of another user's.
-        for builds in [Some(earlier.related_ids(|_| true)), None] {
+        for builds in [related, others] {
             let lacking =
                 misses.iter().copied().filter(|miss| earlier.of_other_builds(miss).is_empty());
             let lacking: Vec<_> = lacking.collect();
@@ -149,9 +157,9 @@ impl EarlierRequests {
             .map_or(&[], Vec::as_slice)
     }
 
-    fn related_ids(&self, is_wanted: impl Fn(&RelatedBuild) -> bool) -> Vec<String> {
+    fn related_ids(&self, is_wanted: impl Fn(&RelatedBuild) -> bool) -> SearchedBuilds {
         let wanted = self.related.iter().filter(|(_, related)| is_wanted(related));
-        wanted.map(|(id, _)| id.clone()).collect()
+        SearchedBuilds::Named(wanted.map(|(id, _)| id.clone()).collect())
     }
 
     /// Remembers the misses whose action or identity occurs more than once in the build.
@@ -172,7 +180,12 @@ impl EarlierRequests {
     }
 
     /// Finds the latest earlier request with the same action digest for each of `misses`.
-    async fn find_same(&mut self, search: &SearchScope<'_>, misses: &[&Request]) -> Result<()> {
+    async fn find_same(
+        &mut self,
+        search: &SearchScope<'_>,
+        misses: &[&Request],
+        builds: SearchedBuilds,
+    ) -> Result<()> {
         let mut keys = HashMap::new();
         let mut time_spans = HashMap::new();
         for miss in misses {
@@ -186,18 +199,19 @@ impl EarlierRequests {
             // only if it precedes the start.
             (row.ts < if row.outcome == Outcome::Hit { started } else { ended }).then_some(group)
         };
-        for (group, rows) in self.search(search, keys, group_of, None, /* per_group */ 1).await? {
-            self.same.extend(rows.into_iter().map(|request| (group, request)));
+        for (group, rows) in self.search(search, keys, group_of, builds, /* per_group */ 1).await? {
+            let latest = rows.into_iter().chain(self.same.remove(&group)).max_by_key(|it| it.ts);
+            self.same.extend(latest.map(|request| (group, request)));
         }
         Ok(())
     }
 
-    /// Adds the latest versions from `builds`, or from all builds if that is `None`.
+    /// Adds the latest versions from `builds`.
     async fn find_versions(
         &mut self,
         search: &SearchScope<'_>,
         misses: &[&Request],
-        builds: Option<Vec<String>>,
+        builds: SearchedBuilds,
         matching: ConfigurationMatch,
     ) -> Result<()> {
         let identities = || misses.iter().filter_map(|miss| Some((miss, miss.identity?)));
@@ -235,7 +249,7 @@ impl EarlierRequests {
         search: &SearchScope<'_>,
         keys: HashMap<MatchKey, LookupKey>,
         group_of: impl Fn(&ActionRow) -> Option<MatchKey> + Send + Sync + 'static,
-        builds: Option<Vec<String>>,
+        builds: SearchedBuilds,
         per_group: usize,
     ) -> Result<HashMap<MatchKey, Vec<Request>>> {
         let own_id = Arc::clone(&search.own_id);
@@ -247,9 +261,10 @@ impl EarlierRequests {
         });
         let by_id: HashMap<_, _> = keys.keys().map(|&key| (key.group_id(), key)).collect();
         let keys = keys.into_iter().map(|(key, lookup)| (key.group_id(), lookup)).collect();
+        let is_thorough = !matches!(builds, SearchedBuilds::Latest);
         let query = ActionSearch { keys, group_of, builds, before: search.until, per_group };
         let found = search.index.search_actions(query).await?;
-        self.is_partial |= found.gave_up;
+        self.is_partial |= found.gave_up && is_thorough;
         let convert = |(id, rows): (u64, Vec<ActionRow>)| {
             (by_id[&id], rows.iter().filter_map(|row| Request::of(row, &mut self.names)).collect())
         };

@@ -4,10 +4,16 @@
 //!
 //! Any number of compactors may run, and each may stop at any request:
 //! - A new version of a file contains all segments of the version that it was made from.
-//! - It is written only if that version was still current one request earlier. Two writers can both
-//!   pass this check, and the later one then undoes the additions of the other.
+//! - A file is written only if the files of its table and day were unchanged a moment earlier. Two
+//!   writers can both pass this check. One then undoes the additions of the other, or both seal the
+//!   same segments.
 //! - So a segment is deleted only after the files that contain it have stayed unchanged for
 //!   [`CompactionSchedule::delete_segments_after`], when no such write can be under way.
+//! - Of two files with the same segment, an index reads one. The later file is then rewritten
+//!   without it.
+
+mod sorter;
+mod table_day;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -21,14 +27,16 @@ use bbb_rows::{AnyRow, RowTable, Timestamp};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::sleep;
 
+use self::table_day::{Pass, TableDay};
 use crate::{
     archive::RowArchive,
     day::Day,
     day_file::{DayFile, DayWriter, Footer, RowSummary},
     error::{Error, Result, blocking},
-    segment::{Segment, decode_rows, encode_rows, schema_version},
+    lines::{decode_rows, encode_rows},
+    segment::{Segment, schema_version},
     segment_set::SegmentSet,
     tombstone::{Tombstone, Tombstones},
 };
@@ -38,10 +46,6 @@ use crate::{
 const LAST_PASS_MARKER: &str = "compactor";
 
 const CONCURRENT_REQUESTS: usize = 8;
-
-/// S3 dates a multipart upload by its start, so writing a file must take much less than
-/// [`CompactionSchedule::delete_segments_after`].
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// How long passes check that a tombstone was applied, in case its request failed or lost a race.
 const VERIFY_TOMBSTONES_FOR: Duration = Duration::from_secs(24 * 3600);
@@ -60,6 +64,8 @@ pub struct CompactionSchedule {
     pub delete_segments_after: Duration,
     /// A day is deleted once all of it is this old.
     pub keep: Duration,
+    /// About the size of a sealed file, and the most that a pass copies to extend a day.
+    pub file_bytes: u64,
 }
 
 impl CompactionSchedule {
@@ -70,6 +76,7 @@ impl CompactionSchedule {
             compact_after: Duration::from_secs(50 * 60),
             delete_segments_after: Duration::from_secs(30 * 60),
             keep,
+            file_bytes: 40 << 20,
         }
     }
 }
@@ -115,20 +122,14 @@ impl<S: RowSummary> Compactor<S> {
         let first_day = Day::of(before(now, schedule.keep));
         let mut outcome = self.expire(first_day, &segments, &files, &tombstones).await;
         let days: BTreeSet<_> = segments.iter().map(|segment| segment.day).collect();
+        let pass = Pass { compactor: self, schedule, now, tombstones: &tombstones };
         for &day in days.range(first_day..) {
-            let files: Vec<_> = files.iter().filter(|file| file.day == day).cloned().collect();
-            // A competing write may still replace a recent file, so its day has to wait.
-            if files.iter().any(|file| file.modified > before(now, schedule.delete_segments_after))
-            {
-                continue;
-            }
             // Compacting a segment of a newer release would lose the columns that this one does not
             // know.
             let can_compact =
                 |segment: &Segment| segment.day == day && segment.schema <= schema_version();
-            let segments = segments.iter().copied().filter(can_compact).collect();
-            let due = before(now, schedule.compact_after);
-            outcome = outcome.and(self.compact_day(day, files, segments, due, &tombstones).await);
+            let segments: Vec<_> = segments.iter().copied().filter(can_compact).collect();
+            outcome = outcome.and(self.compact_day(&pass, day, &files, &segments).await);
         }
         outcome.and(
             self.erase_from_files(&files, &tombstones, before(now, VERIFY_TOMBSTONES_FOR)).await,
@@ -142,7 +143,7 @@ impl<S: RowSummary> Compactor<S> {
         let tombstones = Arc::new(Tombstones::list(&self.archive).await?);
         let mut segments = Segment::list(&self.archive, None).await?;
         segments.retain(|&segment| {
-            tables_of(segment).any(|table| tombstone.affects(table, segment.day))
+            segment.row_tables().any(|table| tombstone.affects(table, segment.day))
         });
         let mut outcome = Ok(());
         for segment in segments {
@@ -175,22 +176,22 @@ impl<S: RowSummary> Compactor<S> {
                 Entry::Vacant(entry) => {
                     let writer = DayWriter::<S>::new(
                         &self.archive,
-                        row.table(),
-                        day,
+                        (row.table(), day, None),
                         None,
                         &Arc::default(),
                     )?;
                     entry.insert((writer, Vec::new()))
                 }
             };
-            batch.push(row);
+            batch.push((Arc::default(), row));
             if batch.len() == IMPORT_BATCH_ROWS {
-                writer.add(Arc::default(), std::mem::take(batch)).await?;
+                writer.add(std::mem::take(batch)).await?;
             }
         }
         for (mut writer, batch) in tables.into_values() {
-            writer.add(Arc::default(), batch).await?;
-            writer.commit(SegmentSet::default()).await?;
+            writer.add(batch).await?;
+            let filled = writer.finish(SegmentSet::default()).await;
+            writer.commit(filled).await?;
         }
         Ok(())
     }
@@ -205,9 +206,13 @@ impl<S: RowSummary> Compactor<S> {
         if age < schedule.pass_every {
             return Ok(());
         }
-        self.archive.put(&marker, Bytes::new()).await?;
+        self.mark_pass().await?;
         // With the earlier of both clocks, one clock that runs ahead deletes nothing early.
         self.pass(schedule, marked_at().await?.min(Timestamp::now())).await
+    }
+
+    async fn mark_pass(&self) -> Result<()> {
+        self.archive.put(&LAST_PASS_MARKER.into(), Bytes::new()).await
     }
 
     async fn expire(
@@ -230,96 +235,54 @@ impl<S: RowSummary> Compactor<S> {
         self.delete(keys).await
     }
 
-    /// Deletes the segments that the unchanged `files` contain, and adds the others if one was
-    /// written before `due`.
+    /// Deletes the `segments` that settled files contain, and adds the others if they are due.
     async fn compact_day(
         &self,
+        pass: &Pass<'_, S>,
         day: Day,
-        files: Vec<DayFile>,
-        segments: Vec<Segment>,
-        due: Timestamp,
-        tombstones: &Arc<Tombstones>,
+        files: &[DayFile],
+        segments: &[Segment],
     ) -> Result<()> {
-        let mut footers = BTreeMap::new();
-        for file in files {
-            footers.insert(file.table, file.footer(&self.archive).await?);
-        }
-        let lacks = |table, segment: Segment| {
-            segment.has(table)
-                && footers.get(&table).is_none_or(|old| !old.segments().contains(segment))
-        };
-        let (pending, compacted): (Vec<_>, Vec<_>) = segments
-            .into_iter()
-            .partition(|&segment| tables_of(segment).any(|table| lacks(table, segment)));
-        let mut outcome = self.delete(compacted.into_iter().map(Segment::key).collect()).await;
-        if pending.iter().all(|segment| segment.written > due) {
-            return outcome;
-        }
+        let mut tables = Vec::new();
         for &table in RowTable::ALL {
-            if pending.iter().any(|&segment| lacks(table, segment)) {
-                outcome = outcome
-                    .and(self.write(table, day, footers.get(&table), &pending, tombstones).await);
+            if segments.iter().any(|segment| segment.has(table)) {
+                tables.push(TableDay::read(pass, (table, day), files, segments).await?);
             }
+        }
+        let compacted = segments.iter().filter(|it| !tables.iter().any(|table| table.needs(**it)));
+        let compacted = compacted.map(|segment| segment.key()).collect();
+        let mut outcome = self.delete(compacted).await;
+        let due = before(pass.now, pass.schedule.compact_after);
+        let is_due = segments
+            .iter()
+            .any(|it| it.written <= due && tables.iter().any(|table| table.lacks(*it)));
+        for mut table in tables {
+            outcome = outcome.and(table.update(segments, is_due).await);
         }
         outcome
     }
 
-    /// Writes the successor of `old`, with the rows of those `segments` that it lacks.
-    async fn write(
+    /// Replaces a file by one without what `tombstones` erase, and without the rows of the segments
+    /// in `without`.
+    async fn rewrite(
         &self,
-        table: RowTable,
-        day: Day,
-        old: Option<&Footer>,
-        segments: &[Segment],
+        old: &Footer,
+        without: SegmentSet,
         tombstones: &Arc<Tombstones>,
     ) -> Result<()> {
+        let DayFile { table, day, sealed, .. } = old.file;
+        if sealed.is_some() && without.includes(old.segments()) {
+            return self.archive.delete(&old.file.key()).await;
+        }
         let mut writer =
-            DayWriter::<S>::new(&self.archive, table, day, old.map(|old| &old.file), tombstones)?;
-        let written = timeout(WRITE_TIMEOUT, self.fill(&mut writer, table, old, segments)).await;
-        let written = written
-            .unwrap_or_else(|_| Err(Error::Unavailable("writing a day file took too long".into())));
-        if written.is_err() {
-            writer.abort().await;
-        }
-        written
-    }
-
-    async fn fill(
-        &self,
-        writer: &mut DayWriter<S>,
-        table: RowTable,
-        old: Option<&Footer>,
-        segments: &[Segment],
-    ) -> Result<()> {
-        let started = Instant::now();
-        let mut contained = old.map(|old| old.segments().clone()).unwrap_or_default();
-        if let Some(old) = old {
-            writer.carry_over(&self.archive, old).await?;
-        }
-        let lacking = segments.iter().copied().filter(|&segment| !contained.contains(segment));
-        let (needed, unrelated): (Vec<_>, Vec<_>) = lacking.partition(|segment| segment.has(table));
-        // The set stores ranges of segment numbers, so leaving these out would split its ranges.
-        unrelated.into_iter().for_each(|segment| contained.insert(segment));
-        let fetch = |segment: Segment| async move {
-            segment.fetch(&self.archive).await.map(|content| (segment, content))
+            DayWriter::<S>::new(&self.archive, (table, day, sealed), Some(&old.file), tombstones)?;
+        let kept = old.segments().without(&without);
+        let fill = async {
+            writer.carry_over(&self.archive, old, &Arc::new(without)).await?;
+            writer.finish(kept).await
         };
-        let mut fetched = stream::iter(needed).map(fetch).buffered(CONCURRENT_REQUESTS);
-        while let Some((segment, content)) = fetched.try_next().await? {
-            match blocking(move || decode_rows(&content, table, None)).await {
-                Ok(rows) => {
-                    writer.add(segment.to_string().into(), rows).await?;
-                    contained.insert(segment);
-                }
-                Err(error) => {
-                    tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal");
-                }
-            }
-            // Commits well before the timeout. Later passes add the remaining segments.
-            if started.elapsed() > WRITE_TIMEOUT / 2 {
-                break;
-            }
-        }
-        writer.commit(contained).await
+        let filled = fill.await;
+        writer.commit(filled).await
     }
 
     /// Rewrites the files that have not applied a tombstone written at or after `since`.
@@ -330,9 +293,9 @@ impl<S: RowSummary> Compactor<S> {
         since: Timestamp,
     ) -> Result<()> {
         let mut outcome = Ok(());
-        for &DayFile { table, day, .. } in files {
+        for file @ &DayFile { table, day, .. } in files {
             if tombstones.all.iter().any(|one| one.written >= since && one.affects(table, day)) {
-                match self.erase_from_file(table, day, tombstones).await {
+                match self.erase_from_file(file, tombstones).await {
                     Err(error @ Error::Unavailable(_)) => return Err(error),
                     other => outcome = outcome.and(other),
                 }
@@ -341,18 +304,13 @@ impl<S: RowSummary> Compactor<S> {
         outcome
     }
 
-    async fn erase_from_file(
-        &self,
-        table: RowTable,
-        day: Day,
-        tombstones: &Arc<Tombstones>,
-    ) -> Result<()> {
-        let Some(current) = DayFile::find(&self.archive, table, day).await? else { return Ok(()) };
+    async fn erase_from_file(&self, file: &DayFile, tombstones: &Arc<Tombstones>) -> Result<()> {
+        let Some(current) = DayFile::find(&self.archive, &file.key()).await? else { return Ok(()) };
         let old = current.footer(&self.archive).await?;
         if old.has_applied(tombstones) {
             return Ok(());
         }
-        self.write(table, day, Some(&old), &[], tombstones).await
+        self.rewrite(&old, SegmentSet::default(), tombstones).await
     }
 
     async fn erase_from_segment(
@@ -363,7 +321,7 @@ impl<S: RowSummary> Compactor<S> {
         let content = segment.fetch(&self.archive).await?;
         let scrubbed = blocking(move || {
             let mut rows = Vec::new();
-            for table in tables_of(segment) {
+            for table in segment.row_tables() {
                 rows.extend(decode_rows(&content, table, None)?);
             }
             tombstones.scrub(&mut rows).then(|| encode_rows(&rows)).transpose()
@@ -379,10 +337,6 @@ impl<S: RowSummary> Compactor<S> {
         let deletes = stream::iter(keys).map(|key| async move { self.archive.delete(&key).await });
         deletes.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
     }
-}
-
-fn tables_of(segment: Segment) -> impl Iterator<Item = RowTable> {
-    RowTable::ALL.iter().copied().filter(move |&table| segment.has(table))
 }
 
 fn before(time: Timestamp, span: Duration) -> Timestamp {

@@ -1,4 +1,5 @@
-//! Day files: the rows of one table and day, as Parquet.
+//! Day files: the rows of one table and day, as Parquet. A small day has one file, which grows.
+//! A large one also has *sealed* files, which get no further rows.
 //!
 //! Between the row groups lie [blocks](IndexBlock) with all that an index needs, which other
 //! Parquet readers never visit. The footer lists the blocks and the compacted segments. One write
@@ -11,6 +12,6 @@ mod read;
 mod write;
 
 pub use columns::GroupLayout;
-pub use read::{DayFile, Footer, IndexBlock};
+pub use read::{DayFile, Footer, IndexBlock, SealedName};
 pub(crate) use write::DayWriter;
 pub use write::RowSummary;

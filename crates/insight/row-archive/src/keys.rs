@@ -3,7 +3,10 @@
 //!
 //! The compactor and `bbb-row-index` build the filters, and the index tests them.
 
-use std::collections::{BTreeSet, HashSet};
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+};
 
 use bbb_rows::{AnyRow, RowTable, Value};
 use parquet::bloom_filter::Sbbf;
@@ -15,8 +18,8 @@ use crate::error::Result;
 /// for each batch.
 pub const FILTER_PAGE_BYTES: usize = 960;
 
-/// Gives about one false match in 700 batches.
-const FILTER_BYTES_PER_KEY: usize = 2;
+/// Gives about one false match in 6,000 batches. A search tests hundreds of keys against each.
+const FILTER_BYTES_PER_KEY: usize = 3;
 
 /// The block size of Parquet's Bloom filter.
 const FILTER_BLOCK_BYTES: usize = 32;
@@ -82,6 +85,38 @@ impl LookupKey {
     }
 }
 
+/// Selects the rows of a batch before they are decoded. An empty list selects all.
+#[derive(Clone, Debug, Default)]
+pub struct RowFilter {
+    /// The sorted ids of which a row's invocation must be one.
+    pub invocations: Arc<[String]>,
+    /// The keys of which a row must have one.
+    pub keys: Vec<LookupKey>,
+}
+
+impl RowFilter {
+    pub(crate) fn has_invocation(&self, id: &str) -> bool {
+        self.invocations.is_empty()
+            || self.invocations.binary_search_by(|it| it.as_str().cmp(id)).is_ok()
+    }
+
+    pub(crate) fn matches(&self, row: &AnyRow) -> bool {
+        let has =
+            |key: &LookupKey| key.column(row.table()).is_some_and(|at| key.matches(row.get(at)));
+        self.has_invocation(invocation_of(row).unwrap_or_default())
+            && (self.keys.is_empty() || self.keys.iter().any(has))
+    }
+}
+
+impl From<LookupKey> for RowFilter {
+    fn from(key: LookupKey) -> Self {
+        match key {
+            LookupKey::Invocation(id) => Self { invocations: [id].into(), keys: Vec::new() },
+            key => Self { invocations: Arc::default(), keys: vec![key] },
+        }
+    }
+}
+
 /// What an index knows about a batch. Day files store this with postcard, so the fields are fixed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BatchKeys {
@@ -108,7 +143,9 @@ impl BatchKeys {
         keys.extend(values(hash_column(table)).map(|value| hash_of(value).as_bytes()));
         keys.extend(values(table.column("target")).map(|value| text_of(value).as_bytes()));
         keys.remove(&b""[..]);
-        let invocations: BTreeSet<_> = rows.iter().filter_map(invocation_of).collect();
+        let mut invocations = BTreeSet::new();
+        invocations
+            .extend(values(table.column("invocation")).map(text_of).filter(|id| !id.is_empty()));
         let times = || rows.iter().map(|row| row.ts().0);
         Ok(Self {
             rows: rows.len() as u32,

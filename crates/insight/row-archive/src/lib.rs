@@ -1,10 +1,11 @@
 //! Stores the rows of all nodes durably in the bucket: first as small JSON *segments*, then
-//! compacted into one Parquet *day file* for each table and day. It answers no queries;
+//! compacted into Parquet *day files* for each table and day. It answers no queries;
 //! `bbb-row-index` does.
 //!
 //! ```text
 //! journal/<segment>.jsonl.zst                  segments: new rows, written by every node
 //! tables/<table>/dt=<date>/day.parquet         day files: compacted rows, replaced as a whole
+//! tables/<table>/dt=<date>/sealed-*.parquet    further day files of a large day, never extended
 //! forgotten/<tombstone>                        builds and users to leave out
 //! compactor                                    rewritten at the start of each compaction
 //! ```
@@ -20,6 +21,7 @@ mod day;
 mod day_file;
 mod error;
 mod keys;
+mod lines;
 mod segment;
 mod segment_set;
 #[cfg(test)]
@@ -30,10 +32,11 @@ mod writer;
 pub use archive::RowArchive;
 pub use compactor::{CompactionSchedule, Compactor};
 pub use day::Day;
-pub use day_file::{DayFile, Footer, GroupLayout, IndexBlock, RowSummary};
+pub use day_file::{DayFile, Footer, GroupLayout, IndexBlock, RowSummary, SealedName};
 pub use error::{Error, Result, blocking};
-pub use keys::{BatchKeys, FILTER_PAGE_BYTES, LookupKey, invocation_of};
-pub use segment::{Segment, decode_rows, encode_rows, schema_version};
+pub use keys::{BatchKeys, FILTER_PAGE_BYTES, LookupKey, RowFilter, invocation_of};
+pub use lines::{SegmentLines, decode_rows, encode_rows};
+pub use segment::{Segment, schema_version};
 pub use segment_set::SegmentSet;
 pub use tombstone::{ForgetSubject, Tombstone, Tombstones};
 pub use writer::RowWriter;

@@ -1,27 +1,24 @@
-//! Names, lists, encodes and decodes the segments of the journal, in which new rows wait for
-//! compaction. The writer makes them; the compactor and `bbb-row-index` read them.
+//! Names and lists the segments of the journal, in which new rows wait for compaction. The writer
+//! makes them; the compactor and `bbb-row-index` read them.
 
 use std::fmt;
 
-use bbb_rows::{AnyRow, RowTable, Timestamp};
+use bbb_rows::{RowTable, Timestamp};
 use bytes::Bytes;
 use object_store::path::Path;
 
-use crate::{
-    archive::RowArchive,
-    compression::{compress, decompress},
-    day::Day,
-    error::{Error, Result},
-    keys::LookupKey,
-};
+use crate::{archive::RowArchive, day::Day, error::Result};
 
 const FOLDER: &str = "journal";
 const SUFFIX: &str = ".jsonl.zst";
+/// Keeps releases that know no sealed files from compacting their segments a second time.
+const LAYOUT_CHANGES: u32 = 1;
 
 /// A number that grows with every table, column and enumeration variant that a release adds.
+/// A release compacts no segment, and extends no file, that has a higher one.
 pub fn schema_version() -> u32 {
     let columns = RowTable::ALL.iter().flat_map(|table| table.columns());
-    columns.map(|column| 1 + column.words.len() as u32).sum()
+    LAYOUT_CHANGES + columns.map(|column| 1 + column.words.len() as u32).sum::<u32>()
 }
 
 /// The name of an object with some of one node's rows of one day, as JSON lines compressed with
@@ -73,7 +70,12 @@ impl Segment {
         self.tables & (1 << table as u32) != 0
     }
 
-    /// Downloads the content, for [`decode_rows`].
+    /// The tables of which the segment has rows.
+    pub fn row_tables(self) -> impl Iterator<Item = RowTable> {
+        RowTable::ALL.iter().copied().filter(move |&table| self.has(table))
+    }
+
+    /// Downloads the content, for [`decode_rows`](crate::decode_rows).
     pub async fn fetch(self, archive: &RowArchive) -> Result<Bytes> {
         archive.get(&self.key()).await
     }
@@ -88,37 +90,4 @@ impl fmt::Display for Segment {
         let Self { written: Timestamp(written), writer, number, day, tables, schema } = self;
         write!(f, "{written:016}_{writer:016x}_{number}_{day}_{tables:x}_{schema}{SUFFIX}")
     }
-}
-
-/// The content of a segment with these rows.
-pub fn encode_rows(rows: &[AnyRow]) -> Result<Bytes> {
-    let mut lines = Vec::new();
-    for row in rows {
-        serde_json::to_writer(&mut lines, row).map_err(Error::damaged)?;
-        lines.push(b'\n');
-    }
-    compress(&lines).map_err(Error::damaged)
-}
-
-/// The rows of one table in a segment, or those of them that match `key`. Unknown columns are
-/// skipped.
-pub fn decode_rows(
-    content: &[u8],
-    table: RowTable,
-    key: Option<&LookupKey>,
-) -> Result<Vec<AnyRow>> {
-    let lines = String::from_utf8(decompress(content)?).map_err(Error::damaged)?;
-    // Each line is `{"TABLE":{COLUMNS}}`. These two text searches spare parsing the lines that
-    // cannot match.
-    let start = format!("{{\"{}\":", table.name());
-    let needle = key.map(LookupKey::json_fragment).unwrap_or_default();
-    let mut rows = Vec::new();
-    for line in lines.lines().filter(|line| line.starts_with(&start) && line.contains(&needle)) {
-        rows.push(serde_json::from_str::<AnyRow>(line).map_err(Error::damaged)?);
-    }
-    if let Some(key) = key {
-        let column = key.column(table);
-        rows.retain(|row| column.is_some_and(|column| key.matches(row.get(column))));
-    }
-    Ok(rows)
 }

@@ -14,27 +14,65 @@ pub struct SegmentSet(BTreeMap<u64, BTreeMap<u32, u32>>);
 impl SegmentSet {
     /// Whether the segment was inserted.
     pub fn contains(&self, segment: Segment) -> bool {
-        let ranges = self.0.get(&segment.writer);
-        let range = ranges.and_then(|ranges| ranges.range(..=segment.number).next_back());
-        range.is_some_and(|(_, &last)| segment.number <= last)
+        self.end_of_range_from(segment.writer, segment.number) >= Some(segment.number)
     }
 
     /// Adds a segment.
     pub fn insert(&mut self, segment: Segment) {
-        if self.contains(segment) {
-            return;
-        }
-        let number = segment.number;
-        let ranges = self.0.entry(segment.writer).or_default();
-        // Joins the range that begins just after `number`, and the one that ends just before it.
-        let last = number.checked_add(1).and_then(|next| ranges.remove(&next)).unwrap_or(number);
-        let before = ranges.range(..number).next_back().filter(|&(_, &end)| end + 1 == number);
-        let first = before.map_or(number, |(&first, _)| first);
-        ranges.insert(first, last);
+        self.insert_range(segment.writer, segment.number, segment.number);
     }
 
-    /// The number of segments.
-    pub fn count(&self) -> usize {
-        self.0.values().flatten().map(|(&first, &last)| (first..=last).count()).sum()
+    /// Adds all segments of `other`.
+    pub fn add_all(&mut self, other: &Self) {
+        other.ranges().for_each(|(writer, first, last)| self.insert_range(writer, first, last));
+    }
+
+    /// Whether a segment of `other` is in this set.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        other
+            .ranges()
+            .any(|(writer, first, last)| self.end_of_range_from(writer, last) >= Some(first))
+    }
+
+    /// Whether all segments of `other` are in this set.
+    pub fn includes(&self, other: &Self) -> bool {
+        other
+            .ranges()
+            .all(|(writer, first, last)| self.end_of_range_from(writer, first) >= Some(last))
+    }
+
+    /// The segments that are not in `other`.
+    pub(crate) fn without(&self, other: &Self) -> Self {
+        let mut rest = Self::default();
+        for (writer, first, last) in self.ranges() {
+            let own = (first..=last)
+                .filter(|&number| other.end_of_range_from(writer, number) < Some(number));
+            own.for_each(|number| rest.insert_range(writer, number, number));
+        }
+        rest
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = (u64, u32, u32)> {
+        self.0.iter().flat_map(|(&writer, ranges)| {
+            ranges.iter().map(move |(&first, &last)| (writer, first, last))
+        })
+    }
+
+    /// The end of the last range that begins at or before `number`.
+    fn end_of_range_from(&self, writer: u64, number: u32) -> Option<u32> {
+        Some(*self.0.get(&writer)?.range(..=number).next_back()?.1)
+    }
+
+    /// Joins the new range with those that it overlaps or touches.
+    fn insert_range(&mut self, writer: u64, mut first: u32, mut last: u32) {
+        let ranges = self.0.entry(writer).or_default();
+        while let Some((&start, &end)) = ranges.range(..=last.saturating_add(1)).next_back()
+            && end.saturating_add(1) >= first
+        {
+            ranges.remove(&start);
+            first = first.min(start);
+            last = last.max(end);
+        }
+        ranges.insert(first, last);
     }
 }

@@ -24,7 +24,8 @@ use crate::{
     day::Day,
     error::{Result, blocking},
     keys::invocation_of,
-    segment::{Segment, encode_rows, schema_version},
+    lines::encode_rows,
+    segment::{Segment, schema_version},
 };
 
 /// How long rows gather in the recorder before the writer looks at them.

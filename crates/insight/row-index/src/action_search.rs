@@ -5,13 +5,13 @@
 
 use std::{
     cmp::Reverse,
-    collections::{HashMap, hash_map::Entry},
+    collections::{BTreeSet, HashMap, VecDeque, hash_map::Entry},
     sync::Arc,
-    vec,
 };
 
-use bbb_row_archive::{LookupKey, blocking};
+use bbb_row_archive::{LookupKey, RowFilter, blocking};
 use bbb_rows::{ActionRow, AnyRow, InvocationAttemptId, RowTable, Timestamp};
+use futures::future::try_join_all;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::{
@@ -21,10 +21,60 @@ use crate::{
     sqlite::to_json,
 };
 
-/// A search gives up after this many rows, batches, or tests of a key against a batch's filter.
-const MAX_ROWS_READ: u64 = 500_000;
-const MAX_BATCHES_READ: usize = 1000;
-const MAX_FILTER_TESTS: usize = 1_000_000;
+const CONCURRENT_BATCHES: usize = 8;
+/// With more keys that a batch may hold, decoding all its rows is cheaper than comparing them.
+const MAX_FILTER_KEYS: usize = 32;
+/// The most batches that a search considers.
+const MAX_CANDIDATES: usize = 50_000;
+
+/// Whose rows an [`ActionSearch`] reads.
+#[derive(Clone, Debug)]
+pub enum SearchedBuilds {
+    /// The builds with these `InvocationAttemptId`s. Only their own rows count against the limit,
+    /// so other builds do not change the result.
+    Named(Vec<String>),
+    /// All builds, but only a few batches for each key.
+    Latest,
+    /// All builds.
+    All,
+}
+
+/// What a search may still spend before it gives up.
+struct Allowance {
+    rows_decoded: usize,
+    /// All rows of the batches that are read.
+    rows_scanned: usize,
+    batches: usize,
+    /// Tests of a key against a batch's filter.
+    filter_tests: usize,
+}
+
+impl Allowance {
+    fn of(search: &ActionSearch) -> Self {
+        let all = Self {
+            rows_decoded: 500_000,
+            rows_scanned: usize::MAX,
+            batches: 1000,
+            filter_tests: 1_000_000,
+        };
+        let keys = search.keys.len();
+        match search.builds {
+            SearchedBuilds::Named(_) => {
+                Self { batches: usize::MAX, filter_tests: usize::MAX, ..all }
+            }
+            SearchedBuilds::Latest => Self {
+                rows_scanned: 50_000 + 50 * keys,
+                filter_tests: all.filter_tests.min(1000 * keys),
+                ..all
+            },
+            SearchedBuilds::All => all,
+        }
+    }
+
+    fn is_used_up(&self) -> bool {
+        [self.rows_decoded, self.rows_scanned, self.batches, self.filter_tests].contains(&0)
+    }
+}
 
 type GroupOf = dyn Fn(&ActionRow) -> Option<u64> + Send + Sync;
 
@@ -35,8 +85,8 @@ pub struct ActionSearch {
     pub keys: HashMap<u64, LookupKey>,
     /// The group that a row belongs to, if any.
     pub group_of: Arc<GroupOf>,
-    /// Only rows of the builds with these `InvocationAttemptId`s count; `None` for all.
-    pub builds: Option<Vec<String>>,
+    /// Whose rows count.
+    pub builds: SearchedBuilds,
     /// Only rows from before this time count.
     pub before: Timestamp,
     /// The most rows of one group.
@@ -56,7 +106,9 @@ impl RowIndex {
     /// Reads batches, latest first, until each group is full or no further batch can hold one of
     /// its rows.
     pub async fn search_actions(&self, search: ActionSearch) -> Result<FoundActions> {
-        if search.keys.is_empty() || search.builds.as_ref().is_some_and(Vec::is_empty) {
+        if search.keys.is_empty()
+            || matches!(&search.builds, SearchedBuilds::Named(ids) if ids.is_empty())
+        {
             return Ok(FoundActions::default());
         }
         self.with_snapshot(|snapshot| run(snapshot, search.clone())).await
@@ -65,58 +117,93 @@ impl RowIndex {
 
 async fn run(snapshot: Snapshot, search: ActionSearch) -> Result<FoundActions> {
     let mut scan = snapshot.session.run(|db| BatchScan::start(db, search)).await?;
+    // The first batch often has all rows, so the number of concurrent reads starts small.
+    let mut width = 1;
     loop {
         let next;
-        (next, scan) = snapshot.session.run(|db| scan.next_batch(db).map(|it| (it, scan))).await?;
-        let Some((batch, key)) = next else { return Ok(scan.found) };
-        let rows = snapshot.rows(batch, key).await?;
+        (next, scan) = snapshot
+            .session
+            .run(move |db| {
+                let next = std::iter::from_fn(|| scan.next_batch(db).transpose()).take(width);
+                next.collect::<rusqlite::Result<Vec<_>>>().map(|next| (next, scan))
+            })
+            .await?;
+        if next.is_empty() {
+            return Ok(scan.found);
+        }
+        let reads =
+            next.into_iter().map(|(batch, filter)| snapshot.filtered_rows(batch, Some(filter)));
+        let batches = try_join_all(reads).await?;
         scan = blocking(move || -> Result<_> {
-            scan.add(rows);
+            batches.into_iter().for_each(|rows| scan.add(rows));
             Ok(scan)
         })
         .await?;
+        width = CONCURRENT_BATCHES.min(4 * width);
     }
+}
+
+/// A batch that may be worth reading.
+#[derive(Clone, Copy)]
+struct Candidate {
+    batch: RowBatch,
+    filter_pages: u32,
+    rows: u32,
 }
 
 struct BatchScan {
     /// Its `keys` lose the groups that are full.
     search: ActionSearch,
-    /// The remaining batches, each with the page count of its Bloom filter.
-    batches: vec::IntoIter<(RowBatch, u32)>,
+    /// The sorted ids under which the named builds are stored.
+    invocations: Arc<[String]>,
+    /// The remaining batches, the latest first.
+    candidates: VecDeque<Candidate>,
+    /// Whether older batches were left out of `candidates`.
+    is_cut: bool,
     found: FoundActions,
-    rows_read: u64,
-    batches_read: usize,
-    filter_tests: usize,
+    allowance: Allowance,
 }
 
 impl BatchScan {
     fn start(db: &Connection, mut search: ActionSearch) -> rusqlite::Result<Self> {
-        search.builds.iter_mut().for_each(|builds| builds.sort_unstable());
-        let source = if search.builds.is_some() {
+        let mut invocations = BTreeSet::new();
+        if let SearchedBuilds::Named(ids) = &mut search.builds {
+            ids.sort_unstable();
+            invocations
+                .extend(ids.iter().map(|id| InvocationAttemptId::parse(id).invocation.to_owned()));
+        }
+        let builds = (!invocations.is_empty()).then(|| to_json(&invocations)).transpose()?;
+        let source = if builds.is_some() {
             "json_each(?2) CROSS JOIN part_builds ON invocation = value CROSS JOIN parts ON part = parts.id WHERE"
         } else {
             "parts WHERE ?2 IS NULL AND"
         };
         let mut select = db.prepare_cached(&format!(
-            "SELECT DISTINCT parts.id, last_us, filter_pages FROM {source}
-             of_table = 'actions' AND first_us < ?1 AND filter_pages > 0 ORDER BY last_us DESC"
+            "SELECT DISTINCT parts.id, last_us, filter_pages, row_count FROM {source}
+             of_table = 'actions' AND first_us < ?1 AND filter_pages > 0 ORDER BY last_us DESC LIMIT {MAX_CANDIDATES}"
         ))?;
-        let builds = search.builds.as_deref().map(invocations).transpose()?;
-        let batches = select.query_map((search.before.0, builds), |row| {
-            let last = Timestamp(row.get(1)?);
-            Ok((RowBatch { id: row.get(0)?, table: RowTable::Actions, last }, row.get(2)?))
+        let candidates = select.query_map((search.before.0, builds), |row| {
+            let batch = RowBatch {
+                id: row.get(0)?,
+                table: RowTable::Actions,
+                last: Timestamp(row.get(1)?),
+            };
+            Ok(Candidate { batch, filter_pages: row.get(2)?, rows: row.get(3)? })
         })?;
-        let batches = batches.collect::<rusqlite::Result<Vec<_>>>()?.into_iter();
-        let found = FoundActions::default();
-        Ok(Self { search, batches, found, rows_read: 0, batches_read: 0, filter_tests: 0 })
+        let candidates: VecDeque<_> = candidates.collect::<rusqlite::Result<_>>()?;
+        Ok(Self {
+            allowance: Allowance::of(&search),
+            search,
+            invocations: invocations.into_iter().collect(),
+            is_cut: candidates.len() == MAX_CANDIDATES,
+            candidates,
+            found: FoundActions::default(),
+        })
     }
 
-    /// The next batch worth reading, and its key if only one can match.
-    fn next_batch(
-        &mut self,
-        db: &Connection,
-    ) -> rusqlite::Result<Option<(RowBatch, Option<LookupKey>)>> {
-        while let Some((batch, pages)) = self.batches.next() {
+    /// The next batch worth reading, and the filter for its rows.
+    fn next_batch(&mut self, db: &Connection) -> rusqlite::Result<Option<(RowBatch, RowFilter)>> {
+        while let Some(&Candidate { batch, filter_pages, rows }) = self.candidates.front() {
             // A group is done once it is full and no row of this batch, or of an older one, can
             // displace its oldest.
             let last_wanted = self.search.per_group.saturating_sub(1);
@@ -124,28 +211,29 @@ impl BatchScan {
                 let oldest = self.found.groups.get(group).and_then(|rows| rows.get(last_wanted));
                 oldest.is_none_or(|oldest| oldest.ts < batch.last)
             });
-            if self.search.keys.is_empty() {
+            if self.search.keys.is_empty() || self.allowance.is_used_up() {
                 break;
             }
-            self.filter_tests += self.search.keys.len();
-            if self.rows_read > MAX_ROWS_READ
-                || self.batches_read >= MAX_BATCHES_READ
-                || self.filter_tests > MAX_FILTER_TESTS
-            {
-                self.found.gave_up = true;
-                break;
-            }
-            let mut keys = self.two_keys_in(db, batch, pages)?;
-            if let Some(key) = keys.pop() {
-                self.batches_read += 1;
-                return Ok(Some((batch, keys.is_empty().then_some(key))));
+            self.candidates.pop_front();
+            spend(&mut self.allowance.filter_tests, self.search.keys.len());
+            let keys = self.keys_in(db, batch, filter_pages)?;
+            if !keys.is_empty() {
+                spend(&mut self.allowance.batches, 1);
+                spend(&mut self.allowance.rows_scanned, rows as usize);
+                let keys = if keys.len() > MAX_FILTER_KEYS { Vec::new() } else { keys };
+                return Ok(Some((
+                    batch,
+                    RowFilter { invocations: Arc::clone(&self.invocations), keys },
+                )));
             }
         }
+        self.found.gave_up =
+            !self.search.keys.is_empty() && (self.is_cut || !self.candidates.is_empty());
         Ok(None)
     }
 
-    /// Up to two of the keys that the batch may hold: enough to tell none, one and several apart.
-    fn two_keys_in(
+    /// The keys that the batch may hold, up to one more than [`MAX_FILTER_KEYS`].
+    fn keys_in(
         &self,
         db: &Connection,
         batch: RowBatch,
@@ -166,7 +254,7 @@ impl BatchScan {
             if key.may_be_in(page) && !keys.contains(key) {
                 keys.push(key.clone());
             }
-            if keys.len() == 2 {
+            if keys.len() > MAX_FILTER_KEYS {
                 break;
             }
         }
@@ -175,11 +263,11 @@ impl BatchScan {
 
     fn add(&mut self, rows: Vec<AnyRow>) {
         let ActionSearch { keys, group_of, builds, before, per_group } = &self.search;
-        self.rows_read += rows.len() as u64;
+        spend(&mut self.allowance.rows_decoded, rows.len());
         for row in rows {
             if let AnyRow::Action(row) = row
                 && row.ts < *before
-                && builds.as_ref().is_none_or(|ids| ids.binary_search(&row.invocation).is_ok())
+                && !matches!(builds, SearchedBuilds::Named(ids) if ids.binary_search(&row.invocation).is_err())
                 && let Some(group) = group_of(&row).filter(|group| keys.contains_key(group))
             {
                 let group = self.found.groups.entry(group).or_default();
@@ -192,9 +280,6 @@ impl BatchScan {
     }
 }
 
-/// The invocation ids in these `InvocationAttemptId`s, as JSON.
-fn invocations(attempt_ids: &[String]) -> rusqlite::Result<String> {
-    to_json(
-        &attempt_ids.iter().map(|id| InvocationAttemptId::parse(id).invocation).collect::<Vec<_>>(),
-    )
+const fn spend(allowed: &mut usize, amount: usize) {
+    *allowed = allowed.saturating_sub(amount);
 }

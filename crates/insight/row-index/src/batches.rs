@@ -3,12 +3,12 @@
 //! `part`.
 
 use bbb_row_archive::{
-    BatchKeys, Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, RowArchive, blocking,
-    decode_rows,
+    BatchKeys, Day, DayFile, FILTER_PAGE_BYTES, GroupLayout, LookupKey, RowArchive, RowFilter,
+    blocking, decode_rows,
 };
 use bbb_rows::{AnyRow, InvocationAttemptId, RowTable, Timestamp};
 use bytes::Bytes;
-use rusqlite::{Connection, OptionalExtension as _};
+use rusqlite::{Connection, OptionalExtension as _, Params};
 
 use crate::sqlite::{json_column, to_json};
 
@@ -44,15 +44,15 @@ impl BatchSource {
         self,
         archive: &RowArchive,
         table: RowTable,
-        key: Option<LookupKey>,
+        filter: Option<RowFilter>,
     ) -> bbb_row_archive::Result<Vec<AnyRow>> {
         match self {
             Self::RowGroup(file, layout) => {
                 let bytes = file.fetch(archive, layout.range.clone()).await?;
-                blocking(move || layout.decode(&bytes, key.as_ref())).await
+                blocking(move || layout.decode(&bytes, filter.as_ref())).await
             }
             Self::Segment(content) => {
-                blocking(move || decode_rows(&content, table, key.as_ref())).await
+                blocking(move || decode_rows(&content, table, filter.as_ref())).await
             }
         }
     }
@@ -107,17 +107,20 @@ pub(crate) fn days_of_build(db: &Connection, id: &str) -> rusqlite::Result<Optio
     select.query_row([id], |row| Ok([Day(row.get(0)?), Day(row.get(1)?)])).optional()
 }
 
+/// `name` is that of the segment, or the key of the file.
 pub(crate) fn add(
     db: &Connection,
-    table: RowTable,
-    day: Day,
+    (table, day): (RowTable, Day),
+    name: &str,
     keys: &BatchKeys,
     source: &BatchSource,
 ) -> rusqlite::Result<()> {
     let pages = keys.filter.chunks(FILTER_PAGE_BYTES);
-    let values = (day.0, table.name(), keys.rows, keys.first_us, keys.last_us, pages.len() as i64);
-    let id =
-        db.prepare_cached("INSERT INTO parts VALUES (NULL, ?, ?, ?, ?, ?, ?)")?.insert(values)?;
+    let values =
+        (day.0, table.name(), keys.rows, keys.first_us, keys.last_us, pages.len() as i64, name);
+    let id = db
+        .prepare_cached("INSERT INTO parts VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)")?
+        .insert(values)?;
     let mut insert = db.prepare_cached("INSERT INTO part_sources VALUES (?, ?, ?)")?;
     insert.execute(match source {
         BatchSource::RowGroup(file, layout) => (id, Some(to_json(&(file, layout))?), None),
@@ -134,11 +137,26 @@ pub(crate) fn add(
     Ok(())
 }
 
+/// Deletes a table's batches from the files and segments with these names. Returns their rows.
+pub(crate) fn delete_from(
+    db: &Connection,
+    table: RowTable,
+    names: &[String],
+) -> rusqlite::Result<usize> {
+    names.iter().map(|name| delete(db, "source = ? AND of_table = ?", (name, table.name()))).sum()
+}
+
 pub(crate) fn delete_day(db: &Connection, day: Day) -> rusqlite::Result<()> {
+    delete(db, "day = ?", [day.0]).map(drop)
+}
+
+fn delete(db: &Connection, condition: &str, values: impl Params + Copy) -> rusqlite::Result<usize> {
     for table in ["part_sources", "part_builds", "part_filters"] {
         let delete =
-            format!("DELETE FROM {table} WHERE part IN (SELECT id FROM parts WHERE day = ?)");
-        db.execute(&delete, [day.0])?;
+            format!("DELETE FROM {table} WHERE part IN (SELECT id FROM parts WHERE {condition})");
+        db.prepare_cached(&delete)?.execute(values)?;
     }
-    db.execute("DELETE FROM parts WHERE day = ?", [day.0]).map(drop)
+    let mut delete =
+        db.prepare_cached(&format!("DELETE FROM parts WHERE {condition} RETURNING row_count"))?;
+    delete.query_map(values, |row| Ok(row.get::<_, u32>(0)? as usize))?.sum()
 }

@@ -100,10 +100,14 @@ fn schema() -> String {
     let rollups = rollup::SCHEMA;
     format!(
         "CREATE TABLE tombstones (checksum INTEGER);
-         CREATE TABLE days (day INTEGER PRIMARY KEY, sources TEXT);
+         CREATE TABLE days (day INTEGER PRIMARY KEY);
+         CREATE TABLE day_files (
+            key TEXT PRIMARY KEY, day INTEGER, of_table TEXT, bytes INTEGER, file TEXT, segments TEXT);
+         CREATE INDEX day_files_by_day ON day_files (day);
          CREATE TABLE parts (
              id INTEGER PRIMARY KEY, day INTEGER, of_table TEXT, row_count INTEGER,
-             first_us INTEGER, last_us INTEGER, filter_pages INTEGER);
+             first_us INTEGER, last_us INTEGER, filter_pages INTEGER, source TEXT);
+         CREATE INDEX parts_by_source ON parts (source, of_table);
          CREATE INDEX parts_by_day ON parts (day);
          CREATE INDEX parts_by_time ON parts (of_table, last_us);
          CREATE TABLE part_sources (part INTEGER PRIMARY KEY, row_group TEXT, segment BLOB);

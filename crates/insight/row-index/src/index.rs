@@ -12,7 +12,7 @@ use std::{
 };
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::{Day, LookupKey, RowArchive, RowWriter, blocking};
+use bbb_row_archive::{Day, LookupKey, RowArchive, RowFilter, RowWriter, blocking, invocation_of};
 use bbb_rows::{AnyRow, InstanceSet, Recorder, RowTable};
 use object_store::memory::InMemory;
 use rusqlite::Connection;
@@ -27,7 +27,6 @@ use crate::{
     build::repeated_ids::{self, InvocationAttempts},
     database::Database,
     error::{Error, Result},
-    load::LoadedDay,
     restriction,
     sqlite::AsyncConnection,
     updater::{IndexStatus, UpdateProgress, Updater, UpdaterControl},
@@ -177,17 +176,14 @@ impl RowIndex {
             return Ok(Vec::new());
         }
         self.read(|db| {
-            let days = LoadedDay::all(db)?;
-            let mut select =
-                db.prepare("SELECT coalesce(sum(row_count), 0) FROM parts WHERE of_table = ?")?;
+            let mut select = db.prepare(
+                "SELECT (SELECT coalesce(sum(row_count), 0) FROM parts WHERE of_table = ?1),
+                        (SELECT coalesce(sum(bytes), 0) FROM day_files WHERE of_table = ?1)",
+            )?;
             let count = |&table: &RowTable| {
-                let rows: i64 = select.query_row([table.name()], |row| row.get(0))?;
-                let files = days.values().filter_map(|day| day.files.get(&table));
-                Ok(TableCount {
-                    table,
-                    rows: rows.unsigned_abs(),
-                    bytes: files.map(|(file, _)| file.bytes).sum(),
-                })
+                let (rows, bytes): (i64, i64) =
+                    select.query_row([table.name()], |row| row.try_into())?;
+                Ok(TableCount { table, rows: rows.unsigned_abs(), bytes: bytes.unsigned_abs() })
             };
             RowTable::ALL.iter().map(count).collect()
         })
@@ -296,12 +292,25 @@ impl Snapshot {
         batch: RowBatch,
         key: Option<LookupKey>,
     ) -> Result<Vec<AnyRow>> {
+        let filter = key.as_ref().map(|key| repeated_ids::stored_key(key).into());
+        let mut rows = self.filtered_rows(batch, filter).await?;
+        if let Some(LookupKey::Invocation(id)) = &key {
+            rows.retain(|row| invocation_of(row) == Some(id));
+        }
+        Ok(rows)
+    }
+
+    /// As [`Self::rows`]. The invocations of `filter` select all their attempts.
+    pub(crate) async fn filtered_rows(
+        &self,
+        batch: RowBatch,
+        filter: Option<RowFilter>,
+    ) -> Result<Vec<AnyRow>> {
         let find = move |db: &mut Connection| -> rusqlite::Result<_> {
             Ok((BatchSource::of(db, batch)?, InvocationAttempts::in_batch(db, batch)?))
         };
         let (source, attempts) = self.session.run(find).await?;
-        let read =
-            source.rows(&self.archive, batch.table, key.as_ref().map(repeated_ids::stored_key));
+        let read = source.rows(&self.archive, batch.table, filter);
         let rows = timeout(QUERY_TIMEOUT, read).await;
         let mut rows =
             rows.map_err(|_| Error::Unavailable("the bucket does not answer".into()))??;
@@ -310,7 +319,7 @@ impl Snapshot {
             if let Some(instances) = instances {
                 rows.retain(|row| restriction::is_visible(row, &instances));
             }
-            attempts.assign(&mut rows, key.as_ref());
+            attempts.assign(&mut rows);
             repeated_ids::normalize_test_rows(&mut rows);
             Ok(rows)
         })

@@ -27,7 +27,7 @@ mod summary;
 mod tests;
 mod updater;
 
-pub use action_search::{ActionSearch, FoundActions};
+pub use action_search::{ActionSearch, FoundActions, SearchedBuilds};
 pub use attempts::Attempts;
 pub use bbb_row_archive::LookupKey;
 pub use build::{ActionTotals, Build};

@@ -25,7 +25,7 @@ use crate::{
 /// rows.
 pub const MAX_ROWS_OF_BUILD: usize = 250_000;
 
-const CONCURRENT_BATCHES: usize = 4;
+const CONCURRENT_BATCHES: usize = 8;
 
 /// A row type that can be looked up.
 trait StoredRow: Sized + Send {
@@ -68,11 +68,20 @@ impl RowIndex {
     pub async fn map_actions_of<T: Send + 'static>(
         &self,
         id: &str,
-        map: impl FnMut(ActionRow) -> Option<T> + Send + 'static,
+        mut map: impl FnMut(ActionRow) -> Option<T> + Send + 'static,
     ) -> Result<Vec<T>> {
-        let map = Arc::new(Mutex::new(map));
+        self.fold_actions_of(id, move |mapped: &mut Vec<T>, row| mapped.extend(map(row))).await
+    }
+
+    /// As [`Self::map_actions_of`], for a caller that keeps only sums.
+    pub async fn fold_actions_of<T: Default + Send + 'static>(
+        &self,
+        id: &str,
+        add: impl FnMut(&mut T, ActionRow) + Send + 'static,
+    ) -> Result<T> {
+        let add = Arc::new(Mutex::new(add));
         self.with_snapshot(|snapshot| {
-            map_actions(snapshot, LookupKey::Invocation(id.into()), Arc::clone(&map))
+            fold_actions(snapshot, LookupKey::Invocation(id.into()), Arc::clone(&add))
         })
         .await
     }
@@ -253,23 +262,23 @@ async fn latest(
     keep_latest(rows, limit).await
 }
 
-async fn map_actions<T: Send + 'static>(
+async fn fold_actions<T: Default + Send + 'static>(
     snapshot: Snapshot,
     key: LookupKey,
-    map: Arc<Mutex<impl FnMut(ActionRow) -> Option<T> + Send + 'static>>,
-) -> Result<Vec<T>> {
+    add: Arc<Mutex<impl FnMut(&mut T, ActionRow) + Send + 'static>>,
+) -> Result<T> {
     let wanted = key.clone();
     let batches =
         snapshot.session.run(move |db| batches::find(db, RowTable::Actions, Some(&wanted), None));
     let reads = stream::iter(batches.await?).map(|batch| snapshot.rows(batch, Some(key.clone())));
-    let keep = |mut mapped: Vec<T>, rows: Vec<AnyRow>| {
-        let map = Arc::clone(&map);
+    let keep = |mut folded: T, rows: Vec<AnyRow>| {
+        let add = Arc::clone(&add);
         blocking(move || {
-            mapped.extend(rows.into_iter().filter_map(ActionRow::of).filter_map(&mut *lock(&map)));
-            Ok(mapped)
+            rows.into_iter().filter_map(ActionRow::of).for_each(|row| lock(&add)(&mut folded, row));
+            Ok(folded)
         })
     };
-    reads.buffered(CONCURRENT_BATCHES).try_fold(Vec::new(), keep).await
+    reads.buffered(CONCURRENT_BATCHES).try_fold(T::default(), keep).await
 }
 
 async fn keep_latest(mut rows: Vec<AnyRow>, limit: usize) -> Result<Vec<AnyRow>> {

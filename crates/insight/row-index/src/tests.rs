@@ -11,5 +11,6 @@ mod formats;
 mod queries;
 mod restriction;
 mod rig;
+mod sealing;
 mod sql;
 mod writer;

@@ -161,6 +161,10 @@ impl Updater {
     fn recover(&mut self, error: &Error) -> bool {
         tracing::debug!(%error, "Failed to update the index");
         self.listing_expires = Instant::now();
+        if matches!(error, Error::Database(_)) {
+            // `loaded` may be ahead of the file, so read it again.
+            self.session = None;
+        }
         self.control.is_corrupt.fetch_or(error.is_corruption(), Ordering::SeqCst);
         !matches!(error, Error::RowArchive(bbb_row_archive::Error::Unavailable(_)))
     }
@@ -265,14 +269,16 @@ impl Updater {
 
     async fn load(&mut self, day: Day) -> Result<()> {
         let load = DayLoad {
-            session: self.session()?,
+            session: self.session.as_ref().ok_or_else(closed)?,
             archive: &self.archive,
             tombstones: &self.tombstones,
             day,
+            listed: &self.listed[&day],
+            loaded: self.loaded.entry(day).or_default(),
+            started: Instant::now(),
         };
-        match load.run(self.loaded.get(&day).cloned().unwrap_or_default(), &self.listed[&day]).await
-        {
-            Ok(loaded) => _ = self.loaded.insert(day, loaded),
+        match load.run().await {
+            Ok(()) => {}
             Err(Error::RowArchive(error @ bbb_row_archive::Error::Damaged(_))) => {
                 self.damaged.insert(day, format!("{day}: {error}"));
             }
@@ -305,8 +311,12 @@ impl Updater {
     }
 
     fn session(&self) -> Result<&AsyncConnection> {
-        self.session.as_ref().ok_or_else(|| Error::Unavailable("the local index is closed".into()))
+        self.session.as_ref().ok_or_else(closed)
     }
+}
+
+fn closed() -> Error {
+    Error::Unavailable("the local index is closed".into())
 }
 
 /// Whether the index was built with exactly the tombstones with this checksum. A new index adopts

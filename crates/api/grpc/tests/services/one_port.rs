@@ -9,7 +9,7 @@ use bbb_access::{AccessRules, Gate};
 use bbb_digest::{Digest, InstanceName};
 use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
-use bbb_port::{ClientTls, Port, TlsFiles};
+use bbb_port::{Admission, ClientTls, Health, HealthState, Port, TlsFiles};
 use bbb_reapi::{
     ToProto as _,
     proto::reapi::{
@@ -48,6 +48,8 @@ const WINDOW_BYTES: u64 = 2 << 20;
 /// A port with client and node services.
 struct Rig {
     address: SocketAddr,
+    health: Health,
+    admission: Arc<Admission>,
     tasks: TaskGroup,
     folder: tempfile::TempDir,
     /// The reported errors of refused nodes.
@@ -108,13 +110,16 @@ impl Rig {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = TaskGroup::new("services");
-        port.serve(listener, &tasks);
+        let health = port.health();
+        let admission = port.with_max_operations(0).serve(listener, &tasks).admission;
         let [for_clients, for_nodes, local_cache] = stores.map(|(memory_stores, _)| {
             let mut memory_stores = memory_stores.lock().unwrap();
             Arc::clone(memory_stores.entry(InstanceName::default()).or_default())
         });
         Self {
             address,
+            health,
+            admission,
             tasks,
             folder,
             refusals,
@@ -437,13 +442,64 @@ async fn silent_connections_take_no_slot_and_are_closed() {
 async fn refuses_clients_past_the_limit_of_busy_connections_but_admits_nodes() {
     let rig = Rig::start(Tls::No).await;
     let mut clients = Vec::new();
-    for _ in 0..12 {
+    for _ in 0..18 {
         let mut client = HealthClient::new(rig.plain().await);
         clients.push((client.watch(HealthCheckRequest::default()).await.unwrap(), client));
     }
     let refused = capabilities(rig.plain().await).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert!(refused.message().contains("12 busy connections: raise its --memory"), "{refused}");
+    assert!(refused.message().contains("18 busy connections: raise its --memory"), "{refused}");
+    assert!(rig.admission.busy_connections.used() >= 18);
+    assert_eq!(http_status(&rig, "/healthz").await, "200");
+    HealthClient::new(rig.plain().await).check(HealthCheckRequest::default()).await.unwrap();
     let node = rig.node(Some(&rig.of_nodes.leaf())).await.unwrap();
     assert_eq!(called(node, "/test.Node/Any").await.code(), Code::AlreadyExists);
+}
+
+async fn http_status(rig: &Rig, path: &str) -> String {
+    let mut stream = rig.tcp().await;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response.split(' ').nth(1).unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn refuses_operations_past_their_limit_but_serves_other_calls() {
+    let rig = Rig::start(Tls::No).await;
+    let refused =
+        called(rig.plain().await, "/build.bazel.remote.execution.v2.Execution/Execute").await;
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    assert!(refused.message().contains("limit of 0 waiting actions"), "{refused}");
+    capabilities(rig.plain().await).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_unfit_node_sends_clients_away_but_serves_nodes_and_health_checks() {
+    let rig = Rig::start(Tls::No).await;
+    let mut open = HealthClient::new(rig.plain().await)
+        .watch(HealthCheckRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    rig.health.set(HealthState::Unfit);
+    assert_eq!(http_status(&rig, "/healthz").await, "503");
+    let interrupted = loop {
+        match open.message().await {
+            Ok(state) => assert!(state.is_some()),
+            Err(status) => break status,
+        }
+    };
+    for status in [interrupted, capabilities(rig.plain().await).await.unwrap_err()] {
+        assert_eq!(status.code(), Code::Unavailable);
+        assert!(status.message().contains("stepped aside"), "{status}");
+    }
+    // This rig has neither page, so a request that is served gets 404.
+    assert_eq!(http_status(&rig, "/cas/any").await, "503");
+    assert_eq!(http_status(&rig, "/metrics").await, "404");
+    let node = rig.node(Some(&rig.of_nodes.leaf())).await.unwrap();
+    assert_eq!(called(node, "/test.Node/Any").await.code(), Code::AlreadyExists);
+
+    rig.health.set(HealthState::Ok);
+    capabilities(rig.plain().await).await.unwrap();
 }

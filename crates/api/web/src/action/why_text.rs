@@ -1,27 +1,32 @@
 //! `/why?q=`: the cache misses of a build, a target or an action as plain text, for
 //! `buildbuildbuild why`.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
-use std::fmt::{self, Display};
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt::{self, Display},
+    time::Duration,
+};
 
 use axum::response::IntoResponse as _;
 use bbb_action_diff::{Explanation, Printable, action_digest};
 use bbb_misses::ComparedWith;
 use bbb_row_index::RowIndex;
-use bbb_rows::{ActionRow, MissReason, Outcome, Reuse};
+use bbb_rows::{ActionRow, MissReason};
 use serde::Serialize;
 
-use crate::error::{Error, Result};
-use crate::request::{PageRequest, PageResult};
-use crate::search::MIN_PREFIX_BYTES;
-use crate::search::query::{SearchQuery, is_hex};
-use crate::target::full_label;
-use crate::{build_list, urls};
+use super::request_tally::RequestTally;
+use crate::{
+    build_list,
+    error::{Error, Result},
+    request::{PageRequest, PageResult},
+    search::{
+        MIN_PREFIX_BYTES,
+        query::{SearchQuery, is_hex},
+    },
+    target::full_label,
+    urls,
+};
 
-/// How many misses are explained. The first ones of a build usually cause the others.
-const MAX_EXPLAINED: usize = 5;
 /// How many recent rows of a target or an action are searched.
 const MAX_ROWS: usize = 2000;
 /// How many matches of an ambiguous name are listed.
@@ -54,27 +59,32 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     const USAGE: &str =
         "Give a target's label, the id or URL of a build, or the digest of an action";
     let typed = request.url.get("q").ok_or_else(|| Error::bad_request(format!("{USAGE} as q.")))?;
-    let MatchedRows { mut rows, is_whole_build } = find(&request.site.index, typed).await?;
-    rows.retain(|row| request.url.get("instance").is_none_or(|instance| row.instance == instance));
-    // The report is about one build: that of the latest miss or reuse, or else of the latest hit.
-    let is_reused = |row: &ActionRow| row.reuse == Reuse::Served;
-    let last =
-        rows.iter().max_by_key(|row| (row.outcome != Outcome::Hit || is_reused(row), row.ts));
-    let last = last.ok_or_else(|| {
+    let index = &request.site.index;
+    let instance = request.url.get("instance").map(str::to_owned);
+    let is_wanted = move |row: &ActionRow| instance.as_ref().is_none_or(|it| row.instance == *it);
+    let found = find(index, typed).await?;
+    let is_whole_build = matches!(found, Match::Build(_));
+    let tally = match found {
+        Match::Build(id) => {
+            index
+                .fold_actions_of(&id, move |tally: &mut RequestTally, row| {
+                    if is_wanted(&row) {
+                        tally.add(row);
+                    }
+                })
+                .await?
+        }
+        Match::Rows(mut rows) => {
+            rows.retain(is_wanted);
+            RequestTally::of_latest_build(rows)
+        }
+    };
+    let invocation = tally.invocation.clone().ok_or_else(|| {
         Error::not_found(
             format!("No actions are recorded for {}", Printable(typed)),
             format!("{USAGE}. New ones can take ten seconds to appear."),
         )
     })?;
-    let invocation = last.invocation.clone();
-    rows.retain(|row| row.invocation == invocation);
-    let hits = rows.iter().filter(|row| row.outcome == Outcome::Hit).count();
-    let reused: Vec<_> = rows.extract_if(.., |row| is_reused(row)).collect();
-    let reused_actions: HashSet<_> = reused.iter().map(|row| &row.action).collect();
-    // A reused action can also have a row for its failed cache lookup, which must not count as a
-    // miss.
-    rows.retain(|row| row.outcome.ran() || !reused_actions.contains(&row.action));
-    let misses = misses(rows);
     let explainer = &request.site.explainer;
     let analysis = explainer.of_build(&invocation, MAX_ANALYSIS_WAIT).await.unwrap_or_default();
     let sentences =
@@ -82,24 +92,27 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     let mut report = MissReport {
         findings: sentences.map(|sentence| sentence.to_string()).collect(),
         invocation,
-        hits,
-        misses: misses.len(),
+        hits: tally.hits,
+        misses: tally.misses().count(),
         reasons: BTreeMap::new(),
         explained: Vec::new(),
-        reused: reused.into_iter().take(MAX_EXPLAINED).collect(),
+        reused: tally.first_reused(),
     };
-    for mut run in misses {
-        run.miss_reason = analysis.get(run.ts, &run.action).map_or(run.miss_reason, |it| it.reason);
-        let mut reason = run.miss_reason;
-        if report.explained.len() < MAX_EXPLAINED {
-            // The explainer reads the stores directly, so check the visitor's permission first.
-            request.stores(&run.instance)?;
-            let explanation = explainer.explain(&run).await?;
-            reason = explanation.reason;
-            report.explained.push(ExplainedMiss { run, explanation });
-        }
-        let reason_name = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
-        *report.reasons.entry(reason_name).or_default() += 1;
+    let mut revised: HashMap<_, _> =
+        analysis.rows().iter().map(|it| (tally.id(it.ts, &it.action), it.reason)).collect();
+    for mut run in tally.first_misses() {
+        let id = tally.id(run.ts, &run.action);
+        run.miss_reason = revised.get(&id).copied().unwrap_or(run.miss_reason);
+        // The explainer reads the stores directly, so check the visitor's permission first.
+        request.stores(&run.instance)?;
+        let explanation = explainer.explain(&run).await?;
+        revised.insert(id, explanation.reason);
+        report.explained.push(ExplainedMiss { run, explanation });
+    }
+    for (id, recorded) in tally.misses() {
+        let reason = revised.get(&id).copied().unwrap_or(recorded);
+        let name = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
+        *report.reasons.entry(name).or_default() += 1;
     }
     Ok(if request.wants_json {
         axum::Json(report).into_response()
@@ -108,13 +121,13 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     })
 }
 
-/// The action rows that match the query.
-struct MatchedRows {
-    rows: Vec<ActionRow>,
-    is_whole_build: bool,
+/// What the query names: a build, or the latest rows of a target or an action.
+enum Match {
+    Build(String),
+    Rows(Vec<ActionRow>),
 }
 
-async fn find(index: &RowIndex, typed: &str) -> Result<MatchedRows> {
+async fn find(index: &RowIndex, typed: &str) -> Result<Match> {
     let text = match SearchQuery::parse(typed) {
         SearchQuery::Digest(digest, _) => digest.hex().to_string(),
         SearchQuery::Page(url) => match url.path().split('/').collect::<Vec<_>>()[..] {
@@ -125,13 +138,12 @@ async fn find(index: &RowIndex, typed: &str) -> Result<MatchedRows> {
         SearchQuery::Operation(text) | SearchQuery::Text(text) => text,
     };
     let lower = text.to_ascii_lowercase();
-    let mut rows = index.actions_of(&text).await?;
-    if rows.is_empty() && lower != text {
-        rows = index.actions_of(&lower).await?;
+    for id in [&text, &lower] {
+        if index.build(id).await?.is_some() {
+            return Ok(Match::Build(id.clone()));
+        }
     }
-    if !rows.is_empty() {
-        return Ok(MatchedRows { rows, is_whole_build: true });
-    }
+    let mut rows = Vec::new();
     if is_hex(&text) {
         rows = index.action_requests(&lower, None, MAX_ROWS).await?;
     }
@@ -143,11 +155,11 @@ async fn find(index: &RowIndex, typed: &str) -> Result<MatchedRows> {
     if rows.is_empty() {
         return find_by_partial_name(index, &text).await;
     }
-    Ok(MatchedRows { rows, is_whole_build: false })
+    Ok(Match::Rows(rows))
 }
 
 /// The build whose id begins with `text`, or else the target with that name.
-async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<MatchedRows> {
+async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<Match> {
     let mut ids = Vec::new();
     if text.len() >= MIN_PREFIX_BYTES {
         let filter = build_list::filter(&urls::build_list().with("id", text))?;
@@ -159,7 +171,7 @@ async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<MatchedRow
         if is_whole_build { ids } else { Vec::from_iter(index.labels_matching(text).await?.named) };
     let rows = match &names[..] {
         [] => Vec::new(),
-        [id] if is_whole_build => index.actions_of(id).await?,
+        [id] if is_whole_build => return Ok(Match::Build(id.clone())),
         [label] => index.target_actions(label, None, MAX_ROWS).await?,
         several => {
             let some = several[..several.len().min(MAX_AMBIGUOUS_MATCHES)].join(", ");
@@ -167,17 +179,7 @@ async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<MatchedRow
             return Err(Error::bad_request(Printable(&message).to_string()));
         }
     };
-    Ok(MatchedRows { rows, is_whole_build })
-}
-
-/// One row for each action that missed, oldest first: its last execution, or the lookup if it never
-/// ran.
-fn misses(mut rows: Vec<ActionRow>) -> Vec<ActionRow> {
-    rows.sort_by_cached_key(|row| Reverse((row.outcome.ran(), row.ts)));
-    let mut seen = HashSet::new();
-    rows.retain(|row| row.outcome != Outcome::Hit && seen.insert(row.action.clone()));
-    rows.sort_by_cached_key(|row| (!row.outcome.ran(), row.started()));
-    rows
+    Ok(Match::Rows(rows))
 }
 
 impl Display for MissReport {
@@ -198,10 +200,11 @@ impl Display for MissReport {
             explanation.fmt(f)?;
         }
         self.reused.iter().try_for_each(|run| write_action(f, run))?;
-        if self.misses > MAX_EXPLAINED {
+        let explained = self.explained.len();
+        if self.misses > explained {
             writeln!(
                 f,
-                "\nThese are the first {MAX_EXPLAINED}. Ask for a label or a digest to see others."
+                "\nThese are the first {explained}. Ask for a label or a digest to see others."
             )?;
         }
         Ok(())

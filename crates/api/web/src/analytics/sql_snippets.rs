@@ -70,7 +70,10 @@ pub(super) fn definitions(
             name: "ClickHouse",
             sql: union + &each(&|table| clickhouse(root, endpoint, table)),
         },
-        SqlSnippet { name: "Spark", sql: each(&|table| spark(root, endpoint, table)) },
+        SqlSnippet {
+            name: "Spark",
+            sql: spark_packages(root).to_owned() + &each(&|table| spark(root, endpoint, table)),
+        },
     ];
     // ClickHouse and Spark name Azure's objects in forms of their own, so only DuckDB is offered
     // for Azure.
@@ -164,6 +167,18 @@ fn clickhouse(root: &str, endpoint: Option<&Endpoint<'_>>, table: RowTable) -> S
     format!(
         "CREATE VIEW {name} AS SELECT * FROM {source}('{root}/tables/{name}/*/*.parquet', 'Parquet');"
     )
+}
+
+/// Spark comes without a client for object stores.
+fn spark_packages(root: &str) -> &'static str {
+    match root.split_once("://") {
+        Some(("s3", _)) => {
+            "-- Start Spark with --packages org.apache.hadoop:hadoop-aws:VERSION,\n\
+            -- where VERSION is that of its own jars/hadoop-client-api-VERSION.jar.\n"
+        }
+        Some(_) => "-- Spark needs the Cloud Storage connector.\n",
+        None => "",
+    }
 }
 
 /// Without `pathGlobFilter`, Spark would also read a file that is still being written beside

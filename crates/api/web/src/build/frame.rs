@@ -173,12 +173,12 @@ fn heading(
 
 fn tabs(build: &Invocation, current: Tab) -> Tabs {
     let events = build.has_events();
-    let tests = build.events.tests.len() as u64;
+    let tests = build.events.test_counts().total;
     // Each tab with its label, the count that it shows unless that is 0, and whether the build has
     // it.
     let all = [
         (Tab::Log, "Log", 0, events),
-        (Tab::Targets, "Targets", build.events.targets.len() as u64, events),
+        (Tab::Targets, "Targets", build.events.target_counts().total, events),
         (Tab::Tests, "Tests", tests, tests > 0 || build.events.command == "test"),
         (Tab::Actions, "Actions", build.summary.action_count(), true),
         (Tab::Timing, "Timing", 0, true),

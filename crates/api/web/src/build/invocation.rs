@@ -174,7 +174,16 @@ impl Invocation {
             (events.omitted.oversize_events, "Events shortened or left out for their size"),
         ];
         let omitted = omitted.iter().filter(|(count, _)| *count > 0);
-        let warnings = omitted.map(|(count, what)| format!("{what}: {count}.")).collect();
+        let lists = [
+            ("targets", events.targets.len(), events.target_counts()),
+            ("tests", events.tests.len(), events.test_counts()),
+        ];
+        let cut = lists.into_iter().filter(|(_, listed, counts)| (*listed as u64) < counts.total);
+        let cut = cut.map(|(what, listed, counts)| {
+            format!("Lists cover only {listed} of its {} {what}.", counts.total)
+        });
+        let warnings =
+            omitted.map(|(count, what)| format!("{what}: {count}.")).chain(cut).collect();
         Self {
             summary,
             events,

@@ -3,20 +3,21 @@
 
 use std::sync::LazyLock;
 
-use bbb_build_events::{Log, TestStatus};
+use bbb_build_events::Log;
 use bbb_html::{Column, Table, Tone, ansi, format};
 use bbb_rows::{ActionRow, Outcome, Timestamp};
 use bbb_timeline::{Action, ActionConverter, Progress};
 use bbb_tracker::{LiveAction, LiveActions, LiveStage};
 use regex::Regex;
 
-use super::invocation::Invocation;
-use super::{labels, similar};
-use crate::headline::{Headline, Sentence};
-use crate::listings::first_non_empty;
-use crate::live;
-use crate::request::PageRequest;
-use crate::site::Site;
+use super::{invocation::Invocation, labels, similar};
+use crate::{
+    headline::{Headline, Sentence},
+    listings::first_non_empty,
+    live,
+    request::PageRequest,
+    site::Site,
+};
 
 /// The rows of the table on the overview.
 const LISTED_ACTIONS: usize = 8;
@@ -161,11 +162,11 @@ fn progress_headline(build: &Invocation) -> Option<Headline> {
         }
         None => return None,
     };
-    let tests = &build.events.tests;
-    if !tests.is_empty() {
-        let ended = tests.iter().filter(|test| test.status != TestStatus::Pending).count();
-        let all = format::plural(tests.len() as u64, "test");
-        text += &format!(", with results for {} of {all}", format::count(ended as u64));
+    let tests = build.events.test_counts();
+    if tests.total > 0 {
+        let ended = tests.total - tests.pending;
+        let all = format::plural(tests.total, "test");
+        text += &format!(", with results for {} of {all}", format::count(ended));
     }
     let url = Some(build.url("actions"));
     Some(Headline { kind: "progress", tone: Tone::Info, text: Sentence::new(text + "."), url })

@@ -25,7 +25,7 @@ pub(super) struct TargetIndex {
     /// By label. A test that is only built has a timeout, but no entry.
     timeouts_ms: HashMap<String, u64>,
     /// `None` unless the command runs tests.
-    selection: Option<TestSelection>,
+    pub(super) selection: Option<TestSelection>,
 }
 
 impl TargetIndex {
@@ -240,11 +240,11 @@ impl TargetIndex {
     }
 }
 
-fn timeout_ms(completed: &proto::TargetComplete) -> u64 {
+pub(super) fn timeout_ms(completed: &proto::TargetComplete) -> u64 {
     millis(completed.test_timeout, completed.test_timeout_seconds.saturating_mul(1000))
 }
 
-fn aborted_status(reason: Reason) -> TargetStatus {
+pub(super) fn aborted_status(reason: Reason) -> TargetStatus {
     match reason {
         Reason::LoadingFailure | Reason::AnalysisFailure => TargetStatus::Failed,
         _ => TargetStatus::Skipped,

@@ -11,9 +11,13 @@ use std::{
     time::Duration,
 };
 
-use bbb_rows::MAX_INVOCATION_ATTEMPTS;
+use bbb_rows::{MAX_INVOCATION_ATTEMPTS, Timestamp};
+use bbb_sync::spawn_blocking;
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 use tokio::sync::Mutex;
 
 use super::{
@@ -23,11 +27,14 @@ use super::{
 };
 use crate::{
     builds::{ABANDONED_AFTER, BuildSnapshot, Builds},
+    chunk,
     error::Error,
+    fold::Entries,
     keys::{
         AttemptKey, BuildKey, ChunkObject, FINALIZED_BUILD_MARKERS, StreamListing, StreamTag,
         UNFINALIZED_BUILD_MARKERS,
     },
+    model::Build,
 };
 
 /// How long a build waits for events that a node has kept on its disk during a bucket outage, or
@@ -40,6 +47,9 @@ const MERGED_BYTES: u64 = 1 << 20;
 const MIN_MERGED_CHUNKS: usize = 4;
 /// How many rows are recorded at once.
 const ROW_BATCH: usize = 2000;
+const PREFETCHED_BYTES: usize = 16 << 20;
+
+type Objects = BoxStream<'static, Result<Bytes, Error>>;
 
 pub(super) struct Finalizer {
     pub builds: Builds,
@@ -129,12 +139,60 @@ impl Finalizer {
         }
         let files = build.diagnostic_files().filter(|file| file.uri.starts_with("bytestream:"));
         recorded.files.extend(files.map(|file| file.uri.clone()));
+        // Fetched first, so that a failed read can be repeated. Only a very large build has more.
+        let chunks = if closed && !before.closed { listing.chunks.clone() } else { Vec::new() };
+        let objects = self.prefetch(chunks).await?;
         // The order matters after a crash. Repeating the invocation row is harmless, so it is
         // recorded before this write. Target and test rows would count twice, so they follow it.
         recorded.write(&self.builds.store, key).await?;
-        if closed && !before.closed {
-            let batches = stream::iter(rows::details(build, ts)).chunks(ROW_BATCH).boxed();
-            batches.for_each(|rows| self.host.record(rows)).await;
+        self.record_details(build, ts, objects).await
+    }
+
+    /// The contents of `chunks`, of which the first [`PREFETCHED_BYTES`] have arrived.
+    async fn prefetch(&self, chunks: Vec<ChunkObject>) -> Result<Objects, Error> {
+        let mut objects = self.builds.fetch(chunks).fuse();
+        let mut first = Vec::new();
+        let mut bytes = 0;
+        while bytes < PREFETCHED_BYTES
+            && let Some(object) = objects.try_next().await?
+        {
+            bytes += object.len();
+            first.push(Ok(object));
+        }
+        Ok(stream::iter(first).chain(objects).boxed())
+    }
+
+    /// Records the rows of targets and tests from the events, because the model may lack some.
+    async fn record_details(
+        &self,
+        build: &Build,
+        ts: Timestamp,
+        mut objects: Objects,
+    ) -> Result<(), Error> {
+        let mut entries = Entries::of(build);
+        let mut batch = Vec::new();
+        while let Some(mut object) = objects.try_next().await? {
+            while !object.is_empty() {
+                (entries, batch, object) = spawn_blocking(move || {
+                    let mut rest = &*object;
+                    match chunk::decode_next(&mut rest) {
+                        Some(chunk) => batch.extend(entries.apply(&chunk)),
+                        None => rest = &[],
+                    }
+                    (entries, batch, object.slice_ref(rest))
+                })
+                .await?;
+                while batch.len() >= ROW_BATCH {
+                    self.host
+                        .record(rows::details(build, ts, batch.drain(..ROW_BATCH).collect()))
+                        .await;
+                }
+            }
+        }
+        let mut rest =
+            stream::iter(batch.into_iter().chain(entries.finish())).chunks(ROW_BATCH).boxed();
+        while let Some(batch) = rest.next().await {
+            self.host.record(rows::details(build, ts, batch)).await;
         }
         Ok(())
     }

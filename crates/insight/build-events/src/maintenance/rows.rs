@@ -6,14 +6,12 @@ use bbb_rows::{AnyRow, BuildStatus, InvocationRow, TargetRow, TestRow, Timestamp
 
 use crate::{
     builds::BuildSnapshot,
+    fold::{Entry, OutputSize},
     model::{Build, File, Outcome, Target, TargetStatus, Test, TestAttempt, TestStatus},
 };
 
 /// The longest list of patterns, options or tags in a row.
 const MAX_LIST_BYTES: usize = 8 << 10;
-/// How many output files and sets are counted for one build. Targets share sets, so the total can
-/// be quadratic in the number of events.
-const MAX_COUNTED_OUTPUTS: usize = 5_000_000;
 
 /// Options that describe the invocation or its terminal, not how it builds.
 const INCIDENTAL_OPTIONS: [&str; 13] = [
@@ -48,19 +46,15 @@ pub(super) fn ended(snapshot: &BuildSnapshot) -> InvocationRow {
 }
 
 /// The rows of targets and tests.
-pub(super) fn details(build: &Build, ts: Timestamp) -> impl Iterator<Item = AnyRow> {
-    let mut counted_outputs = 0;
+pub(super) fn details(build: &Build, ts: Timestamp, entries: Vec<Entry>) -> Vec<AnyRow> {
     let inputs_hash = inputs_hash(build);
-    let targets =
-        targets(build).map(move |entry| target(build, entry, ts, &mut counted_outputs).into());
-    let tests = build.tests.iter().flat_map(move |test| {
-        let unbuilt = (test.status == TestStatus::FailedToBuild && test.attempts.is_empty())
-            .then(|| attempt(build, test, &failure_to_build(build)));
-        let rows =
-            test.attempts.iter().map(move |entry| attempt(build, test, entry)).chain(unbuilt);
-        rows.map(move |row| TestRow { ts, inputs_hash, ..row }.into())
-    });
-    tests.chain(targets)
+    let row = |entry| match entry {
+        Entry::Target(entry, outputs) => target(build, &entry, ts, outputs).into(),
+        Entry::Attempt(test, entry) => {
+            TestRow { ts, inputs_hash, ..attempt(build, &test, &entry) }.into()
+        }
+    };
+    entries.into_iter().map(row).collect()
 }
 
 fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
@@ -98,6 +92,8 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         analysis_us: micros(metrics.analysis_ms),
         execution_us: micros(metrics.execution_ms),
         critical_path_us: micros(metrics.critical_path_ms),
+        targets: build.totals.targets_without_aspects.total,
+        targets_failed: build.totals.targets_without_aspects.failed,
         tests: tests.total,
         tests_failed: tests.failed,
         tests_failed_to_build: tests.failed_to_build,
@@ -110,10 +106,7 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         scope: build.scope.clone(),
         ..InvocationRow::default()
     };
-    for target in targets(build) {
-        row.targets += 1;
-        row.targets_failed += u64::from(target.status == TargetStatus::Failed);
-    }
+
     for runner in metrics.runners {
         let total = match runner.name.as_str() {
             // The local action cache is counted above.
@@ -140,12 +133,8 @@ fn flags(build: &Build) -> String {
     joined(if flags.is_empty() { &build.explicit_options } else { &flags }, "\n")
 }
 
-fn targets(build: &Build) -> impl Iterator<Item = &Target> {
-    build.targets.iter().filter(|target| target.aspect.is_empty())
-}
-
-fn target(build: &Build, target: &Target, ts: Timestamp, counted_outputs: &mut usize) -> TargetRow {
-    let mut row = TargetRow {
+fn target(build: &Build, target: &Target, ts: Timestamp, outputs: OutputSize) -> TargetRow {
+    TargetRow {
         ts,
         instance: build.instance.clone(),
         invocation: build.id.clone(),
@@ -158,17 +147,10 @@ fn target(build: &Build, target: &Target, ts: Timestamp, counted_outputs: &mut u
             TargetStatus::Pending | TargetStatus::Skipped => bbb_rows::TargetStatus::Skipped,
         },
         tags: joined(&target.tags, ","),
+        output_files: outputs.files,
+        output_bytes: outputs.bytes,
         ..TargetRow::default()
-    };
-    if *counted_outputs < MAX_COUNTED_OUTPUTS {
-        for set in build.sets(&target.outputs) {
-            *counted_outputs += 1 + set.files.len() + set.file_sets.len();
-            let sizes = set.files.iter().filter_map(|file| file.size_bytes);
-            row.output_files += set.files.len() as u64;
-            row.output_bytes = sizes.fold(row.output_bytes, u64::saturating_add);
-        }
     }
-    row
 }
 
 fn attempt(build: &Build, test: &Test, attempt: &TestAttempt) -> TestRow {
@@ -205,13 +187,6 @@ fn attempt(build: &Build, test: &Test, attempt: &TestAttempt) -> TestRow {
         build_started: time(build.start_ms),
         ..TestRow::default()
     }
-}
-
-/// Stands for the attempt that a test lacks because it could not be built.
-fn failure_to_build(build: &Build) -> TestAttempt {
-    let status = TestStatus::FailedToBuild;
-    let start_ms = build.start_ms;
-    TestAttempt { run: 1, shard: 1, attempt: 1, status, start_ms, ..TestAttempt::default() }
 }
 
 /// Equal for builds of the same sources with the same options for tests. Only CI is trusted to

@@ -24,34 +24,50 @@ pub struct Counts {
     pub skipped: u64,
 }
 
+/// The counts of a whole build, even if its lists are cut.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    pub(crate) targets: Counts,
+    pub(crate) targets_without_aspects: Counts,
+    pub(crate) tests: Counts,
+}
+
+impl Counts {
+    /// Adds `change` targets with this status.
+    pub(crate) fn count_target(&mut self, status: TargetStatus, change: i64) {
+        let like = match status {
+            TargetStatus::Built => TestStatus::Passed,
+            TargetStatus::Failed => TestStatus::Failed,
+            TargetStatus::Pending => TestStatus::Pending,
+            TargetStatus::Skipped => TestStatus::Incomplete,
+        };
+        self.count_test(like, change);
+    }
+
+    /// Adds `change` tests with this status.
+    pub(crate) fn count_test(&mut self, status: TestStatus, change: i64) {
+        let result = match status {
+            TestStatus::Passed => &mut self.passed,
+            TestStatus::Flaky => &mut self.flaky,
+            TestStatus::Pending => &mut self.pending,
+            TestStatus::Incomplete => &mut self.skipped,
+            _ => &mut self.failed,
+        };
+        let unbuilt = (status == TestStatus::FailedToBuild).then_some(&mut self.failed_to_build);
+        for count in [&mut self.total, result].into_iter().chain(unbuilt) {
+            *count = count.saturating_add_signed(change);
+        }
+    }
+}
+
 impl Build {
     /// The top-level targets by result.
-    pub fn target_counts(&self) -> Counts {
-        let mut counts = Counts { total: self.targets.len() as u64, ..Counts::default() };
-        for target in &self.targets {
-            match target.status {
-                TargetStatus::Built => counts.passed += 1,
-                TargetStatus::Failed => counts.failed += 1,
-                TargetStatus::Pending => counts.pending += 1,
-                TargetStatus::Skipped => counts.skipped += 1,
-            }
-        }
-        counts
+    pub const fn target_counts(&self) -> Counts {
+        self.totals.targets
     }
 
     /// The tests by result.
-    pub fn test_counts(&self) -> Counts {
-        let mut counts = Counts { total: self.tests.len() as u64, ..Counts::default() };
-        for test in &self.tests {
-            counts.failed_to_build += u64::from(test.status == TestStatus::FailedToBuild);
-            match test.status {
-                TestStatus::Passed => counts.passed += 1,
-                TestStatus::Flaky => counts.flaky += 1,
-                TestStatus::Pending => counts.pending += 1,
-                TestStatus::Incomplete => counts.skipped += 1,
-                _ => counts.failed += 1,
-            }
-        }
-        counts
+    pub const fn test_counts(&self) -> Counts {
+        self.totals.tests
     }
 }

@@ -141,3 +141,24 @@ async fn a_forgotten_build_leaves_the_store_and_all_caches() {
     Node::start(&store, None).builds.forget(ID).await.unwrap();
     assert_eq!((node.build().await, keys(&*store).await), (None, vec![]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn records_each_test_of_a_build_whose_model_is_full() {
+    const TESTS: usize = 9000;
+    let node = Node::start(&Arc::new(object_store::memory::InMemory::new()), None);
+    node.send(&encoded(script::build(TESTS as _))).await;
+    tokio::time::sleep(HOUR).await;
+    assert!(
+        node.build().await.unwrap().tests.iter().flat_map(|test| &test.attempts).count() < TESTS
+    );
+    let rows = node.host.rows.lock().unwrap();
+    let count = |is_wanted: fn(&AnyRow) -> bool| rows.iter().filter(|row| is_wanted(row)).count();
+    assert_eq!(count(|row| matches!(row, AnyRow::Test(it) if !it.log.is_empty())), TESTS);
+    assert_eq!(count(|row| matches!(row, AnyRow::Target(it) if !it.kind.is_empty())), TESTS);
+    assert_eq!(
+        count(
+            |row| matches!(row, AnyRow::Invocation(it) if it.tests == TESTS as u64 && it.exit_code.is_some())
+        ),
+        1
+    );
+}

@@ -159,6 +159,9 @@ fn a_full_model_still_takes_failures_and_the_result() {
     events.sort_by_key(|event| !matches!(event.payload, Some(Payload::Configured(_))));
     let build = script::fold(encoded(events).iter().map(Vec::as_slice), usize::MAX);
     assert!(build.tests.len() < 1000 && build.omitted.oversize_events > 0);
+    let tests = build.test_counts();
+    assert_eq!((tests.total, tests.passed, tests.failed), (1001, 1000, 1));
+    assert_eq!(build.target_counts().passed, 1001);
     assert!(build.targets.iter().all(|target| target.status == TargetStatus::Built));
     let last = build.tests.last().unwrap();
     assert_eq!((last.status, last.attempts.len()), (TestStatus::Failed, 1));

@@ -1,7 +1,11 @@
 //! Encodes rows as the column chunks of a Parquet row group, and decodes them. A group can be
 //! decoded without the file's footer, so a lookup needs one range request for each group.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
 
 use bbb_rows::{AnyRow, Column, ColumnType, RowTable, Value};
 use bytes::Bytes;
@@ -21,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::{Error, Result},
-    keys::{LookupKey, text_of},
+    keys::{RowFilter, text_of},
 };
 
 /// The most rows in a row group. A lookup reads whole groups.
@@ -45,7 +49,8 @@ pub(super) fn parquet_writer(table: RowTable) -> Result<ParquetWriter> {
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_offset_index_disabled(true)
         .set_statistics_enabled(EnabledStatistics::None)
-        .set_column_statistics_enabled("ts".into(), EnabledStatistics::Chunk);
+        .set_column_statistics_enabled("ts".into(), EnabledStatistics::Chunk)
+        .set_column_statistics_enabled("invocation".into(), EnabledStatistics::Chunk);
     for column in columns(table).filter(|column| column.kind != ColumnType::Text) {
         properties = properties.set_column_dictionary_enabled(column.name.into(), false);
     }
@@ -135,23 +140,51 @@ impl GroupLayout {
         Ok(Self { table, rows, range: start..end, chunks: columns(table).map(chunk).collect() })
     }
 
-    /// The rows of the group, or those that match `key`.
-    pub fn decode(&self, bytes: &Bytes, key: Option<&LookupKey>) -> Result<Vec<AnyRow>> {
-        let mut selected: Vec<_> = (0..self.rows).collect();
-        if let Some(key) = key {
-            let Some(column) = key.column(self.table) else { return Ok(Vec::new()) };
-            // `take` leaves `selected` empty, and the callback refills it with the matching rows.
-            self.visit(bytes, column, &std::mem::take(&mut selected), &mut |row, value| {
-                if key.matches(value) {
-                    selected.push(row);
-                }
-            })?;
-        }
+    /// The number of rows.
+    pub const fn rows(&self) -> usize {
+        self.rows
+    }
+
+    /// The rows of the group, or those that pass `filter`.
+    pub fn decode(&self, bytes: &Bytes, filter: Option<&RowFilter>) -> Result<Vec<AnyRow>> {
+        let selected = self.select(bytes, filter.unwrap_or(&RowFilter::default()))?;
         let mut rows = vec![self.table.empty_row(); selected.len()];
         for column in 0..self.table.columns().len() {
             self.visit(bytes, column, &selected, &mut |row, value| rows[row].set(column, value))?;
         }
         Ok(rows)
+    }
+
+    /// The numbers of the rows that pass `filter`, in ascending order.
+    fn select(&self, bytes: &Bytes, filter: &RowFilter) -> Result<Vec<usize>> {
+        let keep = |among: &[usize], column, passes: &dyn Fn(Value<'_>) -> bool| {
+            let mut kept = Vec::new();
+            self.visit(bytes, column, among, &mut |at, value| {
+                kept.extend(passes(value).then_some(among[at]));
+            })?;
+            Result::<_>::Ok(kept)
+        };
+        let mut selected: Vec<_> = (0..self.rows).collect();
+        if !filter.invocations.is_empty() {
+            let Some(column) = self.table.column("invocation") else { return Ok(Vec::new()) };
+            selected = keep(&selected, column, &|id| filter.has_invocation(text_of(id)))?;
+        }
+        if filter.keys.is_empty() {
+            return Ok(selected);
+        }
+        let mut by_column = BTreeMap::<_, Vec<_>>::new();
+        for (column, key) in
+            filter.keys.iter().filter_map(|key| Some((key.column(self.table)?, key)))
+        {
+            by_column.entry(column).or_default().push(key);
+        }
+        let mut with_key = BTreeSet::new();
+        for (column, keys) in by_column {
+            with_key.extend(keep(&selected, column, &|value| {
+                keys.iter().any(|key| key.matches(value))
+            })?);
+        }
+        Ok(Vec::from_iter(with_key))
     }
 
     /// The column `segment`.

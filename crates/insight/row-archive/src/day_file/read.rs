@@ -31,13 +31,36 @@ const FOOTER_READ_BYTES: u64 = 128 << 10;
 /// A Parquet file ends with the length of its footer and `PAR1`.
 const TRAILER_BYTES: usize = 8;
 
-/// One version of the Parquet file with one table's rows of one day.
+/// Tells the sealed files of a table and day apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SealedName {
+    /// When the file's first and last segments were written. A compactor need not read the footer
+    /// once the journal has nothing from that time.
+    pub(crate) first: Timestamp,
+    pub(crate) last: Timestamp,
+    pub(crate) random: u32,
+}
+
+impl SealedName {
+    fn parse(file: &str) -> Option<Self> {
+        let mut fields = file.strip_prefix("sealed-")?.strip_suffix(".parquet")?.split('-');
+        Some(Self {
+            first: Timestamp(fields.next()?.parse().ok()?),
+            last: Timestamp(fields.next()?.parse().ok()?),
+            random: fields.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// One version of a Parquet file with rows of one table and day.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DayFile {
     /// The table that all its rows belong to.
     pub table: RowTable,
     /// The UTC day of the `ts` of all its rows.
     pub day: Day,
+    /// `None` for the day's first file.
+    pub sealed: Option<SealedName>,
     /// The object's ETag and size, which change with its content.
     pub version: String,
     /// The size of the whole object.
@@ -115,20 +138,32 @@ impl DayFile {
         blocking(move || Footer::decode(self, &tail[end.saturating_sub(length)..end])).await
     }
 
-    pub(crate) async fn find(
+    /// The files of one table and day, the first one first.
+    pub(crate) async fn list_day(
         archive: &RowArchive,
         table: RowTable,
         day: Day,
-    ) -> Result<Option<Self>> {
-        Ok(archive.head(&Self::key_of(table, day)).await?.as_ref().and_then(Self::parse))
+    ) -> Result<Vec<Self>> {
+        let mut files =
+            archive.list(&format!("{FOLDER}/{}/dt={day}", table.name()), None, Self::parse).await?;
+        files.sort_by_key(|file| file.sealed);
+        Ok(files)
     }
 
-    pub(crate) fn key(&self) -> Path {
-        Self::key_of(self.table, self.day)
+    pub(crate) async fn find(archive: &RowArchive, key: &Path) -> Result<Option<Self>> {
+        Ok(archive.head(key).await?.as_ref().and_then(Self::parse))
     }
 
-    pub(super) fn key_of(table: RowTable, day: Day) -> Path {
-        Path::from(format!("{FOLDER}/{}/dt={day}/day.parquet", table.name()))
+    /// The object's key in the archive.
+    pub fn key(&self) -> Path {
+        Self::key_of(self.table, self.day, self.sealed)
+    }
+
+    pub(crate) fn key_of(table: RowTable, day: Day, sealed: Option<SealedName>) -> Path {
+        let name = sealed.map_or("day".to_owned(), |it| {
+            format!("sealed-{:016}-{:016}-{}", it.first.0, it.last.0, it.random)
+        });
+        Path::from(format!("{FOLDER}/{}/dt={day}/{name}.parquet", table.name()))
     }
 
     fn parse(meta: &ObjectMeta) -> Option<Self> {
@@ -136,6 +171,7 @@ impl DayFile {
         let file = Self {
             table: RowTable::parse(names.next()?)?,
             day: Day::parse(names.next()?.strip_prefix("dt=")?)?,
+            sealed: SealedName::parse(names.next()?),
             version: version_of(meta),
             bytes: meta.size,
             modified: Timestamp(meta.last_modified.timestamp_micros()),

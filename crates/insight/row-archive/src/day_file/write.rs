@@ -5,18 +5,21 @@
 use std::{
     mem::take,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use bbb_rows::{AnyRow, RowTable};
 use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parquet::{
     column::writer::ColumnCloseResult,
     file::metadata::{KeyValue, RowGroupMetaData},
 };
+use tokio::time::Instant;
 
 use super::{
     columns::{GROUP_ROWS, GroupLayout, ParquetWriter, parquet_writer, write_group},
-    read::{DayFile, Footer, IndexBlock, MANIFEST_KEY, Manifest},
+    read::{DayFile, Footer, IndexBlock, MANIFEST_KEY, Manifest, SealedName},
 };
 use crate::{
     archive::{Replacement, RowArchive},
@@ -24,7 +27,7 @@ use crate::{
     day::Day,
     error::{Error, Result, blocking},
     keys::BatchKeys,
-    segment::schema_version,
+    segment::{Segment, schema_version},
     segment_set::SegmentSet,
     tombstone::Tombstones,
 };
@@ -35,6 +38,10 @@ const GROUP_BYTES: usize = 8 << 20;
 /// The most memory that an index block, the lookup keys and totals of some row groups, takes while
 /// it is built. The limit is the same on all nodes, because each reads all blocks.
 const BLOCK_BYTES: usize = 24 << 20;
+const CONCURRENT_GROUPS: usize = 4;
+/// S3 dates a multipart upload by its start, so writing a file must take much less than the time
+/// after which its segments are deleted.
+const WRITE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Totals of rows. Day files store them, so that an index is built without reading the rows.
 pub trait RowSummary: Default + Send + 'static {
@@ -55,15 +62,15 @@ pub trait RowSummary: Default + Send + 'static {
 pub(crate) struct DayWriter<S> {
     encoder: Arc<Mutex<Encoder<S>>>,
     upload: Replacement,
+    started: Instant,
     tombstones: Arc<Tombstones>,
 }
 
 impl<S: RowSummary> DayWriter<S> {
-    /// Starts an empty file that will replace `old`.
+    /// Starts an empty file that will replace `old`, if there is one with that name.
     pub(crate) fn new(
         archive: &RowArchive,
-        table: RowTable,
-        day: Day,
+        (table, day, sealed): (RowTable, Day, Option<SealedName>),
         old: Option<&DayFile>,
         tombstones: &Arc<Tombstones>,
     ) -> Result<Self> {
@@ -85,24 +92,36 @@ impl<S: RowSummary> DayWriter<S> {
         };
         Ok(Self {
             encoder: Arc::new(Mutex::new(encoder)),
+            started: Instant::now(),
             upload: archive
-                .replace(DayFile::key_of(table, day), old.map(|old| old.version.clone())),
+                .replace(DayFile::key_of(table, day, sealed), old.map(|old| old.version.clone())),
             tombstones: Arc::clone(tombstones),
         })
     }
 
-    /// Adds the rows of the old version, before any others. Unless they must change, they are not
-    /// decoded.
-    pub(crate) async fn carry_over(&mut self, archive: &RowArchive, old: &Footer) -> Result<()> {
+    /// Adds the rows of the old version, before any others, except those of the segments in
+    /// `without`. Unless they must change, they are not decoded.
+    pub(crate) async fn carry_over(
+        &mut self,
+        archive: &RowArchive,
+        old: &Footer,
+        without: &Arc<SegmentSet>,
+    ) -> Result<()> {
         if old.manifest.schema > schema_version() || old.manifest.summary_version > S::VERSION {
             return Err(Error::Newer(old.file.key().to_string()));
         }
-        // `None` if the rows must be rewritten: for another summary version, a new tombstone or an
-        // older schema.
+        // `None` if the rows must be rewritten: for another summary version, a new tombstone, an
+        // older schema or duplicates.
         let blocks = old.blocks(S::VERSION, &self.tombstones);
-        let blocks = blocks.filter(|_| old.manifest.schema == schema_version());
-        for (index, layout) in old.groups.iter().cloned().enumerate() {
-            let bytes = old.file.fetch(archive, layout.range.clone()).await?;
+        let blocks = blocks.filter(|_| {
+            old.manifest.schema == schema_version() && !without.overlaps(old.segments())
+        });
+        let fetch = |(index, layout): (usize, GroupLayout)| async move {
+            old.file.fetch(archive, layout.range.clone()).await.map(|bytes| (index, layout, bytes))
+        };
+        let mut groups =
+            stream::iter(old.groups.clone()).enumerate().map(fetch).buffered(CONCURRENT_GROUPS);
+        while let Some((index, layout, bytes)) = groups.try_next().await? {
             if old.manifest.checksums.get(index) != Some(&crc32fast::hash(&bytes)) {
                 return Err(Error::Damaged(format!("row group {index} of {}", old.file.key())));
             }
@@ -110,7 +129,9 @@ impl<S: RowSummary> DayWriter<S> {
                 let group = old.parquet.row_group(index).clone();
                 self.encode(move |encoder| encoder.copy_group(&group, &layout, &bytes)).await?;
             } else {
-                self.encode(move |encoder| encoder.rewrite_group(&layout, &bytes)).await?;
+                let without = Arc::clone(without);
+                self.encode(move |encoder| encoder.rewrite_group(&layout, &bytes, &without))
+                    .await?;
             }
         }
         for range in blocks.unwrap_or_default() {
@@ -120,22 +141,30 @@ impl<S: RowSummary> DayWriter<S> {
         Ok(())
     }
 
-    /// Adds rows that came from the segment with this name.
-    pub(crate) async fn add(&mut self, segment: Arc<str>, rows: Vec<AnyRow>) -> Result<()> {
-        self.encode(move |encoder| {
-            rows.into_iter().try_for_each(|row| encoder.add(Arc::clone(&segment), row))
+    /// Adds rows, each with the name of the segment that it came from.
+    pub(crate) async fn add(&mut self, rows: Vec<(Arc<str>, AnyRow)>) -> Result<()> {
+        self.encode(|encoder| {
+            rows.into_iter().try_for_each(|(segment, row)| encoder.add(segment, row))
         })
         .await
     }
 
-    /// Publishes the file as one that contains `segments`.
-    pub(crate) async fn commit(&mut self, segments: SegmentSet) -> Result<()> {
-        self.encode(|encoder| encoder.finish(segments)).await?;
-        self.upload.commit().await
+    /// Ends the file as one that contains `segments`.
+    pub(crate) async fn finish(&mut self, segments: SegmentSet) -> Result<()> {
+        self.encode(|encoder| encoder.finish(segments)).await
     }
 
-    pub(crate) async fn abort(&mut self) {
-        self.upload.abort().await;
+    /// Publishes the finished file if it was `filled` without an error, and in time.
+    pub(crate) async fn commit(mut self, filled: Result<()>) -> Result<()> {
+        let written = match filled {
+            Ok(()) if self.started.elapsed() < WRITE_TIMEOUT => self.upload.commit().await,
+            Ok(()) => Err(Error::Unavailable("writing a day file took too long".into())),
+            failed => failed,
+        };
+        if written.is_err() {
+            self.upload.abort().await;
+        }
+        written
     }
 
     async fn encode(
@@ -183,9 +212,16 @@ impl<S: RowSummary> Encoder<S> {
         Ok(())
     }
 
-    fn rewrite_group(&mut self, layout: &GroupLayout, bytes: &Bytes) -> Result<()> {
-        let mut rows = layout.segments(bytes)?.into_iter().zip(layout.decode(bytes, None)?);
-        rows.try_for_each(|(segment, row)| self.add(segment, row))
+    fn rewrite_group(
+        &mut self,
+        layout: &GroupLayout,
+        bytes: &Bytes,
+        without: &SegmentSet,
+    ) -> Result<()> {
+        let rows = layout.segments(bytes)?.into_iter().zip(layout.decode(bytes, None)?);
+        let is_kept = |name: &str| Segment::parse(name).is_none_or(|it| !without.contains(it));
+        rows.filter(|(segment, _)| is_kept(segment))
+            .try_for_each(|(segment, row)| self.add(segment, row))
     }
 
     fn copy_group(

@@ -56,9 +56,8 @@ impl InvocationAttempts {
         Ok(Self(attempts))
     }
 
-    /// Replaces the `invocation` of each row by the id of its attempt. If `key` names an attempt,
-    /// keeps only the rows of that.
-    pub(crate) fn assign(&self, rows: &mut Vec<AnyRow>, key: Option<&LookupKey>) {
+    /// Replaces the `invocation` of each row by the id of its attempt.
+    pub(crate) fn assign(&self, rows: &mut [AnyRow]) {
         for row in rows.iter_mut().filter(|_| !self.0.is_empty()) {
             if let Some(attempts) = invocation_of(row).and_then(|id| self.0.get(id))
                 && let Some(column) = row.table().column("invocation")
@@ -69,9 +68,6 @@ impl InvocationAttempts {
                 };
                 row.set(column, Value::Text(&id));
             }
-        }
-        if let Some(LookupKey::Invocation(id)) = key {
-            rows.retain(|row| invocation_of(row) == Some(id));
         }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! Names are hashed to shards, and one SQLite row holds one shard of one day and instance. A scan
 //! therefore reads few rows, and it needs memory for the names of only one shard at a time.
+//! Small additions to a large shard get rows of their own, which are merged once they add up.
 
 use std::collections::{BTreeMap, HashMap};
 use std::marker::PhantomData;
@@ -14,6 +15,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::merge::Merge;
+
+/// A shard below this size is merged with each addition.
+const MIN_APPENDED_TO_BYTES: usize = 4 << 10;
+/// The most SQLite rows of one shard.
+const MAX_ROWS_OF_SHARD: usize = 16;
 
 /// A stored value of type `V` for each day and name. Days count from 1970 in UTC.
 #[derive(Debug)]
@@ -103,24 +109,25 @@ impl<V: Merge + Serialize + DeserializeOwned> Series<V> {
         for (name, value) in &sums.values {
             shards.entry(self.shard_of(name)).or_default().push((name, value));
         }
-        let mut select = db.prepare_cached(
-            "SELECT entries FROM rollups WHERE series = ?1 AND day = ?2 AND shard = ?3 AND instance = ?4",
-        )?;
-        let mut replace = db.prepare_cached("REPLACE INTO rollups VALUES (?1, ?2, ?3, ?4, ?5)")?;
+        const SHARD: &str =
+            "FROM rollups WHERE series = ?1 AND day = ?2 AND shard = ?3 AND instance = ?4";
+        let mut measure = db.prepare_cached(&format!("SELECT length(entries) {SHARD}"))?;
+        let mut remove = db.prepare_cached(&format!("DELETE {SHARD} RETURNING entries"))?;
+        let mut insert = db.prepare_cached("INSERT INTO rollups VALUES (?1, ?2, ?3, ?4, ?5)")?;
         for (shard, added) in shards {
-            let mut merged = BTreeMap::new();
-            if let Some(row) = select.query((self.name, day, shard, instance))?.next()? {
-                let keep = |name: &str, value: V| drop(merged.insert(name.to_owned(), value));
-                decode(row.get_ref(0)?.as_blob()?, keep)?;
+            let key = (self.name, day, shard, instance);
+            let mut entries = encode(added.iter().copied())?;
+            let sizes = measure.query_map(key, |row| Ok(row.get::<_, u32>(0)? as usize))?;
+            if must_merge(&sizes.collect::<Result<Vec<_>>>()?, entries.len()) {
+                let mut merged = Sums::<V>::default();
+                let mut stored = remove.query(key)?;
+                while let Some(row) = stored.next()? {
+                    decode(row.get_ref(0)?.as_blob()?, |name, value| merged.add(name, &value))?;
+                }
+                added.into_iter().for_each(|(name, value)| merged.add(name, value));
+                entries = encode(merged.values.iter())?;
             }
-            for (name, value) in added {
-                merged.entry(name.clone()).or_default().merge(value);
-            }
-            let entries = merged
-                .iter()
-                .try_fold(Vec::new(), |bytes, entry| postcard::to_extend(&entry, bytes))
-                .map_err(|error| Error::ToSqlConversionFailure(error.into()))?;
-            replace.execute((self.name, day, shard, instance, entries))?;
+            insert.execute((self.name, day, shard, instance, entries))?;
         }
         Ok(())
     }
@@ -154,6 +161,22 @@ impl<V: Merge + Serialize + DeserializeOwned> Series<V> {
         sums.values.into_iter().for_each(|(name, value)| visit(&name, value));
         Ok(())
     }
+}
+
+/// Whether an addition is merged with the rows of its shard, which have these sizes.
+fn must_merge(sizes: &[usize], added_bytes: usize) -> bool {
+    let Some(&largest) = sizes.iter().max() else { return false };
+    let unmerged_bytes = sizes.iter().sum::<usize>() - largest + added_bytes;
+    largest < MIN_APPENDED_TO_BYTES
+        || unmerged_bytes > largest / 2
+        || sizes.len() >= MAX_ROWS_OF_SHARD
+}
+
+fn encode<'a, V: Serialize + 'a>(
+    mut entries: impl Iterator<Item = (&'a String, &'a V)>,
+) -> Result<Vec<u8>> {
+    let encoded = entries.try_fold(Vec::new(), |bytes, entry| postcard::to_extend(&entry, bytes));
+    encoded.map_err(|error| Error::ToSqlConversionFailure(error.into()))
 }
 
 fn decode<V: DeserializeOwned>(mut entries: &[u8], mut visit: impl FnMut(&str, V)) -> Result<()> {

@@ -19,9 +19,9 @@ async fn write_two_tables(rig: &Rig, numbers: Range<u64>) {
 
 /// Stops a compactor at each of its requests in turn, lets a second one add a late segment, and
 /// then resumes or kills the first.
-async fn interrupt_at_every_request(resumes: bool) {
+async fn interrupt_at_every_request(new_rig: fn() -> Rig, resumes: bool) {
     for step in 0.. {
-        let rig = Rig::new();
+        let rig = new_rig();
         write_two_tables(&rig, 0..3).await;
         rig.pass(MUCH_LATER).await;
         write_two_tables(&rig, 3..6).await;
@@ -29,7 +29,7 @@ async fn interrupt_at_every_request(resumes: bool) {
         let stop = Arc::new(Stop { at: step, ..Stop::default() });
         client.set_script(Arc::clone(&stop));
         let first = Compactor::new(archive);
-        let mut pass = pin!(first.pass(HOURLY, MUCH_LATER));
+        let mut pass = pin!(first.pass(rig.schedule, MUCH_LATER));
         tokio::select! {
             () = stop.reached.notified() => {}
             outcome = &mut pass => return assert!(outcome.is_ok() && step > 10, "{outcome:?} after {step} requests"),
@@ -45,7 +45,11 @@ async fn interrupt_at_every_request(resumes: bool) {
             assert!(matches!(pass.await, Ok(()) | Err(Error::Changed(_))));
         }
         rig.assert_actions(0..9).await;
+        rig.peer().assert_actions(0..9).await;
+        // Each pass repairs one file with duplicates.
+        rig.pass(MUCH_LATER).await;
         rig.compact().await;
+        assert_eq!(rig.rows_in_files(RowTable::Actions).await, 9);
         rig.assert_actions(0..9).await;
         // One for each `write_two_tables`.
         assert_eq!(rig.count(RowTable::Invocations).await, 3);
@@ -54,12 +58,14 @@ async fn interrupt_at_every_request(resumes: bool) {
 
 #[tokio::test(start_paused = true)]
 async fn survives_a_crash_at_every_request() {
-    interrupt_at_every_request(false).await;
+    interrupt_at_every_request(Rig::new, false).await;
+    interrupt_at_every_request(Rig::sealing, false).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn survives_a_second_compactor_overtaking_at_every_request() {
-    interrupt_at_every_request(true).await;
+    interrupt_at_every_request(Rig::new, true).await;
+    interrupt_at_every_request(Rig::sealing, true).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +111,9 @@ async fn extends_a_file_that_takes_several_upload_parts() {
     let mut rows: Vec<AnyRow> = noise.chunks(1 << 20).map(|text| row(text).into()).collect();
     Compactor::new(rig.archive.clone()).import(Day(START_US / DAY_US), rows.clone()).await.unwrap();
     rows.push(row(b"late").into());
-    rig.write([row(b"late")]).await;
+    // The compactor copies a file only for an addition that is worth it.
+    rows.push(rows[0].clone());
+    rig.write(rows[rows.len() - 2..].to_vec()).await;
     rig.compact().await;
     let footer =
         DayFile::list(&rig.archive).await.unwrap().remove(0).footer(&rig.archive).await.unwrap();

@@ -44,6 +44,19 @@ async fn locations_of(rig: &Rig, text: &str) -> Vec<&'static str> {
 const EVERYWHERE: [&str; 4] = ["blocks", "index", "rows", "segments"];
 
 #[tokio::test(start_paused = true)]
+async fn forgets_a_build_in_sealed_files() {
+    let rig = Rig::sealing();
+    for numbers in [0..3, 3..6, 6..9] {
+        rig.write([actions("a", numbers.clone()), actions("unwanted", numbers)].concat()).await;
+        rig.compact().await;
+    }
+    assert_eq!(DayFile::list(&rig.archive).await.unwrap().len(), 3);
+    assert!(forget(&rig, ForgetSubject::build("unwanted")).await);
+    assert_eq!(locations_of(&rig, "unwanted").await, [""; 0]);
+    rig.assert_actions(0..9).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn forgets_a_build_and_its_late_rows() {
     let rig = Rig::new();
     let peer = rig.peer();

@@ -41,8 +41,23 @@ proptest! {
             let segment = segment(writer, number);
             prop_assert_eq!(set.contains(segment), !model.insert(segment));
             set.insert(segment);
-            prop_assert_eq!(set.count(), model.len());
+            prop_assert!(model.iter().all(|it| set.contains(*it)));
         }
+    }
+
+    #[test]
+    fn segment_sets_combine_like_sets(models in prop::array::uniform2(prop::collection::btree_set((0..2_u64, 0..9_u32), 0..12))) {
+        let set_of = |model: &BTreeSet<(u64, u32)>| {
+            let mut set = SegmentSet::default();
+            model.iter().for_each(|&(writer, number)| set.insert(segment(writer, number)));
+            set
+        };
+        let [one, other] = &models;
+        let mut set = set_of(one);
+        prop_assert_eq!(set.overlaps(&set_of(other)), !one.is_disjoint(other));
+        prop_assert_eq!(set.includes(&set_of(other)), one.is_superset(other));
+        set.add_all(&set_of(other));
+        prop_assert_eq!(set, set_of(&(one | other)));
     }
 
     #[test]

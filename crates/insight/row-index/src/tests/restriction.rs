@@ -108,9 +108,12 @@ async fn answers_as_if_only_the_visible_rows_were_recorded() {
     let alone = Rig::new();
     alone.write(own.clone()).await;
     let expected = answers(alone.synced().await).await;
-    let rig = Rig::new();
-    rig.write([own, hidden.concat(), rows_of_cluster()].concat()).await;
-    for _ in ["segments", "day files"] {
+    let rig = Rig::sealing();
+    let [earlier, later] = hidden;
+    rig.write(earlier).await;
+    rig.compact().await;
+    rig.write([own, later, rows_of_cluster()].concat()).await;
+    for _ in ["segments", "sealed files"] {
         let restricted = rig.synced().await.restricted_to(visible());
         let seen = answers(&restricted).await.into_iter().zip(answers(&rig.index).await);
         for ((restricted, whole), expected) in seen.zip(&expected) {

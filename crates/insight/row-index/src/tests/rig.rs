@@ -4,7 +4,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
-use bbb_row_archive::{CompactionSchedule, RowArchive, RowWriter, Segment};
+use bbb_row_archive::{CompactionSchedule, DayFile, GroupLayout, RowArchive, RowWriter, Segment};
 use bbb_rows::{
     ActionRow, AnyRow, BuildStatus, InvocationRow, Outcome, Recorder, RowTable, Timestamp,
 };
@@ -30,12 +30,18 @@ pub(super) struct Rig {
     pub(super) index: RowIndex,
     pub(super) folder: TempDir,
     pub(super) tasks: TaskGroup,
+    pub(super) schedule: CompactionSchedule,
     row_writer: RowWriter,
 }
 
 impl Rig {
     pub(super) fn new() -> Self {
         Self::on(Arc::default(), u64::MAX)
+    }
+
+    /// A rig whose compactor extends no file, and fills one with a few thousand rows.
+    pub(super) fn sealing() -> Self {
+        Self { schedule: CompactionSchedule { file_bytes: 1000, ..HOURLY }, ..Self::new() }
     }
 
     /// Another node on the same store.
@@ -50,7 +56,7 @@ impl Rig {
         let settings = IndexSettings { folder: folder.path().into(), max_bytes };
         let index = RowIndex::start(archive.clone(), &settings, &tasks);
         let row_writer = RowWriter::new(archive.clone(), Recorder::off(), usize::MAX);
-        Self { objects, archive, index, folder, tasks, row_writer }
+        Self { objects, archive, index, folder, tasks, schedule: HOURLY, row_writer }
     }
 
     pub(super) async fn write(&self, rows: impl IntoIterator<Item = impl Into<AnyRow>>) {
@@ -59,7 +65,7 @@ impl Rig {
     }
 
     pub(super) async fn pass(&self, now: Timestamp) {
-        Compactor::new(self.archive.clone()).pass(HOURLY, now).await.unwrap();
+        Compactor::new(self.archive.clone()).pass(self.schedule, now).await.unwrap();
     }
 
     /// Moves all rows from segments into day files.
@@ -72,6 +78,24 @@ impl Rig {
 
     pub(super) async fn segments(&self) -> Vec<Segment> {
         Segment::list(&self.archive, None).await.unwrap()
+    }
+
+    /// The rows of a table that another engine finds in the Parquet files.
+    pub(super) async fn rows_in_files(&self, table: RowTable) -> usize {
+        let mut rows = 0;
+        for file in
+            DayFile::list(&self.archive).await.unwrap().into_iter().filter(|it| it.table == table)
+        {
+            rows += file
+                .footer(&self.archive)
+                .await
+                .unwrap()
+                .groups
+                .iter()
+                .map(GroupLayout::rows)
+                .sum::<usize>();
+        }
+        rows
     }
 
     pub(super) async fn get(&self, key: &str) -> Bytes {
