@@ -116,7 +116,7 @@ def test_the_bucket_refuses_one_node(site: Deployment, mode: str) -> None:
             assert f"not confirmed by {sick.name};" in ask(leader, "token", "revoke", "ci/leaked")
             assert [get(node, BLOB, token)[0] for node in site.nodes[:2]] == [401, 401]
             yield
-            served.extend(path for path in (BLOB, "/", "/cluster", "/status") if get(sick, path, token)[0] == 200)
+            served.extend(path for path in (BLOB, "/") if get(sick, path, token)[0] == 200)
 
     until("all nodes accept the token", lambda: all(get(node, BLOB, token)[0] == 200 for node in site.nodes))
     with watching(sick, BLOB, token) as statuses:

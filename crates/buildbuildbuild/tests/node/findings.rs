@@ -2,7 +2,7 @@
 //! page, the metrics and `doctor`. Only a fault of the node's own disk takes the node out of
 //! service (503 from `/healthz`).
 
-use std::{fs, process::Command};
+use std::{fs, io::Write as _, net::TcpStream, process::Command};
 
 use bbb_reapi::proto::reapi;
 use serde_json::Value;
@@ -191,4 +191,38 @@ async fn actions_see_all_their_inputs_after_a_cleaner_has_deleted_from_the_cache
         node.await_text("/healthz", "files deleted").await;
         assert_eq!(count().await, "500\n", "{chosen:?}");
     }
+}
+
+#[tokio::test]
+async fn a_segment_that_is_never_compacted_is_a_finding_until_it_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let journal = folder.path().join("store/insight/v1/journal");
+    let line = ["env", "BBB_TEST_COMPACTION_SPEEDUP=9000", BINARY];
+    let node = Node::start_by(&line, folder, &["--insight_keep=36500d"]).await;
+    let damaged = journal.join("1700000000000000_0000000000000001_0_2023-11-14_8_1.jsonl.zst");
+    fs::create_dir_all(&journal).unwrap();
+    fs::write(&damaged, "not zstd").unwrap();
+    node.await_text("/healthz", "compaction behind").await;
+    assert!(node.log().contains("damaged segment"), "{}", node.log());
+    fs::remove_file(damaged).unwrap();
+    node.await_text("/healthz", "ok").await;
+}
+
+#[tokio::test]
+async fn a_node_near_its_limit_of_connections_says_so_and_stays_ready() {
+    // Half as many connections are served.
+    let line = ["sh", "-c", r#"ulimit -n 400 && exec "$0" "$@""#, BINARY];
+    let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &["--memory=1GiB"]).await;
+    let begin_upload = |number| {
+        let mut socket = TcpStream::connect(node.address().rsplit('/').next().unwrap()).unwrap();
+        write!(socket, "PUT /cas/{number:064} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\nx").unwrap();
+        socket
+    };
+    let mut uploads = Vec::new();
+    for number in 0..170 {
+        uploads.push(begin_upload(number));
+        assert_eq!(node.get("/healthz").await.0, 200);
+    }
+    node.await_text("/index.json", "busy connections, and the limit is 200").await;
+    assert_eq!(node.get("/healthz").await.0, 200);
 }

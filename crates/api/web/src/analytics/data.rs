@@ -118,7 +118,7 @@ pub(super) async fn tools(request: PageRequest) -> PageResult {
         let add = |tabs: Tabs, tool: &SqlSnippet<_>| tabs.tab(tool.name, &request.url.with("tool", tool.name), tool.name == chosen.name);
         let definitions = html! {
             p.muted {
-                "Each table has one Parquet file a day below " code { (location) "/tables" } ". "
+                "Each table has Parquet files for each day below " code { (location) "/tables" } ". "
                 "New rows reach the files after about an hour. Columns are only ever added."
             }
             (command(&chosen.sql))

@@ -1,0 +1,1 @@
+"""What the history of a large company costs. `scripts/bench history` runs these experiments."""
