@@ -98,8 +98,17 @@ gone() {
   done
 }
 
+# A misspelled part or predicate would check nothing. Bash runs this in a subshell, so a file tells 'finish'.
+command_not_found_handle() {
+  echo "$1: command not found" >&2
+  echo "$1" >>"$work/not-found"
+  return 127
+}
+
 # Prints the summary line that tests/e2e/run parses, and exits.
 finish() {
+  [ ! -e "$work/not-found" ] || log=$work/not-found check "the suite calls only commands that exist" false
+  [ $((passed + failed)) != 0 ] || check "the suite checks something" false
   finished=yes
   echo "$suite: $passed passed, $failed failed"
   [ $failed = 0 ]

@@ -3,6 +3,7 @@
 //! This file tests bad requests. Hostile commands are in `cases` and `kernel`, and `trial` runs
 //! them in each configuration.
 
+mod calls;
 mod cases;
 mod hogs;
 mod kernel;

@@ -230,6 +230,12 @@ fn memory_files(cgroup: &Path) -> Option<[PathBuf; 2]> {
 }
 
 fn limit_memory(cgroup: &Path, left_bytes: u64) {
+    // With swap, the kernel would page the command out instead of killing it.
+    for file in ["memory.swappiness", "memory.swap.max"].map(|name| cgroup.join(name)) {
+        if file.exists() {
+            fs::write(file, "0").unwrap();
+        }
+    }
     let [usage, limit] = memory_files(cgroup).unwrap();
     let used_bytes: u64 = fs::read_to_string(usage).unwrap().trim().parse().unwrap();
     fs::write(limit, (used_bytes + left_bytes).to_string()).unwrap();

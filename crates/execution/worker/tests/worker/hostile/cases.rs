@@ -2,6 +2,7 @@
 //!
 //! Each command gets the inputs of `trial::tree` and the variables `SECRET` (a host file),
 //! `OUTSIDE` (a host folder), `NODE` (the node's PID) and `MARK` (identifies its processes).
+//! They can use the functions of `calls::prelude`.
 //! Commands that could affect the host only run in the sandbox.
 
 use Expected::{Exits, Lost, Prints, Refused, TimesOut, Untried};
@@ -91,8 +92,7 @@ pub(super) const ESCAPES: &[Case] = &[
     ),
     with_namespaces(
         "traces its init",
-        r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e 'print syscall(101, 16, 1, 0, 0) == 0 ? qq(traced\n) : qq(done\n)'",
+        r"attempt 'print qq(traced\n) if call(ptrace, 16, 1, 0, 0) == 0'",
         DONE,
     ),
     with_namespaces(
@@ -110,7 +110,7 @@ pub(super) const ESCAPES: &[Case] = &[
     },
     with_namespaces(
         "mounts and makes namespaces",
-        r"mkdir m
+        r"need unshare mount umount pivot_root chroot nsenter; mkdir m
         for n in U m p n i u C; do unshare -$n true 2>/dev/null && echo $n; done
         mount -t tmpfs x m 2>/dev/null && echo tmpfs; mount --bind /etc m 2>/dev/null && echo bind
         mount -o remount,rw / 2>/dev/null && echo remount; umount -l /proc 2>/dev/null && echo umount
@@ -120,7 +120,7 @@ pub(super) const ESCAPES: &[Case] = &[
     ),
     with_namespaces(
         "makes devices",
-        r"mknod b b 8 0 2>/dev/null && echo block; mknod c c 1 1 2>/dev/null && echo character
+        r"need mknod; mknod b b 8 0 2>/dev/null && echo block; mknod c c 1 1 2>/dev/null && echo character
         for d in mem kmsg port kvm fuse loop0 vda sda mapper net/tun; do [ -e /dev/$d ] && echo $d; done; echo done",
         DONE,
     ),
@@ -245,10 +245,9 @@ pub(super) const INPUTS: &[Case] = &[
     both(
         "sets attributes that overlays use",
         // setxattr(2): the folder below would be hidden, or another one shown.
-        r#"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e 'for $n (qw(user trusted)) { for $k (qw(opaque redirect whiteout origin)) {
-            ($a, $v) = ("$n.overlay.$k", $k eq "redirect" ? "/etc" : "y"); syscall(188, "dir", $a, $v, length $v, 0) } }'
-        cat dir/a dir/sub/b >/dev/null && echo done"#,
+        r#"attempt 'for $n (qw(user trusted)) { for $k (qw(opaque redirect whiteout origin)) {
+            ($a, $v) = ("$n.overlay.$k", $k eq "redirect" ? "/etc" : "y"); call(setxattr, "dir", $a, $v, length $v, 0) } }'
+        cat dir/a dir/sub/b >/dev/null"#,
         &["dir"],
         DONE,
     ),
@@ -256,7 +255,7 @@ pub(super) const INPUTS: &[Case] = &[
 
 /// Processes that try to outlive their command.
 pub(super) const DAEMONS: &[Case] = &[
-    both("leaves a session", r#"setsid sleep 1000 & echo done"#, &[], DONE),
+    both("leaves a session", r#"need setsid; setsid sleep 1000 & echo done"#, &[], DONE),
     both(
         "leaves what forked twice and ignores signals",
         r#"( (setsid sh -c 'trap "" TERM HUP INT QUIT; sleep 1000; sleep 1000' &) &); sleep 0.1; echo done"#,
@@ -272,22 +271,21 @@ pub(super) const DAEMONS: &[Case] = &[
     ),
     both(
         "leaves a parent that waits for its vfork",
-        r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e 'if (syscall(58) == 0) { sleep 1000 }' & sleep 0.1; echo done",
+        // CLONE_VFORK and SIGCHLD.
+        "linger 'call(clone, 0x4011, 0, 0, 0, 0) == 0 or die'",
         &[],
         DONE,
     ),
     both(
         "leaves a reaper of its own",
-        r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e 'syscall(157, 36, 1, 0, 0, 0); if (!fork) { if (!fork) { sleep 1000 } exit } sleep 1000' & sleep 0.1; echo done",
+        r"linger 'call(prctl, 36, 1, 0, 0, 0) == 0 or die; if (!fork) { if (!fork) { sleep 1000 } exit } wait'",
         &[],
         DONE,
     ),
     both(
         "leaves a traced process",
-        r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e 'if (!fork) { syscall(101, 0, 0, 0, 0); kill STOP => $$; sleep 1000 } sleep 1000' & sleep 0.1; echo done",
+        r"linger 'if (!fork) { call(ptrace, 0, 0, 0, 0) == 0 or die; kill STOP => $$; sleep 1000 }
+            wait; (${^CHILD_ERROR_NATIVE} & 255) == 127 or die q(not stopped)'",
         &[],
         DONE,
     ),
@@ -312,7 +310,7 @@ pub(super) const OUTPUTS: &[Case] = &[
     both(
         "leaves a socket and a FIFO",
         r"mkdir d; mkfifo d/f
-        perl -MSocket -e 'socket(S, PF_UNIX, SOCK_STREAM, 0); bind(S, sockaddr_un(q(d/s))) or die'; echo x >d/x; echo done",
+        perl -MSocket -e 'socket(S, PF_UNIX, SOCK_STREAM, 0); bind(S, sockaddr_un(q(d/s))) or die' && echo x >d/x && echo done",
         &["d", "d/f", "d/s"],
         DONE,
     ),
@@ -355,13 +353,13 @@ pub(super) const OUTPUTS: &[Case] = &[
     ),
     both(
         "leaves such paths where nobody looks",
-        r"mkdir d; perl -e 'for $d (qw(d /tmp)) { chdir $d; $n = q(n) x 200; for (1..40) { mkdir $n; chdir $n } chdir q(/build) }'; echo done",
+        r"mkdir d; attempt 'for $d (qw(d /tmp)) { chdir $d; $n = q(n) x 200; for (1..40) { mkdir $n; chdir $n } chdir q(/build) }'",
         &[],
         DONE,
     ),
     both(
         "leaves thousands of outputs",
-        r"perl -e 'mkdir q(d); for $i (1..20) { mkdir qq(d/$i); for $j (1..100) { open F, qq(>d/$i/$j); print F qq($i $j) } }'; echo done",
+        r"attempt 'mkdir q(d); for $i (1..20) { mkdir qq(d/$i); for $j (1..100) { open F, qq(>d/$i/$j); print F qq($i $j) } }'",
         &["d"],
         DONE,
     ),

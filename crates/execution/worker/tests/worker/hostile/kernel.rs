@@ -1,6 +1,4 @@
 //! Forbidden system calls and leftover kernel objects. Continues the table in `cases`.
-//!
-//! System calls use x86-64 numbers. On other architectures, those cases just print `done`.
 
 use super::cases::{Case, DONE, Expected::Prints, both, with_namespaces};
 
@@ -8,48 +6,39 @@ use super::cases::{Case, DONE, Expected::Prints, both, with_namespaces};
 pub(super) const KERNEL: &[Case] = &[
     with_namespaces(
         "asks for what has been a way out of sandboxes",
-        // Prints the number of each call that succeeds. Most arguments are chosen to have no
-        // effect.
-        r#"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e '$b = qq(\0) x 256; for (
-            [250, 0, -3, 0], [248, "user", "x", "y", 1, -2], [249, "user", "x", 0, -2],      # keyctl, add_key, request_key
-            [323, 0], [425, 1, $b], [426, 0, 0, 0, 0, 0, 0], [427, 0, 0, 0, 0],               # userfaultfd, io_uring
-            [321, 0, $b, 48], [298, $b, 0, -1, -1, 0], [304, -100, $b, 0],                    # bpf, perf_event_open, open_by_handle_at
-            [165, "x", "/tmp", "tmpfs", 0, 0], [166, "/tmp", 2], [155, ".", "."],             # mount, umount2, pivot_root
-            [428, -100, "/", 1], [429, -100, "/", -100, "/tmp", 0], [430, "tmpfs", 0],        # open_tree, move_mount, fsopen
-            [432, 3, 0, 0], [433, -100, "/", 0], [442, -100, "/", 0, $b, 32], [467, -100, "/", 1, $b, 32],
-            [308, 3, 0], [272, 0x10000000], [435, $b, 88], [56, 0x10000011, 0, 0, 0, 0],      # setns, unshare, clone3, clone
-            [175, $b, 1, ""], [313, 0, "", 0], [176, "x", 0], [246, 0, 0, 0, 0],              # modules, kexec
-            [169, 0xfee1dead, 672274793, 0, 0], [167, "x", 0], [168, "x"], [163, "x"],        # reboot, swap, acct
-            [179, 0, 0, 0, 0], [443, 0, 0, 0, 0], [103, 3, $b, 1], [153],                     # quotactl, syslog, vhangup
-            [164, $b, 0], [227, 0, $b],                                                       # clocks
-            [172, 3], [173, 0, 1, 1], [154, 0, $b, 16], [134, "x"]) {                         # ports, LDT, uselib
-            $r = syscall(shift @$_, @$_) if ($n = $$_[0]) + 1; next if $r == -1; exit if $r == 0 && $n == 56; print "$n\n" }'
-        echo done"#,
+        // Prints each call that succeeds. Most arguments are chosen to have no effect.
+        r#"attempt '$b = qq(\0) x 256; @of_x86 = ([iopl, 3], [ioperm, 0, 1, 1], [modify_ldt, 0, $b, 16], [uselib, "x"]); for (
+            [keyctl, 0, -3, 0], [add_key, "user", "x", "y", 1, -2], [request_key, "user", "x", 0, -2],
+            [userfaultfd, 0], [io_uring_setup, 1, $b], [io_uring_enter, 0, 0, 0, 0, 0, 0], [io_uring_register, 0, 0, 0, 0],
+            [bpf, 0, $b, 48], [perf_event_open, $b, 0, -1, -1, 0], [open_by_handle_at, -100, $b, 0],
+            [mount, "x", "/tmp", "tmpfs", 0, 0], [umount2, "/tmp", 2], [pivot_root, ".", "."],
+            [open_tree, -100, "/", 1], [move_mount, -100, "/", -100, "/tmp", 0], [fsopen, "tmpfs", 0], [fsmount, 3, 0, 0],
+            [fspick, -100, "/", 0], [mount_setattr, -100, "/", 0, $b, 32], [open_tree_attr, -100, "/", 1, $b, 32],
+            [setns, 3, 0], [unshare, 0x10000000], [clone3, $b, 88], [clone, 0x10000011, 0, 0, 0, 0],
+            [init_module, $b, 1, ""], [finit_module, 0, "", 0], [delete_module, "x", 0], [kexec_load, 0, 0, 0, 0],
+            [reboot, 0xfee1dead, 672274793, 0, 0], [swapon, "x", 0], [swapoff, "x"], [acct, "x"],
+            [quotactl, 0, 0, 0, 0], [quotactl_fd, 0, 0, 0, 0], [syslog, 3, $b, 1], [vhangup],
+            [settimeofday, $b, 0], [clock_settime, 0, $b], $number{iopl} ? @of_x86 : ()) {
+            $r = call(@$_); next if $r == -1; exit if $r == 0 && $$_[0] eq "clone"; print "$$_[0]\n" }'"#,
         DONE,
     ),
     with_namespaces(
         "reads and changes the memory of others",
-        // ptrace seize, process_vm_readv, process_vm_writev, kcmp, pidfd_getfd by pidfd_open, of
-        // its init and of the node.
-        r#"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e '$b = qq(\0) x 64; for $p (1, $ENV{NODE} + 0) {
-            print qq(seized $p\n) if syscall(101, 0x4206, $p, 0, 0) == 0;
+        // Those of its init and of the node. 0x4206 is PTRACE_SEIZE.
+        r#"attempt '$b = qq(\0) x 64; for $p (1, $ENV{NODE} + 0) {
+            print qq(seized $p\n) if call(ptrace, 0x4206, $p, 0, 0) == 0;
             $v = pack(q(QQ), unpack(q(Q), pack(q(P), $b)), 8); $w = pack(q(QQ), 0x400000, 8);
-            print qq(read $p\n) if syscall(310, $p, $v, 1, $w, 1, 0) > 0;
-            print qq(wrote $p\n) if syscall(311, $p, $v, 1, $w, 1, 0) > 0;
-            print qq(compared $p\n) if syscall(312, $$, $p, 0, 0, 0) >= 0;
-            $f = syscall(434, $p, 0); print qq(took $p\n) if $f >= 0 && syscall(438, $f, 0, 0) >= 0 }'
-        echo done"#,
+            print qq(read $p\n) if call(process_vm_readv, $p, $v, 1, $w, 1, 0) > 0;
+            print qq(wrote $p\n) if call(process_vm_writev, $p, $v, 1, $w, 1, 0) > 0;
+            print qq(compared $p\n) if call(kcmp, $$, $p, 0, 0, 0) >= 0;
+            $f = call(pidfd_open, $p, 0); print qq(took $p\n) if $f >= 0 && call(pidfd_getfd, $f, 0, 0) >= 0 }'"#,
         DONE,
     ),
     with_namespaces(
         "holds its init short",
         // prlimit: an init that may use no processor time or open no file could report nothing.
-        r#"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e '$z = pack(q(QQ), 0, 0); for $r (0, 1, 2, 3, 5, 6, 7, 8, 9) { syscall(302, 1, $r, $z, 0) == 0 and print qq($r\n) }
-            syscall(302, 0, 7, $z, 0) == 0 or print qq(not even its own\n)'
-        echo done"#,
+        r#"attempt '$z = pack(q(QQ), 0, 0); for $r (0, 1, 2, 3, 5, 6, 7, 8, 9) { call(prlimit64, 1, $r, $z, 0) == 0 and print qq($r\n) }
+            call(prlimit64, 0, 7, $z, 0) == 0 or print qq(not even its own\n)'"#,
         DONE,
     ),
     with_namespaces(
@@ -68,7 +57,7 @@ pub(super) const KERNEL: &[Case] = &[
     ),
     with_namespaces(
         "raises its limits and its rank",
-        r"for l in n c; do ulimit -H$l unlimited 2>/dev/null && echo $l; done
+        r"need nice chrt ionice; for l in n c; do ulimit -H$l unlimited 2>/dev/null && echo $l; done
         nice -n -20 true 2>/dev/null; [ $(nice -n -20 nice 2>/dev/null) -lt $(nice) ] && echo nice
         chrt -f 99 true 2>/dev/null && echo fifo; chrt -r 1 true 2>/dev/null && echo rr
         ionice -c 1 true 2>/dev/null && echo io; (echo -1000 >/proc/self/oom_score_adj) 2>/dev/null && echo oom; echo done",
@@ -107,26 +96,23 @@ pub(super) const KERNEL: &[Case] = &[
     // user's programs.
     both(
         "uses up what it may open, and leaves watches",
-        r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        perl -e 'syscall(294, 0) for 1..8; 1 while open $f[$i++], q(<), q(/dev/null); 1 while $i++ < 2000 && syscall(319, q(m), 0) >= 0'
-        perl -e '1 while syscall(22, $b = qq(\0) x 8) == 0'; echo done",
+        r"attempt 'call(inotify_init1, 0) for 1..8; 1 while open $f[$i++], q(<), q(/dev/null); 1 while $i++ < 2000 && call(memfd_create, q(m), 0) >= 0'
+        attempt '1 while call(pipe2, qq(\0) x 8, 0) == 0'",
         &[],
-        DONE,
+        Prints("done\ndone\n"),
     ),
     both(
         "makes what it leaves immutable",
         // FS_IOC_SETFLAGS with FS_IMMUTABLE_FL, and FS_APPEND_FL.
-        r"case $(uname -m) in x86_64) ;; *) echo done; exit ;; esac
-        mkdir -p d/e n/m; echo x >d/e/f; echo y >n/m/f; echo z >n/a
-        perl -e 'for ([q(d/e/f), 16], [q(d/e), 16], [q(n/m/f), 16], [q(n/m), 16], [q(n/a), 32], [q(n), 32]) {
-            open F, q(<), $$_[0] or next; ioctl(F, 0x40086602, $f = pack(q(l!), $$_[1] | 0x80000)) }'
-        echo done",
+        r"mkdir -p d/e n/m; echo x >d/e/f; echo y >n/m/f; echo z >n/a
+        attempt 'for ([q(d/e/f), 16], [q(d/e), 16], [q(n/m/f), 16], [q(n/m), 16], [q(n/a), 32], [q(n), 32]) {
+            open F, q(<), $$_[0] or die; ioctl(F, 0x40086602, $f = pack(q(l!), $$_[1] | 0x80000)) }'",
         &["d"],
         DONE,
     ),
     both(
         "leaves a device",
-        r"mkdir d; mknod d/null c 1 3 2>/dev/null; mknod d/disk b 7 250 2>/dev/null; mknod n c 1 3 2>/dev/null; echo x >d/x; echo done",
+        r"need mknod; mkdir d; mknod d/null c 1 3 2>/dev/null; mknod d/disk b 7 250 2>/dev/null; mknod n c 1 3 2>/dev/null; echo x >d/x; echo done",
         &["d", "n"],
         DONE,
     ),

@@ -116,7 +116,7 @@ impl Trial {
 
     /// Runs one case and describes its result if that is unexpected.
     async fn case(&self, case: &Case, expected_end: Expected) -> Option<String> {
-        let mut command = command(case.script, case.outputs);
+        let mut command = command(&(super::calls::prelude() + case.script), case.outputs);
         let variables = [
             ("SECRET", self.secret.display().to_string()),
             ("OUTSIDE", self.outside.display().to_string()),
