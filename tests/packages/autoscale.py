@@ -123,8 +123,8 @@ def try_scaling(run: Processes) -> None:
     instances = create_group()
     port = free_port()
     server = f"--server=grpc://127.0.0.1:{port}"
-    flags = [f"--server=http://127.0.0.1:{port}", "--group=g", "--pool=spot", "--slots=1", "--interval=0.5", "--scale_in_after=2"]
-    run.start("scaler", *SCRIPT, "scale", *flags, token="bbb_for-the-scaler")
+    scaling = [f"--server=http://127.0.0.1:{port}", "--group=g", "--pool=spot", "--slots=1", "--interval=0.5", "--scale_in_after=2"]
+    run.start("scaler", *SCRIPT, "scale", *scaling, token="bbb_for-the-scaler")
     run.expect("without a node, the group keeps its size", lambda: run.log("scaler").count("keeps its size") > 6 and instances())
     (run.folder / "policy").write_text(POLICY)
     flags = ["--listen=127.0.0.1", "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--autojoin_udp=false", f"--port={port}"]
@@ -136,10 +136,19 @@ def try_scaling(run: Processes) -> None:
     flags = [server, "--property=Pool=spot", "--patience_s=600", "--", "sh", "-c", 'touch "${PWD%/actions/*}/.busy"; ' + script]
     actions = [run.start(name, STOPWATCH, "run", *flags, name) for name in "abc"]
     run.expect("three actions wake the group, up to its maximum", lambda: len(instances()) == 2)
-    busy, idle = instances()
-    for name in (busy, idle):
+    busy, dead = instances()
+
+    def start_worker(name: str) -> None:
         flags = [server, f"--node_name={name}", f"--cache_dir={run.folder / name}", "--pool=spot", "--worker_slots=1", "--sandbox=none"]
         run.start(name, BINARY, "worker", *flags, "--preemptible", token="bbb_for-workers")
+
+    start_worker(busy)
+    run.expect("a worker gets an action", (run.folder / busy / ".busy").exists)
+    impatient = run.start("impatient", *SCRIPT, "scale", *scaling, "--replace_after=5", token="bbb_for-the-scaler")
+    run.expect("an instance without a worker is replaced", lambda: dead in run.log("impatient") and len(set(instances()) - {dead}) == 2)
+    impatient.kill()
+    (idle,) = set(instances()) - {busy}
+    start_worker(idle)
     run.expect("both workers get an action", lambda: len(list(run.folder.glob("*/.busy"))) == 2)
     (run.folder / idle / ".finish").touch()
     run.expect("the idle instance is removed, and the busy one stays", lambda: instances() == [busy])

@@ -33,6 +33,8 @@ pub(super) struct SlotDemand {
     desired_slots: u64,
     /// The workers to remove first.
     idle_workers: Vec<String>,
+    /// All workers of the pool, so that an autoscaler can replace a machine that has none.
+    workers: Vec<String>,
 }
 
 /// Without an answer from the scheduler this fails, because zeros would remove all workers.
@@ -64,14 +66,19 @@ fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
         0 => (queue.queued + queue.executing) as u64,
         wanted => wanted,
     };
-    let is_idle = |worker: &&WorkerState| {
-        worker.busy == 0
-            && !worker.draining
-            && worker.offer.platform.served_pools().any(|it| it == pool)
-    };
-    let idle_workers =
-        snapshot.workers.iter().filter(is_idle).map(|worker| worker.offer.name.clone()).collect();
-    SlotDemand { queued, running, slots, desired_slots: queues.map(wanted).sum(), idle_workers }
+    let workers = snapshot
+        .workers
+        .iter()
+        .filter(|worker| worker.offer.platform.served_pools().any(|it| it == pool));
+    let name = |worker: &WorkerState| worker.offer.name.clone();
+    SlotDemand {
+        queued,
+        running,
+        slots,
+        desired_slots: queues.map(wanted).sum(),
+        idle_workers: workers.clone().filter(|it| it.busy == 0 && !it.draining).map(name).collect(),
+        workers: workers.map(name).collect(),
+    }
 }
 
 #[cfg(test)]
@@ -115,13 +122,19 @@ mod tests {
                 running: 4,
                 slots: 4,
                 desired_slots: 17,
-                idle_workers: Vec::new()
+                idle_workers: Vec::new(),
+                workers: vec!["busy".into(), "leaving".into()]
             }
         );
         // Actions without a pool run on any worker that is not draining.
         assert_eq!(
             demand(&snapshot, ""),
-            SlotDemand { slots: 8, idle_workers: vec!["idle".into()], ..SlotDemand::default() }
+            SlotDemand {
+                slots: 8,
+                idle_workers: vec!["idle".into()],
+                workers: ["busy", "leaving", "idle"].map(Into::into).into(),
+                ..SlotDemand::default()
+            }
         );
         assert_eq!(demand(&snapshot, "unknown"), SlotDemand::default());
     }

@@ -137,8 +137,7 @@ async fn a_pool_scales_up_from_zero_and_back() {
         ..Default::default()
     };
     let request = entry.upload(&Files::new(), "echo done", action).await;
-    let idle =
-        json!({ "queued": 0, "running": 0, "slots": 0, "desired_slots": 0, "idle_workers": [] });
+    let idle = json!({ "queued": 0, "running": 0, "slots": 0, "desired_slots": 0, "idle_workers": [], "workers": [] });
     for round in 0..2 {
         assert_eq!(json_of(&entry, "/api/v1/scale?pool=gpu").await, idle);
         let autoscaler = async {
@@ -153,7 +152,7 @@ async fn a_pool_scales_up_from_zero_and_back() {
         let (done, mut worker) = tokio::join!(entry.execute(request.clone()), autoscaler);
         assert_eq!(done.stdout, "done\n");
         worker.terminate();
-        entry.await_text("/api/v1/scale?pool=gpu", r#""slots":0"#).await;
+        entry.await_text("/api/v1/scale?pool=gpu", r#""workers":[]"#).await;
     }
 }
 
