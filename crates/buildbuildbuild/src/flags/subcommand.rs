@@ -6,12 +6,20 @@ use std::path::PathBuf;
 use bbb_client::ServerArgs;
 use bbb_membership::HostPort;
 
+const INIT_HELP: &str = "\
+The flags of a node go into its settings; buildbuildbuild --help describes them.
+
+Examples:
+  buildbuildbuild init --bucket=s3://builds/main --worker_slots=auto
+  buildbuildbuild init --bucket=s3://builds --endpoint=https://s3.example.com
+  buildbuildbuild init --bucket=$HOME/bucket --listen=127.0.0.1";
+
 /// What the binary does instead of running a node.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum Subcommand {
     /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
-    #[command(display_order = 10)]
+    #[command(display_order = 10, after_help = INIT_HELP)]
     Init(InitArgs),
     /// Check this machine and the settings, and say how to fix problems; takes the flags of a node,
     /// or with --server those of a worker
@@ -19,7 +27,7 @@ pub enum Subcommand {
     Doctor(DoctorArgs),
     /// Run actions for a cluster, with only its address and a token; takes a node's flags for
     /// slots, folder, platform and sandbox
-    #[command(display_order = 25)]
+    #[command(display_order = 25, after_help = super::worker::help())]
     Worker(Box<ServerArgs>),
     /// Verify, repair or upgrade the bucket; takes the flags of a node
     #[command(display_order = 30)]

@@ -32,6 +32,16 @@ const WORKER_FLAGS: [&str; 26] = [
     "worker_slots",
 ];
 
+/// The end of `worker --help`.
+pub(super) fn help() -> String {
+    let flags = WORKER_FLAGS.map(|name| format!("--{name}")).join(", ");
+    format!(
+        "A worker also takes these flags, which buildbuildbuild --help describes: {flags}. \
+         Its defaults are --worker_slots=auto and --sandbox=namespaces.\n\n\
+         Example:\n  BBB_TOKEN=… buildbuildbuild worker --server=grpcs://HOST --pool=gpu"
+    )
+}
+
 impl Settings {
     /// Resolves the flags of an external worker.
     ///
