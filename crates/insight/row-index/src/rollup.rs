@@ -50,7 +50,7 @@ pub const VERSION: u32 = 4;
 pub const SCHEMA: &str = "
     CREATE TABLE rollups (
         series TEXT, day INTEGER, shard INTEGER, instance TEXT, entries BLOB);
-CREATE INDEX rollups_by_shard ON rollups (day, series, shard, instance);
+    CREATE INDEX rollups_by_shard ON rollups (day, series, shard, instance);
     CREATE TABLE test_passes (
         day INTEGER, inputs INTEGER, variant INTEGER, ts INTEGER, invocation TEXT, log TEXT, instance TEXT,
         PRIMARY KEY (day, inputs, variant, instance)) WITHOUT ROWID;

@@ -147,7 +147,7 @@ async fn records_each_test_of_a_build_whose_model_is_full() {
     const TESTS: usize = 9000;
     let node = Node::start(&Arc::new(object_store::memory::InMemory::new()), None);
     node.send(&encoded(script::build(TESTS as _))).await;
-    tokio::time::sleep(HOUR).await;
+    sleep(HOUR).await;
     assert!(
         node.build().await.unwrap().tests.iter().flat_map(|test| &test.attempts).count() < TESTS
     );

@@ -116,15 +116,17 @@ impl<V: Merge + Serialize + DeserializeOwned> Series<V> {
         let mut insert = db.prepare_cached("INSERT INTO rollups VALUES (?1, ?2, ?3, ?4, ?5)")?;
         for (shard, added) in shards {
             let key = (self.name, day, shard, instance);
-            let mut entries = encode(added.iter().copied())?;
+            // Merging also gives a value its stored form, such as the order of arrivals.
+            let mut merged = Sums::<V>::default();
+            added.into_iter().for_each(|(name, value)| merged.add(name, value));
+            let mut entries = encode(merged.values.iter())?;
             let sizes = measure.query_map(key, |row| Ok(row.get::<_, u32>(0)? as usize))?;
             if must_merge(&sizes.collect::<Result<Vec<_>>>()?, entries.len()) {
-                let mut merged = Sums::<V>::default();
                 let mut stored = remove.query(key)?;
                 while let Some(row) = stored.next()? {
                     decode(row.get_ref(0)?.as_blob()?, |name, value| merged.add(name, &value))?;
                 }
-                added.into_iter().for_each(|(name, value)| merged.add(name, value));
+
                 entries = encode(merged.values.iter())?;
             }
             insert.execute((self.name, day, shard, instance, entries))?;

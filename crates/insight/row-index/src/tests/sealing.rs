@@ -111,6 +111,6 @@ async fn small_additions_to_a_large_shard_of_sums_all_count() {
     for count in 1..40 {
         rig.write([ActionRow { target: "//t".into(), ..action("a", 1) }]).await;
         let sums = rig.synced().await.read(|db| TARGETS.get(db, 20_000..20_001, "//t"));
-        assert_eq!(sums.await.unwrap().executed, count);
+        assert_eq!(sums.await.unwrap().exec_us, count);
     }
 }
