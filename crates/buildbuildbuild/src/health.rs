@@ -263,7 +263,9 @@ impl NodeHealth {
         let mut sample = WorkerSample { slots, refusals, others_refuse: false };
         for member in self.view().iter().flat_map(|view| view.others()) {
             let properties = &member.properties;
-            sample.slots += if properties.is_leaving { 0 } else { u64::from(properties.slots) };
+            // Actions wait for the slots of an unfit member.
+            let is_stopping = properties.is_leaving && properties.unfit.is_none();
+            sample.slots += if is_stopping { 0 } else { u64::from(properties.slots) };
             sample.others_refuse |= findings::advertises(&properties.load, &kinds::REFUSED_ACTIONS);
         }
         let verdict = workers.update(Instant::now(), sample);

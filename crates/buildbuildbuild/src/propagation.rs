@@ -30,10 +30,11 @@ impl Propagation {
             text += &format!("{} of {nodes} nodes have confirmed this.\n", nodes - silent.len());
         }
         if !silent.is_empty() {
-            text += &format!("Warning: not confirmed by {}; see `status`.\n", silent.join(", "));
+            text +=
+                &format!("Warning: not confirmed by {}; check or stop them.\n", silent.join(", "));
         }
         if self.has_bucket {
-            text += "Any other node follows within 10 s, if it can read the bucket.\n";
+            text += "Any other node follows once it has read the bucket, usually within 10 s.\n";
         }
         text
     }

@@ -1,5 +1,5 @@
-//! Decides which calls of clients the port refuses before a service sees them: all while the node is
-//! unfit, and those beyond its limits. Health checks, metrics and `status` are always answered.
+//! Decides which calls of clients the port refuses before a service sees them: all while the node
+//! is unfit, and those beyond its limits. Health checks, metrics and `status` are always answered.
 
 use std::sync::{
     Arc,

@@ -160,7 +160,8 @@ struct CallHandler {
     drain: Drain,
     metrics: Option<CallMetrics>,
     has_slot: watch::Receiver<Option<bool>>,
-    /// Makes the connection send GOAWAY, so that a load balancer can give the retry to another node.
+    /// Makes the connection send GOAWAY, so that a load balancer can give the retry to another
+    /// node.
     refused: Arc<Notify>,
     body_chunks: BodyChunks,
     stop: Stop,

@@ -19,8 +19,8 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 /// The path of the health page.
 pub const PATH: &str = "/healthz";
 
-/// How long an unfit node answers 503 before it sends its clients away. A load balancer that has not
-/// noticed yet would send them back, and use up their retries.
+/// How long an unfit node answers 503 before it sends its clients away. A load balancer that has
+/// not noticed yet would send them back, and use up their retries.
 pub const BALANCER_LAG: Duration = Duration::from_secs(5);
 
 /// The condition of a node. It answers calls in every state but [`Self::Unfit`].

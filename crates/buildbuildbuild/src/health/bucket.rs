@@ -70,7 +70,9 @@ pub(crate) struct WatchedBucket {
 
 impl BucketState for WatchedBucket {
     fn down_since(&self) -> Option<Instant> {
-        self.health.since(&kinds::BUCKET_FAILING)
+        let since = self.health.since(&kinds::BUCKET_FAILING)?;
+        // A bucket that is too slow for the check may still answer other requests.
+        Some(since).max(self.bucket.recent_attempts().succeeded)
     }
 
     fn failing_writes_since(&self) -> Option<Instant> {

@@ -382,7 +382,7 @@ pub(crate) const UNFIT: FindingKind = FindingKind {
     id: "unfit",
     state: HealthState::Unfit,
     severity: Severity::Warning,
-    title: "Other nodes have taken over from {nodes}, which cannot work",
+    title: "Clients and actions are kept away from {nodes}, which cannot work",
     remedy: "Mend the cause, or replace the machine. A node returns by itself once it has worked for a while.",
 };
 

@@ -198,8 +198,8 @@ async fn a_segment_that_is_never_compacted_is_a_finding_until_it_is_gone() {
     let folder = tempfile::tempdir().unwrap();
     let journal = folder.path().join("store/insight/v1/journal");
     let line = ["env", "BBB_TEST_COMPACTION_SPEEDUP=9000", BINARY];
-    let node = Node::start_by(&line, folder, &["--insight_keep=36500d"]).await;
-    let damaged = journal.join("1700000000000000_0000000000000001_0_2023-11-14_8_1.jsonl.zst");
+    let node = Node::start_by(&line, folder, &["--insight_keep=3650d"]).await;
+    let damaged = journal.join("1798675201000000_0000000000000001_0_2026-12-31_8_1.jsonl.zst");
     fs::create_dir_all(&journal).unwrap();
     fs::write(&damaged, "not zstd").unwrap();
     node.await_text("/healthz", "compaction behind").await;
@@ -215,7 +215,11 @@ async fn a_node_near_its_limit_of_connections_says_so_and_stays_ready() {
     let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &["--memory=1GiB"]).await;
     let begin_upload = |number| {
         let mut socket = TcpStream::connect(node.address().rsplit('/').next().unwrap()).unwrap();
-        write!(socket, "PUT /cas/{number:064} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\nx").unwrap();
+        write!(
+            socket,
+            "PUT /cas/{number:064} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\nx"
+        )
+        .unwrap();
         socket
     };
     let mut uploads = Vec::new();

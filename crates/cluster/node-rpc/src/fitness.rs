@@ -1,8 +1,8 @@
 //! Decides when a node that still answers is *unfit*, and steps aside (ADR 122).
 //!
 //! A node has a fault if its disk hangs, if it cannot use the bucket, or if it shares a scheduler
-//! with no other node. It steps aside only if, for [`CONFIRM_FOR`], other nodes keep confirming that
-//! they have no fault. So a fault of all nodes takes none of them out of service.
+//! with no other node. It steps aside only if, for [`CONFIRM_FOR`], other nodes keep confirming
+//! that they have no fault. So a fault of all nodes takes none of them out of service.
 //!
 //! This module only publishes the cause. The port, the worker and the membership act on it.
 
@@ -156,7 +156,7 @@ impl Fitness {
         } else {
             None
         };
-        Some(format!("it cannot use the bucket, although other nodes can: {}", problem?))
+        Some(format!("it lost the bucket while other nodes could use it: {}", problem?))
     }
 
     fn link_fault(&self) -> Option<String> {

@@ -150,7 +150,7 @@ spec:
         failureThreshold: 300
       readinessProbe:
         httpGet: { path: /healthz, port: api{{ if $values.tls.existingSecret }}, scheme: HTTPS{{ end }} }
-        periodSeconds: 5
+        periodSeconds: 2
         timeoutSeconds: 3
         failureThreshold: 2
       # Not /healthz: a restart does not cure a full disk.

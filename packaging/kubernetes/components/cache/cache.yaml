@@ -106,7 +106,7 @@ spec:
             failureThreshold: 300
           readinessProbe:
             httpGet: { path: /healthz, port: api }
-            periodSeconds: 5
+            periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 2
           # Not /healthz: a restart does not cure a full disk.

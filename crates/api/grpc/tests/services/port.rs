@@ -199,8 +199,8 @@ async fn flow_control_windows_are_bounded_across_connections() {
     let _busy = health.watch(HealthCheckRequest::default()).await.unwrap();
     let mut waiting = loop {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        // The port has 16 slots for connections, and the server's own channel occupies one.
-        if open.len() == 15 {
+        // The port has 24 slots for connections, and the server's own channel occupies one.
+        if open.len() == 23 {
             break stream;
         }
         let window = announced_window(&mut stream).await;
