@@ -240,7 +240,8 @@ impl<'a, S: RowSummary> TableDay<'a, S> {
         let full_bytes = self.pass.schedule.file_bytes;
         let max_bytes = if old.manifest.schema == schema_version() {
             (added_bytes * MAX_COPIED_PER_ADDED)
-                .clamp(full_bytes / ALWAYS_COPIED_DIVISOR, full_bytes)
+                .max(full_bytes / ALWAYS_COPIED_DIVISOR)
+                .min(full_bytes.saturating_sub(added_bytes))
         } else {
             // The rewritten file keeps earlier releases from compacting this day.
             full_bytes

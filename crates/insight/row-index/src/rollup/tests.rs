@@ -4,8 +4,9 @@ use bbb_rows::{ActionRow, AnyRow, MissReason, Outcome, TestRow, TestStatus, Time
 use proptest::prelude::*;
 use rusqlite::Connection;
 use rusqlite::types::Value;
+use serde::de::DeserializeOwned;
 
-use super::{Histogram, Rollup, SCHEMA, delete_day};
+use super::*;
 
 fn row() -> impl Strategy<Value = AnyRow> {
     let time = prop_oneof![60 => 0..20_000_000_u64, 1 => Just(u64::MAX)];
@@ -63,9 +64,43 @@ fn stored(rows: &[AnyRow], rows_per_rollup: usize) -> Connection {
     db
 }
 
+/// The sums as readers get them, because a shard can be stored in several rows.
+fn sums<V: Merge + Serialize + DeserializeOwned>(
+    db: &Connection,
+    series: &Series<V>,
+) -> Vec<Value> {
+    let mut entries = Vec::new();
+    series
+        .on_day(db, 0, |name, sum| entries.push(postcard::to_stdvec(&(name, sum)).unwrap()))
+        .unwrap();
+    entries.sort();
+    entries.into_iter().map(Value::Blob).collect()
+}
+
 fn contents(db: &Connection) -> Vec<Value> {
     let mut values = Vec::new();
-    for table in ["rollups", "test_passes", "test_failures"] {
+    for instance in ["", "0", "1"] {
+        let view = format!(
+            "CREATE TEMP VIEW rollups AS SELECT * FROM main.rollups WHERE instance = '{instance}'"
+        );
+        db.execute_batch(&view).unwrap();
+        values.extend(
+            [
+                sums(db, &TARGETS),
+                sums(db, &MNEMONICS),
+                sums(db, &BUILDS),
+                sums(db, &WORKERS),
+                sums(db, &POOLS),
+                sums(db, &ARRIVALS),
+                sums(db, &TESTS),
+                sums(db, &CAUSES),
+            ]
+            .concat(),
+        );
+        db.execute_batch("DROP VIEW temp.rollups").unwrap();
+    }
+    let shards = "(SELECT DISTINCT series, day, shard, instance FROM rollups)";
+    for table in [shards, "test_passes", "test_failures"] {
         let sql = format!("SELECT * FROM {table} ORDER BY instance, 1, 2, 3, 4");
         let mut select = db.prepare(&sql).unwrap();
         let columns = select.column_count();
