@@ -85,7 +85,8 @@ async fn build_events_and_rows_of_version_1_open_whole() {
 async fn sealed_rows_of_version_1_open_whole() {
     bbb_testing::needs!(Program("zstd"));
     let node = on_bucket("sealed-rows-1.tar.zst").await;
-    let query = "SELECT+count(*)||'/'||count(DISTINCT+invocation)||'/'||sum(outcome='hit')+FROM+actions";
+    let query =
+        "SELECT+count(*)||'/'||count(DISTINCT+invocation)||'/'||sum(outcome='hit')+FROM+actions";
     node.await_text(&format!("/data.json?q={}", query.replace('|', "%7C")), "176/2/144").await;
 }
 
