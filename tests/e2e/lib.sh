@@ -80,11 +80,19 @@ check_verdicts() {
   done <"$1"
 }
 
+# lab_python ARGUMENT...: a Python with pytest and tests/lab. Its calls by gRPC need the tool 'buildstream'.
+lab_python() {
+  BBB_BINARY=$(realpath "$binary") BBB_CLIENTS=$clients BBB_WORK=$work PYTHONPATH=$root/tests:$clients/buildstream/lib/python3.11/site-packages \
+    "$clients/pytest/bin/python" "$@"
+}
+
+# printed SECTION [--language=NAME]: prints the code blocks of a section of the manual, which is named as in tests/lab/manual.py.
+printed() { lab_python -m lab.manual take "$@" || echo "printed $*" >>"$work/not-found"; }
+
 # check_pytest: runs the suite's test_*.py, and counts each test. BBB_PARTS selects tests by words of their names.
 check_pytest() {
   local parts=${BBB_PARTS:-}
-  BBB_BINARY=$(realpath "$binary") BBB_CLIENTS=$clients BBB_WORK=$work PYTHONPATH=$root/tests "$clients/pytest/bin/python" -B -m pytest \
-    -p no:cacheprovider --verbose --tb=short --basetemp="$work/tmp" -k "${parts// / or }" "$here" | tee "$work/pytest.log"
+  lab_python -m pytest -p no:cacheprovider --verbose --tb=short --basetemp="$work/tmp" -k "${parts// / or }" "$here" | tee "$work/pytest.log"
   check "pytest passes" equal $? 0
   passed=$((passed + $(grep -c '::.* PASSED' "$work/pytest.log")))
 }
@@ -109,6 +117,9 @@ command_not_found_handle() {
 finish() {
   [ ! -e "$work/not-found" ] || log=$work/not-found check "the suite calls only commands that exist" false
   [ $((passed + failed)) != 0 ] || check "the suite checks something" false
+  if [ -z "${BBB_PARTS:-}" ] && grep -rqF --include='*.md' "<!-- run by: $suite -->" "$root"/{README.md,docs,examples}; then
+    check "the suite has run its blocks of the manual" prints_nothing lab_python -m lab.manual left "$suite"
+  fi
   finished=yes
   echo "$suite: $passed passed, $failed failed"
   [ $failed = 0 ]
