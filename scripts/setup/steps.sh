@@ -18,6 +18,12 @@ get_bazel() {
     "common '--inject_repository=com_google_googletest=$clients/googletest'"
 }
 
+# borrow_packages TOOL: lets this Python import the packages of another tool, which has the same version of Python.
+borrow_packages() {
+  local packages=("$folder"/lib/python3.??/site-packages)
+  echo "$clients/$1${packages[0]#"$folder"}" >"${packages[0]}/$1.pth"
+}
+
 # conda-forge's 'bazel' is a wrapper that forces --batch. The real one needs the unpacked copy and the JDK beside it.
 unwrap_bazel() {
   ln -s bin/bazel-real "$folder/bazel"

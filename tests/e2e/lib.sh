@@ -80,10 +80,9 @@ check_verdicts() {
   done <"$1"
 }
 
-# lab_python ARGUMENT...: a Python with pytest and tests/lab. Its calls by gRPC need the tool 'buildstream'.
+# lab_python ARGUMENT...: a Python with pytest and tests/lab.
 lab_python() {
-  BBB_BINARY=$(realpath "$binary") BBB_CLIENTS=$clients BBB_WORK=$work PYTHONPATH=$root/tests:$clients/buildstream/lib/python3.11/site-packages \
-    "$clients/pytest/bin/python" "$@"
+  BBB_BINARY=$(realpath "$binary") BBB_CLIENTS=$clients BBB_WORK=$work PYTHONPATH=$root/tests "$clients/pytest/bin/python" "$@"
 }
 
 # printed SECTION [--language=NAME]: prints the code blocks of a section of the manual, which is named as in tests/lab/manual.py.
