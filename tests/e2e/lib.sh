@@ -14,6 +14,8 @@ work=$clients/runs/$suite
 passed=0 failed=0 finished=no
 # The last command's output, shown when a check fails.
 log=$work/log
+# What the suite has called in vain. A part may have another $work.
+not_found=$work/not-found
 
 # Clients behave differently under CI. Without the list of skips, a suite still skips nothing.
 [ -z "${CI:-}" ] || unset CI BBB_SKIPS
@@ -85,14 +87,15 @@ lab_python() {
   BBB_BINARY=$(realpath "$binary") BBB_CLIENTS=$clients BBB_WORK=$work PYTHONPATH=$root/tests "$clients/pytest/bin/python" "$@"
 }
 
-# printed SECTION [--language=NAME]: prints the code blocks of a section of the manual, which is named as in tests/lab/manual.py.
-printed() { lab_python -m lab.manual take "$@" || echo "printed $*" >>"$work/not-found"; }
+# printed SECTION [--language=NAME] [--number=N]: prints the code blocks of a section of the manual, which is named as in tests/lab/manual.py.
+printed() { lab_python -m lab.manual take "$@" || echo "printed $*" >>"$not_found"; }
 
-# check_pytest: runs the suite's test_*.py, and counts each test. BBB_PARTS selects tests by words of their names.
+# check_pytest [ARGUMENT...]: runs the suite's test_*.py, and counts each test. BBB_PARTS selects tests by words of their names.
 check_pytest() {
-  local parts=${BBB_PARTS:-}
-  lab_python -m pytest -p no:cacheprovider --verbose --tb=short --basetemp="$work/tmp" -k "${parts// / or }" "$here" | tee "$work/pytest.log"
+  local parts=${BBB_PARTS:-} part
+  lab_python -m pytest -p no:cacheprovider --verbose --tb=short --basetemp="$work/tmp" -k "${parts// / or }" "$@" "$here" | tee "$work/pytest.log"
   check "pytest passes" equal $? 0
+  for part in $parts; do check "'$part' selects a test" grep -qiF -- "$part" <(grep -F .py:: "$work/pytest.log"); done
   passed=$((passed + $(grep -c '::.* PASSED' "$work/pytest.log")))
 }
 
@@ -108,13 +111,13 @@ gone() {
 # A misspelled part or predicate would check nothing. Bash runs this in a subshell, so a file tells 'finish'.
 command_not_found_handle() {
   echo "$1: command not found" >&2
-  echo "$1" >>"$work/not-found"
+  echo "$1" >>"$not_found"
   return 127
 }
 
 # Prints the summary line that tests/e2e/run parses, and exits.
 finish() {
-  [ ! -e "$work/not-found" ] || log=$work/not-found check "the suite calls only commands that exist" false
+  [ ! -e "$not_found" ] || log=$not_found check "the suite calls only commands that exist" false
   [ $((passed + failed)) != 0 ] || check "the suite checks something" false
   if [ -z "${BBB_PARTS:-}" ] && grep -rqF --include='*.md' "<!-- run by: $suite -->" "$root"/{README.md,docs,examples}; then
     check "the suite has run its blocks of the manual" prints_nothing lab_python -m lab.manual left "$suite"
