@@ -4,8 +4,8 @@ A section is named like a link from the checkout's root: `docs/how-to/images.md#
 The suite `manual` runs a block unless the line before it has a mark: `<!-- run by: SUITE -->` or `<!-- not run: REASON -->`.
 A suite gets a block's text with `Block.take`, and fails at its end if it has not taken all that are marked with its name.
 
-    python -m lab.manual take SECTION [--language=NAME]   prints the blocks of a section
-    python -m lab.manual left SUITE                       prints the places of the blocks that the suite has still to take
+    python -m lab.manual take SECTION [--language=NAME] [--number=N]   prints the blocks of a section
+    python -m lab.manual left SUITE                                    prints the places of the blocks that the suite has still to take
 """
 
 import argparse
@@ -73,12 +73,12 @@ def all_blocks() -> list[Block]:
     return [block for path in paths for block in _of_page(str(path.relative_to(CHECKOUT)))]
 
 
-def printed(section: str, language: str | None = None) -> str:
-    """Takes the blocks of a section, or only those in one language."""
+def printed(section: str, language: str | None = None, number: int | None = None) -> str:
+    """Takes the blocks of a section, or only those in one language, or only the one with a number from 1."""
     found = [block for block in blocks(section) if language in (None, block.language)]
     if not found:
         raise LookupError(f"{section} has no code block in {language}")
-    return "".join(block.take() for block in found)
+    return "".join(block.take() for block in ([found[number - 1]] if number else found))
 
 
 def parse(page: str, source: str) -> Iterator[Block]:
@@ -105,9 +105,10 @@ def main() -> None:
     parser.add_argument("command", choices=("take", "left"))
     parser.add_argument("name")
     parser.add_argument("--language")
+    parser.add_argument("--number", type=int)
     arguments = parser.parse_args()
     if arguments.command == "take":
-        print(printed(arguments.name, arguments.language), end="")
+        print(printed(arguments.name, arguments.language, arguments.number), end="")
     else:
         for block in all_blocks():
             if block.run_by == arguments.name and not block.was_taken():

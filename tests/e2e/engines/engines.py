@@ -11,7 +11,8 @@ from typing import Any
 import chdb.session
 import trino.dbapi
 from history import TIMEOUT_S, page, wait_for
-from lab.loopback import CHECKOUT, HOST, free_port
+from lab import manual
+from lab.loopback import HOST, free_port
 from lab.node import Node
 from pyspark.sql import SparkSession
 
@@ -55,8 +56,8 @@ def spark_session(node: Node, folder: Path) -> Iterator[SparkSession]:
 
 
 def trino_recipe(language: str) -> str:
-    section: str = (CHECKOUT / "docs/how-to/query-data.md").read_text().split("## Trino")[1]
-    return section.split(f"```{language}\n")[1].split("```")[0].replace("BUCKET", os.environ["S3_BUCKET"])
+    recipe: str = manual.printed("docs/how-to/query-data.md#trino", language)
+    return recipe.replace("BUCKET", os.environ["S3_BUCKET"])
 
 
 def trino_definitions(node: Node) -> Iterator[str]:

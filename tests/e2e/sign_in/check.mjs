@@ -7,15 +7,14 @@ import { launch, newTab } from "../pages/browser.mjs";
 import { check, get, until } from "../pages/site.mjs";
 import { Provider, TRAITS } from "./providers.mjs";
 
-const { PAGES, POLICY, SHOTS } = process.env;
-const MANUAL = readFileSync(new URL("../../../docs/how-to/sign-in.md", import.meta.url), "utf8");
+const { PAGES, POLICY, SETUPS, SHOTS } = process.env;
 const browser = await launch();
 const page = await newTab(browser);
 
 // Starts a provider, and waits until the node has its set-up, as `change` has edited it.
 async function use(heading, change = (policy) => policy, traits = {}) {
   const provider = await Provider.start({ ...TRAITS[heading], ...traits });
-  const [, printed] = MANUAL.split(`## ${heading}\n`)[1].match(/```toml\n(.*?)```/s);
+  const printed = readFileSync(`${SETUPS}/${heading.toLowerCase().replaceAll(" ", "-")}.toml`, "utf8");
   const policy = printed.replace(/^url = .*/m, `url = "${provider.url}"`);
   writeFileSync(POLICY, change(policy));
   await until(async () => {

@@ -1,12 +1,11 @@
-"""counts.py S3_PORT PLACE UPLOADED NODE_PORT...: waits until DuckDB and the nodes count the same actions.
+"""counts.py QUERY S3_PORT PLACE UPLOADED NODE_PORT...: waits until DuckDB and the nodes count the same actions.
 
-DuckDB runs the query of docs/how-to/query-data.md. UPLOADED is the number of results that clients stored. PLACE says where the rows must be:
+DuckDB runs QUERY. UPLOADED is the number of results that clients stored. PLACE says where the rows must be:
 'anywhere', or 'compacted' for the Parquet files alone.
 """
 
 import json
 import os
-import pathlib
 import re
 import sys
 import time
@@ -18,9 +17,7 @@ import s3fs
 
 DEADLINE_SECONDS = 180
 
-s3_port, place, uploaded, *node_ports = sys.argv[1:]
-manual = (pathlib.Path(__file__).parents[3] / "docs/how-to/query-data.md").read_text()
-documented = re.search(r"```sql\n(.*?)```", manual, re.S)[1].replace("BUCKET", "bbb")
+documented, s3_port, place, uploaded, *node_ports = sys.argv[1:]
 bucket = s3fs.S3FileSystem(
     endpoint_url=f"http://127.0.0.1:{s3_port}",
     key=os.environ["AWS_ACCESS_KEY_ID"],
