@@ -1,0 +1,79 @@
+"""The README, and the pages that lead from one node to a cluster."""
+
+import re
+
+from lab.manual import Block
+
+from .claims import runs, slow
+from .machine import Machine
+from .output import link_in
+
+
+@runs("README.md", "node", "first", "again")
+def test_readme(machine: Machine, node: Block, first: Block, again: Block) -> None:
+    machine.run("bazel clean")
+    machine.start(node.take())
+    output = machine.run(f"cd ../..\n{first.take()}{again.take()}")
+    assert re.findall(r"processes:.* (\d+ remote[a-z ]*)", output) == ["13 remote", "13 remote cache hit"]
+    assert output.count("2 tests pass") == 2
+    # Only build events tell the node of the tests.
+    machine.repeat(f"curl -sS {link_in(output)}/tests", until="//:primes_test")
+
+
+@runs("docs/start/one-node.md", "node", "builds", "events", "status")
+def test_one_node(machine: Machine, node: Block, builds: Block, events: Block, status: Block) -> None:
+    machine.run("bazel clean")
+    machine.start(node.take())
+    first, second = re.findall(r"processes:.* (\d+ remote[a-z ]*)", machine.run(builds.take()))
+    assert second == f"{first} cache hit"
+    machine.run(events.take())
+    assert "//:table" in machine.run(f"buildbuildbuild report {link_in(machine.build())}")
+    assert re.search(r"(?s)Health .*: ok.*Cache .*\d+%", machine.run(status.take()))
+
+
+@runs("docs/start/bazel.md", "usual", "far")
+def test_bazelrc(machine: Machine, usual: Block, far: Block) -> None:
+    machine.node()
+    machine.append(".bazelrc", usual.take() + far.take())
+    assert "1 remote." in machine.build()
+
+
+@runs("docs/start/cluster.md#try-it-on-one-machine", "first", "second")
+def test_cluster_on_one_machine(machine: Machine, first: Block, second: Block) -> None:
+    for node in [machine.start(first.take()), machine.start(second.take())]:
+        node.wait()
+        node.expect("Member joined")
+    output = machine.build()
+    assert "1 remote." in output
+    # The token comes from .bazelrc.
+    assert "//:table" in machine.run(f"buildbuildbuild report {link_in(output)}")
+
+
+@runs("docs/start/cluster.md#on-real-machines", "init")
+def test_init(machine: Machine, init: Block) -> None:
+    machine.run(init.take())
+    assert "s3://builds/main" in machine.read("buildbuildbuild-cluster/other-machines.env")
+
+
+@slow
+@runs("docs/start/cluster.md#with-a-key-of-your-own", "node")
+def test_own_key(machine: Machine, s3: str, node: Block) -> None:
+    first = machine.start(node.take())
+    machine.environment |= another_node(machine, 1)
+    machine.start(node.take().splitlines()[-1])
+    first.expect("Member joined")
+
+
+@slow
+@runs("docs/how-to/discovery.md", "by_bucket", "by_address")
+def test_discovery(machine: Machine, s3: str, by_bucket: Block, by_address: Block) -> None:
+    machine.environment["BBB_AUTOJOIN_UDP"] = "false"
+    machine.start(by_bucket.take())
+    for number, method in enumerate((by_bucket, by_address), 1):
+        machine.environment |= another_node(machine, number)
+        machine.start(method.take()).expect("Member joined")
+
+
+def another_node(machine: Machine, number: int) -> dict[str, str]:
+    """The variables with which a command for another machine runs on this one."""
+    return {"BBB_PORT": str(1234 + number), "BBB_BIND_PORT": str(7946 + number), "BBB_CACHE_DIR": f"{machine.home}/cache-{number}"}

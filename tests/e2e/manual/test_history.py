@@ -1,0 +1,89 @@
+"""Looking at builds and actions, and forgetting them."""
+
+import re
+import sys
+import uuid
+
+from lab.loopback import CHECKOUT
+from lab.manual import Block
+
+from .claims import runs, slow
+from .job import wait_for
+from .machine import EVENTS, EXECUTOR, Machine
+from .output import command_and_sample, find, shows
+
+pytestmark = slow
+RECORDED = f"{EXECUTOR} {EVENTS} --build_metadata=USER=dev1 --build_metadata=BRANCH_NAME=main"
+
+
+def recorded_build(machine: Machine) -> str:
+    """Returns its id."""
+    invocation = str(uuid.uuid4())
+    machine.build(RECORDED, f"--invocation_id={invocation}")
+    wait_for("the build is recorded", lambda: machine.query(f"SELECT 1 FROM builds WHERE invocation = '{invocation}' AND wall_us > 0"))
+    return invocation
+
+
+@runs("docs/how-to/find-cache-misses.md#find-out-why-actions-ran", "console")
+@runs("docs/how-to/monitor.md#the-log", "log_line")
+def test_why(machine: Machine, console: Block, log_line: Block) -> None:
+    node = machine.node("--node_name=node-2")
+    machine.append("lib/BUILD", 'load("@rules_cc//cc:defs.bzl", "cc_library")\ncc_library(name = "net", srcs = ["net.c", "config.h"])')
+    machine.append("lib/net.c", '#include "config.h"\nint retries = RETRIES;\n')
+    for retries, invocation in ((3, "fdf2d6f6"), (5, "4f960fc0")):
+        (machine.folder / "lib/config.h").write_text(f"#pragma once\n#define RETRIES {retries}\n")
+        machine.run(f"bazel build //lib:net {RECORDED} --invocation_id={invocation}-0000-4000-8000-000000000000")
+    # The stand-in for rules_cc has other outputs, and so another size of the action.
+    command, sample = command_and_sample(console.take({"_objs/net/net.pic.d": "…", "144": "…"}))
+    machine.repeat(command, until="2 actions ran because")
+    assert shows(machine.run(command), sample)
+    assert shows(node.output, re.sub(r"_ms=\d+", "_ms=…", log_line.take({"10.0.0.7": "10.0.0.1", "144": "…"})))
+
+
+@runs("docs/how-to/post-reports.md", "report", "weekly")
+@runs("docs/how-to/query-data.md#the-query-box", "query")
+def test_reports(machine: Machine, report: Block, weekly: Block, query: Block) -> None:
+    machine.node()
+    machine.environment |= {"INVOCATION_ID": recorded_build(machine), "GITHUB_STEP_SUMMARY": "summary.md"}
+    machine.run(report.take())
+    assert "//:table" in machine.read("summary.md")
+    assert "builds" in machine.run(weekly.take()).lower()
+    assert re.fullmatch(r'"started","user_name","wall_us"\n"\d{4}-\S+Z","dev1",\d+\n', machine.run(query.take()))
+
+
+@runs("docs/how-to/forget.md", "forget")
+def test_forget(machine: Machine, forget: Block) -> None:
+    machine.node()
+    deleted, kept = recorded_build(machine), recorded_build(machine)
+    machine.run(forget.take({"ID": deleted, "NAME": "dev1"}))
+    assert machine.query("SELECT invocation, user_name FROM builds") == [[kept, "<forgotten>"]]
+
+
+@runs("docs/how-to/debug-an-action.md#run-it-on-your-machine", "replay")
+def test_replay(machine: Machine, replay: Block) -> None:
+    node = machine.node()
+    machine.build(EXECUTOR)
+    machine.environment["TMPDIR"] = str(machine.folder)
+    machine.run(replay.take({"HASH/SIZE": node.expect('Action ended.* action="(.*?)"')[1]}))
+    (table,) = machine.folder.rglob("table.inc")
+    assert table.read_text().startswith("2,\n3,\n5,\n")
+
+
+@runs("docs/how-to/debug-an-action.md#follow-its-output", "follow")
+def test_live_log(machine: Machine, follow: Block) -> None:
+    machine.node("--drain_timeout=1s")
+    machine.environment["PYTHONPATH"] = f"{CHECKOUT}/tests:{CHECKOUT}/tests/e2e"
+    action = machine.spawn(f"'{sys.executable}' -Bm manual.log_name 'echo so far; sleep infinity'")
+    machine.spawn(follow.take({"NAME": action.expect(r"log: (\S+)\n")[1]})).expect("so far")
+
+
+@runs("docs/how-to/monitor.md#prometheus-and-grafana", "settings", "create")
+def test_prometheus(machine: Machine, settings: Block, create: Block) -> None:
+    machine.node_with_policy(slots=0)
+    machine.add_tools("prometheus/usr/bin")
+    machine.copy("monitoring")
+    machine.append("prometheus.yml", settings.take({"TOKEN": find(r"bbb_\S+", machine.run(create.take()))}))
+    machine.append("prometheus.yml", "global: {scrape_interval: 2s}\n")
+    machine.spawn("prometheus --config.file=prometheus.yml --storage.tsdb.path=data").expect("Server is ready")
+    machine.repeat("promtool query instant http://127.0.0.1:9090 'sum(up)'", until="=> 2")
+    assert '"alerting"' in machine.run("curl -sS http://127.0.0.1:9090/api/v1/rules")
