@@ -11,7 +11,7 @@ compression=${BBB_COMPRESSION:-9}
 # The time of every file, so that the same binary gives the same archives.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
-# The user and group of the image. The manifests in kubernetes/ and helm/ repeat the number.
+# The user and group of the image. The Dockerfile and the manifests in kubernetes/ and helm/ repeat the number.
 image_user=10001
 
 is_static() { ! readelf --program-headers "$1" | grep INTERP >/dev/null; }
@@ -135,12 +135,8 @@ debian_root() {
 
 # make_image_base ARCH OUTPUT.tar: the first layer of the image.
 make_image_base() {
-  # shellcheck disable=SC2016 # mmdebstrap passes the root as $1
-  debian_root "$1" "$2" --include=ca-certificates,slirp4netns \
-    --customize-hook="echo 'buildbuildbuild:x:$image_user:$image_user::/var/lib/buildbuildbuild:/usr/sbin/nologin'"' >>"$1/etc/passwd"' \
-    --customize-hook="echo 'buildbuildbuild:x:$image_user:'"' >>"$1/etc/group"' \
-    --customize-hook="install -d -m 700 -o $image_user -g $image_user"' "$1/var/lib/buildbuildbuild"' \
-    --customize-hook='find "$1" -xdev -type f -perm /6000 -exec chmod a-s {} +'
+  debian_root "$1" "$2" --include="$(paste -sd, "$packaging/image/packages")" \
+    --customize-hook="sh ${packaging@Q}/image/prepare \"\$1\" $image_user"
 }
 
 # add_blob LAYOUT TYPE: stores standard input in an OCI layout and prints its descriptor.
