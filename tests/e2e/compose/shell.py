@@ -1,0 +1,27 @@
+"""Runs commands as a reader types them, and keeps their output in the suite's folder."""
+
+import os
+from pathlib import Path
+from subprocess import DEVNULL, PIPE, STDOUT, Popen
+
+WORK = Path(os.environ["BBB_WORK"])
+PRELUDE = 'set -o pipefail; bazel() { bazel_raw compose "$@"; }'
+TAIL_CHARACTERS = 4000
+
+
+def run(script: str, folder: Path) -> str:
+    """Returns all that the script has printed. Fails if one of its lines does."""
+    # `set -e` would ignore a failure on the left of `&&`.
+    lines = [f"{line} || exit" for line in script.replace("\\\n", "").splitlines()]
+    command = ["bash", "-c", "\n".join([PRELUDE, *lines])]
+    output = ""
+    with (
+        (WORK / "commands.log").open("a", buffering=1) as log,
+        Popen(command, cwd=folder, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT, text=True) as shell,
+    ):
+        print("$", script, file=log)
+        for line in shell.stdout or ():
+            log.write(line)
+            output += line
+    assert shell.returncode == 0, f"{script}\n{output[-TAIL_CHARACTERS:]}"
+    return output
