@@ -1,20 +1,14 @@
-# Writes what an action sees. The inputs are many, so that the node stages them as an overlay.
-genrule(
+load(":run.bzl", "run")
+
+# The inputs are many and the program is named like a compiler, so that the node stages them as an overlay.
+run(
     name = "view",
     srcs = [
         "input.txt",
         ":many",
     ],
-    outs = ["view.txt"],
-    cmd = """{
-        cat $(location input.txt)
-        echo "user $$(id -un) on $$(uname -n) in $$PWD"
-        echo "interfaces $$(tail -n +3 /proc/net/dev | cut -d: -f1 | xargs)"
-        echo "inputs $$(stat -f -c %T .)"
-        if [ -e /var/lib/buildbuildbuild ]; then echo "store visible"; else echo "store hidden"; fi
-        if grep -qs BBB_ /etc/default/buildbuildbuild*; then echo "settings visible"; else echo "settings hidden"; fi
-        touch tool && chmod g+s tool && setarch -R true && echo "setgid bits and setarch work"
-    } >$@""",
+    out = "view.txt",
+    program = "view-cc",
 )
 
 genrule(
