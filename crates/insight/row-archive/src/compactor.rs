@@ -33,7 +33,7 @@ use self::table_day::{Pass, TableDay};
 use crate::{
     archive::RowArchive,
     day::Day,
-    day_file::{DayFile, DayWriter, Footer, RowSummary},
+    day_file::{AddRow, DayFile, DayWriter, Footer, RowSummary},
     error::{Error, Result, blocking},
     lines::{decode_rows, encode_rows},
     segment::{Segment, schema_version},
@@ -169,6 +169,9 @@ impl<S: RowSummary> Compactor<S> {
 
     /// Writes rows of any tables straight to the files of a day that has none yet.
     pub async fn import(&self, day: Day, rows: impl IntoIterator<Item = AnyRow>) -> Result<()> {
+        let without_segment = |mut rows: Vec<AnyRow>| {
+            move |add: &mut AddRow<'_>| rows.iter_mut().try_for_each(|row| add("", row))
+        };
         let mut tables = BTreeMap::new();
         for row in rows {
             let (writer, batch) = match tables.entry(row.table()) {
@@ -183,13 +186,13 @@ impl<S: RowSummary> Compactor<S> {
                     entry.insert((writer, Vec::new()))
                 }
             };
-            batch.push((Arc::default(), row));
+            batch.push(row);
             if batch.len() == IMPORT_BATCH_ROWS {
-                writer.add(std::mem::take(batch)).await?;
+                writer.add(without_segment(std::mem::take(batch))).await?;
             }
         }
         for (mut writer, batch) in tables.into_values() {
-            writer.add(batch).await?;
+            writer.add(without_segment(batch)).await?;
             let filled = writer.finish(SegmentSet::default()).await;
             writer.commit(filled).await?;
         }

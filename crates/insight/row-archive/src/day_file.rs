@@ -8,10 +8,11 @@
 //! The compactor writes day files, and `bbb-row-index` reads them.
 
 mod columns;
+mod open_group;
 mod read;
 mod write;
 
 pub use columns::GroupLayout;
 pub use read::{DayFile, Footer, IndexBlock, SealedName};
-pub(crate) use write::DayWriter;
 pub use write::RowSummary;
+pub(crate) use write::{AddRow, DayWriter};

@@ -3,12 +3,10 @@
 //!
 //! The compactor and `bbb-row-index` build the filters, and the index tests them.
 
-use std::{
-    collections::{BTreeSet, HashSet},
-    sync::Arc,
-};
+use std::{ops::Range, sync::Arc};
 
 use bbb_rows::{AnyRow, RowTable, Value};
+use hashbrown::HashSet;
 use parquet::bloom_filter::Sbbf;
 use serde::{Deserialize, Serialize};
 
@@ -133,32 +131,71 @@ pub struct BatchKeys {
 }
 
 impl BatchKeys {
-    /// Describes rows of one table.
-    pub fn of(table: RowTable, rows: &[AnyRow]) -> Result<Self> {
-        let values =
-            |column: Option<usize>| rows.iter().filter_map(move |row| Some(row.get(column?)));
-        let shapes: Vec<_> = values(table.column("shape")).filter_map(shape_bytes).collect();
-        let mut keys: HashSet<&[u8]> = HashSet::with_capacity(2 * rows.len());
-        keys.extend(shapes.iter().map(|shape| &shape[..]));
-        keys.extend(values(hash_column(table)).map(|value| hash_of(value).as_bytes()));
-        keys.extend(values(table.column("target")).map(|value| text_of(value).as_bytes()));
-        keys.remove(&b""[..]);
-        let mut invocations = BTreeSet::new();
-        invocations
-            .extend(values(table.column("invocation")).map(text_of).filter(|id| !id.is_empty()));
-        let times = || rows.iter().map(|row| row.ts().0);
-        Ok(Self {
-            rows: rows.len() as u32,
-            first_us: times().min().unwrap_or(0),
-            last_us: times().max().unwrap_or(0),
-            invocations: invocations.into_iter().map(str::to_owned).collect(),
-            filter: filter(&keys)?,
-        })
-    }
-
     pub(crate) fn heap_bytes(&self) -> usize {
         let ids = self.invocations.iter().map(|id| size_of::<String>() + id.len());
         self.filter.len() + ids.sum::<usize>()
+    }
+}
+
+/// Makes the [`BatchKeys`] of rows that come one by one.
+#[derive(Debug)]
+pub struct KeyCollector {
+    /// The columns of the shape, the hash, the target and the invocation.
+    columns: [Option<usize>; 4],
+    times_us: Vec<i64>,
+    invocations: HashSet<String>,
+    /// All other keys, one after the other.
+    joined: Vec<u8>,
+    ranges: Vec<Range<usize>>,
+}
+
+impl KeyCollector {
+    /// A collector for rows of `table`.
+    pub fn new(table: RowTable) -> Self {
+        let [shape, target, invocation] =
+            ["shape", "target", "invocation"].map(|it| table.column(it));
+        Self {
+            columns: [shape, hash_column(table), target, invocation],
+            times_us: Vec::new(),
+            invocations: HashSet::new(),
+            joined: Vec::new(),
+            ranges: Vec::new(),
+        }
+    }
+
+    /// Notes the keys of a row.
+    pub fn add(&mut self, row: &AnyRow) {
+        let [shape, hash, target, invocation] =
+            self.columns.map(|column| column.map_or(Value::Null, |at| row.get(at)));
+        // The shape 0 means not known.
+        if let Value::Int(shape @ 1..) = shape {
+            self.add_key(&shape.to_le_bytes());
+        }
+        self.add_key(hash_of(hash).as_bytes());
+        self.add_key(text_of(target).as_bytes());
+        self.invocations.get_or_insert_with(text_of(invocation), str::to_owned);
+        self.times_us.push(row.ts().0);
+    }
+
+    /// Builds the filter.
+    pub fn finish(self) -> Result<BatchKeys> {
+        let mut invocations: Vec<_> =
+            self.invocations.into_iter().filter(|id| !id.is_empty()).collect();
+        invocations.sort_unstable();
+        Ok(BatchKeys {
+            rows: self.times_us.len() as u32,
+            first_us: self.times_us.iter().copied().min().unwrap_or(0),
+            last_us: self.times_us.iter().copied().max().unwrap_or(0),
+            invocations,
+            filter: filter(&self.ranges.into_iter().map(|range| &self.joined[range]).collect())?,
+        })
+    }
+
+    fn add_key(&mut self, key: &[u8]) {
+        if !key.is_empty() {
+            self.ranges.push(self.joined.len()..self.joined.len() + key.len());
+            self.joined.extend_from_slice(key);
+        }
     }
 }
 
@@ -184,11 +221,6 @@ fn filter(keys: &HashSet<&[u8]>) -> Result<Vec<u8>> {
 
 fn hash_column(table: RowTable) -> Option<usize> {
     table.column("action").or_else(|| table.column("digest"))
-}
-
-/// `None` for the shape 0, which means not known.
-fn shape_bytes(value: Value<'_>) -> Option<[u8; 8]> {
-    if let Value::Int(shape @ 1..) = value { Some(shape.to_le_bytes()) } else { None }
 }
 
 fn hash_of(digest: Value<'_>) -> &str {

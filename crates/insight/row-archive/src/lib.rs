@@ -34,7 +34,7 @@ pub use compactor::{CompactionSchedule, Compactor};
 pub use day::Day;
 pub use day_file::{DayFile, Footer, GroupLayout, IndexBlock, RowSummary, SealedName};
 pub use error::{Error, Result, blocking};
-pub use keys::{BatchKeys, FILTER_PAGE_BYTES, LookupKey, RowFilter, invocation_of};
+pub use keys::{BatchKeys, FILTER_PAGE_BYTES, KeyCollector, LookupKey, RowFilter, invocation_of};
 pub use lines::{SegmentLines, decode_rows, encode_rows};
 pub use segment::{Segment, schema_version};
 pub use segment_set::SegmentSet;

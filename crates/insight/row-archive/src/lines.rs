@@ -1,7 +1,7 @@
 //! The content of a journal segment: one line `{"TABLE":{COLUMNS}}` for each row, compressed with
 //! zstd.
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use bbb_rows::{AnyRow, RowTable};
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use crate::{
     compression::{compress, decompress},
     error::{Error, Result},
     keys::{LookupKey, RowFilter, invocation_of},
+    tombstone::Tombstones,
 };
 
 /// An index keeps a large segment as this many zstd frames, so that a lookup decompresses only the
@@ -30,25 +31,41 @@ impl SegmentLines {
         String::from_utf8(decompress(content)?).map(Self).map_err(Error::damaged)
     }
 
-    /// The rows of one table. Unknown columns are skipped.
-    pub fn rows(&self, table: RowTable) -> Result<Vec<AnyRow>> {
-        self.of(table).map(parse).collect()
-    }
-
-    /// The form in which an index keeps the [`rows`](Self::rows) of `table` for [`decode_rows`].
-    pub fn framed_by_build(&self, table: RowTable, rows: &[AnyRow]) -> Result<Bytes> {
-        let count = if rows.len() < MIN_FRAMED_ROWS { 1 } else { FRAMES };
-        let mut frames = vec![String::new(); count];
-        for (line, row) in self.of(table).zip(rows) {
-            frames[frame_of(invocation_of(row).unwrap_or_default()) % count].extend([line, "\n"]);
+    /// Visits the rows of `table` that `tombstones` leave, or the error of a damaged line. Returns
+    /// them in the form that an index keeps for [`decode_rows`].
+    pub fn frame_by_build(
+        &self,
+        table: RowTable,
+        tombstones: &Tombstones,
+        mut visit: impl FnMut(Result<&AnyRow>),
+    ) -> Result<Bytes> {
+        let is_small = self.of(table).nth(MIN_FRAMED_ROWS - 1).is_none();
+        let count = if is_small { 1 } else { FRAMES };
+        let mut frames = vec![Vec::<Cow<'_, str>>::new(); count];
+        for line in self.of(table) {
+            match parse(line) {
+                Err(error) => visit(Err(error)),
+                Ok(ref row) if tombstones.hides(row) => {}
+                Ok(ref mut row) => {
+                    let line = if tombstones.scrub_name(row) {
+                        serde_json::to_string(row).map_err(Error::damaged)?.into()
+                    } else {
+                        line.into()
+                    };
+                    frames[frame_of(invocation_of(row).unwrap_or_default()) % count].push(line);
+                    visit(Ok(row));
+                }
+            }
         }
-        let frames = frames.iter().map(|lines| compress(lines.as_bytes()).map_err(Error::damaged));
+        let frames = frames
+            .iter()
+            .map(|lines| compress((lines.join("\n") + "\n").as_bytes()).map_err(Error::damaged));
         Ok(frames.collect::<Result<Vec<_>>>()?.concat().into())
     }
 
     pub(crate) fn of(&self, table: RowTable) -> impl Iterator<Item = &str> {
         let start = format!("{{\"{}\":", table.name());
-        self.0.lines().filter(move |line| line.starts_with(&start))
+        split(&self.0).filter(move |line| line.starts_with(&start))
     }
 }
 
@@ -68,7 +85,9 @@ pub fn decode_rows(
     table: RowTable,
     filter: Option<&RowFilter>,
 ) -> Result<Vec<AnyRow>> {
-    let Some(filter) = filter else { return SegmentLines::decode(content)?.rows(table) };
+    let Some(filter) = filter else {
+        return SegmentLines::decode(content)?.of(table).map(parse).collect();
+    };
     let needles: Vec<_> = match (&*filter.invocations, filter.keys.len()) {
         (_, 1..=MAX_NEEDLES) => filter.keys.iter().map(LookupKey::json_fragment).collect(),
         ([only], _) => vec![LookupKey::Invocation(only.clone()).json_fragment()],
@@ -84,6 +103,14 @@ pub fn decode_rows(
     Ok(rows)
 }
 
+/// Like `text.split('\n')`, but with vector instructions.
+pub(crate) fn split(text: &str) -> impl Iterator<Item = &str> {
+    let mut start = 0;
+    let ends = memchr::memchr_iter(b'\n', text.as_bytes()).chain([text.len()]);
+    ends.map(move |end| &text[std::mem::replace(&mut start, end + 1)..end])
+}
+
+/// Unknown columns are skipped.
 pub(crate) fn parse(line: &str) -> Result<AnyRow> {
     serde_json::from_str(line).map_err(Error::damaged)
 }

@@ -151,8 +151,9 @@ async fn a_name_is_forgotten_as_a_whole_word_in_the_builds_started_so_far() {
 fn a_filter_of_several_pages_has_every_key_and_few_others() {
     let label = |number| format!("//:{number}");
     let row = |number| ActionRow { target: label(number), ..ActionRow::default() }.into();
-    let rows: Vec<AnyRow> = (0..2000).map(row).collect();
-    let filter = BatchKeys::of(RowTable::Actions, &rows).unwrap().filter;
+    let mut keys = KeyCollector::new(RowTable::Actions);
+    (0..2000).for_each(|number| keys.add(&row(number)));
+    let filter = keys.finish().unwrap().filter;
     let pages: Vec<_> = filter.chunks(FILTER_PAGE_BYTES).collect();
     let may_have = |number| {
         let key = LookupKey::Target(label(number));

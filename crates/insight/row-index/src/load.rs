@@ -10,10 +10,10 @@ mod loaded_day;
 use std::{cmp::Reverse, mem::take, ops::Range, sync::Arc, time::Duration};
 
 use bbb_row_archive::{
-    BatchKeys, Day, DayFile, Footer, GroupLayout, IndexBlock, RowArchive, RowSummary as _, Segment,
-    SegmentLines, SegmentSet, Tombstones, encode_rows,
+    Day, DayFile, Footer, GroupLayout, IndexBlock, KeyCollector, RowArchive, RowSummary as _,
+    Segment, SegmentLines, SegmentSet, Tombstones,
 };
-use bbb_rows::{AnyRow, RowTable};
+use bbb_rows::RowTable;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rusqlite::Connection;
 use tokio::time::Instant;
@@ -237,7 +237,12 @@ impl DayLoad<'_> {
             let (name, source) = (footer.file.key(), source());
             let add = move |db: &mut Connection| {
                 pending.tombstones.scrub(&mut rows);
-                pending.add_rows(db, table, name.as_ref(), &rows, &source)
+                let mut keys = KeyCollector::new(table);
+                for row in &rows {
+                    keys.add(row);
+                    pending.summary.add(row);
+                }
+                pending.add_batch(db, table, name.as_ref(), keys, &source)
             };
             pending = self.session.run(add).await?;
         }
@@ -305,33 +310,40 @@ impl PendingSummary {
             |error| tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal");
         let Ok(lines) = SegmentLines::decode(content).map_err(skip) else { return Ok(self) };
         for &table in tables {
-            let Ok(mut rows) = lines.rows(table).map_err(skip) else { continue };
-            let content = if self.tombstones.scrub(&mut rows) {
-                encode_rows(&rows)?
-            } else {
-                lines.framed_by_build(table, &rows)?
-            };
-            self = self.add_rows(
+            let mut keys = KeyCollector::new(table);
+            let mut damage = None;
+            let content = lines.frame_by_build(table, &self.tombstones, |row| match row {
+                Ok(row) => {
+                    keys.add(row);
+                    self.summary.add(row);
+                }
+                Err(error) => damage = Some(error),
+            })?;
+            if let Some(error) = damage {
+                tracing::warn!(%segment, %error, "Skipping rows of a damaged segment of the journal");
+            }
+            self = self.add_batch(
                 db,
                 table,
                 &segment.to_string(),
-                &rows,
+                keys,
                 &BatchSource::Segment(content),
             )?;
         }
         Ok(self)
     }
 
-    fn add_rows(
+    /// Stores a batch whose rows are in the summary.
+    fn add_batch(
         mut self,
         db: &Connection,
         table: RowTable,
         name: &str,
-        rows: &[AnyRow],
+        keys: KeyCollector,
         source: &BatchSource,
     ) -> Result<Self> {
-        batches::add(db, (table, self.day), name, &BatchKeys::of(table, rows)?, source)?;
-        rows.iter().for_each(|row| self.summary.add(row));
+        batches::add(db, (table, self.day), name, &keys.finish()?, source)?;
+
         if self.summary.heap_bytes() >= MAX_SUMMARY_BYTES {
             take(&mut self.summary).apply(db, self.day)?;
         }

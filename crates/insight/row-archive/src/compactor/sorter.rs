@@ -6,14 +6,16 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     mem::take,
-    sync::Arc,
+    sync::LazyLock,
 };
 
-use bbb_rows::{AnyRow, RowTable};
+use bbb_rows::RowTable;
 use bytes::Bytes;
+use memchr::memmem::Finder;
 
 use crate::{
     compression::{compress, decompress},
+    day_file::AddRow,
     error::{Error, Result},
     lines::{self, SegmentLines},
     segment::Segment,
@@ -29,7 +31,7 @@ const BUILD_BYTES: usize = 256;
 #[derive(Default)]
 pub(super) struct Sorter {
     /// The segments that were added, each with its name.
-    segments: Vec<(Segment, Arc<str>)>,
+    segments: Vec<(Segment, String)>,
     builds: BTreeMap<String, BuildLines>,
     open_bytes: usize,
     packed_bytes: usize,
@@ -52,7 +54,7 @@ impl Sorter {
         table: RowTable,
     ) -> Result<()> {
         let prefix = format!("{} ", self.segments.len());
-        self.segments.push((segment, segment.to_string().into()));
+        self.segments.push((segment, segment.to_string()));
         for line in lines.of(table) {
             let build = self.builds.entry(invocation_in(line).to_owned()).or_default();
             build.open.extend([&prefix, line, "\n"]);
@@ -82,25 +84,30 @@ impl Sorter {
         self.segments.iter().map(|(segment, _)| *segment)
     }
 
-    /// The next rows, each with the name of its segment. Empty at the end.
-    pub(super) fn take_rows(&mut self) -> Result<Vec<(Arc<str>, AnyRow)>> {
-        let mut text = Vec::new();
-        while text.len() < PIECE_BYTES
+    /// Passes the next rows to `add`, each with the name of its segment.
+    pub(super) fn take_rows(&mut self, add: &mut AddRow<'_>) -> Result<()> {
+        let mut taken_bytes = 0;
+        while taken_bytes < PIECE_BYTES
             && let Some(mut build) = self.builds.first_entry()
         {
-            match build.get_mut().packed.pop_front() {
-                Some(piece) => text.extend(decompress(&piece)?),
-                None => _ = build.remove(),
+            let Some(piece) = build.get_mut().packed.pop_front() else {
+                build.remove();
+                continue;
+            };
+            let text = String::from_utf8(decompress(&piece)?).map_err(Error::damaged)?;
+            taken_bytes += text.len();
+            for (position, line) in lines::split(&text).filter_map(|line| line.split_once(' ')) {
+                let (segment, name) =
+                    &self.segments[position.parse::<usize>().map_err(Error::damaged)?];
+                let mut row = lines::parse(line).inspect_err(|_| self.damaged = Some(*segment))?;
+                add(name, &mut row)?;
             }
         }
-        let parse = |line: &str| {
-            let (position, line) = line.split_once(' ').unwrap_or_default();
-            let (segment, name) =
-                &self.segments[position.parse::<usize>().map_err(Error::damaged)?];
-            let row = lines::parse(line).inspect_err(|_| self.damaged = Some(*segment))?;
-            Ok((Arc::clone(name), row))
-        };
-        str::from_utf8(&text).map_err(Error::damaged)?.lines().map(parse).collect()
+        Ok(())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.builds.is_empty()
     }
 }
 
@@ -116,6 +123,7 @@ impl BuildLines {
 
 /// The invocation of a row, as far as it decides the order. Quotes inside of values are escaped.
 fn invocation_in(line: &str) -> &str {
-    let after = line.split_once("\"invocation\":\"").unwrap_or_default().1;
+    static KEY: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"invocation\":\""));
+    let after = KEY.find(line.as_bytes()).map_or("", |at| &line[at + KEY.needle().len()..]);
     after.split('"').next().unwrap_or_default()
 }

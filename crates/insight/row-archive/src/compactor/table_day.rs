@@ -215,13 +215,9 @@ impl<'a, S: RowSummary> TableDay<'a, S> {
             if let Some(old) = old {
                 writer.carry_over(archive, old, &Arc::default()).await?;
             }
-            loop {
+            while !lock(sorter).is_empty() {
                 let sorter = Arc::clone(sorter);
-                let rows = blocking(move || lock(&sorter).take_rows()).await?;
-                if rows.is_empty() {
-                    break;
-                }
-                writer.add(rows).await?;
+                writer.add(move |add| lock(&sorter).take_rows(add)).await?;
             }
             writer.finish(segments).await?;
             let current = versions(&DayFile::list_day(archive, table, day).await?);

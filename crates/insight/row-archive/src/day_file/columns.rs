@@ -1,5 +1,5 @@
-//! Encodes rows as the column chunks of a Parquet row group, and decodes them. A group can be
-//! decoded without the file's footer, so a lookup needs one range request for each group.
+//! The Parquet columns of a table, and the decoding of a row group. A group can be decoded without
+//! the file's footer, so a lookup needs one range request for each group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,13 +11,11 @@ use bbb_rows::{AnyRow, Column, ColumnType, RowTable, Value};
 use bytes::Bytes;
 use parquet::{
     basic::{Compression, LogicalType, Repetition, TimeUnit, Type as Physical, ZstdLevel},
-    column::{reader::ColumnReaderImpl, writer::ColumnWriter},
-    data_type::{BoolType, ByteArray, ByteArrayType, DataType, Int64Type},
+    column::reader::ColumnReaderImpl,
+    data_type::{BoolType, ByteArrayType, DataType, Int64Type},
     file::{
         metadata::{ColumnChunkMetaData, RowGroupMetaData},
-        properties::{EnabledStatistics, WriterProperties},
         serialized_reader::SerializedPageReader,
-        writer::SerializedFileWriter,
     },
     schema::types::{ColumnDescriptor, Type},
 };
@@ -40,77 +38,6 @@ const SEGMENT: Column = Column {
     doc: "The segment that the row came from.",
     words: &[],
 };
-
-/// Writes to a buffer, which the caller empties after each row group.
-pub(super) type ParquetWriter = SerializedFileWriter<Vec<u8>>;
-
-pub(super) fn parquet_writer(table: RowTable) -> Result<ParquetWriter> {
-    let mut properties = WriterProperties::builder()
-        .set_compression(Compression::ZSTD(ZstdLevel::default()))
-        .set_offset_index_disabled(true)
-        .set_statistics_enabled(EnabledStatistics::None)
-        .set_column_statistics_enabled("ts".into(), EnabledStatistics::Chunk)
-        .set_column_statistics_enabled("invocation".into(), EnabledStatistics::Chunk);
-    for column in columns(table).filter(|column| column.kind != ColumnType::Text) {
-        properties = properties.set_column_dictionary_enabled(column.name.into(), false);
-    }
-    let fields = columns(table).map(field).collect::<Result<_>>()?;
-    let schema = Type::group_type_builder(table.name()).with_fields(fields).build()?;
-    Ok(ParquetWriter::new(Vec::new(), Arc::new(schema), Arc::new(properties.build()))?)
-}
-
-/// Writes one row group. `segments` has an entry for each row.
-pub(super) fn write_group(
-    writer: &mut ParquetWriter,
-    table: RowTable,
-    rows: &[AnyRow],
-    segments: &[Arc<str>],
-) -> Result<()> {
-    let mut group = writer.next_row_group()?;
-    for (index, column) in columns(table).enumerate() {
-        let values: Vec<_> = if column.name == SEGMENT.name {
-            segments.iter().map(|name| Value::Text(name)).collect()
-        } else {
-            rows.iter().map(|row| row.get(index)).collect()
-        };
-        let mut chunk = group.next_column()?.ok_or_else(|| Error::damaged("too few columns"))?;
-        write_column(chunk.untyped(), column, &values)?;
-        chunk.close()?;
-    }
-    group.close()?;
-    Ok(())
-}
-
-fn write_column(
-    writer: &mut ColumnWriter<'_>,
-    column: &Column,
-    values: &[Value<'_>],
-) -> Result<()> {
-    // Parquet's definition levels: 1 for a row with a value, 0 for null.
-    let levels: Option<Vec<_>> = column
-        .nullable
-        .then(|| values.iter().map(|&value| i16::from(value != Value::Null)).collect());
-    let levels = levels.as_deref();
-    let present = values.iter().copied().filter(|value| !matches!(value, Value::Null));
-    match writer {
-        ColumnWriter::BoolColumnWriter(writer) => {
-            let flags: Vec<_> = present.map(|value| value == Value::Bool(true)).collect();
-            writer.write_batch(&flags, levels, None)?;
-        }
-        ColumnWriter::Int64ColumnWriter(writer) => {
-            let number = |value| if let Value::Int(number) = value { number } else { 0 };
-            writer.write_batch(&present.map(number).collect::<Vec<_>>(), levels, None)?;
-        }
-        ColumnWriter::ByteArrayColumnWriter(writer) => {
-            // One allocation serves the whole column.
-            let mut joined = Bytes::from(present.clone().map(text_of).collect::<String>());
-            let texts = present.map(|value| ByteArray::from(joined.split_to(text_of(value).len())));
-            writer.write_batch(&texts.collect::<Vec<_>>(), levels, None)?;
-        }
-        _ => return Err(Error::damaged("unexpected column type")),
-    }
-    Ok(())
-}
 
 /// Where a row group lies in its file. It is enough to decode the group without the footer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -267,11 +194,11 @@ fn read_column<T: DataType>(
     Ok(())
 }
 
-fn columns(table: RowTable) -> impl Iterator<Item = &'static Column> {
+pub(super) fn columns(table: RowTable) -> impl Iterator<Item = &'static Column> {
     table.columns().iter().chain([&SEGMENT])
 }
 
-fn field(column: &Column) -> Result<Arc<Type>> {
+pub(super) fn field(column: &Column) -> Result<Arc<Type>> {
     let (physical, logical) = match column.kind {
         ColumnType::Bool => (Physical::BOOLEAN, None),
         ColumnType::Int => (Physical::INT64, None),

@@ -18,7 +18,8 @@ use parquet::{
 use tokio::time::Instant;
 
 use super::{
-    columns::{GROUP_ROWS, GroupLayout, ParquetWriter, parquet_writer, write_group},
+    columns::GroupLayout,
+    open_group::{OpenGroup, ParquetWriter, parquet_writer},
     read::{DayFile, Footer, IndexBlock, MANIFEST_KEY, Manifest, SealedName},
 };
 use crate::{
@@ -31,9 +32,6 @@ use crate::{
     segment_set::SegmentSet,
     tombstone::Tombstones,
 };
-
-/// The most memory that the rows of one group take.
-const GROUP_BYTES: usize = 8 << 20;
 
 /// The most memory that an index block, the lookup keys and totals of some row groups, takes while
 /// it is built. The limit is the same on all nodes, because each reads all blocks.
@@ -58,6 +56,9 @@ pub trait RowSummary: Default + Send + 'static {
     fn decode(bytes: &[u8]) -> Result<Self>;
 }
 
+/// Takes a row, with the name of the segment that it came from.
+pub(crate) type AddRow<'a> = dyn FnMut(&str, &mut AnyRow) -> Result<()> + 'a;
+
 /// A day file that is being written. Encoding runs on blocking threads.
 pub(crate) struct DayWriter<S> {
     encoder: Arc<Mutex<Encoder<S>>>,
@@ -75,7 +76,6 @@ impl<S: RowSummary> DayWriter<S> {
         tombstones: &Arc<Tombstones>,
     ) -> Result<Self> {
         let encoder = Encoder {
-            table,
             parquet: parquet_writer(table)?,
             manifest: Manifest {
                 schema: schema_version(),
@@ -84,9 +84,7 @@ impl<S: RowSummary> DayWriter<S> {
                 ..Manifest::default()
             },
             tombstones: Arc::clone(tombstones),
-            rows: Vec::new(),
-            segments: Vec::new(),
-            row_bytes: 0,
+            open_group: OpenGroup::new(table),
             groups: Vec::new(),
             summary: S::default(),
         };
@@ -141,12 +139,12 @@ impl<S: RowSummary> DayWriter<S> {
         Ok(())
     }
 
-    /// Adds rows, each with the name of the segment that it came from.
-    pub(crate) async fn add(&mut self, rows: Vec<(Arc<str>, AnyRow)>) -> Result<()> {
-        self.encode(|encoder| {
-            rows.into_iter().try_for_each(|(segment, row)| encoder.add(segment, row))
-        })
-        .await
+    /// Adds the rows that `produce` passes on. It runs on a blocking thread.
+    pub(crate) async fn add(
+        &mut self,
+        produce: impl FnOnce(&mut AddRow<'_>) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        self.encode(|encoder| produce(&mut |segment, row| encoder.add(segment, row))).await
     }
 
     /// Ends the file as one that contains `segments`.
@@ -182,31 +180,24 @@ impl<S: RowSummary> DayWriter<S> {
 }
 
 struct Encoder<S> {
-    table: RowTable,
     parquet: ParquetWriter,
     manifest: Manifest,
     tombstones: Arc<Tombstones>,
-    // The open row group.
-    rows: Vec<AnyRow>,
-    /// For each of `rows`, the name of the segment that it came from.
-    segments: Vec<Arc<str>>,
-    row_bytes: usize,
+    open_group: OpenGroup,
     // The open block.
     groups: Vec<BatchKeys>,
     summary: S,
 }
 
 impl<S: RowSummary> Encoder<S> {
-    fn add(&mut self, segment: Arc<str>, mut row: AnyRow) -> Result<()> {
-        if self.tombstones.hides(&row) {
+    fn add(&mut self, segment: &str, row: &mut AnyRow) -> Result<()> {
+        if self.tombstones.hides(row) {
             return Ok(());
         }
-        self.tombstones.scrub_name(&mut row);
-        self.summary.add(&row);
-        self.row_bytes += row.memory_bytes();
-        self.rows.push(row);
-        self.segments.push(segment);
-        if self.rows.len() == GROUP_ROWS || self.row_bytes >= GROUP_BYTES {
+        self.tombstones.scrub_name(row);
+        self.summary.add(row);
+        self.open_group.add(segment, row);
+        if self.open_group.is_full() {
             self.close_group()?;
         }
         Ok(())
@@ -221,7 +212,7 @@ impl<S: RowSummary> Encoder<S> {
         let rows = layout.segments(bytes)?.into_iter().zip(layout.decode(bytes, None)?);
         let is_kept = |name: &str| Segment::parse(name).is_none_or(|it| !without.contains(it));
         rows.filter(|(segment, _)| is_kept(segment))
-            .try_for_each(|(segment, row)| self.add(segment, row))
+            .try_for_each(|(segment, mut row)| self.add(&segment, &mut row))
     }
 
     fn copy_group(
@@ -252,17 +243,14 @@ impl<S: RowSummary> Encoder<S> {
     }
 
     fn close_group(&mut self) -> Result<()> {
-        if self.rows.is_empty() {
+        if self.open_group.is_empty() {
             return Ok(());
         }
         let start = self.output()?.len();
-        write_group(&mut self.parquet, self.table, &self.rows, &self.segments)?;
+        self.groups.push(self.open_group.write(&mut self.parquet)?);
         let checksum = crc32fast::hash(&self.output()?[start..]);
         self.manifest.checksums.push(checksum);
-        self.groups.push(BatchKeys::of(self.table, &self.rows)?);
-        self.rows.clear();
-        self.segments.clear();
-        self.row_bytes = 0;
+
         let key_bytes: usize = self.groups.iter().map(BatchKeys::heap_bytes).sum();
         if key_bytes + self.summary.heap_bytes() >= BLOCK_BYTES {
             self.close_block()?;
