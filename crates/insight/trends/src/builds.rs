@@ -1,12 +1,12 @@
 //! Scans the builds of some days in the row index, each with its usage of the cluster. The reports
 //! on build times and costs are sums over this scan.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 
 use bbb_row_index::rollup::{BUILDS, BuildUsage, Merge};
 use bbb_rows::BuildStatus;
+use hashbrown::HashMap;
 use rusqlite::{Connection, Result};
 use serde::Serialize;
 
@@ -102,7 +102,7 @@ pub(crate) struct ScannedBuild<'a> {
     pub(crate) tool_version: &'a str,
     pub(crate) flags: &'a str,
     /// The sums over its actions and transfers.
-    pub(crate) cluster: BuildUsage,
+    pub(crate) cluster: &'a BuildUsage,
 }
 
 impl ScannedBuild<'_> {
@@ -168,15 +168,13 @@ pub(crate) fn scan(
     ))?;
     // Usage is summed by day, so a build that ran across midnight has a part in the day before its
     // end.
-    let mut day_before: HashMap<String, BuildUsage> = HashMap::new();
+    let [mut day_before, mut this_day] = <[DayUsage; 2]>::default();
     if purpose != ScanPurpose::Cost {
-        BUILDS.on_day(db, days.start - 1, |id, usage| {
-            day_before.insert(id.to_owned(), usage);
-        })?;
+        day_before.read(db, days.start - 1)?;
     }
+    let no_usage = BuildUsage::default();
     for day in days {
-        let mut this_day = HashMap::with_capacity(day_before.capacity());
-        BUILDS.on_day(db, day, |id, usage| drop(this_day.insert(id.to_owned(), usage)))?;
+        this_day.read(db, day)?;
         let mut rows = select.query([day * DAY_US, (day + 1) * DAY_US])?;
         while let Some(row) = rows.next()? {
             let text = |at: usize| -> Result<&str> {
@@ -186,10 +184,13 @@ pub(crate) fn scan(
             let time =
                 |at: usize| row.get(at).map(|us: i64| us.clamp(0, MAX_WALL_US).unsigned_abs());
             let id = text(0)?;
-            let mut cluster = this_day.remove(id).unwrap_or_default();
-            if let Some(earlier) = day_before.get(id) {
-                cluster.merge(earlier);
-            }
+            let cluster = match (this_day.get(id), day_before.get(id).map(|it| &*it)) {
+                (Some(usage), earlier) => {
+                    earlier.inspect(|earlier| usage.merge(earlier));
+                    usage
+                }
+                (None, earlier) => earlier.unwrap_or(&no_usage),
+            };
             visit(&ScannedBuild {
                 day,
                 command: text(1)?,
@@ -207,7 +208,30 @@ pub(crate) fn scan(
                 cluster,
             });
         }
-        day_before = this_day;
+        std::mem::swap(&mut day_before, &mut this_day);
     }
     Ok(())
+}
+
+/// The usage of each build on one day.
+#[derive(Default)]
+struct DayUsage {
+    /// By a randomly seeded hash of the id. A map with the ids and usages themselves outgrows the
+    /// processor's caches, and makes a scan half as long again.
+    positions: HashMap<u64, usize>,
+    usages: Vec<BuildUsage>,
+}
+impl DayUsage {
+    fn read(&mut self, db: &Connection, day: i64) -> Result<()> {
+        self.positions.clear();
+        self.usages.clear();
+        BUILDS.on_day(db, day, |id, usage| {
+            self.positions.insert(self.positions.hasher().hash_one(id), self.usages.len());
+            self.usages.push(usage);
+        })
+    }
+
+    fn get(&mut self, id: &str) -> Option<&mut BuildUsage> {
+        self.usages.get_mut(*self.positions.get(&self.positions.hasher().hash_one(id))?)
+    }
 }

@@ -189,7 +189,7 @@ fn by_build(
 ) -> Result<()> {
     let mut groups = BoundedGroups::<rollup::BuildUsage>::default();
     builds::scan(db, period.range(), ScanPurpose::Cost, |build| {
-        groups.update(build.get(by), |group| group.merge(&build.cluster));
+        groups.update(build.get(by), |group| group.merge(build.cluster));
     })?;
     let mut named = rollup::BuildUsage::default();
     let resources = |group: &rollup::BuildUsage| Resources {

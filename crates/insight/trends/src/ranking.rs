@@ -1,7 +1,7 @@
 //! Top-N lists and groupings by name, both in bounded memory, and the filter by name. Reports use
 //! them because clients choose the names, and there may be millions.
 
-use std::collections::HashMap;
+use hashbrown::HashMap;
 
 /// The length of the rankings in reports.
 pub(crate) const MAX_ROWS: usize = 50;
