@@ -174,9 +174,7 @@ async fn walk(
     {
         let mut below = Vec::new();
         let mut has_changed_entries = false;
-        if let Some(before) = reader.list(change.before.as_ref()).await?
-            && let Some(after) = reader.list(change.after.as_ref()).await?
-        {
+        if let Some((before, after)) = reader.list_both(&change).await? {
             let mut all = differing(&change.path, before, after).peekable();
             let is_in_both = change.before.is_some() && change.after.is_some();
             has_changed_entries = is_in_both && all.peek().is_some();
@@ -223,6 +221,13 @@ fn first_reversed(changes: impl Iterator<Item = FileChange>) -> Vec<FileChange> 
     first
 }
 
+/// The entries of a directory, and the directories that came with it in a `Tree` message.
+#[derive(Default)]
+struct Listing {
+    entries: Vec<TreeEntry>,
+    embedded: Vec<(Digest, Directory)>,
+}
+
 /// Reads directories until a limit is reached.
 struct DirectoryReader<'a> {
     cas: &'a dyn Cas,
@@ -233,31 +238,49 @@ struct DirectoryReader<'a> {
 }
 
 impl DirectoryReader<'_> {
-    /// The entries below a node; `None` if it is no directory or cannot be read. An absent node has
-    /// no entries.
-    async fn list(&mut self, node: Option<&TreeNode>) -> Result<Option<Vec<TreeEntry>>, Error> {
-        let Some(node) = node else { return Ok(Some(Vec::new())) };
-        let (TreeNode::Directory { digest } | TreeNode::Tree { digest }) = *node else {
+    /// The entries below both sides; `None` if one is no directory or cannot be read. An absent
+    /// side has no entries.
+    async fn list_both(
+        &mut self,
+        change: &FileChange,
+    ) -> Result<Option<(Vec<TreeEntry>, Vec<TreeEntry>)>, Error> {
+        let [before, after] = [change.before.as_ref(), change.after.as_ref()];
+        if !before.into_iter().chain(after).all(|node| self.admit(node)) {
             return Ok(None);
+        }
+        let read = tokio::try_join!(self.read(before), self.read(after));
+        let Some((before, after)) = if_readable(read)? else { return Ok(None) };
+        self.embedded.extend(before.embedded.into_iter().chain(after.embedded));
+        Ok(Some((before.entries, after.entries)))
+    }
+
+    /// Counts a directory against the limits. Returns whether it is one, and may be read.
+    fn admit(&mut self, node: &TreeNode) -> bool {
+        let (TreeNode::Directory { digest } | TreeNode::Tree { digest }) = *node else {
+            return false;
         };
         self.directories += 1;
         self.bytes += digest.size_bytes();
-        if self.is_exhausted() {
-            return Ok(None);
-        }
-        let directory = match (node, self.embedded.get(&digest)) {
-            (TreeNode::Tree { .. }, _) => self.read_tree(digest).await,
-            (_, Some(directory)) => return Ok(Some(entries(directory))),
-            (_, None) => read_directory(self.cas, digest).await,
-        };
-        Ok(if_readable(directory)?.as_ref().map(entries))
+        !self.is_exhausted()
     }
 
-    async fn read_tree(&mut self, digest: Digest) -> Result<Directory, Error> {
-        let tree =
-            Tree::decode(digest.function(), &self.cas.get_bytes(digest, MAX_READ_BYTES).await?)?;
-        self.embedded.extend(tree.children);
-        Ok(tree.root)
+    async fn read(&self, node: Option<&TreeNode>) -> Result<Listing, Error> {
+        let plain =
+            |directory: &Directory| Listing { entries: entries(directory), embedded: Vec::new() };
+        Ok(match node {
+            Some(&TreeNode::Directory { digest }) => match self.embedded.get(&digest) {
+                Some(directory) => plain(directory),
+                None => plain(&read_directory(self.cas, digest).await?),
+            },
+            Some(&TreeNode::Tree { digest }) => {
+                let tree = Tree::decode(
+                    digest.function(),
+                    &self.cas.get_bytes(digest, MAX_READ_BYTES).await?,
+                )?;
+                Listing { entries: entries(&tree.root), embedded: Vec::from_iter(tree.children) }
+            }
+            _ => Listing::default(),
+        })
     }
 
     fn is_exhausted(&self) -> bool {

@@ -26,7 +26,8 @@ pub(crate) const MAX_COMPARED: usize = 10_000;
 pub(crate) const ROWS_ARRIVE_WITHIN: Duration = Duration::from_secs(12);
 /// A build with more rows is not analysed, because they must fit into memory.
 const MAX_ROWS: u64 = 500_000;
-const CONCURRENT_MISSES: usize = 16;
+/// Each comparison reads a few blobs in series, perhaps from the bucket, and holds two commands.
+const CONCURRENT_MISSES: usize = 32;
 /// How many requests for one action are read to find its lookup.
 const MAX_REQUESTS: usize = 200;
 

@@ -251,7 +251,7 @@ text_enum! {
 text_enum! {
     /// Why an action was not served from the cache.
     MissReason {
-        /// No earlier action with this target and these outputs is recorded.
+        /// No earlier action with this target and these outputs was found.
         New = "new",
         /// An input file changed.
         Input = "input",

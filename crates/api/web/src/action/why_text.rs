@@ -12,6 +12,7 @@ use bbb_action_diff::{Explanation, Printable, action_digest};
 use bbb_misses::ComparedWith;
 use bbb_row_index::RowIndex;
 use bbb_rows::{ActionRow, MissReason};
+use futures::future::try_join_all;
 use serde::Serialize;
 
 use super::request_tally::RequestTally;
@@ -100,13 +101,16 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     };
     let mut revised: HashMap<_, _> =
         analysis.rows().iter().map(|it| (tally.id(it.ts, &it.action), it.reason)).collect();
-    for mut run in tally.first_misses() {
-        let id = tally.id(run.ts, &run.action);
-        run.miss_reason = revised.get(&id).copied().unwrap_or(run.miss_reason);
+    let mut runs = tally.first_misses();
+    for run in &mut runs {
+        run.miss_reason =
+            revised.get(&tally.id(run.ts, &run.action)).copied().unwrap_or(run.miss_reason);
         // The explainer reads the stores directly, so check the visitor's permission first.
         request.stores(&run.instance)?;
-        let explanation = explainer.explain(&run).await?;
-        revised.insert(id, explanation.reason);
+    }
+    let explanations = try_join_all(runs.iter().map(|run| explainer.explain(run))).await?;
+    for (run, explanation) in runs.into_iter().zip(explanations) {
+        revised.insert(tally.id(run.ts, &run.action), explanation.reason);
         report.explained.push(ExplainedMiss { run, explanation });
     }
     for (id, recorded) in tally.misses() {
