@@ -158,9 +158,17 @@ impl NodeHealth {
         watch_sandbox(worker, tasks, move |kind, cause| health.report(kind, cause));
     }
 
-    /// Reports when the clients of the node's port come near its limits.
-    pub(crate) fn watch_port(&self, admission: Arc<Admission>, tasks: &TaskGroup) {
-        tasks.spawn_until_stop("port health", capacity::watch(admission, self.clone()));
+    /// Reports when clients come near the limits of the node's port or scheduler.
+    pub(crate) fn watch_limits(
+        &self,
+        admission: Arc<Admission>,
+        max_scheduled: usize,
+        tasks: &TaskGroup,
+    ) {
+        tasks.spawn_until_stop(
+            "limits health",
+            capacity::watch(admission, max_scheduled, self.clone()),
+        );
     }
 
     fn set(&self, kind: &'static FindingKind, diagnosis: Option<Diagnosis>) {

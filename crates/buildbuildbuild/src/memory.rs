@@ -1,5 +1,7 @@
 //! Splits `--memory` into the budgets of all components.
 
+use bbb_scheduler::core::Limits;
+
 /// The tables below count in 1/N of `--memory`.
 const TOTAL_SHARES: u64 = 32;
 
@@ -99,8 +101,8 @@ impl MemorySplit {
     }
 
     /// How many operations of all nodes the scheduler takes. They take 3/8 of `--memory` then.
-    pub(crate) const fn max_scheduled(self) -> usize {
-        (self.sum() / 8 * 3 / SCHEDULED_BYTES) as usize
+    pub(crate) fn max_scheduled(self) -> usize {
+        Limits::default().unfinished.min((self.sum() / 8 * 3 / SCHEDULED_BYTES) as usize)
     }
 
     /// The part of `blobs_bytes` that the tracker gets for its history of recent actions.

@@ -97,7 +97,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         drain_timeout: settings.drain_timeout,
         has_external_workers: OnceLock::new(),
     };
-    health.watch_port(Arc::clone(&shutdown.port.admission), &groups.services);
+    let admission = Arc::clone(&shutdown.port.admission);
+    health.watch_limits(admission, stores.memory.max_scheduled(), &groups.services);
     let gossip = membership.as_ref().map(Membership::bound);
     print_summary(&summary(
         &settings,

@@ -41,6 +41,8 @@ pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
 pub(super) struct Fleet {
     /// The slots of external workers, which `ClusterView` does not list.
     pub(super) external_slots: u64,
+    /// The queued and running actions of the cluster if this node is the leader, and otherwise 0.
+    pub(super) scheduled_here: usize,
     /// The cluster-wide findings, which only the leader reports as its own, each with its cause.
     leader_findings: Vec<(&'static FindingKind, Option<String>)>,
     /// For the id of a kind, each worker's name and cause.
@@ -65,7 +67,8 @@ pub(super) async fn watch(scheduler: SchedulerHandle, distrust: Arc<Distrust>, h
                 old.findings.insert(kinds::OLD_WORKER.id.into(), "it runs 0.2.0 or earlier".into());
             }
         }
-        let fleet = Fleet::of(&snapshot.workers);
+        let scheduled_here = if is_leader { snapshot.queued + snapshot.executing } else { 0 };
+        let fleet = Fleet { scheduled_here, ..Fleet::of(&snapshot.workers) };
         for (kind, cause) in &fleet.leader_findings {
             health.report(kind, cause.clone().filter(|_| is_leader));
         }
@@ -90,6 +93,7 @@ impl Fleet {
         };
         Self {
             external_slots: external.map(|offer| u64::from(offer.slots)).sum(),
+            scheduled_here: 0,
             leader_findings: vec![
                 (&kinds::TOOLS_DIFFER, tools::difference(using_default_tools)),
                 (&kinds::MIXED_SANDBOXES, tools::mixed_sandboxes(active.clone())),

@@ -410,7 +410,7 @@ pub(crate) const NEAR_LIMIT: FindingKind = FindingKind {
     state: HealthState::Degraded("near limit"),
     severity: Severity::Warning,
     title: "Clients come near a limit of {nodes}, beyond which calls are refused",
-    remedy: "Add nodes behind the load balancer, or raise --memory. Connections also need a limit of open files twice their number.",
+    remedy: "Add nodes behind the load balancer, or raise --memory. Connections also need a limit of open files twice their number. For the scheduler, only the leader's --memory helps.",
 };
 
 pub(crate) const COMPACTION_BEHIND: FindingKind = FindingKind {

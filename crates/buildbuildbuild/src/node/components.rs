@@ -247,7 +247,7 @@ fn start_scheduling(
     groups: &TaskGroups,
 ) -> anyhow::Result<SchedulerHandle> {
     let limits = Limits {
-        unfinished: stores.memory.max_scheduled().min(Limits::default().unfinished),
+        unfinished: stores.memory.max_scheduled(),
         worker_wait: settings.worker_wait,
         slot_wait: settings.slot_wait,
         ..Limits::default()
