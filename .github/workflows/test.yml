@@ -35,6 +35,10 @@ jobs:
             target/debug/build
             target/debug/deps/*.*
       - run: .github/in-debian scripts/test ${{ matrix.parts }}
+      - if: failure() || cancelled()
+        uses: ./.github/keep-logs
+        with:
+          name: logs-${{ strategy.job-index }}-${{ github.run_attempt }}
 
   macos:
     runs-on: macos-15

@@ -24,3 +24,7 @@ jobs:
         # Upgrades start from earlier commits.
         with: {persist-credentials: false, fetch-depth: 0}
       - run: .github/in-debian scripts/test ${{ matrix.parts }}
+      - if: failure() || cancelled()
+        uses: ./.github/keep-logs
+        with:
+          name: logs-${{ strategy.job-index }}-${{ github.run_attempt }}

@@ -390,6 +390,15 @@ impl Drop for Node {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        if std::thread::panicking()
+            && let Ok(log) = fs::read_to_string(self.folder.path().join("log"))
+        {
+            let lines: Vec<_> = log.lines().collect();
+            eprintln!(
+                "The node's log ends:\n{}",
+                lines[lines.len().saturating_sub(50)..].join("\n")
+            );
+        }
     }
 }
 
