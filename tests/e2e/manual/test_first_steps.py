@@ -1,6 +1,7 @@
 """The README, and the pages that lead from one node to a cluster."""
 
 import re
+import uuid
 
 from lab.manual import Block
 
@@ -8,13 +9,15 @@ from .claims import runs, slow
 from .machine import Machine
 from .output import link_in
 
+REMOTE_PROCESSES = re.compile(r"processes:.* (\d+ remote[a-z ]*)")
+
 
 @runs("README.md", "node", "first", "again")
 def test_readme(machine: Machine, node: Block, first: Block, again: Block) -> None:
     machine.run("bazel clean")
     machine.start(node.take())
     output = machine.run(f"cd ../..\n{first.take()}{again.take()}")
-    assert re.findall(r"processes:.* (\d+ remote[a-z ]*)", output) == ["13 remote", "13 remote cache hit"]
+    assert REMOTE_PROCESSES.findall(output) == ["13 remote", "13 remote cache hit"]
     assert output.count("2 tests pass") == 2
     # Only build events tell the node of the tests.
     machine.repeat(f"curl -sS {link_in(output)}/tests", until="//:primes_test")
@@ -22,10 +25,10 @@ def test_readme(machine: Machine, node: Block, first: Block, again: Block) -> No
 
 @runs("docs/start/one-node.md", "node", "builds", "events", "status")
 def test_one_node(machine: Machine, node: Block, builds: Block, events: Block, status: Block) -> None:
-    machine.run("bazel clean")
+    # Any workspace will do, and this one needs no compiler.
+    (machine.folder / "BUILD.bazel").write_text(f'genrule(name = "table", outs = ["out"], cmd = "echo {uuid.uuid4()} >$@")')
     machine.start(node.take())
-    first, second = re.findall(r"processes:.* (\d+ remote[a-z ]*)", machine.run(builds.take()))
-    assert second == f"{first} cache hit"
+    assert REMOTE_PROCESSES.findall(machine.run(builds.take())) == ["1 remote", "1 remote cache hit"]
     machine.run(events.take())
     assert "//:table" in machine.run(f"buildbuildbuild report {link_in(machine.build())}")
     assert re.search(r"(?s)Health .*: ok.*Cache .*\d+%", machine.run(status.take()))
