@@ -166,3 +166,122 @@ impl<T: ?Sized + fmt::Display> fmt::Debug for Complete<T> {
         fmt::Display::fmt(self, f)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use bbb_digest::{Function, InstanceName};
+    use bbb_reapi::{ToProto as _, proto::reapi::OutputDirectory};
+
+    use super::*;
+    use crate::{BucketIndex, Stores, TreeCache, conformance::MemoryCas};
+
+    fn cache() -> (Arc<MemoryCas>, Complete) {
+        let blobs = Arc::new(MemoryCas::default());
+        let Stores { action_cache, cas, trees, .. } = blobs.stores();
+        (blobs, Complete::new(action_cache, cas, trees))
+    }
+
+    fn digest(text: &str) -> Digest {
+        Digest::of(Function::Sha256, text.as_bytes())
+    }
+
+    fn printing(stdout: Digest) -> ActionResult {
+        ActionResult { stdout_digest: Some(stdout.to_proto()), ..ActionResult::default() }
+    }
+
+    #[tokio::test]
+    async fn a_result_is_stored_and_served_only_while_its_blobs_exist() {
+        let ((blobs, cache), (report, withheld)) = (cache(), mpsc::channel());
+        let cache = cache.on_incomplete(move |action| report.send(action).unwrap());
+        let [action, stdout] = ["action", "stdout"].map(digest);
+        let refused = cache.put(action, printing(stdout)).await;
+        assert!(matches!(refused, Err(Error::Incomplete(missing)) if missing == [stdout]));
+        blobs.add("stdout");
+        assert_eq!(cache.get(action).await.unwrap(), None);
+
+        cache.put(action, printing(stdout)).await.unwrap();
+        assert_eq!(cache.get(action).await.unwrap(), Some(printing(stdout).into()));
+        blobs.remove(stdout);
+        assert_eq!(cache.get(action).await.unwrap(), None);
+        assert_eq!(Vec::from_iter(withheld.try_iter()), [action]);
+    }
+
+    #[tokio::test]
+    async fn a_record_is_served_until_it_or_one_of_its_blobs_is_gone() {
+        let blobs = Arc::new(MemoryCas::default());
+        let Stores { records, cas, trees, .. } = blobs.stores();
+        let records = Complete::records(records, cas, trees);
+        let (key, blob) = (digest("key"), blobs.add("blob"));
+        let get = async || records.get_message(Section::Records, key).await.unwrap();
+        records.put_message(Section::Records, key, printing(blob)).await.unwrap();
+        blobs.remove(blob);
+        assert_eq!(get().await, None);
+        assert!(records.put_message(Section::Records, key, printing(blob)).await.is_err());
+        blobs.add("blob");
+        assert_eq!(get().await, Some(printing(blob).into()));
+        records.delete_message(Section::Records, key).await.unwrap();
+        assert_eq!(get().await, None);
+    }
+
+    #[tokio::test]
+    async fn a_lost_or_malformed_tree_is_a_miss_but_a_fault_is_not() {
+        let ((blobs, cache), action) = (cache(), digest("action"));
+        for tree in [digest("lost"), blobs.add("no tree")] {
+            let tree_digest = Some(tree.to_proto());
+            let output = OutputDirectory { path: "out".into(), tree_digest, ..Default::default() };
+            let result = ActionResult { output_directories: vec![output], ..Default::default() };
+            cache.entries.put(action, result).await.unwrap();
+            assert_eq!(cache.get(action).await.unwrap(), None);
+        }
+        cache.put(action, printing(blobs.add("stdout"))).await.unwrap();
+        blobs.fail_reads();
+        assert!(matches!(cache.get(action).await, Err(Error::Unavailable { .. })));
+    }
+
+    #[tokio::test]
+    async fn the_index_catches_up_only_when_a_blob_seems_missing() {
+        let (blobs, cache) = cache();
+        let trees = Trees::new(InstanceName::default(), blobs.clone(), TreeCache::new(0).into());
+        let trees = trees.with_index(Some(Arc::new(LateIndex(blobs.clone()))));
+        let cache = Complete { trees: trees.into(), ..cache };
+        let [action, late] = ["action", "late"].map(digest);
+        cache.put(action, printing(blobs.add("known"))).await.unwrap();
+        assert_eq!(blobs.find_missing(&[late]).await.unwrap(), [late]);
+        cache.put(action, printing(late)).await.unwrap();
+    }
+
+    /// Finds the blob `late` when it catches up.
+    #[derive(Debug)]
+    struct LateIndex(Arc<MemoryCas>);
+
+    #[async_trait]
+    impl BucketIndex for LateIndex {
+        fn is_in_use(&self) -> bool {
+            true
+        }
+
+        async fn catch_up(&self) -> Result<()> {
+            self.0.add("late");
+            Ok(())
+        }
+
+        async fn chunks(&self, _: &InstanceName, _: Digest) -> Result<Option<Vec<Digest>>> {
+            unreachable!()
+        }
+
+        async fn read_order(&self, _: &InstanceName, _: &[Digest]) -> Result<Vec<usize>> {
+            unreachable!()
+        }
+
+        async fn find_by_hash(
+            &self,
+            _: &InstanceName,
+            _: Function,
+            _: &[u8],
+        ) -> Result<Option<Digest>> {
+            unreachable!()
+        }
+    }
+}

@@ -28,10 +28,12 @@ use crate::{
 };
 
 pub mod killed;
+mod memory_cas;
 mod memory_records;
 pub mod one_thread;
 mod records;
 
+pub use memory_cas::MemoryCas;
 pub use memory_records::MemoryRecords;
 pub use records::records;
 
