@@ -13,6 +13,8 @@ mod entry;
 mod facts;
 mod history;
 mod set;
+#[cfg(test)]
+mod tests;
 
 pub use command::CommandKey;
 pub use entry::SubtreeEntry;

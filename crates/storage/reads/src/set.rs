@@ -189,13 +189,12 @@ mod tests {
 
     #[test]
     fn a_set_overflows_at_its_limits_and_still_fits_its_encoding() {
-        for padding in [0, 250] {
+        for (padding, capacity) in [(0, 99_999), (128, 32_768)] {
             let mut set = ReadSet::default();
-            let mut names = (0..).map(|number| format!("{number:0padding$}"));
-            while !set.has_overflowed() {
-                set.add([names.next().unwrap().as_str()], AccessMarks::NONE);
+            for number in 0..capacity + 2 {
+                set.add([format!("{number:0padding$}").as_str()], AccessMarks::NONE);
+                assert_eq!(set.has_overflowed(), number >= capacity);
             }
-            assert!(set.paths.len() <= MAX_PATHS && set.name_bytes <= MAX_NAME_BYTES);
             assert!(set.encode().len() as u64 <= MAX_ENCODED_BYTES);
         }
     }
@@ -214,5 +213,24 @@ mod tests {
             [PrefetchSelection::Nothing; 3]
         );
         assert_eq!(select("out/any/thing"), PrefetchSelection::Subtree);
+    }
+
+    #[test]
+    fn a_listing_shows_names_and_an_output_shows_all_below_it() {
+        let mut set = ReadSet::default();
+        set.add(["src", "read"], AccessMarks::NONE);
+        set.add(["listed"], AccessMarks::LISTED);
+        set.add(["out"], AccessMarks::OUTPUT);
+        let paths = ["src/read", "out/a/b", "listed/a", "listed/a/b", "src/other"];
+        assert_eq!(paths.map(|it| set.has_looked_at(it)), [true, true, false, false, false]);
+        assert_eq!(paths.map(|it| set.has_seen_name(it)), [true, true, true, false, false]);
+    }
+
+    #[test]
+    fn clearing_a_mark_leaves_the_others() {
+        let mut set = ReadSet::default();
+        set.mark(PathId::ROOT, AccessMarks::UNREAD | AccessMarks::LISTED | AccessMarks::LISTED);
+        set.unmark(PathId::ROOT, AccessMarks::UNREAD | AccessMarks::MODES);
+        assert_eq!(set.marks(PathId::ROOT), AccessMarks::LISTED);
     }
 }
