@@ -183,3 +183,97 @@ impl ExpiryRules {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ExpiryStage::*;
+
+    use super::*;
+    use crate::entry::{Key, Location};
+
+    const HOUR: u32 = 3600;
+    const NOW: u32 = 1000 * HOUR;
+
+    fn rules(expire_after_hours: u64) -> ExpiryRules {
+        let policy = ExpiryPolicy::clamped(Duration::from_hours(expire_after_hours));
+        ExpiryRules::new(NOW, policy, &Manifest::default())
+    }
+
+    /// Evicts what is older than ten minutes, and the lower half of the next minute's keys.
+    fn evicting_at(evicted_at: u32) -> ExpiryRules {
+        ExpiryRules { evicted_before: NOW - 600, evicted_share: 0x8080, evicted_at, ..rules(8) }
+    }
+
+    fn blob(age_s: u32) -> Entry {
+        Entry::of_use(Key([0; 16]), ObjectKind::Blob, NOW - age_s)
+            .moved_to(Value::Packed(Location::default()))
+    }
+
+    fn chunked(entry: Entry) -> Entry {
+        entry.moved_to(Value::Chunked(Location::default()))
+    }
+
+    #[test]
+    fn a_blob_passes_through_each_stage_at_its_age() {
+        for (expire_after_hours, age_s, stages) in [
+            (2, HOUR / 2, [Fresh, RenewLater]),
+            (8, HOUR, [Fresh, RenewLater]),
+            (8, 6 * HOUR, [RenewLater, RenewNow]),
+            (8, 12 * HOUR, [RenewNow, Dead]),
+            (8, 13 * HOUR, [Dead, Deletable]),
+        ] {
+            let stage = |age_s| rules(expire_after_hours).stage(&blob(age_s));
+            assert_eq!([age_s - 1, age_s].map(stage), stages);
+        }
+    }
+
+    #[test]
+    fn a_large_blob_that_was_last_used_before_a_loss_is_checked_at_once() {
+        let rules = ExpiryRules { verify_chunks_before: NOW - 10, ..rules(8) };
+        let entries = [blob(11), chunked(blob(10)), chunked(blob(11)), chunked(blob(12 * HOUR))];
+        assert_eq!(entries.map(|it| rules.stage(&it)), [Fresh, Fresh, RenewNow, Dead]);
+    }
+
+    #[test]
+    fn a_compaction_keeps_a_deletion_for_a_day_and_an_unknown_entry_for_ever() {
+        let keeps = |value, age_s| rules(8).keeps(&blob(age_s).moved_to(value));
+        for (value, age_s) in [(Value::Loose, 13 * HOUR), (Value::Deleted, 24 * HOUR)] {
+            assert!(keeps(value, age_s - 1) && !keeps(value, age_s), "{value:?}");
+        }
+        assert!(keeps(Value::Unknown(*b"??", Location::default()), NOW));
+        assert!(!keeps(Value::Use, 0));
+    }
+
+    #[test]
+    fn eviction_marks_older_entries_and_a_share_of_one_minute_with_all_its_chunk_lists() {
+        let upper = |age_s| Entry { key: Key([0x80; 16]), ..blob(age_s) };
+        let is_marked = |entry| evicting_at(NOW).is_marked_for_eviction(&entry);
+        assert_eq!([upper(601), blob(541), chunked(upper(600))].map(is_marked), [true; 3]);
+        assert_eq!([upper(600), blob(540), chunked(blob(540))].map(is_marked), [false; 3]);
+    }
+
+    #[test]
+    fn a_marked_entry_lives_until_the_eviction_and_stays_while_a_use_may_be_in_flight() {
+        let rules = [NOW + 1, NOW, NOW - SYNC_TTL_S + 1, NOW - SYNC_TTL_S].map(evicting_at);
+        assert_eq!(rules.map(|it| it.stage(&blob(601))), [RenewNow, Dead, Dead, Deletable]);
+        assert_eq!(rules.map(|it| it.is_evicted(&blob(601))), [false, false, false, true]);
+    }
+
+    #[test]
+    fn an_eviction_waits_for_the_guaranteed_lifetime_of_at_most_three_hours() {
+        assert_eq!(rules(2).next_eviction(), NOW + HOUR + 2 * SYNC_TTL_S);
+        assert_eq!(rules(8).next_eviction(), NOW + 3 * HOUR + 2 * SYNC_TTL_S);
+    }
+
+    #[test]
+    fn an_entry_whose_uses_are_lost_gets_five_eighths_of_its_lifetime_and_is_not_evicted() {
+        let raised = |rules: ExpiryRules, entry| rules.floor(Duration::from_hours(8)).raise(entry);
+        for kind in [ObjectKind::Blob, ObjectKind::Result] {
+            let entry = raised(rules(8), Entry { kind, ..blob(NOW) });
+            let stage = |after_s| ExpiryRules { now: NOW + after_s, ..rules(8) }.stage(&entry);
+            assert_eq!([5 * HOUR - 1, 5 * HOUR].map(stage), [RenewNow, Dead]);
+        }
+        assert_eq!(raised(evicting_at(NOW), blob(NOW)), blob(540));
+        assert_eq!(raised(rules(8), blob(1)), blob(1));
+    }
+}

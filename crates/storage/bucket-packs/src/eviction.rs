@@ -65,7 +65,7 @@ impl Eviction {
 
     pub(super) fn log(&self, in_seconds: u32) {
         let Self { evicted_bytes, used_bytes, limit_bytes, .. } = *self;
-        if evicted_bytes > used_bytes / 100 * WARN_ABOVE_PERCENT {
+        if self.deserves_warning() {
             tracing::warn!(
                 evicted_bytes,
                 used_bytes,
@@ -82,5 +82,36 @@ impl Eviction {
                 "Marked the least recently used entries for eviction"
             );
         }
+    }
+
+    const fn deserves_warning(&self) -> bool {
+        self.evicted_bytes > self.used_bytes / 100 * WARN_ABOVE_PERCENT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evicts_the_oldest_bytes_down_to_four_fifths_of_the_limit() {
+        let bytes_by_minute = BTreeMap::from([(10, 800), (20, 1600), (30, 1600)]);
+        let planned = |limit_bytes| {
+            let mut manifest = Manifest::default();
+            Eviction::plan(&bytes_by_minute, limit_bytes, 30 * 60)?.mark(&mut manifest, 7);
+            assert_eq!((manifest.evicted_at, manifest.evicted_for_bytes), (7, limit_bytes));
+            Some((manifest.evicted_before, f64::from(manifest.evicted_share) / 65536.0))
+        };
+        assert_eq!(planned(5000), None);
+        assert_eq!(planned(4500), Some((10 * 60, 0.5)));
+        assert_eq!(planned(4000), Some((20 * 60, 0.0)));
+        assert_eq!(planned(3500), Some((20 * 60, 0.25)));
+        assert_eq!(planned(100), Some((21 * 60, 0.0)), "the last minute is spared");
+    }
+
+    #[test]
+    fn evicting_more_than_a_quarter_of_the_cache_deserves_a_warning() {
+        let plan = |limit_bytes| Eviction::plan(&[(1, 3200)].into(), limit_bytes, 600).unwrap();
+        assert!(plan(2900).deserves_warning() && !plan(3000).deserves_warning());
     }
 }

@@ -91,3 +91,46 @@ impl RetiredPacks {
         );
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bbb_bucket_layout::keys::ObjectKind;
+
+    use super::*;
+    use crate::entry::{Key, Location, PackId};
+
+    fn notice(number: u32) -> Arc<RetirementNotice> {
+        let packs = [PackId { series: 1, number }].into_iter().collect();
+        Arc::new(RetirementNotice { packs, ..RetirementNotice::default() })
+    }
+
+    /// The packs whose entries count as deleted.
+    fn hidden(retired: &RetiredPacks) -> Vec<u32> {
+        let entry = |number| {
+            let at = Location { pack: PackId { series: 1, number }, offset: 0, len: 1 };
+            Entry::of_use(Key([0; 16]), ObjectKind::Blob, 0).moved_to(Value::Packed(at))
+        };
+        (0..5).filter(|number| !retired.all.apply(entry(*number)).exists()).collect()
+    }
+
+    #[test]
+    fn the_listed_notices_apply_and_own_losses_do_until_a_recovery() {
+        let mut retired = RetiredPacks::default();
+        retired.add_unpublished(&notice(1));
+        assert!(retired.adopt([(2, notice(2)), (3, notice(3))].into()));
+        assert_eq!(hidden(&retired), [1, 2, 3]);
+        assert!(retired.adopt([(4, notice(4))].into()));
+        assert_eq!(hidden(&retired), [1, 4]);
+        retired.clear_unpublished();
+        assert_eq!(hidden(&retired), [4]);
+    }
+
+    #[test]
+    fn notices_that_vanish_are_reported_once_and_stay_in_force() {
+        let mut retired = RetiredPacks::default();
+        retired.adopt([(1, notice(1))].into());
+        assert!(!retired.adopt([].into()));
+        assert!(retired.adopt([].into()));
+        assert_eq!(hidden(&retired), [1]);
+    }
+}

@@ -8,6 +8,9 @@
 //!    a backup that takes less than the sweep interval has each item in one place or the other.
 //! 5. Commit a manifest with the end time of the sweep, and the next eviction for `--bucket_size`.
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 
 use bbb_bucket_client::{retry::Failure, stats::add};

@@ -7,6 +7,9 @@
 //! the pack, those entries can only be replaced or expire. A rebuild or a change of the rules could
 //! bring them back, so either voids the usage scan.
 
+#[cfg(test)]
+mod tests;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bbb_bucket_client::retry::Failure;
