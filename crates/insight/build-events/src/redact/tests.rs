@@ -4,6 +4,10 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::proto::{
+    ActionExecuted, OptionsParsed, Pair, Pairs,
+    command_line::{Flag, Flags},
+};
 
 fn redactor() -> Redactor {
     Redactor::new(&Arc::new(Redaction {
@@ -38,6 +42,11 @@ fn removes_secrets_from_output() {
         ("DBPASS=a SSHKEY2=b oauth=c", "DBPASS=# SSHKEY2=# oauth=#"),
         ("{\"api_key\": \"abcd1234\"} Bearer abcd1234", "{\"api_key\": \"#\"} Bearer #"),
         ("password: abc", "password: #"),
+        ("GH_PAT=a ghPat=b sshKeyFile=c", "GH_PAT=# ghPat=# sshKeyFile=#"),
+        ("'TOKEN=a b' TOKEN=a'b c'", "'TOKEN=#' TOKEN=# c'"),
+        (r"TOKEN=a\ b TOKEN=a\\ TOKEN='a\' b", "TOKEN=# TOKEN=# TOKEN=# b"),
+        ("TOKEN='unclosed\nnext", "TOKEN=#\nnext"),
+        ("TOKEN=a,KEY=b TOKEN=<c> TOKEN=10", "TOKEN=# TOKEN=# TOKEN=#"),
         ("TOKEN=open-sesame:more", "TOKEN=#"),
         ("login --password abc --verbose", "login --password # --verbose"),
         ("pin 1234, say open-sesame ¤é!", "pin #, say # #!"),
@@ -54,6 +63,8 @@ fn leaves_ordinary_output_alone() {
         "//svc/authorization:lib auth-token:test //:api-key: authorization::Check",
         "@repo//pkg:a http://host/@b",
         "--use_auth=true -DA=b",
+        "--define=A=b my_env A=b my_header A=b MONKEY=a",
+        "--test_env=EMPTY= --jobs=2 TOKEN=<redacted>",
         "PWD=/src lastAuthor=me searchKeywords=a",
         "unexpected token: identifier, sort_keys=True",
     ] {
@@ -120,6 +131,86 @@ fn removes_the_argument_after_a_secret_flag() {
         ["--test_arg=--token", "--jobs=2", "--test_arg=a", "--test_arg=b"].map(String::from);
     redactor().arguments(words.iter_mut(), "--test_arg=");
     assert_eq!(words[1..], ["--jobs=2", "--test_arg=<redacted>", "--test_arg=b"]);
+}
+
+#[test]
+fn a_secret_argument_is_removed_from_the_whole_command() {
+    let words = ["echo hunter22", "--token", "hunter22", "--key=a", "b", "--out", "c"];
+    assert_eq!(
+        redactor().command(&words.map(String::from)).join(" "),
+        "echo # --token # --key=# b --out c".replace('#', MASK)
+    );
+}
+
+#[test]
+fn removes_secrets_from_each_kind_of_event() {
+    let words = |text: &str| text.split_whitespace().map(String::from).collect();
+    let options = |text| Payload::OptionsParsed(OptionsParsed { explicit: words(text) });
+    let action = |success, text| {
+        Payload::Action(ActionExecuted { success, command: words(text), ..Default::default() })
+    };
+    let metadata = |key: &str, value: &str| {
+        Payload::Metadata(Pairs { pairs: vec![Pair { key: key.into(), value: value.into() }] })
+    };
+    let line = |text: &str| {
+        let flags = text.split(' ').filter_map(|flag| flag.split_once('='));
+        let flags = flags.map(|(name, value)| Flag {
+            name: name.into(),
+            value: value.into(),
+            source: String::new(),
+        });
+        let section =
+            Section { flags: Some(Flags { flags: flags.collect() }), ..Section::default() };
+        Payload::CommandLine(CommandLine { label: "canonical".into(), sections: vec![section] })
+    };
+    for (mut event, expected) in [
+        (options("--bes_header=a=b"), options("--bes_header=a=<redacted>")),
+        (action(false, "login --key a"), action(false, "login --key <redacted>")),
+        (action(true, "login --key a"), action(true, "")),
+        (metadata("API_KEY", "a"), metadata("API_KEY", MASK)),
+        (metadata("BRANCH", "a"), metadata("BRANCH", "a")),
+        (line("default_override=a bes_header=a=b"), line("bes_header=a=<redacted>")),
+        (
+            line("test_arg=--key jobs=2 test_arg=a"),
+            line("test_arg=--key jobs=2 test_arg=<redacted>"),
+        ),
+    ] {
+        redactor().redact_payload(&mut event);
+        assert_eq!(event, expected);
+    }
+}
+
+#[test]
+fn a_bounded_number_of_known_secrets_is_removed_the_longest_first() {
+    let named = ["short", "sesame-1", "sesame-123", "sesame-1", "sesame-12"].map(String::from);
+    let numbered = (4..=MAX_KNOWN_SECRETS + 1).map(|number| format!("number-{number:02}"));
+    let secrets = named.into_iter().chain(numbered).collect();
+    let rules = Arc::new(Redaction { secrets, ..Redaction::default() });
+    assert_eq!(
+        rules.text("short sesame-123 sesame-12 sesame-1 number-64 number-65").unwrap(),
+        "short # # # # number-65".replace('#', MASK)
+    );
+}
+
+#[test]
+fn an_assignment_is_masked_in_a_uri_but_not_in_a_label() {
+    assert_eq!(redactor().text("uri", "/a?token=b").unwrap(), "/a?token=<redacted>");
+    assert_eq!(redactor().text("label", "//a:token=b"), None);
+}
+
+#[test]
+fn an_operators_pattern_may_match_a_variable_with_its_name_or_without() {
+    for pattern in [r"PIN=\d+", r"^\d+$"] {
+        let rules = Redaction { patterns: vec![pattern.parse().unwrap()], ..Redaction::default() };
+        assert!(Redactor::new(&rules.into()).hides("PIN", "1234"), "{pattern}");
+    }
+}
+
+#[test]
+fn patterns_compare_by_their_text_and_must_not_match_empty_text() {
+    let [one, same, other, empty] = ["a+", "a+", "b+", "a*"].map(SecretPattern::from_str);
+    assert!(one == same && one != other);
+    assert_eq!(empty, Err("the pattern matches empty text".into()));
 }
 
 proptest! {
