@@ -20,6 +20,8 @@ mod exec_root;
 mod refresh;
 mod shortcut_bans;
 mod stored_setting;
+#[cfg(test)]
+mod tests;
 
 pub use cutoff_store::CutoffStore;
 pub use distrust::{Distrust, describe_writer};

@@ -61,3 +61,26 @@ impl RefreshTrigger {
         self.checked_at.borrow().is_none_or(|at| at.elapsed() >= REFRESH_AGE)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lookup_refreshes_an_aging_value_and_waits_only_for_a_stale_one() {
+        for (age_s, refreshes, waits_s) in [(3, false, 0), (4, true, 0), (5, true, 2)] {
+            let trigger = RefreshTrigger::default();
+            trigger.mark_done();
+            advance(Duration::from_secs(age_s)).await;
+            let began = Instant::now();
+            let refresh = async { trigger.until_requested().now_or_never().is_some() };
+            let ((), refreshed) = tokio::join!(biased; trigger.request_if_old(), refresh);
+            // The refresh never ends, and a second lookup does not wait for it again.
+            trigger.request_if_old().await;
+            assert_eq!((refreshed, began.elapsed().as_secs()), (refreshes, waits_s), "{age_s}");
+        }
+    }
+}
