@@ -371,6 +371,9 @@ mod tests {
         }
         access_store.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
         access_store.list_if_changed().await.unwrap();
+        let without_policy = AccessStore::new(store.clone(), None, false);
+        without_policy.list().await.unwrap();
+        assert_eq!(without_policy.snapshot().tokens.len(), 0);
         let restarted = AccessStore::open(store, Some(disk.clone())).await.unwrap();
         assert_eq!((restarted.snapshot().tokens.len(), restarted.take_losses()), (1, vec![]));
         let without_bucket = AccessStore::open(Arc::new(disk.fork()), None).await.unwrap();

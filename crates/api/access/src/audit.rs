@@ -79,3 +79,53 @@ impl fmt::Debug for Audit {
         f.debug_struct("Audit").field("is_on", &self.0.is_some()).finish()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bbb_row_archive::RowArchive;
+    use bbb_rows::AnyRow;
+    use bbb_store::Instances;
+    use futures::StreamExt as _;
+    use object_store::{ObjectStore as _, memory::InMemory};
+
+    use super::*;
+    use crate::{AccessRules, Gate, Identity};
+
+    fn audit(recorder: Recorder, store: &Arc<InMemory>) -> Audit {
+        let writer = RowWriter::new(RowArchive::new(store.clone()), Recorder::off(), 1 << 20);
+        Audit::new("one", recorder, writer)
+    }
+
+    #[tokio::test]
+    async fn a_change_is_stored_before_its_request_ends_even_if_the_recorder_is_full() {
+        let ((recorder, _rows), store) = (Recorder::new("", 0), Arc::default());
+        audit(recorder, &store).record(&Caller::ANONYMOUS, AuditEvent::TokenCreated, "").await;
+        assert_eq!(store.list(None).count().await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_refusals_of_a_client_get_one_row_a_minute() {
+        let (recorder, rows) = Recorder::new("", 1 << 20);
+        let instances = Arc::new(Instances::new(|_| unreachable!()));
+        let gate = Gate::for_clients(
+            "",
+            AccessRules::default(),
+            None,
+            audit(recorder, &Arc::default()),
+            instances,
+        );
+        let identity = Some(Identity::of_header("required", Rights::ALL).into());
+        let caller =
+            Caller { identity, ..Caller::ANONYMOUS }.with_address("::ffff:127.0.0.1".parse().ok());
+        for _ in 0..3 {
+            gate.audit().record_refusal(&caller, Rights::WORK, "main", "why");
+            tokio::time::advance(Duration::from_secs(40)).await;
+        }
+        let [_, AnyRow::Audit(row)] = &rows.take()[..] else { panic!("not two rows") };
+        assert_eq!((row.event, row.left_out), (AuditEvent::Refused, 1));
+        assert_eq!(
+            [&row.node, &row.identity, &row.address, &row.instance, &row.detail],
+            ["one", "header:required", "127.0.0.1", "main", "why"]
+        );
+    }
+}

@@ -395,9 +395,12 @@ mod tests {
         assert_eq!(denied_writes(&gate.stores(&writer, &instance).unwrap()), [false; 5]);
         let stores = gate.stores(&reader, &instance).unwrap();
         assert_eq!(denied_writes(&stores), [true; 5]);
+        assert!(!stores.cas.verifies_reads(), "the layer promises more than its store");
         let digest = Digest::of(Function::Sha256, b"x");
         assert_eq!(block_on(stores.cas.find_missing(&[digest])).unwrap(), [digest]);
-        assert!(is_denied(gate.stores_for(&reader, &instance, Rights::STORE_BLOBS)));
+        let refusal = |caller| gate.stores_for(caller, &instance, Rights::STORE_BLOBS).unwrap_err();
+        assert!(matches!(refusal(&reader), Error::Denied(why) if why.contains("may only read")));
+        assert!(matches!(refusal(&unknown), Error::Denied(why) if why.contains("may not use")));
         assert!(is_denied(gate.stores(&unknown, &instance)));
         assert!(is_denied(gate.cas_for_splitting(&unknown, &instance)));
     }
@@ -414,6 +417,7 @@ mod tests {
         let gate = Gate::for_nodes(sinks());
         let instance = InstanceName::default();
         assert!(gate.stores_for(&Caller::NODE, &instance, Rights::UPLOAD).is_ok());
+        assert_eq!(gate.policy().rights_anywhere(&Caller::NODE), Rights::ALL);
         assert!(
             gate_and_callers().1.iter().all(|client| is_denied(gate.stores(client, &instance)))
         );

@@ -30,6 +30,8 @@ mod removals;
 mod rights;
 mod rules;
 mod signed_token;
+#[cfg(test)]
+mod tests;
 mod ticket;
 mod ticket_header;
 mod token_headers;

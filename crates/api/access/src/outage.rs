@@ -242,4 +242,22 @@ mod tests {
         assert!(!passes(&guard, Operation::Write, GRACE * 2).await);
         assert!(passes(&guard, Operation::Lookup, GRACE * 2).await);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_patient_guard_waits_through_an_outage_that_has_just_begun() {
+        let (bucket, guard) = guarded();
+        bucket.is_down.store(true, Relaxed);
+        assert!(guard.clone().with_patience(Duration::ZERO).is_failing(Operation::Lookup));
+        assert!(passes(&guard.with_patience(SKIP_FOR), Operation::Lookup, GRACE * 2).await);
+    }
+
+    #[tokio::test]
+    async fn writes_are_expected_to_work_if_the_bucket_answers_and_takes_them() {
+        let [healthy, frozen, full] = [(); 3].map(|()| guarded());
+        frozen.0.is_frozen.store(true, Relaxed);
+        full.0.fails_writes.store(true, Relaxed);
+        for ((_, guard), expected) in [(healthy, true), (frozen, false), (full, false)] {
+            assert_eq!(guard.expects_writes_to_work().await, expected);
+        }
+    }
 }

@@ -89,3 +89,17 @@ impl fmt::Debug for Rights {
         fmt::Display::fmt(self, f)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_right_allows_only_itself() {
+        for (name, right) in Rights::NAMED {
+            assert_eq!(right.with(right).to_string(), name);
+            assert_eq!(Rights::ALL.allows_any(right), name != "work");
+        }
+        assert!(Rights::NONE.allows_any(Rights::NONE));
+    }
+}

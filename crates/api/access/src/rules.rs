@@ -141,4 +141,15 @@ mod tests {
         let open_pages = AccessRules { open_pages: true, ..rules() };
         assert_eq!(roles(open_pages, "wrong"), [Rights::NONE, Rights::READER]);
     }
+
+    #[test]
+    fn authentication_is_needless_only_without_any_rule_for_writers() {
+        let certificates =
+            AccessRules { certificate_writers: vec!["ci".into()], ..Default::default() };
+        let all = [AccessRules::default(), certificates, rules()];
+        assert_eq!(
+            all.map(|it| (it.is_open(), it.rights_anywhere(&Caller::ANONYMOUS))),
+            [(true, Rights::ALL), (false, Rights::READER), (false, Rights::NONE)]
+        );
+    }
 }

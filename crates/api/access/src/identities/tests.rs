@@ -1,5 +1,4 @@
-//! Tests of several nodes over one store, and of the stored format. Those with issuers start real
-//! nodes.
+//! Tests of several nodes over one store, and of the stored format.
 
 use std::time::SystemTime;
 
@@ -9,7 +8,10 @@ use http::HeaderMap;
 use object_store::{ObjectStoreExt as _, local::LocalFileSystem, memory::InMemory};
 
 use super::*;
-use crate::{AccessRules, Authenticator, DistrustedWriter, Rights, WriterKind};
+use crate::{
+    AccessRules, Authenticator, DistrustedWriter, Rights, WriterKind,
+    tests::{issuer, rig::Rig},
+};
 
 const POLICY: &str = r#"
 [issuer.people]
@@ -30,34 +32,14 @@ claims = { groups = "eng" }
 rights = "execute"
 "#;
 
-struct Rig {
-    identities: Arc<Identities>,
-    _tasks: TaskGroup,
-    _folder: tempfile::TempDir,
-}
-
-impl Rig {
-    async fn start(store: Arc<dyn ObjectStore>) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("policy.toml");
-        std::fs::write(&path, POLICY).unwrap();
-        let tasks = TaskGroup::new("test");
-        let identities =
-            Identities::start(path, store, None, Audit::default(), &tasks).await.unwrap();
-        Self { identities, _tasks: tasks, _folder: folder }
-    }
-
-    async fn name_of(&self, token: &str) -> Result<String, Error> {
-        let (_, identity) =
-            self.identities.identify(Some(token.as_bytes()), &Client::default()).await?;
-        Ok(identity.name().to_string())
-    }
+async fn start(store: Arc<dyn ObjectStore>) -> Rig {
+    Rig::on(store, POLICY).await
 }
 
 #[tokio::test]
 async fn a_token_works_on_another_node_at_once_and_ends_there_with_its_sessions() {
     let store = Arc::new(InMemory::new());
-    let (one, other) = (Rig::start(store.clone()).await, Rig::start(store.clone()).await);
+    let (one, other) = (start(store.clone()).await, start(store.clone()).await);
     let admin = Caller::ANONYMOUS;
     let token = one.identities.create_token(&admin, " ci ", None).await.unwrap();
     assert_eq!(other.name_of(&token).await.unwrap(), "token:ci");
@@ -80,7 +62,7 @@ async fn a_token_works_on_another_node_at_once_and_ends_there_with_its_sessions(
 
 #[tokio::test]
 async fn a_token_without_a_rule_or_with_a_wrong_lifetime_is_not_made() {
-    let rig = Rig::start(Arc::new(InMemory::new())).await;
+    let rig = start(Arc::new(InMemory::new())).await;
     for (name, lifetime) in
         [("cj", None), ("c i", None), ("", None), ("ci", Some("soon")), ("ci", Some("0"))]
     {
@@ -94,7 +76,7 @@ async fn known_tokens_outlast_a_failing_store_and_unknown_ones_are_not_called_wr
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().join("store");
     std::fs::create_dir(&root).unwrap();
-    let rig = Rig::start(Arc::new(LocalFileSystem::new_with_prefix(&root).unwrap())).await;
+    let rig = start(Arc::new(LocalFileSystem::new_with_prefix(&root).unwrap())).await;
     let token = rig.identities.create_token(&Caller::ANONYMOUS, "ci", None).await.unwrap();
     // A link to itself makes every read fail.
     std::fs::remove_file(root.join("changed")).unwrap();
@@ -105,7 +87,7 @@ async fn known_tokens_outlast_a_failing_store_and_unknown_ones_are_not_called_wr
 
 #[tokio::test]
 async fn of_several_credentials_the_most_specific_counts_and_equal_ranks_are_refused() {
-    let rig = Rig::start(Arc::new(InMemory::new())).await;
+    let rig = start(Arc::new(InMemory::new())).await;
     let new =
         async |name| rig.identities.create_token(&Caller::ANONYMOUS, name, None).await.unwrap();
     let unsigned = |audience: &str| {
@@ -133,6 +115,7 @@ async fn of_several_credentials_the_most_specific_counts_and_equal_ranks_are_ref
         ("x-build-key=bbb_gone;authorization=Bearer PULL", "token:pr/1", "a token that is refused"),
         ("x-build-key=;authorization=Bearer PULL", "token:pr/1", ""),
         ("x-build-key=bbb_root", "header:required", ""),
+        ("authorization=Bearer bbb_root", "header:required", ""),
         ("x-build-key=CI;authorization=Bearer bbb_gone", "refused: the token is not known", ""),
         ("x-old=root;authorization=Bearer FORGED", "refused: ", ""),
         ("x-build-key=CI;authorization=Bearer PROXY", "token:ci", ""),
@@ -171,7 +154,7 @@ async fn of_several_credentials_the_most_specific_counts_and_equal_ranks_are_ref
 
 #[tokio::test]
 async fn a_token_is_named_by_its_name_its_identity_or_its_id_also_once_it_is_revoked() {
-    let rig = Rig::start(Arc::new(InMemory::new())).await;
+    let rig = start(Arc::new(InMemory::new())).await;
     let identities = &rig.identities;
     let token = identities.create_token(&Caller::ANONYMOUS, "pr/1", None).await.unwrap();
     identities.revoke(&Caller::ANONYMOUS, "token:pr/1").await.unwrap();
@@ -192,7 +175,7 @@ async fn a_node_without_a_policy_obeys_a_distrust_that_has_the_bare_name_of_a_to
     let store = Arc::new(InMemory::new());
     let writers = DistrustedWriters::open(store.clone(), None).await.unwrap();
     assert!(store.list_with_delimiter(None).await.unwrap().objects.is_empty());
-    let rig = Rig::start(store).await;
+    let rig = start(store).await;
     let bare = DistrustedWriter { kind: WriterKind::Identity, name: "ci".into(), before_ns: 7 };
     rig.identities.access_store.put_distrusted(bare).await.unwrap();
     let cutoff = async || {
@@ -207,7 +190,13 @@ async fn a_node_without_a_policy_obeys_a_distrust_that_has_the_bare_name_of_a_to
 #[tokio::test]
 async fn reads_the_sample_of_format_1() {
     let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/released/access-1");
-    let rig = Rig::start(Arc::new(LocalFileSystem::new_with_prefix(sample).unwrap())).await;
+    // A copy, because a node writes to its store.
+    let store = InMemory::new();
+    for file in std::fs::read_dir(sample).unwrap().map(Result::unwrap) {
+        let name = file.file_name().into_string().unwrap();
+        store.put(&name.into(), std::fs::read(file.path()).unwrap().into()).await.unwrap();
+    }
+    let rig = start(Arc::new(store)).await;
     assert_eq!(rig.name_of("bbb_named").await.unwrap(), "token:ci");
     assert_eq!(rig.name_of("bbb_expired").await, Err(Error::invalid("the token has expired")));
     let (_, person) =
@@ -233,8 +222,26 @@ async fn only_valid_tokens_count_against_the_limit() {
             let name = TokenHash::of(&number.to_string()).object_name();
             store.put(&name.into(), json.clone().into()).await.unwrap();
         }
-        let rig = Rig::start(store).await;
+        let rig = start(store).await;
         let made = rig.identities.create_token(&Caller::ANONYMOUS, "ci", None).await;
         assert_eq!(made.is_ok(), is_made, "{made:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_of_an_issuer_is_verified_once_a_minute() {
+    let (issuer, began) = (issuer::Issuer::start(), now());
+    let rig = Rig::new(&POLICY.replace("http://127.0.0.1:1", &issuer.url)).await;
+    let token = issuer.token(&serde_json::json!({})).into_bytes();
+    let identify =
+        async || rig.identities.identify(Some(&token), &Client::default()).await.unwrap().1;
+    let first = identify().await;
+    let cached = rig.identities.by_header.get(&*token).unwrap();
+    assert!((began..=now()).contains(&(cached.until - 60)));
+    for (until, is_reused) in [(u64::MAX, true), (now(), false)] {
+        rig.identities
+            .by_header
+            .insert(token.clone().into(), CachedIdentity { until, ..cached.clone() });
+        assert_eq!(Arc::ptr_eq(&identify().await, &first), is_reused);
     }
 }

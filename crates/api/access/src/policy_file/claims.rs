@@ -156,4 +156,28 @@ mod tests {
             assert_eq!(identify(&first, &json!({})).rights_anywhere(), whole, "{first}");
         }
     }
+
+    #[test]
+    fn after_an_undecided_rule_only_a_scope_that_is_as_strict_keeps_its_uploads() {
+        let claims = json!({ "_claim_names": { "groups": "src1" } });
+        let may_upload = |undecided: &str, later: &str| {
+            let rules = format!(
+                "claims.groups = 'a'\nrights = 'upload'\n{undecided}\n\
+                 [[rule]]\nanyone = true\nrights = 'upload'\n{later}"
+            );
+            identify(&rules, &claims).rights_anywhere().allows_any(Rights::UPLOAD)
+        };
+        let ever_stricter = [
+            "scope = 's'\nshare = true",
+            "scope = 's'",
+            "scope = 's'\nworkers = 'external'",
+            "scope = 's'\nworkers = 'external'\npool = 'p'",
+        ];
+        for (required, undecided) in ever_stricter.iter().enumerate() {
+            for (given, later) in ever_stricter.iter().enumerate() {
+                assert_eq!(may_upload(undecided, later), given >= required, "{required} {given}");
+            }
+        }
+        assert!(!may_upload("scope = 's'", "scope = 'other'"));
+    }
 }

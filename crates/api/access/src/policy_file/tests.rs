@@ -154,6 +154,12 @@ fn a_child_pipeline_shares_and_counts_as_a_push_only_if_the_rule_says_so() {
         let found = identity.grant("").unwrap().scope.as_ref();
         assert_eq!(found.map_or(("", true), |it| (&it.name, it.shares)), (scope, true));
         assert!(identity.to_string().contains(reason), "{identity}");
+
+        let mut triggered = child.as_object().unwrap().clone();
+        triggered["pipeline_source"] = "trigger".into();
+        let policy = PolicyFile::parse(text.as_bytes()).unwrap();
+        let identity = policy.identify(Subject::Claims("gitlab", &triggered)).unwrap();
+        assert!(identity.scope_with(Rights::UPLOAD).is_some_and(|it| !it.shares), "{identity}");
     }
 }
 
@@ -174,6 +180,15 @@ fn claims_choose_the_rule_and_fill_in_the_scope() {
 }
 
 #[test]
+fn a_rule_ignores_the_same_claims_from_another_issuer() {
+    let push = json!({
+        "repository_id": "7", "repository": "acme/app", "actor": "ann", "email": "ann@example.com",
+        "event_name": "push", "ref": "refs/heads/main",
+    });
+    assert_eq!(["github", "people"].map(|it| granted(it, &push, &[]).0), [UPLOAD, Rights::READ]);
+}
+
+#[test]
 fn the_first_rule_that_covers_an_instance_decides() {
     let identity = identify(Subject::Token("a/ci")).unwrap();
     let rights = ["a/x", "", "a/secret", "b"].map(|name| identity.grant(name).unwrap().rights);
@@ -185,6 +200,29 @@ fn the_first_rule_that_covers_an_instance_decides() {
     let text = identity.to_string();
     assert!(text.contains("In all other instances, by the rule at line 44: read.\n"), "{text}");
     assert!(!identify(Subject::Certificate("a/ci")).unwrap().has_own_rule());
+}
+
+#[test]
+fn whoami_explains_the_quota_and_the_scope() {
+    let policy = "rule = [{ token = 'a', instances = 'x', rights = 'read' },
+        { token = 'a', rights = 'execute', scope = 's', max_slots = 2 }]";
+    let identity =
+        PolicyFile::parse(policy.as_bytes()).unwrap().identify(Subject::Token("a")).unwrap();
+    let expected = r#"You are token:a.
+In the instances ["x"], by the rule at line 1: read.
+In all other instances, by the rule at line 2: read, execute.
+  At most 2 of your actions run at once.
+  Your results stay in the scope s.
+"#;
+    assert_eq!(identity.to_string(), expected);
+    assert_eq!(identity.scope_with(Rights::EXECUTE).unwrap().lifetime, Duration::from_hours(336));
+}
+
+#[test]
+fn a_name_has_at_most_512_bytes_and_no_control_characters() {
+    let longest = "a".repeat(512 - "certificate:".len());
+    let names = [&*longest, &format!("{longest}a"), "\tremoved"];
+    assert_eq!(names.map(|it| identify(Subject::Certificate(it)).is_ok()), [true, false, false]);
 }
 
 #[test]
@@ -218,6 +256,8 @@ fn only_the_first_matching_rule_makes_a_worker_and_it_names_what_that_gets() {
     assert_eq!(actions.map(|(it, scope)| rule.admits(it, scope)), [true, true, false, false]);
     assert_eq!(rule.pools(Vec::new()), Ok(vec!["macs"]));
     assert_eq!(rule.pools(vec!["macs", "large"]), Err("large"));
+    assert_eq!(rule.pools(vec!["Default"]), Ok(vec!["Default"]));
+    assert!(worker.to_string().contains(r#"the actions of the scopes ["", "pr/*"], in the pools"#));
 }
 
 #[test]
@@ -245,6 +285,13 @@ fn a_wrong_file_is_refused_with_its_line() {
         ("rights = []", "rights = []\nworkers = 'external'", 38, "needs a scope"),
         ("share = true", "workers = 'outside'", 20, "\"external\" or \"any\""),
         ("{team}", "{team", 32, "placeholders"),
+        ("{team}", "{}", 32, "placeholders"),
+        ("{identity}", "{identity", 32, "placeholders"),
+        ("*@example.com", "*@*", 30, "may have one *"),
+        ("*@example.com", "", 30, "must not be empty"),
+        ("[issuer.people]", "[issuer.'a:b']", 10, "has letters"),
+        ("[issuer.people]", "[issuer.'']", 10, "has letters"),
+        ("login.example.com", "gitlab.com", 10, "the same url and audience"),
         ("\"a/secret\"", "\"*/secret\"", 36, "only at its end"),
         ("https://login", "http://login", 11, "https://"),
         ("[issuer.people]", "[issuer.token]", 10, "is not token"),

@@ -69,6 +69,7 @@ fn a_rule_that_cannot_match_or_is_too_wide_gets_one_warning() {
         ("issuer = 'hub', repository_id = 1, trusted_branches = 'refs/heads/main'", "never match"),
         ("issuer = 'hub', repository_id = 1, trusted_branches = '^v[0-9]'", "never match"),
         ("issuer = 'hub', repository_id = 1, claims.ref = 'main'", "never match"),
+        ("issuer = 'hub', repository_id = 1, claims.ref = 'release/*'", "never match"),
         ("anyone = true, rights = 'upload'", "upload results"),
         ("anyone = true, rights = 'execute', scope = 'forks'", "run commands"),
         ("token = '*', rights = 'admin'", "administrator"),
@@ -145,9 +146,34 @@ fn only_a_shadowed_rule_that_allows_less_is_a_shadowed_restriction() {
         ("rights = 'work'", "rights = 'work', scopes = 's*'"),
         ("rights = 'work'", "rights = 'work', instances = 'x'"),
         ("rights = 'work'", "rights = 'work', pools = 'p'"),
+        ("rights = 'work', secrets = true", "rights = 'work'"),
+        ("rights = 'work', share = true", "rights = 'work'"),
     ] {
         let cause = "line 2 of the policy: this rule never applies, because the rule at line 1 matches first";
         assert_eq!(found(wide, narrow).as_deref(), Some(cause), "{narrow}");
         assert_eq!([found(narrow, wide), found(narrow, narrow)], [None, None], "{narrow}");
+    }
+}
+
+#[test]
+fn a_shadowed_rule_that_trusts_fewer_branches_is_a_shadowed_restriction() {
+    let is_found = |branches: [&str; 2]| {
+        let start = "issuer = 'hub', repository_id = 1, rights = 'upload'";
+        let rules = branches.map(|it| format!("{{ {start}, trusted_branches = '{it}' }}"));
+        let text = format!("rule = [{}]{ISSUERS}", rules.join(","));
+        PolicyFile::parse(text.as_bytes()).unwrap().shadowed_restriction().is_some()
+    };
+    assert!(is_found(["v*", "v1"]) && !is_found(["v1", "v*"]));
+}
+
+#[test]
+fn a_public_issuer_needs_a_claim_that_names_an_owner() {
+    for (claim, count) in [("sub = '*'", 1), ("email = '*@example.com'", 0)] {
+        let text = format!(
+            "issuer.lab = {{ url = 'https://gitlab.com', audience = 'a' }}
+            sign_in.issuer = 'lab'
+            rule = [{{ issuer = 'lab', claims.{claim}, rights = 'upload' }}]"
+        );
+        assert_eq!(PolicyFile::parse(text.as_bytes()).unwrap().warnings().len(), count, "{claim}");
     }
 }

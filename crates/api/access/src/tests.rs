@@ -1,0 +1,8 @@
+//! Tests of a node with a policy file, from a request's headers to the stores that it gets.
+
+mod administration;
+mod clients;
+pub(crate) mod issuer;
+mod people;
+pub(crate) mod rig;
+mod workers;
