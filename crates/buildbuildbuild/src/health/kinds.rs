@@ -409,7 +409,7 @@ pub(crate) const NEAR_LIMIT: FindingKind = FindingKind {
     id: "near_limit",
     state: HealthState::Degraded("near limit"),
     severity: Severity::Warning,
-    title: "Clients come near a limit of {nodes}, beyond which calls are refused",
+    title: "Clients come near a limit of {nodes}, beyond which calls wait or are refused",
     remedy: "Add nodes behind the load balancer, or raise --memory. Connections also need a limit of open files twice their number. For the scheduler, only the leader's --memory helps.",
 };
 
