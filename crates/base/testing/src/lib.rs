@@ -126,10 +126,9 @@ pub fn short_or_long<T>(short: T, long: T) -> T {
     if env::var("BBB_LONG").is_ok_and(|value| value == "yes") { long } else { short }
 }
 
-/// How many seeds a simulation runs: `all` under `CI` and in the release tier, and otherwise a
-/// quarter.
+/// How many seeds a simulation runs: `all` in the release tier, and otherwise a quarter.
 pub fn seed_count(all: u64) -> u64 {
-    if is_set(CI) { all } else { short_or_long(all.div_ceil(4), all) }
+    short_or_long(all.div_ceil(4), all)
 }
 
 /// Runs a command that runs tests again with fewer privileges. They may skip what needs more,

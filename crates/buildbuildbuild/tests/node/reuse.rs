@@ -235,16 +235,18 @@ async fn a_command_that_looks_at_all_its_sources_stops_getting_the_layer() {
 #[tokio::test]
 async fn a_result_that_the_layer_has_changed_is_a_wrong_reuse_in_both_modes() {
     bbb_testing::needs!(Sandbox, Fuse);
-    for (mode, words) in
-        [("--reuse=compare", "1 answer would have been wrong"), (ON[0], "found 1 wrong result")]
-    {
+    let check = async |mode: &str, words: &str| {
         let node = Node::start(&[mode]).await;
         for unread in ["1", "2"] {
             let script = "stat -f -c %T . >rig.out";
             node.execute(node.upload(&tree("1", unread), script, Default::default()).await).await;
         }
         node.await_text("/cache", words).await;
-    }
+    };
+    tokio::join!(
+        check("--reuse=compare", "1 answer would have been wrong"),
+        check(ON[0], "found 1 wrong result")
+    );
 }
 
 /// A plain run of a small tree has no overlay, and this command tells of that without looking at an

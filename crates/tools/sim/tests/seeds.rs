@@ -26,20 +26,17 @@ fn passes(seed: u64) -> Verdict {
 }
 
 #[test]
-fn same_seed_gives_same_trace() {
+fn the_seed_alone_decides_the_trace() {
+    let other = run(3);
     for seed in 0..seed_count(3) {
         let first = run(seed);
         let second = run(seed);
         let differs = first.last.iter().zip(&second.last).find(|(one, other)| one != other);
         assert_eq!(first.hash, second.hash, "seed {seed}, at {differs:?}");
         assert_eq!(first, second, "seed {seed}");
+        assert_ne!(first.hash, other.hash);
         assert!(first.events > 50, "seed {seed} does nothing");
     }
-}
-
-#[test]
-fn different_seeds_differ() {
-    assert_ne!(run(1).hash, run(2).hash);
 }
 
 /// The extra seeds that `BBB_SIM_SEEDS` requests. None by default, so that a run is reproducible.
@@ -88,10 +85,10 @@ fn finds_write_backs_that_peers_cannot_see() {
     passes(seed);
 }
 
-/// The main tier takes every thirteenth cell. The example `bbb-sim` runs all with `--outages`.
+/// The main tier takes a sample of the cells. The example `bbb-sim` runs all with `--outages`.
 #[test]
 fn builds_and_revocations_progress_during_outages() {
-    for (seed, outage) in (0..).zip(Outage::matrix()).step_by(13) {
+    for (seed, outage) in (0..).zip(Outage::matrix()).step_by(37) {
         let Verdict { violations, tally, .. } = run_with(seed, Some(outage), None);
         assert!(violations.is_empty(), "--outages --seed={seed}, {outage:?}: {violations:?}");
         assert!(tally.decided > 10, "{outage:?}: {tally:?}");

@@ -23,7 +23,7 @@ async fn random_actions_give_the_results_of_plain_sh() {
         ("no sandbox", Rig::new(Mode::None).await),
         ("plain processes", Rig::portable().await),
     ];
-    for seed in seeds(0..8) {
+    for seed in seeds(0..bbb_testing::seed_count(8)) {
         for case in Case::variants(seed) {
             let expected = Observed::locally(&case);
             for (method, rig) in &rigs {

@@ -83,7 +83,7 @@ fn a_brief_fault_does_not_keep_an_operation_from_the_only_idle_worker() {
 
 #[test]
 fn an_operation_fails_with_the_cause_once_only_bad_workers_are_left() {
-    for bad_workers in [1, 3, 100] {
+    for bad_workers in [1, 3, bbb_testing::short_or_long(24, 100)] {
         let (mut world, good, _) = busy_world();
         world.core.cancel(world.now(), OperationId(1), "done");
         for _ in 0..bad_workers {

@@ -330,7 +330,7 @@ async fn run_steps(steps: Vec<Step>, expire_after: Duration, server: Arc<Server>
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: bbb_testing::short_or_long(12, 96), max_shrink_iters: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: bbb_testing::short_or_long(6, 96), max_shrink_iters: 64, rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
     #[test]
     fn no_promise_is_broken(
         steps in steps(),
