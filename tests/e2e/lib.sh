@@ -91,6 +91,7 @@ lab_python() {
 printed() { lab_python -m lab.manual take "$@" || echo "printed $*" >>"$not_found"; }
 
 # check_pytest [ARGUMENT...]: runs the suite's test_*.py, and counts each test. BBB_PARTS selects tests by words of their names.
+# shellcheck disable=SC2120 # the arguments are optional
 check_pytest() {
   local parts=${BBB_PARTS:-} part
   lab_python -m pytest -p no:cacheprovider --verbose --tb=short --basetemp="$work/tmp" -k "${parts// / or }" "$@" "$here" | tee "$work/pytest.log"
