@@ -221,6 +221,7 @@ struct DayUsage {
     positions: HashMap<u64, usize>,
     usages: Vec<BuildUsage>,
 }
+
 impl DayUsage {
     fn read(&mut self, db: &Connection, day: i64) -> Result<()> {
         self.positions.clear();
