@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bbb_distrust::Distrust;
 use bbb_platform::{UNIQUE_EXEC_ROOT, WRONG_DEFAULT_IMAGE};
-use bbb_scheduler::{WorkerState, is_external};
+use bbb_scheduler::{Snapshot, WorkerState, is_external};
 use bbb_sync::lock;
 use tokio::time::sleep;
 
@@ -67,8 +67,7 @@ pub(super) async fn watch(scheduler: SchedulerHandle, distrust: Arc<Distrust>, h
                 old.findings.insert(kinds::OLD_WORKER.id.into(), "it runs 0.2.0 or earlier".into());
             }
         }
-        let scheduled_here = if is_leader { snapshot.queued + snapshot.executing } else { 0 };
-        let fleet = Fleet { scheduled_here, ..Fleet::of(&snapshot.workers) };
+        let fleet = Fleet::of(&snapshot, is_leader);
         for (kind, cause) in &fleet.leader_findings {
             health.report(kind, cause.clone().filter(|_| is_leader));
         }
@@ -77,7 +76,8 @@ pub(super) async fn watch(scheduler: SchedulerHandle, distrust: Arc<Distrust>, h
 }
 
 impl Fleet {
-    fn of(workers: &[WorkerState]) -> Self {
+    fn of(snapshot: &Snapshot, is_leader: bool) -> Self {
+        let Snapshot { workers, queued, executing, .. } = snapshot;
         let active = workers.iter().filter(|worker| !worker.draining).map(|worker| &worker.offer);
         let external = active.clone().filter(|offer| is_external(&offer.name));
         // A worker with the wrong default image gets no action without an image, so its tools are
@@ -93,7 +93,7 @@ impl Fleet {
         };
         Self {
             external_slots: external.map(|offer| u64::from(offer.slots)).sum(),
-            scheduled_here: 0,
+            scheduled_here: if is_leader { queued + executing } else { 0 },
             leader_findings: vec![
                 (&kinds::TOOLS_DIFFER, tools::difference(using_default_tools)),
                 (&kinds::MIXED_SANDBOXES, tools::mixed_sandboxes(active.clone())),
