@@ -141,7 +141,7 @@ async fn output_parents_are_made_but_not_outputs() {
 #[tokio::test]
 async fn thousands_of_inputs_are_staged() {
     bbb_testing::needs!(Sandbox);
-    let directories = bbb_testing::short_or_long(11, 100);
+    let directories = bbb_testing::short_or_long(20, 100);
     for rig in Rig::all().await {
         let mut tree = Tree::default();
         for directory in 0..directories {
