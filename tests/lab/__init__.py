@@ -6,7 +6,7 @@
 | `slow_bucket`, `traffic` | control that bucket, and analyse its log of requests |
 | `s3_server`, `s3_objects` | the bucket's process |
 | `client`, `actions`, `build_events` | call a node as a build tool does |
-| `manual` | take code blocks from the manual |
+| `manual`, `shell` | take code blocks from the manual; split them into commands |
 | `runner` | run experiments and print their rows |
 | `tasks`, `loopback` | waiting and concurrency; ports and HTTP |
 

@@ -31,6 +31,16 @@ async def wait_until(what: str, condition: Callable[[], Awaitable[bool]], timeou
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
+def wait_for(what: str, look: Callable[[], Value | None], timeout_s: float = 300, poll_s: float = 0.1) -> Value:
+    """`wait_until` for code without an event loop. Returns the first true value."""
+    deadline = time.monotonic() + timeout_s
+    while not (value := look()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {timeout_s:g} s until {what}")
+        time.sleep(poll_s)
+    return value
+
+
 async def map_concurrently(work: Callable[[Item], Awaitable[Value]], items: Iterable[Item], at_once: int) -> list[Value]:
     """Returns the results in the order of the items."""
     results: dict[int, Value] = {}

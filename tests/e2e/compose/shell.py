@@ -4,16 +4,16 @@ import os
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT, Popen
 
+from lab.shell import stopping_at_failure
+
 WORK = Path(os.environ["BBB_WORK"])
-PRELUDE = 'set -o pipefail; bazel() { bazel_raw compose "$@"; }'
+PRELUDE = 'bazel() { bazel_raw compose "$@"; }\n'
 TAIL_CHARACTERS = 4000
 
 
 def run(script: str, folder: Path) -> str:
     """Returns all that the script has printed. Fails if one of its lines does."""
-    # `set -e` would ignore a failure on the left of `&&`.
-    lines = [f"{line} || exit" for line in script.replace("\\\n", "").splitlines()]
-    command = ["bash", "-c", "\n".join([PRELUDE, *lines])]
+    command = ["bash", "-c", PRELUDE + stopping_at_failure(script)]
     output = ""
     with (
         (WORK / "commands.log").open("a", buffering=1) as log,

@@ -3,15 +3,15 @@
 import json
 import re
 import shutil
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
-from lab import manual
+from lab import manual, tasks
 from lab.loopback import CHECKOUT
 from shell import WORK, run
 
@@ -20,6 +20,7 @@ EXAMPLE = COPY / "examples/primes"
 URL = "http://127.0.0.1:1234"
 NODES = ("node-1", "node-2", "node-3")
 TIMEOUT_S = 180
+wait_for = partial(tasks.wait_for, timeout_s=TIMEOUT_S, poll_s=0.5)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -50,7 +51,7 @@ def test_the_example_builds_in_the_sandbox(first_build: str) -> None:
 
 
 def test_the_web_ui_shows_the_build(first_build: str) -> None:
-    wait_until(lambda: is_shown(first_build))
+    wait_for("the web UI shows the build", lambda: is_shown(first_build))
 
 
 def test_the_only_published_port_is_on_loopback() -> None:
@@ -75,7 +76,7 @@ def test_the_example_builds_while_a_node_is_stopped(first_build: str) -> None:
     output = follow("stop-a-node", EXAMPLE)
     assert re.search(r"node-1-1 +Stopped.*2 tests pass.*node-1-1 +Started", output, re.DOTALL)
     assert processes(output) == processes(first_build)
-    wait_until(is_whole)
+    wait_for("all workers are back", is_whole)
 
 
 def test_a_build_survives_a_killed_node() -> None:
@@ -85,18 +86,18 @@ def test_a_build_survives_a_killed_node() -> None:
     try:
         with ThreadPoolExecutor() as pool:
             build = pool.submit(run, "bazel build --config=remote --jobs=6 //slow:all", EXAMPLE)
-            wait_until(lambda: "sleep 15" in run("docker compose top node-2", COPY))
+            wait_for("node-2 runs an action", lambda: "sleep 15" in run("docker compose top node-2", COPY))
             run("docker compose kill node-2", COPY)
             assert sum(processes(build.result()).values()) == 6
     finally:
         shutil.rmtree(package)
         run("docker compose up --wait", COPY)
-    wait_until(is_whole)
+    wait_for("all workers are back", is_whole)
 
 
 def test_the_cache_and_the_history_survive_a_restart(first_build: str) -> None:
     assert processes(follow("restart-the-cluster", EXAMPLE)).keys() == {"remote cache hit"}
-    wait_until(lambda: is_shown(first_build))
+    wait_for("the web UI shows the build", lambda: is_shown(first_build))
 
 
 @pytest.mark.usefixtures("first_build")
@@ -141,10 +142,3 @@ def is_whole() -> bool:
 def get(path: str) -> str:
     with urlopen(URL + path, timeout=TIMEOUT_S) as response:
         return str(response.read(), "utf-8")
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {TIMEOUT_S} s"
-        time.sleep(0.5)

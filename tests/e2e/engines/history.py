@@ -15,9 +15,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pyarrow.fs
-from lab import loopback
+from lab import loopback, tasks
 from lab.node import Node
-from lab.tasks import wait_until
 
 TIMEOUT_S = 300
 LARGE_DAY = datetime.now(UTC).replace(hour=12, minute=0, second=0, microsecond=0) - timedelta(days=1)
@@ -80,11 +79,7 @@ def rows(start_us: int, count: int) -> Iterator[dict[str, object]]:
 
 
 def wait_for(what: str, condition: Callable[[], bool]) -> None:
-    async def slowly() -> bool:
-        await asyncio.sleep(0.5)
-        return await asyncio.to_thread(condition)
-
-    asyncio.run(wait_until(what, slowly, TIMEOUT_S))
+    tasks.wait_for(what, condition, TIMEOUT_S, poll_s=0.5)
 
 
 def page(node: Node, path: str, **parameters: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ A test with `@slow` runs only in the release tier.
 |---|---|
 | `claims`, `lint` | which test runs which block; the check of `scripts/lint` that no block is left out |
 | `machine`, `job` | the reader's machine, and a script that runs on it |
-| `shell`, `output` | split a block into commands; compare output with a printed sample |
+| `output` | compare output with a printed sample |
 | `validation` | check our flags, settings and policy keys in a block without running it |
 | `log_name` | a client that tells the name of a live log |
 | `conftest` | fixtures, and the summary |

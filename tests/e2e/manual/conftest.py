@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from lab.loopback import CHECKOUT
 from lab.manual import Block, all_blocks
+from lab.tasks import wait_for
 
-from .job import wait_for
 from .machine import Machine
 
 passed_blocks: set[Block] = set()

@@ -5,19 +5,15 @@ import os
 import re
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
-from .shell import stopping_at_failure
+from lab.shell import stopping_at_failure
+from lab.tasks import wait_for
 
 TIMEOUT_S = 300
-POLL_S = 0.1
 TAIL_CHARACTERS = 3000
-
-Value = TypeVar("Value")
 
 
 class Failed(Exception):
@@ -72,13 +68,3 @@ class Job:
 
     def _failure(self, what: str) -> Failed:
         return Failed(f"{self._script.strip()}\n{what}; {self._log} ends:\n{self.output[-TAIL_CHARACTERS:]}")
-
-
-def wait_for(what: str, look: Callable[[], Value | None]) -> Value:
-    """Returns the first true value."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (value := look()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited in vain until {what}")
-        time.sleep(POLL_S)
-    return value

@@ -12,8 +12,9 @@ from typing import Any
 from urllib.parse import quote
 
 from lab.loopback import CHECKOUT
+from lab.tasks import wait_for
 
-from .job import Job, wait_for
+from .job import Job
 
 SERVES = r"(?m)^listens on|Attached to the cluster"
 EXECUTOR = "--remote_executor=grpc://HOST:1234"

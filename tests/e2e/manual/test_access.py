@@ -1,11 +1,11 @@
 """TLS, headers, tokens, and withdrawing what a writer has cached."""
 
 from lab.manual import Block
+from lab.shell import commands
 
 from .claims import runs, slow
 from .machine import ADMIN, Machine
 from .output import find
-from .shell import commands
 
 
 def status(machine: Machine, header: str, *arguments: str) -> int:

@@ -4,9 +4,9 @@ import hashlib
 import uuid
 
 from lab.manual import Block
+from lab.tasks import wait_for
 
 from .claims import runs, slow
-from .job import wait_for
 from .machine import EVENTS, EXECUTOR, Machine
 from .output import link_in
 

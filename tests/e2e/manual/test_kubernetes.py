@@ -6,9 +6,9 @@ import shlex
 import pytest
 from lab.loopback import CHECKOUT
 from lab.manual import Block
+from lab.tasks import wait_for
 
 from .claims import runs, slow
-from .job import wait_for
 from .machine import Machine
 
 pytestmark = slow

@@ -4,12 +4,12 @@ import uuid
 
 import pytest
 from lab.manual import Block
+from lab.shell import commands
 
 from .claims import runs, slow
 from .job import Failed, Job
 from .machine import ADMIN, EXECUTOR, Machine
 from .output import command_and_sample, find, shows
-from .shell import commands
 
 pytestmark = slow
 SERVER = "grpcs://build.example.com"

@@ -5,10 +5,10 @@ import shlex
 from collections.abc import Iterator
 
 from lab.manual import Block
+from lab.shell import simple_commands
 
 from .job import Failed
 from .machine import Machine
-from .shell import simple_commands
 
 PROGRAMS = ("buildbuildbuild", "bbb", "bbb-autoscale")
 # Our image, or its service in compose.yaml.
