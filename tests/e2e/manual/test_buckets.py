@@ -46,7 +46,7 @@ def test_doctor(machine: Machine, doctor: Block, finding: Block) -> None:
     assert shows(machine.run(doctor.take()), finding.take())
 
 
-@runs("docs/how-to/upgrade.md", "exec_root", "upgrade")
+@runs("docs/how-to/upgrade-older.md", "exec_root", "upgrade")
 def test_released_bucket(machine: Machine, exec_root: Block, upgrade: Block) -> None:
     machine.replace_folder("/etc/default")
     machine.append(SETTINGS, f"BBB_BUCKET={machine.home}/bucket\nBBB_CACHE_DIR={machine.home}/cache\n")
