@@ -45,7 +45,7 @@ pub struct Args {
     /// Other processes whose CPU time to report, such as more nodes or the S3 server
     #[arg(long = "also_pid", value_delimiter = ',', value_name = "PID,...")]
     pub(crate) also_pid: Vec<u32>,
-    /// Also start and measure a minimal gRPC server, as an upper bound for this machine
+    /// Also start and measure a minimal gRPC server without storage, as a baseline
     #[arg(long)]
     pub(crate) ceiling: bool,
     /// Workloads to run, by name or prefix (default: all that the server supports)

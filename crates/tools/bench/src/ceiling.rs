@@ -1,5 +1,5 @@
 //! `--ceiling`: a minimal tonic server in a child process, which measures the cost of the gRPC
-//! stack and kernel alone. Its results are an upper bound for any real server on this machine.
+//! stack and kernel alone. It is a baseline, which a server with its own framing can beat.
 //!
 //! It answers GetCapabilities with a message of typical size, discards ByteStream writes and serves
 //! reads as zeros. For every action it runs `/bin/true` without a sandbox.

@@ -138,7 +138,7 @@ fn selected(args: &Args, specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<Workloa
 }
 
 /// Connects to all servers that the flags name. With `--ceiling`, also starts a minimal server
-/// without storage, whose results are this machine's upper bound; it runs until it is dropped.
+/// without storage, as a baseline; it runs until it is dropped.
 async fn targets(
     args: &Args,
     tls: Option<TlsConnector>,
