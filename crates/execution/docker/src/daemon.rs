@@ -4,15 +4,10 @@
 //! A script does that, inside the finished sandbox. The daemon is the client's code, so it must not
 //! run while the sandbox still sets up a process.
 
-use std::{
-    fs::Permissions, io, net::TcpListener, os::unix::fs::PermissionsExt as _, path::PathBuf,
-    sync::Arc,
-};
+use std::{fs::Permissions, io, net::TcpListener, os::unix::fs::PermissionsExt as _, path::{PathBuf, Path}, sync::Arc};
 
 use async_trait::async_trait;
-use bbb_sandbox_api::{
-    CacheMount, Error, Exit, LoopbackPort, Network, Request, Sandbox, SandboxFeatures, Spawned,
-};
+use bbb_sandbox_api::{CacheMount, Error, Exit, LoopbackPort, Network, Request, Sandbox, SandboxFeatures, Spawned};
 use tokio::{fs, sync::mpsc};
 
 const START_SCRIPT: &str = include_str!("start.sh");
@@ -22,6 +17,10 @@ const PROXY_PORT: u16 = 64999;
 
 /// BuildBuddy's `enable-dockerd-tcp` opens this port. Nothing outside the action can reach it.
 const TCP_FLAGS: &str = "--host=unix:///var/run/docker.sock --host=tcp://0.0.0.0:2375 --tls=false";
+
+/// After a test that wrote no `test.xml`, Bazel runs this script with the test's platform
+/// properties. It only converts the log, so it gets no daemon.
+const BAZEL_REPORT_SCRIPT: &str = "bazel_tools/tools/test/generate-xml.sh";
 
 /// The sandbox of one action with Docker.
 pub(crate) struct DaemonSandbox {
@@ -52,10 +51,12 @@ impl Sandbox for DaemonSandbox {
         let prepared = self.prepare_folders(&request).await;
         prepared
             .map_err(|source| Error::Setup { what: "create Docker's folder".into(), source })?;
-        let proxy = format!("http://127.0.0.1:{PROXY_PORT}");
+        if !request.arguments.first().is_some_and(|it| Path::new(it).ends_with(BAZEL_REPORT_SCRIPT)) {
+let proxy = format!("http://127.0.0.1:{PROXY_PORT}");
         let flags = if self.listens_on_tcp { TCP_FLAGS } else { "" };
         let prefix = ["/bin/sh", "-c", START_SCRIPT, "buildbuildbuild", &proxy, flags];
         request.arguments.splice(..0, prefix.map(Into::into));
+}
         request
             .caches
             .push(CacheMount { folder: self.data_root.clone(), point: "/var/lib/docker".into() });
