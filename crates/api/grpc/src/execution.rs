@@ -24,6 +24,7 @@ pub use cache_state::{CacheState, CacheStateSource};
 pub use loaded::Reruns;
 pub use platform_headers::registry_credentials;
 pub use reuse::{Reuse, ReuseBans, ReuseMode};
+pub use secret_headers::SentSecrets;
 pub use server::ExecutionServer;
 
 use std::{sync::Arc, time::Duration};

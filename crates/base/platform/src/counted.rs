@@ -83,7 +83,8 @@ impl Inventory {
     ) -> bool {
         claim.iter().all(|(resource, amount)| {
             let taken = others.clone().filter_map(|other| other.get(resource).copied());
-            Some(&taken.fold(*amount, u64::saturating_add)) <= self.totals.get(resource)
+let total = self.totals.get(resource).copied().unwrap_or(0);
+taken.chain([*amount]).try_fold(total, u64::checked_sub).is_some()
         })
     }
 

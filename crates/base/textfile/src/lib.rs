@@ -6,12 +6,14 @@
 
 mod assignments;
 mod bazelrc;
+mod starlark;
 mod systemd;
 
 use std::borrow::Cow;
 
 pub use assignments::{Assignment, assignments};
 pub use bazelrc::{BazelrcLine, bazelrc_lines};
+pub use starlark::{Starlark, StarlarkCall};
 pub use systemd::{SystemdVariable, systemd_variables};
 
 /// The text of a file in UTF-8, or in UTF-16 with a byte-order mark, with `\n` as its only line

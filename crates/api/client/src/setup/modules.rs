@@ -1,9 +1,9 @@
 //! Finds the `bazel_dep`s of `MODULE.bazel`, and adds `platforms` and `rules_cc` if the BUILD file
 //! that `setup bazel --image` generates needs them. Also finds what the file registers.
-//!
-//! It reads calls whose arguments are string literals, and evaluates nothing.
 
 use std::{collections::BTreeMap, path::Path};
+
+use bbb_textfile::{Starlark, StarlarkCall};
 
 use super::files::{FileEdit, UserFile};
 
@@ -39,21 +39,19 @@ impl BazelModules {
         let mut pending = Vec::from_iter(file.as_ref().map(UserFile::text));
         let mut files = 1;
         while let Some(text) = pending.pop() {
-            let tokens = tokens(&text);
-            for call in calls(&tokens, "bazel_dep") {
-                let Some(name) = argument(call, "name").and_then(unquoted) else { continue };
+            let source = Starlark::new(&text);
+            for call in source.calls("bazel_dep") {
+                let Some(name) = call.string("name") else { continue };
                 // With `repo_name = None`, the workspace cannot see the module.
-                if let Some(repository) = argument(call, "repo_name").map_or(Some(name), unquoted) {
+                if let Some(repository) = call.string("repo_name") {
                     let repository = if repository.is_empty() { name } else { repository };
                     repositories.insert(name.to_owned(), repository.to_owned());
                 }
             }
-            let labels = |function| {
-                calls(&tokens, function).flatten().filter_map(|it| unquoted(it)).map(str::to_owned)
-            };
+            let labels = |function| source.calls(function).flat_map(StarlarkCall::strings).map(str::to_owned);
             toolchains.extend(labels("register_toolchains"));
             execution_platforms.extend(labels("register_execution_platforms"));
-            for label in calls(&tokens, "include").filter_map(|it| unquoted(it.first()?)) {
+            for label in labels("include") {
                 files += 1;
                 anyhow::ensure!(
                     files <= MAX_FILES,
@@ -80,53 +78,4 @@ impl BazelModules {
         }));
         self.file.as_ref().filter(|_| !lines.is_empty()).map(|it| it.with_appended(lines.concat()))
     }
-}
-
-/// Splits Starlark into names, strings with their quotes, and single characters. Drops comments and
-/// spaces.
-fn tokens(mut text: &str) -> Vec<&str> {
-    let is_name = |it: char| it.is_alphanumeric() || it == '_' || it == '.';
-    let mut all = Vec::new();
-    while let Some(first) = text.chars().next() {
-        let len = match first {
-            '#' => text.find('\n'),
-            '"' | '\'' => string_len(text),
-            _ if is_name(first) => text.find(|it| !is_name(it)),
-            _ => Some(first.len_utf8()),
-        };
-        let (token, rest) = text.split_at(len.unwrap_or(text.len()));
-        if first != '#' && !first.is_whitespace() {
-            all.push(token);
-        }
-        text = rest;
-    }
-    all
-}
-
-/// The length of the string literal with which `text` begins, if it is closed.
-fn string_len(text: &str) -> Option<usize> {
-    let quote = ["\"\"\"", "'''", "\"", "'"].into_iter().find(|it| text.starts_with(it))?;
-    let mut characters = text.char_indices().skip(quote.len());
-    loop {
-        match characters.next()? {
-            (_, '\\') => _ = characters.next(),
-            (at, _) if text[at..].starts_with(quote) => return Some(at + quote.len()),
-            _ => {}
-        }
-    }
-}
-
-/// The tokens between the parentheses of each call of `function`.
-fn calls<'a>(tokens: &'a [&'a str], function: &str) -> impl Iterator<Item = &'a [&'a str]> {
-    tokens.split(|it| *it == ")").filter_map(move |part| {
-        part.windows(2).position(|it| it == [function, "("]).map(|at| &part[at + 2..])
-    })
-}
-
-fn argument<'a>(call: &[&'a str], name: &str) -> Option<&'a str> {
-    call.windows(3).find(|it| it[..2] == [name, "="]).map(|it| it[2])
-}
-
-fn unquoted(token: &str) -> Option<&str> {
-    token.starts_with(['"', '\'']).then(|| token.trim_matches(['"', '\'']))
 }

@@ -29,11 +29,11 @@ const UNNAMED_NOTE: &str = "ran without a secret of the request: an action gets 
 
 /// The values that a client has sent, by name. Of equal names the last counts.
 #[derive(Default)]
-pub(super) struct SentSecrets(BTreeMap<String, String>);
+pub struct SentSecrets(BTreeMap<String, String>);
 
 impl SentSecrets {
     /// Adds `NAME=VALUE,NAME=VALUE`. The error describes a valid list.
-    pub(super) fn add_unencoded(&mut self, list: &str) -> Result<(), &'static str> {
+    pub fn add_unencoded(&mut self, list: &str) -> Result<(), &'static str> {
         items(list).try_for_each(|variable| self.add(variable)).ok_or(
             "must be NAME=VALUE, or several with commas between them; a value with a comma needs \
              the header that ends in -base64",
@@ -41,7 +41,7 @@ impl SentSecrets {
     }
 
     /// Like [`Self::add_unencoded`], with each `NAME=VALUE` in Base64.
-    pub(super) fn add_base64(&mut self, list: &str) -> Result<(), &'static str> {
+    pub fn add_base64(&mut self, list: &str) -> Result<(), &'static str> {
         let decode = |item| String::from_utf8(BASE64.decode(item).ok()?).ok();
         items(list).try_for_each(|item| self.add(&decode(item)?)).ok_or(
             "must be the text NAME=VALUE in Base64 on one line, or several with commas between them",
@@ -66,7 +66,7 @@ impl SentSecrets {
     }
 
     /// The secrets with these names. The error names the missing ones.
-    pub(super) fn select(&self, names: &BTreeSet<String>) -> Result<Secrets, String> {
+    pub fn select(&self, names: &BTreeSet<String>) -> Result<Secrets, String> {
         // An empty value counts as missing. CI gives forks empty secrets, and a test that then
         // skips itself would be cached as passed.
         let value = |name| self.0.get(name).filter(|value| !value.trim().is_empty());
