@@ -148,17 +148,23 @@ build_binary() {
   [ -x "$binary" ] || die "$binary is not there or cannot be run"
 }
 
-# build_old_binary COMMIT: builds that commit and exports BBB_OLD_BINARY, unless that names a binary already.
-build_old_binary() {
-  [ -z "${BBB_OLD_BINARY:-}" ] || return 0
-  local commit old
+# unpack_old_release COMMIT: sets 'old' to a folder that has the commit's files in 'source'.
+unpack_old_release() {
+  local commit
   commit=$(git -C "$root" rev-parse --verify "$1^{commit}") || die "there is no commit '$1'"
   old=$root/target/releases/$commit
-  export BBB_OLD_BINARY=$old/bin/buildbuildbuild
-  [ ! -x "$BBB_OLD_BINARY" ] || return 0
   mkdir -p "$old/source"
   git -C "$root" archive "$commit" | tar -x -C "$old/source"
-  cargo install --locked --path "$old/source/crates/buildbuildbuild" --root "$old"
+}
+# build_old_binary COMMIT PROFILE: builds that commit and exports BBB_OLD_BINARY, unless that names a binary already.
+build_old_binary() {
+  [ -z "${BBB_OLD_BINARY:-}" ] || return 0
+  local old
+  unpack_old_release "$1"
+  export BBB_OLD_BINARY=$old/$2/bin/buildbuildbuild
+  [ ! -x "$BBB_OLD_BINARY" ] || return 0
+  RUSTC_WORKSPACE_WRAPPER='' cargo install --locked --path "$old/source/crates/buildbuildbuild" --profile="$2" --root "$old/$2" --target-dir "$old/build" &&
+    rm -r "$old/build"
 }
 
 # descendants PID: prints the ids of the processes below it.

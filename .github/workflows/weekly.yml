@@ -16,7 +16,7 @@ jobs:
           - {parts: advisories}
           - {parts: seeds moto emulators fuzz}
           - {parts: macos packages autoscale kernels}
-          - {parts: upgrade}
+          - {parts: old_suites upgrade}
           - {parts: e2e_long}
     runs-on: ubuntu-24.04
     steps:
