@@ -66,7 +66,10 @@ services:
   balancer:
     build: { context: packaging/compose, target: balancer }
     ports: ["127.0.0.1:1234:1234"]
-    healthcheck: *healthcheck
+    # It checks only itself. After a stop of all nodes, `up --wait` would fail on a stale verdict.
+    healthcheck:
+      <<: *healthcheck
+      test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:1234/balancer"]
     depends_on:
       node-1: { condition: service_healthy }
       node-2: { condition: service_healthy }

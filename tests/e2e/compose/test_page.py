@@ -95,6 +95,16 @@ def test_a_build_survives_a_killed_node() -> None:
     wait_for("all workers are back", is_whole)
 
 
+def test_the_cluster_starts_after_all_nodes_were_down() -> None:
+    run(f"docker compose stop {' '.join(NODES)}", COPY)
+    # Docker keeps the last five checks, and three failures make a container unhealthy.
+    checks = partial(run, "docker inspect --format='{{range .State.Health.Log}}{{println .Start}}{{end}}' buildbuildbuild-balancer-1", COPY)
+    earlier = set(checks().splitlines())
+    wait_for("the balancer has been checked three times", lambda: len(set(checks().splitlines()) - earlier) >= 3)
+    run("docker compose up --wait", COPY)
+    assert "2 tests pass" in run("bazel clean && bazel test --config=remote //...", EXAMPLE)
+
+
 def test_the_cache_and_the_history_survive_a_restart(first_build: str) -> None:
     assert processes(follow("restart-the-cluster", EXAMPLE)).keys() == {"remote cache hit"}
     wait_for("the web UI shows the build", lambda: is_shown(first_build))

@@ -29,6 +29,7 @@ def test_valid(machine: Machine, block: Block) -> None:
         ("docs/how-to/containers.md", "--worker_slots", "--worker_slot"),
         ("docs/how-to/ec2.md", "DRAIN_TIMEOUT", "DRAIN_TIME"),
         ("docs/how-to/ec2.md", "wait-for-notice", "await-notice"),
+        ("docs/how-to/ec2.md", "--metadata", "--metadta"),
         ("docs/how-to/identities.md", "--github_audience", "--github_audiense"),
         ("docs/how-to/install.md", "doctor", "docter"),
         ("docs/how-to/kubernetes.md", "--header", "--heder"),
@@ -38,7 +39,7 @@ def test_valid(machine: Machine, block: Block) -> None:
 def test_a_misspelling_in_a_marked_block_fails(machine: Machine, page: str, right: str, wrong: str) -> None:
     block = misspelled(page, right, wrong)
     assert block.is_marked
-    with pytest.raises(Failed, match=f"(?s)ends:.*{wrong}"):
+    with pytest.raises(Failed, match=f"(?s)(ends:|has no).*{wrong}"):
         validate(machine, block)
 
 

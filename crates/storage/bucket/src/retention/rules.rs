@@ -131,7 +131,7 @@ pub(super) fn judge(
         kind: RetentionKind::Unknown,
         what: format!("the bucket's lifecycle rules are unknown: {}", one_line(&why)),
         consequence: "A rule that deletes objects by age would go unnoticed.",
-        remedy: "Grant s3:GetLifecycleConfiguration, or check the rules yourself.",
+        remedy: "Check the rules yourself. If access is denied, grant s3:GetLifecycleConfiguration.",
     }));
     let versioning_error = versioning.err().filter(|_| has_limit);
     findings.extend(versioning_error.map(|why| RetentionFinding {
