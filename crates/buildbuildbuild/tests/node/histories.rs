@@ -56,7 +56,7 @@ async fn random_histories_keep_the_promises() {
     let began = Instant::now();
     let should_run = |seed: &u64| match number(SECONDS) {
         Some(seconds) => *seed == first || began.elapsed().as_secs() < seconds,
-        None => *seed < first + 4,
+        None => *seed < first + bbb_testing::short_or_long(2, 4),
     };
     let (passed, failed): (Vec<_>, Vec<_>) =
         (first..).take_while(should_run).partition(|seed| run_child(*seed));

@@ -217,14 +217,15 @@ impl Node {
 
     /// Polls a page until it contains `text`, and returns it.
     pub(crate) async fn await_text(&self, path: &str, text: &str) -> String {
-        let deadline = Instant::now() + Duration::from_secs(90);
+        let began = Instant::now();
+        let deadline = began + Duration::from_secs(90);
         loop {
             let (_, page) = self.get(path).await;
             if page.contains(text) {
                 return page;
             }
             assert!(Instant::now() < deadline, "{text:?} is not in {path}: {page}\n{}", self.log());
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(Duration::from_millis(50) + began.elapsed() / 20).await;
         }
     }
 

@@ -105,6 +105,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(bbb_testing::short_or_long(96, 256)))]
+
         #[test]
         fn a_link_is_a_plain_web_address(
             remote in r#"(https://|ssh://|git@|javascript:)github\.com[:/]([a-c]|\.git|[/.:@?#%"< \\]|\PC){0,8}"#,

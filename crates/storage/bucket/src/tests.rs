@@ -55,7 +55,7 @@ fn text(len: usize) -> (Digest, Bytes) {
     let mut bytes = Vec::with_capacity(len + 96);
     for noise in conformance::data(len.div_ceil(3)).chunks(32) {
         bytes.extend_from_slice(noise);
-        bytes.resize(bytes.len() + 64, b' ');
+        bytes.extend_from_slice(&[b' '; 64]);
     }
     bytes.truncate(len);
     let bytes = Bytes::from(bytes);
@@ -80,9 +80,9 @@ async fn conforms(bucket: Arc<Bucket>) {
 
 #[tokio::test]
 async fn conforms_in_memory() {
-    for (format, compress) in
-        [Format::One, Format::Two].into_iter().flat_map(|it| [(it, true), (it, false)])
-    {
+    let cases =
+        [(Format::One, true), (Format::Two, false), (Format::One, false), (Format::Two, true)];
+    for (format, compress) in cases.into_iter().take(bbb_testing::short_or_long(2, 4)) {
         let memory = Arc::new(InMemory::new());
         if format == Format::One {
             begin_format_1(&*memory, &settings()).await;

@@ -16,7 +16,7 @@ use crate::rig::Node;
 /// The node answers after the first message and resets the stream, while the client's next messages
 /// are on their way.
 #[tokio::test]
-async fn a_connection_survives_20_000_uploads_of_known_blobs() {
+async fn a_connection_survives_thousands_of_uploads_of_known_blobs() {
     let node = Node::start(&[]).await;
     let client = Client::new(&node, "bazel", "9.1.0");
     let known = content(0, 64 << 10);
@@ -29,7 +29,7 @@ async fn a_connection_survives_20_000_uploads_of_known_blobs() {
     let (finish, finished) = oneshot::channel();
     let open_upload = stream::iter([first]).chain(stream::once(async { finished.await.unwrap() }));
     let uploads = async {
-        stream::iter(0..20_000)
+        stream::iter(0..bbb_testing::short_or_long(5_000, 20_000))
             .for_each_concurrent(200, async |number| {
                 assert_eq!(client.write(messages.clone()).await.unwrap(), 64 << 10);
                 if number % 200 == 0 {

@@ -19,7 +19,7 @@ async fn a_scope_reads_main_and_main_never_reads_the_scope() {
     let policy = PolicyFile::new(POLICY);
     let mut node = policy.node().await;
     let [ci, fork, colleague] = ["ci", "fork", "colleague"].map(|name| node.new_token(name));
-    for number in 0..1000 {
+    for number in 0..bbb_testing::short_or_long(50, 1000) {
         let (pull, trunk) = (action(&format!("pull {number}")), action(&format!("trunk {number}")));
         assert_eq!(node.acting_as(&ci).write_result(trunk.clone()).await, Code::Ok);
         let writer = if number % 2 == 0 { &fork } else { &colleague };

@@ -327,6 +327,8 @@ fn outcome(good: bool) -> Outcome {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(bbb_testing::short_or_long(96, 256)))]
+
     #[test]
     fn invariants_hold_for_any_event_sequence(steps in vec(step(), 1..200)) {
         let mut world = World::new(LIMITS);

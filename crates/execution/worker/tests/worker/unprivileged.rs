@@ -19,10 +19,11 @@ pub(crate) fn run_as_nobody(tests: &[&str]) {
 #[test]
 fn staging_is_safe_for_a_user_without_privileges() {
     let bases = bbb_testing::short_or_long("bases::every_kind_of_change", "bases::");
+    let inputs = bbb_testing::short_or_long("inputs::the_deepest_tree_and_unreadable", "inputs::");
     run_as_nobody(&[
         bases,
         "folder_reuse::an_action_sees_nothing",
-        "inputs::",
+        inputs,
         "input_metadata::extended",
         "persistent::actions_share",
         "persistent::folder::",

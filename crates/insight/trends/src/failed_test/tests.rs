@@ -262,7 +262,7 @@ fn suggested(clues: &[FailureClue], test: &FailedTest) -> &'static [Cause] {
 /// `BBB_SEED` selects the teams.
 #[tokio::test]
 async fn search_for_false_findings() {
-    let teams = bbb_testing::short_or_long(4, 60);
+    let teams = bbb_testing::short_or_long(2, 60);
     let seed: u64 = std::env::var("BBB_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (mut total, mut hits, mut refuted) = (0, 0, Vec::new());
     let mut missed = BTreeMap::new();

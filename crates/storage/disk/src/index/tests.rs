@@ -254,6 +254,8 @@ impl Pair {
 const LIMIT_BYTES: u64 = 200_000;
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(bbb_testing::short_or_long(96, 256)))]
+
     #[test]
     fn index_matches_the_model(ops in prop::collection::vec(ops(), 1..300)) {
         let index = Index::new(LIMIT_BYTES);

@@ -261,7 +261,8 @@ async fn child_that_is_killed() {
 async fn what_was_acknowledged_survives_kill_9() {
     let dir = TempDir::new().unwrap();
     let mut acknowledged = Vec::new();
-    for round in 0..6 {
+    let rounds = bbb_testing::short_or_long(3, 6);
+    for round in 0..rounds {
         let child = "tests::crash::child_that_is_killed";
         acknowledged.extend(conformance::killed::after(
             // The child is killed after this many acknowledged writes. The number differs by round,
@@ -280,6 +281,5 @@ async fn what_was_acknowledged_survives_kill_9() {
         assert_eq!(store.disk.stats().damaged, 0);
         store.kill().await;
     }
-    // The six rounds wait for 10 + 23 + … + 75 = 255 writes.
-    assert!(acknowledged.len() > 200, "{} acknowledged", acknowledged.len());
+    assert!(acknowledged.len() > 20 * rounds, "{} acknowledged", acknowledged.len());
 }

@@ -62,7 +62,8 @@ impl Node {
 #[tokio::test(flavor = "multi_thread")]
 async fn conforms_over_a_bucket() {
     let shared = Arc::new(InMemory::new());
-    for limit_bytes in [1 << 30, 3 << 20, 4096] {
+    // The first limit is between the sizes of the blobs.
+    for limit_bytes in [3 << 20, 1 << 30, 4096].into_iter().take(bbb_testing::short_or_long(1, 3)) {
         let node = Node::new(&shared, limit_bytes);
         node.conforms().await;
         assert_eq!(node.group.shut_down(Duration::from_secs(60)).await, 0);

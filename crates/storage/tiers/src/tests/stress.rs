@@ -142,7 +142,7 @@ async fn run_with_random_faults(seed: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_faults_cause_no_corruption_hang_or_leak() {
-    for seed in 1..=3 {
+    for seed in 1..=bbb_testing::seed_count(3) {
         run_with_random_faults(seed).await;
     }
 }

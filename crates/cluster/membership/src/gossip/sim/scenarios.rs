@@ -193,7 +193,8 @@ fn newer_generation_wins_a_name_conflict() {
 
 #[test]
 fn partitions_heal() {
-    for (hosts, partition_at) in [(2, 1), (3, 1), (10, 5), (10, 1), (50, 25)] {
+    let largest = bbb_testing::short_or_long((20, 10), (50, 25));
+    for (hosts, partition_at) in [(2, 1), (3, 1), (10, 5), (10, 1), largest] {
         for lasts in [5 * SECOND, 60 * SECOND] {
             let mut times = Vec::new();
             for seed in seeds().take(if hosts == 50 { 3 } else { usize::MAX }) {

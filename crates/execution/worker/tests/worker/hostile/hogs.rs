@@ -78,13 +78,13 @@ async fn properties_set_the_cpu_count_and_the_size_of_shared_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gigabyte_of_standard_output_is_kept_whole() {
+async fn a_huge_standard_output_is_kept_whole() {
     bbb_testing::needs!(Sandbox);
-    const BYTES: i64 = 1 << 30;
+    let bytes: i64 = bbb_testing::short_or_long(128 << 20, 1 << 30);
     let rig = Rig::new(Mode::Namespaces).await;
-    let done = rig.run(Tree::default(), &command(&format!("head -c {BYTES} /dev/zero"), &[])).await;
+    let done = rig.run(Tree::default(), &command(&format!("head -c {bytes} /dev/zero"), &[])).await;
     assert_eq!((done.code(), done.result().exit_code), (0, 0), "{}", done.error());
-    assert_eq!(done.result().stdout_digest.as_ref().unwrap().size_bytes, BYTES);
+    assert_eq!(done.result().stdout_digest.as_ref().unwrap().size_bytes, bytes);
     rig.wait_until_clean().await;
     assert_eq!(rig.stdout_of(Tree::default(), "echo fine").await, "fine\n");
 }

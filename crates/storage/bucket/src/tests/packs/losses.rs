@@ -214,7 +214,9 @@ async fn the_packs_after_a_deleted_one_are_found() {
 
 #[tokio::test(start_paused = true)]
 async fn a_rebuild_keeps_ages_and_promises() {
-    for lost in ["nothing", "manifest-", "v2/index"] {
+    for lost in
+        ["v2/index", "manifest-", "nothing"].into_iter().take(bbb_testing::short_or_long(1, 3))
+    {
         let world = World::new(1);
         let node = world.start(expiring(8 * HOUR)).await;
         let used = packs_of(&node, 1).await;
