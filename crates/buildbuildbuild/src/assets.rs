@@ -11,13 +11,13 @@ use std::{
 
 use bbb_assets::{AssetKind, FetchPolicy, IsOwn, OriginClient};
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_grpc::asset;
 use bbb_membership::ClusterView;
 use bbb_node_rpc::assets::{Asset, SharedAssets};
 use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
 use rustix::io::Errno;
 use tokio::sync::watch;
-use tonic::async_trait;
 
 use crate::flags::FetchFlags;
 
@@ -42,7 +42,7 @@ pub(crate) fn origins(
 #[derive(Debug)]
 pub(crate) struct AssetForwarder(pub(crate) SharedAssets);
 
-#[async_trait]
+#[dyn_async]
 impl asset::AssetForwarder for AssetForwarder {
     async fn fetch(
         &self,

@@ -4,11 +4,11 @@
 use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use async_trait::async_trait;
 use bbb_build_events::{
     BuildMaintenance, Builds, Ingest, MaintenanceHost, Redaction, Retention, Spool,
 };
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_membership::ClusterView;
 use bbb_row_archive::RowWriter;
 use bbb_rows::AnyRow;
@@ -117,7 +117,7 @@ struct NodeHost {
     cluster: Option<watch::Receiver<Arc<ClusterView>>>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl MaintenanceHost for NodeHost {
     /// In a cluster, only the leader makes the periodic passes over all stored builds.
     fn sweeps(&self) -> bool {

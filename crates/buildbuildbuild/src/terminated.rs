@@ -5,6 +5,7 @@
 
 use std::{fmt, time::Duration};
 
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::Stop;
 use bbb_reapi::proto::reapi::ExecuteResponse;
 use bbb_scheduler::{Outcome, Task};
@@ -26,7 +27,7 @@ pub(crate) struct RetryTerminated<E> {
     pub(crate) stop: Stop,
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl<E: Executor> Executor for RetryTerminated<E> {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {

@@ -298,8 +298,8 @@ impl GateState {
 mod tests {
     use std::fmt;
 
-    use async_trait::async_trait;
     use bbb_digest::{Digest, Function};
+    use bbb_dyn_async::dyn_async;
     use bbb_store::{
         Blob, Namespace, ReadOptions, Record, Source, TreeCache, Trees, conformance::MemoryRecords,
     };
@@ -312,7 +312,7 @@ mod tests {
     #[derive(Debug)]
     struct Sink;
 
-    #[async_trait]
+    #[dyn_async]
     impl Cas for Sink {
         async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
             Err(Error::Missing(digest))
@@ -327,7 +327,7 @@ mod tests {
         }
     }
 
-    #[async_trait]
+    #[dyn_async]
     impl ActionCache for Sink {
         async fn get(&self, _: Digest) -> Result<Option<Arc<ActionResult>>> {
             Ok(None)

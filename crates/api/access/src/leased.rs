@@ -4,8 +4,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::Action;
 use bbb_store::{
     Blob, Cas, CasExt as _, DenyAll, Error, MAX_MESSAGE_BYTES, ReadOptions, Result, Source,
@@ -105,7 +105,7 @@ impl LeasedCas {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for LeasedCas {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {

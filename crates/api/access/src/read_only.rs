@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     ActionCache, ActionResult, Blob, Cas, Error, ReadOptions, Records, Result, Section, Source,
     SourceStream, Stores,
@@ -27,7 +27,7 @@ fn refusal() -> Error {
     Error::Denied("this client may only read the cache".to_owned())
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadOnly<dyn Cas> {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
@@ -51,7 +51,7 @@ impl Cas for ReadOnly<dyn Cas> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Records for ReadOnly<dyn Records> {
     async fn get_message(
@@ -71,7 +71,7 @@ impl Records for ReadOnly<dyn Records> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for ReadOnly<dyn ActionCache> {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

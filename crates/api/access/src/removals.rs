@@ -7,8 +7,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionCache, ActionResult, Provenance, Result, Scoped};
 
 /// The scope of tombstones and markers. The name is part of stored data, so it must not change. No
@@ -67,7 +67,7 @@ impl Removals {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for WithoutRemoved {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

@@ -7,6 +7,7 @@ mod upload;
 use std::{fmt, io, ops::Range, sync::Arc};
 
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{BlobResource, Compressor};
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, ReadOptions, Result, Source, checked::verify_read,
@@ -69,7 +70,7 @@ impl RemoteCas {
     }
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl Cas for RemoteCas {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
         if !options.is_all() {

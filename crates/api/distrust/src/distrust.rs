@@ -14,6 +14,7 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_access::{DistrustedWriter, DistrustedWriters};
+use bbb_dyn_async::dyn_async;
 use bbb_grpc::execution::{CacheState, CacheStateSource};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Provenance, Reused, TrustCutoff};
@@ -215,7 +216,7 @@ impl Distrust {
     }
 }
 
-#[async_trait::async_trait]
+#[dyn_async]
 impl CacheStateSource for Distrust {
     async fn cache_state(&self) -> CacheState {
         let general_cutoff = self.current().await.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -229,7 +230,7 @@ impl CacheStateSource for Distrust {
     }
 }
 
-#[async_trait::async_trait]
+#[dyn_async]
 impl TrustCutoff for Distrust {
     async fn current(&self) -> SystemTime {
         self.refresh_if_old().await;

@@ -15,6 +15,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
+use bbb_dyn_async::dyn_async;
 use bbb_grpc::execution::ReuseBans;
 use bbb_lifecycle::TaskGroup;
 use bbb_reads::CommandKey;
@@ -220,7 +221,7 @@ impl ShortcutBans {
     }
 }
 
-#[async_trait::async_trait]
+#[dyn_async]
 impl ReuseBans for ShortcutBans {
     async fn is_banned(&self, command: &str, scope: &str) -> bool {
         self.bans_reuse(command, scope).await

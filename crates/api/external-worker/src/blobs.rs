@@ -6,9 +6,9 @@
 
 use std::{fmt, io, path::Path, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_client::LocalBlob;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, LocalFiles, PinnedBlob, ReadOptions, Result, Source,
     SourceContent, checked::verify_read,
@@ -91,7 +91,7 @@ fn whole(digest: Digest, content: Content) -> Blob {
     Blob { size_bytes: digest.size_bytes(), encoding: Encoding::Identity, content }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for LeasedBlobs {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         match self.local.get(digest, wanted).await {
@@ -143,7 +143,7 @@ impl Cas for LeasedBlobs {
 }
 
 /// A ticket gives access to no chunk by its digest, so a chunk is read as a part of its blob.
-#[async_trait]
+#[dyn_async]
 impl ChunkSource for LeasedBlobs {
     async fn chunks(&self, blob: Digest) -> Option<Vec<Digest>> {
         self.transfers.chunks(&self.lease, blob).await
@@ -157,7 +157,7 @@ impl ChunkSource for LeasedBlobs {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl LocalFiles for LeasedBlobs {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         match self.files.pin(digest, executable).await {

@@ -4,9 +4,9 @@
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
 use bbb_disk::Disk;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{OperationId, Outcome, Task};
 use bbb_store::{DenyAll, LocalFiles, Stores, TreeCache, Trees};
@@ -68,7 +68,7 @@ impl RemoteCoordinator {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Coordinator for RemoteCoordinator {
     fn stores(&self, task: &Task) -> Stores {
         let cas = self.blobs(task);

@@ -17,9 +17,9 @@ mod transfers;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bbb_client::WorkerServer;
 use bbb_disk::Disk;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::{Signals, TaskGroup};
 use bbb_scheduler::{Outcome, Task, WorkerOffer, findings::DEFAULT_IMAGE_DIFFERS};
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
@@ -188,7 +188,7 @@ struct Killable<E> {
     stop: bbb_lifecycle::Stop,
 }
 
-#[async_trait]
+#[dyn_async]
 impl<E: Executor> Executor for Killable<E> {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let outcome = self.stop.until_requested(self.executor.execute(task, report)).await;

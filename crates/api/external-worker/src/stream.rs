@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_client::TransportFailure;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{
     DispatchError, FromWorker, HeldTask, HeldTaskState, Lease, OperationId, Outcome, Progress,
@@ -77,7 +77,7 @@ enum FailureKind {
     Refused,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Attach for Dialler {
     async fn attach(
         &self,

@@ -16,6 +16,7 @@ use std::{
 use bbb_access::{Caller, Gate, Rights, Scope};
 use bbb_assets::{AssetKind, Assets, FetchError, FoundAsset};
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{
     Invalid, RequestMetadata,
     proto::asset::{
@@ -36,7 +37,7 @@ use crate::{
 };
 
 /// Forwards a fetch to the node that owns it.
-#[async_trait]
+#[dyn_async]
 pub trait AssetForwarder: Send + Sync + fmt::Debug + 'static {
     /// Asks the owner of `key` to fetch an asset within `timeout`. Returns `None` if this node is
     /// the owner or the owner does not answer.

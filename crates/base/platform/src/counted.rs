@@ -83,8 +83,8 @@ impl Inventory {
     ) -> bool {
         claim.iter().all(|(resource, amount)| {
             let taken = others.clone().filter_map(|other| other.get(resource).copied());
-let total = self.totals.get(resource).copied().unwrap_or(0);
-taken.chain([*amount]).try_fold(total, u64::checked_sub).is_some()
+            let total = self.totals.get(resource).copied().unwrap_or(0);
+            taken.chain([*amount]).try_fold(total, u64::checked_sub).is_some()
         })
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bbb_distrust::ShortcutBans;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_rechecks::{Rechecks, WarmResult};
 use bbb_scheduler::Submission;
@@ -48,7 +49,7 @@ struct PersistentWorkerChecks {
     shortcut_bans: Arc<ShortcutBans>,
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl ToolChecks for PersistentWorkerChecks {
     async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool {
         self.shortcut_bans.bans_persistent_worker(tool, scope).await

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use bbb_client::WorkerServer;
+use bbb_dyn_async::dyn_async;
 use bbb_external_worker::ExternalWorker;
 use bbb_registry::{Image, ImageRequest, ImageSource, PullError, PullProgress};
 use bbb_scheduler::{OperationId, Task};
@@ -118,7 +119,7 @@ fn unavailable(why: String) -> PullError {
     ))
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl ImageSource for LeasedImages {
     async fn resolve(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         self.request_image(pull, /* needs_layers */ false).await.map(Arc::new)

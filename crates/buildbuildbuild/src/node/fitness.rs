@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bbb_distrust::Distrust;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MembershipHandle;
 use bbb_node_rpc::{Fitness, LocalNode};
@@ -38,7 +39,7 @@ struct ThisNode {
     cluster: MembershipHandle,
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl LocalNode for ThisNode {
     fn disk_hang(&self) -> Option<String> {
         self.health.cause(&kinds::DISK_HANGS)

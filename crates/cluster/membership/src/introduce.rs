@@ -6,7 +6,7 @@
 
 use std::{error::Error, time::Duration};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 
 use crate::{Member, MemberId, MemberProperties};
 
@@ -15,7 +15,7 @@ use crate::{Member, MemberId, MemberProperties};
 pub const SMALL_CLUSTER_PAUSE: Duration = Duration::from_secs(6);
 
 /// Verifies members and fetches their properties.
-#[async_trait]
+#[dyn_async]
 pub trait Introduce: Send + Sync + 'static {
     /// Sends `me` to the member `to` and returns that member's properties.
     ///

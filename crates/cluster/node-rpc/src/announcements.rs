@@ -13,8 +13,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_bucket::{Announcement, Announcer, SeriesPosition};
+use bbb_dyn_async::dyn_async;
 use bbb_membership::{MemberId, SMALL_CLUSTER_PAUSE};
 use bbb_sync::lock;
 use futures::future::join_all;
@@ -189,7 +189,7 @@ impl Subscribers {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Announcer for Subscribers {
     async fn announce(&self, Announcement { position, head }: Announcement) -> bool {
         let is_small = head.len() <= MAX_RELAYED_BYTES;

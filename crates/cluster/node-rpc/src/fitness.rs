@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_membership::ClusterView;
 use bbb_sync::Probation;
 use tokio::{
@@ -38,7 +38,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(35);
 const SUSPECT_SILENCE: Duration = Duration::from_secs(5);
 
 /// What [`Fitness`] needs from the rest of its node.
-#[async_trait]
+#[dyn_async]
 pub trait LocalNode: Send + Sync + 'static {
     /// The cause, while the disk hangs.
     fn disk_hang(&self) -> Option<String>;

@@ -9,8 +9,8 @@ mod wire;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
+use bbb_dyn_async::dyn_async;
 use bbb_membership::ClusterView;
 use bbb_registry::{
     Image, ImageRequest, ImageResolution, ImageSource, PullError, PullProgress, RecentImages,
@@ -67,7 +67,7 @@ impl SharedImages {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl ImageSource for SharedImages {
     async fn resolve(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         let look_up = || Arc::clone(&self.forwarder).resolve(pull.clone());

@@ -15,8 +15,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_bucket::{Announcement, Bucket, NodeMark};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{
     ClusterView, INTRODUCTION_TIMEOUT, Introduce, IntroduceError, Member, MemberId,
@@ -236,7 +236,7 @@ impl Introductions {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Introduce for Introductions {
     async fn introduce(
         &self,

@@ -7,8 +7,8 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bbb_digest::InstanceName;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::Stop;
 use bbb_logs::{LocalLogs, LogBytes, LogError, LogPiece, LogWriteStatus, Logs};
 use bbb_membership::{ClusterView, MemberId};
@@ -100,7 +100,7 @@ impl SharedLogs {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Logs for SharedLogs {
     async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {

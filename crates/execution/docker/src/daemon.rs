@@ -4,10 +4,19 @@
 //! A script does that, inside the finished sandbox. The daemon is the client's code, so it must not
 //! run while the sandbox still sets up a process.
 
-use std::{fs::Permissions, io, net::TcpListener, os::unix::fs::PermissionsExt as _, path::{PathBuf, Path}, sync::Arc};
+use std::{
+    fs::Permissions,
+    io,
+    net::TcpListener,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use async_trait::async_trait;
-use bbb_sandbox_api::{CacheMount, Error, Exit, LoopbackPort, Network, Request, Sandbox, SandboxFeatures, Spawned};
+use bbb_dyn_async::dyn_async;
+use bbb_sandbox_api::{
+    CacheMount, Error, Exit, LoopbackPort, Network, Request, Sandbox, SandboxFeatures, Spawned,
+};
 use tokio::{fs, sync::mpsc};
 
 const START_SCRIPT: &str = include_str!("start.sh");
@@ -45,18 +54,19 @@ impl DaemonSandbox {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Sandbox for DaemonSandbox {
     async fn run(&self, mut request: Request) -> Result<Exit, Error> {
         let prepared = self.prepare_folders(&request).await;
         prepared
             .map_err(|source| Error::Setup { what: "create Docker's folder".into(), source })?;
-        if !request.arguments.first().is_some_and(|it| Path::new(it).ends_with(BAZEL_REPORT_SCRIPT)) {
-let proxy = format!("http://127.0.0.1:{PROXY_PORT}");
-        let flags = if self.listens_on_tcp { TCP_FLAGS } else { "" };
-        let prefix = ["/bin/sh", "-c", START_SCRIPT, "buildbuildbuild", &proxy, flags];
-        request.arguments.splice(..0, prefix.map(Into::into));
-}
+        if !request.arguments.first().is_some_and(|it| Path::new(it).ends_with(BAZEL_REPORT_SCRIPT))
+        {
+            let proxy = format!("http://127.0.0.1:{PROXY_PORT}");
+            let flags = if self.listens_on_tcp { TCP_FLAGS } else { "" };
+            let prefix = ["/bin/sh", "-c", START_SCRIPT, "buildbuildbuild", &proxy, flags];
+            request.arguments.splice(..0, prefix.map(Into::into));
+        }
         request
             .caches
             .push(CacheMount { folder: self.data_root.clone(), point: "/var/lib/docker".into() });

@@ -4,7 +4,7 @@
 
 use std::{io, sync::Arc};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_images::SourceOf;
 use bbb_sandbox_api::Sandbox;
 use bbb_worker::{
@@ -104,7 +104,7 @@ impl<T> WithDocker<T> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl<S: Stager> Stager for WithDocker<S> {
     async fn stage(
         &self,
@@ -129,7 +129,7 @@ impl<S: Stager> Stager for WithDocker<S> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl<R: Runner> Runner for WithDocker<R> {
     async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         match self.docker_for(&prepared.loaded)? {

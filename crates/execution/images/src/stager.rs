@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_platform::{
     names::{IMAGE, INPUT_ROOT, REGISTRY_PASSWORD, REGISTRY_USERNAME, USE_ENTRYPOINT},
     redacted,
@@ -80,7 +80,7 @@ impl<S> ImageStager<S> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl<S: Stager> Stager for ImageStager<S> {
     async fn stage(
         &self,

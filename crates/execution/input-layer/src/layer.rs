@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_sandbox_api::TopLayer;
 use bbb_staging::{Error, StagedInputs};
 use bbb_sync::lock;
@@ -46,7 +46,7 @@ impl TopLayer for Layer {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl InputLayer for Layer {
     async fn serve_reads(&self, inputs: &Arc<StagedInputs>) -> Error {
         self.read_queue.run(inputs).await

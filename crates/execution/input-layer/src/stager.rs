@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_reads::ReadSet;
 use bbb_scheduler::LayerUse;
 use bbb_store::LocalStore;
@@ -112,7 +112,7 @@ impl LayerStager {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Stager for LayerStager {
     async fn stage(
         &self,

@@ -24,7 +24,7 @@ use std::{
     thread,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_sandbox_api::{
     Capabilities, DEFAULT_SEARCH_PATH, Enforced, Enforcement, Error, Exit, HostUser, Mode, Request,
     Sandbox, SandboxFeatures, Spawned, Staging, User,
@@ -60,7 +60,7 @@ impl ProcessSandbox {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Sandbox for ProcessSandbox {
     async fn run(&self, request: Request) -> Result<Exit, Error> {
         request.check_command()?;

@@ -28,7 +28,7 @@ mod view;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 
 pub use error::{Error, StartError};
 pub use features::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
@@ -49,7 +49,7 @@ pub const TRIAL_INPUT: &str = "input";
 pub const TRIAL_CONTENT: &[u8] = b"kept\n";
 
 /// Runs commands.
-#[async_trait]
+#[dyn_async]
 pub trait Sandbox: Send + Sync {
     /// Runs one command and returns after all its processes have exited.
     ///

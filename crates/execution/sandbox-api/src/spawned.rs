@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use serde::{Deserialize, Serialize};
 use tokio::net::unix::pipe;
 
@@ -27,7 +27,7 @@ pub struct Spawned {
 
 /// A command and its descendants. Dropping the handle kills them all in the background;
 /// [`crate::Request::guard`] is dropped when that is done.
-#[async_trait]
+#[dyn_async]
 pub trait Process: fmt::Debug + Send + Sync {
     /// Waits until the command and all its descendants have exited. Cancel-safe; a later call
     /// returns the same result.
@@ -41,7 +41,7 @@ pub trait Process: fmt::Debug + Send + Sync {
 /// Stops, continues and measures a command.
 ///
 /// No call is cancel-safe. After an error or a cancelled call, kill the command.
-#[async_trait]
+#[dyn_async]
 pub trait Control: fmt::Debug + Send + Sync {
     /// Stops the command's processes with SIGSTOP. A command can undo that by a timer that sends
     /// SIGCONT.

@@ -5,7 +5,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -42,7 +42,7 @@ impl ControlSocket {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Control for ControlSocket {
     async fn suspend(&mut self) -> Result<OpenFolders, Error> {
         self.call(&ControlCall::Suspend).await

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use tokio::sync::watch;
 
 use crate::bridge::Bridge;
@@ -330,7 +330,7 @@ impl LinuxSandbox {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Sandbox for LinuxSandbox {
     async fn run(&self, request: Request) -> Result<Exit, Error> {
         self.run_to_end(request, None).await?.wait().await

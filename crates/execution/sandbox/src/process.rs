@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use rustix::fs::Mode;
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
@@ -60,7 +60,7 @@ impl Submitted {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Process for Submitted {
     async fn wait(&mut self) -> Result<Exit, Error> {
         let exit_report = self.exit_report().await?;

@@ -2,8 +2,8 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bbb_digest::InstanceName;
+use bbb_dyn_async::dyn_async;
 
 use crate::{
     Demand, HeldTask, OperationId, OperationState, Platform, Submission, Watch, WorkerConnection,
@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Dispatches actions to workers and reports their progress.
-#[async_trait]
+#[dyn_async]
 pub trait Dispatch: Send + Sync + fmt::Debug + 'static {
     /// Queues an action, or merges it with an identical one in flight. The operation continues for
     /// a while after the watch is dropped, so that a client can reconnect.

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fmt, pin::Pin, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::{Stop, TaskGroup};
 use futures::{
     StreamExt as _,
@@ -117,7 +117,7 @@ impl Scheduler {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Dispatch for Scheduler {
     async fn submit(&self, submission: Submission) -> Result<Watch, DispatchError> {
         self.call(|reply| Request::Submit(submission, reply)).await?

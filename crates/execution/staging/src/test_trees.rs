@@ -7,8 +7,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{
     Directory, DirectoryNode, FileName, FileNode, NodeProperties, SymlinkNode, ToProto as _,
 };
@@ -94,7 +94,7 @@ impl NodeSpec {
 #[derive(Debug)]
 struct Messages(Mutex<HashMap<Digest, Bytes>>);
 
-#[async_trait]
+#[dyn_async]
 impl Cas for Messages {
     async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
         let found = self.0.lock().unwrap().get(&digest).cloned();

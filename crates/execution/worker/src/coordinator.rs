@@ -5,8 +5,8 @@
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_reads::Recording;
 use bbb_scheduler::{Outcome, Task};
 use bbb_store::{ActionResult, LocalFiles, Stores};
@@ -14,7 +14,7 @@ use bbb_store::{ActionResult, LocalFiles, Stores};
 use crate::error::Error;
 
 /// The node through which a worker gets its leases and stores its results.
-#[async_trait]
+#[dyn_async]
 pub trait Coordinator: Send + Sync + fmt::Debug + 'static {
     /// The stores in which `task` finds its inputs and puts its outputs. A worker uses only their
     /// blobs and trees.

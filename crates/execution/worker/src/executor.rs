@@ -3,14 +3,14 @@
 
 use std::{fmt, future, sync::Arc};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_scheduler::{Measurement, Outcome, Progress, Staged, Task};
 use tokio::sync::watch;
 
 /// Runs tasks, either directly or by wrapping another executor to add a policy.
 ///
 /// `Display` names the executor in logs.
-#[async_trait]
+#[dyn_async]
 pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// Runs a task and stores its result.
     ///

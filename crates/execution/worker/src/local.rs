@@ -8,8 +8,8 @@
 
 use std::{fmt, io, path::Path, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_disk::ExternalEntries;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::requirement;
 use bbb_reapi::proto::reapi;
@@ -396,7 +396,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let operation = task.operation;

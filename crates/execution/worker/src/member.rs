@@ -7,8 +7,8 @@ mod history;
 
 use std::{fmt, path::PathBuf, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_logs::{ActionLogs, LocalLogs};
 use bbb_scheduler::{Outcome, Submission, Task};
 use bbb_store::{ActionResult, Instances, LocalFiles, Stores};
@@ -45,7 +45,7 @@ type FilesOf = dyn Fn(&InstanceName) -> Arc<dyn LocalFiles> + Send + Sync;
 
 /// Compares the results of persistent workers with those of plain executions, and knows the tools
 /// that have given wrong ones.
-#[async_trait]
+#[dyn_async]
 pub trait ToolChecks: Send + Sync + fmt::Debug {
     /// See [`Coordinator::is_tool_banned`].
     async fn is_tool_banned(&self, tool: &str, scope: &str) -> bool;
@@ -121,7 +121,7 @@ impl NodeCoordinator {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Coordinator for NodeCoordinator {
     fn stores(&self, task: &Task) -> Stores {
         self.instances.get(&task.submission.key.instance)

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reads::Recording;
 use bbb_reapi::Invalid;
@@ -54,7 +54,7 @@ const STREAM_SHARE: u64 = 4;
 const MAX_STREAM_BYTES: u64 = 1 << 30;
 
 /// Runs commands, either directly or by wrapping another runner to which it leaves some of them.
-#[async_trait]
+#[dyn_async]
 pub trait Runner: Send + Sync + 'static {
     /// Runs the command of `prepared` while the task has a slot, and enforces the action's timeout.
     ///
@@ -169,7 +169,7 @@ impl SandboxRunner {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Runner for SandboxRunner {
     async fn run(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let own_sandbox = prepared.sandbox.take();

@@ -7,8 +7,8 @@ pub(crate) mod prepared;
 
 use std::{io, path::Path, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_disk::ExternalEntries;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::names::PERSISTENT_WORKER_KEY;
 use bbb_reads::ReadSet;
@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Builds exec roots, either directly or by wrapping another stager to add to its work.
-#[async_trait]
+#[dyn_async]
 pub trait Stager: Send + Sync + 'static {
     /// Builds the exec root of `loaded`. Runs before the task has a slot. Each stager sets a
     /// deadline for its own work.
@@ -54,7 +54,7 @@ pub struct InputStager {
     pub(crate) store: Option<Arc<dyn ExternalEntries>>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Stager for InputStager {
     async fn stage(
         &self,

@@ -345,8 +345,8 @@ mod tests {
         sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     };
 
-    use async_trait::async_trait;
     use bbb_disk::DiskSettings;
+    use bbb_dyn_async::dyn_async;
     use bbb_lifecycle::TaskGroup;
     use bbb_store::{Blob, ReadOptions};
 
@@ -362,7 +362,7 @@ mod tests {
         }
     }
 
-    #[async_trait]
+    #[dyn_async]
     impl Cas for Failing {
         async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob, Error> {
             Err(Error::Missing(digest))

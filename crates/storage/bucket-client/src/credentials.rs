@@ -14,6 +14,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_sync::{SharedCall, SingleFlight, lock, with_causes};
 use chrono::DateTime;
@@ -83,7 +84,7 @@ pub(crate) fn parse_time(text: &str) -> Option<SystemTime> {
 }
 
 /// A source of temporary credentials.
-#[async_trait]
+#[dyn_async]
 pub(crate) trait FetchCredentials<C = AwsCredential>: Send + Sync {
     /// Fetches new credentials, within a bounded time.
     async fn fetch(&self) -> Result<ExpiringCredentials<C>, CredentialsError>;
@@ -237,7 +238,7 @@ mod tests {
     /// seconds. `None` is a failure.
     struct Scripted(AtomicUsize, &'static [Option<u64>]);
 
-    #[async_trait]
+    #[dyn_async]
     impl FetchCredentials for Scripted {
         async fn fetch(&self) -> Result<ExpiringCredentials, CredentialsError> {
             let number = self.0.fetch_add(1, Ordering::Relaxed);

@@ -4,10 +4,10 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::keys::ObjectKind;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{Error, Existence, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectMeta, path::Path};
@@ -36,7 +36,7 @@ impl HeadExistence {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Existence for HeadExistence {
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {

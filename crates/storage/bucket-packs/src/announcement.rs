@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bytes::Bytes;
 
 /// How far a node has written: the packs of `series` that have a number below `end` are in the
@@ -27,7 +27,7 @@ pub struct Announcement {
 }
 
 /// Sends a node's announcements to the other members of its cluster.
-#[async_trait]
+#[dyn_async]
 pub trait Announcer: Send + Sync + fmt::Debug + 'static {
     /// Returns `true` once all members have received the announcement, or `false` after a short
     /// timeout.

@@ -5,11 +5,11 @@
 
 use std::{fmt, io, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_bucket_format1::{BlobObject, HeadExistence};
 use bbb_bucket_layout::keys::ObjectKind;
 use bbb_bucket_packs::ReadOutcome;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, Existence, ReadOptions, Result, Source, SourceStream,
     checked::Hashing,
@@ -55,7 +55,7 @@ impl BucketCas {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for BucketCas {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
@@ -105,7 +105,7 @@ impl Cas for BucketCas {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Existence for BucketCas {
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {

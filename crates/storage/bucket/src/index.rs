@@ -4,11 +4,11 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::{format::Format, keys::ObjectKind};
 use bbb_bucket_packs::{Announcement, Announcer, BucketFindings, Packs, SeriesPosition};
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::Stop;
 use bbb_store::{BucketIndex, Error, Records, Result};
 use tokio::time::{self, Instant};
@@ -137,7 +137,7 @@ impl Bucket {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl BucketIndex for Bucket {
     fn is_in_use(&self) -> bool {

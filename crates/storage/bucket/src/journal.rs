@@ -10,9 +10,9 @@
 
 use std::{io, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::keys::JOURNAL;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::LogHost;
 use bbb_store::{
     Error, Result,
@@ -38,7 +38,7 @@ impl Journals {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl JournalStore for Journals {
     async fn write(&self, entry: &EntryName, bytes: Bytes) -> Result<()> {

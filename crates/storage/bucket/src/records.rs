@@ -6,10 +6,10 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_bucket_format1::RecordObjects;
 use bbb_bucket_packs::ReadOutcome;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionResult, Records, Result, Section};
 
 use super::Bucket;
@@ -30,7 +30,7 @@ impl BucketRecords {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Records for BucketRecords {
     async fn get_message(

@@ -10,8 +10,8 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, GrowingBlob, LocalCache, ReadOptions, Result, Source,
     SourceContent, SourceStream, Spool,
@@ -41,7 +41,7 @@ pub(super) struct DiskCas {
     pub(super) instance: DiskInstance,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for DiskCas {
     async fn get(&self, digest: Digest, range: ReadOptions) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
@@ -115,7 +115,7 @@ impl Cas for DiskCas {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl LocalCache for DiskCas {
     fn limit_bytes(&self) -> u64 {

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_store::Result;
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
 
 /// Lets other components keep files in the store's folder as external entries. These count against
 /// the store's limit and are evicted in the same LRU order as blobs.
-#[async_trait]
+#[dyn_async]
 pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// Adds an external entry of `bytes`, rounded up to whole blocks, as the most recently used.
     /// Evicts other entries as needed.
@@ -80,7 +80,7 @@ pub(super) struct DiskExternalEntries {
     pub(super) disk: Arc<Disk>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl ExternalEntries for DiskExternalEntries {
     async fn add(&self, bytes: u64, on_evict: Box<dyn FnOnce() + Send>) -> Result<ExternalEntry> {
         let reservation = self.disk.reserve(size_on_disk(bytes)).await?;

@@ -3,7 +3,7 @@
 
 use std::{fs::File, sync::Arc};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{Error, GrowingBlob, PinnedFile, Result, checked::Hashing};
 use bytes::Bytes;
 
@@ -43,7 +43,7 @@ impl GrowingFile {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl GrowingBlob for GrowingFile {
     fn reader(&self) -> &PinnedFile {

@@ -13,8 +13,8 @@ use std::{
     sync::Arc,
 };
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{Error, LocalFiles, PinnedBlob, Result};
 
 use super::{
@@ -43,7 +43,7 @@ pub(super) struct DiskLocalFiles {
     pub(super) instance: DiskInstance,
 }
 
-#[async_trait]
+#[dyn_async]
 impl LocalFiles for DiskLocalFiles {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         let kind = if executable { FileKind::Executable } else { FileKind::Blob };

@@ -10,8 +10,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     ActionResult, EntryKind, Error, OnAdded, QueueEntry, QueueStore, Result, RetainedSpace, Source,
     blocking, open_as_source,
@@ -105,7 +105,7 @@ impl DiskQueue {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl QueueStore for DiskQueue {
     fn limit_bytes(&self) -> u64 {

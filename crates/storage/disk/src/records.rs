@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionResult, Error, Records, Result, Section};
 use prost::Message as _;
 use quick_cache::sync::GuardResult;
@@ -58,7 +58,7 @@ impl DiskRecords {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Records for DiskRecords {
     async fn get_message(

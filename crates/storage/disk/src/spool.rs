@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{Error, FileGuard, PinnedFile, Result, Spool};
 use bbb_sync::lock;
 use bytes::Bytes;
@@ -53,7 +53,7 @@ impl SpoolWriter {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Spool for SpoolWriter {
     fn reader(&self) -> &PinnedFile {

@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionCache, ActionResult, Blob, Cas, ReadOptions, Result, Source, SourceStream};
 
 use super::{Disk, instance::DiskInstance, layout::FileKind};
@@ -26,7 +26,7 @@ impl<S: ?Sized> Synced<S> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for Synced<dyn Cas> {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
@@ -60,7 +60,7 @@ impl Cas for Synced<dyn Cas> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for Synced<dyn ActionCache> {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

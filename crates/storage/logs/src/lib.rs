@@ -22,8 +22,8 @@ mod writer;
 
 use std::fmt;
 
-use async_trait::async_trait;
 use bbb_digest::InstanceName;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{LogResource, LogWriteResource};
 use bbb_store::Error;
 use bytes::Bytes;
@@ -94,7 +94,7 @@ pub struct LogPiece {
 }
 
 /// Reads and writes logs, whichever node hosts them.
-#[async_trait]
+#[dyn_async]
 pub trait Logs: Send + Sync + fmt::Debug + 'static {
     /// Reads a log from an offset on, and waits for more until it ends.
     ///

@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::ExternalEntries;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::{Channel, LogHost, LogId, LogResource, LogWriteResource};
 use bbb_store::{Instances, ReadOptions, journal::JournalStore};
@@ -314,7 +314,7 @@ impl LogTable {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Logs for LocalLogs {
     async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {

@@ -13,6 +13,7 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_disk::{Disk, DiskSettings};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
     Blob, Cas, CasExt as _, Complete, HashedFile, Instances, ReadOptions, Result as Stored, Source,
@@ -242,7 +243,7 @@ impl fmt::Display for FailsAfterPut {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for FailsAfterPut {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Stored<Blob> {
         self.0.get(digest, wanted).await

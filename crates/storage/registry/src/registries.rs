@@ -6,9 +6,9 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use async_trait::async_trait;
 use bbb_assets::OriginClient;
 use bbb_disk::Disk;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::Instances;
 use tokio::sync::watch;
@@ -172,7 +172,7 @@ impl Registries {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl ImageSource for Registries {
     async fn resolve(&self, pull: &ImageRequest) -> Result<Arc<Image>, PullError> {
         Ok(self.resolve_with_expiry(pull).await?.image)

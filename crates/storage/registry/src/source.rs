@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 pub const ANY_ARCHITECTURE: &str = "any";
 
 /// Resolves references to images and brings their layers into the CAS.
-#[async_trait]
+#[dyn_async]
 pub trait ImageSource: Send + Sync + 'static {
     /// The image that a reference names. Called for every action, so a recent answer comes from
     /// memory.

@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 
 pub use bbb_reapi::proto::reapi::ActionResult;
 
@@ -13,7 +13,7 @@ use crate::{Records, Result, Section};
 /// Stores action results by action digest.
 ///
 /// The [`Complete`](crate::Complete) layer ensures that a served result's outputs are in the CAS.
-#[async_trait]
+#[dyn_async]
 pub trait ActionCache: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// The result of an action, if one is known. Counts as a use of it.
     ///
@@ -34,7 +34,7 @@ pub trait ActionCache: Send + Sync + fmt::Debug + fmt::Display + 'static {
 #[derive(Debug)]
 pub struct ResultRecords<R>(pub R);
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl<R: Records> ActionCache for ResultRecords<R> {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 
 use crate::{ActionCache, Cas, Result};
 
@@ -34,7 +34,7 @@ pub trait BackingStores: Send + Sync + 'static {
 /// requests.
 ///
 /// The methods fail with [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
-#[async_trait]
+#[dyn_async]
 pub trait BucketIndex: Send + Sync + fmt::Debug + 'static {
     /// Whether the bucket's format has an index. That can become true while the node runs. Until
     /// then, the other methods do nothing and find nothing.
@@ -72,7 +72,7 @@ pub trait SharedStore: BackingStores {
 /// their expiry.
 ///
 /// One call both checks and records, because a blob that is reported as present must stay readable.
-#[async_trait]
+#[dyn_async]
 pub trait Existence: Send + Sync + fmt::Debug + 'static {
     /// Returns the digests that are not stored, without duplicates. Records a use of the others,
     /// which stay readable for the store's guaranteed lifetime.

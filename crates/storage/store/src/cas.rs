@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bytes::Bytes;
 
 use crate::{Blob, Error, ReadOptions, Result, Source, SourceStream};
@@ -12,7 +12,7 @@ use crate::{Blob, Error, ReadOptions, Result, Source, SourceStream};
 ///
 /// An implementation is either a tier, which stores blobs, or a layer, which wraps another `Cas`
 /// and adds one policy. `Display` names it in logs. The empty blob always exists.
-#[async_trait]
+#[dyn_async]
 pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// Reads a blob or a range of it. Counts as a use of the blob.
     ///
@@ -57,7 +57,7 @@ pub trait Cas: Send + Sync + fmt::Debug + fmt::Display + 'static {
 }
 
 /// Convenience methods for every [`Cas`].
-#[async_trait]
+#[dyn_async]
 pub trait CasExt: Cas {
     /// Reads a whole blob of at most `limit_bytes` into memory.
     ///

@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 
 use crate::{ActionCache, ActionResult, Error, Records, Result, Section};
 
@@ -16,7 +16,7 @@ fn denied<T>() -> Result<T> {
     Err(Error::Denied("these stores give access only to blobs".to_owned()))
 }
 
-#[async_trait]
+#[dyn_async]
 impl ActionCache for DenyAll {
     async fn get(&self, _: Digest) -> Result<Option<Arc<ActionResult>>> {
         denied()
@@ -27,7 +27,7 @@ impl ActionCache for DenyAll {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Records for DenyAll {
     async fn get_message(&self, _: Section, _: Digest) -> Result<Option<Arc<ActionResult>>> {
         denied()

@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 
 use crate::{
     ActionCache, ActionResult, Cas, Error, Records, Result, Section, Trees, trees::TreeError,
@@ -112,7 +112,7 @@ impl<T: ?Sized> Complete<T> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for Complete {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
@@ -127,7 +127,7 @@ impl ActionCache for Complete {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Records for Complete<dyn Records> {
     async fn get_message(
@@ -256,7 +256,7 @@ mod tests {
     #[derive(Debug)]
     struct LateIndex(Arc<MemoryCas>);
 
-    #[async_trait]
+    #[dyn_async]
     impl BucketIndex for LateIndex {
         fn is_in_use(&self) -> bool {
             true

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{LogHost, LogId};
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ use crate::Result;
 pub const MAX_ENTRY_BYTES: u64 = 5 << 20;
 
 /// Storage for journal entries.
-#[async_trait]
+#[dyn_async]
 pub trait JournalStore: Send + Sync + fmt::Debug + 'static {
     /// Writes an entry. When this returns, it survives this process.
     ///

@@ -6,8 +6,8 @@
 
 use std::{fmt, path::Path, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bytes::Bytes;
 
 use crate::{
@@ -25,7 +25,7 @@ pub trait LocalStore: Send + Sync + 'static {
 ///
 /// Writes fail with [`Error::Full`](crate::Error::Full) if there is no space, and with
 /// [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
-#[async_trait]
+#[dyn_async]
 pub trait LocalCache: Cas {
     /// The size limit of the whole store.
     fn limit_bytes(&self) -> u64;
@@ -50,7 +50,7 @@ pub trait LocalCache: Cas {
 
 /// A blob that can be read while it is being written. Dropping it before [`Self::finish`] stores
 /// nothing.
-#[async_trait]
+#[dyn_async]
 pub trait GrowingBlob: Send {
     /// A reader of the whole blob. The writer must tell its users how much has been appended.
     fn reader(&self) -> &PinnedFile;
@@ -65,7 +65,7 @@ pub trait GrowingBlob: Send {
 
 /// A temporary file outside the CAS that can be read while it grows. It is deleted when the spool
 /// and all its readers are dropped.
-#[async_trait]
+#[dyn_async]
 pub trait Spool: Send {
     /// A reader of what has been appended so far.
     fn reader(&self) -> &PinnedFile;
@@ -78,7 +78,7 @@ pub trait Spool: Send {
 /// copying them.
 ///
 /// `Display` describes the store for logs.
-#[async_trait]
+#[dyn_async]
 pub trait LocalFiles: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// Pins a blob for placing, as an executable file or a plain one. Counts as a use of the blob.
     ///

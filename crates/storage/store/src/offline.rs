@@ -6,8 +6,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 
 use crate::{ActionCache, ActionResult, Result, Scoped};
 
@@ -24,7 +24,7 @@ impl WithOffline {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for WithOffline {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

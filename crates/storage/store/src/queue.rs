@@ -3,8 +3,8 @@
 
 use std::{any::Any, io};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use futures::future::BoxFuture;
 
 use crate::{ActionResult, Result, Source};
@@ -15,7 +15,7 @@ use crate::{ActionResult, Result, Source};
 /// Writes fail with [`Error::Full`](crate::Error::Full) if there is no space, and with
 /// [`Error::Unavailable`](crate::Error::Unavailable) on any fault. An [`io::ErrorKind::NotFound`]
 /// of a read means that the entry is gone.
-#[async_trait]
+#[dyn_async]
 pub trait QueueStore: Send + Sync + 'static {
     /// The size limit of the whole store.
     fn limit_bytes(&self) -> u64;

@@ -5,8 +5,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::ActionResult;
 
 use crate::Result;
@@ -19,7 +19,7 @@ use crate::Result;
 /// A store does not check that the blobs exist; [`Complete`](crate::Complete) does. Every method
 /// fails with [`Error::Unavailable`](crate::Error::Unavailable) on a fault, and a write with
 /// [`Error::Full`](crate::Error::Full) if there is no space. A change is durable on return.
-#[async_trait]
+#[dyn_async]
 pub trait Records: Send + Sync + fmt::Debug + fmt::Display + 'static {
     /// Reads a message. Counts as a use of it.
     async fn get_message(&self, section: Section, key: Digest)

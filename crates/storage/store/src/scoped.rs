@@ -10,8 +10,8 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 
 use crate::{ActionCache, ActionResult, Provenance, Result};
 
@@ -51,7 +51,7 @@ impl Scoped {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for Scoped {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

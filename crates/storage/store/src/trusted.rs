@@ -10,14 +10,14 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::timestamp;
 
 use crate::{ActionCache, ActionResult, Provenance, Result, write_time};
 
 /// The source of the time before which results are not trusted.
-#[async_trait]
+#[dyn_async]
 pub trait TrustCutoff: Send + Sync + fmt::Debug {
     /// The cutoff in force; [`UNIX_EPOCH`] trusts every result. Called for each result that is
     /// found.
@@ -50,7 +50,7 @@ impl Trusted {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for Trusted {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use object_store::{GetRange, PutMode, Result, path::Path};
 
 /// The kinds of requests.
@@ -52,7 +52,7 @@ impl Request {
 }
 
 /// Behaviour that only one test needs.
-#[async_trait]
+#[dyn_async]
 pub trait Script: Send + Sync + fmt::Debug {
     /// May delay, change or refuse a request.
     async fn before(&self, request: &mut Request) -> Result<()>;

@@ -5,8 +5,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     ActionCache, ActionResult, BackingStore, BackingStores, Blob, Cas, LocalFiles, PinnedBlob,
     ReadOptions, Result, Source, SourceStream,
@@ -42,7 +42,7 @@ impl<T: ?Sized> ByOwner<T> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ByOwner<dyn Cas> {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
@@ -79,7 +79,7 @@ impl Cas for ByOwner<dyn Cas> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for ByOwner<dyn ActionCache> {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
@@ -91,7 +91,7 @@ impl ActionCache for ByOwner<dyn ActionCache> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl LocalFiles for ByOwner<dyn LocalFiles> {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {

@@ -13,8 +13,8 @@ use std::{
     },
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, LocalCache, ReadOptions, Result, Source, SourceStream,
 };
@@ -122,7 +122,7 @@ impl ReadOnce {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadOnce {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {

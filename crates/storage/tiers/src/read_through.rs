@@ -22,8 +22,8 @@ mod reader;
 
 use std::{collections::HashSet, fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{Blob, Cas, Error, LocalCache, ReadOptions, Result, Source, SourceStream};
 
 pub(crate) use self::{fetch::Fetches, files::FetchingFiles};
@@ -129,7 +129,7 @@ fn is_worth_fetching(digest: Digest, options: ReadOptions) -> bool {
         && range.end - range.start >= size_bytes / WORTH_FETCHING_DIVISOR
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReadThrough {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {

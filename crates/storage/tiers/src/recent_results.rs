@@ -13,8 +13,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionCache, ActionResult, BucketIndex, Result};
 use prost::Message as _;
 use quick_cache::{Weighter, sync::Cache};
@@ -78,7 +78,7 @@ pub(crate) struct RecentResults {
     pub(crate) index: Option<Arc<dyn BucketIndex>>,
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for RecentResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

@@ -7,8 +7,8 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, BucketIndex, Cas, Content, Encoding, LocalCache, ReadOptions, Result, Source,
     SourceStream,
@@ -38,7 +38,7 @@ const ENTRY_BYTES: u64 = 256;
 type Origin = (Digest, u64);
 
 /// The remote store that lists and serves the chunks of large blobs.
-#[async_trait]
+#[dyn_async]
 pub trait ChunkSource: Send + Sync + 'static {
     /// The chunks of `blob`. `None` if it is not stored as chunks, or on a fault. The caller then
     /// reads the whole blob.
@@ -150,7 +150,7 @@ pub(crate) struct ReuseChunks {
     pub(crate) origins: Arc<ChunkOrigins>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl ChunkSource for ReuseChunks {
     async fn chunks(&self, blob: Digest) -> Option<Vec<Digest>> {
         tokio::time::timeout(MAX_WAIT, self.index.chunks(&self.instance, blob)).await.ok()?.ok()?
@@ -161,7 +161,7 @@ impl ChunkSource for ReuseChunks {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for ReuseChunks {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {

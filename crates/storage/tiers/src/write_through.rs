@@ -28,8 +28,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Encoding, Error, HashedFile, LocalCache, ReadOptions, Result, Source, SourceContent,
     SourceStream,
@@ -56,7 +56,7 @@ pub(crate) struct WriteThrough {
     pub(crate) local: Arc<dyn LocalCache>,
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for WriteThrough {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {

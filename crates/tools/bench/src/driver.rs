@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use tokio::task::JoinSet;
 
 use crate::failure::{Failure, FailureCounts};
@@ -32,7 +32,7 @@ pub(crate) struct MeasurementLimits {
 }
 
 /// A benchmark scenario.
-#[async_trait]
+#[dyn_async]
 pub(crate) trait Workload: Send + Sync {
     /// Uploads the data needed for `limits.calls` calls. Not measured.
     ///
@@ -46,7 +46,7 @@ pub(crate) trait Workload: Send + Sync {
 }
 
 /// A workload whose data is on the server, ready for the calls of one measurement.
-#[async_trait]
+#[dyn_async]
 pub(crate) trait PreparedWorkload: Send + Sync {
     /// Makes call number `index`, checks the response and returns the blob bytes transferred.
     ///

@@ -10,8 +10,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     ActionResult, Blob, Cas, Content, Encoding, EntryKind, Error, GrowingBlob, LocalCache,
     LocalStore, OnAdded, QueueEntry, QueueStore, ReadOptions, Result, RetainedSpace, Source,
@@ -153,7 +153,7 @@ impl LocalStore for Disk {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for Disk {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.access_as_store().await?;
@@ -187,7 +187,7 @@ impl Cas for Disk {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl LocalCache for Disk {
     fn limit_bytes(&self) -> u64 {
         LIMIT_BYTES
@@ -213,7 +213,7 @@ impl LocalCache for Disk {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl QueueStore for Disk {
     fn limit_bytes(&self) -> u64 {
         LIMIT_BYTES

@@ -3,7 +3,7 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
 use bbb_scheduler::{Outcome, Progress, Staged, Task};
 use bbb_store::{ActionResult, Error};
@@ -73,7 +73,7 @@ impl SimulatedExecutor {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Executor for SimulatedExecutor {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         match self.run(&task, &report).await {

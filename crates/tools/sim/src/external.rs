@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_node_rpc::work::StreamEnds;
 use bbb_scheduler::{
     DispatchError, FromWorker, HeldTask, HeldTaskState, Progress, SchedulerEnd, ToWorker,
@@ -27,7 +27,7 @@ pub(crate) struct LoadBalancer {
     pub(crate) from: Host,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Attach for LoadBalancer {
     async fn attach(
         &self,

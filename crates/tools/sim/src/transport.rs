@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_membership::MemberId;
 use bbb_node_rpc::work::{
     FromScheduler, StreamEnds, ToScheduler, Transport, Work, WorkError, WorkRequest, WorkResponse,
@@ -68,7 +68,7 @@ fn unreachable(_: Broken) -> WorkError {
     WorkError::Unreachable("the simulated link is down".into())
 }
 
-#[async_trait]
+#[dyn_async]
 impl Work for RemoteWork {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let (remote, to) = self.call(|work| async move { work.operations().await }).await?;

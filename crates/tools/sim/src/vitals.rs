@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::{Fitness, LocalNode};
 use bbb_port::health::BALANCER_LAG;
@@ -123,7 +123,7 @@ impl Vitals {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl LocalNode for Vitals {
     fn disk_hang(&self) -> Option<String> {
         self.disk_hangs.load(Relaxed).then(|| "the disk hangs".to_owned())

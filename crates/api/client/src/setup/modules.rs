@@ -48,7 +48,9 @@ impl BazelModules {
                     repositories.insert(name.to_owned(), repository.to_owned());
                 }
             }
-            let labels = |function| source.calls(function).flat_map(StarlarkCall::strings).map(str::to_owned);
+            let labels = |function| {
+                source.calls(function).flat_map(StarlarkCall::strings).map(str::to_owned)
+            };
             toolchains.extend(labels("register_toolchains"));
             execution_platforms.extend(labels("register_execution_platforms"));
             for label in labels("include") {

@@ -362,8 +362,8 @@ impl fmt::Debug for Uploads {
 
 #[cfg(test)]
 mod tests {
-    use async_trait::async_trait;
     use bbb_digest::{Digest, Function};
+    use bbb_dyn_async::dyn_async;
     use bbb_reapi::Resource;
     use bbb_store::{Blob, ReadOptions, Result, Source, SourceContent};
     use bytes::Bytes;
@@ -379,7 +379,7 @@ mod tests {
         disk: Semaphore,
     }
 
-    #[async_trait]
+    #[dyn_async]
     impl Cas for OnePermitStore {
         async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
             Err(bbb_store::Error::Missing(digest))

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use bbb_dyn_async::dyn_async;
 use bbb_platform::UNIQUE_EXEC_ROOT;
 use bbb_scheduler::Submission;
 
@@ -17,13 +18,13 @@ pub struct CacheState {
 }
 
 /// Supplies the current [`CacheState`].
-#[tonic::async_trait]
+#[dyn_async]
 pub trait CacheStateSource: Send + Sync + fmt::Debug {
     /// The state, at most a few seconds old unless the bucket fails.
     async fn cache_state(&self) -> CacheState;
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl CacheStateSource for CacheState {
     async fn cache_state(&self) -> CacheState {
         *self

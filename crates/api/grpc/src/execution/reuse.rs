@@ -12,6 +12,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use bbb_access::Removals;
 use bbb_action_diff::changed_paths;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_platform::{Routing, routing};
 use bbb_reads::{CommandKey, ReadSetHistory, RecordedExecution};
 use bbb_reapi::ToProto as _;
@@ -54,7 +55,7 @@ pub enum ReuseMode {
 }
 
 /// The shortcut bans of commands for which reuse has given a wrong result.
-#[tonic::async_trait]
+#[dyn_async]
 pub trait ReuseBans: Send + Sync + fmt::Debug {
     /// Whether reuse is banned for the command with this [id](CommandKey::id) in `scope`. An empty
     /// `scope` means no scope.

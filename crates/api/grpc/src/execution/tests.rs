@@ -5,11 +5,15 @@ use std::{
     collections::HashMap,
     fmt,
     net::SocketAddr,
-    sync::{Mutex, atomic::AtomicUsize, atomic::Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use bbb_access::AccessRules;
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_port::Port;
 use bbb_reapi::{
@@ -60,7 +64,7 @@ impl fmt::Display for MemoryStore {
     }
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl Cas for MemoryStore {
     async fn get(&self, digest: Digest, range: ReadOptions) -> bbb_store::Result<Blob> {
         let bytes = self.blobs.lock().unwrap().get(&digest).cloned();
@@ -82,7 +86,7 @@ impl Cas for MemoryStore {
     }
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl ActionCache for MemoryStore {
     async fn get(&self, action: Digest) -> bbb_store::Result<Option<Arc<ActionResult>>> {
         Ok(self.results.lock().unwrap().get(&action).cloned())

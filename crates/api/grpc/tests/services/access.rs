@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use axum::{Router, body::Body};
 use bbb_access::{Authenticator, Caller, Gate, Policy, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
+use bbb_dyn_async::dyn_async;
 use bbb_grpc::{
     Budgets, Services,
     asset::AssetService,
@@ -61,7 +61,7 @@ impl Policy for ByInstanceName {
 #[derive(Debug)]
 struct NoLogs;
 
-#[async_trait]
+#[dyn_async]
 impl Logs for NoLogs {
     async fn read(&self, _: &LogResource, _: u64) -> Result<LogBytes, LogError> {
         Err(LogError::Unknown)

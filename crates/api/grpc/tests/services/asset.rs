@@ -9,6 +9,7 @@ use std::{
 use bbb_assets::{AssetKind, Assets, FetchPolicy, OriginClient, system_lookup};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
+use bbb_dyn_async::dyn_async;
 use bbb_grpc::{
     Budgets, Services,
     asset::{AssetForwarder, AssetService},
@@ -335,7 +336,7 @@ struct Owner {
     requests: Mutex<Vec<(AssetKind, Digest, FetchBlobRequest)>>,
 }
 
-#[tonic::async_trait]
+#[dyn_async]
 impl AssetForwarder for Owner {
     async fn fetch(
         &self,

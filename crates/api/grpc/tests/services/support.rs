@@ -14,10 +14,10 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_access::{AccessRules, Gate};
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
+use bbb_dyn_async::dyn_async;
 use bbb_grpc::execution::{Execution, ExecutionSettings};
 use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
@@ -72,7 +72,7 @@ impl MemoryStore {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for MemoryStore {
     async fn get(&self, digest: Digest, range: ReadOptions) -> Result<Blob> {
         self.check()?;
@@ -141,7 +141,7 @@ impl Cas for MemoryStore {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl ActionCache for MemoryStore {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         self.check()?;

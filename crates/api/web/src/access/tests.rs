@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-use async_trait::async_trait;
 use bbb_access::{AccessRules, Authenticator, Policy};
 use bbb_digest::{Digest, Function};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     ActionResult, Blob, Cas, Content, Encoding, Error, Instances, ReadOptions, Result, Source,
     TreeCache, Trees,
@@ -20,7 +20,7 @@ pub(crate) const CONTENT: &[u8] = b"content";
 #[derive(Debug)]
 struct Constant;
 
-#[async_trait]
+#[dyn_async]
 impl Cas for Constant {
     async fn get(&self, _: Digest, _: ReadOptions) -> Result<Blob> {
         let content = Content::Bytes(CONTENT.into());
@@ -36,7 +36,7 @@ impl Cas for Constant {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl ActionCache for Constant {
     async fn get(&self, _: Digest) -> Result<Option<Arc<ActionResult>>> {
         Ok(None)

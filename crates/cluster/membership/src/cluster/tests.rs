@@ -11,7 +11,7 @@ use std::{
     time::SystemTime,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 
 use super::*;
 use crate::{IntroduceError, KeyRing, SealPurpose};
@@ -49,7 +49,7 @@ struct TestNetwork {
     refused: Mutex<BTreeSet<Arc<str>>>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Introduce for TestNetwork {
     fn revision(&self) -> u64 {
         0

@@ -21,7 +21,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_sync::Throttle;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
@@ -245,7 +245,7 @@ impl BucketDiscovery {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Discovery for BucketDiscovery {
     async fn run(&self, context: DiscoveryContext) {
         if context.me().gossip.ip().is_unspecified() {

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_sync::Throttle;
 use futures::{StreamExt as _, stream};
 use rand::seq::IteratorRandom as _;
@@ -115,7 +115,7 @@ impl JoinList {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Discovery for JoinList {
     async fn run(&self, mut context: DiscoveryContext) {
         let throttles: Vec<Throttle> = self.hosts.iter().map(|_| Throttle::default()).collect();

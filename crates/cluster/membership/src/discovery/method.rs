@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::Stop;
 use tokio::{
     sync::{mpsc, watch},
@@ -23,7 +23,7 @@ use crate::{ClusterView, MemberId};
 const JITTER_PERCENT: RangeInclusive<u32> = 80..=120;
 
 /// A discovery method: `--join`, `--autojoin_udp` or `--autojoin_s3`.
-#[async_trait]
+#[dyn_async]
 pub trait Discovery: fmt::Display + Send + Sync {
     /// Looks for other nodes and advertises this one until asked to stop. Then removes any external
     /// state, which takes a few seconds at most.

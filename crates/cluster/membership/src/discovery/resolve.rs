@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use tokio::{sync::Semaphore, time};
 
 use super::host::HostPort;
@@ -18,7 +18,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LOOKUPS: usize = 8;
 
 /// Finds the addresses of a host.
-#[async_trait]
+#[dyn_async]
 pub trait Resolve: Send + Sync {
     /// Returns all IPv4 and IPv6 addresses of `target`.
     ///
@@ -39,7 +39,7 @@ impl Default for SystemResolver {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Resolve for SystemResolver {
     async fn resolve(&self, target: &HostPort) -> io::Result<Vec<SocketAddr>> {
         // Parse the bracketed form, which can carry a link-local scope: `[fe80::1%3]:7946`.

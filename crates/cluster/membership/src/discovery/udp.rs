@@ -18,7 +18,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -92,7 +92,7 @@ impl UdpAnnouncer {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Discovery for UdpAnnouncer {
     async fn run(&self, context: DiscoveryContext) {
         let started = Instant::now();

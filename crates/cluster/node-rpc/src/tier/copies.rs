@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_membership::ClusterView;
 use bbb_store::{ActionResult, Cas, QueueEntry, Result};
 use bbb_tiers::{OriginState, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
@@ -55,7 +55,7 @@ impl PeerTier {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl ReplicaPeers for PeerTier {
     fn availability(&self) -> ReplicaAvailability {
         let view = self.current_view();

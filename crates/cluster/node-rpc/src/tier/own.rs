@@ -4,8 +4,8 @@
 
 use std::fmt;
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_membership::MemberId;
 use bbb_store::{Blob, Cas, ReadOptions, Result, Source, SourceStream};
 
@@ -78,7 +78,7 @@ impl OwnedCas {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for OwnedCas {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {

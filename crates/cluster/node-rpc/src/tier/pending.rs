@@ -7,8 +7,8 @@
 
 use std::{cmp::Reverse, collections::HashSet, fmt, io, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_membership::MemberId;
 use bbb_store::{
     ActionCache, ActionResult, Blob, EntryKind, Error, ReadOptions, Result, write_time,
@@ -143,7 +143,7 @@ impl WithPendingResults {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for WithPendingResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

@@ -4,8 +4,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Encoding, Error, ReadOptions, Result, Source, SourceStream, checked::verify_read,
 };
@@ -21,7 +21,7 @@ pub(super) struct RemoteOwnedCas {
     pub(super) own: Arc<dyn Cas>,
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for RemoteOwnedCas {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {

@@ -6,8 +6,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_membership::MemberId;
 use bbb_reapi::{
     ToProto as _, function_code,
@@ -97,7 +97,7 @@ impl RemoteOwnedResults {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for RemoteOwnedResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

@@ -4,7 +4,7 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
 use bbb_scheduler::{FromWorker, HeldTask, HeldTaskState, OperationId, ToWorker, WorkerOffer};
@@ -83,7 +83,7 @@ impl WorkClient {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Work for WorkClient {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let (to, outgoing) = mpsc::channel(STREAM_CAPACITY);

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_scheduler::{
@@ -176,7 +176,7 @@ impl ClusterDispatch {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Dispatch for ClusterDispatch {
     async fn submit(&self, submission: Submission) -> Result<Watch, DispatchError> {
         self.request(|reply| Request::Submit(Box::new(submission), reply)).await?
@@ -271,7 +271,7 @@ impl ClusterDispatch {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Work for ClusterDispatch {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         self.terms.operations(/* is_for_peer */ true)

@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, Member, MemberId, MemberProperties};
 use bbb_scheduler::{
@@ -121,7 +121,7 @@ impl TestClient {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Work for TestClient {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         let (work, link) = self.connect().await?;
@@ -238,7 +238,7 @@ impl fmt::Display for CountingExecutor {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Executor for CountingExecutor {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         report.wait_for_slot().await;

@@ -6,7 +6,7 @@
 
 use std::{error::Error, fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_membership::MemberId;
 use bbb_scheduler::{
     FromWorker, HEARTBEAT_EVERY, HeldTask, Listing, OperationFilter, OperationId, Page, Snapshot,
@@ -38,7 +38,7 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
 /// Methods return the caller's ends of a stream. A stream closes when either side drops both its
 /// ends. Both sides send a heartbeat every [`HEARTBEAT_EVERY`] and
 /// may disconnect a silent peer.
-#[async_trait]
+#[dyn_async]
 pub trait Work: Send + Sync + fmt::Debug + 'static {
     /// Opens a stream for submitting and watching operations. Its watches end when it closes.
     ///

@@ -14,8 +14,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{
     Absence, ActionKey, Dispatch as _, End, OperationFilter, Outcome, Page, Progress, Stage,
@@ -49,7 +49,7 @@ impl fmt::Display for Counting {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Executor for Counting {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         report.wait_for_slot().await;

@@ -10,9 +10,9 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
+use bbb_dyn_async::dyn_async;
 use bbb_images::{ImageError, PinnedImage, UnpackedImages};
 use bbb_lifecycle::TaskGroup;
 use bbb_registry::{Image, ImageRequest, ImageSource, PullError, PullProgress};
@@ -38,7 +38,7 @@ struct OneLayer {
     pulls: Arc<AtomicUsize>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl ImageSource for OneLayer {
     async fn resolve(&self, _: &ImageRequest) -> Result<Arc<Image>, PullError> {
         let digest = Digest::of(Function::Sha256, &self.tar);

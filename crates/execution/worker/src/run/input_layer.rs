@@ -4,7 +4,7 @@
 
 use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reads::{AccessMarks, ReadSet, Recording, SubtreeEntry};
 use bbb_sandbox_api::{ExecRoot, TopLayer};
 use bbb_staging::StagedInputs;
@@ -22,7 +22,7 @@ use crate::{
 const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(10);
 
 /// The top overlay layer of one execution.
-#[async_trait]
+#[dyn_async]
 pub trait InputLayer: TopLayer + fmt::Debug {
     /// Serves reads of lazy inputs while the command runs. Returns only if that fails.
     async fn serve_reads(&self, inputs: &Arc<StagedInputs>) -> bbb_staging::Error;

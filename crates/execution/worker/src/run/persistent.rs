@@ -17,7 +17,7 @@ mod stats;
 
 use std::{sync::Arc, time::SystemTime};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::{Exit, Status};
 use tokio::time;
@@ -82,7 +82,7 @@ struct Served {
     warm: PersistentExecution,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Runner for PersistentRunner {
     async fn run(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let has_tools = prepared.loaded.inputs.totals().has_tools;

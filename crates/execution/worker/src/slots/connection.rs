@@ -2,7 +2,7 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_scheduler::{
     Dispatch, DispatchError, FromWorker, HeldTask, ToWorker, WorkerConnection, WorkerOffer,
 };
@@ -20,7 +20,7 @@ const ATTACH_WITHIN: Duration = Duration::from_secs(5);
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// Connects a worker to the scheduler.
-#[async_trait]
+#[dyn_async]
 pub trait Attach: Send + Sync + 'static {
     /// See [`Dispatch::attach`].
     ///
@@ -33,7 +33,7 @@ pub trait Attach: Send + Sync + 'static {
     ) -> Result<WorkerConnection, DispatchError>;
 }
 
-#[async_trait]
+#[dyn_async]
 impl Attach for Arc<dyn Dispatch> {
     async fn attach(
         &self,

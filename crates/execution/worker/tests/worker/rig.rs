@@ -8,9 +8,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_process_sandbox::{ProcessSandbox, Xcodes};
 use bbb_reapi::{
@@ -53,7 +53,7 @@ pub(crate) enum Tier {
 #[derive(Debug)]
 struct Remote(Arc<dyn Cas>);
 
-#[async_trait]
+#[dyn_async]
 impl Cas for Remote {
     async fn get(&self, digest: Digest, range: ReadOptions) -> Result<Blob> {
         let blob = self.0.get(digest, range).await?;
@@ -89,7 +89,7 @@ struct Unlinkable(Arc<dyn LocalFiles>);
 #[derive(Debug)]
 struct Elsewhere;
 
-#[async_trait]
+#[dyn_async]
 impl LocalFiles for Unlinkable {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         self.0.pin(digest, executable).await?;

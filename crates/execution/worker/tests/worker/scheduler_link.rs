@@ -6,8 +6,8 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{
     ActionKey, AttemptId, Dispatch, DispatchError, FromWorker, HeldTask, HeldTaskState, Lease,
@@ -28,7 +28,7 @@ struct Attachment {
     end: SchedulerEnd,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Dispatch for FakeDispatch {
     async fn attach(
         &self,
@@ -77,7 +77,7 @@ struct Running {
     outcome: oneshot::Sender<Outcome>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Executor for FakeExecutor {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         report.wait_for_slot().await;

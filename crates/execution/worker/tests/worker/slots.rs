@@ -12,8 +12,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::proto::reapi;
 use bbb_sandbox::Mode;
@@ -58,7 +58,7 @@ fn submission(action: Digest) -> Submission {
 #[derive(Debug)]
 struct NeverFinishing(mpsc::UnboundedSender<TaskReporter>);
 
-#[async_trait]
+#[dyn_async]
 impl Executor for NeverFinishing {
     async fn execute(&self, _task: Task, report: TaskReporter) -> Outcome {
         report.progress(Progress::Running);
@@ -77,7 +77,7 @@ impl fmt::Display for NeverFinishing {
 #[derive(Debug)]
 struct Counted(Arc<dyn Executor>, AtomicUsize);
 
-#[async_trait]
+#[dyn_async]
 impl Executor for Counted {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         self.1.fetch_add(1, Ordering::SeqCst);
@@ -101,7 +101,7 @@ impl ReplaceableScheduler {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Dispatch for ReplaceableScheduler {
     async fn submit(&self, submission: Submission) -> Result<Watch, DispatchError> {
         self.get().submit(submission).await
@@ -321,7 +321,7 @@ async fn prefetched_task_moves_to_idle_worker() {
 #[derive(Debug)]
 struct Stuck(Mutex<std::sync::mpsc::Receiver<()>>);
 
-#[async_trait]
+#[dyn_async]
 impl Executor for Stuck {
     async fn execute(&self, _task: Task, report: TaskReporter) -> Outcome {
         report.progress(Progress::Running);

@@ -2,8 +2,8 @@
 
 use std::{fs, path::PathBuf, sync::Arc, time::SystemTime};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, ExecRoot, Exit, Mode, Status, Usage};
 use bbb_scheduler::Outcome;
@@ -21,7 +21,7 @@ struct WithTools<S> {
     tools: PathBuf,
 }
 
-#[async_trait]
+#[dyn_async]
 impl<S: Stager> Stager for WithTools<S> {
     async fn stage(
         &self,
@@ -40,7 +40,7 @@ impl<S: Stager> Stager for WithTools<S> {
 /// Answers the script `greet` itself, and leaves all others to the wrapped runner.
 struct Greeting<R>(R);
 
-#[async_trait]
+#[dyn_async]
 impl<R: Runner> Runner for Greeting<R> {
     async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         if prepared.loaded.command.arguments.last().is_none_or(|script| script != "greet") {

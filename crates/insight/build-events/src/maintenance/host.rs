@@ -3,12 +3,12 @@
 
 use std::io;
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_rows::AnyRow;
 
 /// The node that maintenance runs on.
-#[async_trait]
+#[dyn_async]
 pub trait MaintenanceHost: Send + Sync {
     /// Whether this node is the one that periodically scans all stored builds, to finalize or
     /// expire them. It does no harm if two nodes do so for a while.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_rows::AnyRow;
 use futures::{
@@ -40,7 +41,7 @@ pub(super) struct RecordingHost {
     pub renewed: Mutex<Vec<Digest>>,
 }
 
-#[async_trait::async_trait]
+#[dyn_async]
 impl MaintenanceHost for RecordingHost {
     fn sweeps(&self) -> bool {
         true

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::SeqCst},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_row_archive::RowArchive;
 use bbb_test_bucket::{Op, Request, Script, TestBucket};
 use object_store::{GetRange, Result, memory::InMemory};
@@ -27,7 +27,7 @@ pub(super) struct Stop {
     pub(super) resume: Notify,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Script for Stop {
     async fn before(&self, request: &mut Request) -> Result<()> {
         if request.op != Op::List && self.requests.fetch_add(1, SeqCst) == self.at {
@@ -42,7 +42,7 @@ impl Script for Stop {
 #[derive(Debug)]
 pub(super) struct DamagedReads;
 
-#[async_trait]
+#[dyn_async]
 impl Script for DamagedReads {
     async fn before(&self, request: &mut Request) -> Result<()> {
         // The first row group follows Parquet's magic bytes.

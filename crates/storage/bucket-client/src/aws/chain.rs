@@ -4,7 +4,7 @@
 //! assumes each role with the credentials of the step before. The rules are those of "Assume role
 //! credential provider" in the reference of the AWS SDKs.
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use object_store::aws::AwsCredential;
 
 use super::{
@@ -122,7 +122,7 @@ pub(super) struct RoleChainSource {
     pub(super) services: AwsServices,
 }
 
-#[async_trait]
+#[dyn_async]
 impl FetchCredentials for RoleChainSource {
     async fn fetch(&self) -> Result<ExpiringCredentials, CredentialsError> {
         let unusable =

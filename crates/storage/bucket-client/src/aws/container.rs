@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use http::{HeaderValue, Uri, header::AUTHORIZATION};
 use http_body_util::{BodyExt as _, Limited};
 use object_store::{
@@ -69,7 +69,7 @@ impl ContainerSource {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl FetchCredentials for ContainerSource {
     async fn fetch(&self) -> Result<ExpiringCredentials, CredentialsError> {
         let mut request = HttpRequest::new(HttpRequestBody::empty());

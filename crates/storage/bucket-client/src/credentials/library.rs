@@ -10,6 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_sync::{lock, spawn_blocking};
 use object_store::{
     ClientOptions, CredentialProvider,
@@ -72,7 +73,7 @@ struct ObservedSource<C> {
     expires: Arc<Mutex<Option<SystemTime>>>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl<C: Send + Sync + 'static> FetchCredentials<C> for ObservedSource<C> {
     async fn fetch(&self) -> Result<ExpiringCredentials<C>, CredentialsError> {
         let fetched = time::timeout(FETCH_TIMEOUT, self.provider.get_credential()).await;
@@ -84,7 +85,7 @@ impl<C: Send + Sync + 'static> FetchCredentials<C> for ObservedSource<C> {
 
 struct BlockingSource<C>(Provider<C>);
 
-#[async_trait]
+#[dyn_async]
 impl<C: Send + Sync + 'static> FetchCredentials<C> for BlockingSource<C> {
     async fn fetch(&self) -> Result<ExpiringCredentials<C>, CredentialsError> {
         let provider = Arc::clone(&self.0);

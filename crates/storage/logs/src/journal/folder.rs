@@ -8,8 +8,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use async_trait::async_trait;
 use bbb_disk::{ExternalEntries, ExternalEntry};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::LogHost;
 use bbb_store::{Error, Result, blocking};
@@ -90,7 +90,7 @@ impl JournalFolder {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl JournalStore for JournalFolder {
     async fn write(&self, entry: &EntryName, bytes: Bytes) -> Result<()> {

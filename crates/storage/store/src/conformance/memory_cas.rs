@@ -9,8 +9,8 @@ use std::{
     },
 };
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_sync::lock;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -66,7 +66,7 @@ impl MemoryCas {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for MemoryCas {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
         assert!(options.is_all());

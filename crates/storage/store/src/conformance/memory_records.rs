@@ -6,8 +6,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_sync::lock;
 
 use crate::{ActionResult, Records, Result, Section};
@@ -16,7 +16,7 @@ use crate::{ActionResult, Records, Result, Section};
 #[derive(Debug, Default)]
 pub struct MemoryRecords(Mutex<HashMap<(Section, Digest), Arc<ActionResult>>>);
 
-#[async_trait]
+#[dyn_async]
 impl Records for MemoryRecords {
     async fn get_message(
         &self,

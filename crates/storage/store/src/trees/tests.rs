@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bbb_digest::Function;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::{ToProto as _, proto::reapi};
 use prost::Message as _;
 
@@ -79,7 +79,7 @@ impl fmt::Display for Store {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for Store {
     async fn get(&self, digest: Digest, _: ReadOptions) -> Result<Blob> {
         self.reads.fetch_add(1, Ordering::Relaxed);

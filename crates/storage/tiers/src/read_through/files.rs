@@ -3,8 +3,8 @@
 
 use std::{fmt, path::Path, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{Error, LocalFiles, PinnedBlob, ReadOptions, Result};
 
 use super::ReadThrough;
@@ -17,7 +17,7 @@ pub(crate) struct FetchingFiles {
     pub(crate) read_through: ReadThrough,
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl LocalFiles for FetchingFiles {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {

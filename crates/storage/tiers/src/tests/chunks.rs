@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use async_trait::async_trait;
 use bbb_digest::Function;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{BucketIndex, Error, LocalStore as _, ReadOptions};
 
 use super::{prelude::*, rig::Rig};
@@ -13,7 +13,7 @@ use crate::reuse_chunks::ReuseChunks;
 #[derive(Debug)]
 struct ChunkLists(HashMap<Digest, Vec<Digest>>);
 
-#[async_trait]
+#[dyn_async]
 impl BucketIndex for ChunkLists {
     fn is_in_use(&self) -> bool {
         true

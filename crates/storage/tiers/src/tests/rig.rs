@@ -10,9 +10,9 @@ use std::{
     },
 };
 
-use async_trait::async_trait;
 use bbb_digest::Function;
 use bbb_disk::DiskSettings;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     ActionResult, Blob, Content, Encoding, Error, LocalFiles, ReadOptions, Source, SourceContent,
     conformance, zstd,
@@ -167,7 +167,7 @@ impl Drop for CountGuard {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Cas for Remote {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         self.gets.fetch_add(1, Ordering::SeqCst);
@@ -257,7 +257,7 @@ impl Cas for Remote {
 #[derive(Debug)]
 pub(super) struct RemoteResults(pub(super) Arc<Remote>);
 
-#[async_trait]
+#[dyn_async]
 impl ActionCache for RemoteResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         self.0.begin_call().await?;

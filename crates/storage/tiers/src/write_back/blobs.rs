@@ -3,8 +3,8 @@
 
 use std::{fmt, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Error, LocalCache, ReadOptions, Result, Source, SourceContent, SourceStream,
 };
@@ -24,7 +24,7 @@ pub(crate) struct QueuedBlobs {
     pub(crate) target: UploadTarget,
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl Cas for QueuedBlobs {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {

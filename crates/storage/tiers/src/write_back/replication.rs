@@ -15,12 +15,12 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bbb_digest::{Digest, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionResult, Cas, QueueEntry, Result};
 
 /// The peers that store this node's replicas, and whose replicas this node stores.
-#[async_trait]
+#[dyn_async]
 pub trait ReplicaPeers: Send + Sync + 'static {
     /// Whether a new entry needs a replica, and whether one can be made. Calls no other node.
     fn availability(&self) -> ReplicaAvailability;

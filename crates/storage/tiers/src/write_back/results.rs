@@ -2,8 +2,8 @@
 
 use std::{fmt, io, sync::Arc};
 
-use async_trait::async_trait;
 use bbb_digest::Digest;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionCache, ActionResult, EntryKind, Error, Result};
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ impl QueuedResults {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for QueuedResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {

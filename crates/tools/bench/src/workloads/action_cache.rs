@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::{
     self as reapi, Action, ActionResult, Command, Directory, ExecutedActionMetadata, OutputFile,
 };
@@ -149,7 +149,7 @@ struct GetCalls {
     requests: Vec<Bytes>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Get {
     async fn prepare(
         &self,
@@ -165,7 +165,7 @@ impl Workload for Get {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for GetCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let index = index as usize % self.requests.len();
@@ -178,7 +178,7 @@ impl PreparedWorkload for GetCalls {
 #[derive(Clone)]
 struct Miss(Arc<BlobSource>);
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Miss {
     async fn prepare(
         &self,
@@ -189,7 +189,7 @@ impl Workload for Miss {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for Miss {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let action = self.0.function().digest(&self.0.unique_line());
@@ -207,7 +207,7 @@ struct Update {
     source: Arc<BlobSource>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Update {
     async fn prepare(
         &self,
@@ -219,7 +219,7 @@ impl Workload for Update {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for Update {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let results = &self.action_results.results;

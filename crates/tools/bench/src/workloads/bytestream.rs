@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 
 use super::spec::{Requirement, WorkloadSpec};
 use crate::args::{Args, Size};
@@ -118,7 +118,7 @@ struct WriteCalls {
     frames: Option<FrameCompressor>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Write {
     async fn prepare(
         &self,
@@ -131,7 +131,7 @@ impl Workload for Write {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for WriteCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let blob = self.template.blob();
@@ -152,7 +152,7 @@ struct ReadCalls {
     encoding: Encoding,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Read {
     async fn prepare(
         &self,
@@ -167,7 +167,7 @@ impl Workload for Read {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for ReadCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let blob = &self.blobs[index as usize % self.blobs.len()];

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 
 use super::spec::{Requirement, WorkloadSpec};
 use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
@@ -17,7 +17,7 @@ pub(super) fn spec() -> WorkloadSpec {
         .default_concurrency(&[64])
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for GetCapabilities {
     async fn prepare(
         &self,
@@ -28,7 +28,7 @@ impl Workload for GetCapabilities {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for GetCapabilities {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         match target.capabilities().await?.cache_capabilities {

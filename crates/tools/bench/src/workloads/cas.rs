@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::{self as reapi, batch_read_blobs_response, compressor};
 use bytes::Bytes;
 use prost::Message;
@@ -84,7 +84,7 @@ struct FindMissingCalls {
     present: bool,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for FindMissing {
     async fn prepare(
         &self,
@@ -107,7 +107,7 @@ impl Workload for FindMissing {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for FindMissingCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (request, digests) = &self.requests[index as usize % self.requests.len()];
@@ -159,7 +159,7 @@ struct BatchUpdate(Arc<BlobSource>);
 
 struct BatchUpdateCalls(Arc<BlobSource>);
 
-#[async_trait]
+#[dyn_async]
 impl Workload for BatchUpdate {
     async fn prepare(
         &self,
@@ -170,7 +170,7 @@ impl Workload for BatchUpdate {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for BatchUpdateCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let template = self.0.template(Compressibility::Random, BATCH_BLOB_BYTES);
@@ -191,7 +191,7 @@ struct BatchReadCalls {
     blobs: HashMap<String, Blob>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for BatchRead {
     async fn prepare(
         &self,
@@ -215,7 +215,7 @@ impl Workload for BatchRead {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for BatchReadCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let mut seen = 0;

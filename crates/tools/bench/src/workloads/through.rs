@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bytes::Bytes;
 use prost::Message;
 
@@ -63,7 +63,7 @@ struct Read {
 
 struct ReadCalls(Vec<Blob>);
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Read {
     async fn prepare(
         &self,
@@ -77,7 +77,7 @@ impl Workload for Read {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for ReadCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let blob = &self.0[index as usize];
@@ -91,7 +91,7 @@ struct FindMissing(Arc<BlobSource>);
 /// Encoded requests.
 struct FindMissingCalls(Vec<Bytes>);
 
-#[async_trait]
+#[dyn_async]
 impl Workload for FindMissing {
     async fn prepare(
         &self,
@@ -109,7 +109,7 @@ impl Workload for FindMissing {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for FindMissingCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let request = &self.0[index as usize];
@@ -124,7 +124,7 @@ struct Get(Arc<BlobSource>);
 
 struct GetCalls(ActionResults);
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Get {
     async fn prepare(
         &self,
@@ -140,7 +140,7 @@ impl Workload for Get {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for GetCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (action, result) = &self.0.results[index as usize];

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::{self as reapi, Directory, DirectoryNode, FileNode};
 use bytes::Bytes;
 use prost::Message;
@@ -75,7 +75,7 @@ fn directories(source: &BlobSource) -> Vec<Blob> {
     blobs
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for GetTree {
     async fn prepare(
         &self,
@@ -87,7 +87,7 @@ impl Workload for GetTree {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for GetTree {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let mut request = reapi::GetTreeRequest {

@@ -5,6 +5,8 @@
 
 use std::{collections::HashMap, io, sync::Mutex};
 
+use bbb_dyn_async::dyn_async;
+
 use super::{
     super::tests::{Fixture, node},
     *,
@@ -21,7 +23,7 @@ impl FakeResolver {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Resolve for FakeResolver {
     async fn resolve(&self, target: &HostPort) -> io::Result<Vec<SocketAddr>> {
         let known = self.0.lock().unwrap().get(&target.to_string()).cloned();

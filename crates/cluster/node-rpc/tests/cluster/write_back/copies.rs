@@ -6,7 +6,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionCache, TrustCutoff, Trusted, conformance};
 use bbb_tiers::WriteBackSettings;
 
@@ -18,7 +18,7 @@ const NEVER: Duration = Duration::from_secs(1 << 32);
 #[derive(Debug)]
 struct TrustAll;
 
-#[async_trait]
+#[dyn_async]
 impl TrustCutoff for TrustAll {
     async fn current(&self) -> SystemTime {
         UNIX_EPOCH

@@ -11,8 +11,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use bbb_bucket_layout::{keys::ObjectKind, policy::Stage};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_sync::lock;
 use bbb_test_bucket::{Op, Quirks, Request, Script, TestBucket};
@@ -129,7 +129,7 @@ impl Server {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Script for Server {
     async fn before(&self, Request { op, key, mode, .. }: &mut Request) -> Result<(), Error> {
         if *op == Op::Delete {

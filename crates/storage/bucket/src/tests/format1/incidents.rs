@@ -9,13 +9,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use bbb_bucket_client::BucketSettings;
 use bbb_bucket_layout::{
     keys::{ObjectKeys, ObjectKind},
     policy::MAX_DELETE_DELAY,
 };
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Cas, CasExt as _, Error, Result};
 use bbb_sync::{SimulatedMachine, replace_machine};
@@ -54,7 +54,7 @@ struct Deletes {
     arrived: Notify,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Script for Deletes {
     async fn before(&self, request: &mut Request) -> object_store::Result<()> {
         if request.op == Op::Delete && !request.key.as_ref().contains("/meta/") {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_sync::lock;
 use bbb_test_bucket::{Op, Request, Script, TestBucket};
 use bytes::Bytes;
@@ -87,7 +87,7 @@ impl Quota {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Script for Quota {
     async fn before(&self, request: &mut Request) -> Result<()> {
         match request.op {

@@ -8,11 +8,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use bbb_bucket_client::{BucketError, BucketSettings, BucketStats, ObjectClients};
 use bbb_bucket_layout::report::CheckReport;
 use bbb_bucket_packs::{Announcement, Announcer};
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{ActionCache, ActionResult, Cas, ReadOptions, Result};
 use bbb_sync::{SimulatedMachine, lock, random, replace_machine};
@@ -267,7 +267,7 @@ impl Cluster {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Announcer for Cluster {
     async fn announce(&self, announcement: Announcement) -> bool {
         let mut is_delivered = true;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::{Directory, FileNode};
 
 use super::action::{ActionFactory, execute};
@@ -29,7 +29,7 @@ struct BuildCalls {
     headers: Vec<Blob>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Build {
     async fn prepare(
         &self,
@@ -47,7 +47,7 @@ impl Workload for Build {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for BuildCalls {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let source = self.source_template.blob();

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::{Directory, DirectoryNode, FileNode};
 use tokio::sync::OnceCell;
 
@@ -124,7 +124,7 @@ struct InputsCalls {
     outputs: usize,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Inputs {
     async fn prepare(
         &self,
@@ -148,7 +148,7 @@ impl Workload for Inputs {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for InputsCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let (action, content) = &self.actions[index as usize];

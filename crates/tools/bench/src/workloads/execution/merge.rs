@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute, stdout};
@@ -29,7 +29,7 @@ struct MergeCalls {
     requested: Mutex<HashSet<u64>>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Merge {
     async fn prepare(
         &self,
@@ -52,7 +52,7 @@ impl Workload for Merge {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for MergeCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         let action = index / self.concurrency;

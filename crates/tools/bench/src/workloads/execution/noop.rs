@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute};
@@ -36,7 +36,7 @@ pub(super) struct Noop(pub(super) ActionFactory);
 
 struct NoopCalls(Vec<Digest>);
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Noop {
     async fn prepare(
         &self,
@@ -47,7 +47,7 @@ impl Workload for Noop {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for NoopCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         if execute(target, &self.0[index as usize]).await?.cached_result {
@@ -62,7 +62,7 @@ pub(super) struct Cached(pub(super) ActionFactory);
 
 struct CachedCalls(Vec<Digest>);
 
-#[async_trait]
+#[dyn_async]
 impl Workload for Cached {
     async fn prepare(
         &self,
@@ -77,7 +77,7 @@ impl Workload for Cached {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PreparedWorkload for CachedCalls {
     async fn call(&self, target: &Target, index: u64) -> Result<u64, Failure> {
         if execute(target, &self.0[index as usize % self.0.len()]).await?.cached_result {
