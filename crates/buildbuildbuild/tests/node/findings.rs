@@ -180,14 +180,21 @@ async fn actions_see_all_their_inputs_after_a_cleaner_has_deleted_from_the_cache
         [&["-name", "f7"], &["-type", "d", "-empty"], &["-type", "f"], &[]];
     for chosen in cleaners {
         let node = Node::start(&[]).await;
-        let count = async || node.run(&files, "cat d*/* | wc -l").await.stdout;
+        let count = async || node.run(&files, "touch leftover; cat d*/* | wc -l").await.stdout;
         // Inputs that recur become a shared tree.
         for _ in 0..4 {
             assert_eq!(count().await, "500\n");
         }
-        let mut find = Command::new("find");
-        find.arg(node.actions().parent().unwrap()).args(["-mindepth", "1"]);
-        find.args(chosen).arg("-delete").status().unwrap();
+        let find = || {
+            let mut find = Command::new("find");
+            find.arg(node.actions().parent().unwrap()).args(["-mindepth", "1"]);
+            find
+        };
+        // The pool watches a used folder again before it deletes the command's own files. It moves
+        // the folder twice, so two searches can miss them.
+        let finds_none = |_| find().args(["-name", "leftover"]).output().unwrap().stdout.is_empty();
+        bbb_testing::until(|| (0..3).all(finds_none)).await;
+        find().args(chosen).arg("-delete").status().unwrap();
         node.await_text("/healthz", "files deleted").await;
         assert_eq!(count().await, "500\n", "{chosen:?}");
     }
