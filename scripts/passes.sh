@@ -35,7 +35,7 @@ step_files() {
     suite:*) suite_files "${1#*:}" ;;
     upgrade:*) suite_files restarts ;;
     # These read the manual.
-    seeds | packages | old_suites) checkout_files ':!tests/e2e/*/*' ;;
+    seeds | packages) checkout_files ':!tests/e2e/*/*' ;;
     *) checkout_files ':!tests/e2e/*/*' ':!*.md' ':!docs' ;;
   esac
 }
