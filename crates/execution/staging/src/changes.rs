@@ -65,7 +65,13 @@ impl Handover {
     }
 
     /// Marks all of `root` that is not intact in `folder`, and resets the access times of the rest.
-    pub(crate) fn mark_changes(self, folder: &Path, root: &StagedDirectory) -> io::Result<()> {
+    /// Calls `watch` with each directory and its path before it looks at the entries.
+    pub(crate) fn mark_changes(
+        self,
+        folder: &Path,
+        root: &StagedDirectory,
+        watch: impl Fn(&StagedDirectory, &str),
+    ) -> io::Result<()> {
         let elapsed = self.instant.elapsed();
         if !self.clock.elapsed().is_ok_and(|by_clock| by_clock >= elapsed) {
             return Err(io::Error::other("the clock was set back"));
@@ -74,13 +80,16 @@ impl Handover {
         let trusts_ctime = os::ctime_shows_all_writes(folder.directory("")?);
         let directories: Vec<_> = root.walk().collect();
         for (path, node) in directories.iter().rev() {
-            let is_intact =
-                self.check_directory(folder, path, node, trusts_ctime).unwrap_or_else(|_| {
-                    // Nothing can be moved out of it.
-                    node.files.iter().for_each(|file| file.is_changed.store(true, Relaxed));
-                    node.below.iter().for_each(|below| below.is_changed.store(true, Relaxed));
-                    false
-                });
+            let checked = check_identity(folder, path, node).and_then(|()| {
+                watch(node, path);
+                self.check_directory(folder, path, node, trusts_ctime)
+            });
+            let is_intact = checked.unwrap_or_else(|_| {
+                // Nothing can be moved out of it.
+                node.files.iter().for_each(|file| file.is_changed.store(true, Relaxed));
+                node.below.iter().for_each(|below| below.is_changed.store(true, Relaxed));
+                false
+            });
             if !is_intact || node.below.iter().any(|below| below.is_changed.load(Relaxed)) {
                 node.is_changed.store(true, Relaxed);
             }
@@ -98,12 +107,6 @@ impl Handover {
     ) -> io::Result<bool> {
         let directory = folder.directory(path)?;
         let stat = rustix::fs::fstat(directory)?;
-        let staged_mode = mode(node.directory.properties.unix_mode.unwrap_or(DIRECTORY_MODE));
-        if node.inode.get() != Some(&stat.st_ino)
-            || Mode::from_raw_mode(stat.st_mode) != staged_mode
-        {
-            return Err(io::ErrorKind::NotFound.into());
-        }
         let mut is_intact = self.restore(directory, ".", &stat)
             && node.directory.symlinks.iter().all(|link| self.check(directory, link.name.as_str()));
         for (file, state) in node.directory.files.iter().zip(&node.files) {
@@ -134,6 +137,16 @@ impl Handover {
                 || rustix::fs::utimensat(directory, name, &times, AtFlags::SYMLINK_NOFOLLOW)
                     .is_ok())
     }
+}
+
+/// Fails unless `path` is still the directory of `node`, with its mode.
+fn check_identity(folder: &mut TreeWriter, path: &str, node: &StagedDirectory) -> io::Result<()> {
+    let stat = rustix::fs::fstat(folder.directory(path)?)?;
+    let staged_mode = mode(node.directory.properties.unix_mode.unwrap_or(DIRECTORY_MODE));
+    if node.inode.get() != Some(&stat.st_ino) || Mode::from_raw_mode(stat.st_mode) != staged_mode {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok(())
 }
 
 fn ctime(stat: &Stat) -> Ctime {

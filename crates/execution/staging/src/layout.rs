@@ -56,7 +56,12 @@ impl Plan {
 }
 
 impl PlannedDirectory {
-    fn lay_out(&self, writer: &mut TreeWriter, files: FileCreation) -> Result<(), Error> {
+    /// Creates or moves in its entries. Its parent must be laid out.
+    pub(crate) fn lay_out(
+        &self,
+        writer: &mut TreeWriter,
+        files: FileCreation,
+    ) -> Result<(), Error> {
         let path = self.path.as_str();
         let fault = |name, error| creation_error(path, &self.node.directory, name, error);
         for ((name, entry), origin) in SubtreeEntry::all_of(&self.tree).zip(&self.origins) {

@@ -1,9 +1,13 @@
 //! The in-memory mirror of a staged tree: its directories, and which files are written. It holds no
 //! paths, so it stays valid when a directory or a file is moved to another layer.
 
-use std::sync::{
-    Arc, Mutex, OnceLock,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::HashSet,
+    ptr,
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bbb_digest::Digest;
@@ -87,6 +91,14 @@ impl StagedDirectory {
                 .extend(below.map(|(entry, below)| (join(&path, entry.name.as_str()), &**below)));
             Some((path, node))
         })
+    }
+
+    /// Ends the watches at and below it, except on the directories that `kept` has too.
+    pub(crate) fn end_watches_outside(&self, kept: &Self) {
+        let kept: HashSet<_> = kept.walk().map(|(_, node)| ptr::from_ref(node)).collect();
+        for (_, node) in self.walk().filter(|(_, node)| !kept.contains(&ptr::from_ref(node))) {
+            lock(&node.watch).take();
+        }
     }
 
     /// Ends the watches at and below it, except in the base.

@@ -311,11 +311,13 @@ impl LayerPool {
         let writer = &mut writer
             .map_err(|error| Error::fault("create a layer of inputs", error))?
             .with_times(times);
-        plan.lay_out(writer, FileCreation::WithDirectories)?;
-        // Watch for deletions by other programs. A directory that is merged with the base needs no
-        // watch, because it serves only one action.
-        for planned in plan.directories.iter().filter(|planned| planned.node.from_base.is_none()) {
-            self.watch(&planned.node, &folder.join(&planned.path));
+        for planned in &plan.directories {
+            // Other programs can delete an entry as soon as it is there. A directory that is merged
+            // with the base needs no watch, because it serves only one action.
+            if planned.node.from_base.is_none() {
+                self.watch(&planned.node, &folder.join(&planned.path));
+            }
+            planned.lay_out(writer, FileCreation::WithDirectories)?;
         }
         plan.finish_directories(writer)
     }

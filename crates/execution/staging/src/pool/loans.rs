@@ -144,7 +144,10 @@ impl UsedFolder {
         let leftovers: Arc<Path> = self.loan.guard.layer.path.with_extension("used").into();
         match self.rebuild(&leftovers) {
             Ok(spares) => drop(self.loan.guard.with_record(|record| record.spares = spares)),
-            Err(error) => tracing::debug!(%error, "Discarding a used folder of inputs"),
+            Err(error) => {
+                tracing::debug!(%error, "Discarding a used folder of inputs");
+                self.root.end_watches();
+            }
         }
         drop(self);
         remove_folder(&leftovers);
@@ -153,13 +156,14 @@ impl UsedFolder {
     fn rebuild(&self, leftovers: &Arc<Path>) -> io::Result<SpareEntries> {
         let LayerGuard { layer, pool, .. } = &self.loan.guard;
         fs::rename(&layer.path, leftovers)?;
-        self.handover.mark_changes(leftovers, &self.root)?;
+        let watch = |node: &_, path: &str| pool.watch(node, &leftovers.join(path));
+        self.handover.mark_changes(leftovers, &self.root, watch)?;
         let donor = Donor { root: Arc::clone(&self.root), layer: Arc::clone(leftovers) };
         let plan = Plan::plain(&self.loan.tree, Some(&donor), &[], &mut |_| None);
+        self.root.end_watches_outside(plan.root());
         // An action with other times sets those of all its entries.
         pool.lay_out(&plan, &layer.path, InputTimes::Constant).map_err(io::Error::other)?;
         plan.record_inodes(&mut TreeWriter::open(&layer.path)?)?;
-        plan.root().walk().for_each(|(path, node)| pool.watch(node, &layer.path.join(path)));
         Ok(SpareEntries::indexed(plan.root()))
     }
 }

@@ -93,6 +93,22 @@ async fn a_write_in_the_same_tick_as_the_staging_is_noticed() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_right_after_the_check_of_a_file_is_noticed() {
+    let fixture = Fixture::new(1 << 30);
+    let tree = at("sdk", package("sdk", 1000));
+    let first = fixture.lend(&tree).await;
+    let (folder, file) = (open(&first, "sdk"), open(&first, "sdk/f0"));
+    run(&first, "cat sdk/*");
+    drop(first);
+    // The check resets the access time, and then goes on to the other files.
+    while file.metadata().unwrap().accessed().unwrap() != bbb_disk::input_mtime() {
+        std::hint::spin_loop();
+    }
+    rustix::fs::unlinkat(folder, "f0", rustix::fs::AtFlags::empty()).unwrap();
+    assert!(fixture.lend(&tree).await.top.join("sdk/f0").exists());
+}
+
 #[tokio::test]
 async fn runfiles_go_to_the_next_test_of_the_group_unless_they_are_still_in_use() {
     let fixture = Fixture::new(1 << 30);
