@@ -163,7 +163,9 @@ build_old_binary() {
   unpack_old_release "$1"
   export BBB_OLD_BINARY=$old/$2/bin/buildbuildbuild
   [ ! -x "$BBB_OLD_BINARY" ] || return 0
-  RUSTC_WORKSPACE_WRAPPER='' cargo install --locked --path "$old/source/crates/buildbuildbuild" --profile="$2" --root "$old/$2" --target-dir "$old/build" &&
+  # The debug builds of some releases optimize all dependencies, which takes longer than their trial.
+  RUSTC_WORKSPACE_WRAPPER='' cargo install --locked --path "$old/source/crates/buildbuildbuild" --profile="$2" --root "$old/$2" --target-dir "$old/build" \
+    --config='profile.dev.package."*".opt-level=0' --config=profile.dev.debug=false &&
     rm -r "$old/build"
 }
 
