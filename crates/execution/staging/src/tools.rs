@@ -117,6 +117,8 @@ impl ToolInodeCache {
         let tools = Arc::clone(self);
         blocking(move || {
             if let Some(_pin) = space.pin()
+                // A clean-up job may have deleted the folder while it was empty.
+                && fs::create_dir_all(&tools.folder).is_ok()
                 && fs::hard_link(staged_path(&file), &path).is_ok()
             {
                 let borrower = Arc::downgrade(&file.parent.inputs);

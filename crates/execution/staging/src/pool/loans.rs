@@ -118,6 +118,8 @@ impl Loan {
             && is_wanted == Some(true)
             && !self.is_in_use.load(Ordering::Relaxed)
             && let Ok(permit) = self.guard.pool.returns.clone().try_reserve_owned()
+            // A clean-up job may have deleted the pool while it was empty.
+            && fs::create_dir_all(&self.guard.pool.folder).is_ok()
             && fs::rename(folder, &self.guard.layer.path).is_ok()
         {
             permit.send(UsedFolder { root: Arc::clone(root), handover, loan: self });

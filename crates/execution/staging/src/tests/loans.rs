@@ -110,6 +110,14 @@ async fn a_deletion_right_after_the_check_of_a_file_is_noticed() {
 }
 
 #[tokio::test]
+async fn folders_come_back_after_a_cleaner_has_deleted_the_empty_pool() {
+    let fixture = Fixture::new(1 << 30);
+    until(|| fs::remove_dir(fixture.disk.scratch().join("trees")).is_ok()).await;
+    let file = open(&*fixture.lend(&sdk()).await, "a/f1");
+    assert!(is_same(&file, &*fixture.lend(&sdk()).await, "a/f1"));
+}
+
+#[tokio::test]
 async fn runfiles_go_to_the_next_test_of_the_group_unless_they_are_still_in_use() {
     let fixture = Fixture::new(1 << 30);
     let first = fixture.lend(&at("one", sdk())).await;

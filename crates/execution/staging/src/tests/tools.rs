@@ -38,8 +38,10 @@ async fn a_tool_goes_to_one_action_at_a_time_until_it_is_evicted() {
     fs::remove_file(host_path(&second, "tool")).unwrap();
     assert!(!is_same(&tool, &*fixture.stage(&tree).await, "tool"));
     fixture.disk.external_entries().evict(1 << 30).await.unwrap();
-    assert_eq!(fs::read_dir(fixture.disk.scratch().join("tools")).unwrap().count(), 0);
-    fixture.stage(&tree).await;
+    // A cleaner deletes the folder, which must be empty by now.
+    fs::remove_dir(fixture.disk.scratch().join("tools")).unwrap();
+    let tool = open(&*fixture.stage(&tree).await, "tool");
+    assert!(is_same(&tool, &*fixture.stage(&tree).await, "tool"));
 }
 
 #[tokio::test]
