@@ -120,9 +120,13 @@ impl StagedInputs {
 
     /// The input root.
     pub fn root(self: &Arc<Self>) -> InputDirectory {
-        let is_in_base = self.base.is_some() && self.root.from_base.is_none();
+        let is_in_base = self.is_root_in_base();
         let node = Arc::clone(&self.root);
         InputDirectory { node, path: "".into(), is_in_base, inputs: Arc::clone(self) }
+    }
+
+    pub(crate) fn is_root_in_base(&self) -> bool {
+        self.base.is_some() && self.root.from_base.is_none()
     }
 
     pub(crate) fn open_layer(&self, is_base: bool) -> io::Result<TreeWriter> {
@@ -206,7 +210,7 @@ impl InputFile {
     }
 
     pub(crate) fn is_in_base(&self) -> bool {
-        self.parent.is_in_base || self.parent.node.is_file_in_base(self.index)
+        self.parent.is_in_base || self.parent.node.is_entry_in_base(self.index)
     }
 
     fn in_layer<T>(

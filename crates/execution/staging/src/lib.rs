@@ -28,6 +28,7 @@ mod input_tree;
 mod inputs;
 mod layout;
 mod method;
+mod missing;
 mod node;
 mod os;
 mod overlay;

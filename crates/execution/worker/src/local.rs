@@ -6,7 +6,9 @@
 //! 3. Wait for a slot, and have a [`Runner`] run the command ([`FinishedCommand`]).
 //! 4. Store the outputs and the result ([`Outcome`]).
 
-use std::{fmt, io, path::Path, sync::Arc};
+mod rerun;
+
+use std::{fmt, io, path::Path, sync::Arc, time::Instant};
 
 use bbb_disk::ExternalEntries;
 use bbb_dyn_async::dyn_async;
@@ -243,23 +245,6 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         self.stager.stage(self.load(task).await?, report).await
     }
 
-    /// Runs the command of `first` again in the same slot, without an overlay.
-    async fn rerun_without_overlay(
-        &self,
-        first: FinishedCommand,
-        note: String,
-        report: &TaskReporter,
-    ) -> Result<FinishedCommand, Error> {
-        let mut loaded = self.load(first.prepared.task().clone()).await?;
-        let (network, devices) = (first.prepared.network, first.prepared.devices.clone());
-        drop(first);
-        loaded.options.plain_staging = true;
-        let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
-        (prepared.network, prepared.devices) = (network, devices);
-        prepared.notes.push(note);
-        self.run_command(prepared).await
-    }
-
     /// Takes a task through all stages.
     async fn run_stages(&self, task: Task, report: &TaskReporter) -> Result<Outcome, Error> {
         let settings = &self.settings;
@@ -285,11 +270,16 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let mut live_logs =
             self.coordinator.begin_logs(prepared.task(), [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
+        let started = Instant::now();
         let mut finished = self.run_command(prepared).await?;
         if let Some(note) = finished.reason_to_rerun()? {
             // Dropping the logs tells their readers that this execution was discarded.
             live_logs = None;
-            finished = Box::pin(self.rerun_without_overlay(finished, note, report)).await?;
+            finished = Box::pin(self.rerun(finished, note, report)).await?;
+        }
+        if let Some(missing) = finished.deletions_to_confirm(started.elapsed()).await? {
+            live_logs = None;
+            finished = Box::pin(self.confirm_deletions(finished, &missing, report)).await?;
         }
         finished.note_staging_of_failure();
         // The next task need not wait for the upload.

@@ -153,7 +153,8 @@ impl InputStager {
             let task = &loaded.task;
             let name = format!("{}-{}", task.operation, task.attempt);
             let folder = Arc::new(self.cleaner.folder(&name, report).await?);
-            let damage_check = DiskDamageCheck::from_now(self.store.as_ref());
+            let damage_check =
+                DiskDamageCheck::from_now(self.store.as_ref(), &self.policy.settings.folder);
             let request = StagingRequest {
                 tree: loaded.inputs.clone(),
                 directories: loaded.directories.clone(),

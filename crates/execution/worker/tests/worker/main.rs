@@ -8,6 +8,7 @@
 )]
 
 mod bases;
+mod deletions;
 mod differential;
 mod endings;
 mod figures;

@@ -24,6 +24,7 @@ use std::{
 
 use bbb_reapi::OutputPath;
 use bbb_sandbox_api::{ExecRootView, OpenFolders};
+use bbb_staging::StagedInputs;
 use bbb_sync::lock;
 use rustix::{
     fs::{AtFlags, Dir, OFlags},
@@ -74,6 +75,14 @@ impl PersistentRoot {
         let root = self.open()?;
         remove_outputs(&root, loaded, open)?;
         InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)
+    }
+
+    /// Fails if one of `inputs` is gone.
+    pub(super) fn check_inputs(&self, inputs: &StagedInputs) -> io::Result<()> {
+        if !inputs.are_all_in(&self.folder.part(FolderPart::Root)) {
+            return Err(io::Error::other("an input was deleted"));
+        }
+        Ok(())
     }
 
     /// Moves the outputs of `loaded`, at most `max_bytes`, into the action's `folder`.

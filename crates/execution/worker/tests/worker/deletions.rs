@@ -1,0 +1,122 @@
+//! Another program deletes the inputs of a running command.
+
+use std::{fs, path::PathBuf, process::Command, time::Duration};
+
+use bbb_sandbox::Mode;
+use bbb_scheduler::{Outcome, Task};
+use bbb_worker::{Executor as _, TaskReporter};
+
+use crate::rig::{Rig, Tree, command, until};
+
+/// Waits for [`clean`].
+pub(crate) const PAUSE: &str = "touch paused; until [ -s paused ]; do sleep 0.01; done";
+
+fn find(rig: &Rig, name: &str) -> Vec<PathBuf> {
+    let found = Command::new("find").arg(rig.disk.scratch()).args(["-name", name]).output();
+    String::from_utf8(found.unwrap().stdout).unwrap().lines().map(PathBuf::from).collect()
+}
+
+/// For each of `names`, waits for a run to [`PAUSE`], and deletes all files of that name.
+pub(crate) async fn clean(rig: &Rig, names: &[&str]) {
+    let is_empty = |path: &PathBuf| path.metadata().is_ok_and(|it| it.len() == 0);
+    let paused = || find(rig, "paused").into_iter().find(is_empty);
+    for name in names {
+        until(|| paused().is_some()).await;
+        // The worker may be removing the folder of an earlier run.
+        find(rig, name).iter().for_each(|path| drop(fs::remove_file(path)));
+        fs::write(paused().unwrap(), "go").unwrap();
+    }
+}
+
+fn tree() -> Tree {
+    Tree::default().below("d", Tree::default().file("a.log", b"a").symlink("b.log", "a.log"))
+}
+
+async fn task(rig: &Rig, script: &str) -> Task {
+    rig.task(rig.action(tree(), &command(script, &[]), |_| {}).await)
+}
+
+async fn copying() -> Rig {
+    Rig::with(Mode::Namespaces, |settings| settings.copied_files = 8).await
+}
+
+#[tokio::test]
+async fn a_command_that_has_lost_an_input_runs_again() {
+    bbb_testing::needs!(Sandbox);
+    for name in ["a.log", "b.log"] {
+        for rig in [copying().await, Rig::pooling().await, Rig::portable().await] {
+            let task = task(&rig, &format!("{PAUSE}; ls d")).await;
+            let names = [name, "nothing"];
+            let (done, ()) = tokio::join!(rig.execute(task), clean(&rig, &names));
+            assert_eq!(rig.stdout(&done).await, "a.log\nb.log\n");
+            assert!(rig.is_cached(&done).await);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_shared_version_of_a_file_does_not_stand_in_for_a_deleted_one() {
+    bbb_testing::needs!(Sandbox);
+    let rig = Rig::new(Mode::Namespaces).await;
+    let shared = (0..200).fold(tree(), |tree, n| tree.file(&format!("f{n:03}"), b"f"));
+    rig.stdout_of(shared.clone().file("main.c", b"old"), "true").await;
+    let of_base = find(&rig, "main.c");
+    let script = command(&format!("{PAUSE}; cat main.c"), &[]);
+    let task = rig.task(rig.action(shared.file("main.c", b"new"), &script, |_| {}).await);
+    let (done, ()) = tokio::join!(rig.execute(task), async {
+        until(|| !find(&rig, "paused").is_empty()).await;
+        let of_delta = find(&rig, "main.c").into_iter().find(|path| !of_base.contains(path));
+        fs::remove_file(of_delta.unwrap()).unwrap();
+        clean(&rig, &["nothing"; 2]).await;
+    });
+    assert_eq!(rig.stdout(&done).await, "new");
+}
+
+#[tokio::test]
+async fn a_loss_in_both_runs_is_a_fault_of_the_worker() {
+    bbb_testing::needs!(Sandbox);
+    for names in [["a.log", "a.log"], ["a.log", "b.log"]] {
+        let rig = copying().await;
+        let running = rig.local.execute(task(&rig, PAUSE).await, TaskReporter::to(drop));
+        let (outcome, ()) = tokio::join!(running, clean(&rig, &names));
+        assert!(matches!(outcome, Outcome::Failed(why) if why.contains("clean-up jobs")));
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_deletes_its_input_runs_again_only_after_a_search() {
+    bbb_testing::needs!(Sandbox);
+    for rig in [copying().await, Rig::pooling().await] {
+        for (number, runs_again) in [false, false, true].into_iter().enumerate() {
+            if runs_again {
+                find(&rig, "nothing");
+            }
+            let done = rig.execute(task(&rig, &format!("rm -r d # {number}")).await).await;
+            assert_eq!(done.response.message.starts_with("ran again"), runs_again);
+            assert!(rig.is_cached(&done).await);
+        }
+        let done = rig.execute(task(&rig, "sed -i s/a/b/ d/a.log").await).await;
+        assert_eq!(done.response.message, "");
+    }
+}
+
+#[tokio::test]
+async fn a_result_that_cannot_be_confirmed_is_not_cached() {
+    bbb_testing::needs!(Sandbox);
+    let rig = copying().await;
+    let mut once = task(&rig, PAUSE).await;
+    once.submission.runs_once = true;
+    let (once, ()) = tokio::join!(rig.execute(once), clean(&rig, &["a.log"]));
+
+    let mut slow = task(&rig, "rm -r d; sleep 4").await;
+    slow.submission.timeout = Duration::from_secs(8);
+    let (first, second) = tokio::join!(
+        rig.local.execute(slow.clone(), TaskReporter::to(drop)),
+        rig.execute(Task { attempt: 2, ..slow })
+    );
+    assert!(matches!(first, Outcome::Failed(why) if why.contains("an input was deleted")));
+    for done in [once, second] {
+        assert!(done.response.message.starts_with("not cached"), "{:?}", done.response);
+        assert!(!rig.is_cached(&done).await);
+    }
+}
