@@ -186,8 +186,10 @@ fn members(view: &ClusterView) -> Vec<String> {
     lines.extend(view.others().filter_map(problem).take(MAX_LISTED));
     lines.extend(view.departures().iter().take(MAX_LISTED).map(|gone| {
         let how = if gone.was_announced { "left" } else { "was lost" };
+        let is_back = view.members().iter().any(|member| member.id.name == gone.id.name);
+        let back = if is_back { ", and is back" } else { "" };
         format!(
-            "{} {how} {} ago",
+            "{} {how} {} ago{back}",
             gone.id.name,
             format::duration(gone.at.elapsed().unwrap_or_default())
         )
