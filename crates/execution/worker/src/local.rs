@@ -6,8 +6,6 @@
 //! 3. Wait for a slot, and have a [`Runner`] run the command ([`FinishedCommand`]).
 //! 4. Store the outputs and the result ([`Outcome`]).
 
-mod rerun;
-
 use std::{fmt, io, path::Path, sync::Arc, time::Instant};
 
 use bbb_disk::ExternalEntries;
@@ -21,7 +19,7 @@ use bbb_staging::{LayerBudget, StagingChoice};
 use prost::Message as _;
 
 use crate::{
-    coordinator::Coordinator,
+    coordinator::{Coordinator, LiveLogs},
     error::{Error, within},
     executor::{Executor, TaskReporter},
     folder::{
@@ -245,6 +243,49 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         self.stager.stage(self.load(task).await?, report).await
     }
 
+    /// Stages the action of `first` in a plain folder, for another run in the same slot.
+    async fn restage(
+        &self,
+        first: FinishedCommand,
+        note: String,
+        report: &TaskReporter,
+    ) -> Result<PreparedAction, Error> {
+        let mut loaded = self.load(first.prepared.task().clone()).await?;
+        let PreparedAction { network, devices, ports, .. } = &first.prepared;
+        let grants = (*network, devices.clone(), ports.clone());
+        drop(first);
+        loaded.options.plain_staging = true;
+        let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
+        (prepared.network, prepared.devices, prepared.ports) = grants;
+        prepared.notes.push(note);
+        Ok(prepared)
+    }
+
+    /// Runs the command, and again if an overlay or another program may have affected it. Dropping
+    /// `live_logs` tells their readers that the first run was discarded.
+    async fn run_until_unaffected(
+        &self,
+        prepared: PreparedAction,
+        live_logs: &mut Option<Box<dyn LiveLogs>>,
+        report: &TaskReporter,
+    ) -> Result<FinishedCommand, Error> {
+        let started = Instant::now();
+        let mut finished = self.run_command(prepared).await?;
+        if let Some(note) = finished.reason_to_rerun()? {
+            *live_logs = None;
+            let prepared = Box::pin(self.restage(finished, note, report)).await?;
+            finished = self.run_command(prepared).await?;
+        }
+        if let Some(note) = finished.reason_to_run_with_decoy(started.elapsed()).await? {
+            *live_logs = None;
+            let mut prepared = Box::pin(self.restage(finished, note, report)).await?;
+            prepared.add_decoy().await?;
+            finished = self.run_command(prepared).await?;
+            finished.check_untouchable_files().await?;
+        }
+        Ok(finished)
+    }
+
     /// Takes a task through all stages.
     async fn run_stages(&self, task: Task, report: &TaskReporter) -> Result<Outcome, Error> {
         let settings = &self.settings;
@@ -257,6 +298,9 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             settings.input_root.as_deref(),
             self.capabilities,
         )?;
+        if prepared.needs_decoy() {
+            prepared.add_decoy().await?;
+        }
         let fetched = clock.now();
         report.staged(prepared.staged);
         prepared.devices = self.take_devices(&prepared.loaded).await;
@@ -270,17 +314,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let mut live_logs =
             self.coordinator.begin_logs(prepared.task(), [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
-        let started = Instant::now();
-        let mut finished = self.run_command(prepared).await?;
-        if let Some(note) = finished.reason_to_rerun()? {
-            // Dropping the logs tells their readers that this execution was discarded.
-            live_logs = None;
-            finished = Box::pin(self.rerun(finished, note, report)).await?;
-        }
-        if let Some(missing) = finished.deletions_to_confirm(started.elapsed()).await? {
-            live_logs = None;
-            finished = Box::pin(self.confirm_deletions(finished, &missing, report)).await?;
-        }
+        let mut finished = self.run_until_unaffected(prepared, &mut live_logs, report).await?;
         finished.note_staging_of_failure();
         // The next task need not wait for the upload.
         finished.release_grants();

@@ -6,7 +6,7 @@
 //! cleaner that has spared those folders: an old file and an empty folder.
 //!
 //! Folders beyond the watch budget and those of running actions have no watch. To find them, a
-//! program lists their parent, and [`DeletionDetector::may_have_been_searched`] tells of that.
+//! program lists their parent, which is watched for that.
 
 use std::{
     fs, io,
@@ -74,7 +74,7 @@ impl DeletionDetector {
         self.events().deletions
     }
 
-    fn events(&self) -> Events {
+    pub(super) fn events(&self) -> Events {
         let mut events = lock(&self.events);
         self.watcher.read_into(&mut events);
         *events
@@ -95,7 +95,7 @@ impl DeletionDetector {
         })
     }
 
-    /// Counts the deletion of a sentinel that had no watch.
+    /// Counts a deletion that no watch has reported.
     pub(super) fn record_unwatched(&self) {
         lock(&self.events).deletions += 1;
     }

@@ -61,8 +61,14 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// If the tree cannot be listed.
     fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch>;
 
+    /// Increases [`Self::damage_count`] for a deletion from a folder that had no watch.
+    fn report_deletion(&self);
+
     /// Watches for programs that list `folder`, which its owner must not do. May be repeated.
     fn watch_listings(&self, folder: &Path);
+
+    /// Whether any program has listed that folder.
+    fn was_ever_searched(&self) -> bool;
 
     /// Whether such a program may have reached the files below that folder that are in use `since`.
     fn may_have_been_searched(&self, since: Instant) -> bool;
@@ -123,8 +129,16 @@ impl ExternalEntries for DiskExternalEntries {
         self.disk.deletions.watch_tree(root)
     }
 
+    fn report_deletion(&self) {
+        self.disk.deletions.record_unwatched();
+    }
+
     fn watch_listings(&self, folder: &Path) {
         self.disk.deletions.watch_listings(folder);
+    }
+
+    fn was_ever_searched(&self) -> bool {
+        self.disk.deletions.events().last_listing.is_some()
     }
 
     fn may_have_been_searched(&self, since: Instant) -> bool {

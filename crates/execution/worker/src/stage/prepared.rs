@@ -5,7 +5,7 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bbb_digest::Digest;
@@ -58,6 +58,10 @@ pub struct PreparedAction {
     pub(crate) cache: Option<Arc<CacheGuard>>,
     pub(crate) folder: SharedFolder,
     pub(crate) damage_check: DiskDamageCheck,
+    /// When the exec root was complete.
+    pub(crate) staged_at: SystemTime,
+    /// The folder that shows whether another program deletes inputs, if there is one.
+    pub(crate) decoy: Option<PathBuf>,
 }
 
 impl PreparedAction {
@@ -86,6 +90,8 @@ impl PreparedAction {
             cache: None,
             folder,
             damage_check,
+            staged_at: SystemTime::now(),
+            decoy: None,
         }
     }
 

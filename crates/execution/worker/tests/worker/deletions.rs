@@ -36,6 +36,14 @@ async fn task(rig: &Rig, script: &str) -> Task {
     rig.task(rig.action(tree(), &command(script, &[]), |_| {}).await)
 }
 
+/// Why the worker gives `task` back.
+async fn fault(rig: &Rig, task: Task) -> String {
+    match rig.local.execute(task, TaskReporter::to(drop)).await {
+        Outcome::Failed(why) => why,
+        Outcome::Decided(_) => panic!("the task has a result"),
+    }
+}
+
 async fn copying() -> Rig {
     Rig::with(Mode::Namespaces, |settings| settings.copied_files = 8).await
 }
@@ -63,13 +71,22 @@ async fn the_shared_version_of_a_file_does_not_stand_in_for_a_deleted_one() {
     let of_base = find(&rig, "main.c");
     let script = command(&format!("{PAUSE}; cat main.c"), &[]);
     let task = rig.task(rig.action(shared.file("main.c", b"new"), &script, |_| {}).await);
-    let (done, ()) = tokio::join!(rig.execute(task), async {
+    let (why, ()) = tokio::join!(fault(&rig, task), async {
         until(|| !find(&rig, "paused").is_empty()).await;
         let of_delta = find(&rig, "main.c").into_iter().find(|path| !of_base.contains(path));
         fs::remove_file(of_delta.unwrap()).unwrap();
-        clean(&rig, &["nothing"; 2]).await;
+        clean(&rig, &["nothing"]).await;
     });
-    assert_eq!(rig.stdout(&done).await, "new");
+    assert!(why.contains("clean-up jobs"), "{why}");
+}
+
+#[tokio::test]
+async fn a_command_does_not_hide_the_loss_by_writing_to_the_path() {
+    bbb_testing::needs!(Sandbox);
+    let rig = copying().await;
+    let task = task(&rig, &format!("{PAUSE}; printf b >>d/a.log; cat d/a.log")).await;
+    let (done, ()) = tokio::join!(rig.execute(task), clean(&rig, &["a.log", "nothing"]));
+    assert_eq!(rig.stdout(&done).await, "ab");
 }
 
 #[tokio::test]
@@ -77,9 +94,9 @@ async fn a_loss_in_both_runs_is_a_fault_of_the_worker() {
     bbb_testing::needs!(Sandbox);
     for names in [["a.log", "a.log"], ["a.log", "b.log"]] {
         let rig = copying().await;
-        let running = rig.local.execute(task(&rig, PAUSE).await, TaskReporter::to(drop));
-        let (outcome, ()) = tokio::join!(running, clean(&rig, &names));
-        assert!(matches!(outcome, Outcome::Failed(why) if why.contains("clean-up jobs")));
+        let (why, ()) = tokio::join!(fault(&rig, task(&rig, PAUSE).await), clean(&rig, &names));
+        assert!(why.contains("clean-up jobs"), "{why}");
+        until(|| rig.disk.recent_deletion().is_some()).await;
     }
 }
 
@@ -95,28 +112,38 @@ async fn a_command_that_deletes_its_input_runs_again_only_after_a_search() {
             assert_eq!(done.response.message.starts_with("ran again"), runs_again);
             assert!(rig.is_cached(&done).await);
         }
-        let done = rig.execute(task(&rig, "sed -i s/a/b/ d/a.log").await).await;
+        let done = rig.execute(task(&rig, "ln d/a.log d/c; chmod +x d/c").await).await;
         assert_eq!(done.response.message, "");
     }
 }
 
 #[tokio::test]
-async fn a_result_that_cannot_be_confirmed_is_not_cached() {
+async fn a_command_that_runs_once_passes_only_with_its_own_deletions() {
     bbb_testing::needs!(Sandbox);
     let rig = copying().await;
-    let mut once = task(&rig, PAUSE).await;
-    once.submission.runs_once = true;
-    let (once, ()) = tokio::join!(rig.execute(once), clean(&rig, &["a.log"]));
+    let once = async |script| {
+        let mut task = task(&rig, script).await;
+        task.submission.runs_once = true;
+        task
+    };
+    for cause in ["--cache_dir", "clean-up jobs"] {
+        let (why, ()) = tokio::join!(fault(&rig, once(PAUSE).await), clean(&rig, &["a.log"]));
+        assert!(why.contains(cause), "{why}");
+    }
+    let done = rig.execute(once("rm -r d").await).await;
+    assert!(done.response.message.is_empty() && rig.is_cached(&done).await);
+}
 
+#[tokio::test]
+async fn a_slow_command_that_deletes_its_input_passes_in_the_next_attempt() {
+    bbb_testing::needs!(Sandbox);
+    let rig = copying().await;
+    rig.stdout_of(tree(), "true").await;
+    find(&rig, "nothing");
     let mut slow = task(&rig, "rm -r d; sleep 4").await;
     slow.submission.timeout = Duration::from_secs(8);
-    let (first, second) = tokio::join!(
-        rig.local.execute(slow.clone(), TaskReporter::to(drop)),
-        rig.execute(Task { attempt: 2, ..slow })
-    );
-    assert!(matches!(first, Outcome::Failed(why) if why.contains("an input was deleted")));
-    for done in [once, second] {
-        assert!(done.response.message.starts_with("not cached"), "{:?}", done.response);
-        assert!(!rig.is_cached(&done).await);
-    }
+    let (why, done) =
+        tokio::join!(fault(&rig, slow.clone()), rig.execute(Task { attempt: 2, ..slow }));
+    assert!(why.starts_with("an input was deleted"), "{why}");
+    assert!(rig.is_cached(&done).await);
 }

@@ -51,6 +51,7 @@ pub(super) struct PersistentRoot {
     /// The process's folder, of which the exec root is a part.
     folder: SharedFolder,
     placed: PlacedFolder,
+    updated_at: SystemTime,
     /// The time that the last update gave to the files that it wrote. Processes that share a
     /// `--sandbox_cache` share this too, so that no two versions of a file have the same time.
     modified: Arc<Mutex<Option<SystemTime>>>,
@@ -60,7 +61,7 @@ impl PersistentRoot {
     /// The empty exec root in `folder`.
     pub(super) fn new(folder: SharedFolder, cache: Option<&CacheGuard>) -> Self {
         let modified = cache.map(CacheGuard::last_input_time).unwrap_or_default();
-        Self { folder, placed: PlacedFolder::default(), modified }
+        Self { folder, placed: PlacedFolder::default(), updated_at: SystemTime::now(), modified }
     }
 
     /// Makes the inputs those of `loaded`, which are staged in `staged`, and clears the paths of
@@ -74,13 +75,16 @@ impl PersistentRoot {
         let modified = self.next_time();
         let root = self.open()?;
         remove_outputs(&root, loaded, open)?;
-        InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)
+        let changes =
+            InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)?;
+        self.updated_at = SystemTime::now();
+        Ok(changes)
     }
 
-    /// Fails if one of `inputs` is gone.
+    /// Fails if one of `inputs` was deleted or replaced since the last update.
     pub(super) fn check_inputs(&self, inputs: &StagedInputs) -> io::Result<()> {
-        if !inputs.are_all_in(&self.folder.part(FolderPart::Root)) {
-            return Err(io::Error::other("an input was deleted"));
+        if inputs.has_copy_lost_entry(&self.folder.part(FolderPart::Root), self.updated_at) {
+            return Err(io::Error::other("an input was deleted or replaced"));
         }
         Ok(())
     }

@@ -1,0 +1,122 @@
+//! Finds out whether staged inputs were deleted from directories that have no watch. All functions
+//! block.
+
+use std::{
+    fs::{self, File, FileTimes},
+    io,
+    os::unix::fs::symlink,
+    path::Path,
+    time::SystemTime,
+};
+
+use bbb_disk::TreeWatch;
+use bbb_sync::lock;
+
+use crate::{
+    inputs::StagedInputs,
+    node::{StagedDirectory, join},
+};
+
+impl StagedInputs {
+    /// Whether an entry is gone from the layers of an overlay, which no command can change.
+    pub fn has_lost_shared_entry(&self) -> bool {
+        let Some(base) = &self.base else {
+            return self.below.as_ref().is_some_and(|below| below.has_lost_shared_entry());
+        };
+        let mut pending = vec![(String::new(), &*self.root, self.is_root_in_base())];
+        while let Some((path, node, is_in_base)) = pending.pop() {
+            let is_gone = |(index, name)| {
+                let is_in_base = is_in_base || node.is_entry_in_base(index);
+                let layer = if is_in_base { &base.layer.path } else { &self.top };
+                was_deleted(&layer.join(join(&path, name)), /* staged */ None)
+            };
+            let is_watched = lock(&node.watch).as_ref().is_some_and(TreeWatch::is_active);
+            if !is_watched && names(node).enumerate().any(is_gone) {
+                return true;
+            }
+            for (index, entry) in node.directory.directories.iter().enumerate() {
+                let is_in_base = is_in_base || node.is_directory_in_base(index);
+                pending.push((join(&path, entry.name.as_str()), &node.below[index], is_in_base));
+            }
+        }
+        false
+    }
+
+    /// Whether an entry of the plain folder was deleted or replaced since it was `staged`.
+    pub fn has_lost_own_entry(&self, staged: SystemTime) -> bool {
+        self.base.is_none() && lacks_entry(&self.top, &self.root, Some(staged))
+    }
+
+    /// The same for a `copy` of all inputs.
+    pub fn has_copy_lost_entry(&self, copy: &Path, copied: SystemTime) -> bool {
+        lacks_entry(copy, &self.root, Some(copied))
+            || self.below.as_ref().is_some_and(|below| below.has_copy_lost_entry(copy, copied))
+    }
+
+    /// Imitates the plain folder, if there is one, with sparse files of the same names, sizes and
+    /// times. A clean-up job that deletes an input deletes its likeness too.
+    ///
+    /// # Errors
+    /// If the file system fails, or an input is gone already.
+    pub fn make_decoy(&self, decoy: &Path) -> io::Result<()> {
+        for (path, node) in self.root.walk().take_while(|_| self.base.is_none()) {
+            let (from, to) = (self.top.join(&path), decoy.join(&path));
+            unless_out_of_reach(fs::create_dir(&to))?;
+            for link in &node.directory.symlinks {
+                unless_out_of_reach(symlink(&link.target, to.join(link.name.as_str())))?;
+            }
+            for name in node.directory.files.iter().map(|file| file.name.as_str()) {
+                unless_out_of_reach(imitate(&from.join(name), &to.join(name)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an entry is gone from the folder of [`Self::make_decoy`].
+    pub fn has_decoy_lost_entry(&self, decoy: &Path) -> bool {
+        self.base.is_none() && lacks_entry(decoy, &self.root, /* staged */ None)
+    }
+}
+
+fn imitate(original: &Path, likeness: &Path) -> io::Result<()> {
+    let file = File::create_new(likeness)?;
+    let original = original.symlink_metadata()?;
+    let time = original.modified()?;
+    file.set_len(original.len())?;
+    file.set_times(FileTimes::new().set_accessed(time).set_modified(time))
+}
+
+/// A path may be too long, or lie in a directory whose declared mode denies access.
+fn unless_out_of_reach(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| match error.kind() {
+        io::ErrorKind::InvalidFilename | io::ErrorKind::PermissionDenied => Ok(()),
+        _ => Err(error),
+    })
+}
+
+/// Parents come first, so this ends at a symlink that has replaced a directory.
+fn lacks_entry(folder: &Path, root: &StagedDirectory, staged: Option<SystemTime>) -> bool {
+    root.walk().any(|(path, node)| {
+        let directory = folder.join(path);
+        directory.is_symlink() || names(node).any(|name| was_deleted(&directory.join(name), staged))
+    })
+}
+
+/// In the order of [`StagedDirectory::from_base`].
+fn names(StagedDirectory { directory, .. }: &StagedDirectory) -> impl Iterator<Item = &str> {
+    let files = directory.files.iter().map(|file| file.name.as_str());
+    let symlinks = directory.symlinks.iter().map(|link| link.name.as_str());
+    files.chain(symlinks).chain(directory.directories.iter().map(|below| below.name.as_str()))
+}
+
+/// A file that is newer than `staged` counts too: a command that appends to a deleted input
+/// creates it again.
+fn was_deleted(path: &Path, staged: Option<SystemTime>) -> bool {
+    match path.symlink_metadata() {
+        Ok(found) => {
+            let created = found.created().or_else(|_| found.modified()).ok();
+            !found.is_dir() && staged.is_some() && created > staged
+        }
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
