@@ -52,7 +52,8 @@ async fn the_next_scheduling_node_knows_what_an_action_took() {
 #[tokio::test]
 async fn a_worker_that_fails_everything_is_taken_out_and_named() {
     bbb_testing::needs!(Sandbox);
-    let bucket = tempfile::tempdir().unwrap();
+    // A probe has about 2 s to store its result, and a busy disk can take longer to sync.
+    let bucket = tempfile::tempdir_in("/dev/shm").unwrap();
     let good = Node::start_member(bucket.path(), &[]).await;
     let run = async |number| {
         good.run(&Files::new(), &format!("test $(ulimit -t) != {MARK} # {number}")).await.code

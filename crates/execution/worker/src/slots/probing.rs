@@ -7,7 +7,11 @@ use std::{future, pin::pin, sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{FromWorker, Lease, Outcome, ProbeResult, Progress, Task};
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{BoxFuture, maybe_done},
+    stream::FuturesUnordered,
+};
 use tokio::{
     sync::{oneshot, watch},
     time::{Instant, timeout},
@@ -78,20 +82,73 @@ async fn run(executor: &dyn Executor, task: Task) -> ProbeResult {
     };
     let (_slot, has_slot) = watch::channel(true);
     let mut execution =
-        pin!(executor.execute(task, TaskReporter::with_slot_signal(notify, has_slot)));
+        pin!(maybe_done(executor.execute(task, TaskReporter::with_slot_signal(notify, has_slot))));
     tokio::select! {
-        biased;
-        _ = &mut execution => return ProbeResult::NotRun,
-        started = timeout(START_WITHIN, state.changed()) => if started.is_err() {
-            return ProbeResult::NotRun;
-        },
+        () = &mut execution => {}
+        _ = timeout(START_WITHIN, state.changed()) => {}
+    }
+    if *state.borrow() == CommandState::NotStarted {
+        return ProbeResult::NotRun;
     }
     let started = Instant::now();
-    match timeout(limit, execution).await {
-        Ok(Outcome::Decided(_)) if *state.borrow() == CommandState::Passed => {
+    let _ = timeout(limit, &mut execution).await;
+    match execution.take_output() {
+        Some(Outcome::Decided(_)) if *state.borrow() == CommandState::Passed => {
             ProbeResult::Passed(started.elapsed())
         }
-        Ok(_) if started.elapsed() < limit => ProbeResult::Failed,
+        Some(_) if started.elapsed() < limit => ProbeResult::Failed,
         _ => ProbeResult::Late,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fmt, time::SystemTime};
+
+    use bbb_digest::{Digest, Function};
+    use bbb_dyn_async::dyn_async;
+    use bbb_scheduler::{ActionKey, AttemptId, Measurement, OperationId, Submission};
+
+    use super::*;
+
+    /// Never waits, like a real executor whose thread was preempted while the command ran. Holds
+    /// whether the command passes, or `None` if it does not start.
+    #[derive(Debug)]
+    struct Immediate(Option<bool>);
+
+    #[dyn_async]
+    impl Executor for Immediate {
+        async fn execute(&self, _: Task, report: TaskReporter) -> Outcome {
+            if let Some(has_passed) = self.0 {
+                report.progress(Progress::Running);
+                report.ran(Measurement { has_passed, ..Measurement::default() });
+            }
+            Outcome::Decided(Vec::new().into())
+        }
+    }
+
+    impl fmt::Display for Immediate {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("immediate")
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_counts_if_it_ends_before_its_start_is_noticed() {
+        let key = ActionKey::new(Default::default(), Digest::of(Function::Sha256, b"probe"));
+        let task = Task {
+            operation: OperationId(1),
+            submission: Submission { timeout: Duration::from_secs(2), ..Submission::of(key) },
+            queued_at: SystemTime::UNIX_EPOCH,
+            attempt: 1,
+            attempt_id: AttemptId(1),
+        };
+        for (passes, expected) in [
+            (None, ProbeResult::NotRun),
+            (Some(false), ProbeResult::Failed),
+            (Some(true), ProbeResult::Passed(Duration::ZERO)),
+        ] {
+            assert_eq!(run(&Immediate(passes), task.clone()).await, expected);
+        }
     }
 }
