@@ -276,7 +276,9 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             let prepared = Box::pin(self.restage(finished, note, report)).await?;
             finished = self.run_command(prepared).await?;
         }
-        if let Some(note) = finished.reason_to_run_with_decoy(started.elapsed()).await? {
+        if let Some(note) =
+            finished.reason_to_run_with_decoy(started.elapsed(), &self.settings).await?
+        {
             *live_logs = None;
             let mut prepared = Box::pin(self.restage(finished, note, report)).await?;
             prepared.add_decoy().await?;
@@ -298,7 +300,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             settings.input_root.as_deref(),
             self.capabilities,
         )?;
-        if prepared.needs_decoy() {
+        if prepared.needs_decoy(settings) {
             prepared.add_decoy().await?;
         }
         let fetched = clock.now();

@@ -11,6 +11,7 @@ use bbb_staging::StagedInputs;
 use super::FinishedCommand;
 use crate::{
     error::{Error, blocking},
+    settings::Settings,
     stage::prepared::PreparedAction,
 };
 
@@ -20,9 +21,13 @@ const DOUBT: &str = "an input was deleted or replaced, by the command or by a pr
 
 impl PreparedAction {
     /// Whether its first run should have a decoy, because it may not get a second one.
-    pub(crate) fn needs_decoy(&self) -> bool {
-        let task = self.task();
-        (task.submission.runs_once || task.attempt > 1) && self.damage_check.expects_search()
+    pub(crate) fn needs_decoy(&self, settings: &Settings) -> bool {
+        (self.has_side_effects(settings) || self.task().attempt > 1)
+            && self.damage_check.expects_search()
+    }
+
+    fn has_side_effects(&self, settings: &Settings) -> bool {
+        self.task().submission.runs_once || self.loaded.gets_network(settings.network)
     }
 
     pub(crate) async fn add_decoy(&mut self) -> Result<(), Error> {
@@ -50,6 +55,7 @@ impl FinishedCommand {
     pub(crate) async fn reason_to_run_with_decoy(
         &self,
         spent: Duration,
+        settings: &Settings,
     ) -> Result<Option<String>, Error> {
         let prepared @ &PreparedAction { staged_at, .. } = &self.prepared;
         if !prepared.damage_check.may_have_been_searched() {
@@ -63,7 +69,7 @@ impl FinishedCommand {
         {
             return Ok(None);
         }
-        if prepared.task().submission.runs_once || !self.has_time_to_rerun(spent) {
+        if prepared.has_side_effects(settings) || !self.has_time_to_rerun(spent) {
             self.report_ended_without_result();
             return Err(Error::Unable(DOUBT.into()));
         }

@@ -120,18 +120,23 @@ async fn a_command_that_deletes_its_input_runs_again_only_after_a_search() {
 #[tokio::test]
 async fn a_command_that_runs_once_passes_only_with_its_own_deletions() {
     bbb_testing::needs!(Sandbox);
-    let rig = copying().await;
-    let once = async |script| {
-        let mut task = task(&rig, script).await;
-        task.submission.runs_once = true;
-        task
-    };
-    for cause in ["--cache_dir", "clean-up jobs"] {
-        let (why, ()) = tokio::join!(fault(&rig, once(PAUSE).await), clean(&rig, &["a.log"]));
-        assert!(why.contains(cause), "{why}");
+    for has_default_network in [false, true] {
+        let rig = Rig::with(Mode::Namespaces, |settings| {
+            (settings.copied_files, settings.network) = (8, has_default_network);
+        })
+        .await;
+        let once = async |script| {
+            let mut task = task(&rig, script).await;
+            task.submission.runs_once = !has_default_network;
+            task
+        };
+        for cause in ["--cache_dir", "clean-up jobs"] {
+            let (why, ()) = tokio::join!(fault(&rig, once(PAUSE).await), clean(&rig, &["a.log"]));
+            assert!(why.contains(cause), "{why}");
+        }
+        let done = rig.execute(once("rm -r d").await).await;
+        assert!(done.response.message.is_empty() && rig.is_cached(&done).await);
     }
-    let done = rig.execute(once("rm -r d").await).await;
-    assert!(done.response.message.is_empty() && rig.is_cached(&done).await);
 }
 
 #[tokio::test]
