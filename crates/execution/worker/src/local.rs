@@ -243,7 +243,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         self.stager.stage(self.load(task).await?, report).await
     }
 
-    /// Stages the action of `first` in a plain folder, for another run in the same slot.
+    /// Stages the action of `first` without an overlay, for another run in the same slot.
     async fn restage(
         &self,
         first: FinishedCommand,
@@ -253,8 +253,9 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let mut loaded = self.load(first.prepared.task().clone()).await?;
         let PreparedAction { network, devices, ports, .. } = &first.prepared;
         let grants = (*network, devices.clone(), ports.clone());
+        // Hard links are read-only, so copies could give another result.
+        loaded.options.plain_staging = !first.prepared.inputs.are_hard_links();
         drop(first);
-        loaded.options.plain_staging = true;
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
         (prepared.network, prepared.devices, prepared.ports) = grants;
         prepared.notes.push(note);
