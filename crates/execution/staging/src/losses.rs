@@ -2,15 +2,16 @@
 //! block.
 
 use std::{
-    fs::{self, File, FileTimes},
+    fs::{self, File},
     io,
-    os::unix::fs::symlink,
+    os::unix::fs::{MetadataExt as _, symlink},
     path::Path,
     time::SystemTime,
 };
 
 use bbb_disk::TreeWatch;
 use bbb_sync::lock;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 use crate::{
     inputs::StagedInputs,
@@ -59,15 +60,24 @@ impl StagedInputs {
     /// # Errors
     /// If the file system fails, or an input is gone already.
     pub fn make_decoy(&self, decoy: &Path) -> io::Result<()> {
-        for (path, node) in self.root.walk().take_while(|_| self.base.is_none()) {
+        if self.base.is_some() {
+            return Ok(());
+        }
+        fs::create_dir(decoy)?;
+        for (path, node) in self.root.walk() {
             let (from, to) = (self.top.join(&path), decoy.join(&path));
-            unless_out_of_reach(fs::create_dir(&to))?;
+            for below in &node.directory.directories {
+                unless_out_of_reach(fs::create_dir(to.join(below.name.as_str())))?;
+            }
             for link in &node.directory.symlinks {
-                unless_out_of_reach(symlink(&link.target, to.join(link.name.as_str())))?;
+                let name = link.name.as_str();
+                unless_out_of_reach(symlink(&link.target, to.join(name)))?;
+                unless_out_of_reach(copy_time(&from.join(name), &to.join(name)))?;
             }
             for name in node.directory.files.iter().map(|file| file.name.as_str()) {
                 unless_out_of_reach(imitate(&from.join(name), &to.join(name)))?;
             }
+            unless_out_of_reach(copy_time(&from, &to))?;
         }
         Ok(())
     }
@@ -79,11 +89,15 @@ impl StagedInputs {
 }
 
 fn imitate(original: &Path, likeness: &Path) -> io::Result<()> {
-    let file = File::create_new(likeness)?;
+    File::create_new(likeness)?.set_len(original.symlink_metadata()?.len())?;
+    copy_time(original, likeness)
+}
+
+fn copy_time(original: &Path, likeness: &Path) -> io::Result<()> {
     let original = original.symlink_metadata()?;
-    let time = original.modified()?;
-    file.set_len(original.len())?;
-    file.set_times(FileTimes::new().set_accessed(time).set_modified(time))
+    let time = Timespec { tv_sec: original.mtime(), tv_nsec: original.mtime_nsec() };
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(rustix::fs::utimensat(CWD, likeness, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 /// A path may be too long, or lie in a directory whose declared mode denies access.
@@ -109,13 +123,14 @@ fn names(StagedDirectory { directory, .. }: &StagedDirectory) -> impl Iterator<I
     files.chain(symlinks).chain(directory.directories.iter().map(|below| below.name.as_str()))
 }
 
-/// A file that is newer than `staged` counts too: a command that appends to a deleted input
+/// An entry that is newer than `staged` counts too: a command that appends to a deleted input
 /// creates it again.
 fn was_deleted(path: &Path, staged: Option<SystemTime>) -> bool {
     match path.symlink_metadata() {
         Ok(found) => {
-            let created = found.created().or_else(|_| found.modified()).ok();
-            !found.is_dir() && staged.is_some() && created > staged
+            // Not every file system records births. Outputs change the mtime of their directory.
+            let modified = found.modified().ok().filter(|_| !found.is_dir());
+            staged.is_some() && found.created().ok().or(modified) > staged
         }
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     }

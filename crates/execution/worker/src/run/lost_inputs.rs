@@ -22,12 +22,8 @@ const DOUBT: &str = "an input was deleted or replaced, by the command or by a pr
 impl PreparedAction {
     /// Whether its first run should have a decoy, because it may not get a second one.
     pub(crate) fn needs_decoy(&self, settings: &Settings) -> bool {
-        (self.has_side_effects(settings) || self.task().attempt > 1)
+        (self.loaded.may_have_side_effects(settings) || self.task().attempt > 1)
             && self.damage_check.expects_search()
-    }
-
-    fn has_side_effects(&self, settings: &Settings) -> bool {
-        self.task().submission.runs_once || self.loaded.gets_network(settings.network)
     }
 
     pub(crate) async fn add_decoy(&mut self) -> Result<(), Error> {
@@ -69,7 +65,7 @@ impl FinishedCommand {
         {
             return Ok(None);
         }
-        if prepared.has_side_effects(settings) || !self.has_time_to_rerun(spent) {
+        if prepared.loaded.may_have_side_effects(settings) || !self.has_time_to_rerun(spent) {
             self.report_ended_without_result();
             return Err(Error::Unable(DOUBT.into()));
         }

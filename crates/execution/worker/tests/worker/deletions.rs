@@ -18,14 +18,18 @@ fn find(rig: &Rig, name: &str) -> Vec<PathBuf> {
 
 /// For each of `names`, waits for a run to [`PAUSE`], and deletes all files of that name.
 pub(crate) async fn clean(rig: &Rig, names: &[&str]) {
+    for name in names {
+        clean_matching(rig, &["-name", name]).await;
+    }
+}
+
+async fn clean_matching(rig: &Rig, conditions: &[&str]) {
     let is_empty = |path: &PathBuf| path.metadata().is_ok_and(|it| it.len() == 0);
     let paused = || find(rig, "paused").into_iter().find(is_empty);
-    for name in names {
-        until(|| paused().is_some()).await;
-        // The worker may be removing the folder of an earlier run.
-        find(rig, name).iter().for_each(|path| drop(fs::remove_file(path)));
-        fs::write(paused().unwrap(), "go").unwrap();
-    }
+    until(|| paused().is_some()).await;
+    // It may complain, because the worker may be removing the folder of an earlier run.
+    Command::new("find").arg(rig.disk.scratch()).args(conditions).arg("-delete").output().unwrap();
+    fs::write(paused().unwrap(), "go").unwrap();
 }
 
 fn tree() -> Tree {
@@ -87,6 +91,24 @@ async fn a_command_does_not_hide_the_loss_by_writing_to_the_path() {
     let task = task(&rig, &format!("{PAUSE}; printf b >>d/a.log; cat d/a.log")).await;
     let (done, ()) = tokio::join!(rig.execute(task), clean(&rig, &["a.log", "nothing"]));
     assert_eq!(rig.stdout(&done).await, "ab");
+}
+
+#[tokio::test]
+async fn a_job_that_deletes_by_age_is_noticed_for_each_kind_of_entry() {
+    bbb_testing::needs!(Sandbox);
+    for name in ["a.log", "b.log", "vacant"] {
+        let rig = copying().await;
+        let script = command(&format!("{PAUSE}; mkdir -p vacant"), &[]);
+        let inputs = tree().below("vacant", Tree::default());
+        let task = rig.task(rig.action(inputs, &script, |_| {}).await);
+        let old = ["-name", name, "-mtime", "+7"];
+        let job = async {
+            clean_matching(&rig, &old).await;
+            clean_matching(&rig, &old).await;
+        };
+        let (why, ()) = tokio::join!(fault(&rig, task), job);
+        assert!(why.contains("clean-up jobs"), "{why}");
+    }
 }
 
 #[tokio::test]
