@@ -49,6 +49,8 @@ pub(super) enum ActionWork {
 pub(super) struct Completion {
     pub(super) status: rpc::Status,
     pub(super) exit_code: i32,
+    /// Empty unless the server has inlined it.
+    pub(super) stderr: String,
     /// `ExecuteResponse.message`.
     pub(super) message: String,
     pub(super) is_cached: bool,
@@ -159,8 +161,11 @@ impl Client {
     async fn operations(&self, spec: &ActionSpec) -> Result<Streaming<Operation>, Status> {
         let (action, blobs) = spec.blobs();
         self.upload(blobs).await?;
-        let request =
-            ExecuteRequest { action_digest: Some(action.to_proto()), ..Default::default() };
+        let request = ExecuteRequest {
+            action_digest: Some(action.to_proto()),
+            inline_stderr: true,
+            ..Default::default()
+        };
         Ok(ExecutionClient::new(self.0.clone()).execute(request).await?.into_inner())
     }
 
@@ -243,6 +248,7 @@ async fn follow(
         return Ok(Completion {
             status: response.status.unwrap_or_default(),
             exit_code: result.exit_code,
+            stderr: String::from_utf8_lossy(&result.stderr_raw).into_owned(),
             message: response.message,
             is_cached: response.cached_result,
             metadata: result.execution_metadata.unwrap_or_default(),

@@ -59,6 +59,9 @@ fn summary(end: &Completion) -> String {
             _ => None,
         }));
     }
+    if !end.stderr.is_empty() {
+        summary.push(format!("stderr={:?}", end.stderr));
+    }
     summary.push(format!("message={}", end.message));
     if !end.status.message.is_empty() {
         summary.push(format!("error={}", end.status.message));
