@@ -137,9 +137,16 @@ async fn serves(server: Server) {
     assert_eq!(later.stats().faults, 0, "{:?}", later.stats());
     match later.format() {
         Format::One => damage_is_quarantined(&later).await,
-        _ => later.packs.internals().sweep().await.unwrap(),
+        _ => sweep(&later).await,
     }
     assert!(cas.find_missing(&[digest]).await.unwrap().is_empty());
+}
+
+/// Both nodes merge the index in the background, and a sweep yields to their commits.
+async fn sweep(bucket: &Bucket) {
+    while let Err(failure) = bucket.packs.internals().sweep().await {
+        assert!(matches!(failure, Failure::Conflict), "{failure:?}");
+    }
 }
 
 async fn big_blobs_of_all_forms(bucket: &Arc<Bucket>) {
