@@ -16,6 +16,7 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use crate::{
     inputs::StagedInputs,
     node::{StagedDirectory, join},
+    tree_writer::TreeWriter,
 };
 
 impl StagedInputs {
@@ -66,18 +67,37 @@ impl StagedInputs {
         fs::create_dir(decoy)?;
         for (path, node) in self.root.walk() {
             let (from, to) = (self.top.join(&path), decoy.join(&path));
+            let pair = |name| (from.join(name), to.join(name));
             for below in &node.directory.directories {
                 unless_out_of_reach(fs::create_dir(to.join(below.name.as_str())))?;
             }
             for link in &node.directory.symlinks {
-                let name = link.name.as_str();
-                unless_out_of_reach(symlink(&link.target, to.join(name)))?;
-                unless_out_of_reach(copy_time(&from.join(name), &to.join(name)))?;
+                let (original, likeness) = pair(link.name.as_str());
+                unless_out_of_reach(symlink(&link.target, &likeness))?;
+                unless_out_of_reach(self.match_times(&original, &likeness))?;
             }
-            for name in node.directory.files.iter().map(|file| file.name.as_str()) {
-                unless_out_of_reach(imitate(&from.join(name), &to.join(name)))?;
+            for file in &node.directory.files {
+                let (original, likeness) = pair(file.name.as_str());
+                let created = File::create_new(&likeness);
+                unless_out_of_reach(created.and_then(|it| it.set_len(file.digest.size_bytes())))?;
+                unless_out_of_reach(self.match_times(&original, &likeness))?;
             }
-            unless_out_of_reach(copy_time(&from, &to))?;
+            unless_out_of_reach(self.match_times(&from, &to))?;
+        }
+        match &self.loan {
+            Some(loan) => loan.hand_over(&mut TreeWriter::open(&self.top)?),
+            None => Ok(()),
+        }
+    }
+
+    /// No likeness can have the old ctime of a pooled entry, so that entry gets a new one.
+    fn match_times(&self, original: &Path, likeness: &Path) -> io::Result<()> {
+        let found = original.symlink_metadata()?;
+        let time = Timespec { tv_sec: found.mtime(), tv_nsec: found.mtime_nsec() };
+        let times = Timestamps { last_access: time, last_modification: time };
+        rustix::fs::utimensat(CWD, likeness, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+        if self.loan.is_some() {
+            rustix::fs::utimensat(CWD, original, &times, AtFlags::SYMLINK_NOFOLLOW)?;
         }
         Ok(())
     }
@@ -86,18 +106,6 @@ impl StagedInputs {
     pub fn has_decoy_lost_entry(&self, decoy: &Path) -> bool {
         self.base.is_none() && lacks_entry(decoy, &self.root, /* staged */ None)
     }
-}
-
-fn imitate(original: &Path, likeness: &Path) -> io::Result<()> {
-    File::create_new(likeness)?.set_len(original.symlink_metadata()?.len())?;
-    copy_time(original, likeness)
-}
-
-fn copy_time(original: &Path, likeness: &Path) -> io::Result<()> {
-    let original = original.symlink_metadata()?;
-    let time = Timespec { tv_sec: original.mtime(), tv_nsec: original.mtime_nsec() };
-    let times = Timestamps { last_access: time, last_modification: time };
-    Ok(rustix::fs::utimensat(CWD, likeness, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 /// A path may be too long, or lie in a directory whose declared mode denies access.
@@ -124,7 +132,7 @@ fn names(StagedDirectory { directory, .. }: &StagedDirectory) -> impl Iterator<I
 }
 
 /// An entry that is newer than `staged` counts too: a command that appends to a deleted input
-/// creates it again.
+/// creates it again. So does one that the command may have put out of reach.
 fn was_deleted(path: &Path, staged: Option<SystemTime>) -> bool {
     match path.symlink_metadata() {
         Ok(found) => {
@@ -132,6 +140,6 @@ fn was_deleted(path: &Path, staged: Option<SystemTime>) -> bool {
             let modified = found.modified().ok().filter(|_| !found.is_dir());
             staged.is_some() && found.created().ok().or(modified) > staged
         }
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
+        Err(error) => staged.is_some() || error.kind() == io::ErrorKind::NotFound,
     }
 }

@@ -7,7 +7,6 @@ use bbb_reapi::OutputPath;
 use bbb_sandbox_api::ExecRoot;
 
 use crate::{
-    changes::Handover,
     error::{Error, blocking},
     input_tree::InputTree,
     inputs::StagedInputs,
@@ -72,9 +71,8 @@ impl PlainFolder {
         }
         blocking(move || {
             if let Some(loan) = &inputs.loan {
-                let handover =
-                    hand_over(&plan, &tree, inputs.times, &mut writer).map_err(Error::of_root)?;
-                loan.handover.get_or_init(|| handover);
+                finish_pooled(&plan, &tree, inputs.times, &mut writer).map_err(Error::of_root)?;
+                loan.hand_over(&mut writer).map_err(Error::of_root)?;
             } else {
                 plan.finish_directories(&mut writer)?;
             }
@@ -125,12 +123,12 @@ impl PlainFolder {
 }
 
 /// Finishes a pooled folder, whose entries may have the times of other actions.
-fn hand_over(
+fn finish_pooled(
     plan: &Plan,
     tree: &InputTree,
     times: InputTimes,
     writer: &mut TreeWriter,
-) -> io::Result<Handover> {
+) -> io::Result<()> {
     plan.record_inodes(writer)?;
     let mut pending =
         Vec::from_iter((times != InputTimes::Constant).then(|| (String::new(), &**tree)));
@@ -140,7 +138,7 @@ fn hand_over(
         pending
             .extend(tree.children().map(|(node, below)| (join(&path, node.name.as_str()), below)));
     }
-    Handover::now(writer.directory("")?)
+    Ok(())
 }
 
 /// Makes those of `directories` that are no inputs, with the mode and time of inputs.

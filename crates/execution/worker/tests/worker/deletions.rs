@@ -112,6 +112,35 @@ async fn a_job_that_deletes_by_age_is_noticed_for_each_kind_of_entry() {
 }
 
 #[tokio::test]
+async fn reused_inputs_are_no_older_than_their_decoy() {
+    bbb_testing::needs!(Sandbox);
+    let rig = Rig::pooling().await;
+    let identity = "stat -c '%i %w' d/a.log d/b.log";
+    let first = rig.stdout_of(tree(), identity).await;
+    find(&rig, "nothing");
+    for number in 0..2 {
+        let earlier = tempfile::NamedTempFile::new().unwrap();
+        let time = |file: &fs::File| file.metadata().unwrap().modified().unwrap();
+        until(|| time(&tempfile::tempfile().unwrap()) > time(earlier.as_file())).await;
+        let old = ["-name", "*.log", "!", "-cnewer", earlier.path().to_str().unwrap()];
+        let mut task = task(&rig, &format!("{PAUSE}; {identity} # {number}")).await;
+        task.submission.runs_once = true;
+        let (done, ()) = tokio::join!(rig.execute(task), clean_matching(&rig, &old));
+        assert_eq!(rig.stdout(&done).await, first);
+    }
+}
+
+/// Only a worker that is not root is locked out.
+#[tokio::test]
+async fn a_command_does_not_hide_the_loss_by_locking_the_directory() {
+    bbb_testing::needs!(Sandbox);
+    let rig = copying().await;
+    let task = task(&rig, &format!("{PAUSE}; ls d; chmod 0 d")).await;
+    let (done, ()) = tokio::join!(rig.execute(task), clean(&rig, &["a.log", "nothing"]));
+    assert_eq!(rig.stdout(&done).await, "a.log\nb.log\n");
+}
+
+#[tokio::test]
 async fn a_loss_in_both_runs_is_a_fault_of_the_worker() {
     bbb_testing::needs!(Sandbox);
     for names in [["a.log", "a.log"], ["a.log", "b.log"]] {
