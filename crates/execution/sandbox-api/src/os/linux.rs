@@ -4,7 +4,6 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
-use std::path::Path;
 
 use rustix::fs::{IFlags, Mode, OFlags, Stat};
 
@@ -13,12 +12,6 @@ const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLO
 /// Opens an entry of an overlay's layer whatever its mode is, but not for reading.
 pub(crate) fn open_path_only(parent: &OwnedFd, name: &OsStr) -> rustix::io::Result<OwnedFd> {
     rustix::fs::openat(parent, name, PATH_ONLY, Mode::empty())
-}
-
-/// A descriptor and a name that address the folder `path` in `*at` calls. Fails if `path` is a
-/// symlink or no folder.
-pub(crate) fn folder_as_fd_and_name(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
-    Ok((rustix::fs::open(path, PATH_ONLY | OFlags::DIRECTORY, Mode::empty())?, OsStr::new(".")))
 }
 
 /// Adds `bits` to the mode of `name`, never through a symlink. Returns the metadata from before.

@@ -6,10 +6,8 @@
 //! worker's permissions.
 
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::path::Path;
 
 use rustix::fs::{AtFlags, FileType, Mode, Stat};
 use rustix::io::Errno;
@@ -17,15 +15,6 @@ use rustix::io::Errno;
 /// Unsupported: only overlays need this call, and only Linux has them.
 pub(crate) fn open_path_only(_: &OwnedFd, _: &OsStr) -> rustix::io::Result<OwnedFd> {
     Err(Errno::NOTSUP)
-}
-
-pub(crate) fn folder_as_fd_and_name(path: &Path) -> io::Result<(OwnedFd, &OsStr)> {
-    match path.parent().zip(path.file_name()) {
-        Some((parent, name)) if path.symlink_metadata()?.is_dir() => {
-            Ok((File::open(parent)?.into(), name))
-        }
-        _ => Err(Errno::NOTDIR.into()),
-    }
 }
 
 pub(crate) fn add_mode(parent: &OwnedFd, name: &OsStr, bits: Mode) -> io::Result<Stat> {
@@ -45,21 +34,20 @@ pub(crate) fn clear_immutable_fd(_: BorrowedFd<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::{self, Permissions};
+    use std::fs::{self, File, Permissions};
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 
     use super::*;
 
     #[test]
-    fn reaches_and_changes_a_closed_folder_but_not_through_a_symlink() {
+    fn changes_a_closed_folder_but_not_through_a_symlink() {
         let top = tempfile::tempdir().unwrap();
         let [folder, link] = ["folder", "link"].map(|name| top.path().join(name));
         fs::create_dir(&folder).unwrap();
         fs::set_permissions(&folder, Permissions::from_mode(0o010)).unwrap();
         symlink("folder", &link).unwrap();
         let mode = || folder.metadata().unwrap().permissions().mode() & 0o777;
-        assert_eq!(folder_as_fd_and_name(&link).unwrap_err().kind(), io::ErrorKind::NotADirectory);
-        let (parent, name) = folder_as_fd_and_name(&folder).unwrap();
+        let (parent, name) = (File::open(top.path()).unwrap().into(), OsStr::new("folder"));
         assert!(add_mode(&parent, OsStr::new("link"), Mode::RWXU).is_err());
         assert_eq!(mode(), 0o010);
         assert_eq!(add_mode(&parent, name, Mode::RWXU).unwrap().st_mode & 0o777, 0o010);

@@ -126,8 +126,12 @@ fn has_attribute(
 /// Opens the top of a layer, which the caller made, and which an action without namespaces may have
 /// replaced.
 pub(super) fn open_root(path: &Path, original_modes: &OriginalModes) -> io::Result<OwnedFd> {
-    let (parent, name) = os::folder_as_fd_and_name(path)?;
-    open_folder(&parent, name, original_modes)
+    match path.parent().zip(path.file_name()) {
+        Some((parent, name)) if path.symlink_metadata()?.is_dir() => {
+            open_folder(&File::open(parent)?.into(), name, original_modes)
+        }
+        _ => Err(Errno::NOTDIR.into()),
+    }
 }
 
 /// Whether the error means that the layer's root is missing or not a directory.

@@ -229,7 +229,7 @@ async fn reports_special_files_and_non_utf8_names() {
 async fn outputs_that_nobody_may_read_are_read() {
     bbb_testing::needs!(Sandbox);
     for rig in Rig::all().await {
-        let script = "mkdir d; echo -n x > d/f; chmod 0 d/f d";
+        let script = "mkdir d; echo -n x > d/f; chmod 0 d/f d .";
         let done = rig.run(Tree::default(), &command(script, &["d"])).await;
         assert_eq!(done.result().output_directories.len(), 1);
         assert_eq!(rig.get(digest(b"x").as_ref()).await, b"x");
