@@ -9,7 +9,6 @@ debian_tar=$clients/packages/compose-$(cksum <<<"$offered" | cut -d' ' -f1).tar
 make_debian() (
   set -e
   . "$root/packaging/lib.sh"
-  need_programs mmdebstrap dpkg-scanpackages:dpkg-dev
   mkdir -p "$clients/packages"
   # shellcheck disable=SC2016 # mmdebstrap passes the root as $1
   debian_root "$(dpkg --print-architecture)" "$debian_tar" \
