@@ -57,6 +57,8 @@ pub struct StagedInputs {
     pub(crate) loan: Option<Loan>,
     /// Set if `top` is the upper layer of an overlay with the rest of the action's inputs.
     pub(crate) below: Option<Arc<StagedInputs>>,
+    /// The folder that shows whether another program deletes inputs.
+    pub(crate) decoy: Option<PathBuf>,
     pub(crate) file_creation: FileCreation,
     pub(crate) times: InputTimes,
     /// Set if files are hard links into the store: the user that must own them.

@@ -20,6 +20,7 @@
 //! This crate knows nothing of tasks, commands or results.
 
 mod changes;
+mod decoy;
 mod diff;
 mod error;
 mod fetch;

@@ -1,22 +1,14 @@
 //! Finds out whether staged inputs were deleted from directories that have no watch. All functions
 //! block.
 
-use std::{
-    fs::{self, File},
-    io,
-    os::unix::fs::{MetadataExt as _, symlink},
-    path::Path,
-    time::SystemTime,
-};
+use std::{io, path::Path, time::SystemTime};
 
 use bbb_disk::TreeWatch;
 use bbb_sync::lock;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 use crate::{
     inputs::StagedInputs,
     node::{StagedDirectory, join},
-    tree_writer::TreeWriter,
 };
 
 impl StagedInputs {
@@ -55,65 +47,12 @@ impl StagedInputs {
             || self.below.as_ref().is_some_and(|below| below.has_copy_lost_entry(copy, copied))
     }
 
-    /// Imitates the plain folder, if there is one, with sparse files of the same names, sizes and
-    /// times. A clean-up job that deletes an input deletes its likeness too.
-    ///
-    /// # Errors
-    /// If the file system fails, or an input is gone already.
-    pub fn make_decoy(&self, decoy: &Path) -> io::Result<()> {
-        if self.base.is_some() {
-            return Ok(());
-        }
-        fs::create_dir(decoy)?;
-        for (path, node) in self.root.walk() {
-            let (from, to) = (self.top.join(&path), decoy.join(&path));
-            let pair = |name| (from.join(name), to.join(name));
-            for below in &node.directory.directories {
-                unless_out_of_reach(fs::create_dir(to.join(below.name.as_str())))?;
-            }
-            for link in &node.directory.symlinks {
-                let (original, likeness) = pair(link.name.as_str());
-                unless_out_of_reach(symlink(&link.target, &likeness))?;
-                unless_out_of_reach(self.match_times(&original, &likeness))?;
-            }
-            for file in &node.directory.files {
-                let (original, likeness) = pair(file.name.as_str());
-                let created = File::create_new(&likeness);
-                unless_out_of_reach(created.and_then(|it| it.set_len(file.digest.size_bytes())))?;
-                unless_out_of_reach(self.match_times(&original, &likeness))?;
-            }
-            unless_out_of_reach(self.match_times(&from, &to))?;
-        }
-        match &self.loan {
-            Some(loan) => loan.hand_over(&mut TreeWriter::open(&self.top)?),
-            None => Ok(()),
-        }
+    /// Whether there is a decoy, from which an entry is gone.
+    pub fn has_decoy_lost_entry(&self) -> bool {
+        self.decoy
+            .as_ref()
+            .is_some_and(|decoy| lacks_entry(decoy, &self.root, /* staged */ None))
     }
-
-    /// No likeness can have the old ctime of a pooled entry, so that entry gets a new one.
-    fn match_times(&self, original: &Path, likeness: &Path) -> io::Result<()> {
-        let found = original.symlink_metadata()?;
-        let time = Timespec { tv_sec: found.mtime(), tv_nsec: found.mtime_nsec() };
-        let times = Timestamps { last_access: time, last_modification: time };
-        rustix::fs::utimensat(CWD, likeness, &times, AtFlags::SYMLINK_NOFOLLOW)?;
-        if self.loan.is_some() {
-            rustix::fs::utimensat(CWD, original, &times, AtFlags::SYMLINK_NOFOLLOW)?;
-        }
-        Ok(())
-    }
-
-    /// Whether an entry is gone from the folder of [`Self::make_decoy`].
-    pub fn has_decoy_lost_entry(&self, decoy: &Path) -> bool {
-        self.base.is_none() && lacks_entry(decoy, &self.root, /* staged */ None)
-    }
-}
-
-/// A path may be too long, or lie in a directory whose declared mode denies access.
-fn unless_out_of_reach(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| match error.kind() {
-        io::ErrorKind::InvalidFilename | io::ErrorKind::PermissionDenied => Ok(()),
-        _ => Err(error),
-    })
 }
 
 /// Parents come first, so this ends at a symlink that has replaced a directory.

@@ -7,6 +7,8 @@ use bbb_reapi::OutputPath;
 use bbb_sandbox_api::ExecRoot;
 
 use crate::{
+    changes::Handover,
+    decoy::Decoy,
     error::{Error, blocking},
     input_tree::InputTree,
     inputs::StagedInputs,
@@ -51,12 +53,13 @@ impl PlainFolder {
         } else {
             FileCreation::WithDirectories
         };
-        let (unwritten, inputs, plan, mut writer) = blocking(move || {
-            let (inputs, plan, mut writer) = self.lay_out(request, creation)?;
+        let (unwritten, inputs, plan, mut writer, decoy) = blocking(move || {
+            let (inputs, plan, mut writer, mut decoy) = self.lay_out(request, creation)?;
             if !is_finished_late {
+                decoy.take().map_or(Ok(()), |decoy| decoy.finish(&plan))?;
                 plan.finish_directories(&mut writer)?;
             }
-            Ok((inputs.unwritten(None), inputs, plan, writer))
+            Ok((inputs.unwritten(None), inputs, plan, writer, decoy))
         })
         .await?;
         if let Some(loan) = &inputs.loan {
@@ -70,9 +73,14 @@ impl PlainFolder {
             return Ok((inputs, fetched_bytes));
         }
         blocking(move || {
+            if let Some(decoy) = decoy {
+                decoy.imitate_links(&plan)?;
+                decoy.finish(&plan)?;
+            }
             if let Some(loan) = &inputs.loan {
-                finish_pooled(&plan, &tree, inputs.times, &mut writer).map_err(Error::of_root)?;
-                loan.hand_over(&mut writer).map_err(Error::of_root)?;
+                let handover =
+                    hand_over(&plan, &tree, inputs.times, &mut writer).map_err(Error::of_root)?;
+                loan.handover.get_or_init(|| handover);
             } else {
                 plan.finish_directories(&mut writer)?;
             }
@@ -85,22 +93,26 @@ impl PlainFolder {
         self,
         request: StagingRequest,
         file_creation: FileCreation,
-    ) -> Result<(Arc<StagedInputs>, Plan, TreeWriter), Error> {
+    ) -> Result<(Arc<StagedInputs>, Plan, TreeWriter, Option<Decoy>), Error> {
         let Self { link_owner, pooled, below, .. } = self;
-        let StagingRequest { tree, directories, times, mut sources, space, .. } = request;
+        let StagingRequest { tree, directories, with_decoy, times, mut sources, space, .. } =
+            request;
         // Hard links need pins. Pins also tell what was downloaded, which matters for a large tree.
         sources.files.take_if(|_| link_owner.is_none() && pooled.is_none());
-        let exec_root = match &below {
-            Some(overlay) => overlay.exec_root.clone(),
-            None => ExecRoot::Plain(space.make_plain().map_err(Error::of_root)?),
-        };
-        let (ExecRoot::Plain(folder) | ExecRoot::Overlay { upper: folder, .. }) = &exec_root;
-        let mut writer = TreeWriter::open(folder).map_err(Error::of_root)?.with_times(times);
         let FolderPlan { plan, loan, donors } = pooled.unwrap_or_else(|| FolderPlan {
             plan: Plan::new(&tree, /* base */ None, /* take_spare */ &mut |_| None),
             loan: None,
             donors: Vec::new(),
         });
+        let (exec_root, decoy) = if let Some(overlay) = &below {
+            (overlay.exec_root.clone(), None)
+        } else {
+            let folder = space.make_plain().map_err(Error::of_root)?;
+            let decoy = with_decoy.then(|| Decoy::make(&folder, &plan, times)).transpose()?;
+            (ExecRoot::Plain(decoy.as_ref().map_or(folder, |it| it.original.clone())), decoy)
+        };
+        let (ExecRoot::Plain(folder) | ExecRoot::Overlay { upper: folder, .. }) = &exec_root;
+        let mut writer = TreeWriter::open(folder).map_err(Error::of_root)?.with_times(times);
         plan.lay_out(&mut writer, file_creation)
             .inspect_err(|_| donors.iter().for_each(LayerGuard::retire))?;
         make_directories(&mut writer, &tree, &directories).map_err(Error::of_root)?;
@@ -112,23 +124,24 @@ impl PlainFolder {
             base: None,
             loan,
             below,
+            decoy: decoy.as_ref().map(|it| it.path.clone()),
             file_creation,
             times,
             link_owner,
             sources,
             space,
         };
-        Ok((Arc::new(inputs), plan, writer))
+        Ok((Arc::new(inputs), plan, writer, decoy))
     }
 }
 
 /// Finishes a pooled folder, whose entries may have the times of other actions.
-fn finish_pooled(
+fn hand_over(
     plan: &Plan,
     tree: &InputTree,
     times: InputTimes,
     writer: &mut TreeWriter,
-) -> io::Result<()> {
+) -> io::Result<Handover> {
     plan.record_inodes(writer)?;
     let mut pending =
         Vec::from_iter((times != InputTimes::Constant).then(|| (String::new(), &**tree)));
@@ -138,7 +151,7 @@ fn finish_pooled(
         pending
             .extend(tree.children().map(|(node, below)| (join(&path, node.name.as_str()), below)));
     }
-    Ok(())
+    Handover::now(writer.directory("")?)
 }
 
 /// Makes those of `directories` that are no inputs, with the mode and time of inputs.

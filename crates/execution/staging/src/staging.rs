@@ -21,6 +21,9 @@ use crate::{
     tools::ToolInodeCache,
 };
 
+/// The group to which no folder returns.
+const SINGLE_USE: &str = "single use";
+
 /// Stages the inputs of one worker's actions.
 pub struct Staging {
     choice: StagingChoice,
@@ -102,6 +105,7 @@ impl Staging {
                 if !request.tree.totals().has_unreadable_entries =>
             {
                 let may_overlay = self.can_overlay(&request.tree)
+                    && !request.with_decoy
                     && request.tree.directory().properties.unix_mode.is_none();
                 let Some((small, large)) =
                     request.tree.split(pooling.max_bytes).filter(|_| may_overlay)
@@ -126,13 +130,21 @@ async fn stage_pooled(
 ) -> Result<(Arc<StagedInputs>, u64), Error> {
     let mut folder = PlainFolder { below, ..PlainFolder::default() };
     if !Staging::is_as_small_as(&request.tree, copied_files) {
+        // Used entries would be older than their decoy, so the pool only counts the space.
+        let group = if request.with_decoy { SINGLE_USE.into() } else { group };
         let key = PoolKey { instance: request.sources.instance.clone(), group: Some(group) };
         let (tree, directories) = (request.tree.clone(), request.directories.clone());
         let has_layers = folder.below.is_some();
         let lent = pool.with_space(&request.tree, move |pool, when_full| {
             Ok(pool.lend(&key, &tree, &directories, has_layers, when_full))
         });
-        folder.pooled = Some(lent.await?);
+        let lent = lent.await?;
+        if request.with_decoy
+            && let Some(loan) = &lent.loan
+        {
+            loan.guard.retire();
+        }
+        folder.pooled = Some(lent);
     }
     folder.stage(request).await
 }
@@ -183,6 +195,7 @@ fn prepare_overlay(
         file_creation: FileCreation::WithDirectories,
         loan: None,
         below: None,
+        decoy: None,
         times: request.times,
         link_owner: None,
         sources: request.sources.clone(),

@@ -248,6 +248,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         &self,
         first: FinishedCommand,
         note: String,
+        gets_decoy: bool,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
         let mut loaded = self.load(first.prepared.task().clone()).await?;
@@ -255,6 +256,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let grants = (*network, devices.clone(), ports.clone());
         // Hard links are read-only, so copies could give another result.
         loaded.options.plain_staging = !first.prepared.inputs.are_hard_links();
+        loaded.gets_decoy = gets_decoy;
         drop(first);
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
         (prepared.network, prepared.devices, prepared.ports) = grants;
@@ -274,16 +276,15 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let mut finished = self.run_command(prepared).await?;
         if let Some(note) = finished.reason_to_rerun()? {
             *live_logs = None;
-            let prepared = Box::pin(self.restage(finished, note, report)).await?;
-            finished = self.run_command(prepared).await?;
+            let staging = self.restage(finished, note, /* gets_decoy */ false, report);
+            finished = self.run_command(Box::pin(staging).await?).await?;
         }
         if let Some(note) =
             finished.reason_to_run_with_decoy(started.elapsed(), &self.settings).await?
         {
             *live_logs = None;
-            let mut prepared = Box::pin(self.restage(finished, note, report)).await?;
-            prepared.add_decoy().await?;
-            finished = self.run_command(prepared).await?;
+            let staging = self.restage(finished, note, /* gets_decoy */ true, report);
+            finished = self.run_command(Box::pin(staging).await?).await?;
             finished.check_untouchable_files().await?;
         }
         Ok(finished)
@@ -301,9 +302,6 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             settings.input_root.as_deref(),
             self.capabilities,
         )?;
-        if prepared.needs_decoy(settings) {
-            prepared.add_decoy().await?;
-        }
         let fetched = clock.now();
         report.staged(prepared.staged);
         prepared.devices = self.take_devices(&prepared.loaded).await;

@@ -58,9 +58,12 @@ pub struct InputStager {
 impl Stager for InputStager {
     async fn stage(
         &self,
-        loaded: LoadedAction,
+        mut loaded: LoadedAction,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
+        // A program that has searched the worker's folder may do it again.
+        loaded.gets_decoy |= !self.policy.may_run_again(&loaded)
+            && self.store.as_ref().is_some_and(|store| store.was_ever_searched());
         let sharing = self.policy.sharing(&loaded, &self.staging);
         self.prepare(loaded, sharing, None, report).await
     }
@@ -160,6 +163,7 @@ impl InputStager {
                 directories: loaded.directories.clone(),
                 outputs: loaded.command.outputs.iter().map(|it| it.path.clone()).collect(),
                 sharing,
+                with_decoy: loaded.gets_decoy,
                 times: self.policy.times(&loaded),
                 prefetch,
                 sources: BlobSources {

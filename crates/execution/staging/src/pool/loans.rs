@@ -10,7 +10,7 @@ use std::{
     num::NonZero,
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     thread,
@@ -18,7 +18,7 @@ use std::{
 
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::OutputPath;
-use bbb_sync::{lock, spawn_blocking};
+use bbb_sync::spawn_blocking;
 use futures::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 
@@ -50,7 +50,7 @@ pub(crate) struct Loan {
     pub(crate) guard: LayerGuard,
     tree: InputTree,
     /// Set once the folder is complete.
-    handover: Mutex<Option<Handover>>,
+    pub(crate) handover: OnceLock<Handover>,
     is_in_use: AtomicBool,
 }
 
@@ -96,19 +96,12 @@ impl LayerPool {
         donor.inspect(|donor| donor.root.end_watches());
         self.make_space();
         let loan =
-            Loan { guard, tree: tree.clone(), handover: Mutex::default(), is_in_use: false.into() };
+            Loan { guard, tree: tree.clone(), handover: OnceLock::new(), is_in_use: false.into() };
         Some(FolderPlan { plan, loan: Some(loan), donors })
     }
 }
 
 impl Loan {
-    /// From now on, each change in the folder counts as the command's. Blocks.
-    pub(crate) fn hand_over(&self, folder: &mut TreeWriter) -> io::Result<()> {
-        let handover = Handover::now(folder.directory("")?)?;
-        *lock(&self.handover) = Some(handover);
-        Ok(())
-    }
-
     pub(crate) fn set_in_use(&self, is_in_use: bool) {
         self.is_in_use.store(is_in_use, Ordering::Relaxed);
         self.guard.with_record(|record| record.is_returning = !is_in_use);
@@ -121,8 +114,7 @@ impl Loan {
             record.is_returning = true;
             !record.is_retired && record.space.is_some()
         });
-        let handover = *lock(&self.handover);
-        if let Some(handover) = handover
+        if let Some(&handover) = self.handover.get()
             && is_wanted == Some(true)
             && !self.is_in_use.load(Ordering::Relaxed)
             && let Ok(permit) = self.guard.pool.returns.clone().try_reserve_owned()

@@ -80,6 +80,7 @@ impl Fixture {
             directories: Vec::new(),
             outputs: Vec::new(),
             sharing: Sharing::AtOnce,
+            with_decoy: false,
             times: InputTimes::Constant,
             prefetch: None,
             sources: BlobSources { instance, stores, files, concurrency: 4 },

@@ -152,6 +152,15 @@ impl FinishedCommand {
             })
             .await?;
         }
+        if let ExecRoot::Plain(root) = self.prepared.root.clone()
+            && self.prepared.loaded.gets_decoy
+        {
+            let to = folder.part(FolderPart::Root);
+            let moved = blocking("keep the exec root", move || Ok(replace_parent(&root, &to)));
+            if let Err(error) = moved.await? {
+                tracing::warn!(%error, "Failed to remove the decoy from a kept exec root");
+            }
+        }
         let mut space_pin = None;
         if let Some(roots) = roots {
             // Release the space that was reserved for the running command's writes, so that the
@@ -164,6 +173,14 @@ impl FinishedCommand {
         }
         Ok(Some(folder.keep(space_pin).to_owned()))
     }
+}
+
+/// Moves `folder` to the place of its `parent`, whose other entries are removed. Blocks.
+fn replace_parent(folder: &Path, parent: &Path) -> io::Result<()> {
+    let aside = parent.with_extension("moved");
+    fs::rename(folder, &aside)?;
+    remove_tree(parent)?;
+    fs::rename(aside, parent)
 }
 
 /// Recreates the merged view in `to`. Blocks.

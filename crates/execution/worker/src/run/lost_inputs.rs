@@ -15,24 +15,9 @@ use crate::{
     stage::prepared::PreparedAction,
 };
 
-const DECOY_FOLDER: &str = "decoy";
-
 const DOUBT: &str = "an input was deleted or replaced, by the command or by a program that has searched the worker's --cache_dir";
 
 impl PreparedAction {
-    /// Whether its first run should have a decoy, because it may not get a second one.
-    pub(crate) fn needs_decoy(&self, settings: &Settings) -> bool {
-        (self.loaded.may_have_side_effects(settings) || self.task().attempt > 1)
-            && self.damage_check.expects_search()
-    }
-
-    pub(crate) async fn add_decoy(&mut self) -> Result<(), Error> {
-        let decoy = self.folder().join(DECOY_FOLDER);
-        self.decoy = Some(decoy.clone());
-        let made = self.with_inputs(move |inputs| inputs.make_decoy(&decoy)).await?;
-        made.map_err(|error| Error::fault("create a decoy of the inputs", error))
-    }
-
     async fn with_inputs<T: Send + 'static>(
         &self,
         work: impl FnOnce(&StagedInputs) -> T + Send + 'static,
@@ -59,7 +44,7 @@ impl FinishedCommand {
         }
         self.check_untouchable_files().await?;
         let was_killed = self.exit.timed_out || self.wrote_too_much();
-        if prepared.decoy.is_some()
+        if prepared.loaded.gets_decoy
             || was_killed
             || !prepared.with_inputs(move |inputs| inputs.has_lost_own_entry(staged_at)).await?
         {
@@ -74,11 +59,8 @@ impl FinishedCommand {
 
     /// Fails if a file is gone that the command cannot delete: a shared input, or one of the decoy.
     pub(crate) async fn check_untouchable_files(&self) -> Result<(), Error> {
-        let decoy = self.prepared.decoy.clone();
-        let has_lost_entry = move |inputs: &StagedInputs| {
-            inputs.has_lost_shared_entry()
-                || decoy.is_some_and(|decoy| inputs.has_decoy_lost_entry(&decoy))
-        };
+        let has_lost_entry =
+            |inputs: &StagedInputs| inputs.has_lost_shared_entry() || inputs.has_decoy_lost_entry();
         if self.prepared.with_inputs(has_lost_entry).await? {
             self.prepared.damage_check.report_deletion();
             self.report_ended_without_result();

@@ -33,11 +33,6 @@ impl DiskDamageCheck {
         self.store.as_ref().is_some_and(|store| store.may_have_been_searched(self.began))
     }
 
-    /// Whether another program has searched the worker's folder before, and so may do it again.
-    pub(crate) fn expects_search(&self) -> bool {
-        self.store.as_ref().is_some_and(|store| store.was_ever_searched())
-    }
-
     /// Makes this check fail, and those of all running actions.
     pub(crate) fn report_deletion(&self) {
         self.store.iter().for_each(|store| store.report_deletion());

@@ -51,7 +51,7 @@ impl StagingPolicy {
         Sharing::InTurn(Pooling { group: self.pool_group(loaded), copied_files, max_bytes })
     }
 
-    /// Whether a run that an overlay has affected can be repeated without one.
+    /// Whether a run that an overlay or another program has affected can be repeated.
     pub(crate) fn may_run_again(&self, loaded: &LoadedAction) -> bool {
         loaded.task.attempt == 1 && !loaded.may_have_side_effects(&self.settings)
     }

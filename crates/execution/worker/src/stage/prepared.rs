@@ -60,8 +60,6 @@ pub struct PreparedAction {
     pub(crate) damage_check: DiskDamageCheck,
     /// When the exec root was complete.
     pub(crate) staged_at: SystemTime,
-    /// The folder that shows whether another program deletes inputs, if there is one.
-    pub(crate) decoy: Option<PathBuf>,
 }
 
 impl PreparedAction {
@@ -91,7 +89,6 @@ impl PreparedAction {
             folder,
             damage_check,
             staged_at: SystemTime::now(),
-            decoy: None,
         }
     }
 

@@ -1,10 +1,16 @@
 //! Another program deletes the inputs of a running command.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use bbb_sandbox::Mode;
 use bbb_scheduler::{Outcome, Task};
-use bbb_worker::{Executor as _, TaskReporter};
+use bbb_worker::{Executor as _, KeepExecRoots, TaskReporter};
 
 use crate::rig::{Rig, Tree, command, until};
 
@@ -23,13 +29,19 @@ pub(crate) async fn clean(rig: &Rig, names: &[&str]) {
     }
 }
 
-async fn clean_matching(rig: &Rig, conditions: &[&str]) {
+/// Waits for a run to [`PAUSE`], and returns the file on which it waits.
+async fn paused(rig: &Rig) -> PathBuf {
     let is_empty = |path: &PathBuf| path.metadata().is_ok_and(|it| it.len() == 0);
-    let paused = || find(rig, "paused").into_iter().find(is_empty);
-    until(|| paused().is_some()).await;
+    let signal = || find(rig, "paused").into_iter().find(is_empty);
+    until(|| signal().is_some()).await;
+    signal().unwrap()
+}
+
+async fn clean_matching(rig: &Rig, conditions: &[&str]) {
+    let signal = paused(rig).await;
     // It may complain, because the worker may be removing the folder of an earlier run.
     Command::new("find").arg(rig.disk.scratch()).args(conditions).arg("-delete").output().unwrap();
-    fs::write(paused().unwrap(), "go").unwrap();
+    fs::write(signal, "go").unwrap();
 }
 
 fn tree() -> Tree {
@@ -112,22 +124,56 @@ async fn a_job_that_deletes_by_age_is_noticed_for_each_kind_of_entry() {
 }
 
 #[tokio::test]
-async fn reused_inputs_are_no_older_than_their_decoy() {
+async fn a_likeness_looks_like_its_input_and_is_no_younger_and_is_found_first() {
     bbb_testing::needs!(Sandbox);
-    let rig = Rig::pooling().await;
-    let identity = "stat -c '%i %w' d/a.log d/b.log";
-    let first = rig.stdout_of(tree(), identity).await;
-    find(&rig, "nothing");
-    for number in 0..2 {
-        let earlier = tempfile::NamedTempFile::new().unwrap();
-        let time = |file: &fs::File| file.metadata().unwrap().modified().unwrap();
-        until(|| time(&tempfile::tempfile().unwrap()) > time(earlier.as_file())).await;
-        let old = ["-name", "*.log", "!", "-cnewer", earlier.path().to_str().unwrap()];
-        let mut task = task(&rig, &format!("{PAUSE}; {identity} # {number}")).await;
-        task.submission.runs_once = true;
-        let (done, ()) = tokio::join!(rig.execute(task), clean_matching(&rig, &old));
-        assert_eq!(rig.stdout(&done).await, first);
+    // So many that the clock ticks meanwhile.
+    let inputs = (0..300).fold(tree(), |tree, n| tree.file(&format!("f{n:03}"), b"f"));
+    let inputs = inputs.executable("tool", b"#!").below("vacant", Tree::default());
+    for rig in [Rig::pooling().await, Rig::without_overlays().await, Rig::portable().await] {
+        rig.stdout_of(inputs.clone(), "true").await;
+        find(&rig, "nothing");
+        for number in 0..2 {
+            let script = command(&format!("{PAUSE} # {number}"), &[]);
+            let mut task = rig.task(rig.action(inputs.clone(), &script, |_| {}).await);
+            task.submission.runs_once = true;
+            let (done, ()) = tokio::join!(rig.execute(task), async {
+                let signal = paused(&rig).await;
+                for name in ["a.log", "b.log", "d", "tool", "vacant"] {
+                    check_likeness(&rig, signal.parent().unwrap(), name);
+                }
+                fs::write(signal, "go").unwrap();
+            });
+            assert!(rig.is_cached(&done).await);
+        }
     }
+}
+
+fn check_likeness(rig: &Rig, exec_root: &Path, name: &str) {
+    let mut found = find(rig, name);
+    found.retain(|path| path.starts_with(exec_root.parent().unwrap()));
+    assert!(found.len() == 2 && found[1].starts_with(exec_root), "{found:?}");
+    let [likeness, input] = [0, 1].map(|index| found[index].symlink_metadata().unwrap());
+    let looks = |it: &fs::Metadata| (it.mode(), it.len(), it.modified().unwrap());
+    assert_eq!(looks(&likeness), looks(&input), "{name}");
+    assert!(likeness.created().ok() <= input.created().ok(), "{name}");
+    let changed = |it: &fs::Metadata| (it.ctime(), it.ctime_nsec());
+    assert!(changed(&likeness) <= changed(&input), "{name}");
+}
+
+#[tokio::test]
+async fn an_exec_root_is_kept_without_its_decoy() {
+    bbb_testing::needs!(Sandbox);
+    let rig = Rig::with(Mode::Namespaces, |settings| {
+        (settings.copied_files, settings.keep) = (8, KeepExecRoots::Failed);
+    })
+    .await;
+    rig.stdout_of(tree(), "true").await;
+    find(&rig, "nothing");
+    let message = rig.execute(task(&rig, "rm d/b.log; exit 1").await).await.response.message;
+    assert!(message.contains("ran again"), "{message}");
+    let kept = Path::new(message.split_once("exec root kept at ").unwrap().1);
+    until(|| find(&rig, "a.log") == [kept.join("root/d/a.log")]).await;
+    assert_eq!(fs::read(kept.join("root/d/a.log")).unwrap(), b"a");
 }
 
 /// Only a worker that is not root is locked out.
