@@ -14,10 +14,10 @@ use bbb_reapi::FileNode;
 
 use crate::{
     error::Error,
-    layout::{FileCreation, creation_error},
+    layout::{FileCreation, creation_error, make_directories},
     plan::{Plan, PlannedDirectory},
-    times::InputTimes,
-    tree_writer::TreeWriter,
+    request::StagingRequest,
+    tree_writer::{TreeWriter, mode},
 };
 
 /// File systems list these forwards, backwards or by a hash. Two neighbors then ascend, almost
@@ -34,11 +34,17 @@ pub(crate) struct Decoy {
 
 impl Decoy {
     /// Creates both folders in the empty `parent`. All entries of `plan` must be new.
-    pub(crate) fn make(parent: &Path, plan: &Plan, times: InputTimes) -> Result<Self, Error> {
+    pub(crate) fn make(
+        parent: &Path,
+        plan: &Plan,
+        request: &StagingRequest,
+    ) -> Result<Self, Error> {
         let (path, original) = make_ordered_folders(parent).map_err(Error::of_root)?;
-        let mut writer = TreeWriter::open(&path).map_err(Error::of_root)?.with_times(times);
+        let mut writer = TreeWriter::open(&path).map_err(Error::of_root)?.with_times(request.times);
         plan.lay_out(&mut writer, FileCreation::WithContent)?;
         for_each_file(plan, |directory, file| writer.make_sparse_file(directory, file))?;
+        make_directories(&mut writer, &request.tree, &request.directories)
+            .map_err(Error::of_root)?;
         Ok(Self { path, original, writer })
     }
 
@@ -62,7 +68,14 @@ impl Decoy {
 
     /// Call this before the directories of the inputs are finished.
     pub(crate) fn finish(mut self, plan: &Plan) -> Result<(), Error> {
-        plan.finish_directories(&mut self.writer)
+        let finished =
+            plan.directories.iter().try_for_each(|PlannedDirectory { path, tree, .. }| {
+                self.writer.finish_directory(path, Some(tree))?;
+                // The command may unlock the original, which lets a job delete there.
+                let Some(bits) = tree.directory().properties.unix_mode else { return Ok(()) };
+                Ok(rustix::fs::fchmod(self.writer.directory(path)?, mode(bits | 0o700))?)
+            });
+        finished.map_err(Error::of_root)
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use bbb_reapi::FileNode;
+use bbb_reapi::{FileNode, OutputPath};
 use bbb_sandbox_api::ExecRoot;
 
 use crate::{
@@ -57,6 +57,8 @@ pub struct StagedInputs {
     pub(crate) loan: Option<Loan>,
     /// Set if `top` is the upper layer of an overlay with the rest of the action's inputs.
     pub(crate) below: Option<Arc<StagedInputs>>,
+    /// The directories that were made for the command, such as the parents of outputs.
+    pub(crate) directories: Vec<OutputPath>,
     /// The folder that shows whether another program deletes inputs.
     pub(crate) decoy: Option<PathBuf>,
     pub(crate) file_creation: FileCreation,

@@ -7,11 +7,12 @@
 use std::io;
 
 use bbb_reads::SubtreeEntry;
-use bbb_reapi::Directory;
+use bbb_reapi::{Directory, OutputPath};
 
 use crate::{
     error::Error,
-    node::join,
+    input_tree::InputTree,
+    node::{join, split},
     plan::{Origin, Plan, PlannedDirectory},
     tree_writer::TreeWriter,
 };
@@ -80,6 +81,23 @@ impl PlannedDirectory {
         }
         Ok(())
     }
+}
+
+/// Makes those of `directories` that are no inputs, with the mode and time of inputs.
+pub(crate) fn make_directories(
+    writer: &mut TreeWriter,
+    tree: &InputTree,
+    directories: &[OutputPath],
+) -> io::Result<()> {
+    let new: Vec<_> = directories.iter().filter(|path| tree.at(path).is_none()).collect();
+    for (parent, name) in new.iter().map(|path| split(path.as_str())) {
+        match writer.make_directory(parent, name) {
+            // Where case is ignored, an output may spell an input directory differently.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            made => made?,
+        }
+    }
+    new.iter().try_for_each(|path| writer.finish_directory(path.as_str(), /* input */ None))
 }
 
 /// The error for the entry `name` of the `directory` at `path`.

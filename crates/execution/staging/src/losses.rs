@@ -4,6 +4,7 @@
 use std::{io, path::Path, time::SystemTime};
 
 use bbb_disk::TreeWatch;
+use bbb_sandbox_api::ExecRoot;
 use bbb_sync::lock;
 
 use crate::{
@@ -36,22 +37,40 @@ impl StagedInputs {
         false
     }
 
-    /// Whether an entry of the plain folder was deleted or replaced since it was `staged`.
+    /// Whether an entry of the plain folder was deleted or replaced since it was `staged`, or a
+    /// directory is gone that was made for the command.
     pub fn has_lost_own_entry(&self, staged: SystemTime) -> bool {
-        self.base.is_none() && lacks_entry(&self.top, &self.root, Some(staged))
+        let (ExecRoot::Plain(folder) | ExecRoot::Overlay { upper: folder, .. }) = &self.exec_root;
+        if self.base.is_some() {
+            return self.lacks_directory(folder, /* staged */ None);
+        }
+        lacks_entry(folder, &self.root, Some(staged))
+            || self.lacks_directory(folder, Some(staged))
+            || self.below.as_ref().is_some_and(|below| below.has_lost_own_entry(staged))
     }
 
-    /// The same for a `copy` of all inputs.
+    /// Whether an entry of a `copy` of all inputs was deleted or replaced.
     pub fn has_copy_lost_entry(&self, copy: &Path, copied: SystemTime) -> bool {
         lacks_entry(copy, &self.root, Some(copied))
             || self.below.as_ref().is_some_and(|below| below.has_copy_lost_entry(copy, copied))
     }
 
+    /// Overlays have none.
+    pub fn has_decoy(&self) -> bool {
+        self.decoy.is_some()
+    }
+
     /// Whether there is a decoy, from which an entry is gone.
     pub fn has_decoy_lost_entry(&self) -> bool {
-        self.decoy
-            .as_ref()
-            .is_some_and(|decoy| lacks_entry(decoy, &self.root, /* staged */ None))
+        self.decoy.as_ref().is_some_and(|decoy| {
+            lacks_entry(decoy, &self.root, /* staged */ None)
+                || self.lacks_directory(decoy, /* staged */ None)
+        })
+    }
+
+    fn lacks_directory(&self, folder: &Path, staged: Option<SystemTime>) -> bool {
+        let mut paths = self.directories.iter().map(|path| folder.join(path.as_str()));
+        paths.any(|path| path.is_symlink() || was_deleted(&path, staged))
     }
 }
 

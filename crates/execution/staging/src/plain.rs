@@ -3,7 +3,6 @@
 use std::{io, sync::Arc};
 
 use bbb_reads::SubtreeEntry;
-use bbb_reapi::OutputPath;
 use bbb_sandbox_api::ExecRoot;
 
 use crate::{
@@ -12,8 +11,8 @@ use crate::{
     error::{Error, blocking},
     input_tree::InputTree,
     inputs::StagedInputs,
-    layout::FileCreation,
-    node::{join, split},
+    layout::{FileCreation, make_directories},
+    node::join,
     os,
     plan::Plan,
     pool::{FolderPlan, LayerGuard},
@@ -91,26 +90,30 @@ impl PlainFolder {
 
     fn lay_out(
         self,
-        request: StagingRequest,
+        mut request: StagingRequest,
         file_creation: FileCreation,
     ) -> Result<(Arc<StagedInputs>, Plan, TreeWriter, Option<Decoy>), Error> {
         let Self { link_owner, pooled, below, .. } = self;
-        let StagingRequest { tree, directories, with_decoy, times, mut sources, space, .. } =
-            request;
         // Hard links need pins. Pins also tell what was downloaded, which matters for a large tree.
-        sources.files.take_if(|_| link_owner.is_none() && pooled.is_none());
+        request.sources.files.take_if(|_| link_owner.is_none() && pooled.is_none());
         let FolderPlan { plan, loan, donors } = pooled.unwrap_or_else(|| FolderPlan {
-            plan: Plan::new(&tree, /* base */ None, /* take_spare */ &mut |_| None),
+            plan: Plan::new(
+                &request.tree,
+                /* base */ None,
+                /* take_spare */ &mut |_| None,
+            ),
             loan: None,
             donors: Vec::new(),
         });
         let (exec_root, decoy) = if let Some(overlay) = &below {
             (overlay.exec_root.clone(), None)
         } else {
-            let folder = space.make_plain().map_err(Error::of_root)?;
-            let decoy = with_decoy.then(|| Decoy::make(&folder, &plan, times)).transpose()?;
+            let folder = request.space.make_plain().map_err(Error::of_root)?;
+            let decoy =
+                request.with_decoy.then(|| Decoy::make(&folder, &plan, &request)).transpose()?;
             (ExecRoot::Plain(decoy.as_ref().map_or(folder, |it| it.original.clone())), decoy)
         };
+        let StagingRequest { tree, directories, times, sources, space, .. } = request;
         let (ExecRoot::Plain(folder) | ExecRoot::Overlay { upper: folder, .. }) = &exec_root;
         let mut writer = TreeWriter::open(folder).map_err(Error::of_root)?.with_times(times);
         plan.lay_out(&mut writer, file_creation)
@@ -124,6 +127,7 @@ impl PlainFolder {
             base: None,
             loan,
             below,
+            directories,
             decoy: decoy.as_ref().map(|it| it.path.clone()),
             file_creation,
             times,
@@ -152,21 +156,4 @@ fn hand_over(
             .extend(tree.children().map(|(node, below)| (join(&path, node.name.as_str()), below)));
     }
     Handover::now(writer.directory("")?)
-}
-
-/// Makes those of `directories` that are no inputs, with the mode and time of inputs.
-fn make_directories(
-    writer: &mut TreeWriter,
-    tree: &InputTree,
-    directories: &[OutputPath],
-) -> io::Result<()> {
-    let new: Vec<_> = directories.iter().filter(|path| tree.at(path).is_none()).collect();
-    for (parent, name) in new.iter().map(|path| split(path.as_str())) {
-        match writer.make_directory(parent, name) {
-            // Where case is ignored, an output may spell an input directory differently.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made?,
-        }
-    }
-    new.iter().try_for_each(|path| writer.finish_directory(path.as_str(), /* input */ None))
 }

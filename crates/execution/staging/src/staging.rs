@@ -183,6 +183,7 @@ fn prepare_overlay(
         outputs: &request.outputs,
         times: request.times,
     };
+    let directories = request.directories.iter().chain(overlay.empty_outputs()).cloned().collect();
     // Another program may have moved the base away, which no watch reports. After an error, no
     // further action gets it.
     let exec_root = overlay.prepare(folders).inspect_err(|_| action_layers.base.retire());
@@ -195,6 +196,7 @@ fn prepare_overlay(
         file_creation: FileCreation::WithDirectories,
         loan: None,
         below: None,
+        directories,
         decoy: None,
         times: request.times,
         link_owner: None,

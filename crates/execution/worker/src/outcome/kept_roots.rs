@@ -153,7 +153,7 @@ impl FinishedCommand {
             .await?;
         }
         if let ExecRoot::Plain(root) = self.prepared.root.clone()
-            && self.prepared.loaded.gets_decoy
+            && self.prepared.inputs.has_decoy()
         {
             let to = folder.part(FolderPart::Root);
             let moved = blocking("keep the exec root", move || Ok(replace_parent(&root, &to)));
@@ -178,9 +178,16 @@ impl FinishedCommand {
 /// Moves `folder` to the place of its `parent`, whose other entries are removed. Blocks.
 fn replace_parent(folder: &Path, parent: &Path) -> io::Result<()> {
     let aside = parent.with_extension("moved");
+    let found = folder.symlink_metadata()?;
+    if !found.is_dir() {
+        return Err(io::ErrorKind::NotADirectory.into());
+    }
+    // Only a writable directory can get another parent.
+    fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
     fs::rename(folder, &aside)?;
     remove_tree(parent)?;
-    fs::rename(aside, parent)
+    fs::rename(aside, parent)?;
+    fs::set_permissions(parent, found.permissions())
 }
 
 /// Recreates the merged view in `to`. Blocks.

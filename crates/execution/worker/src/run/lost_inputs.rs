@@ -44,7 +44,7 @@ impl FinishedCommand {
         }
         self.check_untouchable_files().await?;
         let was_killed = self.exit.timed_out || self.wrote_too_much();
-        if prepared.loaded.gets_decoy
+        if prepared.inputs.has_decoy()
             || was_killed
             || !prepared.with_inputs(move |inputs| inputs.has_lost_own_entry(staged_at)).await?
         {

@@ -124,6 +124,22 @@ async fn a_job_that_deletes_by_age_is_noticed_for_each_kind_of_entry() {
 }
 
 #[tokio::test]
+async fn the_empty_parent_of_an_output_counts_as_an_input() {
+    bbb_testing::needs!(Sandbox);
+    for rig in [copying().await, Rig::pooling().await, Rig::new(Mode::Namespaces).await] {
+        let script = command(&format!("{PAUSE}; cp d/a.log made/a; true"), &["made/a"]);
+        let task = rig.task(rig.action(tree(), &script, |_| {}).await);
+        let old = ["-name", "made", "-empty", "-mtime", "+7"];
+        let job = async {
+            clean_matching(&rig, &old).await;
+            clean_matching(&rig, &old).await;
+        };
+        let (why, ()) = tokio::join!(fault(&rig, task), job);
+        assert!(why.contains("clean-up jobs"), "{why}");
+    }
+}
+
+#[tokio::test]
 async fn a_likeness_looks_like_its_input_and_is_no_younger_and_is_found_first() {
     bbb_testing::needs!(Sandbox);
     // So many that the clock ticks meanwhile.
@@ -169,7 +185,8 @@ async fn an_exec_root_is_kept_without_its_decoy() {
     .await;
     rig.stdout_of(tree(), "true").await;
     find(&rig, "nothing");
-    let message = rig.execute(task(&rig, "rm d/b.log; exit 1").await).await.response.message;
+    let message =
+        rig.execute(task(&rig, "rm d/b.log; chmod 555 .; exit 1").await).await.response.message;
     assert!(message.contains("ran again"), "{message}");
     let kept = Path::new(message.split_once("exec root kept at ").unwrap().1);
     until(|| find(&rig, "a.log") == [kept.join("root/d/a.log")]).await;
