@@ -47,7 +47,7 @@ mod times;
 mod tools;
 mod tree_writer;
 
-pub use error::Error;
+pub use error::{DELETED_BY_ANOTHER_PROGRAM, Error};
 pub use fetch::BlobSources;
 pub use input_tree::InputTree;
 pub use inputs::{ActionSpace, InputDirectory, InputFile, StagedInputs};

@@ -62,10 +62,13 @@ impl StagedInputs {
 
     /// Whether there is a decoy, from which an entry is gone.
     pub fn has_decoy_lost_entry(&self) -> bool {
-        self.decoy.as_ref().is_some_and(|decoy| {
-            lacks_entry(decoy, &self.root, /* staged */ None)
-                || self.lacks_directory(decoy, /* staged */ None)
-        })
+        self.decoy.as_ref().is_some_and(|decoy| self.is_incomplete(decoy))
+    }
+
+    /// Whether an entry is gone from a `folder` that no command has used.
+    pub(crate) fn is_incomplete(&self, folder: &Path) -> bool {
+        lacks_entry(folder, &self.root, /* staged */ None)
+            || self.lacks_directory(folder, /* staged */ None)
     }
 
     fn lacks_directory(&self, folder: &Path, staged: Option<SystemTime>) -> bool {

@@ -8,7 +8,7 @@ use bbb_sandbox_api::ExecRoot;
 use crate::{
     changes::Handover,
     decoy::Decoy,
-    error::{Error, blocking},
+    error::{DELETED_BY_ANOTHER_PROGRAM, Error, blocking},
     input_tree::InputTree,
     inputs::StagedInputs,
     layout::{FileCreation, make_directories},
@@ -68,7 +68,7 @@ impl PlainFolder {
             Some(tools) => tools.fill(&inputs, unwritten).await?,
             None => inputs.fill(unwritten).await?,
         };
-        if !is_finished_late && inputs.loan.is_none() {
+        if !is_finished_late && inputs.loan.is_none() && !inputs.has_decoy() {
             return Ok((inputs, fetched_bytes));
         }
         blocking(move || {
@@ -80,8 +80,12 @@ impl PlainFolder {
                 let handover =
                     hand_over(&plan, &tree, inputs.times, &mut writer).map_err(Error::of_root)?;
                 loan.handover.get_or_init(|| handover);
-            } else {
+            } else if is_finished_late {
                 plan.finish_directories(&mut writer)?;
+            }
+            // A job may have passed the unfinished decoy, which would put the blame on the command.
+            if inputs.has_decoy() && inputs.is_incomplete(&inputs.top) {
+                return Err(Error::Unable(DELETED_BY_ANOTHER_PROGRAM.into()));
             }
             Ok((inputs, fetched_bytes))
         })

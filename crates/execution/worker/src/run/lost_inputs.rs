@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_staging::StagedInputs;
+use bbb_staging::{DELETED_BY_ANOTHER_PROGRAM, StagedInputs};
 
 use super::FinishedCommand;
 use crate::{
@@ -64,8 +64,7 @@ impl FinishedCommand {
         if self.prepared.with_inputs(has_lost_entry).await? {
             self.prepared.damage_check.report_deletion();
             self.report_ended_without_result();
-            let why = "another program deleted inputs; exclude the worker's --cache_dir from clean-up jobs";
-            return Err(Error::Unable(why.into()));
+            return Err(Error::Unable(DELETED_BY_ANOTHER_PROGRAM.into()));
         }
         Ok(())
     }
