@@ -15,7 +15,7 @@ use crate::{
     stage::prepared::PreparedAction,
 };
 
-const DOUBT: &str = "an input was deleted or replaced, by the command or by a program that has searched the worker's --cache_dir";
+const DOUBT: &str = "an input was deleted, replaced or out of reach, and another program may have searched the worker's --cache_dir";
 
 impl PreparedAction {
     async fn with_inputs<T: Send + 'static>(
