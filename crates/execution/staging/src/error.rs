@@ -4,10 +4,6 @@ use std::error;
 
 use bbb_digest::Digest;
 
-/// The message for the loss of a file that the command cannot have deleted.
-pub const DELETED_BY_ANOTHER_PROGRAM: &str =
-    "another program deleted inputs; exclude the worker's --cache_dir from clean-up jobs";
-
 /// Why inputs could not be staged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

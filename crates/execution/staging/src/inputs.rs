@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use bbb_reapi::{FileNode, OutputPath};
+use bbb_reapi::FileNode;
 use bbb_sandbox_api::ExecRoot;
 
 use crate::{
@@ -57,10 +57,6 @@ pub struct StagedInputs {
     pub(crate) loan: Option<Loan>,
     /// Set if `top` is the upper layer of an overlay with the rest of the action's inputs.
     pub(crate) below: Option<Arc<StagedInputs>>,
-    /// The directories that were made for the command, such as the parents of outputs.
-    pub(crate) directories: Vec<OutputPath>,
-    /// The folder that shows whether another program deletes inputs.
-    pub(crate) decoy: Option<PathBuf>,
     pub(crate) file_creation: FileCreation,
     pub(crate) times: InputTimes,
     /// Set if files are hard links into the store: the user that must own them.
@@ -124,13 +120,9 @@ impl StagedInputs {
 
     /// The input root.
     pub fn root(self: &Arc<Self>) -> InputDirectory {
-        let is_in_base = self.is_root_in_base();
+        let is_in_base = self.base.is_some() && self.root.from_base.is_none();
         let node = Arc::clone(&self.root);
         InputDirectory { node, path: "".into(), is_in_base, inputs: Arc::clone(self) }
-    }
-
-    pub(crate) fn is_root_in_base(&self) -> bool {
-        self.base.is_some() && self.root.from_base.is_none()
     }
 
     pub(crate) fn open_layer(&self, is_base: bool) -> io::Result<TreeWriter> {
@@ -214,7 +206,7 @@ impl InputFile {
     }
 
     pub(crate) fn is_in_base(&self) -> bool {
-        self.parent.is_in_base || self.parent.node.is_entry_in_base(self.index)
+        self.parent.is_in_base || self.parent.node.is_file_in_base(self.index)
     }
 
     fn in_layer<T>(

@@ -7,12 +7,11 @@
 use std::io;
 
 use bbb_reads::SubtreeEntry;
-use bbb_reapi::{Directory, OutputPath};
+use bbb_reapi::Directory;
 
 use crate::{
     error::Error,
-    input_tree::InputTree,
-    node::{join, split},
+    node::join,
     plan::{Origin, Plan, PlannedDirectory},
     tree_writer::TreeWriter,
 };
@@ -81,23 +80,6 @@ impl PlannedDirectory {
         }
         Ok(())
     }
-}
-
-/// Makes those of `directories` that are no inputs, with the mode and time of inputs.
-pub(crate) fn make_directories(
-    writer: &mut TreeWriter,
-    tree: &InputTree,
-    directories: &[OutputPath],
-) -> io::Result<()> {
-    let new: Vec<_> = directories.iter().filter(|path| tree.at(path).is_none()).collect();
-    for (parent, name) in new.iter().map(|path| split(path.as_str())) {
-        match writer.make_directory(parent, name) {
-            // Where case is ignored, an output may spell an input directory differently.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made?,
-        }
-    }
-    new.iter().try_for_each(|path| writer.finish_directory(path.as_str(), /* input */ None))
 }
 
 /// The error for the entry `name` of the `directory` at `path`.

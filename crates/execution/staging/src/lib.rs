@@ -20,7 +20,6 @@
 //! This crate knows nothing of tasks, commands or results.
 
 mod changes;
-mod decoy;
 mod diff;
 mod error;
 mod fetch;
@@ -28,7 +27,6 @@ mod fill;
 mod input_tree;
 mod inputs;
 mod layout;
-mod losses;
 mod method;
 mod node;
 mod os;
@@ -47,7 +45,7 @@ mod times;
 mod tools;
 mod tree_writer;
 
-pub use error::{DELETED_BY_ANOTHER_PROGRAM, Error};
+pub use error::Error;
 pub use fetch::BlobSources;
 pub use input_tree::InputTree;
 pub use inputs::{ActionSpace, InputDirectory, InputFile, StagedInputs};

@@ -65,14 +65,15 @@ pub(crate) enum ContentKey {
 }
 
 impl StagedDirectory {
-    /// Whether the base provides the entry at `index`. Files come first.
-    pub(crate) fn is_entry_in_base(&self, index: usize) -> bool {
+    /// Whether the base provides `files[index]`.
+    pub(crate) fn is_file_in_base(&self, index: usize) -> bool {
         self.from_base.as_ref().is_some_and(|entries| entries[index])
     }
 
     /// Whether the base provides all of `below[index]`.
     pub(crate) fn is_directory_in_base(&self, index: usize) -> bool {
-        self.is_entry_in_base(self.files.len() + self.directory.symlinks.len() + index)
+        let first = self.files.len() + self.directory.symlinks.len();
+        self.from_base.as_ref().is_some_and(|entries| entries[first + index])
     }
 
     /// A rename needs the permission to write to the parent, and to a directory that is moved.

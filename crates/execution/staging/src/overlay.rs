@@ -89,7 +89,13 @@ impl Overlay<'_> {
                 paths.extend(ancestors(path));
             }
         }
-        paths.extend(self.empty_outputs().map(OutputPath::as_str));
+        // Bazel sends an output directory as an empty input, and tools replace it by renaming.
+        // Overlayfs allows that only for a directory that hides the one below it.
+        let is_empty_input = |path: &&str| {
+            !path.is_empty() && self.input_at(path).is_some_and(|it| it.totals().nodes == 0)
+        };
+        let empty_outputs = self.outputs.iter().map(OutputPath::as_str).filter(is_empty_input);
+        paths.extend(empty_outputs.clone());
         paths.remove("");
 
         let mut writer = TreeWriter::open(upper)?.with_times(self.times);
@@ -100,8 +106,8 @@ impl Overlay<'_> {
         for parent in merged.map(|path| split(path).0).collect::<BTreeSet<_>>() {
             writer.make_impure(parent)?;
         }
-        for path in self.empty_outputs() {
-            writer.make_opaque(path.as_str())?;
+        for path in empty_outputs {
+            writer.make_opaque(path)?;
         }
         for path in paths.into_iter().rev().chain([""]) {
             let input = self.input_at(path).map(Arc::as_ref);
@@ -111,15 +117,6 @@ impl Overlay<'_> {
             writer.finish_directory(path, input)?;
         }
         Ok(())
-    }
-
-    /// Bazel sends an output directory as an empty input, and tools replace it by renaming.
-    /// Overlayfs allows that only for a directory that hides the one below it.
-    pub(crate) fn empty_outputs(&self) -> impl Iterator<Item = &OutputPath> {
-        self.outputs.iter().filter(|output| {
-            let path = output.as_str();
-            !path.is_empty() && self.input_at(path).is_some_and(|it| it.totals().nodes == 0)
-        })
     }
 
     fn input_at(&self, path: &str) -> Option<&Arc<Subtree>> {

@@ -3,16 +3,16 @@
 use std::{io, sync::Arc};
 
 use bbb_reads::SubtreeEntry;
+use bbb_reapi::OutputPath;
 use bbb_sandbox_api::ExecRoot;
 
 use crate::{
     changes::Handover,
-    decoy::Decoy,
-    error::{DELETED_BY_ANOTHER_PROGRAM, Error, blocking},
+    error::{Error, blocking},
     input_tree::InputTree,
     inputs::StagedInputs,
-    layout::{FileCreation, make_directories},
-    node::join,
+    layout::FileCreation,
+    node::{join, split},
     os,
     plan::Plan,
     pool::{FolderPlan, LayerGuard},
@@ -52,13 +52,12 @@ impl PlainFolder {
         } else {
             FileCreation::WithDirectories
         };
-        let (unwritten, inputs, plan, mut writer, decoy) = blocking(move || {
-            let (inputs, plan, mut writer, mut decoy) = self.lay_out(request, creation)?;
+        let (unwritten, inputs, plan, mut writer) = blocking(move || {
+            let (inputs, plan, mut writer) = self.lay_out(request, creation)?;
             if !is_finished_late {
-                decoy.take().map_or(Ok(()), |decoy| decoy.finish(&plan))?;
                 plan.finish_directories(&mut writer)?;
             }
-            Ok((inputs.unwritten(None), inputs, plan, writer, decoy))
+            Ok((inputs.unwritten(None), inputs, plan, writer))
         })
         .await?;
         if let Some(loan) = &inputs.loan {
@@ -68,24 +67,16 @@ impl PlainFolder {
             Some(tools) => tools.fill(&inputs, unwritten).await?,
             None => inputs.fill(unwritten).await?,
         };
-        if !is_finished_late && inputs.loan.is_none() && !inputs.has_decoy() {
+        if !is_finished_late && inputs.loan.is_none() {
             return Ok((inputs, fetched_bytes));
         }
         blocking(move || {
-            if let Some(decoy) = decoy {
-                decoy.imitate_links(&plan)?;
-                decoy.finish(&plan)?;
-            }
             if let Some(loan) = &inputs.loan {
                 let handover =
                     hand_over(&plan, &tree, inputs.times, &mut writer).map_err(Error::of_root)?;
                 loan.handover.get_or_init(|| handover);
-            } else if is_finished_late {
+            } else {
                 plan.finish_directories(&mut writer)?;
-            }
-            // A job may have passed the unfinished decoy, which would put the blame on the command.
-            if inputs.has_decoy() && inputs.is_incomplete(&inputs.top) {
-                return Err(Error::Unable(DELETED_BY_ANOTHER_PROGRAM.into()));
             }
             Ok((inputs, fetched_bytes))
         })
@@ -94,32 +85,24 @@ impl PlainFolder {
 
     fn lay_out(
         self,
-        mut request: StagingRequest,
+        request: StagingRequest,
         file_creation: FileCreation,
-    ) -> Result<(Arc<StagedInputs>, Plan, TreeWriter, Option<Decoy>), Error> {
+    ) -> Result<(Arc<StagedInputs>, Plan, TreeWriter), Error> {
         let Self { link_owner, pooled, below, .. } = self;
+        let StagingRequest { tree, directories, times, mut sources, space, .. } = request;
         // Hard links need pins. Pins also tell what was downloaded, which matters for a large tree.
-        request.sources.files.take_if(|_| link_owner.is_none() && pooled.is_none());
+        sources.files.take_if(|_| link_owner.is_none() && pooled.is_none());
+        let exec_root = match &below {
+            Some(overlay) => overlay.exec_root.clone(),
+            None => ExecRoot::Plain(space.make_plain().map_err(Error::of_root)?),
+        };
+        let (ExecRoot::Plain(folder) | ExecRoot::Overlay { upper: folder, .. }) = &exec_root;
+        let mut writer = TreeWriter::open(folder).map_err(Error::of_root)?.with_times(times);
         let FolderPlan { plan, loan, donors } = pooled.unwrap_or_else(|| FolderPlan {
-            plan: Plan::new(
-                &request.tree,
-                /* base */ None,
-                /* take_spare */ &mut |_| None,
-            ),
+            plan: Plan::new(&tree, /* base */ None, /* take_spare */ &mut |_| None),
             loan: None,
             donors: Vec::new(),
         });
-        let (exec_root, decoy) = if let Some(overlay) = &below {
-            (overlay.exec_root.clone(), None)
-        } else {
-            let folder = request.space.make_plain().map_err(Error::of_root)?;
-            let decoy =
-                request.with_decoy.then(|| Decoy::make(&folder, &plan, &request)).transpose()?;
-            (ExecRoot::Plain(decoy.as_ref().map_or(folder, |it| it.original.clone())), decoy)
-        };
-        let StagingRequest { tree, directories, times, sources, space, .. } = request;
-        let (ExecRoot::Plain(folder) | ExecRoot::Overlay { upper: folder, .. }) = &exec_root;
-        let mut writer = TreeWriter::open(folder).map_err(Error::of_root)?.with_times(times);
         plan.lay_out(&mut writer, file_creation)
             .inspect_err(|_| donors.iter().for_each(LayerGuard::retire))?;
         make_directories(&mut writer, &tree, &directories).map_err(Error::of_root)?;
@@ -131,15 +114,13 @@ impl PlainFolder {
             base: None,
             loan,
             below,
-            directories,
-            decoy: decoy.as_ref().map(|it| it.path.clone()),
             file_creation,
             times,
             link_owner,
             sources,
             space,
         };
-        Ok((Arc::new(inputs), plan, writer, decoy))
+        Ok((Arc::new(inputs), plan, writer))
     }
 }
 
@@ -160,4 +141,21 @@ fn hand_over(
             .extend(tree.children().map(|(node, below)| (join(&path, node.name.as_str()), below)));
     }
     Handover::now(writer.directory("")?)
+}
+
+/// Makes those of `directories` that are no inputs, with the mode and time of inputs.
+fn make_directories(
+    writer: &mut TreeWriter,
+    tree: &InputTree,
+    directories: &[OutputPath],
+) -> io::Result<()> {
+    let new: Vec<_> = directories.iter().filter(|path| tree.at(path).is_none()).collect();
+    for (parent, name) in new.iter().map(|path| split(path.as_str())) {
+        match writer.make_directory(parent, name) {
+            // Where case is ignored, an output may spell an input directory differently.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            made => made?,
+        }
+    }
+    new.iter().try_for_each(|path| writer.finish_directory(path.as_str(), /* input */ None))
 }

@@ -18,9 +18,6 @@ pub struct StagingRequest {
     pub outputs: Vec<OutputPath>,
     /// What the inputs may have in common with those of other actions.
     pub sharing: Sharing,
-    /// Whether a plain folder gets a decoy; see
-    /// [`StagedInputs::has_decoy_lost_entry`](crate::StagedInputs::has_decoy_lost_entry).
-    pub with_decoy: bool,
     /// Their times. All overlays of a worker must have the same value, and either all or none of
     /// its pooled folders the constant one.
     pub times: InputTimes,

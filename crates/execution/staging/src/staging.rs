@@ -21,9 +21,6 @@ use crate::{
     tools::ToolInodeCache,
 };
 
-/// The group to which no folder returns.
-const SINGLE_USE: &str = "single use";
-
 /// Stages the inputs of one worker's actions.
 pub struct Staging {
     choice: StagingChoice,
@@ -105,7 +102,6 @@ impl Staging {
                 if !request.tree.totals().has_unreadable_entries =>
             {
                 let may_overlay = self.can_overlay(&request.tree)
-                    && !request.with_decoy
                     && request.tree.directory().properties.unix_mode.is_none();
                 let Some((small, large)) =
                     request.tree.split(pooling.max_bytes).filter(|_| may_overlay)
@@ -130,21 +126,13 @@ async fn stage_pooled(
 ) -> Result<(Arc<StagedInputs>, u64), Error> {
     let mut folder = PlainFolder { below, ..PlainFolder::default() };
     if !Staging::is_as_small_as(&request.tree, copied_files) {
-        // Used entries would be older than their decoy, so the pool only counts the space.
-        let group = if request.with_decoy { SINGLE_USE.into() } else { group };
         let key = PoolKey { instance: request.sources.instance.clone(), group: Some(group) };
         let (tree, directories) = (request.tree.clone(), request.directories.clone());
         let has_layers = folder.below.is_some();
         let lent = pool.with_space(&request.tree, move |pool, when_full| {
             Ok(pool.lend(&key, &tree, &directories, has_layers, when_full))
         });
-        let lent = lent.await?;
-        if request.with_decoy
-            && let Some(loan) = &lent.loan
-        {
-            loan.guard.retire();
-        }
-        folder.pooled = Some(lent);
+        folder.pooled = Some(lent.await?);
     }
     folder.stage(request).await
 }
@@ -183,7 +171,6 @@ fn prepare_overlay(
         outputs: &request.outputs,
         times: request.times,
     };
-    let directories = request.directories.iter().chain(overlay.empty_outputs()).cloned().collect();
     // Another program may have moved the base away, which no watch reports. After an error, no
     // further action gets it.
     let exec_root = overlay.prepare(folders).inspect_err(|_| action_layers.base.retire());
@@ -196,8 +183,6 @@ fn prepare_overlay(
         file_creation: FileCreation::WithDirectories,
         loan: None,
         below: None,
-        directories,
-        decoy: None,
         times: request.times,
         link_owner: None,
         sources: request.sources.clone(),

@@ -1,7 +1,6 @@
 //! Stages trees from a real disk store, and reads the layers without mounting them. Tests with
 //! commands are in `bbb-worker`, and the conformance test `private_copy` is the binary's.
 
-mod decoys;
 mod fixture;
 mod loans;
 mod tools;

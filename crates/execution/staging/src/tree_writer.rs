@@ -243,13 +243,6 @@ impl TreeWriter {
         self.finish_file(&file, node)
     }
 
-    /// Creates a file with its size, mode and time, but without content.
-    pub(crate) fn make_sparse_file(&mut self, directory: &str, node: &FileNode) -> io::Result<()> {
-        let file = self.make_empty_file(directory, node.name.as_str())?;
-        file.set_len(node.digest.size_bytes())?;
-        self.finish_file(&file, node)
-    }
-
     fn finish_file(&self, file: &File, node: &FileNode) -> io::Result<()> {
         let bits = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
         set_mode_and_times(file.as_fd(), bits, &self.timestamps(node.properties, node.digest))

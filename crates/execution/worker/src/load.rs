@@ -35,8 +35,6 @@ pub struct LoadedAction {
     pub(crate) inputs: InputTree,
     /// Directories that the command needs, parents first, relative to the input root.
     pub(crate) directories: Vec<OutputPath>,
-    /// Whether it is staged with a decoy, which shows if another program deletes inputs.
-    pub(crate) gets_decoy: bool,
 }
 
 impl LoadedAction {
@@ -107,7 +105,6 @@ impl LoadedAction {
             ignored_properties,
             inputs,
             directories,
-            gets_decoy: false,
         })
     }
 

@@ -6,7 +6,7 @@
 //! 3. Wait for a slot, and have a [`Runner`] run the command ([`FinishedCommand`]).
 //! 4. Store the outputs and the result ([`Outcome`]).
 
-use std::{fmt, io, path::Path, sync::Arc, time::Instant};
+use std::{fmt, io, path::Path, sync::Arc};
 
 use bbb_disk::ExternalEntries;
 use bbb_dyn_async::dyn_async;
@@ -19,7 +19,7 @@ use bbb_staging::{LayerBudget, StagingChoice};
 use prost::Message as _;
 
 use crate::{
-    coordinator::{Coordinator, LiveLogs},
+    coordinator::Coordinator,
     error::{Error, within},
     executor::{Executor, TaskReporter},
     folder::{
@@ -243,51 +243,21 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         self.stager.stage(self.load(task).await?, report).await
     }
 
-    /// Stages the action of `first` without an overlay, for another run in the same slot.
-    async fn restage(
+    /// Runs the command of `first` again in the same slot, without an overlay.
+    async fn rerun_without_overlay(
         &self,
         first: FinishedCommand,
         note: String,
-        gets_decoy: bool,
-        report: &TaskReporter,
-    ) -> Result<PreparedAction, Error> {
-        let mut loaded = self.load(first.prepared.task().clone()).await?;
-        let PreparedAction { network, devices, ports, .. } = &first.prepared;
-        let grants = (*network, devices.clone(), ports.clone());
-        // Hard links are read-only, so copies could give another result.
-        loaded.options.plain_staging = !first.prepared.inputs.are_hard_links();
-        loaded.gets_decoy = gets_decoy;
-        drop(first);
-        let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
-        (prepared.network, prepared.devices, prepared.ports) = grants;
-        prepared.notes.push(note);
-        Ok(prepared)
-    }
-
-    /// Runs the command, and again if an overlay or another program may have affected it. Dropping
-    /// `live_logs` tells their readers that the first run was discarded.
-    async fn run_until_unaffected(
-        &self,
-        prepared: PreparedAction,
-        live_logs: &mut Option<Box<dyn LiveLogs>>,
         report: &TaskReporter,
     ) -> Result<FinishedCommand, Error> {
-        let started = Instant::now();
-        let mut finished = self.run_command(prepared).await?;
-        if let Some(note) = finished.reason_to_rerun()? {
-            *live_logs = None;
-            let staging = self.restage(finished, note, /* gets_decoy */ false, report);
-            finished = self.run_command(Box::pin(staging).await?).await?;
-        }
-        if let Some(note) =
-            finished.reason_to_run_with_decoy(started.elapsed(), &self.settings).await?
-        {
-            *live_logs = None;
-            let staging = self.restage(finished, note, /* gets_decoy */ true, report);
-            finished = self.run_command(Box::pin(staging).await?).await?;
-            finished.check_untouchable_files().await?;
-        }
-        Ok(finished)
+        let mut loaded = self.load(first.prepared.task().clone()).await?;
+        let (network, devices) = (first.prepared.network, first.prepared.devices.clone());
+        drop(first);
+        loaded.options.plain_staging = true;
+        let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
+        (prepared.network, prepared.devices) = (network, devices);
+        prepared.notes.push(note);
+        self.run_command(prepared).await
     }
 
     /// Takes a task through all stages.
@@ -315,7 +285,12 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let mut live_logs =
             self.coordinator.begin_logs(prepared.task(), [prepared.stdout(), prepared.stderr()]);
         report.progress(Progress::Running);
-        let mut finished = self.run_until_unaffected(prepared, &mut live_logs, report).await?;
+        let mut finished = self.run_command(prepared).await?;
+        if let Some(note) = finished.reason_to_rerun()? {
+            // Dropping the logs tells their readers that this execution was discarded.
+            live_logs = None;
+            finished = Box::pin(self.rerun_without_overlay(finished, note, report)).await?;
+        }
         finished.note_staging_of_failure();
         // The next task need not wait for the upload.
         finished.release_grants();

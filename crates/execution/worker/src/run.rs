@@ -4,7 +4,6 @@ pub(crate) mod devices;
 pub(crate) mod host_ports;
 pub(crate) mod host_tools;
 pub(crate) mod input_layer;
-mod lost_inputs;
 pub(crate) mod persistent;
 mod root_mount;
 pub(crate) mod sandbox_cache;
@@ -120,11 +119,6 @@ impl FinishedCommand {
     /// Whether the command wrote more than the available disk space.
     pub(crate) const fn wrote_too_much(&self) -> bool {
         self.disk_excess.is_some()
-    }
-
-    /// The scheduler allows one attempt little more than one timeout.
-    fn has_time_to_rerun(&self, spent: Duration) -> bool {
-        spent < self.prepared.timeout() / 2
     }
 
     /// Lets the next task have the devices and the host's ports.

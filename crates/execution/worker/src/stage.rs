@@ -58,12 +58,9 @@ pub struct InputStager {
 impl Stager for InputStager {
     async fn stage(
         &self,
-        mut loaded: LoadedAction,
+        loaded: LoadedAction,
         report: &TaskReporter,
     ) -> Result<PreparedAction, Error> {
-        // A program that has searched the worker's folder may do it again.
-        loaded.gets_decoy |= !self.policy.may_run_again(&loaded)
-            && self.store.as_ref().is_some_and(|store| store.was_ever_searched());
         let sharing = self.policy.sharing(&loaded, &self.staging);
         self.prepare(loaded, sharing, None, report).await
     }
@@ -156,14 +153,12 @@ impl InputStager {
             let task = &loaded.task;
             let name = format!("{}-{}", task.operation, task.attempt);
             let folder = Arc::new(self.cleaner.folder(&name, report).await?);
-            let damage_check =
-                DiskDamageCheck::from_now(self.store.as_ref(), &self.policy.settings.folder);
+            let damage_check = DiskDamageCheck::from_now(self.store.as_ref());
             let request = StagingRequest {
                 tree: loaded.inputs.clone(),
                 directories: loaded.directories.clone(),
                 outputs: loaded.command.outputs.iter().map(|it| it.path.clone()).collect(),
                 sharing,
-                with_decoy: loaded.gets_decoy,
                 times: self.policy.times(&loaded),
                 prefetch,
                 sources: BlobSources {

@@ -2,20 +2,17 @@
 //! action result comes from a partial tree.
 //!
 //! The kernel queues an inotify event before the deleting call returns, so
-//! [`DeletionDetector::count`] is always current for a watched folder. Two sentinels reveal a
-//! cleaner that has spared those folders: an old file and an empty folder.
-//!
-//! Folders beyond the watch budget and those of running actions have no watch. To find them, a
-//! program lists their parent, which is watched for that.
+//! [`DeletionDetector::count`] is always current for a watched folder. Folders beyond the watch
+//! budget and those of running actions have no watch. Two sentinels cover them: an old file and an
+//! empty folder, which a cleaner deletes along with the rest.
 
 use std::{
     fs, io,
     path::Path,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
 };
 
 use bbb_sync::lock;
@@ -28,25 +25,14 @@ const UNWATCH_BATCH: usize = 512;
 /// The store uses at most `max_user_watches` divided by this. Persistent workers and editors need
 /// watches too.
 const WATCH_LIMIT_DIVISOR: usize = 4;
-/// How long a program that has listed a folder is taken to be at work below it.
-const SEARCH_DURATION: Duration = Duration::from_mins(10);
 
 #[derive(Debug)]
 pub(super) struct DeletionDetector {
     watcher: Watcher,
     /// Locked while events are read, so that no caller returns before the events that another
     /// caller has read are counted.
-    events: Mutex<Events>,
+    count: Mutex<u64>,
     spare_watches: AtomicUsize,
-    /// Whether any folder was ever refused a watch.
-    has_lacked_watches: AtomicBool,
-}
-
-/// What the watches have reported so far.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Events {
-    pub(crate) deletions: u64,
-    pub(crate) last_listing: Option<Instant>,
 }
 
 /// The watches on the folders of one tree. Drop or [end](Self::end) it before the tree is removed.
@@ -63,41 +49,21 @@ impl DeletionDetector {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             watcher: Watcher::new(),
-            events: Mutex::default(),
+            count: Mutex::default(),
             spare_watches: AtomicUsize::new(Watcher::max_watches() / WATCH_LIMIT_DIVISOR),
-            has_lacked_watches: AtomicBool::new(false),
         })
     }
 
     /// The number of deletions detected so far.
     pub(super) fn count(&self) -> u64 {
-        self.events().deletions
+        let mut count = lock(&self.count);
+        *count += self.watcher.take_deletions();
+        *count
     }
 
-    pub(super) fn events(&self) -> Events {
-        let mut events = lock(&self.events);
-        self.watcher.read_into(&mut events);
-        *events
-    }
-
-    /// A folder that cannot be watched counts as listed.
-    pub(super) fn watch_listings(&self, folder: &Path) {
-        if !self.watcher.watch_listings(folder) {
-            lock(&self.events).last_listing = Some(Instant::now());
-        }
-    }
-
-    /// Whether a search may have affected files that were staged at `since`. An unwatched tree can
-    /// have lost them at any earlier time.
-    pub(super) fn may_have_been_searched(&self, since: Instant) -> bool {
-        self.events().last_listing.is_some_and(|listing| {
-            listing + SEARCH_DURATION > since || self.has_lacked_watches.load(Ordering::Relaxed)
-        })
-    }
-
-    /// Counts a deletion that no watch has reported.
+    /// Counts the deletion of a sentinel that had no watch.
     pub(super) fn record_unwatched(&self) {
-        lock(&self.events).deletions += 1;
+        *lock(&self.count) += 1;
     }
 
     pub(super) fn watch_sentinel(&self, path: &Path) {
@@ -108,7 +74,6 @@ impl DeletionDetector {
     pub(super) fn watch_movable(self: &Arc<Self>, folder: &Path) -> TreeWatch {
         let watch = self.empty_watch();
         lock(&watch.watches).extend(self.watch_within_budget(folder, /* may_move */ true));
-        self.has_lacked_watches.fetch_or(!watch.is_active(), Ordering::Relaxed);
         watch
     }
 
@@ -166,11 +131,6 @@ impl TreeWatch {
     /// Whether a deletion was detected since the watch began, in this tree or any other.
     pub fn is_suspect(&self) -> bool {
         self.deletions.count() != self.count_before
-    }
-
-    /// Whether any folder is being watched.
-    pub fn is_active(&self) -> bool {
-        !lock(&self.watches).is_empty()
     }
 
     /// Stops watching.

@@ -5,7 +5,6 @@ use std::{
     fmt, io,
     path::Path,
     sync::{Arc, atomic::Ordering},
-    time::Instant,
 };
 
 use bbb_dyn_async::dyn_async;
@@ -61,18 +60,6 @@ pub trait ExternalEntries: Send + Sync + fmt::Debug + 'static {
     /// If the tree cannot be listed.
     fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch>;
 
-    /// Increases [`Self::damage_count`] for a deletion from a folder that had no watch.
-    fn report_deletion(&self);
-
-    /// Watches for programs that list `folder`, which its owner must not do. May be repeated.
-    fn watch_listings(&self, folder: &Path);
-
-    /// Whether any program has listed that folder.
-    fn was_ever_searched(&self) -> bool;
-
-    /// Whether such a program may have reached the files below that folder that are in use `since`.
-    fn may_have_been_searched(&self, since: Instant) -> bool;
-
     /// Evicts about `bytes` in LRU order even below the limit; less if the remaining entries are
     /// pinned.
     ///
@@ -127,22 +114,6 @@ impl ExternalEntries for DiskExternalEntries {
 
     fn watch_tree(&self, root: &Path) -> io::Result<TreeWatch> {
         self.disk.deletions.watch_tree(root)
-    }
-
-    fn report_deletion(&self) {
-        self.disk.deletions.record_unwatched();
-    }
-
-    fn watch_listings(&self, folder: &Path) {
-        self.disk.deletions.watch_listings(folder);
-    }
-
-    fn was_ever_searched(&self) -> bool {
-        self.disk.deletions.events().last_listing.is_some()
-    }
-
-    fn may_have_been_searched(&self, since: Instant) -> bool {
-        self.disk.deletions.may_have_been_searched(since)
     }
 
     async fn evict(&self, bytes: u64) -> Result<()> {

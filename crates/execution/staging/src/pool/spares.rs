@@ -109,8 +109,7 @@ fn movable_children(path: &str, entry: &MovableEntry) -> Vec<(String, MovableEnt
         return children;
     }
     for (index, file) in node.directory.files.iter().enumerate() {
-        if StagingCost::of_file(file).weight >= MIN_MOVABLE_WEIGHT && !node.is_entry_in_base(index)
-        {
+        if StagingCost::of_file(file).weight >= MIN_MOVABLE_WEIGHT && !node.is_file_in_base(index) {
             let entry = MovableEntry::File(file.clone(), Arc::clone(&node.files[index]));
             children.push((join(path, file.name.as_str()), entry));
         }

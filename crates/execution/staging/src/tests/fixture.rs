@@ -4,7 +4,6 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
 };
 
 use bbb_digest::{Digest, Function, InstanceName};
@@ -13,13 +12,13 @@ use bbb_lifecycle::TaskGroup;
 use bbb_reapi::NodeProperties;
 use bbb_sandbox_api::{ExecRoot, ExecRootView, FileKind};
 use bbb_store::{Stores, TreeCache, Trees};
+pub(super) use bbb_testing::until;
 use tempfile::TempDir;
 
 use crate::{
     ActionSpace, BlobSources, InputTimes, InputTree, LayerBudget, OverlayFolders, Sharing,
     StagedInputs, Staging, StagingChoice, StagingRequest, test_trees::NodeSpec,
 };
-pub(super) use bbb_testing::until;
 
 pub(super) struct Fixture {
     pub(super) staging: Staging,
@@ -80,7 +79,6 @@ impl Fixture {
             directories: Vec::new(),
             outputs: Vec::new(),
             sharing: Sharing::AtOnce,
-            with_decoy: false,
             times: InputTimes::Constant,
             prefetch: None,
             sources: BlobSources { instance, stores, files, concurrency: 4 },
@@ -129,7 +127,6 @@ pub(super) fn host_path(inputs: &StagedInputs, path: &str) -> PathBuf {
 
 /// The tree that a command would see.
 pub(super) fn shown(inputs: &StagedInputs) -> NodeSpec {
-    assert!(!inputs.has_lost_shared_entry() && !inputs.has_lost_own_entry(SystemTime::now()));
     read(&ExecRootView::new(inputs.exec_root(), "/".as_ref()), "".as_ref())
 }
 

@@ -152,15 +152,6 @@ impl FinishedCommand {
             })
             .await?;
         }
-        if let ExecRoot::Plain(root) = self.prepared.root.clone()
-            && self.prepared.inputs.has_decoy()
-        {
-            let to = folder.part(FolderPart::Root);
-            let moved = blocking("keep the exec root", move || Ok(replace_parent(&root, &to)));
-            if let Err(error) = moved.await? {
-                tracing::warn!(%error, "Failed to remove the decoy from a kept exec root");
-            }
-        }
         let mut space_pin = None;
         if let Some(roots) = roots {
             // Release the space that was reserved for the running command's writes, so that the
@@ -173,21 +164,6 @@ impl FinishedCommand {
         }
         Ok(Some(folder.keep(space_pin).to_owned()))
     }
-}
-
-/// Moves `folder` to the place of its `parent`, whose other entries are removed. Blocks.
-fn replace_parent(folder: &Path, parent: &Path) -> io::Result<()> {
-    let aside = parent.with_extension("moved");
-    let found = folder.symlink_metadata()?;
-    if !found.is_dir() {
-        return Err(io::ErrorKind::NotADirectory.into());
-    }
-    // Only a writable directory can get another parent.
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
-    fs::rename(folder, &aside)?;
-    remove_tree(parent)?;
-    fs::rename(aside, parent)?;
-    fs::set_permissions(parent, found.permissions())
 }
 
 /// Recreates the merged view in `to`. Blocks.

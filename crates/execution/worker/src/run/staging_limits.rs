@@ -30,7 +30,8 @@ impl FinishedCommand {
         let why = format!(
             "its first run {cause} in an overlay; the platform property staging=plain saves that run"
         );
-        if !self.has_time_to_rerun(self.exit.usage.wall) {
+        // The scheduler allows one attempt little more than one timeout.
+        if self.exit.usage.wall >= self.prepared.task().submission.timeout / 2 {
             return Err(Error::Unable(why));
         }
         Ok(Some(format!("ran again in a plain folder: {why}")))

@@ -51,9 +51,14 @@ impl StagingPolicy {
         Sharing::InTurn(Pooling { group: self.pool_group(loaded), copied_files, max_bytes })
     }
 
-    /// Whether a run that an overlay or another program has affected can be repeated.
+    /// Whether a run that an overlay has affected can be repeated without one. A command that
+    /// reaches beyond its sandbox may have side effects, which must not happen twice.
     pub(crate) fn may_run_again(&self, loaded: &LoadedAction) -> bool {
-        loaded.task.attempt == 1 && !loaded.may_have_side_effects(&self.settings)
+        loaded.task.attempt == 1
+            && !loaded.task.submission.runs_once
+            && !loaded.gets_network(self.settings.network)
+            && !loaded.options.uses_devices_or_resources()
+            && !loaded.options.uses_docker
     }
 
     /// Through a Unix socket on the host's network or in a `--sandbox_cache`, a command can leave
@@ -72,14 +77,6 @@ impl StagingPolicy {
 }
 
 impl LoadedAction {
-    /// Whether the command reaches beyond its sandbox, so that the worker must not run it twice.
-    pub(crate) fn may_have_side_effects(&self, settings: &Settings) -> bool {
-        self.task.submission.runs_once
-            || self.gets_network(settings.network)
-            || self.options.uses_devices_or_resources()
-            || self.options.uses_docker
-    }
-
     /// Clang refuses such a file if a header has had another time in the action that compiled it.
     fn names_precompiled_header(&self) -> bool {
         let mut arguments = self.command.arguments.iter();

@@ -5,7 +5,7 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use bbb_digest::Digest;
@@ -58,8 +58,6 @@ pub struct PreparedAction {
     pub(crate) cache: Option<Arc<CacheGuard>>,
     pub(crate) folder: SharedFolder,
     pub(crate) damage_check: DiskDamageCheck,
-    /// When the exec root was complete.
-    pub(crate) staged_at: SystemTime,
 }
 
 impl PreparedAction {
@@ -88,7 +86,6 @@ impl PreparedAction {
             cache: None,
             folder,
             damage_check,
-            staged_at: SystemTime::now(),
         }
     }
 

@@ -8,7 +8,6 @@
 )]
 
 mod bases;
-mod deletions;
 mod differential;
 mod endings;
 mod figures;
@@ -17,6 +16,7 @@ mod full;
 mod hostile;
 mod input_metadata;
 mod inputs;
+mod other_programs;
 mod outputs;
 mod persistent;
 mod rig;

@@ -7,7 +7,6 @@ use std::{
     mem::MaybeUninit,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
-    time::Instant,
 };
 
 use bbb_digest::Digest;
@@ -19,7 +18,7 @@ use rustix::{
     io::{Errno, ReadWriteFlags},
 };
 
-use crate::{deletions::Events, file::matches_digest};
+use crate::file::matches_digest;
 
 /// The error of a file system that finds its own metadata corrupt.
 pub(crate) const CORRUPT_METADATA: Errno = Errno::UCLEAN;
@@ -123,25 +122,16 @@ impl Watcher {
         limit.trim().parse().unwrap_or(0)
     }
 
-    /// Adds what has happened since the last call.
-    pub(crate) fn read_into(&self, events: &mut Events) {
-        let Some(inotify) = &self.0 else { return };
+    /// Counts the deletions since the last call.
+    pub(crate) fn take_deletions(&self) -> u64 {
+        let Some(inotify) = &self.0 else { return 0 };
         let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_BYTES];
-        let mut reader = inotify::Reader::new(inotify, &mut buffer);
-        while let Ok(event) = reader.next() {
-            if !event.events().contains(ReadFlags::ACCESS) {
-                events.deletions += u64::from(!event.events().contains(ReadFlags::IGNORED));
-            } else if event.file_name().is_none() {
-                // With a name, the event is about an entry of the folder.
-                events.last_listing = Some(Instant::now());
-            }
+        let mut events = inotify::Reader::new(inotify, &mut buffer);
+        let mut count = 0;
+        while let Ok(event) = events.next() {
+            count += u64::from(!event.events().contains(ReadFlags::IGNORED));
         }
-    }
-
-    /// Watches for programs that list `folder`. Returns whether that is possible.
-    pub(crate) fn watch_listings(&self, folder: &Path) -> bool {
-        // The dot follows a symlink.
-        self.watch(&folder.join("."), WatchFlags::ACCESS).is_some()
+        count
     }
 
     /// Watches a path whose own deletion reveals a tmp cleaner.

@@ -14,8 +14,6 @@ use bbb_digest::Digest;
 use bbb_sync::lock;
 use rustix::io::Errno;
 
-use crate::deletions::Events;
-
 /// POSIX has no separate error number for corrupt metadata.
 pub(crate) const CORRUPT_METADATA: Errno = Errno::IO;
 
@@ -91,15 +89,11 @@ impl Watcher {
         0
     }
 
-    pub(crate) fn read_into(&self, events: &mut Events) {
+    pub(crate) fn take_deletions(&self) -> u64 {
         let mut sentinels = lock(&self.0);
         let before = sentinels.len();
         sentinels.retain(|path, known| inode(path) == Some(*known));
-        events.deletions += (before - sentinels.len()) as u64;
-    }
-
-    pub(crate) fn watch_listings(&self, _: &Path) -> bool {
-        false
+        (before - sentinels.len()) as u64
     }
 
     pub(crate) fn watch_sentinel(&self, path: &Path) {
@@ -130,17 +124,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let sentinel = folder.path().join("sentinel");
         let watcher = Watcher::new();
-        let take_deletions = || {
-            let mut events = Events::default();
-            watcher.read_into(&mut events);
-            events.deletions
-        };
         for _ in 0..2 {
             fs::write(&sentinel, "").unwrap();
             watcher.watch_sentinel(&sentinel);
-            assert_eq!(take_deletions(), 0);
+            assert_eq!(watcher.take_deletions(), 0);
             fs::remove_file(&sentinel).unwrap();
-            assert_eq!([take_deletions(), take_deletions()], [1, 0]);
+            assert_eq!([watcher.take_deletions(), watcher.take_deletions()], [1, 0]);
         }
     }
 

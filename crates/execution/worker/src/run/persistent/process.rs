@@ -274,13 +274,6 @@ impl WorkerProcess {
         else {
             return decline("the tool exited after its response");
         };
-        if action.prepared.damage_check.may_have_been_searched() {
-            let inputs = Arc::clone(&action.prepared.inputs);
-            with_root(&self.root, "trust the tool's response", move |root| {
-                root.check_inputs(&inputs)
-            })
-            .await?;
-        }
         self.open = Arc::new(open);
         let open = Arc::clone(&self.open);
         let loaded = Arc::clone(&action.prepared.loaded);

@@ -24,7 +24,6 @@ use std::{
 
 use bbb_reapi::OutputPath;
 use bbb_sandbox_api::{ExecRootView, OpenFolders};
-use bbb_staging::StagedInputs;
 use bbb_sync::lock;
 use rustix::{
     fs::{AtFlags, Dir, OFlags},
@@ -51,7 +50,6 @@ pub(super) struct PersistentRoot {
     /// The process's folder, of which the exec root is a part.
     folder: SharedFolder,
     placed: PlacedFolder,
-    updated_at: SystemTime,
     /// The time that the last update gave to the files that it wrote. Processes that share a
     /// `--sandbox_cache` share this too, so that no two versions of a file have the same time.
     modified: Arc<Mutex<Option<SystemTime>>>,
@@ -61,7 +59,7 @@ impl PersistentRoot {
     /// The empty exec root in `folder`.
     pub(super) fn new(folder: SharedFolder, cache: Option<&CacheGuard>) -> Self {
         let modified = cache.map(CacheGuard::last_input_time).unwrap_or_default();
-        Self { folder, placed: PlacedFolder::default(), updated_at: SystemTime::now(), modified }
+        Self { folder, placed: PlacedFolder::default(), modified }
     }
 
     /// Makes the inputs those of `loaded`, which are staged in `staged`, and clears the paths of
@@ -75,18 +73,7 @@ impl PersistentRoot {
         let modified = self.next_time();
         let root = self.open()?;
         remove_outputs(&root, loaded, open)?;
-        let changes =
-            InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)?;
-        self.updated_at = SystemTime::now();
-        Ok(changes)
-    }
-
-    /// Fails if one of `inputs` was deleted or replaced since the last update.
-    pub(super) fn check_inputs(&self, inputs: &StagedInputs) -> io::Result<()> {
-        if inputs.has_copy_lost_entry(&self.folder.part(FolderPart::Root), self.updated_at) {
-            return Err(io::Error::other("an input was deleted or replaced"));
-        }
-        Ok(())
+        InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)
     }
 
     /// Moves the outputs of `loaded`, at most `max_bytes`, into the action's `folder`.

@@ -6,10 +6,7 @@ use bbb_reapi::proto::reapi;
 use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{Job, rig};
-use crate::{
-    deletions::{PAUSE, clean},
-    rig::{Rig, Tree},
-};
+use crate::rig::{Rig, Tree};
 
 /// Adds files by their paths. A content of `->TARGET` makes a symlink.
 fn add(mut tree: Tree, files: &[(&str, &str)]) -> Tree {
@@ -157,15 +154,4 @@ async fn any_series_of_trees_looks_as_in_plain_runs() {
         let job = job("", script, &files);
         assert_eq!(process.run(job.clone()).await.0, job.output(&plain).await, "seed {seed}");
     }
-}
-
-#[tokio::test]
-async fn a_response_does_not_count_if_another_program_has_deleted_an_input() {
-    bbb_testing::needs!(Sandbox);
-    let rig = rig(1).await;
-    let job = job("", &format!("{PAUSE}; echo $PROCESS src/*"), &[("src/a.log", "a")]);
-    // The exec root of the fallback has lost the file too, so there is a third run.
-    let names = ["a.log", "nothing", "nothing"];
-    let (output, ()) = tokio::join!(job.output(&rig), clean(&rig, &names));
-    assert!(output.ends_with(" src/a.log\n"), "{output}");
 }
