@@ -46,8 +46,6 @@ pub trait ActionSpace: Send + Sync + 'static {
 /// all processes of the action.
 pub struct StagedInputs {
     pub(crate) exec_root: ExecRoot,
-    /// Declared before the guards, so that its watches for foreign deletions end before the pool
-    /// can move or remove the layers.
     pub(crate) root: Arc<StagedDirectory>,
     /// The plain folder or the layer that has `root`.
     pub(crate) top: Arc<Path>,

@@ -32,8 +32,8 @@ pub(crate) struct StagedDirectory {
     pub(crate) from_base: Option<Vec<bool>>,
     /// Set once all files at and below it are known to be written.
     pub(crate) is_complete: AtomicBool,
-    /// Reports deletions by other programs. It would report ours too, so a node must be dropped
-    /// before an entry leaves its directory.
+    /// Reports deletions by other programs. It would report ours too, so it must be ended before
+    /// an entry leaves the directory. Dropping is not enough: older trees may still have the node.
     pub(crate) watch: Mutex<Option<TreeWatch>>,
     /// In a pooled folder: tells the directory from another that a command has put in its place.
     pub(crate) inode: OnceLock<u64>,
@@ -93,11 +93,22 @@ impl StagedDirectory {
         })
     }
 
+    /// Ends the watch on this directory alone.
+    pub(crate) fn end_watch(&self) {
+        lock(&self.watch).take();
+    }
+
+    /// Its subdirectories, except those that the base provides.
+    pub(crate) fn own_directories(&self) -> impl Iterator<Item = &Arc<Self>> {
+        let own = (0..self.below.len()).filter(|index| !self.is_directory_in_base(*index));
+        own.map(|index| &self.below[index])
+    }
+
     /// Ends the watches at and below it, except on the directories that `kept` has too.
     pub(crate) fn end_watches_outside(&self, kept: &Self) {
         let kept: HashSet<_> = kept.walk().map(|(_, node)| ptr::from_ref(node)).collect();
         for (_, node) in self.walk().filter(|(_, node)| !kept.contains(&ptr::from_ref(node))) {
-            lock(&node.watch).take();
+            node.end_watch();
         }
     }
 
@@ -105,9 +116,8 @@ impl StagedDirectory {
     pub(crate) fn end_watches(&self) {
         let mut pending = vec![self];
         while let Some(node) = pending.pop() {
-            lock(&node.watch).take();
-            let own = (0..node.below.len()).filter(|index| !node.is_directory_in_base(*index));
-            pending.extend(own.map(|index| &*node.below[index]));
+            node.end_watch();
+            pending.extend(node.own_directories().map(Arc::as_ref));
         }
     }
 }
@@ -129,6 +139,11 @@ impl FileState {
 }
 
 impl MovableEntry {
+    pub(crate) fn directory(&self) -> Option<&Arc<StagedDirectory>> {
+        let Self::Directory(node) = self else { return None };
+        Some(node)
+    }
+
     pub(crate) fn key(&self) -> ContentKey {
         match self {
             Self::File(file, _) => ContentKey::of_file(file),

@@ -88,8 +88,7 @@ pub(crate) enum WhenFull {
     Exceed,
 }
 
-/// The layers of one action. `plan` and `root` are declared before the guards, so that their
-/// watches for foreign deletions end before the layers can be moved or removed.
+/// The layers of one action.
 pub(crate) struct ActionLayers {
     /// The plan of the delta, or of a new base.
     pub(crate) plan: Option<Plan>,
@@ -388,8 +387,7 @@ impl Drop for LayerGuard {
 
 /// Removes a layer, and then frees its space in the store. Blocks.
 fn remove(record: LayerRecord) {
-    // This ends the watches on its directories.
-    drop(record.spares);
+    record.spares.end_watches();
     remove_folder(&record.layer.path);
 }
 

@@ -36,7 +36,7 @@ use crate::{
 /// Further folders are deleted instead of waiting for their check.
 const MAX_QUEUED: usize = 256;
 
-/// The plan of a plain folder. It is declared before the guards, as in [`super::ActionLayers`].
+/// The plan of a plain folder.
 pub(crate) struct FolderPlan {
     pub(crate) plan: Plan,
     /// `None` for a folder that is not pooled.
@@ -164,8 +164,10 @@ impl UsedFolder {
         let plan = Plan::plain(&self.loan.tree, Some(&donor), &[], &mut |_| None);
         self.root.end_watches_outside(plan.root());
         // An action with other times sets those of all its entries.
-        pool.lay_out(&plan, &layer.path, InputTimes::Constant).map_err(io::Error::other)?;
-        plan.record_inodes(&mut TreeWriter::open(&layer.path)?)?;
+        pool.lay_out(&plan, &layer.path, InputTimes::Constant)
+            .map_err(io::Error::other)
+            .and_then(|()| plan.record_inodes(&mut TreeWriter::open(&layer.path)?))
+            .inspect_err(|_| plan.root().end_watches())?;
         Ok(SpareEntries::indexed(plan.root()))
     }
 }

@@ -1,5 +1,8 @@
 //! [`SpareEntries`]: an index of the directories and large files that a new layer can take from an
 //! idle one. Renaming them is cheaper than staging them again.
+//!
+//! The index also ends the watches of its layer, so that the pool's own renames and deletions do
+//! not look like those of another program.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -20,38 +23,47 @@ pub(super) struct SpareEntries {
     whole: HashMap<String, MovableEntry>,
     /// The paths of all movable entries, made at the first search. Some may have been taken since.
     paths: Option<HashMap<ContentKey, Vec<String>>>,
+    /// The directories of a delta that are outside of `whole`, and stay until it is removed.
+    unmovable: Vec<Arc<StagedDirectory>>,
 }
 
 impl SpareEntries {
     /// The movable entries of a new base or delta.
     pub(super) fn of(root: &Arc<StagedDirectory>) -> Self {
         let mut whole = HashMap::new();
+        let mut unmovable = Vec::new();
         let mut pending = vec![(String::new(), MovableEntry::Directory(Arc::clone(root)))];
         while let Some((path, entry)) = pending.pop() {
             match &entry {
                 MovableEntry::Directory(node) if node.from_base.is_some() => {
+                    unmovable.extend(unmovable_directories(node).cloned());
                     pending.extend(movable_children(&path, &entry));
                 }
                 _ => drop(whole.insert(path, entry)),
             }
         }
-        Self { whole, paths: None }
+        Self { whole, paths: None, unmovable }
     }
 
     /// Like [`Self::of`], but prepares the search now, so that no action waits for that.
     pub(super) fn indexed(root: &Arc<StagedDirectory>) -> Self {
-        let Self { whole, .. } = Self::of(root);
-        Self { paths: Some(index(&whole)), whole }
+        let spares = Self::of(root);
+        Self { paths: Some(index(&spares.whole)), ..spares }
     }
 
     /// The root, if the layer is a whole tree and so can be a base.
     pub(super) fn root(&self) -> Option<&Arc<StagedDirectory>> {
-        let MovableEntry::Directory(root) = self.whole.get("")? else { return None };
-        Some(root)
+        self.whole.get("")?.directory()
     }
 
     pub(super) fn weight(&self) -> u64 {
         weight_of(self.whole.values())
+    }
+
+    /// Ends the watches on all that is left in the layer.
+    pub(super) fn end_watches(&self) {
+        let whole = self.whole.values().filter_map(MovableEntry::directory);
+        whole.chain(&self.unmovable).for_each(|node| node.end_watches());
     }
 
     /// Takes out an entry with `key`, and returns it with its path. That breaks up the directories
@@ -71,15 +83,21 @@ impl SpareEntries {
             };
             let mut pieces = HashMap::from([(outer_path.clone(), outer.clone())]);
             let parents: Vec<_> = ancestors(path).skip(1).collect();
+            let mut broken_up = Vec::new();
             for parent in parents.into_iter().rev() {
                 if let Some(entry) = pieces.remove(parent) {
                     pieces.extend(movable_children(parent, &entry));
+                    broken_up.push(entry);
                 }
             }
             if outer.size().weight.saturating_sub(weight_of(pieces.values())) > max_loss {
                 return None;
             }
             let entry = pieces.remove(path)?;
+            for node in broken_up.iter().filter_map(MovableEntry::directory) {
+                node.end_watch();
+                unmovable_directories(node).for_each(|below| below.end_watches());
+            }
             self.whole.remove(&outer_path.clone());
             self.whole.extend(pieces);
             return Some((entry, paths.pop()?));
@@ -115,15 +133,20 @@ fn movable_children(path: &str, entry: &MovableEntry) -> Vec<(String, MovableEnt
         }
     }
     for (index, below) in node.below.iter().enumerate() {
-        if below.size.weight >= MIN_MOVABLE_WEIGHT
-            && below.is_writable()
-            && !node.is_directory_in_base(index)
-        {
+        if is_movable(node, below) && !node.is_directory_in_base(index) {
             let name = node.directory.directories[index].name.as_str();
             children.push((join(path, name), MovableEntry::Directory(Arc::clone(below))));
         }
     }
     children
+}
+
+fn unmovable_directories(node: &StagedDirectory) -> impl Iterator<Item = &Arc<StagedDirectory>> {
+    node.own_directories().filter(|below| !is_movable(node, below))
+}
+
+fn is_movable(parent: &StagedDirectory, directory: &StagedDirectory) -> bool {
+    parent.is_writable() && directory.is_writable() && directory.size.weight >= MIN_MOVABLE_WEIGHT
 }
 
 fn weight_of<'a>(children: impl Iterator<Item = &'a MovableEntry>) -> u64 {

@@ -132,6 +132,8 @@ impl LayerTable {
         let (index, root, _) = closest(similar, tree)?;
         let donor = &mut self.records[index];
         donor.is_retired = true;
+        // The entries move on, so the donor's removal must leave their later watches alone.
+        donor.spares = SpareEntries::default();
         // The new folder is counted in its place.
         donor.shrink_by(donor.size);
         Some((index, root))

@@ -1,6 +1,6 @@
 //! Plain folders pass their intact entries to the next action, and nothing else.
 
-use std::{fs, process::Command, sync::Arc};
+use std::{fs, os::unix::fs::MetadataExt as _, process::Command, sync::Arc};
 
 use bbb_reapi::OutputPath;
 use proptest::{collection::vec, prelude::*, sample::select};
@@ -107,6 +107,29 @@ async fn a_deletion_right_after_the_check_of_a_file_is_noticed() {
     }
     rustix::fs::unlinkat(folder, "f0", rustix::fs::AtFlags::empty()).unwrap();
     assert!(fixture.lend(&tree).await.top.join("sdk/f0").exists());
+}
+
+#[tokio::test]
+async fn the_pools_own_renames_and_removals_are_no_damage_while_old_trees_await_removal() {
+    let fixture = Fixture::new(1 << 30);
+    let library = NodeSpec::directory([("a", package("a", 40)), ("b", package("b", 2))]);
+    let library = at("lib", library);
+    // A folder that waits for the remover keeps its nodes alive in the same way.
+    let mut held_back = Vec::new();
+    let part = at("runfiles/a", package("a", 40));
+    for (tree, path) in [(&library, "lib/a"), (&library, "lib/a"), (&part, "runfiles/a")] {
+        let inputs = fixture.lend(tree).await;
+        held_back.push((open(&inputs, path), Arc::clone(&inputs.root)));
+    }
+    let inodes: Vec<_> = held_back.iter().map(|(part, _)| part.metadata().unwrap().ino()).collect();
+    assert_eq!(inodes, [inodes[0]; 3]);
+    until(|| fixture.layer_count() == 1).await;
+    let store = fixture.disk.external_entries();
+    while fixture.layer_count() > 0 {
+        store.evict(u64::MAX).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(store.damage_count(), 0);
 }
 
 #[tokio::test]
