@@ -292,6 +292,7 @@ impl Disk {
             lock: Mutex::new(folder.lock),
         });
         disk.layout.sentinels().iter().for_each(|path| disk.deletions.watch_sentinel(path));
+        disk.keep_tmpfiles_out();
         tracing::info!(dir = %disk.layout.root().display(), taken_bytes = disk.stats().taken_bytes,
             was_clean = last.was_clean, "opened the disk store");
         Ok((disk, last))

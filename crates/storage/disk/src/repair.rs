@@ -44,6 +44,8 @@ pub type SetUpFolder = fn(&Path) -> io::Result<()>;
 pub(super) struct RepairState {
     /// The folders of other components, parents first.
     kept: Mutex<Vec<KeptFolder>>,
+    /// Holds the `flock` of [`Disk::keep_tmpfiles_out`].
+    locked_root: Mutex<Option<File>>,
     /// Whether a file was found missing since the last check of all entries.
     has_lost_file: AtomicBool,
     /// The latest deletion, until it is [`DELETION_REPORTED_FOR`] old.
@@ -140,6 +142,7 @@ impl Disk {
                 return deletions;
             }
         };
+        self.keep_tmpfiles_out();
         let slots = self.index().slots();
         for _ in 0..SAMPLE_LEN.min(slots) {
             self.drop_slot_if_deleted(bbb_sync::random() as u32 % slots);
@@ -186,6 +189,16 @@ impl Disk {
             fs::set_permissions(folder, permissions)?;
         }
         Ok(true)
+    }
+
+    /// Takes a shared `flock` on the store's directory, which systemd-tmpfiles then skips. Each
+    /// round repeats this, because the directory may be new, or that program may have had the lock.
+    pub(super) fn keep_tmpfiles_out(&self) {
+        if let Ok(root) = File::open(self.layout.root())
+            && root.try_lock_shared().is_ok()
+        {
+            *lock(&self.repair.locked_root) = Some(root);
+        }
     }
 
     /// Locks the `LOCK` file again if it was deleted, because a lock on a deleted file excludes no

@@ -12,6 +12,11 @@ const CLEANERS: [(&[&str], bool); 4] = [
     (&[], false),
 ];
 
+/// By tmpfiles.d(5), a directory is not cleaned if an exclusive `flock` on it is refused.
+fn is_skipped_by_tmpfiles(dir: &Path) -> bool {
+    std::fs::File::open(dir).unwrap().try_lock().is_err()
+}
+
 fn clean(dir: &Path, chosen: &[&str]) {
     Command::new("find").arg(dir).args(chosen).arg("-delete").status().unwrap();
 }
@@ -22,6 +27,7 @@ async fn a_running_store_reports_what_is_gone_and_goes_on() {
         let parent = TempDir::new().unwrap();
         let dir = parent.path().join("store");
         let store = Store::open(&dir, 1 << 30);
+        assert!(is_skipped_by_tmpfiles(&dir));
         store.until_index_complete().await;
         let old = [store.put(100).await, store.put(200_000).await];
         clean(&dir, chosen);
@@ -29,6 +35,7 @@ async fn a_running_store_reports_what_is_gone_and_goes_on() {
         until(|| store.disk.recent_deletion() == Some(lost as u64)).await;
         assert_eq!(store.cas().find_missing(&old).await.unwrap().len(), lost, "{chosen:?}");
         until(|| store.disk.layout.sentinels().iter().all(|path| path.exists())).await;
+        until(|| is_skipped_by_tmpfiles(&dir)).await;
         let new = store.put(200_000).await;
         assert!(matches!(state::Folder::open(&dir), Err(OpenError::InUse(_))), "{chosen:?}");
         store.close().await;
