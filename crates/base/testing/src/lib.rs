@@ -39,6 +39,8 @@ pub enum Need {
     Namespaces,
     /// Those, overlays in the temporary folder, and the interpreters that the tests' actions use.
     Sandbox,
+    /// A temporary folder whose ctimes show all writes, so that a worker pools plain folders there.
+    ExactCtimes,
     /// Access to `/dev/fuse`.
     Fuse,
     /// Root with the right to mount, which root in a container may lack.
@@ -80,6 +82,10 @@ impl Need {
                     .or_else(|| program("/usr/bin/perl"))
                     .or_else(|| program("/usr/bin/python3"))
             }
+            Self::ExactCtimes => probe(
+                r#"stat -f -c %T "${TMPDIR:-/tmp}" | grep -E '^(ext|xfs|btrfs)'"#,
+                "a temporary folder on ext4, XFS or Btrfs",
+            ),
             Self::Fuse => probe("test -c /dev/fuse && : <>/dev/fuse", "access to /dev/fuse"),
             Self::Root => probe("test $(id -u) = 0 && unshare --mount true", "root"),
             Self::Nobody => Self::Root.obstacle().or_else(|| {

@@ -6,8 +6,7 @@
 //! swap the blocks of two files, which set no time.
 
 use std::{
-    fs::File,
-    io::{self, BufRead as _, BufReader},
+    io,
     os::fd::BorrowedFd,
     path::Path,
     sync::atomic::Ordering::Relaxed,
@@ -15,12 +14,10 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use bbb_digest::{Digest, Hasher};
 use rustix::fs::{AtFlags, Mode, Stat, Timespec, Timestamps};
 
 use crate::{
-    node::{StagedDirectory, join},
-    os,
+    node::StagedDirectory,
     tree_writer::{DIRECTORY_MODE, TreeWriter, mode},
 };
 
@@ -28,8 +25,6 @@ use crate::{
 /// count as changed.
 const MAX_TICK: Duration = Duration::from_millis(12);
 const TICK_POLL: Duration = Duration::from_micros(500);
-
-const READ_BYTES: usize = 64 << 10;
 
 /// Seconds and nanoseconds.
 type Ctime = (i64, i64);
@@ -77,12 +72,11 @@ impl Handover {
             return Err(io::Error::other("the clock was set back"));
         }
         let folder = &mut TreeWriter::open(folder)?;
-        let trusts_ctime = os::ctime_shows_all_writes(folder.directory("")?);
         let directories: Vec<_> = root.walk().collect();
         for (path, node) in directories.iter().rev() {
             let checked = check_identity(folder, path, node).and_then(|()| {
                 watch(node, path);
-                self.check_directory(folder, path, node, trusts_ctime)
+                self.check_directory(folder, path, node)
             });
             let is_intact = checked.unwrap_or_else(|_| {
                 // Nothing can be moved out of it.
@@ -103,17 +97,13 @@ impl Handover {
         folder: &mut TreeWriter,
         path: &str,
         node: &StagedDirectory,
-        trusts_ctime: bool,
     ) -> io::Result<bool> {
         let directory = folder.directory(path)?;
         let stat = rustix::fs::fstat(directory)?;
         let mut is_intact = self.restore(directory, ".", &stat)
             && node.directory.symlinks.iter().all(|link| self.check(directory, link.name.as_str()));
         for (file, state) in node.directory.files.iter().zip(&node.files) {
-            let name = file.name.as_str();
-            if !self.check(folder.directory(path)?, name)
-                || !(trusts_ctime || has_digest(folder.open_file(&join(path, name))?, file.digest)?)
-            {
+            if !self.check(directory, file.name.as_str()) {
                 state.is_changed.store(true, Relaxed);
                 is_intact = false;
             }
@@ -151,15 +141,4 @@ fn check_identity(folder: &mut TreeWriter, path: &str, node: &StagedDirectory) -
 
 fn ctime(stat: &Stat) -> Ctime {
     (stat.st_ctime, stat.st_ctime_nsec as _)
-}
-
-/// Whether the content of `file` has `digest`.
-pub(crate) fn has_digest(file: File, digest: Digest) -> io::Result<bool> {
-    let mut file = BufReader::with_capacity(READ_BYTES, file);
-    let mut hasher = Hasher::new(digest.function(), digest.size_bytes());
-    while !file.fill_buf()?.is_empty() {
-        hasher.update(file.buffer());
-        file.consume(file.buffer().len());
-    }
-    Ok(hasher.finish() == digest)
 }

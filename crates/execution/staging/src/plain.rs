@@ -15,7 +15,7 @@ use crate::{
     node::{join, split},
     os,
     plan::Plan,
-    pool::{FolderPlan, LayerGuard},
+    pool::{FolderPlan, LayerGuard, Loan},
     request::StagingRequest,
     times::InputTimes,
     tools::ToolInodeCache,
@@ -67,7 +67,7 @@ impl PlainFolder {
             Some(tools) => tools.fill(&inputs, unwritten).await?,
             None => inputs.fill(unwritten).await?,
         };
-        if !is_finished_late && inputs.loan.is_none() {
+        if !is_finished_late && !inputs.loan.as_ref().is_some_and(Loan::may_return) {
             return Ok((inputs, fetched_bytes));
         }
         blocking(move || {

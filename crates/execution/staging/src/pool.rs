@@ -8,6 +8,7 @@ mod table;
 
 use std::{
     fs, io, mem,
+    os::fd::AsFd as _,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, Once,
@@ -39,6 +40,7 @@ use crate::{
     input_tree::InputTree,
     layout::FileCreation,
     node::StagedDirectory,
+    os,
     plan::Plan,
     size::StagingCost,
     times::InputTimes,
@@ -68,6 +70,9 @@ pub(crate) struct LayerPool {
     folder: PathBuf,
     next_name: AtomicU64,
     store: Arc<dyn ExternalEntries>,
+    /// Whether plain folders can be used again, which needs ctimes that show all writes. Otherwise
+    /// the pool only counts their space: hashing the files would cost more than new copies.
+    takes_folders_back: bool,
     started: Instant,
     /// Grows whenever the disk store finds damage, and every [`MAX_AGE`]. Each change retires all
     /// layers, so that no further action gets them.
@@ -128,6 +133,7 @@ impl LayerPool {
         // Names start from the time, because layers from before a restart may still await removal.
         let first_name = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
         let pool = Arc::new(Self {
+            takes_folders_back: os::ctime_shows_all_writes(fs::File::open(&folder)?.as_fd()),
             folder,
             next_name: first_name.into(),
             started: Instant::now(),

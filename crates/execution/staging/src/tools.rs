@@ -7,7 +7,7 @@
 use std::{
     collections::HashMap,
     fs::{self, File},
-    io::{self, Read as _},
+    io::{self, BufRead as _, BufReader, Read as _},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{
@@ -16,13 +16,12 @@ use std::{
     },
 };
 
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::{Digest, Hasher, InstanceName};
 use bbb_disk::{ExternalEntries, ExternalEntry, input_mode};
 use bbb_reapi::NodeProperties;
 use bbb_sync::lock;
 
 use crate::{
-    changes::has_digest,
     error::{Error, blocking},
     fill::UnwrittenFiles,
     inputs::{InputFile, StagedInputs},
@@ -31,6 +30,8 @@ use crate::{
 /// Smaller files are not cached: no binary is smaller than one page on Apple silicon. The mode
 /// alone is no filter, because Bazel marks all inputs as executable.
 const MIN_BYTES: u64 = 16 << 10;
+
+const READ_BYTES: usize = 64 << 10;
 
 type ToolKey = (InstanceName, Digest);
 
@@ -184,4 +185,14 @@ fn is_intact(path: &Path, digest: Digest) -> io::Result<bool> {
     let file = File::open(path)?;
     Ok(file.metadata()?.mode() & 0o7777 == input_mode(/* is_executable */ true)
         && has_digest(file, digest)?)
+}
+
+fn has_digest(file: File, digest: Digest) -> io::Result<bool> {
+    let mut file = BufReader::with_capacity(READ_BYTES, file);
+    let mut hasher = Hasher::new(digest.function(), digest.size_bytes());
+    while !file.fill_buf()?.is_empty() {
+        hasher.update(file.buffer());
+        file.consume(file.buffer().len());
+    }
+    Ok(hasher.finish() == digest)
 }

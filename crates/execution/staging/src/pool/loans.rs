@@ -91,6 +91,9 @@ impl LayerPool {
         donors.extend(index);
         let (guard, donors) = self.add(&mut table, key, SpareEntries::default(), size, donors);
         drop(table);
+        if !self.takes_folders_back {
+            guard.retire();
+        }
         // The command may delete its inputs.
         plan.root().end_watches();
         donor.inspect(|donor| donor.root.end_watches());
@@ -102,6 +105,11 @@ impl LayerPool {
 }
 
 impl Loan {
+    /// Whether the pool may take the folder back.
+    pub(crate) fn may_return(&self) -> bool {
+        self.guard.pool.takes_folders_back
+    }
+
     pub(crate) fn set_in_use(&self, is_in_use: bool) {
         self.is_in_use.store(is_in_use, Ordering::Relaxed);
         self.guard.with_record(|record| record.is_returning = !is_in_use);

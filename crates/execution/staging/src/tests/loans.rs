@@ -63,9 +63,9 @@ fn run(inputs: &StagedInputs, script: &str) -> String {
 
 #[tokio::test]
 async fn no_change_reaches_the_next_action_but_intact_files_do() {
-    bbb_testing::needs!(Program("python3"));
+    bbb_testing::needs!(ExactCtimes, Program("python3"));
     // On tmpfs, a write through `mmap` sets no ctime.
-    for parent in [std::env::temp_dir(), "/dev/shm".into()] {
+    for (parent, is_reused) in [(std::env::temp_dir(), true), ("/dev/shm".into(), false)] {
         let fixture = Fixture::in_folder(tempfile::tempdir_in(parent).unwrap(), 1 << 30, 1 << 20);
         let tree = NodeSpec::directory([("sdk", sdk()), ("intact", NodeSpec::file("x"))]);
         let first = fixture.lend(&tree).await;
@@ -77,7 +77,7 @@ async fn no_change_reaches_the_next_action_but_intact_files_do() {
             let next = fixture.lend(&tree).await;
             assert_eq!(run(&next, ATTRIBUTES), attributes, "{script}");
             assert_eq!(shown(&next), tree, "{script}");
-            assert!(is_same(&intact, &next, "intact"), "{script}");
+            assert_eq!(is_same(&intact, &next, "intact"), is_reused, "{script}");
         }
         assert_eq!(fixture.disk.external_entries().damage_count(), 0);
     }
@@ -95,6 +95,7 @@ async fn a_write_in_the_same_tick_as_the_staging_is_noticed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_right_after_the_check_of_a_file_is_noticed() {
+    bbb_testing::needs!(ExactCtimes);
     let fixture = Fixture::new(1 << 30);
     let tree = at("sdk", package("sdk", 1000));
     let first = fixture.lend(&tree).await;
@@ -111,6 +112,7 @@ async fn a_deletion_right_after_the_check_of_a_file_is_noticed() {
 
 #[tokio::test]
 async fn the_pools_own_renames_and_removals_are_no_damage_while_old_trees_await_removal() {
+    bbb_testing::needs!(ExactCtimes);
     let fixture = Fixture::new(1 << 30);
     let library = NodeSpec::directory([("a", package("a", 40)), ("b", package("b", 2))]);
     let library = at("lib", library);
@@ -134,6 +136,7 @@ async fn the_pools_own_renames_and_removals_are_no_damage_while_old_trees_await_
 
 #[tokio::test]
 async fn folders_come_back_after_a_cleaner_has_deleted_the_empty_pool() {
+    bbb_testing::needs!(ExactCtimes);
     let fixture = Fixture::new(1 << 30);
     until(|| fs::remove_dir(fixture.disk.scratch().join("trees")).is_ok()).await;
     let file = open(&*fixture.lend(&sdk()).await, "a/f1");
@@ -142,6 +145,7 @@ async fn folders_come_back_after_a_cleaner_has_deleted_the_empty_pool() {
 
 #[tokio::test]
 async fn runfiles_go_to_the_next_test_of_the_group_unless_they_are_still_in_use() {
+    bbb_testing::needs!(ExactCtimes);
     let fixture = Fixture::new(1 << 30);
     let first = fixture.lend(&at("one", sdk())).await;
     let file = open(&first, "one/a/f1");
