@@ -7,11 +7,29 @@ use crate::command::Command;
 const TEST_VARIABLES: &[&str] =
     &["TEST_SRCDIR", "TEST_TARGET", "TEST_TMPDIR", "XML_OUTPUT_FILE", "TEST_DIR"];
 
-/// Words in the names of compilers, linkers and their wrappers, as in `aarch64-linux-gnu-g++-14`
-/// and `cc_wrapper.sh`.
-const COMPILER_WORDS: &[&str] = &[
-    "ar", "c++", "cc", "clang", "clang++", "emcc", "g++", "gcc", "gfortran", "javac", "ld", "lld",
-    "nvcc", "protoc", "rustc", "swiftc", "turbine", "zig",
+/// The names of compilers and linkers. A target may come before one and a version after it, as in
+/// `aarch64-linux-gnu-g++-14`.
+const COMPILERS: &[&str] = &[
+    "ar", "c++", "cc", "clang", "clang++", "clang-cl", "emcc", "g++", "gcc", "gfortran", "javac",
+    "ld", "ld.bfd", "ld.gold", "ld.lld", "ld64.lld", "lld", "lld-link", "nvcc", "protoc", "rustc",
+    "swiftc", "turbine", "zig",
+];
+
+/// What comes before such a name must have one of these words, as in `llvm-ar`.
+const TARGET_WORDS: &[&str] = &[
+    "apple", "avr", "eabi", "elf", "gcc", "linux", "llvm", "mingw32", "musl", "none", "unknown",
+    "wasi", "wasm",
+];
+
+/// The wrappers of common toolchains, which only start a compiler.
+const WRAPPERS: &[&str] = &[
+    "cc_wrapper.sh",
+    "crosstool_wrapper_driver_is_not_gcc",
+    "emcc.sh",
+    "emcc_link.sh",
+    "turbine_direct_graal",
+    "wrapped_clang",
+    "wrapped_clang_pp",
 ];
 
 /// The programs through which Bazel compiles Rust, Go and Java, each with a telling argument.
@@ -45,10 +63,20 @@ impl Command {
 fn is_compiler(arguments: &[String]) -> bool {
     let mut names = arguments.iter().filter_map(|argument| argument.rsplit('/').next());
     let program = names.next().unwrap_or_default();
-    program.split(['-', '_', '.']).any(|word| COMPILER_WORDS.contains(&word))
+    is_compiler_name(program)
         || WRAPPED_COMPILERS.iter().any(|(wrapper, compiler)| {
             program == *wrapper && names.clone().any(|name| name == *compiler)
         })
+}
+
+fn is_compiler_name(program: &str) -> bool {
+    let is_version = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let is_target = |text: &str| text.split('-').any(|word| TARGET_WORDS.contains(&word));
+    let versioned = program.rsplit_once('-').filter(|(_, end)| is_version(end));
+    let name = versioned.map_or(program, |(name, _)| name);
+    let mut prefixes = COMPILERS.iter().filter_map(|compiler| name.strip_suffix(compiler));
+    WRAPPERS.contains(&program)
+        || prefixes.any(|it| it.is_empty() || it.strip_suffix('-').is_some_and(is_target))
 }
 
 #[cfg(test)]
@@ -60,13 +88,27 @@ mod tests {
         let compiles = |line: &str| is_compiler(&Vec::from_iter(line.split(' ').map(String::from)));
         for line in [
             "/usr/bin/aarch64-linux-gnu-g++-14 -c a.cc",
+            "arm-none-eabi-gcc-13.2.1",
+            "llvm-ar rcsD a.a",
+            "ld.lld-19",
             "external/llvm/bin/cc_wrapper.sh @parameters",
             "bin/process_wrapper -- external/rust/bin/rustc lib.rs",
             "jdk/bin/java -jar tools/JavaBuilder_deploy.jar",
         ] {
             assert!(compiles(line), "{line}");
         }
-        for line in ["/bin/sh -c gcc", "tar -c bin/rustc", "gcc/bin/make", "java Rename", ""] {
+        for line in [
+            "/bin/sh -c gcc",
+            "tar -c bin/rustc",
+            "gcc/bin/make",
+            "java Rename",
+            "",
+            "tools/bundle_cc_headers",
+            "bundle-cc",
+            "cc-bundle",
+            "protoc.sh",
+            "linux-tar",
+        ] {
             assert!(!compiles(line), "{line}");
         }
     }
