@@ -58,6 +58,13 @@ impl Command {
             CommandKind::Other
         }
     }
+
+    /// Whether any word of the command line is a known compiler, as in a script that starts one.
+    pub fn names_compiler(&self) -> bool {
+        let is_separator = |it: char| it.is_whitespace() || "\"';&|(=".contains(it);
+        let words = self.arguments.iter().flat_map(|text| text.split(is_separator));
+        words.filter_map(|word| word.rsplit('/').next()).any(is_compiler_name)
+    }
 }
 
 fn is_compiler(arguments: &[String]) -> bool {

@@ -22,6 +22,7 @@ mod histories;
 mod hosts;
 mod identities;
 mod init;
+mod input_times;
 mod isolation;
 mod lifecycle;
 mod limits;

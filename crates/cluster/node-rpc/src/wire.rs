@@ -33,6 +33,7 @@ impl From<MemberProperties> for proto::Properties {
             load,
             zone,
             is_preemptible,
+            knows_distinct_times,
         } = properties;
         Self {
             version,
@@ -42,6 +43,7 @@ impl From<MemberProperties> for proto::Properties {
             unfit,
             zone,
             is_preemptible,
+            knows_distinct_times,
             load: Some(proto::Load {
                 running: load.running,
                 queued: load.queued,
@@ -70,6 +72,7 @@ impl From<proto::Properties> for MemberProperties {
             load,
             zone,
             is_preemptible,
+            knows_distinct_times,
         } = message;
         let load = load.unwrap_or_default();
         Self {
@@ -80,6 +83,7 @@ impl From<proto::Properties> for MemberProperties {
             unfit,
             zone,
             is_preemptible,
+            knows_distinct_times,
             load: MemberLoad {
                 running: load.running,
                 queued: load.queued,

@@ -121,6 +121,7 @@ impl Read<proto::Submission> for Submission {
             mergeable: message.mergeable,
             requirement: platform(message.requirement.into_iter().chain(message.exclusive_devices)),
             trust_epoch: message.trust_epoch,
+            has_distinct_times: message.has_distinct_times,
             timeout: Duration::from_millis(message.timeout_ms),
             priority: message.priority,
             invocation: message.invocation.into(),

@@ -63,6 +63,7 @@ fn submission() -> Submission {
         runs_once: true,
         layer_use: bbb_scheduler::LayerUse::Never,
         trust_epoch: 7,
+        has_distinct_times: true,
         predecessors: vec![bbb_scheduler::ActionKind(u64::MAX)],
         share: bbb_scheduler::Share { name: "token:ci".into(), weight: 3, max_slots: 4 },
         secrets: [("TOKEN".into(), "value".into())].into_iter().collect(),

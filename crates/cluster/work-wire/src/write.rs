@@ -120,6 +120,7 @@ impl From<&Submission> for proto::Submission {
             requirement,
             exclusive_devices,
             trust_epoch: submission.trust_epoch,
+            has_distinct_times: submission.has_distinct_times,
             timeout_ms: ms(submission.timeout),
             priority: submission.priority,
             invocation: submission.invocation.to_string(),

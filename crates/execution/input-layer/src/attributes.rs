@@ -4,34 +4,38 @@
 use std::{
     fs::Metadata,
     os::unix::fs::MetadataExt as _,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use bbb_disk::{input_mode, input_mtime};
-use bbb_reapi::{FileNode, NodeProperties};
+use bbb_disk::input_mode;
+use bbb_reapi::NodeProperties;
 use bbb_sandbox_api::User;
-use bbb_staging::DIRECTORY_MODE;
+use bbb_staging::{DIRECTORY_MODE, InputFile};
 use fuser::{FileAttr, FileType, INodeNo};
 
 /// The unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
 
 /// The staged file may still be empty, so the size, mode and time are the declared ones.
-pub(crate) fn of_file(file: &FileNode, staged: &Metadata) -> FileAttr {
+pub(crate) fn of_file(input: &InputFile, staged: &Metadata) -> FileAttr {
+    let file = input.declared();
     let size = file.digest.size_bytes();
     FileAttr {
         kind: FileType::RegularFile,
         perm: file.properties.unix_mode.unwrap_or(input_mode(file.is_executable)) as u16,
         size,
         blocks: size.next_multiple_of(staged.blksize().max(SECTOR_BYTES)) / SECTOR_BYTES,
-        ..of_directory(file.properties, staged)
+        ..of_directory(file.properties, input.modified(), staged)
     }
 }
 
 /// The inode number is the staged one, because listings take theirs from the layers below.
-pub(crate) fn of_directory(properties: NodeProperties, staged: &Metadata) -> FileAttr {
+pub(crate) fn of_directory(
+    properties: NodeProperties,
+    modified: SystemTime,
+    staged: &Metadata,
+) -> FileAttr {
     let changed = Duration::new(staged.ctime().unsigned_abs(), staged.ctime_nsec() as u32);
-    let modified = properties.mtime.unwrap_or_else(input_mtime);
     FileAttr {
         ino: INodeNo(staged.ino()),
         size: staged.size(),

@@ -97,7 +97,11 @@ impl InodeTable {
             return Ok(LookupResult::NotHere);
         };
         let staged = parent.staged.directory(index);
-        let attributes = attributes::of_directory(tree.directory().properties, &staged.metadata()?);
+        let attributes = attributes::of_directory(
+            tree.directory().properties,
+            staged.modified(),
+            &staged.metadata()?,
+        );
         let directory = Directory::new(tree, staged, attributes, path);
         Ok(LookupResult::Recorded(
             self.directories.entry(attributes.ino.0).or_insert(directory).attributes,
@@ -181,7 +185,7 @@ impl Directory {
             self.files.insert(index, None);
             return Ok(None);
         }
-        let attributes = attributes::of_file(staged.declared(), &staged.metadata()?);
+        let attributes = attributes::of_file(&staged, &staged.metadata()?);
         self.files.insert(index, Some(attributes.ino.0));
         let file = ServedFile { staged, attributes, parent: self.path, last_listing: 0 };
         Ok(Some(served.entry(attributes.ino.0).or_insert(file)))

@@ -183,6 +183,9 @@ pub struct Submission {
     /// Changes whenever results are distrusted. A worker keeps no files from actions with another
     /// value.
     pub trust_epoch: u64,
+    /// Whether a test's inputs, and a script's generated ones, get times of their own. Otherwise
+    /// they get those of 0.4.0, so that the result can be compared with one of that release.
+    pub has_distinct_times: bool,
     /// The kinds of some actions of the same build whose outputs it reads.
     pub predecessors: Vec<ActionKind>,
     /// The memory to reserve because an earlier attempt ran out of it; otherwise 0. Set by the
@@ -236,6 +239,7 @@ impl Submission {
             runs_once: false,
             layer_use: LayerUse::Auto,
             trust_epoch: 0,
+            has_distinct_times: true,
             predecessors: Vec::new(),
             retry_memory_bytes: 0,
             known: None,

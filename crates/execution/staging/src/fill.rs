@@ -11,6 +11,7 @@ use std::{
 };
 
 use bbb_digest::Digest;
+use bbb_disk::input_mtime;
 use bbb_reads::{PrefetchSelection, ReadSet};
 use bbb_reapi::NodeProperties;
 use bbb_store::{PinnedBlob, TransferPlan};
@@ -155,7 +156,9 @@ impl StagedInputs {
     async fn fetch(&self, files: &[InputFile], may_link: bool) -> Result<FetchedBlob, Error> {
         let first = files[0].declared();
         // A link cannot have its own mode or time.
-        let is_linked = may_link && first.properties == NodeProperties::default();
+        let is_linked = may_link
+            && first.properties == NodeProperties::default()
+            && files[0].modified() == input_mtime();
         let pin = self.sources.pin(first.digest, is_linked && first.is_executable).await?;
         let mut was_downloaded = pin.as_ref().is_some_and(|pin| pin.was_fetched());
         let mut content = None;

@@ -8,6 +8,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
 };
 
 use bbb_reapi::FileNode;
@@ -156,6 +157,12 @@ impl InputDirectory {
         InputFile { parent: self.clone(), index }
     }
 
+    /// The modification time that the command is to see.
+    pub fn modified(&self) -> SystemTime {
+        let default = self.inputs.times.of_directory(&self.path, self.node.digest);
+        self.node.directory.properties.mtime.unwrap_or(default)
+    }
+
     /// Its metadata in the topmost layer that has it. Blocks.
     ///
     /// # Errors
@@ -171,6 +178,13 @@ impl InputFile {
     /// The file's entry in the input tree.
     pub fn declared(&self) -> &FileNode {
         &self.parent.node.directory.files[self.index]
+    }
+
+    /// The modification time that the command is to see.
+    pub fn modified(&self) -> SystemTime {
+        let InputDirectory { path, inputs, .. } = &self.parent;
+        let FileNode { properties, digest, .. } = self.declared();
+        properties.mtime.unwrap_or(inputs.times.of_file(path, *digest))
     }
 
     /// Whether it has its content, mode and time. Until then it must be hidden from the command.

@@ -126,7 +126,7 @@ mod tests {
                 let root = tempfile::tempdir().unwrap();
                 std::fs::create_dir(root.path().join(second)).unwrap();
                 let writer = &mut TreeWriter::open(root.path()).unwrap();
-                let plan = Plan::new(&tree.build().await, None, &mut |_| None);
+                let plan = Plan::new(&tree.build().await, None, &mut |_, _, _| None);
                 let error = plan.lay_out(writer, FileCreation::WithDirectories).unwrap_err();
                 assert!(error.to_string().contains(words), "{error}");
             }

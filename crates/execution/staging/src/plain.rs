@@ -99,7 +99,7 @@ impl PlainFolder {
         let (ExecRoot::Plain(folder) | ExecRoot::Overlay { upper: folder, .. }) = &exec_root;
         let mut writer = TreeWriter::open(folder).map_err(Error::of_root)?.with_times(times);
         let FolderPlan { plan, loan, donors } = pooled.unwrap_or_else(|| FolderPlan {
-            plan: Plan::new(&tree, /* base */ None, /* take_spare */ &mut |_| None),
+            plan: Plan::new(&tree, /* base */ None, /* take_spare */ &mut |_, _, _| None),
             loan: None,
             donors: Vec::new(),
         });
@@ -124,7 +124,7 @@ impl PlainFolder {
     }
 }
 
-/// Finishes a pooled folder, whose entries may have the times of other actions.
+/// Finishes a pooled folder, whose entries may have the time of another action.
 fn hand_over(
     plan: &Plan,
     tree: &InputTree,
@@ -133,7 +133,7 @@ fn hand_over(
 ) -> io::Result<Handover> {
     plan.record_inodes(writer)?;
     let mut pending =
-        Vec::from_iter((times != InputTimes::Constant).then(|| (String::new(), &**tree)));
+        Vec::from_iter(times.if_shareable().is_none().then(|| (String::new(), &**tree)));
     while let Some((path, tree)) = pending.pop() {
         SubtreeEntry::all_of(tree)
             .try_for_each(|(name, entry)| writer.set_time(&path, name, entry))?;

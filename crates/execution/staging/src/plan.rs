@@ -47,9 +47,10 @@ pub(crate) struct Location {
     pub(crate) path: String,
 }
 
-/// Takes a staged copy of an entry from an idle layer, if one has it.
+/// Takes a staged copy of an entry from an idle layer, if one has it. The arguments are the
+/// path of the parent, the name and the entry.
 pub(crate) type TakeSpare<'a> =
-    &'a mut dyn FnMut(SubtreeEntry<'_>) -> Option<(MovableEntry, Location)>;
+    &'a mut dyn FnMut(&str, &str, SubtreeEntry<'_>) -> Option<(MovableEntry, Location)>;
 
 /// An idle folder whose entries are moved to the same paths in a new one.
 pub(crate) struct Donor {
@@ -178,7 +179,7 @@ impl<'a> Draft<'a> {
             let mut spare = None;
             if let BaseEntry::Unusable = in_base
                 && !is_extended
-                && let Some((part, location)) = take_spare(entry)
+                && let Some((part, location)) = take_spare(&self.path, name, entry)
             {
                 origin = Origin::Moved(Box::new(location));
                 spare = Some(part);

@@ -18,8 +18,7 @@ pub struct StagingRequest {
     pub outputs: Vec<OutputPath>,
     /// What the inputs may have in common with those of other actions.
     pub sharing: Sharing,
-    /// Their times. All overlays of a worker must have the same value, and either all or none of
-    /// its pooled folders the constant one.
+    /// Their times.
     pub times: InputTimes,
     /// For lazy inputs in an overlay: selects the files to write before the command starts.
     pub prefetch: Option<ReadSet>,

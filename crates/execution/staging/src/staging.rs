@@ -126,7 +126,7 @@ async fn stage_pooled(
 ) -> Result<(Arc<StagedInputs>, u64), Error> {
     let mut folder = PlainFolder { below, ..PlainFolder::default() };
     if !Staging::is_as_small_as(&request.tree, copied_files) {
-        let key = PoolKey { instance: request.sources.instance.clone(), group: Some(group) };
+        let key = pool_key(&request, Some(group));
         let (tree, directories) = (request.tree.clone(), request.directories.clone());
         let has_layers = folder.below.is_some();
         let lent = pool.with_space(&request.tree, move |pool, when_full| {
@@ -141,7 +141,7 @@ async fn stage_overlay(
     pool: &Arc<LayerPool>,
     request: StagingRequest,
 ) -> Result<(Arc<StagedInputs>, u64), Error> {
-    let key = PoolKey { instance: request.sources.instance.clone(), group: None };
+    let key = pool_key(&request, /* group */ None);
     let tree = request.tree.clone();
     let request = Arc::new(request);
     let prepared = pool.with_space(&tree, move |pool, when_full| {
@@ -154,6 +154,11 @@ async fn stage_overlay(
     }
     let fetched_bytes = inputs.fill(unwritten).await?;
     Ok((inputs, fetched_bytes))
+}
+
+fn pool_key(request: &StagingRequest, group: Option<String>) -> PoolKey {
+    let instance = request.sources.instance.clone();
+    PoolKey { instance, group, times: request.times.if_shareable() }
 }
 
 fn prepare_overlay(

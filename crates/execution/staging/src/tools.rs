@@ -96,8 +96,7 @@ impl ToolInodeCache {
             self.remove(&key, &path);
             return None;
         }
-        let time = file.parent.inputs.times.of(file.declared().digest);
-        File::open(&path).and_then(|spare| spare.set_modified(time)).ok()?;
+        File::open(&path).and_then(|spare| spare.set_modified(file.modified())).ok()?;
         file.state().write_once(|| fs::hard_link(&path, staged_path(file))).ok()
     }
 

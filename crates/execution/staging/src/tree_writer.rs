@@ -23,7 +23,11 @@ use rustix::{
     process::Uid,
 };
 
-use crate::{node::split, os, times::InputTimes};
+use crate::{
+    node::{join, split},
+    os,
+    times::InputTimes,
+};
 
 const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -62,7 +66,7 @@ impl TreeWriter {
         Ok(Self {
             root,
             path: path.to_owned(),
-            times: InputTimes::Constant,
+            times: InputTimes::CONSTANT,
             last: None,
             whiteout: None,
             donor: None,
@@ -118,12 +122,15 @@ impl TreeWriter {
         entry: SubtreeEntry<'_>,
     ) -> io::Result<()> {
         let times = match entry {
-            SubtreeEntry::File(file) => self.timestamps(file.properties, file.digest),
-            SubtreeEntry::Directory(tree) => {
-                self.timestamps(tree.directory().properties, tree.digest())
+            SubtreeEntry::File(file) => self.file_times(directory, file),
+            SubtreeEntry::Directory(tree) => timestamps(
+                tree.directory().properties,
+                self.times.of_directory(&join(directory, name), tree.digest()),
+            ),
+            SubtreeEntry::Symlink(link) => {
+                let target = Digest::of(Function::Sha256, link.target.as_bytes());
+                timestamps(link.properties, self.times.of_file(directory, target))
             }
-            SubtreeEntry::Symlink(link) => self
-                .timestamps(link.properties, Digest::of(Function::Sha256, link.target.as_bytes())),
         };
         Ok(rustix::fs::utimensat(
             self.directory(directory)?,
@@ -224,7 +231,7 @@ impl TreeWriter {
     ) -> io::Result<()> {
         // A failed attempt has left at most a part of the same content, so nothing is truncated.
         let file = self.open_in(directory, node.name.as_str(), OFlags::WRONLY)?;
-        self.finish_file(&write(file, content)?, node)
+        self.finish_file(&write(file, content)?, directory, node)
     }
 
     /// Creates a file with its content, mode and time.
@@ -240,12 +247,12 @@ impl TreeWriter {
         } else {
             write(self.make_empty_file(directory, name)?, content)?
         };
-        self.finish_file(&file, node)
+        self.finish_file(&file, directory, node)
     }
 
-    fn finish_file(&self, file: &File, node: &FileNode) -> io::Result<()> {
+    fn finish_file(&self, file: &File, directory: &str, node: &FileNode) -> io::Result<()> {
         let bits = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
-        set_mode_and_times(file.as_fd(), bits, &self.timestamps(node.properties, node.digest))
+        set_mode_and_times(file.as_fd(), bits, &self.file_times(directory, node))
     }
 
     fn open_in(&mut self, directory: &str, name: &str, flags: OFlags) -> io::Result<File> {
@@ -263,7 +270,7 @@ impl TreeWriter {
     ) -> io::Result<()> {
         let properties = input.map(|it| it.directory().properties).unwrap_or_default();
         let digest = input.map_or(Digest::empty(Function::Sha256), Subtree::digest);
-        let times = self.timestamps(properties, digest);
+        let times = timestamps(properties, self.times.of_directory(path, digest));
         set_mode_and_times(
             self.directory(path)?,
             properties.unix_mode.unwrap_or(DIRECTORY_MODE),
@@ -271,16 +278,20 @@ impl TreeWriter {
         )
     }
 
-    /// The declared time of an input, or else the one for its `content`.
-    fn timestamps(&self, declared: NodeProperties, content: Digest) -> Timestamps {
-        let mtime = declared.mtime.unwrap_or_else(|| self.times.of(content));
-        let since_epoch = mtime.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let time = Timespec {
-            tv_sec: i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX),
-            tv_nsec: since_epoch.subsec_nanos().into(),
-        };
-        Timestamps { last_access: time, last_modification: time }
+    fn file_times(&self, directory: &str, file: &FileNode) -> Timestamps {
+        timestamps(file.properties, self.times.of_file(directory, file.digest))
     }
+}
+
+/// The `declared` time of an input, or else `default`.
+fn timestamps(declared: NodeProperties, default: SystemTime) -> Timestamps {
+    let mtime = declared.mtime.unwrap_or(default);
+    let since_epoch = mtime.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let time = Timespec {
+        tv_sec: i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX),
+        tv_nsec: since_epoch.subsec_nanos().into(),
+    };
+    Timestamps { last_access: time, last_modification: time }
 }
 
 fn write(mut file: File, content: &FileContent) -> io::Result<File> {

@@ -374,6 +374,10 @@ fn metadata(
             (finished.prepared.cache.as_ref())
                 .map(|it| if it.is_shared { "shared" } else { "empty" }),
         ),
+        (
+            "input_times",
+            finished.prepared.task().submission.has_distinct_times.then_some("distinct"),
+        ),
         ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
     ];
     let ran_from = finished.exit.started.clamp(times.fetched, times.ran);

@@ -52,6 +52,8 @@ impl Candidate {
             LayerUse::Always => (self.original()?, Some(Platform::default())),
             _ => (self.key.clone(), self.routing.clone()),
         };
+        // An archive has the times of its inputs. Those of a client's own run were distinct.
+        let has_distinct_times = self.cached.had_distinct_times || self.writer.is_uploaded;
         while since.elapsed() <= MAX_WAIT {
             let is_overdue = self.used_shortcut() && self.queued_at.elapsed() > MAX_URGENT_WAIT;
             if free_slots(dispatch).await? <= 0 && !is_overdue {
@@ -69,6 +71,7 @@ impl Candidate {
             let submission = Submission {
                 mergeable: false,
                 layer_use,
+                has_distinct_times,
                 priority: if is_overdue { 0 } else { *PRIORITIES.end() },
                 description: Description { target, mnemonic, ..Description::default() }.into(),
                 avoided_workers: avoided_workers.clone(),
@@ -89,7 +92,8 @@ impl Candidate {
             };
             let execution = ResultSummary::of(self.key.action, &self.metadata.mnemonic, &result);
             if ran_as_requested(&result, layer_use) {
-                return Some(execution);
+                // A node or worker of 0.4.0 cannot give distinct times.
+                return (execution.had_distinct_times == has_distinct_times).then_some(execution);
             }
             // The scheduler chose a worker that it was asked to avoid, so another try would not
             // help.

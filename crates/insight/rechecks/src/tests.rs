@@ -27,6 +27,7 @@ fn run(worker: &str, content: Option<&str>) -> ResultSummary {
     };
     ResultSummary {
         had_sandbox_cache: false,
+        had_distinct_times: true,
         worker: worker.into(),
         has_passed: content.is_some(),
         outputs: content.map(output).into_iter().collect(),

@@ -439,8 +439,11 @@ impl Execution {
                 ResultSummary::of(submission.key.action, &submission.description.mnemonic, result)
             };
             let executed = summary(result);
-            let reuse = if executed.agrees_with(&summary(&reusable.result)) {
+            let earlier = summary(&reusable.result);
+            let reuse = if executed.agrees_with(&earlier) {
                 Reuse::Same
+            } else if executed.had_distinct_times != earlier.had_distinct_times {
+                return;
             } else {
                 observer.reuse_differed(&submission, &reusable, executed);
                 Reuse::Differed

@@ -15,6 +15,9 @@ pub struct ResultSummary {
     pub worker: String,
     /// Whether that worker has a `--sandbox_cache`, which is not compared either.
     pub had_sandbox_cache: bool,
+    /// See [`bbb_scheduler::Submission::has_distinct_times`]. Two executions that differ in this
+    /// need not agree.
+    pub had_distinct_times: bool,
     /// Whether the exit code is 0.
     pub has_passed: bool,
     /// The outputs, sorted by path. Empty for failures and tests, whose outputs may differ each
@@ -31,10 +34,17 @@ impl ResultSummary {
         if !has_passed || is_test(mnemonic) {
             outputs.clear();
         }
-        let had_sandbox_cache = result.execution_metadata.as_ref().is_some_and(|it| {
-            result::worker_text(&it.auxiliary_metadata, "sandbox_cache").is_some()
-        });
-        Self { worker: row.worker, had_sandbox_cache, has_passed, outputs }
+        let metadata = result.execution_metadata.as_ref();
+        let has_text = |name| {
+            metadata.is_some_and(|it| result::worker_text(&it.auxiliary_metadata, name).is_some())
+        };
+        Self {
+            worker: row.worker,
+            had_sandbox_cache: has_text("sandbox_cache"),
+            had_distinct_times: has_text("input_times"),
+            has_passed,
+            outputs,
+        }
     }
 
     /// Whether both have failed, or both have passed with the same outputs.

@@ -290,6 +290,7 @@ fn new_operation(
             runs_once: submission.runs_once,
             layer_use: submission.layer_use,
             trust_epoch: submission.trust_epoch,
+            has_distinct_times: submission.has_distinct_times,
         },
         arrival: Arrival {
             admitted_at: now.since_start,

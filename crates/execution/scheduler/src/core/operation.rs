@@ -72,6 +72,8 @@ pub(super) struct ActionSpec {
     pub(super) layer_use: crate::LayerUse,
     /// See [`Submission::trust_epoch`].
     pub(super) trust_epoch: u64,
+    /// See [`Submission::has_distinct_times`].
+    pub(super) has_distinct_times: bool,
 }
 
 /// When an operation was queued, which gives its age.
@@ -251,6 +253,7 @@ impl Operation {
                 runs_once: self.spec.runs_once,
                 layer_use: self.spec.layer_use,
                 trust_epoch: self.spec.trust_epoch,
+                has_distinct_times: self.spec.has_distinct_times,
                 predecessors: self.spec.predecessors.to_vec(),
                 share: self.flow.share.clone(),
                 retry_memory_bytes: queue.key.retry_memory_bytes,

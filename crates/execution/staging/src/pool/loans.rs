@@ -49,6 +49,8 @@ pub(crate) struct FolderPlan {
 pub(crate) struct Loan {
     pub(crate) guard: LayerGuard,
     tree: InputTree,
+    /// The times of its entries while the pool has it.
+    times: InputTimes,
     /// Set once the folder is complete.
     pub(crate) handover: OnceLock<Handover>,
     is_in_use: AtomicBool,
@@ -98,8 +100,13 @@ impl LayerPool {
         plan.root().end_watches();
         donor.inspect(|donor| donor.root.end_watches());
         self.make_space();
-        let loan =
-            Loan { guard, tree: tree.clone(), handover: OnceLock::new(), is_in_use: false.into() };
+        let loan = Loan {
+            guard,
+            tree: tree.clone(),
+            times: key.times.unwrap_or(InputTimes::CONSTANT),
+            handover: OnceLock::new(),
+            is_in_use: false.into(),
+        };
         Some(FolderPlan { plan, loan: Some(loan), donors })
     }
 }
@@ -169,10 +176,9 @@ impl UsedFolder {
         let watch = |node: &_, path: &str| pool.watch(node, &leftovers.join(path));
         self.handover.mark_changes(leftovers, &self.root, watch)?;
         let donor = Donor { root: Arc::clone(&self.root), layer: Arc::clone(leftovers) };
-        let plan = Plan::plain(&self.loan.tree, Some(&donor), &[], &mut |_| None);
+        let plan = Plan::plain(&self.loan.tree, Some(&donor), &[], &mut |_, _, _| None);
         self.root.end_watches_outside(plan.root());
-        // An action with other times sets those of all its entries.
-        pool.lay_out(&plan, &layer.path, InputTimes::Constant)
+        pool.lay_out(&plan, &layer.path, self.loan.times)
             .map_err(io::Error::other)
             .and_then(|()| plan.record_inodes(&mut TreeWriter::open(&layer.path)?))
             .inspect_err(|_| plan.root().end_watches())?;

@@ -7,13 +7,32 @@
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
-    node::{ContentKey, MovableEntry, StagedDirectory, ancestors, join},
+    node::{ContentKey, MovableEntry, StagedDirectory, ancestors, join, split},
     size::StagingCost,
+    times::holds_generated,
 };
 
 /// An entry's weight is its staging time, in small files. A lighter entry than this is staged again
 /// about as fast as it is found and moved.
 pub(super) const MIN_MOVABLE_WEIGHT: u64 = 8;
+
+/// An entry can move to a path at which it has the same key.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct SpareKey {
+    content: ContentKey,
+    /// A generated input may have another time than a source.
+    is_generated: bool,
+}
+
+impl SpareKey {
+    pub(super) fn new(content: ContentKey, path: &str) -> Self {
+        let directory = match content {
+            ContentKey::File { .. } => split(path).0,
+            ContentKey::Directory(_) => path,
+        };
+        Self { content, is_generated: holds_generated(directory) }
+    }
+}
 
 /// The movable entries of one layer that are still complete.
 #[derive(Default)]
@@ -22,7 +41,7 @@ pub(super) struct SpareEntries {
     /// remaining children.
     whole: HashMap<String, MovableEntry>,
     /// The paths of all movable entries, made at the first search. Some may have been taken since.
-    paths: Option<HashMap<ContentKey, Vec<String>>>,
+    paths: Option<HashMap<SpareKey, Vec<String>>>,
     /// The directories of a delta that are outside of `whole`, and stay until it is removed.
     unmovable: Vec<Arc<StagedDirectory>>,
 }
@@ -68,11 +87,7 @@ impl SpareEntries {
 
     /// Takes out an entry with `key`, and returns it with its path. That breaks up the directories
     /// around it, whose light entries are then of no more use; they must not outweigh `max_loss`.
-    pub(super) fn take(
-        &mut self,
-        key: ContentKey,
-        max_loss: u64,
-    ) -> Option<(MovableEntry, String)> {
+    pub(super) fn take(&mut self, key: SpareKey, max_loss: u64) -> Option<(MovableEntry, String)> {
         let paths = self.paths.get_or_insert_with(|| index(&self.whole)).get_mut(&key)?;
         while let Some(path) = paths.last() {
             let Some((outer_path, outer)) =
@@ -106,14 +121,14 @@ impl SpareEntries {
     }
 }
 
-fn index(whole: &HashMap<String, MovableEntry>) -> HashMap<ContentKey, Vec<String>> {
+fn index(whole: &HashMap<String, MovableEntry>) -> HashMap<SpareKey, Vec<String>> {
     let mut paths = HashMap::<_, Vec<_>>::new();
     let mut pending = Vec::from_iter(whole.clone());
     while let Some((path, entry)) = pending.pop() {
         pending.extend(movable_children(&path, &entry));
         // The root is the layer's own folder.
         if !path.is_empty() {
-            paths.entry(entry.key()).or_default().push(path);
+            paths.entry(SpareKey::new(entry.key(), &path)).or_default().push(path);
         }
     }
     paths

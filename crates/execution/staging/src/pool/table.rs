@@ -11,12 +11,13 @@ use bbb_disk::{ExternalEntry, ExternalPin};
 use bbb_reads::SubtreeEntry;
 use bbb_store::Subtree;
 
-use super::spares::{MIN_MOVABLE_WEIGHT, SpareEntries};
+use super::spares::{MIN_MOVABLE_WEIGHT, SpareEntries, SpareKey};
 use crate::{
     diff::delta_size,
-    node::{ContentKey, StagedDirectory},
+    node::{ContentKey, StagedDirectory, join},
     plan::{Location, Plan, TakeSpare},
     size::StagingCost,
+    times::InputTimes,
 };
 
 /// A layer of at most this weight (staging time, in small files) is neither worth keeping nor worth
@@ -36,6 +37,8 @@ pub(crate) struct PoolKey {
     pub(crate) instance: InstanceName,
     /// `None` for the layers of overlays. See [`Pooling::group`](crate::Pooling::group).
     pub(crate) group: Option<String>,
+    /// `None` if each action sets the times of all entries again.
+    pub(crate) times: Option<InputTimes>,
 }
 
 /// A staged layer, shared by the actions that use it.
@@ -177,13 +180,14 @@ impl LayerTable {
     ) -> (Plan, Vec<usize>) {
         let mut donors = Vec::new();
         let mut created = size;
-        let mut take_spare = |entry: SubtreeEntry<'_>| {
+        let mut take_spare = |parent: &str, name: &str, entry: SubtreeEntry<'_>| {
             let is_heavy = StagingCost::of_entry(entry).weight >= MIN_MOVABLE_WEIGHT;
             let content = ContentKey::of_entry(entry).filter(|_| is_heavy)?;
+            let wanted = SpareKey::new(content, &join(parent, name));
             let records = self.records.iter_mut().enumerate().rev();
             let mut idle = records.filter(|(_, it)| it.mounts == 0 && it.serves(key));
             idle.find_map(|(index, donor)| {
-                let (part, path) = donor.spares.take(content, size.weight)?;
+                let (part, path) = donor.spares.take(wanted, size.weight)?;
                 created -= part.size();
                 donor.shrink_by(part.size());
                 donors.push(index);

@@ -79,7 +79,7 @@ impl Fixture {
             directories: Vec::new(),
             outputs: Vec::new(),
             sharing: Sharing::AtOnce,
-            times: InputTimes::Constant,
+            times: InputTimes::CONSTANT,
             prefetch: None,
             sources: BlobSources { instance, stores, files, concurrency: 4 },
             space: Arc::new(tempfile::tempdir_in(&self.folder).unwrap()),

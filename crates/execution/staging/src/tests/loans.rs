@@ -190,7 +190,12 @@ async fn all_entries_get_the_time_of_the_new_tree() {
     for source in ["1", "2", "1"] {
         let tree = NodeSpec::directory([("sdk", sdk()), ("main.c", NodeSpec::file(source))]);
         let inputs = fixture
-            .lend_with(&tree, |it, _| it.times = InputTimes::OfAction(it.tree.digest()))
+            .lend_with(&tree, |it, _| {
+                it.times = InputTimes::Uniform {
+                    action: Some(it.tree.digest()),
+                    has_generated_later: true,
+                }
+            })
             .await;
         times.push(run(&inputs, "find . -printf '%Ts\\n' | uniq").trim().parse::<u64>().unwrap());
     }

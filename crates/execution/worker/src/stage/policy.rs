@@ -18,21 +18,36 @@ impl StagingPolicy {
         !self.settings.cache_points.is_empty() || !self.sandbox.isolates_files
     }
 
+    /// The table in `docs/reference/inputs.md` explains the times.
     pub(crate) fn times(&self, loaded: &LoadedAction) -> InputTimes {
-        if !self.keeps_files() {
-            InputTimes::Constant
-        } else if loaded.tolerates_overlay(&self.settings) || loaded.names_precompiled_header() {
-            InputTimes::OfEntry
+        let submission = &loaded.task.submission;
+        let has_generated_later = submission.has_distinct_times;
+        let is_test = submission.has_distinct_times && loaded.is_test();
+        let has_header = loaded.names_precompiled_header();
+        if self.keeps_files() {
+            // A tool's cache must see another time for each version of a file.
+            if is_test || has_header || loaded.tolerates_overlay(&self.settings) {
+                InputTimes::OfEntry
+            } else {
+                InputTimes::Uniform { action: Some(submission.key.action), has_generated_later }
+            }
+        } else if loaded.is_compiler() || has_header && loaded.command.names_compiler() {
+            InputTimes::CONSTANT
+        } else if is_test {
+            InputTimes::OfFile
         } else {
-            InputTimes::OfAction(loaded.task.submission.key.action)
+            InputTimes::Uniform { action: None, has_generated_later }
         }
     }
 
     pub(crate) fn sharing(&self, loaded: &LoadedAction, staging: &Staging) -> Sharing {
         let Settings { copied_files, plain_bytes, .. } = self.settings;
         let asks_for_plain = loaded.options.plain_staging;
-        // Without a sandbox, a command could reach the pool. Hard links are the operator's choice.
-        if !self.sandbox.isolates_files || staging.choice().best() == StagingMethod::HardLinks {
+        // Hard links are the operator's choice, but cannot have times of their own.
+        let gets_links = staging.choice().best() == StagingMethod::HardLinks
+            && self.times(loaded) != InputTimes::OfFile;
+        // Without a sandbox, a command could reach the pool.
+        if !self.sandbox.isolates_files || gets_links {
             return if asks_for_plain { Sharing::Nothing } else { Sharing::AtOnce };
         }
         if Staging::is_as_small_as(&loaded.inputs, copied_files) {

@@ -1,8 +1,9 @@
 //! Inodes, times, modes and extended attributes of inputs are the same on every staging method.
 
-use std::{fs, os::unix::fs::PermissionsExt as _};
+use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _};
 
 use bbb_digest::Digest;
+use bbb_reapi::proto::reapi::command::EnvironmentVariable;
 use bbb_sandbox::Mode;
 use bbb_scheduler::Outcome;
 use bbb_worker::{Executor as _, TaskReporter};
@@ -68,6 +69,34 @@ async fn inputs_and_output_parents_have_one_time() {
             // 2000-01-01, the time of all inputs that declare none.
             assert_eq!(rig.stdout(&done).await, "946684800.0000000000\n");
         }
+    }
+}
+
+#[tokio::test]
+async fn distinct_times_are_the_same_with_each_method_unless_the_task_declines_them() {
+    bbb_testing::needs!(Sandbox);
+    let tree = one_of_each().below("bazel-out", one_of_each());
+    let script = command("find . -printf '%T@ %p\\n' | sort", &["bazel-out/new/out"]);
+    let mut test = script.clone();
+    let variable = EnvironmentVariable { name: "TEST_TARGET".into(), value: "//a".into() };
+    test.environment_variables.push(variable);
+    let mut rigs = all_methods().await;
+    rigs.push(Rig::pooling().await);
+    // With so little space for the folder, `bazel-out` is in an overlay below it.
+    rigs.push(Rig::with(Mode::Namespaces, |settings| settings.plain_bytes = 500_000).await);
+    // A test sees one time for directories, one for the symlinks, and one for each content.
+    for (command, has_distinct_times, count) in
+        [(&script, true, 2), (&test, true, 5), (&script, false, 1), (&test, false, 1)]
+    {
+        let mut views = BTreeSet::new();
+        for rig in &rigs {
+            let mut task = rig.task(rig.action(tree.clone(), command, |_| {}).await);
+            task.submission.has_distinct_times = has_distinct_times;
+            views.insert(rig.stdout(&rig.execute(task).await).await);
+        }
+        let lines = views.iter().flat_map(|view| view.lines());
+        let times: BTreeSet<_> = lines.map(|line| line.split('.').next()).collect();
+        assert_eq!((views.len(), times.len()), (1, count), "{views:#?}");
     }
 }
 
