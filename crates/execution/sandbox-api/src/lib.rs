@@ -32,7 +32,7 @@ use bbb_dyn_async::dyn_async;
 
 pub use error::{Error, StartError};
 pub use features::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
-pub use masking::mask_report;
+pub use masking::{MaskExtent, mask_report};
 pub use removal::remove_tree;
 pub use request::{
     CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,

@@ -24,6 +24,15 @@ const MIN_LINE_BYTES: usize = 8;
 /// characters of each end.
 const PART_CHARS: usize = 12;
 
+/// What counts as an occurrence of a secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MaskExtent {
+    /// Also one of its lines, or a long part of it.
+    Parts,
+    /// Only the whole value. For a file that programs read, and in which a part may be a path.
+    WholeValues,
+}
+
 /// Masks one stream. Positions count from the start of that stream.
 pub(crate) struct Masker {
     search: Search,
@@ -40,14 +49,19 @@ pub(crate) struct Masker {
 impl Masker {
     /// `None` if there is nothing to mask.
     pub(crate) fn new(secrets: &[String]) -> Option<Self> {
+        Self::with_extent(secrets, MaskExtent::Parts)
+    }
+
+    fn with_extent(secrets: &[String], extent: MaskExtent) -> Option<Self> {
+        let has_parts = extent == MaskExtent::Parts;
         // A shell drops the white space around a value.
         let values = secrets.iter().map(|secret| secret.trim()).filter(|value| !value.is_empty());
         let lines = values.clone().filter(|value| value.contains('\n')).flat_map(str::lines);
-        let lines = lines.map(str::trim).filter(|line| line.len() >= MIN_LINE_BYTES);
+        let lines = lines.map(str::trim).filter(|line| has_parts && line.len() >= MIN_LINE_BYTES);
         let texts: BTreeSet<_> = values.chain(lines).flat_map(spellings).collect();
-        let patterns = texts.iter().flat_map(|text| parts(text).chain([text.as_str()]));
+        let parts = texts.iter().filter(|_| has_parts).flat_map(|text| parts(text));
         (!texts.is_empty()).then(|| Self {
-            search: Search::new(patterns),
+            search: Search::new(parts.chain(texts.iter().map(String::as_str))),
             buffered: VecDeque::new(),
             released: 0,
             occurrences: VecDeque::new(),

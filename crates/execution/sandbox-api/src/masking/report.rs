@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use super::Masker;
+use super::{MaskExtent, Masker};
 
 const CHUNK_BYTES: u64 = 64 << 10;
 
@@ -18,11 +18,13 @@ const CDATA_BREAK: &[u8] = b"]]><![CDATA[";
 /// If reading or writing fails.
 pub fn mask_report(
     secrets: &[String],
+    extent: MaskExtent,
     mut report: impl Read,
     mut masked: impl Write,
 ) -> io::Result<()> {
+    let masker = || Masker::with_extent(secrets, extent);
     // A secret may itself look like an escape, so the text is also searched as it is.
-    let Some((mut escaped, mut literal)) = Masker::new(secrets).zip(Masker::new(secrets)) else {
+    let Some((mut escaped, mut literal)) = masker().zip(masker()) else {
         return io::copy(&mut report, &mut masked).map(drop);
     };
     let mut pending = Vec::new();
@@ -78,7 +80,7 @@ mod tests {
 
     fn masked(secret: &str, report: &str) -> String {
         let mut output = Vec::new();
-        mask_report(&[secret.into()], report.as_bytes(), &mut output).unwrap();
+        mask_report(&[secret.into()], MaskExtent::Parts, report.as_bytes(), &mut output).unwrap();
         String::from_utf8(output).unwrap()
     }
 

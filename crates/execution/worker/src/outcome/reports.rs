@@ -8,15 +8,19 @@ use std::{
     path::Path,
 };
 
-use bbb_sandbox_api::mask_report;
+use bbb_sandbox_api::{MaskExtent, mask_report};
 
 use crate::{outcome::collect::OutputFile, stage::prepared::PreparedAction};
+
+/// The variables in which Bazel names a test's `coverage.dat`, and the directory of its raw data.
+const COVERAGE_VARIABLES: [&str; 2] = ["COVERAGE_OUTPUT_FILE", "COVERAGE_DIR"];
 
 impl PreparedAction {
     /// `text` without the action's secrets.
     pub(crate) fn mask(&self, text: &str) -> String {
         let mut masked = Vec::new();
-        let _cannot_fail = mask_report(&self.secret_values(), text.as_bytes(), &mut masked);
+        let _cannot_fail =
+            mask_report(&self.secret_values(), MaskExtent::Parts, text.as_bytes(), &mut masked);
         String::from_utf8_lossy(&masked).into()
     }
 
@@ -32,11 +36,22 @@ impl PreparedAction {
             if let OutputFile::Created(path) = output
                 && let Some(report) = open_if_text(path)?
             {
+                let extent = self.mask_extent(path);
                 *path = copies.join(format!("masked-{index}"));
-                mask_report(&secrets, report, File::create_new(path)?)?;
+                mask_report(&secrets, extent, report, File::create_new(path)?)?;
             }
         }
         Ok(())
+    }
+
+    /// Coverage data lists source files, whose paths may share a name with a secret URL.
+    fn mask_extent(&self, output: &Path) -> MaskExtent {
+        let is_coverage = self.loaded.command.environment.iter().any(|(name, value)| {
+            COVERAGE_VARIABLES.contains(&name.as_str())
+                && !value.is_empty()
+                && output.ancestors().any(|path| path.ends_with(value))
+        });
+        if is_coverage { MaskExtent::WholeValues } else { MaskExtent::Parts }
     }
 }
 

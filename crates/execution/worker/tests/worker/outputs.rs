@@ -280,3 +280,29 @@ async fn a_working_directory_that_is_no_input_is_created() {
         }
     }
 }
+
+#[tokio::test]
+async fn coverage_data_loses_whole_secrets_but_keeps_paths_that_resemble_one() {
+    let rig = Rig::portable().await;
+    let outputs = ["logs/coverage.dat", "logs/raw/python.dat", "logs/test.xml"];
+    let script = format!("echo SF:src/payments_service/api.py $DB | tee {}", outputs.join(" "));
+    let mut test = command(&script, &outputs);
+    for (name, value) in [
+        ("COVERAGE_DIR", "logs/raw"),
+        ("COVERAGE_OUTPUT_FILE", outputs[0]),
+        ("XML_OUTPUT_FILE", outputs[2]),
+    ] {
+        let variable =
+            reapi::command::EnvironmentVariable { name: name.into(), value: value.into() };
+        test.environment_variables.push(variable);
+    }
+    let mut task = rig.task(rig.action(Tree::default(), &test, |_| {}).await);
+    let secret = ("DB".to_owned(), "postgres://app:password@db/payments_service".to_owned());
+    task.submission.secrets = [secret].into_iter().collect();
+    let mut texts = Vec::new();
+    for file in &rig.execute(task).await.result().output_files {
+        texts.push(String::from_utf8(rig.get(file.digest.as_ref()).await).unwrap());
+    }
+    let intact = "SF:src/payments_service/api.py ***\n";
+    assert_eq!(texts, [intact, intact, "SF:src***/api.py ***\n"]);
+}
