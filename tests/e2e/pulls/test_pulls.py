@@ -105,6 +105,18 @@ def test_a_refusal_or_outage_is_not_cached(run: Run, image: str, cause: str) -> 
     assert not outcome.is_cached
 
 
+def test_the_named_remedy_lets_a_compose_build_be_cached(run: Run) -> None:
+    def create(**more: str) -> Outcome:
+        service = {"image": f"{DB}:401", "build": ".", "command": "none", "network_mode": "none", **more}
+        files = f"echo FROM {DB}:17 >Dockerfile && echo '{json.dumps({'services': {'app': service}})}' >compose.yaml"
+        return run(f"{files} && DOCKER_CONFIG=/tmp/docker docker compose --project-name=test create")
+
+    refused = create()
+    assert "pull_policy: build" in refused.message
+    assert not refused.is_cached
+    assert create(pull_policy="build").is_cached
+
+
 def test_an_abandoned_pull_is_not_cached(run: Run) -> None:
     outcome = run(f"! timeout 10 docker pull {DB}:hung")
     assert "Docker did not get an image" in outcome.message

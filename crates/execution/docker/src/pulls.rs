@@ -29,6 +29,11 @@ const MAX_FAILURE_BYTES: usize = 1 << 10;
 /// at once.
 const MAX_CONCURRENT_CALLS: usize = 4;
 
+/// Compose tries to pull an image before it builds it, and Docker Hub answers 401 for a repository
+/// that does not exist. That answer can also hide a private image, so it counts as a refusal.
+const COMPOSE_REMEDY: &str = "a refused pull keeps the result from the cache; if Compose builds \
+                              that image itself, give its service `pull_policy: build`";
+
 pub(crate) struct Pulls {
     source: Arc<dyn ImageSource>,
     action: Arc<LoadedAction>,
@@ -96,6 +101,10 @@ impl Pulls {
                 &mut lock(&self.state).absences,
                 format!("Docker found no image, and a result stays cached when it appears: {why}"),
             ),
+            PullError::Refused(_) => {
+                self.record_failure(error);
+                add_note(&mut lock(&self.state).refusals, COMPOSE_REMEDY.into());
+            }
             _ => self.record_failure(error),
         })
     }
