@@ -28,6 +28,7 @@ mod lifecycle;
 mod limits;
 mod metrics;
 mod operator;
+mod own_faults;
 mod private_copy;
 mod properties;
 mod recording;

@@ -90,8 +90,8 @@ impl<S: Stager> Stager for ImageStager<S> {
         let options = &loaded.options;
         let Some(images) = &self.images else {
             if options.image.is_some() || options.user.is_some() {
-                return Err(Error::Unable(
-                    "worker cannot run actions in images, or as other users".into(),
+                return Err(Error::Unsuitable(
+                    "worker cannot run actions in images, or as other users; it needs the sandbox with overlays".into(),
                 ));
             }
             return self.inputs.stage(loaded, report).await;

@@ -72,7 +72,10 @@ impl ReadQueue {
 
     /// Answers reads until one fails.
     pub(crate) async fn run(&self, inputs: &Arc<StagedInputs>) -> Error {
-        let stopped = || Error::Unable("the reads of lazy inputs were stopped".into());
+        let stopped = || Error::Fault {
+            what: "read lazy inputs".into(),
+            source: "their queue has stopped".into(),
+        };
         let Some(mut reads) = lock(&self.reads).take() else { return stopped() };
         let answering = stream::poll_fn(|context| reads.poll_recv(context))
             .try_for_each_concurrent(CONCURRENT_READS, |read| self.serve(read));

@@ -10,9 +10,9 @@ pub enum Error {
     /// The client must upload this blob, and perhaps others.
     #[error("the input {0} is missing")]
     Missing(Digest),
-    /// Another worker may be able to stage the tree.
+    /// Only another worker may be able to stage the tree.
     #[error("{0}")]
-    Unable(String),
+    Unsuitable(String),
     /// A retry may succeed.
     #[error("cannot {what}")]
     Fault {

@@ -88,7 +88,10 @@ async fn download(digest: Digest, blob: Blob, folder: &Path) -> Result<PathBuf, 
     }
     file.flush().await.map_err(fault)?;
     if written != digest.size_bytes() {
-        return Err(Error::Unable(format!("fetched {written} bytes for the input {digest}")));
+        return Err(Error::fault(
+            format!("fetch the input {digest}"),
+            format!("got {written} bytes"),
+        ));
     }
     Ok(path)
 }

@@ -97,7 +97,7 @@ pub(crate) fn creation_error(
         return Error::fault(format!("stage the input {input}"), error);
     }
     let is_twin = |other: &&str| *other != name && other.to_lowercase() == name.to_lowercase();
-    Error::Unable(match directory.names().map(|name| name.as_str()).find(is_twin) {
+    Error::Unsuitable(match directory.names().map(|name| name.as_str()).find(is_twin) {
         Some(twin) => format!(
             "the inputs {} and {input} differ only by case, which the worker's file system ignores; \
              rename one, or put the worker's --cache_dir on a case-sensitive volume",

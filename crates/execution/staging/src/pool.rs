@@ -182,8 +182,8 @@ impl LayerPool {
     fn check_size(&self, tree: &InputTree) -> Result<(), Error> {
         let limit_bytes = self.store.limit_bytes();
         if tree.totals().bytes > limit_bytes && tree.repeated_bytes() > limit_bytes {
-            let why = "the inputs repeat files so often that their copies exceed the worker's --cache_size";
-            return Err(Error::Unable(why.into()));
+            let why = "the inputs repeat files so often that their copies exceed the worker's --cache_size; raise it";
+            return Err(Error::Unsuitable(why.into()));
         }
         Ok(())
     }

@@ -35,7 +35,10 @@ pub enum Error {
         /// The error of the store, the sandbox or the OS.
         source: Box<dyn error::Error + Send + Sync>,
     },
-    /// This worker cannot run the action, though another may.
+    /// The action needs another attempt, although nothing is wrong with this worker.
+    #[error("{0}")]
+    Repeat(String),
+    /// The state of this worker has spoiled the attempt. A retry may succeed.
     #[error("{0}")]
     Unable(String),
     /// The disk filled up while the command ran, so its result cannot be trusted.
@@ -111,6 +114,7 @@ impl Error {
                 decide(status::without_details(status::Code::PermissionDenied, why))
             }
             Self::Unsuitable(why) => Outcome::unsuitable(why),
+            Self::Repeat(why) => Outcome::repeat(why),
             Self::DiskFull(details) => Outcome::disk_full(details),
             Self::OutOfMemory { peak_bytes, .. } => {
                 Outcome::out_of_memory(&self.to_string(), *peak_bytes)

@@ -6,7 +6,7 @@ use bbb_digest::Digest;
 use bbb_platform::{ActionOptions, CONTAINERS, ignored, is_provided, names::IMAGE};
 use bbb_reads::{CommandKey, ReadSetHistory};
 use bbb_reapi::{Action, Command, CommandKind, OutputPath, Properties};
-use bbb_scheduler::{Platform, Task};
+use bbb_scheduler::{Platform, Task, core::MAX_ATTEMPTS};
 use bbb_staging::InputTree;
 use bbb_store::{
     CasExt as _, Error as Storage, MAX_MESSAGE_BYTES, Scoped, Stores, Subtree, TreeError,
@@ -70,6 +70,9 @@ impl LoadedAction {
             | (Err(Storage::Missing(_)), Ok(_)) => {
                 return Err(all_missing(&stores, &action).await?);
             }
+            (_, Err(error)) if stores.trees.is_too_large(&error) => {
+                return Err(Error::Unsuitable(error.to_string()));
+            }
             (_, Err(error)) => return Err(Error::tree("action.input_root_digest", error)),
             (Err(error), _) => return Err(Error::storage("read the command", error)),
         };
@@ -124,6 +127,12 @@ impl LoadedAction {
         self.action.properties(&self.command)
     }
 
+    /// Whether the scheduler gives up if this attempt has no result. Clients then send the action
+    /// again, so a failure that is the action's own must become its result now.
+    pub(crate) fn is_last_attempt(&self) -> bool {
+        self.task.attempt as usize >= MAX_ATTEMPTS
+    }
+
     /// Whether the command is known to be a test.
     pub(crate) fn is_test(&self) -> bool {
         self.command.kind() == CommandKind::Test
@@ -163,7 +172,7 @@ impl LoadedAction {
     /// Converts a failure to stage its inputs. A client is told of all missing blobs at once.
     pub(crate) async fn staging_error(&self, error: bbb_staging::Error) -> Error {
         match error {
-            bbb_staging::Error::Unable(why) => Error::Unable(why),
+            bbb_staging::Error::Unsuitable(why) => Error::Unsuitable(why),
             bbb_staging::Error::Fault { what, source } => Error::Fault { what, source },
             bbb_staging::Error::Missing(found) => {
                 match all_missing(&self.stores, &self.action).await {

@@ -362,7 +362,9 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let caches = self.caches.as_ref().filter(|_| gets_caches);
         if let Some(caches) = caches {
             prepared.cache = Some(
-                caches.open(prepared.task(), prepared.image.as_ref().map(|it| it.manifest)).await?,
+                caches
+                    .open(&prepared.loaded, prepared.image.as_ref().map(|it| it.manifest))
+                    .await?,
             );
         }
         prepared.inputs.set_in_use(true);
@@ -414,6 +416,9 @@ impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
         });
         match &outcome {
             Outcome::Decided(_) => tracing::debug!(%operation, %action, "Task finished"),
+            Outcome::Failed(reason) if outcome.fault().is_none() => {
+                tracing::info!(%operation, %action, reason, "Task failed because of what its action needs; the scheduler may retry it");
+            }
             Outcome::Failed(reason) => {
                 tracing::warn!(%operation, %action, reason, "Task failed because of a fault on this worker; the scheduler may retry it");
             }

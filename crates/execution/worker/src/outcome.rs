@@ -250,9 +250,6 @@ impl FinishedCommand {
     }
 
     fn status(&self, scan: &OutputScan) -> rpc::Status {
-        if let Some(fault) = &self.memory_fault {
-            return status::without_details(Code::ResourceExhausted, fault);
-        }
         if self.exit.timed_out {
             // Siso runs the action again unless the status has exactly this message.
             return status::without_details(Code::DeadlineExceeded, "execution timeout exceeded");
@@ -264,6 +261,12 @@ impl FinishedCommand {
             }
             _ => status::without_details(Code::Ok, ""),
         }
+    }
+
+    /// Whether it is a test that has failed or timed out, for no reason that the worker knows.
+    fn is_failed_test(&self) -> bool {
+        let has_failed = self.exit.status.code() != 0 || self.exit.timed_out;
+        has_failed && self.prepared.loaded.is_test() && !self.exceeded_resources()
     }
 
     /// The response's human-readable message, one note per line.
@@ -279,17 +282,24 @@ impl FinishedCommand {
         }
         if self.exit.timed_out {
             let limit = self.prepared.timeout();
-            notes.push(format!("command took longer than its timeout of {limit:?}"));
+            notes.push(format!("command took longer than its timeout of {limit:?}; if it needs more, raise its timeout"));
         }
         if self.exit.out_of_memory {
-            notes.push("the memory limit killed a process of the action".into());
+            notes.push("the memory limit killed a process of the action; if it needs more, raise the platform property memory".into());
         }
+        notes.extend(self.memory_fault.clone());
         notes.extend(
-            self.disk_excess.map(|excess| format!("killed for writing too much: {excess}")),
+            self.disk_excess.map(|excess| {
+                format!("killed for writing too much: {excess}; {}", excess.remedy())
+            }),
         );
         if facts.was_denied_network {
             notes
                 .push("ran without the network, because the client lacks the right network".into());
+        } else if !facts.had_network && self.is_failed_test() {
+            notes.push(
+                "ran without the network; the platform property network=bridge gives it".into(),
+            );
         }
         notes.extend(self.prepared.notes.iter().cloned());
         notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));

@@ -25,7 +25,6 @@ use bbb_sandbox_api::{
     Error::{OutOfMemory, PossiblyOutOfMemory},
     Exit, Limits, Network, Request, Sandbox, Status, Usage,
 };
-use bbb_scheduler::core::MAX_ATTEMPTS;
 use bbb_staging::StagedInputs;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
@@ -38,6 +37,7 @@ use crate::{
     coordinator::PersistentExecution,
     error::Error,
     folder::{
+        free_space::{ByteSize, DiskSample},
         parts::FolderPart,
         reclaim::Reclaimer,
         scratch::{DiskExcess, DiskMonitor, MonitoredAction},
@@ -76,8 +76,8 @@ pub struct FinishedCommand {
     pub(crate) exit: Exit,
     /// Set if the command wrote more than the available space.
     pub(crate) disk_excess: Option<DiskExcess>,
-    /// Set if the machine ran out of memory on the last attempt. The client then gets this error
-    /// together with the command's output, which shows what was killed.
+    /// Set if the machine ran out of memory, and no further attempt follows. The command has then
+    /// failed, whatever its own exit code.
     pub(crate) memory_fault: Option<String>,
     /// Set if a persistent worker ran the command.
     pub(crate) warm: Option<PersistentExecution>,
@@ -119,6 +119,41 @@ impl FinishedCommand {
     /// Whether the command wrote more than the available disk space.
     pub(crate) const fn wrote_too_much(&self) -> bool {
         self.disk_excess.is_some()
+    }
+
+    /// Whether it has lacked memory or disk space, which explains a failure.
+    pub(crate) const fn exceeded_resources(&self) -> bool {
+        self.exit.out_of_memory || self.memory_fault.is_some() || self.wrote_too_much()
+    }
+
+    /// Makes a command fail that has ignored the loss of a process, or a failed write.
+    fn fail_as_killed(&mut self) {
+        if self.exit.status.code() == 0 {
+            self.exit.status = killed(self.exit.started).status;
+        }
+    }
+
+    /// Fails the attempt, so that the next one gets memory reserved. If none can follow, the
+    /// command fails.
+    fn with_memory_fault(mut self, fault: &bbb_sandbox_api::Error) -> Result<Self, Error> {
+        let runs_once = self.prepared.task().submission.runs_once;
+        // A command that has survived the kill of some process may have had all its effects.
+        let has_ended = matches!(self.exit.status, Status::Exited(code) if code == 0 || runs_once);
+        let Usage { max_rss_bytes, peak_memory_bytes, .. } = self.exit.usage;
+        let peak_bytes = max_rss_bytes.max(peak_memory_bytes.unwrap_or(0));
+        if self.prepared.loaded.is_last_attempt() || has_ended && runs_once {
+            self.memory_fault = Some(format!(
+                "{fault}; the action had reached {}. If it needs that much, state its need in the \
+                 platform property memory, and add a worker that offers it",
+                ByteSize(peak_bytes)
+            ));
+            self.fail_as_killed();
+            return Ok(self);
+        }
+        if has_ended {
+            self.report_ended_without_result();
+        }
+        Err(Error::OutOfMemory { reason: fault.to_string(), peak_bytes })
     }
 
     /// Lets the next task have the devices and the host's ports.
@@ -192,6 +227,11 @@ impl Runner for SandboxRunner {
         let timeout = prepared.timeout();
         let limit = timeout.saturating_add(request.grace).saturating_add(SANDBOX_GRACE);
         let mut monitored = self.disk_monitor.begin(&prepared.folder, Some(&prepared.inputs));
+        let last_space = prepared
+            .loaded
+            .is_last_attempt()
+            .then(|| DiskSample::of(&self.settings.folder))
+            .transpose()?;
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive this call.
         prepared.folder.set_reusable(false);
@@ -199,39 +239,28 @@ impl Runner for SandboxRunner {
             biased;
             ended = tokio::time::timeout(limit, sandbox.run(request)) => ended,
             // Dropping the sandbox's future kills the command.
-            excess = monitored.exceeded() => return prepared.await_kill(excess, all_exited, started, mount_point).await,
+            excess = monitored.exceeded() => {
+                let excess = excess.on_last_attempt(last_space);
+                return prepared.await_kill(excess, all_exited, started, mount_point).await;
+            }
         };
         match ended {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
                 prepared.folder.set_reusable(may_reuse_folder);
-                let excess = check_disk_usage(&exit, &monitored).await;
+                let excess = check_disk_usage(&monitored, last_space).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
-                Ok(FinishedCommand {
-                    disk_excess: excess.or_else(|| prepared.log_excess(&exit, self.limits)),
-                    ..FinishedCommand::new(prepared, mount_point, exit)
-                })
-            }
-            Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit))))
-                if prepared.task().attempt as usize >= MAX_ATTEMPTS =>
-            {
-                let memory_fault = Some(format!("{fault}, on the last of {MAX_ATTEMPTS} attempts"));
-                let exit = Exit::clone(exit);
-                Ok(FinishedCommand {
-                    memory_fault,
-                    ..FinishedCommand::new(prepared, mount_point, exit)
-                })
+                let excess = excess.or_else(|| prepared.log_excess(&exit, self.limits));
+                let mut finished = FinishedCommand::new(prepared, mount_point, exit);
+                finished.disk_excess = excess;
+                if finished.wrote_too_much() {
+                    finished.fail_as_killed();
+                }
+                Ok(finished)
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
-                // A command that has survived the kill of some process may have had all its
-                // effects. The scheduler must know that before it decides on a retry.
-                let runs_once = prepared.task().submission.runs_once;
-                if matches!(exit.status, Status::Exited(code) if code == 0 || runs_once) {
-                    prepared.folder.report_command_ended();
-                }
-                let peak_bytes =
-                    exit.usage.max_rss_bytes.max(exit.usage.peak_memory_bytes.unwrap_or(0));
-                Err(Error::OutOfMemory { reason: fault.to_string(), peak_bytes })
+                FinishedCommand::new(prepared, mount_point, Exit::clone(exit))
+                    .with_memory_fault(fault)
             }
             Ok(Err(bbb_sandbox_api::Error::Invalid(reason))) => {
                 Err(Invalid::new("command", reason).into())
@@ -341,19 +370,17 @@ struct ExecutionGuard {
     _alive: oneshot::Sender<()>,
 }
 
-/// Returns what a command wrote if its own writing made it fail.
+/// Returns what a command wrote if it has itself filled the disk.
 ///
 /// # Errors
-/// If the disk was full while the command ran. The exit code does not matter: scripts often ignore
-/// a failed write.
+/// If the disk was full for another reason. The exit code does not matter: scripts often ignore a
+/// failed write.
 async fn check_disk_usage(
-    exit: &Exit,
     monitored: &MonitoredAction,
+    last_space: Option<DiskSample>,
 ) -> Result<Option<DiskExcess>, Error> {
-    let has_failed = exit.status.code() != 0 && !exit.timed_out;
-    match monitored.excess_if_disk_was_full().await? {
-        Some(excess) if has_failed && excess.is_actions_fault() => Ok(Some(excess)),
-        Some(excess) => Err(Error::RanOutOfSpace(excess.to_string())),
-        None => Ok(None),
+    match monitored.excess_if_disk_was_full().await?.map(|it| it.on_last_attempt(last_space)) {
+        Some(excess) if !excess.is_actions_fault() => Err(Error::RanOutOfSpace(excess.to_string())),
+        own => Ok(own),
     }
 }

@@ -127,6 +127,12 @@ impl Trees {
         self.index.as_deref().filter(|index| index.is_in_use())
     }
 
+    /// Whether `error` is about a tree that would not fit into the memory even by itself.
+    pub fn is_too_large(&self, error: &TreeError) -> bool {
+        let limit_bytes = self.cache.memory.per_tree_bytes();
+        matches!(error, TreeError::Storage(Error::Full { size_bytes, .. }) if *size_bytes > limit_bytes)
+    }
+
     /// Loads the tree at `root`. Subtrees already in memory are reused without checking that they
     /// are still stored. Equal directories share one value.
     ///

@@ -19,7 +19,7 @@ use super::{
     CacheStateSource, ExecutionSettings,
     locality::{largest_parts, with_named_part},
 };
-use crate::status::IntoStatus as _;
+use crate::status::{self, IntoStatus as _};
 
 /// The maximum size of an `Action` or `Command` in bytes. No system allows a command line this
 /// long.
@@ -169,9 +169,14 @@ pub(super) async fn load_action(stores: &Stores, digest: Digest) -> Result<Actio
     let action = Action::decode(digest.function(), &bytes).map_err(|error| error.into_status())?;
     let (command, tree) =
         futures::join!(read_message(stores, action.command), stores.trees.find(action.input_root));
-    let (tree, mut missing) = match tree.map_err(|error| error.into_status())? {
-        TreePresence::Complete(tree) => (Some(tree), Vec::new()),
-        TreePresence::Missing(missing) => (None, missing),
+    let (tree, mut missing) = match tree {
+        Ok(TreePresence::Complete(tree)) => (Some(tree), Vec::new()),
+        Ok(TreePresence::Missing(missing)) => (None, missing),
+        // Clients would retry RESOURCE_EXHAUSTED.
+        Err(error) if stores.trees.is_too_large(&error) => {
+            return Err(status::failed_precondition(error.to_string()));
+        }
+        Err(error) => return Err(error.into_status()),
     };
     let command = match command? {
         Some(bytes) => Some((Command::decode(&bytes).map_err(|error| error.into_status())?, bytes)),

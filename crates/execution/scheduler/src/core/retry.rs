@@ -26,17 +26,27 @@ const TERMINATED: &str = "the action got SIGTERM while its node was stopping";
 /// Marks the reason of [`Outcome::unsuitable`]. It is part of the protocol too.
 const UNSUITABLE: &str = "unsuitable: ";
 
+/// Ends the reason of [`Outcome::repeat`]. A scheduler that does not know it sees a fault.
+const REPEAT: &str = "; the worker is not at fault";
+
 impl Outcome {
+    /// The action needs another attempt because of what it has done itself.
+    pub fn repeat(why: &str) -> Self {
+        Self::Failed(format!("{why}{REPEAT}"))
+    }
+
     /// This worker's settings rule the action out, so only another worker is worth a retry.
     pub fn unsuitable(why: &str) -> Self {
         Self::Failed(format!("{UNSUITABLE}{why}"))
     }
 
-    /// The reason of a failure that the worker is to blame for.
-    pub(super) fn fault(&self) -> Option<&str> {
+    /// The reason of a failure that the worker is to blame for, and after which it backs off.
+    pub fn fault(&self) -> Option<&str> {
         let Self::Failed(reason) = self else { return None };
-        (!reason.starts_with(UNSUITABLE))
-            .then(|| &reason[..reason.floor_char_boundary(MAX_REASON_LEN)])
+        let is_of_action = reason.starts_with(UNSUITABLE)
+            || reason.ends_with(REPEAT)
+            || peak_bytes_in(reason).is_some();
+        (!is_of_action).then(|| &reason[..reason.floor_char_boundary(MAX_REASON_LEN)])
     }
 
     /// The command did not end by itself: it got the signal that stops its node.

@@ -166,7 +166,7 @@ impl OutputScan {
         self.nodes += 1;
         if self.nodes > MAX_NODES || depth > MAX_DEPTH {
             self.record_problem(format!(
-                "outputs have more than {MAX_NODES} nodes or are nested deeper than {MAX_DEPTH}"
+                "outputs have more than {MAX_NODES} nodes or are nested deeper than {MAX_DEPTH}; put them into an archive"
             ));
             return Ok(None);
         }
@@ -226,7 +226,10 @@ impl OutputScan {
         for (name, entry) in context.view.list(at).map_err(unreadable)?.unwrap_or_default() {
             let at = at.join(&name);
             let Some(name) = name.to_str().and_then(|name| FileName::new(name).ok()) else {
-                self.record_problem(format!("the name of output {} is not UTF-8", at.display()));
+                self.record_problem(format!(
+                    "the name of output {} is not UTF-8; rename it",
+                    at.display()
+                ));
                 continue;
             };
             if let Some(found) = self.node(context, &at, &entry, depth + 1)?
@@ -247,7 +250,7 @@ impl OutputScan {
         let fits = self.text_bytes <= MAX_TEXT_BYTES;
         if !fits {
             self.record_problem(format!(
-                "names, paths and targets of outputs have more than {MAX_TEXT_BYTES} bytes"
+                "names, paths and targets of outputs have more than {MAX_TEXT_BYTES} bytes; put them into an archive"
             ));
         }
         fits

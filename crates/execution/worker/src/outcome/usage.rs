@@ -36,8 +36,8 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 /// - `persistent_worker` says whether one ran an action that asked for it, or why none did.
 /// - `input_layer` is `used` if it ran below the layer of `--reuse` or `--lazy_inputs`.
 /// - `input_times` is `distinct` unless the inputs had the times of 0.4.0.
-/// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck or a probe
-///   there.
+/// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck, a probe or
+///   a last attempt there.
 pub(crate) fn to_any(usage: &Usage, texts: &[(&str, Option<&str>)]) -> Any {
     let number = |name: &str, number: f64| {
         (name.to_owned(), Value { kind: Some(Kind::NumberValue(number)) })

@@ -107,7 +107,7 @@ impl FinishedCommand {
     /// command that had the network must not run twice, and only gets `why` in its message.
     fn retry_without_layer(&mut self, why: String, settings: &Settings) -> Result<(), Error> {
         if !self.prepared.loaded.gets_network(settings.network) {
-            return Err(Error::Unable(why));
+            return Err(Error::Repeat(why));
         }
         self.prepared.notes.push(format!("{why}; the platform property staging=plain avoids that"));
         Ok(())

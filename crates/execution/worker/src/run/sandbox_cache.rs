@@ -19,7 +19,7 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::{CacheMount, remove_tree};
-use bbb_scheduler::{Restrictions, Task};
+use bbb_scheduler::Restrictions;
 use bbb_sync::lock;
 use tokio::{
     sync::{Notify, watch},
@@ -29,6 +29,7 @@ use tokio::{
 use crate::{
     error::{Error, blocking},
     folder::scratch::measure,
+    load::LoadedAction,
 };
 
 /// Folders in use are measured this often, or so rarely that it takes a twentieth of a core.
@@ -113,15 +114,16 @@ impl SandboxCaches {
         caches
     }
 
-    /// The folder for `task`. Rechecks and probes get an empty one, so that they depend on no
-    /// earlier action.
+    /// The folder for `loaded`. Rechecks and probes get an empty one, so that they depend on no
+    /// earlier action. So does a last attempt, so that only its own files can make it overflow.
     pub(crate) async fn open(
         self: &Arc<Self>,
-        task: &Task,
+        loaded: &LoadedAction,
         image: Option<Digest>,
     ) -> Result<Arc<CacheGuard>, Error> {
+        let task = &loaded.task;
         let key = &task.submission.key;
-        let is_shared = !key.restrictions.is_check();
+        let is_shared = !key.restrictions.is_check() && !loaded.is_last_attempt();
         let sharing_key = SharingKey {
             instance: key.instance.clone(),
             restrictions: key.restrictions.clone(),
@@ -130,7 +132,7 @@ impl SandboxCaches {
             damage_count: self.store.damage_count(),
         };
         let _creating = self.creating.lock().await;
-        let known = lock(&self.current).get(&sharing_key).cloned();
+        let known = lock(&self.current).get(&sharing_key).filter(|_| is_shared).cloned();
         let (pin, folder) = match known.and_then(|folder| Some((folder.entry.pin()?, folder))) {
             Some(pinned) => pinned,
             None => self.create(is_shared.then_some(sharing_key)).await?,
@@ -249,9 +251,9 @@ impl CacheGuard {
     /// Returns when the command must stop, because the folder does not fit into the store.
     pub(crate) async fn overflow(&self) -> Error {
         let _never_closed = self.folder.has_overflowed.subscribe().wait_for(|it| *it).await.is_ok();
-        Error::Unable(
-            "the folders of --sandbox_cache have outgrown the worker's --cache_size".into(),
-        )
+        let why =
+            "the folders of --sandbox_cache have outgrown the worker's --cache_size; raise it";
+        if self.is_shared { Error::Repeat(why.into()) } else { Error::Refused(why.into()) }
     }
 }
 

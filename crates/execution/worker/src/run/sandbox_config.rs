@@ -18,6 +18,9 @@ use crate::{
     stage::prepared::PreparedAction,
 };
 
+/// Below this limit, the kernel can refuse to start a process, which looks like a machine's fault.
+const MIN_MEMORY_BYTES: u64 = 256 << 10;
+
 /// The sandbox configuration of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SandboxConfig {
@@ -36,6 +39,13 @@ impl SandboxRunner {
             let why = "a recheck must not have the network, and the worker has no namespaces";
             return Err(Error::Refused(why.into()));
         }
+        let limits = action_limits(self.limits, options, features.limits);
+        if let Some(bytes) = limits.memory_bytes.filter(|bytes| *bytes < MIN_MEMORY_BYTES) {
+            return Err(Error::Refused(format!(
+                "no command can start within a memory limit of {bytes} bytes; raise the platform \
+                 property memory or max-mem, and give it a unit, as in 1024MiB"
+            )));
+        }
         Ok(SandboxConfig {
             mount_point: mount_point(
                 prepared,
@@ -43,7 +53,7 @@ impl SandboxRunner {
                 features.capabilities,
             )?,
             caches: prepared.cache.iter().flat_map(|cache| cache.mounts.clone()).collect(),
-            limits: action_limits(self.limits, options, features.limits),
+            limits,
             network: prepared.network,
         })
     }
@@ -59,7 +69,7 @@ pub(crate) fn check_capabilities(
     if prepared.loaded.options.network == Some(false) && !sandbox.isolates_network {
         let why = "worker runs actions without namespaces, so it cannot turn the network off; \
                    use --sandbox=namespaces, or remove the action's network property";
-        return Err(Error::Unable(why.to_owned()));
+        return Err(Error::Unsuitable(why.to_owned()));
     }
     mount_point(prepared, input_root, sandbox).map(drop)
 }
@@ -91,7 +101,7 @@ pub(crate) fn network(
     let options = &loaded.options;
     if options.network == Some(true) && features.forbids_network {
         let why = "worker forbids the network (--platform=network=off), and the action asks for it";
-        return Err(Error::Unable(why.to_owned()));
+        return Err(Error::Unsuitable(why.to_owned()));
     }
     if !loaded.gets_network(settings.network) {
         return Ok(Network::Loopback);
@@ -115,8 +125,9 @@ pub(crate) fn mount_point(
             Ok(UNIQUE_MOUNT_POINT.into())
         }
         None => Ok(DEFAULT_MOUNT_POINT.into()),
-        Some(_) if !sandbox.mounts_exec_root => Err(Error::Unable(format!(
-            "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}"
+        Some(_) if !sandbox.mounts_exec_root => Err(Error::Unsuitable(format!(
+            "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}; \
+             use --sandbox=namespaces, or remove that property"
         ))),
         Some(path) => Ok(path.into()),
     }

@@ -32,7 +32,7 @@ impl FinishedCommand {
         );
         // The scheduler allows one attempt little more than one timeout.
         if self.exit.usage.wall >= self.prepared.task().submission.timeout / 2 {
-            return Err(Error::Unable(why));
+            return Err(Error::Repeat(why));
         }
         Ok(Some(format!("ran again in a plain folder: {why}")))
     }
@@ -48,8 +48,9 @@ impl FinishedCommand {
         let hint = matches!(inputs.exec_root(), ExecRoot::Overlay { .. })
             .then_some(OVERLAY_HINT)
             .or(inputs.are_hard_links().then_some(LINK_HINT));
-        let has_other_cause =
-            self.exit.timed_out || self.exit.out_of_memory || self.wrote_too_much();
-        self.add_notes(hint.filter(|_| code != 0 && !has_other_cause).map(str::to_owned));
+        self.add_notes(
+            hint.filter(|_| code != 0 && !self.exit.timed_out && !self.exceeded_resources())
+                .map(str::to_owned),
+        );
     }
 }

@@ -19,11 +19,28 @@ fn with_memory(world: &mut World, slots: u32, mib: u64) -> WorkerId {
     world.join_as(WorkerOffer { capacity, prefetch: slots / 2, ..world.worker(slots) })
 }
 
-/// Reports the first task as killed at this peak, and waits until its worker's backoff is over.
+/// Reports the first task as killed at this peak.
 fn kill_first(world: &mut World, peak_mib: u64) {
     let (worker, lease) = world.nth_held(0).unwrap();
     world.done(worker, lease, Outcome::out_of_memory("killed", peak_mib * MIB));
-    world.wait_alive(limits::BACKOFF.max);
+}
+
+#[test]
+fn a_worker_backs_off_only_for_a_fault_of_its_own() {
+    for (outcome, backs_off) in [
+        (Outcome::out_of_memory("killed", MIB), false),
+        (Outcome::repeat("it linked an input"), false),
+        (Outcome::unsuitable("it has no sandbox"), false),
+        (Outcome::Failed("its disk fails".into()), true),
+    ] {
+        let mut world = World::new(Limits::default());
+        with_memory(&mut world, 1, 1000);
+        world.submit(submission(0, 0, 0)).unwrap();
+        world.submit(submission(1, 0, 0)).unwrap();
+        let (worker, lease) = world.nth_held(0).unwrap();
+        world.done(worker, lease, outcome.clone());
+        assert_eq!(world.leases().is_empty(), backs_off, "{outcome:?}");
+    }
 }
 
 proptest! {

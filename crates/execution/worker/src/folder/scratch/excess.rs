@@ -26,6 +26,8 @@ pub(crate) struct DiskExcess {
     pub(crate) full: Option<DiskSample>,
     /// Whether `usage` is that of stdout or stderr, which have a lower limit.
     is_log: bool,
+    /// The free space of a disk that became full, before the action's last attempt.
+    last_free_bytes: Option<u64>,
 }
 
 impl DiskExcess {
@@ -34,7 +36,7 @@ impl DiskExcess {
         limit_bytes: Option<u64>,
         full: Option<DiskSample>,
     ) -> Self {
-        Self { usage, limit_bytes, full, is_log: false }
+        Self { usage, limit_bytes, full, is_log: false, last_free_bytes: None }
     }
 
     /// A stream has reached its limit of `bytes`.
@@ -51,12 +53,29 @@ impl DiskExcess {
             .filter(Self::is_actions_fault)
     }
 
+    /// Adds the state of the disk `before` the command, if no other worker will try the action. It
+    /// is then at fault if it has taken most of the free space.
+    pub(crate) fn on_last_attempt(self, before: Option<DiskSample>) -> Self {
+        Self { last_free_bytes: self.full.and(before).map(|disk| disk.free_bytes), ..self }
+    }
+
+    /// What helps an action that is at fault.
+    pub(crate) const fn remedy(&self) -> &'static str {
+        match self.full {
+            _ if self.is_log => "let it print less",
+            Some(_) => "let it write less, or give the workers larger disks",
+            None => "let it write less, or raise --cache_size",
+        }
+    }
+
     /// Whether the action would also fail elsewhere, as opposed to this worker being short of
     /// space.
     pub(crate) fn is_actions_fault(&self) -> bool {
         let is_most = |part: u64, all: Option<u64>| all.is_some_and(|all| part > all / OWN_SHARE);
         let all_files = self.full.and_then(|disk| disk.all_files);
-        is_most(self.usage.bytes, self.limit_bytes) || is_most(self.usage.files, all_files)
+        is_most(self.usage.bytes, self.limit_bytes)
+            || is_most(self.usage.files, all_files)
+            || is_most(self.usage.bytes, self.last_free_bytes)
     }
 }
 

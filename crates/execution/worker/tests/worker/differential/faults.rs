@@ -125,7 +125,8 @@ async fn last_attempt_without_memory_fails_with_its_output(rig: &Rig, cgroup: &P
     let outcome = rig.local.execute(task, TaskReporter::to(|_| {})).await;
     let Outcome::Decided(bytes) = outcome else { panic!("{outcome:?}") };
     let response = reapi::ExecuteResponse::decode(bytes).unwrap();
-    assert_eq!(response.status.unwrap().code, Code::ResourceExhausted as i32);
+    assert_eq!(response.status.unwrap().code, Code::Ok as i32);
+    assert_eq!(response.result.as_ref().unwrap().exit_code, 137);
     let stdout = rig.get(response.result.unwrap().stdout_digest.as_ref()).await;
     assert!(stdout.ends_with(b"137\n"), "{}", String::from_utf8_lossy(&stdout));
     assert_eq!(rig.stores.action_cache.get(action).await.unwrap(), None);
