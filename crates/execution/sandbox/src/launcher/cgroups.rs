@@ -149,10 +149,15 @@ impl CgroupPool {
             let is_limited = limits.memory_bytes.is_some();
             cgroup.limits.is_none_or(|last| last.memory_bytes.is_some() == is_limited)
         };
-        let mut cgroup = match self.idle.iter().rposition(fits) {
-            Some(index) => self.idle.remove(index),
-            None => self.create()?,
-        };
+        if let Some(index) = self.idle.iter().rposition(fits) {
+            let mut used = self.idle.remove(index);
+            if used.prepare(limits).is_ok() {
+                return Ok(used);
+            }
+            // v1 refuses a limit below the memory that earlier actions have left charged.
+            self.remove(used);
+        }
+        let mut cgroup = self.create()?;
         if let Err(error) = cgroup.prepare(limits) {
             self.put(cgroup);
             return Err(error);
@@ -195,14 +200,18 @@ impl CgroupPool {
             || matches!(cgroup.baseline, PeakBaseline::NotReset(_))
                 && cgroup.dying_cgroups() < MAX_DYING_CGROUPS
         {
-            let mut request = vec![b'-'];
-            request.extend(cgroup.number.to_le_bytes());
-            drop(cgroup);
-            // If the cgroup helper has died, the next `create` reports the error.
-            let _ = rustix::net::send(&self.cgroup_helper, &request, SendFlags::NOSIGNAL);
+            self.remove(cgroup);
         } else {
             self.idle.push(cgroup);
         }
+    }
+
+    fn remove(&self, cgroup: Cgroup) {
+        let mut request = vec![b'-'];
+        request.extend(cgroup.number.to_le_bytes());
+        drop(cgroup);
+        // If the cgroup helper has died, the next `create` reports the error.
+        let _ = rustix::net::send(&self.cgroup_helper, &request, SendFlags::NOSIGNAL);
     }
 }
 
@@ -288,7 +297,8 @@ impl Cgroup {
         Some(if self.reached_memory_limit() { OomKill::OwnLimit } else { OomKill::Machine })
     }
 
-    fn reached_memory_limit(&self) -> bool {
+    /// Whether the action has run into its own memory limit.
+    pub(crate) fn reached_memory_limit(&self) -> bool {
         if self.is_v2 {
             return self.own_limit_ooms() > self.ooms_before;
         }

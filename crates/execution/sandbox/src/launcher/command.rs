@@ -137,6 +137,10 @@ impl Command {
         let child = sys::vfork(&mut stack, self, |command| command.run_child())?;
         match self.setup_errno.load(Ordering::Relaxed) {
             0 => Ok(child),
+            libc::ENOMEM if self.cgroup().is_some_and(Cgroup::reached_memory_limit) => {
+                self.print_error(format_args!("cannot start within the memory limit; raise it"));
+                Ok(child)
+            }
             errno => {
                 // The child is exiting; reap it.
                 let _ = rustix::process::waitpid(Some(child), WaitOptions::empty());

@@ -180,3 +180,28 @@ async fn consecutive_actions_can_bind_the_same_port() {
         assert_eq!(finished.stdout, "served\n", "{}", finished.stderr);
     }
 }
+
+#[tokio::test]
+async fn a_tight_memory_limit_is_no_fault_of_the_machine() {
+    bbb_testing::needs!(Sandbox);
+    let rig = Rig::configured(|_| {}).await;
+    if rig.sandbox.features().limits.memory != Enforced::Action {
+        return bbb_testing::skip("cannot create a memory cgroup");
+    }
+    // The files stay charged to the cgroup that the next command would get.
+    let earlier = rig.stage();
+    let mut request = earlier.script(&rig.sandbox, "seq 10000 | xargs touch");
+    request.limits.memory_bytes = Some(500 << 20);
+    rig.sandbox.run(request).await.unwrap();
+    // With some of these lengths, `execve` itself reaches the limit.
+    let argument = "x".repeat(4000);
+    let mut codes = Vec::new();
+    for count in 80..140 {
+        let staged = rig.stage();
+        let line = [vec!["true"], vec![&*argument; count]].concat();
+        let mut request = staged.program(&rig.sandbox, &line);
+        request.limits.memory_bytes = Some(512 << 10);
+        codes.push(rig.sandbox.run(request).await.unwrap().status.code());
+    }
+    assert_ne!(codes.last(), Some(&0), "{codes:?}");
+}
