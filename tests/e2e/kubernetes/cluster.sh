@@ -92,6 +92,8 @@ volumePluginDir: $state/volume-plugins
 failSwapOn: false
 # How soon pods see a changed Secret.
 syncFrequency: 5s
+# How often it walks through each emptyDir.
+volumeStatsAggPeriod: 10s
 makeIPTablesUtilChains: false
 oomScoreAdj: 0
 maxOpenFiles: $(ulimit -Hn)

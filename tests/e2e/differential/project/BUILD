@@ -68,9 +68,23 @@ work(
     tools = ["enters_bin.py"],
 )
 
+genrule(
+    name = "capitals",
+    srcs = ["rules.bzl"],
+    outs = ["capitals.out"],
+    cmd = "tr a-z A-Z <$< >$@",
+)
+
+# Fails, because its golden file has the right length only.
+sh_test(
+    name = "stale",
+    srcs = ["stale.sh"],
+    data = ["capitals.out", "rules.bzl"],
+)
+
 [sh_test(
     name = "flaky%d" % number,
     srcs = ["flaky.sh"],
     args = ["flaky%d" % number],
-    data = ["gates"],
+    data = ["gates", "rules.bzl"],
 ) for number in range(12)]

@@ -68,7 +68,7 @@ class Bazel(Subject):
         if edit.change is Change.HANG_ONCE:
             with self._once(edit, tests, b"h"):
                 hanging = verdicts(await self._test(remote, *tests, f"--test_timeout={HANG_TIMEOUT_S}"))
-        events = await self._test(remote, "app", "classes", "script", "copy", "head", *tests[:3])
+        events = await self._test(remote, "app", "classes", "script", "copy", "head", "stale", *tests[:3])
         built = {event["id"]["targetCompleted"]["label"] for event in events if event.get("completed", {}).get("success")}
         outputs = self.project / "out-bin"
         app = outputs / "app"

@@ -1,3 +1,5 @@
+load("@rules_shell//shell:defs.bzl", "sh_test")
+
 # Only the image has this compiler. The value of --define=run keeps an action from being cached.
 genrule(
     name = "hello",
@@ -18,6 +20,14 @@ genrule(
     name = "waits",
     outs = ["waits.txt"],
     cmd = "wget -qO /dev/null $(gates)/?started=$(run) && until wget -qO $@ $(gates)/$(run) 2>/dev/null; do sleep 0.5; done",
+    exec_properties = {"network": "on"},
+)
+
+sh_test(
+    name = "edits",
+    srcs = ["edits.sh"],
+    args = ["$(gates)", "$(run)"],
+    data = ["hello.c"],
     exec_properties = {"network": "on"},
 )
 
