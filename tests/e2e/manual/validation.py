@@ -59,7 +59,7 @@ def _flags(text: str) -> set[str]:
 def _validate_settings(machine: Machine, settings: dict[str, str]) -> None:
     lines = "".join(f"{name}={value}\n" for name, value in settings.items())
     machine.append("settings", re.sub(r"\$\w+|…", "placeholder", lines))
-    machine.run(f"buildbuildbuild {settings.get('BBB_COMMAND', '')} --config=settings --print_config")
+    machine.run("buildbuildbuild --config=settings --print_config")
 
 
 def _validate_policy(machine: Machine, policy: str) -> None:

@@ -57,6 +57,9 @@ pub fn parse_in(
     } else {
         Sources::default()
     };
+    if rest.is_empty() && sources.select_worker(environment)? {
+        rest.push("worker".to_owned());
+    }
     // An external worker's connection flags, such as `--server`, belong to the subcommand, so their
     // `BBB_` variables are added separately.
     if is_for_node && rest.first().is_some_and(|name| name == "worker" || name == "doctor") {

@@ -18,9 +18,10 @@ use super::{
 };
 
 const PREFIX: &str = "BBB_";
-/// Variables that set no flag, but belong in the settings of an external worker. The systemd unit
-/// reads the last.
-const WORKER_VARIABLES: [&str; 2] = ["BBB_TOKEN", "BBB_COMMAND"];
+/// Is `worker` in the settings of an external worker.
+const COMMAND_VARIABLE: &str = "BBB_COMMAND";
+/// Variables that set no flag, but belong in the settings of an external worker.
+const WORKER_VARIABLES: [&str; 2] = ["BBB_TOKEN", COMMAND_VARIABLE];
 /// An unknown variable with a shorter name is not reported as a misspelling, because it would
 /// resemble some flag by chance.
 const MIN_COMPARED_BYTES: usize = 6;
@@ -89,12 +90,29 @@ impl Sources {
         if let Some(path) = sources.find("config").map(|setting| setting.value.clone()) {
             let lines = sources.read_file(&path, specs)?;
             sources.add(lines, specs)?;
-            sources.variables.retain(|name, _| !environment.contains_key(name));
+            // The systemd unit sets an empty command, which must not hide that of the file.
+            sources.variables.retain(|name, _| {
+                environment.get(name).is_none_or(|it| name == COMMAND_VARIABLE && it.is_empty())
+            });
         }
         sources.library_variables.retain(|setting| !setting.value.trim().is_empty());
         let values = sources.flag_values.iter().chain(&sources.library_variables);
         sources.notes.extend(values.filter_map(literal::note));
         Ok(sources)
+    }
+
+    /// Whether the settings are those of an external worker. A node that started with them would
+    /// ask its clients for no credential, so a misspelled command is an error.
+    pub(super) fn select_worker(&self, environment: &Environment) -> Result<bool, FlagError> {
+        let command = self.variables.get(COMMAND_VARIABLE).or(environment.get(COMMAND_VARIABLE));
+        match command.map_or("", |it| it.trim()) {
+            "worker" => Ok(true),
+            // The systemd unit puts the value on the command line, so it can hold flags.
+            other if other.is_empty() || other.starts_with('-') => Ok(false),
+            _ => Err(FlagError::Other(format!(
+                "{COMMAND_VARIABLE} is not valid: write worker, or leave it empty for a node"
+            ))),
+        }
     }
 
     /// The first value of a flag.

@@ -154,3 +154,14 @@ fn a_worker_takes_its_headers_and_certificates_from_variables_and_hides_its_key(
         resolve(&flags).unwrap().sandbox_config("/f".as_ref()).hidden.contains(&"/etc/key".into())
     );
 }
+
+#[test]
+fn the_settings_of_a_worker_start_no_node() {
+    let worker = parse(&["worker"], &[], b"").unwrap().subcommand;
+    for (variable, file) in [("", "BBB_COMMAND='worker'\r\n"), ("worker", "")] {
+        let flags = parse(&[], &[("BBB_COMMAND", variable)], file.as_bytes());
+        assert_eq!(flags.unwrap().subcommand, worker);
+    }
+    assert_eq!(parse(&[], &[], b"BBB_COMMAND=").unwrap().subcommand, None);
+    assert!(parse(&[], &[], b"BBB_COMMAND=wroker").is_err());
+}
