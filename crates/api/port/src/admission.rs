@@ -7,7 +7,7 @@ use std::sync::{
 };
 
 use axum::response::{IntoResponse as _, Response};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, header::VIA};
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -80,6 +80,14 @@ impl Admission {
                 format!("the node is at its limit of {limit} waiting actions: {advice}"),
             )
         })
+    }
+
+    /// Whether a request gets no answer at all. nginx makes no health checks, and avoids a node
+    /// only after such a failure. Any answer would make an unfit node its least busy one.
+    pub(crate) fn resets(&self, path: &str, headers: &HeaderMap) -> bool {
+        *self.is_refusing.borrow()
+            && !is_diagnostic(path)
+            && headers.get(VIA).is_some_and(|proxy| proxy.as_bytes().ends_with(b" nginx"))
     }
 
     /// The status for a call on a connection that has got no slot.

@@ -1,8 +1,6 @@
 //! Serves HTTP on one identified connection, and decides when to close it.
 
-use std::{
-    convert::Infallible, future::ready, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration,
-};
+use std::{future::ready, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use axum::{BoxError, body::Body, extract::Request, response::Response};
 use bbb_lifecycle::Stop;
@@ -124,7 +122,7 @@ impl Connection<'_> {
             body_chunks: body_chunks.clone(),
             stop: stop.clone(),
         };
-        let service = service_fn(move |request| calls.answer(request).map(Ok::<_, Infallible>));
+        let service = service_fn(move |request| calls.answer_or_reset(request));
         let buffer_bytes = (window_bytes / WRITE_BUFFER_DIVISOR).min(MAX_WRITE_BUFFER_BYTES);
         let (io, flusher) = coalesce(io, buffer_bytes as usize, body_chunks);
         let has_many_calls = || call_counts.open() > 1;
@@ -168,6 +166,17 @@ struct CallHandler {
 }
 
 impl CallHandler {
+    fn answer_or_reset(
+        &self,
+        request: http::Request<Incoming>,
+    ) -> impl Future<Output = io::Result<http::Response<TrackedBody>>> + use<> {
+        if self.drain.admission.resets(request.uri().path(), request.headers()) {
+            ready(Err(io::ErrorKind::ConnectionRefused.into())).left_future()
+        } else {
+            self.answer(request).map(Ok).right_future()
+        }
+    }
+
     fn answer(
         &self,
         mut request: http::Request<Incoming>,
