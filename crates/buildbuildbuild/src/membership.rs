@@ -30,6 +30,7 @@ use bbb_node_rpc::{
     work::{ClusterDispatch, MakeScheduler, PeerTransport, WorkSettings},
 };
 use bbb_registry::Registries;
+use bbb_scheduler::findings::Unfitness;
 use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
@@ -57,7 +58,7 @@ struct AdvertisedProperties {
     load: watch::Sender<MemberLoad>,
     is_leaving: AtomicBool,
     /// Why the node has stepped aside.
-    unfit: watch::Sender<Option<String>>,
+    unfit: watch::Sender<Option<Unfitness>>,
 }
 
 impl AdvertisedProperties {
@@ -78,7 +79,7 @@ impl AdvertisedProperties {
 
     fn properties(&self) -> MemberProperties {
         let is_stopping = self.is_leaving.load(Ordering::Relaxed);
-        let unfit = self.unfit.borrow().clone().filter(|_| !is_stopping);
+        let unfit = self.unfit.borrow().clone().filter(|_| !is_stopping).map(|it| it.cause);
         MemberProperties {
             load: *self.load.borrow(),
             is_leaving: is_stopping || unfit.is_some(),
@@ -221,7 +222,7 @@ impl Membership {
     }
 
     /// Has the cause while this node has stepped aside.
-    pub(crate) fn unfit(&self) -> watch::Receiver<Option<String>> {
+    pub(crate) fn unfit(&self) -> watch::Receiver<Option<Unfitness>> {
         self.advertised.unfit.subscribe()
     }
 

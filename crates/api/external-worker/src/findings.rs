@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_disk::{Disk, DiskProblem};
-use bbb_scheduler::findings::{DISK_HANGS, WorkerFindings};
+use bbb_scheduler::findings::{DISK_HANGS, Unfitness, WorkerFindings};
 use bbb_sync::Probation;
 use tokio::{
     sync::watch,
@@ -46,12 +46,12 @@ impl Findings {
     pub(crate) async fn watch_for_hangs(
         self,
         disk: Arc<Disk>,
-        unfit: watch::Sender<Option<String>>,
+        unfit: watch::Sender<Option<Unfitness>>,
     ) {
         let (hang, mut hangs) = watch::channel(None);
         let publish = |cause: Option<String>| {
             self.report(DISK_HANGS, cause.as_ref());
-            unfit.send_replace(cause);
+            unfit.send_replace(cause.map(|cause| Unfitness { cause, has_hung_disk: true }));
         };
         let stepping_aside = async {
             let mut probation = Probation::default();

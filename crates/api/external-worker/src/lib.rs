@@ -21,7 +21,10 @@ use bbb_client::WorkerServer;
 use bbb_disk::Disk;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::{Signals, TaskGroup};
-use bbb_scheduler::{Outcome, Task, WorkerOffer, findings::DEFAULT_IMAGE_DIFFERS};
+use bbb_scheduler::{
+    Outcome, Task, WorkerOffer,
+    findings::{DEFAULT_IMAGE_DIFFERS, Unfitness},
+};
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
 use bbb_worker::{Coordinator, Executor, Settings, Slots, TaskReporter};
 use tokio::sync::watch;
@@ -45,7 +48,7 @@ pub struct ExternalWorker {
     /// Streams and batched calls.
     tasks: TaskGroup,
     /// Why the worker takes no actions for now.
-    unfit: watch::Sender<Option<String>>,
+    unfit: watch::Sender<Option<Unfitness>>,
 }
 
 impl ExternalWorker {

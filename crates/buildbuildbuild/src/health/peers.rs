@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_membership::{ClusterView, KeyRing};
+use bbb_scheduler::findings::Unfitness;
 use tokio::{sync::watch, time::Instant};
 
 use super::findings::{MAX_NAMED, joined};
@@ -16,7 +17,7 @@ const MISMATCH_COUNTS_FOR: Duration = Duration::from_secs(60);
 /// The membership state that [`PeerCheck`] reads.
 pub(crate) struct PeerSources {
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
-    pub(crate) unfit: watch::Receiver<Option<String>>,
+    pub(crate) unfit: watch::Receiver<Option<Unfitness>>,
     pub(crate) ring: KeyRing,
     pub(crate) has_join_list: bool,
 }
@@ -44,7 +45,7 @@ impl PeerCheck {
 
     /// Why this node has stepped aside.
     pub(super) fn unfit(&self) -> Option<String> {
-        self.sources.unfit.borrow().clone()
+        self.sources.unfit.borrow().clone().map(|it| it.cause)
     }
 
     /// The nodes that gossip with this one, but fail its introductions.

@@ -1,8 +1,8 @@
 //! Decides when a node that still answers is *unfit*, and steps aside (ADR 122).
 //!
 //! A node has a fault if its disk hangs, if it cannot use the bucket, or if it shares a scheduler
-//! with no other node. It steps aside only if, for [`CONFIRM_FOR`], other nodes keep confirming
-//! that they have no fault. So a fault of all nodes takes none of them out of service.
+//! with no other node. It steps aside only while it has a *substitute*: a node without a fault that
+//! can take its clients. So a fault of all nodes behind a load balancer takes none out of service.
 //!
 //! This module only publishes the cause. The port, the worker and the membership act on it.
 
@@ -19,6 +19,7 @@ use std::{
 
 use bbb_dyn_async::dyn_async;
 use bbb_membership::ClusterView;
+use bbb_scheduler::findings::Unfitness;
 use bbb_sync::Probation;
 use tokio::{
     sync::watch,
@@ -28,7 +29,8 @@ use tokio::{
 use crate::{Introductions, work::ClusterDispatch};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How long a node must be alone with a fault. Nodes notice a common fault within half of this.
+/// How long a node must have a substitute before it steps aside, or lack one before it returns.
+/// Nodes notice a common fault within half of this.
 const CONFIRM_FOR: Duration = Duration::from_secs(10);
 /// A bucket that answers no request in this time is lost, and not merely slow.
 const BUCKET_DEADLINE: Duration = Duration::from_secs(10);
@@ -59,7 +61,7 @@ pub struct FitnessSources {
     /// The peers to ask.
     pub view: watch::Receiver<Arc<ClusterView>>,
     /// Gets the cause while the node has stepped aside.
-    pub unfit: watch::Sender<Option<String>>,
+    pub unfit: watch::Sender<Option<Unfitness>>,
 }
 
 /// Watches one node, and answers its peers' questions about it.
@@ -88,17 +90,17 @@ impl Fitness {
         loop {
             let cause = self.until_alone_with_fault().await;
             self.sources.unfit.send_replace(Some(cause));
-            self.until_recovered(probation.after_fault()).await;
+            self.until_recovered_or_needed(probation.after_fault()).await;
             self.sources.unfit.send_replace(None);
         }
     }
 
-    async fn until_alone_with_fault(&self) -> String {
+    async fn until_alone_with_fault(&self) -> Unfitness {
         let mut since = None;
         loop {
             sleep(CHECK_EVERY).await;
             match self.fault().await {
-                Some(cause) if self.has_fit_peer().await => {
+                Some(cause) if self.has_substitute().await => {
                     if since.get_or_insert_with(Instant::now).elapsed() >= CONFIRM_FOR {
                         return cause;
                     }
@@ -108,22 +110,27 @@ impl Fitness {
         }
     }
 
-    /// Waits until the node has had no fault for `probation`, and knows what was revoked meanwhile.
-    async fn until_recovered(&self, probation: Duration) {
+    /// Waits until the node has had no fault for `probation` and knows what was revoked meanwhile,
+    /// or until its clients have nowhere else to go.
+    async fn until_recovered_or_needed(&self, probation: Duration) {
         let mut last_fault = Instant::now();
+        let mut alone_since = None;
         loop {
             sleep(CHECK_EVERY).await;
-            if self.fault().await.is_some() {
+            let (fault, has_substitute) = tokio::join!(self.fault(), self.has_substitute());
+            alone_since = (!has_substitute).then(|| alone_since.unwrap_or_else(Instant::now));
+            let is_needed = alone_since.is_some_and(|at: Instant| at.elapsed() >= CONFIRM_FOR);
+            if let Some(fault) = fault {
                 last_fault = Instant::now();
+                if fault.has_hung_disk {
+                    self.publish_hung_disk(fault);
+                } else if is_needed {
+                    return self.give_up_seniority();
+                }
                 continue;
             }
-            let view = self.view();
-            let is_needed = view.others().all(|member| member.properties.is_leaving);
-            // Taking the leadership back would cost a failover, and can bring the fault back.
-            if view.me().generation <= view.leader().id.generation && !is_needed {
-                self.sources.node.rejoin();
-            }
-            if (is_needed || last_fault.elapsed() >= probation)
+            self.give_up_seniority();
+            if (is_needed || self.are_others_leaving() || last_fault.elapsed() >= probation)
                 && self.sources.node.catch_up().await
             {
                 return;
@@ -131,11 +138,32 @@ impl Fitness {
         }
     }
 
-    async fn fault(&self) -> Option<String> {
+    /// Replaces another cause, under which commands went on.
+    fn publish_hung_disk(&self, fault: Unfitness) {
+        if self.sources.unfit.borrow().as_ref().is_some_and(|it| !it.has_hung_disk) {
+            self.sources.unfit.send_replace(Some(fault));
+        }
+    }
+
+    /// Taking the leadership back would cost a failover, and can bring the fault back.
+    fn give_up_seniority(&self) {
+        let view = self.view();
+        if view.me().generation <= view.leader().id.generation && !self.are_others_leaving() {
+            self.sources.node.rejoin();
+        }
+    }
+
+    fn are_others_leaving(&self) -> bool {
+        self.view().others().all(|member| member.properties.is_leaving)
+    }
+
+    async fn fault(&self) -> Option<Unfitness> {
         let link_fault = self.link_fault();
         let bucket_fault = self.bucket_fault().await;
         self.has_lost_bucket.store(bucket_fault.is_some(), Relaxed);
-        self.sources.node.disk_hang().or(bucket_fault).or(link_fault)
+        let disk_hang = self.sources.node.disk_hang();
+        let has_hung_disk = disk_hang.is_some();
+        Some(Unfitness { cause: disk_hang.or(bucket_fault).or(link_fault)?, has_hung_disk })
     }
 
     /// Sends requests only after one has failed.

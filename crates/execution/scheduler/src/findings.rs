@@ -8,6 +8,15 @@ use std::collections::BTreeMap;
 /// The cause of each finding, by the id of its kind. A cause is lowercase and has no full stop.
 pub type WorkerFindings = BTreeMap<String, String>;
 
+/// Why a node or an external worker has stepped aside.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unfitness {
+    /// As for a finding.
+    pub cause: String,
+    /// Whether running commands are stuck. With any other fault they go on.
+    pub has_hung_disk: bool,
+}
+
 /// The worker's last tasks have all ended with a fault.
 pub const WORKER_FAILING: &str = "worker_failing";
 /// Another process keeps trying to attach under the worker's name.

@@ -14,7 +14,9 @@ mod warming;
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_scheduler::{Dispatch, FromWorker, Outcome, Task, ToWorker, WorkerOffer};
+use bbb_scheduler::{
+    Dispatch, FromWorker, Outcome, Task, ToWorker, WorkerOffer, findings::Unfitness,
+};
 use futures::future::OptionFuture;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -58,7 +60,7 @@ pub struct Slots {
     dispatch: Arc<dyn Attach>,
     executor: Arc<dyn Executor>,
     drain: Duration,
-    unfit: watch::Receiver<Option<String>>,
+    unfit: watch::Receiver<Option<Unfitness>>,
 }
 
 impl Slots {
@@ -87,9 +89,9 @@ impl Slots {
         }
     }
 
-    /// While `unfit` has a cause, the worker has returned all its tasks and takes none.
+    /// While `unfit` has a cause, the worker starts no command.
     #[must_use]
-    pub fn stepping_aside_while(self, unfit: watch::Receiver<Option<String>>) -> Self {
+    pub fn stepping_aside_while(self, unfit: watch::Receiver<Option<Unfitness>>) -> Self {
         Self { unfit, ..self }
     }
 
@@ -160,7 +162,7 @@ struct WorkerLoop {
     connection: Connection,
     executor: Arc<dyn Executor>,
     drain: Duration,
-    unfit: watch::Receiver<Option<String>>,
+    unfit: watch::Receiver<Option<Unfitness>>,
     handles: HashMap<TaskId, TaskHandle>,
     warming: Warming,
     probing: Probing,
@@ -242,8 +244,12 @@ impl WorkerLoop {
     }
 
     fn on_fitness_changed(&mut self) {
-        if self.unfit.borrow_and_update().is_some() {
-            return self.table.step_aside(Instant::now());
+        if let Some(unfitness) = &*self.unfit.borrow_and_update() {
+            self.table.step_aside();
+            if unfitness.has_hung_disk {
+                self.table.give_up_leases(Instant::now());
+            }
+            return;
         }
         // A scheduler gives tasks to a draining worker only after it has attached again.
         self.table.resume();

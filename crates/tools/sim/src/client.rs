@@ -323,8 +323,11 @@ impl Clients {
         able.any(|machine| self.cluster.judge.is_stable(machine.host))
     }
 
+    /// Clients use only the nodes without slots, if there are any. Those come first.
     fn random_host(&self) -> Host {
-        self.cluster.world.below(self.cluster.machines.len())
+        let machines = &self.cluster.machines;
+        let without_slots = machines.iter().filter(|it| it.offer.slots == 0).count();
+        self.cluster.world.below(if without_slots > 0 { without_slots } else { machines.len() })
     }
 
     async fn pause(&self) {

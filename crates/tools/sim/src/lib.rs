@@ -115,7 +115,10 @@ pub async fn simulate(
 }
 
 async fn run(world: &World, outage: Option<Outage>, sabotage: Option<Sabotage>) -> Tally {
-    let plan = if outage.is_some() { Plan::of_three_nodes(world) } else { Plan::generate(world) };
+    let plan = match outage {
+        Some(outage) => Plan::of_three_nodes(world, outage.without_slots),
+        None => Plan::generate(world),
+    };
     let cluster = Arc::new(plan.cluster(world, sabotage));
     (0..cluster.machines.len()).for_each(|host| cluster.start(host));
     world.spawn("views", views::run(Arc::clone(&cluster)));

@@ -4,7 +4,8 @@
 //! - Unless no node can work, each action of a client that retries ends within [`ACTION_WITHIN`].
 //! - Within [`TAKES_EFFECT_WITHIN`], each node knows of a revocation or refuses its clients. A node
 //!   that has confirmed it knows at once.
-//! - Nobody steps aside for a fault that is short, that only slows, or that all nodes have.
+//! - Nobody steps aside for a fault that is short, that only slows, or that all nodes with
+//!   clients have.
 //! - Only the node with the fault steps aside, at most once, and it returns after the repair.
 
 use std::{
@@ -58,10 +59,13 @@ pub struct Outage {
     pub part: Part,
     /// How it breaks.
     pub mode: Mode,
-    /// The leader (0), its successor (1) or the youngest node (2). `None` stands for all.
+    /// The leader (0), its successor (1) or the youngest node (2). `None` stands for all that
+    /// clients use.
     pub node: Option<usize>,
     /// Whether the fault lasts for good, or for a moment.
     pub lasts: bool,
+    /// How many of the oldest nodes have no slots. If there are any, clients use only them.
+    pub without_slots: usize,
 }
 
 impl Outage {
@@ -72,11 +76,25 @@ impl Outage {
         for part in [Disk, Bucket, LinksOut, LinksIn, Links, Clock] {
             for mode in [Mode::Fails, Mode::Hangs, Mode::Slow] {
                 for node in HOSTS.map(Some).into_iter().chain([None]) {
-                    cells.extend([false, true].map(|lasts| Self { part, mode, node, lasts }));
+                    cells.extend([false, true].map(|lasts| Self {
+                        part,
+                        mode,
+                        node,
+                        lasts,
+                        without_slots: 0,
+                    }));
                 }
             }
         }
-        cells
+        // The cluster of the production checklist. Its one worker stays healthy.
+        let fronted =
+            cells.iter().filter(|it| matches!(it.part, Disk | Bucket) && it.node != Some(2));
+        let fronted = Vec::from_iter(fronted.map(|&cell| Self { without_slots: 2, ..cell }));
+        [cells, fronted].concat()
+    }
+
+    fn hits(self, host: Host) -> bool {
+        self.node.map_or(self.without_slots == 0 || host < self.without_slots, |it| it == host)
     }
 
     /// Returns some time after the repair.
@@ -108,7 +126,7 @@ impl Outage {
     }
 
     fn set_mode(self, cluster: &Cluster, mode: Option<Mode>) {
-        for host in HOSTS.into_iter().filter(|host| self.node.is_none_or(|it| it == *host)) {
+        for host in HOSTS.into_iter().filter(|host| self.hits(*host)) {
             let is_affected = |other: &Host| {
                 *other != host && (self.node.is_none() || host == LEADER || *other == LEADER)
             };

@@ -38,7 +38,7 @@ impl Node {
     fn start(cluster: &Arc<Cluster>, machine: &Machine, process: Process) -> Self {
         let tasks = TaskGroup::new("node");
         let world = &cluster.world;
-        let seen = views::alone(world, machine.host);
+        let seen = views::alone(world, machine);
         let generation = seen.me().generation;
         let (view, views) = watch::channel(Arc::new(seen));
 

@@ -15,7 +15,7 @@ use tokio::time;
 
 use crate::{
     net::Host,
-    node::{Cluster, Node},
+    node::{Cluster, Machine, Node},
     world::{World, note},
 };
 
@@ -53,8 +53,8 @@ struct Pair {
 }
 
 /// The initial view of a node that starts now.
-pub(crate) fn alone(world: &World, host: Host) -> ClusterView {
-    ClusterView::new(member(host, generation(world), /* is_unfit */ false), [])
+pub(crate) fn alone(world: &World, machine: &Machine) -> ClusterView {
+    ClusterView::new(member(machine, generation(world), /* is_unfit */ false), [])
 }
 
 /// The host of a member.
@@ -76,14 +76,20 @@ fn generation(world: &World) -> u64 {
     world.wall().duration_since(std::time::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-fn member(host: Host, generation: u64, is_unfit: bool) -> Member {
+fn member(machine: &Machine, generation: u64, is_unfit: bool) -> Member {
+    let host = machine.host;
     let at = |port| ([10, 0, 0, host as u8 + 1], port).into();
     let name = format!("node-{host}").into();
     let id = MemberId { name, generation, gossip: at(1), port: at(2) };
     let unfit = is_unfit.then(String::new);
     Member {
         id,
-        properties: MemberProperties { is_leaving: is_unfit, unfit, ..MemberProperties::default() },
+        properties: MemberProperties {
+            slots: machine.offer.slots,
+            is_leaving: is_unfit,
+            unfit,
+            ..MemberProperties::default()
+        },
     }
 }
 
@@ -173,14 +179,14 @@ impl Views {
         let (mut members, mut unreachable) = (Vec::new(), Vec::new());
         for ((_, other), pair) in others {
             let Some(generation) = pair.seen else { continue };
-            let other = member(*other, generation, pair.is_unfit);
+            let other = member(&cluster.machines[*other], generation, pair.is_unfit);
             if cluster.world.now() < pair.dialled + DROP_AFTER {
                 members.push(other);
             } else {
                 unreachable.push((other.id, String::new()));
             }
         }
-        let me = member(host, own, node.vitals.is_unfit());
+        let me = member(&cluster.machines[host], own, node.vitals.is_unfit());
         let view = ClusterView::new(me, members).with_unreachable(unreachable);
         let is_new = node.view.send_if_modified(|shown| {
             let is_new = **shown != view;

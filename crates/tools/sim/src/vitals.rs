@@ -14,6 +14,7 @@ use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::{Fitness, LocalNode};
 use bbb_port::health::BALANCER_LAG;
+use bbb_scheduler::findings::Unfitness;
 use bbb_synced_list::{ListRules, SyncedList};
 use object_store::{ObjectStore, prefix::PrefixStore};
 use tokio::{
@@ -28,7 +29,7 @@ const POLL_EVERY: Duration = Duration::from_secs(5);
 /// The condition of one running node.
 #[derive(Debug)]
 pub(crate) struct Vitals {
-    pub(crate) unfit: watch::Sender<Option<String>>,
+    pub(crate) unfit: watch::Sender<Option<Unfitness>>,
     /// Whether the port sends its clients away.
     pub(crate) is_refusing: watch::Sender<bool>,
     pub(crate) steps_aside: AtomicU32,

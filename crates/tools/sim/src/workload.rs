@@ -27,6 +27,8 @@ const CAPACITY: Demand = Demand { millicpus: 4000, memory_bytes: 8 << 30 };
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     nodes: usize,
+    /// The first nodes have no slots.
+    without_slots: usize,
     builds: usize,
     /// For each build.
     actions: usize,
@@ -48,6 +50,7 @@ impl Plan {
             write_back_one_in,
             fault_kinds: if is_stable { BUCKET_AND_CLOCK_FAULTS } else { ALL_FAULTS },
             nodes: 1 + world.below(5),
+            without_slots: 0,
             builds: 1 + world.below(4),
             actions: 2 + world.below(20),
             executor_faults: ExecutorFaults {
@@ -64,8 +67,13 @@ impl Plan {
     }
 
     /// Three nodes, whose faults and actions the caller supplies.
-    pub(crate) fn of_three_nodes(world: &World) -> Self {
-        Self { nodes: 3, executor_faults: ExecutorFaults::default(), ..Self::generate(world) }
+    pub(crate) fn of_three_nodes(world: &World, without_slots: usize) -> Self {
+        Self {
+            nodes: 3,
+            without_slots,
+            executor_faults: ExecutorFaults::default(),
+            ..Self::generate(world)
+        }
     }
 
     /// No worker is lost then, which would cost an attempt. The first worker can run all that the
@@ -83,6 +91,9 @@ impl Plan {
     pub(crate) fn cluster(&self, world: &World, sabotage: Option<Sabotage>) -> Cluster {
         let machines = (0..self.nodes).map(|host| {
             let mut offer = WorkerOffer::of(format!("node-{host}"), 1 + world.below(3) as u32);
+            if host < self.without_slots {
+                offer.slots = 0;
+            }
             offer.prefetch = default_prefetch(offer.slots);
             offer.capacity = CAPACITY;
             if host % 2 == 1 && world.seed() & crate::EXTERNAL_WORKERS != 0 {

@@ -102,9 +102,18 @@ fn finds_half_dead_nodes_that_stay_in_service() {
         (Part::Bucket, Mode::Fails, "still takes a revoked token"),
         (Part::Links, Mode::Hangs, "has not ended"),
     ] {
-        let outage = Some(Outage { part, mode, node: Some(2), lasts: true });
+        let outage = Some(Outage { part, mode, node: Some(2), lasts: true, without_slots: 0 });
         let violations = run_with(1, outage, Some(Sabotage::NeverStepAside)).violations;
         assert!(violations.iter().any(|it| it.contains(expected)), "{part:?}: {violations:?}");
         assert_eq!(run_with(1, outage, None).violations, [""; 0], "{part:?}");
+    }
+}
+
+#[test]
+fn nodes_without_slots_step_aside_for_each_other_but_not_for_a_worker() {
+    for node in [Some(0), None] {
+        let outage =
+            Outage { part: Part::Bucket, mode: Mode::Fails, node, lasts: true, without_slots: 2 };
+        assert_eq!(run_with(1, Some(outage), None).violations, [""; 0], "{outage:?}");
     }
 }

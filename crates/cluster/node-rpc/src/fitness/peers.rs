@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
-use bbb_membership::{ClusterView, MemberId};
+use bbb_membership::{ClusterView, Member, MemberId};
 use bbb_sync::lock;
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use super::{Fitness, SUSPECT_SILENCE};
+use super::{Fitness, MAX_SILENCE, SUSPECT_SILENCE};
 use crate::{
     Introductions,
     proto::{
@@ -46,14 +46,26 @@ impl Fitness {
                 self.confirms(&node, "/bbb.peer.v1.Condition/CatchUp", CatchUpRequest {}).await;
             (node.name, has_confirmed)
         };
-        join_all(peers(&view).into_iter().map(ask)).await
+        join_all(peers(&view, |_| true).into_iter().map(ask)).await
     }
 
-    pub(super) async fn has_fit_peer(&self) -> bool {
-        let mut asked = peers(&self.view());
+    /// Whether a node without a fault can take this node's clients.
+    ///
+    /// A load balancer in front of nodes without slots knows no workers. So a worker stands in only
+    /// for the last of those nodes, and only while it has clients of its own. A node that is cut
+    /// off from the scheduler can execute nothing, and takes any peer's word.
+    pub(super) async fn has_substitute(&self) -> bool {
+        let view = self.view();
+        let has_slots = |member: &Member| member.properties.slots > 0;
+        let is_cut_off = self.sources.dispatch.contact().silence() > MAX_SILENCE;
+        let needs_clients = !has_slots(view.own()) && !is_cut_off;
+        let skips_workers = needs_clients && !view.others().all(has_slots);
+        let mut asked = peers(&view, |member| !(skips_workers && has_slots(member)));
         asked.sort_by_cached_key(|_| bbb_sync::random());
         asked.truncate(MAX_ASKED);
-        let request = CheckRequest { probes_bucket: self.has_lost_bucket.load(Relaxed) };
+        // A peer whose bucket is merely slow fails the probe, and is no reason to return.
+        let probes_bucket = self.has_lost_bucket.load(Relaxed) && !self.has_stepped_aside();
+        let request = CheckRequest { probes_bucket, needs_clients };
         let ask = |node| async move {
             self.confirms(&node, "/bbb.peer.v1.Condition/Check", request).await
         };
@@ -79,6 +91,11 @@ impl Fitness {
             && self.sources.dispatch.contact().silence() < SUSPECT_SILENCE
     }
 
+    async fn serves_clients(&self) -> bool {
+        self.view().own().properties.slots == 0
+            || self.sources.dispatch.counts().await.unwrap_or_default().unfinished > 0
+    }
+
     async fn can_use_bucket(&self) -> bool {
         if lock(&self.last_good_probe).is_some_and(|at| at.elapsed() < PROBE_VALID_FOR) {
             return true;
@@ -100,8 +117,12 @@ impl Condition for Fitness {
         &self,
         request: Request<CheckRequest>,
     ) -> Result<Response<Confirmation>, Status> {
-        let CheckRequest { probes_bucket } = request.into_inner();
-        confirm_if(self.seems_fit() && (!probes_bucket || self.can_use_bucket().await))
+        let CheckRequest { probes_bucket, needs_clients } = request.into_inner();
+        confirm_if(
+            self.seems_fit()
+                && (!needs_clients || self.serves_clients().await)
+                && (!probes_bucket || self.can_use_bucket().await),
+        )
     }
 
     async fn catch_up(&self, _: Request<CatchUpRequest>) -> Result<Response<Confirmation>, Status> {
@@ -115,8 +136,8 @@ impl Condition for Fitness {
 
 /// The other live nodes. They include those that are no members, because a node that has lost the
 /// bucket cannot admit one that has restarted.
-fn peers(view: &ClusterView) -> Vec<MemberId> {
-    let members = view.others().map(|member| &member.id);
+fn peers(view: &ClusterView, is_wanted: impl Fn(&Member) -> bool) -> Vec<MemberId> {
+    let members = view.others().filter(|member| is_wanted(member)).map(|member| &member.id);
     members.chain(view.unreachable().iter().map(|(node, _)| node)).cloned().collect()
 }
 

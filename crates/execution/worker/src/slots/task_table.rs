@@ -10,8 +10,8 @@
 //! - Ready tasks get slots in arrival order, but leave a slot for each more urgent task that
 //!   arrived earlier and is still staging.
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
-//! - Each lease ends with one report, sent after the task has fully stopped, unless the worker
-//!   steps aside.
+//! - Each lease ends with one report, sent after the task has fully stopped, unless the disk
+//!   hangs.
 //!
 //! This file follows a task from its start to its end. `leases` handles the scheduler's messages,
 //! and `slot_grants` decides which task runs next.
@@ -250,14 +250,18 @@ impl TaskTable {
         self.return_tasks(|_| true);
     }
 
-    /// Stops all tasks and returns their leases at once, because a task on a hung disk cannot stop.
-    /// The worker stays attached as a draining one, so actions that only it can run wait for it.
-    pub(super) fn step_aside(&mut self, now: Instant) {
-        self.is_aside = true;
-        if self.is_attached {
+    /// Returns the tasks whose commands have not begun. The others may outlast the fault. The
+    /// worker stays attached as a draining one, so actions that only it can run wait for it.
+    pub(super) fn step_aside(&mut self) {
+        if !std::mem::replace(&mut self.is_aside, true) && self.is_attached {
             self.report(FromWorker::Draining);
         }
         self.waiting.clear();
+        self.return_tasks(|entry| !entry.has_begun());
+    }
+
+    /// Stops all tasks and returns their leases at once, because a task on a hung disk cannot stop.
+    pub(super) fn give_up_leases(&mut self, now: Instant) {
         self.return_tasks(|_| true);
         self.leases.clear();
         for entry in self.entries.values_mut() {

@@ -374,3 +374,16 @@ fn a_task_that_waits_for_its_image_leaves_room_for_another_also_with_the_next_sc
     script.table.take_effects();
     assert_eq!(script.ready(pulling), [], "the only slot is taken");
 }
+
+#[test]
+fn a_command_goes_on_while_its_worker_has_stepped_aside() {
+    let mut script = Script::new(1, 1);
+    let [running, waiting] = [1, 2].map(|lease| script.run(lease, task(lease.into())));
+    script.ready(running);
+    script.ready(waiting);
+    script.table.step_aside();
+    let effects = script.table.take_effects();
+    assert_eq!(effects, [Effect::Report(FromWorker::Draining), Effect::Stop(waiting)]);
+    assert_eq!(script.end(waiting, failed()), returned(2));
+    assert_eq!(script.end(running, decided()), done(1, decided()));
+}
