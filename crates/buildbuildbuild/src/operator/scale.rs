@@ -8,7 +8,7 @@ use axum::{
     http::StatusCode,
 };
 use bbb_rows::PoolRow;
-use bbb_scheduler::{QueueState, Snapshot, WorkerState};
+use bbb_scheduler::{QueueState, Snapshot, WorkerState, findings::DISK_HANGS};
 use bbb_tracker::pools;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -33,7 +33,7 @@ pub(super) struct SlotDemand {
     desired_slots: u64,
     /// The workers to remove first.
     idle_workers: Vec<String>,
-    /// All workers of the pool, so that an autoscaler can replace a machine that has none.
+    /// The pool's workers but for unfit ones, so that an autoscaler can replace other machines.
     workers: Vec<String>,
 }
 
@@ -45,15 +45,19 @@ pub(super) async fn page(
     // Normalizes the name: `default` becomes the empty name of the default pool.
     let pool = pools([("Pool", pool.trim())].into_iter()).next().unwrap_or_default();
     let dispatch = node.scheduler.dispatch();
+    let view = node.view();
+    let members = view.iter().flat_map(|view| view.members());
+    let unfit =
+        Vec::from_iter(members.filter(|it| it.properties.unfit.is_some()).map(|it| &*it.id.name));
     let why = match timeout(SCHEDULER_TIMEOUT, dispatch.snapshot_for_autoscaler(pool)).await {
-        Ok(Ok(snapshot)) => return Ok(Json(demand(&snapshot, pool))),
+        Ok(Ok(snapshot)) => return Ok(Json(demand(&snapshot, pool, &unfit))),
         Ok(Err(error)) => format!("{error}\n"),
         Err(_) => "the scheduler does not answer\n".to_owned(),
     };
     Err((StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
-fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
+fn demand(snapshot: &Snapshot, pool: &str, unfit_nodes: &[&str]) -> SlotDemand {
     let PoolRow { queued, running, slots, .. } =
         pool_loads(snapshot).remove(pool).unwrap_or_default();
     let queues = snapshot
@@ -70,14 +74,21 @@ fn demand(snapshot: &Snapshot, pool: &str) -> SlotDemand {
         .workers
         .iter()
         .filter(|worker| worker.offer.platform.served_pools().any(|it| it == pool));
+    let is_unfit = |worker: &&WorkerState| {
+        unfit_nodes.contains(&&*worker.offer.name) || worker.findings.contains_key(DISK_HANGS)
+    };
+    // An autoscaler counts machines, so it must keep the unfit ones on top of those that work.
+    let unfit_slots: u64 =
+        workers.clone().filter(is_unfit).map(|it| u64::from(it.offer.slots)).sum();
+    let wanted_slots: u64 = queues.map(wanted).sum();
     let name = |worker: &WorkerState| worker.offer.name.clone();
     SlotDemand {
         queued,
         running,
         slots,
-        desired_slots: queues.map(wanted).sum(),
+        desired_slots: if wanted_slots == 0 { 0 } else { wanted_slots + unfit_slots },
         idle_workers: workers.clone().filter(|it| it.busy == 0 && !it.draining).map(name).collect(),
-        workers: workers.map(name).collect(),
+        workers: workers.filter(|it| !is_unfit(it)).map(name).collect(),
     }
 }
 
@@ -116,7 +127,7 @@ mod tests {
         };
         // Of the 6 executing actions, 2 have no slot and count as queued.
         assert_eq!(
-            demand(&snapshot, "gpu"),
+            demand(&snapshot, "gpu", &[]),
             SlotDemand {
                 queued: 103,
                 running: 4,
@@ -128,7 +139,7 @@ mod tests {
         );
         // Actions without a pool run on any worker that is not draining.
         assert_eq!(
-            demand(&snapshot, ""),
+            demand(&snapshot, "", &[]),
             SlotDemand {
                 slots: 8,
                 idle_workers: vec!["idle".into()],
@@ -136,6 +147,9 @@ mod tests {
                 ..SlotDemand::default()
             }
         );
-        assert_eq!(demand(&snapshot, "unknown"), SlotDemand::default());
+        assert_eq!(demand(&snapshot, "unknown", &[]), SlotDemand::default());
+        let with_unfit = demand(&snapshot, "gpu", &["leaving"]);
+        assert_eq!((with_unfit.desired_slots, with_unfit.workers), (17 + 4, vec!["busy".into()]));
+        assert_eq!(demand(&snapshot, "", &["leaving"]).desired_slots, 0);
     }
 }
