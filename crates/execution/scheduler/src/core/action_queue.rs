@@ -292,8 +292,10 @@ impl Core {
             return waiting.into_iter().for_each(|seq| self.allow_preemptible(now, seq));
         }
         let queue = &self.queues[&id];
-        let restarting =
-            self.restarts.expected_until(now.since_start, &queue.key, self.workers.values());
+        let restarting = self
+            .restarts
+            .expected_until(now.since_start, &queue.key, self.workers.values())
+            .or_else(|| self.starting_until(now, queue));
         // Operations that exclude workers are not refused: their own timers lift the exclusion.
         let has_exclusions = !queue.key.excluded.is_empty() && queue.ready.len() > 0;
         let returning = has_exclusions.then(|| now.since_start + EXCLUSION_CHECK_EVERY);

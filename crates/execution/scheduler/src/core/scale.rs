@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use bbb_platform::{EXTERNAL, UNIQUE_EXEC_ROOT};
 
-use super::{Core, Now, QueueId, action_queue::ActionQueue, fair_queue::OperationSeq};
+use super::{
+    Core, Now, QueueId, action_queue::ActionQueue, fair_queue::OperationSeq,
+    limits::LAST_WORKER_GRACE,
+};
 use crate::{Demand, Platform, WorkerOffer};
 
 /// An autoscaler counts as present for this long after its last poll.
@@ -52,6 +55,18 @@ impl Core {
         // queue.
         let may_suit = shapes.is_empty() || shapes.iter().any(|shape| suits(shape, queue));
         (waited < MAX_WAKE_TIME && may_suit).then(|| now.since_start + WAKE_CHECK)
+    }
+
+    /// Until when a new scheduler expects a worker for this queue. After a restart of all nodes it
+    /// has seen none leave, but it has no worker yet, or knows of an earlier one that suits.
+    pub(super) fn starting_until(&self, now: Now, queue: &ActionQueue) -> Option<Duration> {
+        let is_expected = || {
+            self.workers.values().all(|worker| worker.offer.slots == 0)
+                || self.history.worker_shapes.iter().any(|shape| {
+                    suits(shape, queue) && shape.0.refusal_reason(&queue.key.requirement).is_none()
+                })
+        };
+        (now.since_start < LAST_WORKER_GRACE && is_expected()).then_some(LAST_WORKER_GRACE)
     }
 
     /// The earlier workers of an autoscaled pool that could not run the queue's operations. The

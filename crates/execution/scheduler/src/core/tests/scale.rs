@@ -192,3 +192,27 @@ fn what_a_reclaimed_worker_ran_goes_to_a_lasting_one() {
     world.wait_alive(limits::RECONNECT_GRACE);
     assert_eq!(world.granted, [(reclaimed, id), (lasting, id)]);
 }
+
+#[test]
+fn after_a_restart_of_all_nodes_an_action_waits_for_its_worker() {
+    let gpu: Platform = [("Pool".to_owned(), "gpu".to_owned())].into_iter().collect();
+    let mut earlier = World::new(Limits::default());
+    earlier.join_as(WorkerOffer { platform: gpu.clone(), ..earlier.worker(1) });
+    for (has_other_worker, has_history, waits) in
+        [(false, false, true), (true, true, true), (true, false, false)]
+    {
+        let mut world = World::new(Limits::default());
+        if has_other_worker {
+            world.join(1, 0);
+        }
+        if has_history {
+            world.core.restore(crate::History::decode(&earlier.core.history().encode()).unwrap());
+        }
+        let id =
+            world.submit(Submission { requirement: gpu.clone(), ..submission(1, 0, 0) }).unwrap();
+        world.wait(Duration::from_secs(29));
+        assert_eq!(world.end(id).is_none(), waits);
+        world.wait(Duration::from_secs(2));
+        assert!(matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_)))));
+    }
+}
