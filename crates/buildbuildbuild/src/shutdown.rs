@@ -97,6 +97,9 @@ impl Shutdown<'_> {
             () = self.finish_transfers(deadline) => {}
             () = self.queue_stalled() => {}
         }
+        if let Some(pending) = self.tiers.and_then(|tiers| tiers.pending_entries()) {
+            let _ = timeout(time_left(deadline).max(STOP_GRACE), pending.hand_over()).await;
+        }
     }
 
     /// Waits for the operations that clients are watching here, as long as another node can run

@@ -166,6 +166,14 @@ impl Backlog {
         self.items.get(number).map(|item| &item.entry)
     }
 
+    /// The latest entry of each blob, or of each action, in the order of arrival.
+    pub(super) fn latest_entries(&self, kind: EntryKind) -> Vec<QueueEntry> {
+        let entries = self.latest.values().map(|number| &self.items[number].entry);
+        let mut entries = Vec::from_iter(entries.filter(|entry| entry.kind == kind).cloned());
+        entries.sort_unstable_by_key(|entry| entry.number);
+        entries
+    }
+
     /// Whether a later result of the same action is pending.
     pub(super) fn is_superseded(&self, entry: &QueueEntry) -> bool {
         self.find(&entry.instance, entry.kind, entry.digest) != Some(entry)

@@ -7,15 +7,18 @@ use std::{
 };
 
 use bbb_digest::{Digest, InstanceName};
-use bbb_store::{ActionResult, EntryKind, Error, LocalStore, Result, Source, write_time};
+use bbb_store::{
+    ActionResult, EntryKind, Error, LocalStore, QueueEntry, Result, Source, write_time,
+};
 use bbb_sync::wall_clock;
+use futures::{StreamExt as _, stream};
 use prost::Message as _;
 
 use super::{
     backlog::PendingWriteBacks,
     pending_since::PendingAge,
     queue::{Admission, WriteBackQueue},
-    replication::{ReplicaOrigin, ReplicaPeers},
+    replication::{ReplicaAvailability, ReplicaOrigin, ReplicaPeers},
 };
 
 /// Looks up the entries that this node has acknowledged and not uploaded. An entry is found from
@@ -153,6 +156,32 @@ impl PendingEntries {
     pub fn prepare_stop(&self) {
         self.queue.state().backlog.prepare_stop();
         self.queue.changed.notify_one();
+    }
+
+    /// Replicates all that is still pending, including replicas, to a node that stays. For a node
+    /// that stops, whose disk may go with it.
+    pub async fn hand_over(&self) {
+        if self.queue.replica_availability() != ReplicaAvailability::Possible {
+            return;
+        }
+        // A result is of no use without its blobs.
+        for kind in [EntryKind::Blob, EntryKind::Result] {
+            let entries = self.queue.state().backlog.latest_entries(kind);
+            let limit = self.queue.settings.concurrency;
+            stream::iter(entries).for_each_concurrent(limit, |entry| self.replicate(entry)).await;
+        }
+    }
+
+    /// Skips an entry that was uploaded meanwhile.
+    async fn replicate(&self, QueueEntry { instance, kind, digest, .. }: QueueEntry) {
+        if kind == EntryKind::Result {
+            if let Some(result) = self.read_result(&instance, digest).await {
+                self.queue.replicate_result(&instance, digest, &result).await;
+            }
+        } else if self.blob(&instance, digest).is_some() {
+            let local = Arc::clone(&self.local).local_cache(&instance);
+            self.queue.replicate_blob(&instance, digest, &*local).await;
+        }
     }
 
     /// Writes new entries through from now on. For a node that leaves its cluster: once its port is

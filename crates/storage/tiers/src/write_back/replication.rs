@@ -11,7 +11,8 @@
 //! | is done with it | is uploaded if the bucket lacks it | is discarded |
 //! | does not answer, or has restarted | the same | is uploaded, unless the bucket has a newer result |
 //!
-//! A stopping peer does not poll, and acts as in the last row. A replica is never replicated again.
+//! A stopping peer does not poll, and acts as in the last row. It replicates what it cannot upload
+//! in time, and so becomes the origin of that.
 
 use std::sync::Arc;
 

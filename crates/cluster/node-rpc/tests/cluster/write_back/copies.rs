@@ -114,6 +114,23 @@ async fn writer_that_vanishes_with_its_disk_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn holder_that_stops_hands_over_the_last_copy() {
+    let rig = cluster([flushing_every(NEVER), flushing_every(NEVER), brisk()]).await;
+    let [a, b, c] = NAMES.map(|name| rig.node(name));
+    let output = blob(100);
+    write(a, &output).await;
+    write_result(a, output.0, result_of(output.0, 1)).await;
+    lose_a(&rig);
+    b.tiers.pending_entries().unwrap().hand_over().await;
+    assert_eq!(pending(c), (1, 1));
+    rig.kill("b");
+    rig.see("c", &[]);
+    until(|| pending(c) == (0, 0)).await;
+    assert!(is_stored(&rig, output.0).await);
+    assert_eq!(stored_exit_code(&rig, output.0).await, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn holder_discards_its_copies_once_the_writer_has_uploaded() {
     let rig = cluster([brisk(), flushing_every(Duration::from_millis(10)), brisk()]).await;
     let [a, b, _] = NAMES.map(|name| rig.node(name));
