@@ -133,6 +133,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="BbbBucketFailing"}', value: 1}
 
+  - name: a worker has stepped aside for the bucket, and later actions wait for it
+    interval: 1m
+    input_series:
+      - {series: 'up{job="buildbuildbuild", instance="a"}', values: 1x40}
+      - {series: 'bbb_finding{job="buildbuildbuild", instance="b", kind="bucket_failing", severity="critical"}', values: 1x40}
+      - {series: 'buildbuildbuild_pool_queued_operations{job="buildbuildbuild", instance="a", pool="Pool=gpu"}', values: 0x20 3x20}
+      - {series: 'buildbuildbuild_pool_slots{job="buildbuildbuild", instance="a", pool="Pool=gpu"}', values: 0x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="BbbBucketFailing"}', value: 1}
+
   - name: a node reports "no peers"
     interval: 1m
     input_series:

@@ -31,8 +31,14 @@ groups:
         annotations:
           summary: "Writes to the disk of {{ $labels.instance }} fail."
           runbook: docs/runbook.md#bbbdiskfailing
+      # A node that has stepped aside has another state. It counts only while actions lack a worker.
       - alert: BbbBucketFailing
-        expr: sum by (job) (bbb_health{state="bucket failing"}) > 0
+        expr: |
+          sum by (job) (bbb_health{state="bucket failing"}) > 0
+          or (
+            sum by (job) (bbb_finding{kind="bucket_failing"}) > 0
+            and on (job) (buildbuildbuild_pool_queued_operations > 0 and buildbuildbuild_pool_slots == 0)
+          )
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -64,12 +64,14 @@ pub(crate) struct NodeHealth {
     pub(crate) healthz: Health,
     name: Arc<str>,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
-    /// This node's own findings, by the id of their kind, each with the time at which it began.
-    diagnoses: Arc<Mutex<BTreeMap<&'static str, (Instant, Diagnosis)>>>,
+    /// This node's own findings, by the id of their kind.
+    diagnoses: Arc<Mutex<BTreeMap<&'static str, Diagnosis>>>,
     /// The findings and slots of the cluster's workers, from the scheduler.
     fleet: Arc<Mutex<Fleet>>,
     /// When the latest finished round of [`bucket::watch`] began. `None` without a bucket.
     bucket_check_began: Option<watch::Sender<Instant>>,
+    /// Since when the bucket fails reads, and not only writes.
+    bucket_down_since: Arc<Mutex<Option<Instant>>>,
     identities: Option<Arc<Identities>>,
 }
 
@@ -98,6 +100,7 @@ impl NodeHealth {
             diagnoses: Arc::default(),
             fleet: Arc::default(),
             bucket_check_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
+            bucket_down_since: Arc::default(),
             identities,
         };
         tasks
@@ -105,7 +108,7 @@ impl NodeHealth {
         let watching = disk::watch(disk, bucket.is_some(), this.clone());
         tasks.spawn_until_stop("disk health", watching);
         if let Some(bucket) = bucket {
-            let watching = bucket::watch(bucket, this.clone());
+            let watching = bucket::watch(bucket, peers.as_ref().map(|it| it.mark), this.clone());
             tasks.spawn_until_stop("bucket health", watching);
         }
         if peers.is_some() || this.identities.is_some() {
@@ -173,9 +176,8 @@ impl NodeHealth {
 
     fn set(&self, kind: &'static FindingKind, diagnosis: Option<Diagnosis>) {
         let mut diagnoses = lock(&self.diagnoses);
-        let before = diagnoses.remove(kind.id).map(|(since, _)| since);
-        let since = before.unwrap_or_else(Instant::now);
-        diagnoses.extend(diagnosis.clone().map(|diagnosis| (kind.id, (since, diagnosis))));
+        let before = diagnoses.remove(kind.id);
+        diagnoses.extend(diagnosis.clone().map(|diagnosis| (kind.id, diagnosis)));
         if before.is_some() == diagnosis.is_some() {
             return;
         }
@@ -254,11 +256,7 @@ impl NodeHealth {
     }
 
     fn diagnosis(&self, kind: &FindingKind) -> Option<Diagnosis> {
-        lock(&self.diagnoses).get(kind.id).map(|(_, diagnosis)| diagnosis.clone())
-    }
-
-    fn since(&self, kind: &FindingKind) -> Option<Instant> {
-        lock(&self.diagnoses).get(kind.id).map(|(since, _)| *since)
+        lock(&self.diagnoses).get(kind.id).cloned()
     }
 
     fn view(&self) -> Option<Arc<ClusterView>> {

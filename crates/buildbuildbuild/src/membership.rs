@@ -221,6 +221,11 @@ impl Membership {
         })
     }
 
+    /// This node's object in the bucket.
+    pub(crate) fn mark(&self) -> bbb_bucket::NodeMark {
+        self.introductions.mark
+    }
+
     /// Has the cause while this node has stepped aside.
     pub(crate) fn unfit(&self) -> watch::Receiver<Option<Unfitness>> {
         self.advertised.unfit.subscribe()

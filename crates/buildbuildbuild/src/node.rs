@@ -150,6 +150,7 @@ fn start_health(
             PeerSources {
                 view: membership.view(),
                 unfit: membership.unfit(),
+                mark: membership.mark(),
                 ring: membership.ring().clone(),
                 has_join_list: !flags.join.is_empty(),
             }

@@ -4,7 +4,8 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bbb_access::BucketState;
-use bbb_bucket::{Bucket, BucketFindings, RetentionKind};
+use bbb_bucket::{Bucket, BucketFindings, NodeMark, RetentionKind};
+use bbb_sync::lock;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
@@ -34,7 +35,7 @@ fn report_retention(bucket: &Bucket, health: &NodeHealth) {
 }
 
 /// Reports on `bucket` until the future is dropped.
-pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
+pub(super) async fn watch(bucket: Arc<Bucket>, mark: Option<NodeMark>, health: NodeHealth) {
     let mut last_check = None;
     loop {
         sleep(UPDATE_EVERY).await;
@@ -50,9 +51,12 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
         let is_watched =
             is_within(health.healthz.last_queried().max(recent.failed), BUCKET_WATCHED_FOR);
         // Only a check can clear a problem: writes succeed in a bucket that has lost its contents.
-        let last_evidence = if is_failing { last_check } else { last_check.max(recent.succeeded) };
+        let needs_check = is_failing || recent.has_last_write_failed();
+        let last_evidence = if needs_check { last_check } else { last_check.max(recent.succeeded) };
         if (is_failing || is_watched) && !is_within(last_evidence, BUCKET_TRUSTED_FOR) {
-            health.report(&kinds::BUCKET_FAILING, bucket.problem(BUCKET_CHECK_DEADLINE).await);
+            let (read, write) =
+                tokio::join!(read_problem(&bucket, &health), write_problem(&bucket, mark));
+            health.report(&kinds::BUCKET_FAILING, read.or(write));
             last_check = Some(Instant::now());
         }
         // Wakes `NodeHealth::refresh`, which waits for a round that began after its call.
@@ -60,6 +64,23 @@ pub(super) async fn watch(bucket: Arc<Bucket>, health: NodeHealth) {
             round_began.send_replace(began);
         }
     }
+}
+
+async fn read_problem(bucket: &Bucket, health: &NodeHealth) -> Option<String> {
+    let problem = bucket.problem(BUCKET_CHECK_DEADLINE).await;
+    let mut since = lock(&health.bucket_down_since);
+    *since = problem.as_ref().map(|_| since.unwrap_or_else(Instant::now));
+    problem
+}
+
+/// Writes only after a write has failed. A full bucket has a finding of its own.
+async fn write_problem(bucket: &Bucket, mark: Option<NodeMark>) -> Option<String> {
+    let before = bucket.recent_attempts();
+    let mark = mark.filter(|_| before.has_last_write_failed())?;
+    let problem = bucket.write_problem(mark, BUCKET_CHECK_DEADLINE).await?;
+    let after = bucket.recent_attempts();
+    (after.has_last_write_failed() && after.written == before.written)
+        .then(|| format!("it takes no writes: {problem}"))
 }
 
 /// Tells the breaker for clients' requests whether the bucket is down.
@@ -70,7 +91,7 @@ pub(crate) struct WatchedBucket {
 
 impl BucketState for WatchedBucket {
     fn down_since(&self) -> Option<Instant> {
-        let since = self.health.since(&kinds::BUCKET_FAILING)?;
+        let since = (*lock(&self.health.bucket_down_since))?;
         // A bucket that is too slow for the check may still answer other requests.
         Some(since).max(self.bucket.recent_attempts().succeeded)
     }

@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_bucket::NodeMark;
 use bbb_membership::{ClusterView, KeyRing};
 use bbb_scheduler::findings::Unfitness;
 use tokio::{sync::watch, time::Instant};
@@ -18,6 +19,8 @@ const MISMATCH_COUNTS_FOR: Duration = Duration::from_secs(60);
 pub(crate) struct PeerSources {
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
     pub(crate) unfit: watch::Receiver<Option<Unfitness>>,
+    /// The object that a check of the bucket may rewrite.
+    pub(crate) mark: NodeMark,
     pub(crate) ring: KeyRing,
     pub(crate) has_join_list: bool,
 }
