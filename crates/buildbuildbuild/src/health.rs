@@ -7,6 +7,7 @@
 mod bucket;
 mod capacity;
 mod disk;
+mod expiry;
 mod findings;
 mod fleet;
 mod history;
@@ -30,7 +31,7 @@ use bbb_disk::Disk;
 use bbb_distrust::Distrust;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
-use bbb_port::{Admission, Health, HealthState};
+use bbb_port::{Admission, ClientTls, Health, HealthState};
 use bbb_row_archive::RowArchive;
 use bbb_sync::lock;
 use bbb_telemetry::Telemetry;
@@ -159,6 +160,11 @@ impl NodeHealth {
         }
         let health = self.clone();
         watch_sandbox(worker, tasks, move |kind, cause| health.report(kind, cause));
+    }
+
+    /// Reports when the certificate in `tls` or a token will soon expire.
+    pub(crate) fn watch_expiry(&self, tls: Option<Arc<ClientTls>>, tasks: &TaskGroup) {
+        tasks.spawn_until_stop("expiry health", expiry::watch(tls, self.clone()));
     }
 
     /// Reports when clients come near the limits of the node's port or scheduler.

@@ -68,6 +68,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     if let Some(capabilities) = &capabilities {
         health.watch_sandbox(capabilities, &groups.services);
     }
+    health.watch_expiry(client_tls.clone(), &groups.services);
     let fitness = fitness::start(&stores, &components.scheduler, &health, &groups.services);
     let dependencies = components.dependencies(&settings, &stores, &health, fitness.as_ref());
     let gate = dependencies.gate()?;

@@ -130,10 +130,16 @@ impl ClientTls {
         })
     }
 
-    /// Whether the current certificate would be refused at `time`, and why.
-    pub fn problem_at(&self, time: SystemTime) -> Option<TlsError> {
+    /// Says when the certificate in use expires, if that is soon or past.
+    pub fn expiry_warning(&self, now: SystemTime) -> Option<String> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        self.files.config(&current.texts, time).err()
+        match self.files.certified(&current.texts, now, &ring::default_provider()) {
+            Ok(certified) => {
+                let left = in_largest_unit(certificate::expiring_in(certified.cert.first()?, now)?);
+                Some(format!("{}: its certificate expires in {left}", self.files.cert_file()))
+            }
+            Err(expired) => Some(expired.to_string()),
+        }
     }
 
     /// The configuration for new handshakes.

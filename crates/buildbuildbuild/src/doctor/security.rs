@@ -1,25 +1,18 @@
 //! The checks of `doctor` for the certificates, and who can use the node or read its secrets.
 
-use std::{
-    os::unix::fs::PermissionsExt as _,
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::{os::unix::fs::PermissionsExt as _, path::Path, time::SystemTime};
 
 use bbb_access::PolicyFile;
 
 use super::finding::Check;
 use crate::{exposure, flags::Settings, services};
 
-const MIN_VALID_DAYS: u64 = 14;
-
 pub(super) fn check_tls(mut check: Check<'_>, settings: &Settings) {
     let Some(flags) = &settings.tls else { return };
-    let soon = SystemTime::now() + Duration::from_hours(24 * MIN_VALID_DAYS);
-    match services::client_tls(flags).map(|tls| tls.problem_at(soon)) {
+    match services::client_tls(flags).map(|tls| tls.expiry_warning(SystemTime::now())) {
         Ok(None) => check.ok("the certificate and its key are valid"),
-        Ok(Some(_)) => check.warning(
-            format!("{} expires within {MIN_VALID_DAYS} days", flags.cert.display()),
+        Ok(Some(expiry)) => check.warning(
+            expiry,
             "Clients will then refuse to connect.",
             "Replace the files. The node reads them again by itself.",
         ),

@@ -66,6 +66,7 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &DEFAULT_IMAGE_DIFFERS,
     &DUPLICATE_WORKER,
     &TOKEN_EXPIRING,
+    &CERTIFICATE_EXPIRING,
     &COLD_TOOL,
     &WRONG_REUSE,
     &RECORDS_DELETED,
@@ -256,8 +257,17 @@ pub(crate) const TOKEN_EXPIRING: FindingKind = FindingKind {
     id: findings::TOKEN_EXPIRING,
     state: HealthState::Degraded("token expiring"),
     severity: Severity::Warning,
-    title: "A token in use will soon expire, which stops {nodes}",
-    remedy: "Create another token with the same name, and restart the workers with it.",
+    title: "A token will soon expire on {nodes}",
+    remedy: "Create another token with the same name, give it to the old one's users, and revoke the old one by its id.",
+};
+
+pub(crate) const CERTIFICATE_EXPIRING: FindingKind = FindingKind {
+    bit: 1 << 45,
+    id: "certificate_expiring",
+    state: HealthState::Degraded("certificate expiring"),
+    severity: Severity::Warning,
+    title: "The TLS certificate must be renewed on {nodes}",
+    remedy: "Replace the file of --tls_cert, and the node loads it. `init --renew` renews a certificate that init has made.",
 };
 
 pub(crate) const COLD_TOOL: FindingKind = FindingKind {

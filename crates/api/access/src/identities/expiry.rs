@@ -1,5 +1,4 @@
-//! Detects that a request's token expires soon, so that operators are warned before an external
-//! worker loses access.
+//! Detects that a token expires soon, so that operators are warned before its users lose access.
 
 use std::time::Duration;
 
@@ -7,7 +6,7 @@ use http::HeaderMap;
 
 use super::Identities;
 use crate::{
-    entries::{TokenHash, now},
+    entries::{StoredToken, TokenHash, TokenKind, now},
     token_headers,
 };
 
@@ -20,10 +19,29 @@ impl Identities {
     /// tokens of an issuer do not count, because clients renew them.
     pub fn expiring_in(&self, headers: &HeaderMap) -> Option<Duration> {
         let hash = TokenHash::of(&token_headers::cluster_token(headers)?);
-        let snapshot = self.access_store.snapshot();
-        let token = snapshot.tokens.get(&hash)?;
-        let left_at = |time| Some(Duration::from_secs(token.expires?.saturating_sub(time)));
-        let notice = (left_at(token.created)? / 4).clamp(MIN_NOTICE, MAX_NOTICE);
-        left_at(now()).filter(|left| *left <= notice)
+        time_left(self.access_store.snapshot().tokens.get(&hash)?)
     }
+
+    /// The time that is left to each named token that will soon expire, with its name and id. The
+    /// most urgent comes first. A token for two weeks or less is meant to end, and is left out.
+    pub fn expiring_tokens(&self) -> Vec<(Duration, String)> {
+        let snapshot = self.access_store.snapshot();
+        let lasting = snapshot.tokens.iter().filter(|(_, token)| {
+            token.kind == TokenKind::Named
+                && !token.has_expired(token.created + MAX_NOTICE.as_secs())
+                && !token.has_expired(now())
+        });
+        let mut expiring = Vec::from_iter(lasting.filter_map(|(hash, token)| {
+            Some((time_left(token)?, format!("{} with the id {}", token.name, hash.id())))
+        }));
+        expiring.sort_unstable();
+        expiring
+    }
+}
+
+/// `None` before the warning period.
+fn time_left(token: &StoredToken) -> Option<Duration> {
+    let left_at = |time| Some(Duration::from_secs(token.expires?.saturating_sub(time)));
+    let notice = (left_at(token.created)? / 4).clamp(MIN_NOTICE, MAX_NOTICE);
+    left_at(now()).filter(|left| *left <= notice)
 }

@@ -78,6 +78,11 @@ async fn a_token_is_announced_to_expire_in_its_last_quarter_but_for_at_most_two_
         let rig = with_old_token(now() - age * DAY, now() + left * DAY).await;
         let expiring_in = rig.identities.expiring_in(&bearing("bbb_old"));
         assert_eq!(expiring_in.map(|it| it.as_secs().div_ceil(DAY)), is_soon.then_some(left));
+        let is_meant_to_last = age + left > 14;
+        assert_eq!(
+            rig.identities.expiring_tokens().len(),
+            usize::from(is_soon && is_meant_to_last)
+        );
     }
 }
 

@@ -13,6 +13,18 @@ use x509_parser::{
     x509::X509Version,
 };
 
+const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3600;
+
+/// The time that is left to a certificate whose renewal is overdue: in its last two weeks, or in the
+/// last quarter of a short life. Tools such as cert-manager renew when a third is left.
+pub(super) fn expiring_in(certificate: &[u8], now: SystemTime) -> Option<Duration> {
+    let validity = parse(certificate)?.validity().clone();
+    let [start, end] = [validity.not_before, validity.not_after].map(|it| it.timestamp());
+    let left = end - i64::try_from(now.duration_since(UNIX_EPOCH).ok()?.as_secs()).ok()?;
+    (left <= MAX_NOTICE_SECONDS.min((end - start) / 4))
+        .then(|| Duration::from_secs(left.try_into().unwrap_or(0)))
+}
+
 /// The time since the certificate expired. `None` if it has not expired or cannot be parsed.
 pub(super) fn expired_for(certificate: &[u8], now: SystemTime) -> Option<Duration> {
     let not_after = parse(certificate)?.validity().not_after.timestamp();

@@ -114,6 +114,18 @@ fn a_certificate_is_good_until_its_last_second() {
 }
 
 #[test]
+fn the_end_of_a_certificate_is_announced_once_its_renewal_is_overdue() {
+    let days = |count: u64| Duration::from_hours(24 * count);
+    for (life, left, is_soon) in [(90, 15, false), (90, 13, true), (6, 2, false), (6, 1, true)] {
+        let mut params = rcgen::CertificateParams::default();
+        params.not_after = params.not_before + days(life);
+        let der = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone();
+        let now = SystemTime::from(params.not_after - days(left));
+        assert_eq!(certificate::expiring_in(&der, now), is_soon.then(|| days(left)));
+    }
+}
+
+#[test]
 fn renewed_files_are_taken_and_bad_ones_are_not() {
     let folder = tempfile::tempdir().unwrap();
     let authority = Authority::new("authority");

@@ -1,0 +1,34 @@
+//! The health check of what ends by itself: the node's certificate, and the cluster's tokens.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use bbb_html::format;
+use bbb_port::ClientTls;
+use tokio::time::sleep;
+
+use super::{
+    NodeHealth,
+    findings::{MAX_NAMED, joined},
+    kinds,
+};
+
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+
+/// Reports until the future is dropped.
+pub(super) async fn watch(tls: Option<Arc<ClientTls>>, health: NodeHealth) {
+    loop {
+        let certificate = tls.as_ref().and_then(|tls| tls.expiry_warning(SystemTime::now()));
+        health.report(&kinds::CERTIFICATE_EXPIRING, certificate);
+        let tokens = health.identities.as_ref().map(|it| it.expiring_tokens()).unwrap_or_default();
+        let describe =
+            |(left, token)| format!("the token {token} expires in {}", format::duration(left));
+        health.report(
+            &kinds::TOKEN_EXPIRING,
+            joined(tokens.into_iter().take(MAX_NAMED).map(describe)),
+        );
+        sleep(CHECK_EVERY).await;
+    }
+}
