@@ -161,3 +161,11 @@ async fn the_required_header_applies() {
     count_acks(&mut publish(&node, requests()).await.unwrap(), &mut acked).await.unwrap();
     assert_eq!(acked, 3);
 }
+
+#[tokio::test]
+async fn why_answers_for_a_build_in_which_nothing_ran() {
+    let node = Node::start(&[]).await;
+    let requests = stream::iter(script::requests(ID, script::build(0)));
+    count_acks(&mut publish(&node, requests).await.unwrap(), &mut 0).await.unwrap();
+    node.await_text(&format!("/why?q={ID}"), "0 cached, 0 not cached\nNo actions").await;
+}

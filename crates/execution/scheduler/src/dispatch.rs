@@ -91,7 +91,7 @@ pub enum DispatchError {
 pub struct OperationFilter {
     /// If set, only operations of this instance.
     pub instance: Option<InstanceName>,
-    /// If set, only operations in this stage.
+    /// If set, only operations in this stage. One whose clients have left is not queued.
     pub stage: Option<StageKind>,
 }
 

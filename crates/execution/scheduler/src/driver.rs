@@ -352,7 +352,9 @@ impl Driver {
             let state = Arc::clone(&states.borrow());
             let wanted =
                 filter.instance.as_ref().is_none_or(|instance| *instance == state.key.instance)
-                    && filter.stage.is_none_or(|stage| stage == kind(&state.stage));
+                    && filter.stage.is_none_or(|stage| {
+                        stage == kind(&state.stage) && !self.core.is_abandoned(*id)
+                    });
             if wanted {
                 listing.operations.push(state);
             }

@@ -127,6 +127,8 @@ struct Execution {
     merged_by_scheduler: bool,
     /// When the command was first seen running.
     attempt_started: Option<Timestamp>,
+    /// When the client left this node.
+    detached_at: Option<Timestamp>,
     discarded_executions: Vec<DiscardedExecution>,
     reusable: Option<Box<(Submission, ReusableResult)>>,
 }
@@ -141,6 +143,7 @@ impl PendingExecution {
         if let Some((_, detached)) = unfinished.detached.remove(&id) {
             // The client repeats `Execute` after a broken connection.
             execution = detached;
+            execution.detached_at = None;
         } else {
             let own = unfinished.by_invocation.entry(id.invocation_hash).or_default();
             own.started += 1;
@@ -180,7 +183,8 @@ impl TrackedExecution {
 
 impl Drop for TrackedExecution {
     fn drop(&mut self) {
-        if let Some(execution) = self.execution.take() {
+        if let Some(mut execution) = self.execution.take() {
+            execution.detached_at = Some(Timestamp::now());
             self.executions.detach(self.id, execution);
         }
     }
@@ -233,6 +237,7 @@ impl Executions {
             created_operation: false,
             merged_by_scheduler: false,
             attempt_started: None,
+            detached_at: None,
             discarded_executions: Vec::new(),
             reusable: reusable.ok().map(|(submission, reusable)| {
                 // A recheck loads the action anew, so this copy needs neither secrets nor blobs.
@@ -376,8 +381,11 @@ impl Executions {
             return self.rows.record_uncached(key, row, &client, MissReason::Concurrent.into());
         }
         if outputs.is_none() {
-            row.queue_us = attempt_started.unwrap_or(at).micros_since(arrived);
-            row.exec_us = row.total_us.saturating_sub(row.queue_us);
+            // An action leaves the queue with its client, but is cancelled only a minute later.
+            let abandoned =
+                execution.detached_at.filter(|_| ending.status == Code::Cancelled as i32);
+            row.queue_us = attempt_started.or(abandoned).unwrap_or(at).micros_since(arrived);
+            row.exec_us = attempt_started.map_or(0, |started| at.micros_since(started));
         }
         // A result proves one attempt, even if no executing state was seen.
         row.attempts = row.attempts.max(outputs.is_some().into());

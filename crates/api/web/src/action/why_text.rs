@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use axum::response::IntoResponse as _;
+use axum::response::{IntoResponse as _, Response};
 use bbb_action_diff::{Explanation, Printable, action_digest};
 use bbb_misses::ComparedWith;
 use bbb_row_index::RowIndex;
@@ -35,7 +35,7 @@ const MAX_AMBIGUOUS_MATCHES: usize = 5;
 /// How long the answer waits for the analysis of a build.
 const MAX_ANALYSIS_WAIT: Duration = Duration::from_secs(20);
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct MissReport {
     invocation: String,
     /// For a whole build, the main root causes in sentences.
@@ -67,13 +67,15 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     let is_whole_build = matches!(found, Match::Build(_));
     let tally = match found {
         Match::Build(id) => {
-            index
-                .fold_actions_of(&id, move |tally: &mut RequestTally, row| {
-                    if is_wanted(&row) {
-                        tally.add(row);
-                    }
-                })
-                .await?
+            let add = move |tally: &mut RequestTally, row| {
+                if is_wanted(&row) {
+                    tally.add(row);
+                }
+            };
+            match index.fold_actions_of(&id, add).await? {
+                tally if tally.invocation.is_some() => tally,
+                _ => return Ok(MissReport::without_actions(id).answer(&request)),
+            }
         }
         Match::Rows(mut rows) => {
             rows.retain(is_wanted);
@@ -118,11 +120,23 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
         let name = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
         *report.reasons.entry(name).or_default() += 1;
     }
-    Ok(if request.wants_json {
-        axum::Json(report).into_response()
-    } else {
-        report.to_string().into_response()
-    })
+    Ok(report.answer(&request))
+}
+
+impl MissReport {
+    fn without_actions(invocation: String) -> Self {
+        let finding = "No actions are recorded for this build. Bazel asks the cluster nothing about \
+                       outputs that are up to date, and new actions can take ten seconds to appear.";
+        Self { invocation, findings: vec![finding.to_owned()], ..Self::default() }
+    }
+
+    fn answer(self, request: &PageRequest) -> Response {
+        if request.wants_json {
+            axum::Json(self).into_response()
+        } else {
+            self.to_string().into_response()
+        }
+    }
 }
 
 /// What the query names: a build, or the latest rows of a target or an action.

@@ -18,6 +18,12 @@ use super::{
 use crate::{Absence, OperationId, Progress};
 
 impl Core {
+    /// Whether an operation is out of the queue because its clients have left.
+    pub fn is_abandoned(&self, id: OperationId) -> bool {
+        let operation = self.by_id.get(&id).and_then(|seq| self.operations.get(seq));
+        operation.is_some_and(|it| matches!(it.phase, Phase::Parked) && it.ids.have_left())
+    }
+
     /// Records why an id has no watcher, or with `None` that it has one, and parks or resumes the
     /// operation.
     pub(super) fn set_absence(&mut self, now: Now, id: OperationId, absence: Option<Absence>) {
