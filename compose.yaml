@@ -25,6 +25,8 @@ x-node: &node
     BBB_LISTEN: 0.0.0.0
     BBB_PUBLIC_URL: http://127.0.0.1:1234
     BBB_WORKER_SLOTS: 2
+    # A node also starts where the host refuses its sandbox, as Ubuntu 24.04 does. `status` then says so.
+    BBB_SANDBOX: auto
     BBB_CACHE_SIZE: 5GiB
     BBB_BUCKET: s3://builds/main
     BBB_BUCKET_SIZE: 10GiB
