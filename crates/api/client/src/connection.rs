@@ -71,7 +71,7 @@ impl ServerArgs {
     ) -> anyhow::Result<Connection> {
         let Address { host, port, is_tls } = self.address()?;
         let name = || ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-        let tls = if is_tls { Some((self.tls.connector()?, name()?)) } else { None };
+        let tls = if is_tls { Some((self.certificates().connector()?, name()?)) } else { None };
         let (url, source) = self.url_and_source();
         let scheme = if is_tls { "https" } else { "http" };
         let origin: Uri = format!("{scheme}://{host}:{port}").parse()?;

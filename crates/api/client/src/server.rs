@@ -100,7 +100,9 @@ impl ServerArgs {
         {
             let first = workspace.headers_for_inferred(&inferred).into_iter().next();
             *self.bazel_headers = first.map(|it| it.headers).unwrap_or_default();
-            self.tls.or_certificate(workspace.certificate_for(&inferred));
+            if !self.certificates().is_given() {
+                self.tls.or_certificate(workspace.certificate_for(&inferred));
+            }
         }
         Ok(self)
     }
@@ -195,6 +197,11 @@ impl ServerArgs {
         Ok((*self.bazel_headers).clone())
     }
 
+    /// Like `BBB_TOKEN`, the variables for TLS are only for the server that the user names.
+    pub(crate) fn certificates(&self) -> TlsArgs {
+        if self.is_inferred() { self.tls.clone() } else { self.tls.clone().or_variables() }
+    }
+
     /// `BBB_TOKEN` names no host, so it is for the server that the user names.
     fn token_from_environment(&self) -> Option<String> {
         variable(TOKEN_VARIABLE).filter(|_| !self.is_inferred())
@@ -235,7 +242,7 @@ fn has_local_node() -> bool {
 }
 
 /// An empty variable counts as unset.
-fn variable(name: &str) -> Option<String> {
+pub(crate) fn variable(name: &str) -> Option<String> {
     Some(env::var_os(name)?.to_string_lossy().trim().to_owned()).filter(|it| !it.is_empty())
 }
 

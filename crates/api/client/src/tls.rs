@@ -13,6 +13,8 @@ use rustls::{
 use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio_rustls::TlsConnector;
 
+use crate::server::variable;
+
 /// The certificates of a client.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct TlsArgs {
@@ -40,6 +42,17 @@ impl TlsArgs {
     /// Takes `path` for `--tls_certificate`, unless that is given.
     pub(crate) fn or_certificate(&mut self, path: Option<PathBuf>) {
         self.tls_certificate = self.tls_certificate.take().or(path);
+    }
+
+    /// Takes the files that no flag names from the variables of those flags.
+    pub(crate) fn or_variables(mut self) -> Self {
+        let path = |name| variable(name).map(PathBuf::from);
+        self.or_certificate(path("BBB_TLS_CERTIFICATE"));
+        if !self.has_client_key() {
+            self.tls_client_certificate = path("BBB_TLS_CLIENT_CERTIFICATE");
+            self.tls_client_key = path("BBB_TLS_CLIENT_KEY");
+        }
+        self
     }
 
     /// Refuses certificates that would not be used.
@@ -88,7 +101,7 @@ impl TlsArgs {
 pub(crate) fn explain(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => Some(
-            "its certificate is from an unknown CA; give that CA's certificate with --tls_certificate",
+            "its certificate is from an unknown CA; give that CA's certificate with --tls_certificate or BBB_TLS_CERTIFICATE",
         ),
         rustls::Error::InvalidCertificate(CertificateError::Other(other))
             if other.to_string().contains("CaUsedAsEndEntity") =>

@@ -164,7 +164,7 @@ fn names_wrong_addresses_and_exposed_secrets() {
         ("--worker_slots=1", "ok sandbox", "network=on reaches whatever this machine reaches"),
         ("--worker_slots=1 --sandbox_network", "warning sandbox", "its cloud role included"),
         ("--tls_cert=tls --tls_key=absent", "error tls", "--tls_key=absent"),
-        ("--tls_cert=tls --tls_key=tls", "warning tls", "expires within 14 days"),
+        ("--tls_cert=tls --tls_key=tls", "warning tls", "its certificate expires in"),
     ] {
         folder.expect(flags, kind, text);
     }

@@ -79,6 +79,19 @@ async fn completed_operation_can_be_found_listed_and_forgotten() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_operation_whose_client_has_left_is_not_listed_as_queued() {
+    let (_group, scheduler) = start();
+    let _stays = scheduler.submit(submission("a")).await.unwrap();
+    scheduler.submit(submission("b")).await.unwrap().on_drop(crate::Absence::Left);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for (stage, count) in [(Some(StageKind::Queued), 1), (None, 2)] {
+        let filter = OperationFilter { instance: None, stage };
+        let listing = scheduler.list(filter, Page { after: None, size: 10 }).await.unwrap();
+        assert_eq!(listing.operations.len(), count);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn pages_cover_the_list() {
     let (_group, scheduler) = start();
     let mut watches = Vec::new();
