@@ -1,5 +1,7 @@
 //! The subcommand `init`: writes the files that set up a cluster, from the flags of its first node.
 
+mod certificates;
+mod clients;
 mod inherited;
 mod service;
 
@@ -14,7 +16,11 @@ use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
 pub(crate) use self::service::device_options;
-use self::{inherited::InheritedVariables, service::SystemdService};
+use self::{
+    clients::{Clients, PrivateCa},
+    inherited::InheritedVariables,
+    service::SystemdService,
+};
 use crate::flags::{
     self, Flags, InitArgs, Machine, Origin, RawSetting, Settings, Sources, variable_of,
 };
@@ -39,35 +45,47 @@ const ACCESS_FLAGS: [&str; 5] =
 /// # Errors
 /// If the flags are invalid, or a file exists or cannot be written.
 pub fn run(
-    InitArgs { dir }: &InitArgs,
+    InitArgs { dir, tls_names, renew }: &InitArgs,
     flags: &Flags,
     machine: &Machine,
 ) -> anyhow::Result<String> {
-    // Kept to tell whether an error is about the user's flags or about one that is added here.
-    let user_flags = flags;
+    let tls_names = certificates::parse_names(tls_names)?;
+    if *renew {
+        return certificates::renew(dir, tls_names);
+    }
     let opens_pages =
         flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
     let writes_policy =
         !opens_pages && !ACCESS_FLAGS.iter().any(|name| flags.sources.find(name).is_some());
-    let policy_path = writes_policy.then(|| dir.join(POLICY_FILE));
     let token = writes_policy.then(bbb_access::new_token);
-    let sources = with_init_defaults(&flags.sources, policy_path.as_deref())?;
-    let flags = flags::to_flags(sources, Vec::new())?;
-    let settings =
-        Settings::resolve(&flags, machine).map_err(|refusal| {
-            match Settings::resolve(user_flags, machine) {
-                Ok(_) => anyhow::Error::new(refusal).context("a flag that init adds is refused"),
-                Err(_) => refusal.into(),
-            }
-        })?;
+    let mut own_files = Vec::from_iter(writes_policy.then_some(("policy", POLICY_FILE)));
+    if !tls_names.is_empty() {
+        anyhow::ensure!(
+            ["tls_cert", "tls_key"].iter().all(|name| flags.sources.find(name).is_none()),
+            "--tls_names makes a certificate: leave out --tls_cert and --tls_key"
+        );
+        own_files.extend([("tls_cert", certificates::CERTIFICATE), ("tls_key", certificates::KEY)]);
+    }
+    let (flags, settings) =
+        resolve(flags, with_init_defaults(&flags.sources, dir, &own_files)?, machine)?;
+    let path = std::path::absolute(dir.join(certificates::CA))?;
+    let private_ca = tls_names.first().cloned().map(|host| PrivateCa { path, host });
+    let clients = Clients { settings: &settings, private_ca };
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let inherited = InheritedVariables::of(&flags, &settings, machine)?;
     let service = SystemdService::new(program, &flags, &settings, &inherited);
     let mut files = vec![
         ("this-machine.env", env_file(&flags, &inherited, |_| true)?),
         ("buildbuildbuild.service", service.unit()),
-        ("bazelrc", bazelrc(&settings, token.as_deref())),
+        ("bazelrc", clients.bazelrc(token.as_deref())),
+        ("admin.env", clients.admin_env()?),
+        ("prometheus.yml", clients.prometheus()),
     ];
+    if !tls_names.is_empty() {
+        let own = settings.client_address(settings.listen).ip().to_string();
+        let local = ["localhost", "127.0.0.1", &own].map(str::to_owned);
+        files.extend(certificates::create(tls_names.into_iter().chain(local).collect())?);
+    }
     let hash = token.as_deref().map(bbb_access::TokenHash::of);
     files.extend(hash.map(|hash| (POLICY_FILE, POLICY.replace("HASH", &hash.to_string()))));
     if settings.cluster.is_some() {
@@ -75,24 +93,51 @@ pub fn run(
             !MACHINE_FLAGS.contains(&&*setting.name) || suits_every_machine(&setting.value)
         };
         files.push(("other-machines.env", env_file(&flags, &inherited, suits_all)?));
+        files.push(("install.sh", service.script(dir)));
     }
+    write_all(dir, &files)?;
+    Ok(instructions(dir, &clients, &service, &inherited))
+}
+
+/// An error says whether it is about the user's flags, or about one that was added to `sources`.
+fn resolve(
+    user_flags: &Flags,
+    sources: Sources,
+    machine: &Machine,
+) -> anyhow::Result<(Flags, Settings)> {
+    let flags = flags::to_flags(sources, Vec::new())?;
+    match Settings::resolve(&flags, machine) {
+        Ok(settings) => Ok((flags, settings)),
+        Err(refusal) if Settings::resolve(user_flags, machine).is_ok() => {
+            Err(anyhow::Error::new(refusal).context("a flag that init adds is refused"))
+        }
+        Err(refusal) => Err(refusal.into()),
+    }
+}
+
+/// Writes nothing if one of the files exists.
+fn write_all(dir: &Path, files: &[(&str, String)]) -> anyhow::Result<()> {
     if let Some(path) = files.iter().map(|(name, _)| dir.join(name)).find(|path| path.exists()) {
         anyhow::bail!(
             "{} exists, and may hold the key of a cluster: choose another --dir",
             path.display()
         );
     }
-    for (name, text) in &files {
+    for (name, text) in files {
         let path = dir.join(name);
         write_private(dir, &path, text)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    Ok(instructions(dir, &settings, &service, &inherited))
+    Ok(())
 }
 
 /// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a
-/// service starts in `/`.
-fn with_init_defaults(sources: &Sources, policy: Option<&Path>) -> anyhow::Result<Sources> {
+/// service starts in `/`. `own_files` pairs flags with the names of their files in `dir`.
+fn with_init_defaults(
+    sources: &Sources,
+    dir: &Path,
+    own_files: &[(&str, &str)],
+) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
     let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
@@ -106,11 +151,6 @@ fn with_init_defaults(sources: &Sources, policy: Option<&Path>) -> anyhow::Resul
             "required_header",
             format!("x-build-key={}", secret()),
         ),
-        (
-            policy.is_some(),
-            "policy",
-            policy.unwrap_or(Path::new("")).to_string_lossy().into_owned(),
-        ),
         (is_cluster && !has(&["secret_key", "secret_key_file"]), "secret_key", secret()),
         // Discover nodes through the bucket, because the default UDP broadcasts do not cross
         // subnets, and clouds drop them.
@@ -119,7 +159,11 @@ fn with_init_defaults(sources: &Sources, policy: Option<&Path>) -> anyhow::Resul
     ];
     let mut sources = sources.clone();
     sources.flag_values.retain(|setting| !["config", "print_config"].contains(&&*setting.name));
-    for (_, name, value) in additions.into_iter().filter(|(is_needed, ..)| *is_needed) {
+    let additions = additions
+        .into_iter()
+        .filter_map(|(is_needed, name, value)| is_needed.then_some((name, value)));
+    let paths = own_files.iter().map(|(flag, name)| (*flag, dir.join(name).display().to_string()));
+    for (name, value) in additions.chain(paths) {
         sources.flag_values.push(RawSetting {
             name: name.to_owned(),
             value,
@@ -193,40 +237,6 @@ fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
     Ok(format!("{name}='{value}'\n"))
 }
 
-/// With a policy file, the required header is for administrators, and developers get `token`.
-fn bazelrc(settings: &Settings, token: Option<&str>) -> String {
-    let server = settings.grpc_url(settings.listen);
-    let role = if settings.accepts_actions() { "executor" } else { "cache" };
-    let mut options = vec![
-        format!("--remote_{role}={server}"),
-        format!("--jobs={}", (2 * settings.worker_slots).max(50)),
-        "--incompatible_strict_action_env".to_owned(),
-        format!("--bes_backend={server}"),
-        format!("--bes_results_url={}/i/", settings.web_ui_url(settings.listen)),
-    ];
-    // Bazel's default of five retries does not outlast a short fault of the bucket.
-    let workspace = bbb_client::read_bazelrc(Path::new(".bazelrc")).unwrap_or_default();
-    if bbb_client::BazelOptions::with(&workspace, None).last("remote_retries").is_none() {
-        options.push("--remote_retries=15".to_owned());
-    }
-    if token.is_some() {
-        options.push("--noremote_upload_local_results".to_owned());
-    }
-    let header = match (&settings.access.policy, settings.access.header()) {
-        (Some(_), _) => Some(format!("{}={}", bbb_access::TOKEN_HEADER, token.unwrap_or("TOKEN"))),
-        (None, header) => header.map(|header| format!("{}={}", header.name, header.value)),
-    };
-    if let Some(header) = header {
-        let header = shlex::try_quote(&header).unwrap_or_default();
-        options.push(format!("--remote_header={header}"));
-        options.push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
-    }
-    if settings.has_client_ca() {
-        options.push(CLIENT_CERTIFICATE.to_owned());
-    }
-    format!("build {}\n", options.join("\nbuild "))
-}
-
 fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
     fs::create_dir_all(dir)?;
     OpenOptions::new()
@@ -237,24 +247,6 @@ fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
         .write_all(text.as_bytes())
 }
 
-/// Bazel and the subcommands have the same flags for a client's certificate.
-const CLIENT_CERTIFICATE: &str = "--tls_client_certificate=client.pem --tls_client_key=client.key";
-
-/// The shell command that runs a client command on this node. It reads the secret from the file.
-fn client_command(command: &str, quoted_dir: &str, settings: &Settings) -> String {
-    let mut line =
-        format!("buildbuildbuild {command} --server={}", settings.grpc_url(settings.listen));
-    if settings.has_client_ca() {
-        line = format!("{line} {CLIENT_CERTIFICATE}");
-    }
-    match settings.access.header() {
-        Some(_) => {
-            format!("(. {quoted_dir}/this-machine.env && {line} --header=\"$BBB_REQUIRED_HEADER\")")
-        }
-        None => line,
-    }
-}
-
 /// A path as a word of a shell command.
 fn quoted(path: &Path) -> String {
     shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned()
@@ -262,16 +254,21 @@ fn quoted(path: &Path) -> String {
 
 fn instructions(
     dir: &Path,
-    settings: &Settings,
+    clients: &Clients<'_>,
     service: &SystemdService,
     inherited: &InheritedVariables,
 ) -> String {
-    let commands: String =
-        service.commands(dir).iter().map(|line| format!("    {line}\n")).collect();
+    let settings = clients.settings;
+    let commands: String = service
+        .commands(dir, dir, "this-machine.env")
+        .iter()
+        .map(|line| format!("    {line}\n"))
+        .collect();
     let dir = quoted(dir);
     let others = settings.cluster.as_ref().map(|cluster| {
         format!(
-            "Do the same on each other machine, with other-machines.env. Between machines, allow TCP {} and UDP {}.",
+            "This does the same by SSH, with other-machines.env, on machines that have the program at the same path:\n    \
+             sh {dir}/install.sh HOST...\nBetween machines, allow TCP {} and UDP {}.",
             settings.listen.port(),
             cluster.bind.port()
         )
@@ -279,9 +276,10 @@ fn instructions(
     let others = others.unwrap_or_else(|| {
         "This is a single node. For a cluster, run init with --bucket.".to_owned()
     });
-    let status = client_command("status", &dir, settings);
+    let status =
+        clients.command(&format!("status --server={}", settings.grpc_url(settings.listen)));
     let tokens = settings.access.policy.as_ref().map_or(String::new(), |path| {
-        let create = client_command("token create ci/main", &dir, settings);
+        let create = clients.command("token create ci/main");
         format!(
             "{} says who may do what; every node needs it. To give CI a token:\n    {create}\n",
             quoted(path)
@@ -296,6 +294,7 @@ Wrote {dir}. Its files contain secrets.
 Check the settings, then try them:
     buildbuildbuild doctor --config={dir}/this-machine.env --bazelrc={dir}/bazelrc
     buildbuildbuild --config={dir}/this-machine.env &
+    . {dir}/admin.env
     {status}
 
 Stop that node (kill $!; wait), then run it as a service, as root:

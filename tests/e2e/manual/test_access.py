@@ -21,7 +21,7 @@ def hits(machine: Machine) -> bool:
     return {200: True, 404: False}[status(machine, ADMIN.replace("=", ": "))]
 
 
-@runs("docs/how-to/tls.md", "node")
+@runs("docs/how-to/tls.md#with-your-own-certificate", "node")
 def test_tls(machine: Machine, tls: str, node: Block) -> None:
     machine.start(node.take())
     assert machine.run("curl -sS https://HOST:1234/healthz").strip() == "ok"

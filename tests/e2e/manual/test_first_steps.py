@@ -2,12 +2,13 @@
 
 import re
 import uuid
+from pathlib import Path
 
 from lab.manual import Block
 
 from .claims import runs, slow
 from .machine import Machine
-from .output import link_in
+from .output import find, link_in
 
 REMOTE_PROCESSES = re.compile(r"processes:.* (\d+ remote[a-z ]*)")
 
@@ -52,10 +53,19 @@ def test_cluster_on_one_machine(machine: Machine, first: Block, second: Block) -
     assert "//:table" in machine.run(f"buildbuildbuild report {link_in(output)}")
 
 
-@runs("docs/start/cluster.md#on-real-machines", "init")
-def test_init(machine: Machine, init: Block) -> None:
-    machine.run(init.take())
-    assert "s3://builds/main" in machine.read("buildbuildbuild-cluster/other-machines.env")
+@runs("docs/start/cluster.md#on-real-machines", "steps")
+@runs("docs/how-to/tls.md#renew-the-certificate", "renew")
+def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -> None:
+    """The stand-in for ssh plays the three machines."""
+    machine.environment["PATH"] = f"{Path(__file__).parent}/hosts:{machine.environment['PATH']}"
+    token = find(r"bbb_\S+", machine.run(steps.take()))
+    machine.repeat(". buildbuildbuild-cluster/admin.env && buildbuildbuild status", until="3 members")
+    machine.append(".bazelrc", re.sub(r"bbb_[\w-]+", token, machine.read("buildbuildbuild-cluster/bazelrc")))
+    machine.run(renew.take())
+    served = "openssl s_client -connect node1:1234 -CAfile buildbuildbuild-cluster/ca.pem -x509_strict -verify_return_error"
+    machine.repeat(served, until=machine.read("buildbuildbuild-cluster/server.pem"))
+    assert "1 remote." in machine.build()
+    assert "token:dev/dev1" in machine.run("buildbuildbuild whoami")
 
 
 @slow

@@ -56,6 +56,13 @@ pub struct InitArgs {
     /// The folder for the files, none of which may exist
     #[arg(long, value_name = "DIR", default_value = "buildbuildbuild-cluster")]
     pub(crate) dir: PathBuf,
+    /// Turn on TLS with a new private CA, and a certificate for these host names or addresses,
+    /// separated by commas. Clients get the first
+    #[arg(long = "tls_names", value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) tls_names: Vec<String>,
+    /// Only renew the certificate in --dir, and add any --tls_names to it
+    #[arg(long)]
+    pub(crate) renew: bool,
 }
 
 /// The arguments of `doctor`, besides the flags of a node.

@@ -18,6 +18,7 @@ use super::{
 use crate::flags::{Flags, Settings, variable_of};
 
 const UNIT: &str = include_str!("../../../../packaging/systemd/buildbuildbuild.service");
+const SCRIPT: &str = include_str!("install.sh");
 const SETTINGS_FILE: &str = "/etc/default/buildbuildbuild";
 /// The unit's state directory, which the package also makes the user's home.
 const STATE_DIRECTORY: &str = "/var/lib/buildbuildbuild";
@@ -104,10 +105,17 @@ impl SystemdService {
             .replace(&stop_timeout(STOP_TIMEOUT), &stop_timeout(self.stop_timeout))
     }
 
-    /// The shell commands that install the files in `dir` and start the service.
-    pub(super) fn commands(&self, dir: &Path) -> Vec<String> {
+    /// A script that runs [`Self::commands`] on other machines.
+    pub(super) fn script(&self, dir: &Path) -> String {
+        let commands = self.commands(dir, Path::new("."), "other-machines.env").join("\n");
+        format!("{SCRIPT}{} --version\n{commands}\n", quoted(&self.program))
+    }
+
+    /// The shell commands that install the files of `written_to` and start the service. They find
+    /// those files in `dir`.
+    pub(super) fn commands(&self, written_to: &Path, dir: &Path, settings: &str) -> Vec<String> {
         let quoted_dir = quoted(dir);
-        let absolute_dir = std::path::absolute(dir).unwrap_or_default();
+        let absolute_dir = std::path::absolute(written_to).unwrap_or_default();
         let mut lines =
             vec!["id buildbuildbuild || useradd --system --user-group buildbuildbuild".to_owned()];
         for folder in &self.writable {
@@ -122,7 +130,7 @@ impl SystemdService {
             "install -m 644 {quoted_dir}/buildbuildbuild.service /etc/systemd/system/"
         ));
         lines.push(format!(
-            "install -m 640 -g buildbuildbuild {quoted_dir}/this-machine.env {SETTINGS_FILE}"
+            "install -m 640 -g buildbuildbuild {quoted_dir}/{settings} {SETTINGS_FILE}"
         ));
         for (variable, path) in &self.unreadable {
             let copy =

@@ -35,7 +35,7 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
     ];
     let (code, instructions) = run(folder.path(), &line);
     assert_eq!(code, Some(0));
-    let status = r#"status --server=grpc://127.0.0.1:1234 --header="$BBB_REQUIRED_HEADER""#;
+    let status = ". made/admin.env\n    buildbuildbuild status --server=grpc://127.0.0.1:1234\n";
     assert!(instructions.contains(status), "{instructions}");
     let path = |name: &str| folder.path().join("made").join(name);
     let read = |name| fs::read_to_string(path(name)).unwrap();
@@ -80,6 +80,24 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
     let (code, refusal) = run(folder.path(), &line);
     assert!(code == Some(1) && refusal.contains("choose another --dir"), "{refusal}");
     assert_eq!(read("this-machine.env"), key);
+}
+
+#[test]
+fn names_and_authorities_that_clients_would_refuse_are_errors() {
+    let folder = tempfile::tempdir().unwrap();
+    let init =
+        |flags: &[&str]| run(folder.path(), &[&["init", "--listen=127.0.0.1"], flags].concat());
+    for name in ["https://a.example", "a.example:1234", "*.example", "a b", ""] {
+        let (code, text) = init(&[&format!("--tls_names={name}")]);
+        assert!(code == Some(1) && text.contains("use a host name"), "{name}: {text}");
+    }
+    for dir in ["--dir=a", "--dir=b"] {
+        assert_eq!(init(&[dir, "--tls_names=A.example., *.example, [::1]"]).0, Some(0));
+    }
+    let (_, text) = init(&["--dir=a", "--renew", "--tls_names=b"]);
+    assert!(text.contains(" for *.example, 127.0.0.1, ::1, a.example, b, localhost.\n"), "{text}");
+    fs::copy(folder.path().join("b/ca.key"), folder.path().join("a/ca.key")).unwrap();
+    assert!(init(&["--dir=a", "--renew"]).1.contains("not a CA that init has made"));
 }
 
 #[test]
