@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_bucket::Bucket;
+use bbb_bucket::{Bucket, NodeMark};
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::LocalLogs;
@@ -49,6 +49,7 @@ pub(crate) struct Membership {
     tls: NodeTls,
     ring: KeyRing,
     bound: SocketAddr,
+    mark: NodeMark,
     advertised: Arc<AdvertisedProperties>,
 }
 
@@ -159,7 +160,7 @@ impl Membership {
             write_back_nodes,
             peers,
         );
-        Ok(Self { cluster, connections, tier, introductions, tls, ring, bound, advertised })
+        Ok(Self { cluster, connections, tier, introductions, tls, ring, bound, mark, advertised })
     }
 
     /// Starts the configured discovery methods in `tasks`.
@@ -222,8 +223,8 @@ impl Membership {
     }
 
     /// This node's object in the bucket.
-    pub(crate) fn mark(&self) -> bbb_bucket::NodeMark {
-        self.introductions.mark
+    pub(crate) const fn mark(&self) -> NodeMark {
+        self.mark
     }
 
     /// Has the cause while this node has stepped aside.

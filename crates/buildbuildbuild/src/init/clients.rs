@@ -1,7 +1,7 @@
 //! The settings that `init` writes for the cluster's clients: Bazel, an administrator's shell and
 //! Prometheus.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{assignment, certificates::CA, quoted};
 use crate::flags::Settings;
