@@ -67,7 +67,7 @@ async fn recording_changes_no_time() {
 }
 
 #[tokio::test]
-async fn a_script_with_a_precompiled_header_sees_the_times_of_a_compiler() {
+async fn a_script_that_compiles_sees_the_times_of_a_compiler() {
     bbb_testing::needs!(Sandbox);
     let node = Node::start(&[]).await;
     let time = async |line: &str, is_compiler| {
@@ -76,5 +76,6 @@ async fn a_script_with_a_precompiled_header_sees_the_times_of_a_compiler() {
     };
     assert_eq!(time("", true).await, "946684800\n");
     assert_eq!(time("/usr/bin/clang-19 -include-pch api.pch", false).await, "946684800\n");
+    assert_eq!(time("./wrapper -Ibazel-out/bin/_virtual_includes/a", false).await, "946684800\n");
     assert_eq!(time("rsync sound.pcm", false).await, "946771200\n");
 }

@@ -298,7 +298,7 @@ impl FinishedCommand {
                 .push("ran without the network, because the client lacks the right network".into());
         } else if !facts.had_network && self.is_failed_test() {
             notes.push(
-                "ran without the network; the platform property network=bridge gives it".into(),
+                "ran without the network; if it needs one, set the platform property network=bridge".into(),
             );
         }
         notes.extend(self.prepared.notes.iter().cloned());

@@ -21,7 +21,7 @@ impl StagingPolicy {
     /// The table in `docs/reference/inputs.md` explains the times.
     pub(crate) fn times(&self, loaded: &LoadedAction) -> InputTimes {
         let submission = &loaded.task.submission;
-        let has_generated_later = submission.has_distinct_times;
+        let has_generated_later = submission.has_distinct_times && !loaded.compiles();
         let is_test = submission.has_distinct_times && loaded.is_test();
         let has_header = loaded.names_precompiled_header();
         if self.keeps_files() {
@@ -31,8 +31,6 @@ impl StagingPolicy {
             } else {
                 InputTimes::Uniform { action: Some(submission.key.action), has_generated_later }
             }
-        } else if loaded.is_compiler() || has_header && loaded.command.names_compiler() {
-            InputTimes::CONSTANT
         } else if is_test {
             InputTimes::OfFile
         } else {
@@ -92,6 +90,17 @@ impl StagingPolicy {
 }
 
 impl LoadedAction {
+    /// Whether it is a compiler, or a script around one. For `#pragma once`, GCC takes a header and
+    /// its copy below `bazel-out` for one file only if they have the same time.
+    fn compiles(&self) -> bool {
+        let command = &self.command;
+        let mut extensions = command.outputs.iter().filter_map(|it| it.declared.rsplit_once('.'));
+        self.is_compiler()
+            || extensions.any(|(_, it)| ["o", "pch", "gch"].contains(&it))
+            || command.arguments.iter().any(|text| text.contains("/_virtual_includes/"))
+            || self.names_precompiled_header() && command.names_compiler()
+    }
+
     /// Clang refuses such a file if a header has had another time in the action that compiled it.
     fn names_precompiled_header(&self) -> bool {
         let mut arguments = self.command.arguments.iter();
