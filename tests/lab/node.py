@@ -132,13 +132,13 @@ class ExternalWorker(Node):
             *flags,
         ]
 
-    async def attach(self, port: int) -> None:
+    async def attach(self, port: int, scheme: str = "grpc") -> None:
         async def has_attached() -> bool:
             if not self.is_running:
                 raise RuntimeError(f"worker {self.name} exited at startup; its log ends:\n{self.log()[-LOG_TAIL_CHARACTERS:]}")
             return "Attached to the cluster" in self.log()
 
-        self._spawn([f"--server=grpc://{HOST}:{port}"])
+        self._spawn([f"--server={scheme}://{HOST}:{port}"])
         await wait_until(f"worker {self.name} has attached", has_attached, START_TIMEOUT_S)
 
 

@@ -9,9 +9,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from servers import until
+
 CHAINS = 6
 LEVELS = 5
 TIMEOUT_S = 400
+RAN_AGAIN = "ran again"
 
 
 class Build:
@@ -24,9 +27,10 @@ class Build:
         self._workspace = Path(os.environ["BBB_WORK"], server)
         self._log = self._workspace.with_name(f"{name}.log")
         self._source = os.urandom(100_000)
+        at_gate = f"[ ! -e {self.gate}.reached ] || echo {RAN_AGAIN}; until [ -e {self.gate} ]; do sleep 0.5; done"
         rules = []
         for level in range(LEVELS):
-            wait = f"until [ -e {self.gate} ]; do sleep 0.5; done" if level == 1 else "sleep 1"
+            wait = at_gate if level == 1 else "sleep 1"
             for chain in range(CHAINS):
                 out, source = f"{chain}-{level}", f"{chain}-{level - 1}" if level else "source"
                 rules.append(f'genrule(name="make{out}", srcs=["{source}"], outs=["{out}"], cmd="{wait}; (cat $<; echo {out}) >$@")')
@@ -71,6 +75,23 @@ class Build:
     def is_at_gate(self) -> bool:
         assert self.is_running(), self.log()
         return len(self._outputs("*-0")) == CHAINS
+
+    def wait_at_gate(self) -> None:
+        """Waits until a command of each chain runs at the gate. One that starts there later says so in the log."""
+
+        def waiting() -> set[str]:
+            commands = subprocess.run(["pgrep", "-af", f"{self.gate}.reached"], capture_output=True, text=True).stdout
+            return set(re.findall(r"echo (\d+-1)", commands))
+
+        until("all chains wait at the gate", lambda: self.is_at_gate() and len(waiting()) == CHAINS)
+        Path(f"{self.gate}.reached").touch()
+
+    def has_failed(self) -> bool:
+        return self._process.wait(TIMEOUT_S) != 0
+
+    def interrupt(self) -> None:
+        os.killpg(self._process.pid, signal.SIGINT)
+        assert self.has_failed()
 
     def hits(self) -> int:
         return sum(map(int, re.findall(r"(\d+) remote cache hit", self.log())))

@@ -1,0 +1,160 @@
+"""What can happen to the cluster during a build, and what users and operators must then see.
+
+Each event begins while all slots run commands, and is a `with` block in which the build ends, unless it waits.
+"""
+
+import json
+import ssl
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from typing import Literal
+
+from builds import Build
+from deployment import SLOTS, Deployment
+from faults import dropped, frozen
+from lab.loopback import HOST
+from lab.node import Node
+from servers import until
+
+# The empty blob, which a node serves without its bucket.
+BLOB = "/cas/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
+
+
+@dataclass(frozen=True)
+class Drill:
+    event: Callable[[Deployment, Build], AbstractContextManager[None]]
+    build: Literal["passes", "repeats commands", "waits", "fails"]
+    # A regular expression for the output of a failing `status --check`. Without one, the check passes.
+    status: str = ""
+    # The alerts that fire if the event lasts. If the build waits or fails, the drill lasts until they have.
+    alerts: tuple[str, ...] = ()
+    flags: tuple[str, ...] = ()
+
+
+def wait_until_aside(site: Deployment, node: Node) -> None:
+    print(f"503 after {until('the node steps aside', lambda: site.health(node) == 503):.0f} s")
+
+
+@contextmanager
+def ordinary_day(site: Deployment, build: Build) -> Iterator[None]:
+    disks = [node.folder / "cache" for node in [*site.nodes, site.external]]
+    subprocess.run(["find", *disks, "-type", "f", "-exec", "cat", "{}", "+"], stdout=subprocess.DEVNULL)
+    site.init("--renew")
+    renewed = (site.folder / "server.pem").read_text()
+    until("the certificate is renewed", lambda: all(ssl.get_server_certificate((HOST, node.port)) == renewed for node in site.nodes))
+    added = site.add_node(SLOTS)
+    site.update_targets()
+    for node in [*site.fronts, *site.workers]:
+        if node.slots:
+            build.gate.touch()
+        site.stop(node)
+        site.start(node)
+        site.wait_until_whole()
+    site.stop(added)
+    site.update_targets()
+    yield
+    interrupted = Build(f"{site.name}-interrupted")
+    with interrupted.running(site.bazel_flags()):
+        interrupted.wait_at_gate()
+        interrupted.interrupt()
+    interrupted.gate.touch()
+    assert not site.prometheus.values("instance", "max_over_time(bbb_retries_total[1h]) > 0")
+
+
+@contextmanager
+def bucket_refuses_a_front(site: Deployment, _: Build) -> Iterator[None]:
+    leader, sick = site.fronts
+    token = site.new_token("ci/leaked")
+    assert site.get(sick, BLOB, token)[0] == 200
+    with site.refused([sick]):
+        assert f"not confirmed by {sick.name};" in site.command("token", "revoke", "ci/leaked", f"--server=grpcs://{HOST}:{leader.port}")
+        assert site.get(leader, BLOB, token)[0] == 401
+        wait_until_aside(site, sick)
+        until("the node refuses clients", lambda: site.get(sick, BLOB, token)[0] == 503)
+        yield
+        assert site.get(sick, "/", token)[0] == 503
+    until("the node returns", lambda: site.health(sick) == 200)
+    assert site.get(sick, BLOB, token)[0] == 401
+
+
+@contextmanager
+def bucket_refuses_a_worker_briefly(site: Deployment, _: Build) -> Iterator[None]:
+    sick = site.workers[0]
+    with site.refused([sick]):
+        wait_until_aside(site, sick)
+    until("autoscalers miss it", lambda: sick.name not in json.loads(site.get(site.fronts[0], "/api/v1/scale")[1])["workers"])
+    site.wait_until_whole()
+    yield
+
+
+@contextmanager
+def only_a_worker_has_the_key(site: Deployment, _: Build) -> Iterator[None]:
+    with site.refused([*site.fronts, site.workers[0]]):
+        yield
+        assert not any('finding="unfit"' in node.log() for node in site.fronts)
+
+
+def bucket_refuses_writes(site: Deployment, _: Build) -> AbstractContextManager[None]:
+    return site.refused(site.nodes, "PUT")
+
+
+@contextmanager
+def disk_of_the_leader_hangs(site: Deployment, _: Build) -> Iterator[None]:
+    with frozen(site.fronts[0].folder / "cache"):
+        yield
+    site.wait_until_whole()
+    assert site.work()["scheduler"] == site.fronts[1].name
+
+
+@contextmanager
+def disks_of_workers_hang(site: Deployment, _: Build) -> Iterator[None]:
+    with frozen(site.workers[0].folder / "cache"), frozen(site.external.folder / "cache"):
+        yield
+
+
+@contextmanager
+def link_to_the_leader_is_cut(site: Deployment, _: Build) -> Iterator[None]:
+    links = [site.fronts, site.fronts[::-1]]
+    with dropped(*(f"meta skgid {site.buckets[source].port} tcp dport {target.port}" for source, target in links)):
+        yield
+
+
+@contextmanager
+def all_restart_and_workers_later(site: Deployment, _: Build) -> Iterator[None]:
+    workers = [*site.workers, site.external]
+    for node in [*workers, *site.fronts]:
+        node.kill()
+    for node in site.fronts:
+        site.start(node)
+    time.sleep(20)
+    for node in workers:
+        site.start(node)
+    yield
+
+
+@contextmanager
+def scale_in_with_pending_writes(site: Deployment, build: Build) -> Iterator[None]:
+    with site.refused(site.nodes, "PUT"):
+        build.finish()
+        for node in site.workers:
+            site.stop(node)
+        site.update_targets()
+        yield
+    until("all is uploaded", lambda: site.metric("buildbuildbuild_write_back_pending ") == 0)
+
+
+DRILLS = [
+    Drill(ordinary_day, "passes"),
+    Drill(bucket_refuses_a_worker_briefly, "passes"),
+    Drill(bucket_refuses_a_front, "passes", "node-2: it lost the bucket", ("BbbFinding",)),
+    Drill(only_a_worker_has_the_key, "fails", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
+    Drill(bucket_refuses_writes, "waits", "takes no writes", ("BbbBucketFailing",)),
+    Drill(disk_of_the_leader_hangs, "repeats commands", "node-1: .*has not returned", ("BbbFinding", "BbbCriticalFinding")),
+    Drill(disks_of_workers_hang, "repeats commands", "node-3: .*has not returned", ("BbbFinding", "BbbCriticalFinding", "BbbWorkerFinding")),
+    Drill(link_to_the_leader_is_cut, "repeats commands", "node-2", ("BbbFinding",)),
+    Drill(all_restart_and_workers_later, "repeats commands"),
+    Drill(scale_in_with_pending_writes, "passes", "takes no writes", ("BbbBucketFailing",), flags=("--write_back",)),
+]
