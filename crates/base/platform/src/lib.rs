@@ -13,6 +13,7 @@
 //!
 //! The crate knows nothing of protocol messages, workers or sandboxes.
 
+mod bazel_hints;
 pub mod counted;
 pub mod decimal;
 mod docker;

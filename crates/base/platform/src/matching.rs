@@ -2,7 +2,7 @@
 //! `--platform`. The scheduler uses this to choose workers, and to explain why none fits.
 
 use crate::{
-    counted,
+    bazel_hints, counted,
     docker::{self, CONTAINERS},
     internal::{ADMITTED_BY, UNIQUE_EXEC_ROOT, is_internal},
     names::{
@@ -209,7 +209,8 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
     if (name, value) == TAKES_SECRETS {
         return Some(NO_SECRETS);
     }
-    match rule(name)? {
+    let Some(rule) = rule(name) else { return bazel_hints::advice(name, value) };
+    match rule {
         _ if docker::asks_for_daemon((name, value)) => Some(NO_CONTAINERS),
         _ if name == NETWORK => Some(NO_NETWORK),
         Rule::Obey(Setting::Devices) => Some(NO_DEVICE),

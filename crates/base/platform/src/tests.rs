@@ -423,3 +423,19 @@ fn secrets_are_named_without_their_values() {
     let error = parse("env-secrets=TOKEN=hunter2").unwrap_err().to_string();
     assert!(error.contains("without values") && !error.contains("hunter2"), "{error}");
 }
+
+#[test]
+fn bazels_hints_grant_nothing_and_their_refusal_says_what_to_write() {
+    for (name, value, expected) in [
+        ("cpu", "4", "resources:cpu="),
+        ("cpu:4", "", "resources:cpu="),
+        ("requires-network", "", "network=bridge"),
+        ("no-sandbox", "1", "tags"),
+        ("no-cache", "", "tags"),
+    ] {
+        assert!(advice(name, value).is_some_and(|it| it.contains(expected)), "{name}");
+        let options = ActionOptions::parse(&[(name.into(), value.into())]);
+        assert_eq!(options, Ok(ActionOptions::default()));
+    }
+    assert_eq!(advice("cpu", "skylake"), None);
+}
