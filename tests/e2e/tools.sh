@@ -91,7 +91,7 @@ c_builds() {
   equal "$(grep -alx "$2" ./*.o | wc -l)" "$parts"
 }
 ccache_builds() {
-  local -x CCACHE_DIR=$work/ccache/local CCACHE_REMOTE_STORAGE
+  local -x CCACHE_DIR=$work/ccache/local CCACHE_REMOTE_STORAGE PATH=$clients/ccache/bin:$PATH
   new_project ccache
   eval "$(setup_lines ccache "$1")"
   CCACHE_REMOTE_STORAGE+=${LAYOUT:+|layout=$LAYOUT}
@@ -208,4 +208,14 @@ files_builds() {
     cache "$1" save "parts-$2" out || return
   fi
   outputs_are "$2" out/*
+}
+# The lines of `setup files`, as a step that ends at its first error. Installing makes the parts.
+job_builds() {
+  mkdir -p "$work/bin" && ln -sf "$binary" "$work/bin/buildbuildbuild"
+  new_project job
+  echo "$2" >package-lock.json
+  setup_lines files "$1" | sed "s/^npm install\$/mkdir -p node_modules; for n in \$(seq $parts); do (echo $2; echo \$n) >node_modules\/\$n; done/" >step
+  PATH=$work/bin:$PATH sh -eu step >"$log" 2>&1 || return
+  hits=$(($(grep -c '^hit ' "$log") * parts))
+  outputs_are "$2" node_modules/*
 }

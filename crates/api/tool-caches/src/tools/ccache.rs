@@ -59,11 +59,17 @@ async fn is_manifest(context: &mut RequestContext<'_>, entry: &Entry) -> Result<
 
 fn setup(setup: &Setup) -> String {
     let token = setup.if_token("|bearer-token=${BBB_TOKEN:-}");
-    let note = if setup.origin().starts_with("https:") {
-        "# ccache has no TLS of its own: https needs its storage helper, from ccache 4.13.\n"
+    // ccache itself is asked, because it looks for the helper in several folders.
+    let tls_check = if setup.origin().starts_with("https:") {
+        "# ccache has no TLS of its own, and would fail each compilation without its helper.
+CCACHE_NOSTATS=1 CCACHE_READONLY=1 ccache true -c -xc /dev/null -o /dev/null 2>/dev/null || {
+  echo 'warning: building without the remote cache: TLS needs ccache 4.13 and ccache-storage-https' >&2
+  unset CCACHE_REMOTE_STORAGE
+}
+"
     } else {
         ""
     };
     let check = setup.unset_if_unusable(TOOL.name, "CCACHE_REMOTE_STORAGE");
-    format!("{note}export CCACHE_REMOTE_STORAGE=\"{}{token}\"\n{check}", setup.url(TOOL.name))
+    format!("export CCACHE_REMOTE_STORAGE=\"{}{token}\"\n{check}{tls_check}", setup.url(TOOL.name))
 }
