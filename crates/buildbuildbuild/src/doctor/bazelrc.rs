@@ -35,7 +35,9 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
     }
     check_credentials(&mut check, &options, settings);
     check_execution(&mut check, &options, settings);
-    check_image_config(&mut check, &lines);
+    for line in &lines {
+        check_image_config(&mut check, line, &lines);
+    }
     if let Some(version) = truncating_version(&options, path) {
         check.error(
             format!("Bazel {version} has --experimental_remote_cache_chunking and --disk_cache"),
@@ -167,11 +169,10 @@ fn check_execution(check: &mut Check<'_>, options: &BazelOptions, settings: &Set
     }
 }
 
-/// Checks that no config caches local results under the platform of `setup bazel --image`.
-fn check_image_config(check: &mut Check<'_>, lines: &[BazelrcLine]) {
-    let Some((line, platform)) = lines.iter().find_map(|it| Some((it, image_platform(it)?))) else {
-        return;
-    };
+/// If `line` selects a platform of `setup bazel --image`, checks that its config is up to date, and
+/// that no config caches local results under that platform.
+fn check_image_config(check: &mut Check<'_>, line: &BazelrcLine, lines: &[BazelrcLine]) {
+    let Some((name, platform)) = image_platform(line, lines) else { return };
     let consequence = "A result of a client's own tools can be cached as that of the image.";
     if line.words.contains(&format!("--platforms={platform}")) {
         return check.error(
@@ -179,6 +180,13 @@ fn check_image_config(check: &mut Check<'_>, lines: &[BazelrcLine]) {
             consequence,
             "Run `setup bazel --image=IMAGE --write` again. Once all clients have the new lines, \
              run `distrust now`.",
+        );
+    }
+    if let Some(consequence) = flaw_of_0_4_0(line, lines, platform) {
+        check.warning(
+            "--config=remote has the lines that `setup bazel` wrote in version 0.4.0",
+            consequence,
+            "Run `setup bazel --image=IMAGE --write` again, with your earlier flags.",
         );
     }
     for options in BazelOptions::of_each_config(lines) {
@@ -193,24 +201,55 @@ fn check_image_config(check: &mut Check<'_>, lines: &[BazelrcLine]) {
             );
         }
     }
-    // A command can give any config after `--config=remote`.
+    // A command can give any config after that one.
     for (line, config) in lines.iter().filter_map(|it| Some((it, it.config.as_ref()?))) {
         let options = BazelOptions::of_line(line);
         if options.is_on("remote_upload_local_results") || has_disk_cache(&options) {
             check.warning(format!("`{}:{config}` caches local results for {platform} if Bazel applies it last", line.command), consequence,
-"Remove --remote_upload_local_results and --disk_cache there, or give --config=remote last.");
+format!("Remove --remote_upload_local_results and --disk_cache there, or give --config={name} last."));
         }
     }
 }
 
-/// The platform, if this is the line with which `setup bazel --image` selects it.
-fn image_platform(line: &BazelrcLine) -> Option<&str> {
+/// The config and its platform, if this is the line with which `setup bazel --image` selects it.
+fn image_platform<'a>(line: &'a BazelrcLine, lines: &[BazelrcLine]) -> Option<(&'a str, &'a str)> {
     let [.., host, execution] = &line.words[..] else { return None };
     let platform = host.strip_prefix("--host_platform=")?;
-    let is_generated = line.config.as_deref() == Some("remote")
-        && platform.ends_with(":linux")
-        && execution.strip_prefix("--extra_execution_platforms=") == Some(platform);
-    is_generated.then_some(platform)
+    let config = line.config.as_deref()?;
+    let caches_nothing = |it: &[String]| it == ["--noremote_upload_local_results", "--disk_cache="];
+    let is_generated = platform.ends_with(":linux")
+        && execution.strip_prefix("--extra_execution_platforms=") == Some(platform)
+        && (config == "remote" || following(line, lines).next().is_some_and(caches_nothing));
+    is_generated.then_some((config, platform))
+}
+
+/// What goes wrong, if `line` is in a block of version 0.4.0 that differs from today's.
+fn flaw_of_0_4_0(
+    line: &BazelrcLine,
+    lines: &[BazelrcLine],
+    platform: &str,
+) -> Option<&'static str> {
+    let words = Vec::from_iter(following(line, lines).flatten());
+    let has = |start: &str| words.iter().any(|it| it.starts_with(start));
+    let package = platform.strip_suffix(":linux")?;
+    if has(&format!("--extra_toolchains={package}:cc")) && !has("--repo_env=BBB_DETECT_CC_IN=") {
+        return Some("Its C++ toolchain ignores CC, and passes code that a local build rejects.");
+    }
+    // The user's own default comes after the block.
+    let has_default_image = words.windows(2).any(|it| {
+        it[0].starts_with("--host_cpu=")
+            && it[1].starts_with("--remote_default_exec_properties=container-image=")
+    });
+    has_default_image.then_some("Bazel crashes if it gets another default for container-image.")
+}
+
+/// The words of the lines of the same config that come right after `line`.
+fn following<'a>(
+    line: &'a BazelrcLine,
+    lines: &'a [BazelrcLine],
+) -> impl Iterator<Item = &'a [String]> {
+    let rest = lines.iter().skip_while(move |it| *it != line).skip(1);
+    rest.take_while(|it| it.config == line.config).map(|it| &it.words[..])
 }
 
 fn has_disk_cache(options: &BazelOptions) -> bool {

@@ -1,4 +1,4 @@
-//! `setup bazel --image`: gives a workspace a platform, a C++ toolchain and `--config=remote` for a
+//! `setup bazel --image`: gives a workspace a platform, a C++ toolchain and a `--config` for a
 //! container image (docs/adr/0103-setup-asks-the-image-for-its-compiler.md). No file changes until
 //! all checks have passed.
 
@@ -12,12 +12,18 @@ use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
 use super::{
     conflicts::{self, KEEP_TOOLCHAIN},
-    files::{FileEdit, UserFile},
-    generate::{CONFIG, RemoteBuildConfig},
+    files::{DEFAULT_CONFIG, FileEdit, UserFile},
+    generate::{RemoteBuildConfig, TOOLCHAIN_FILES},
     modules::BazelModules,
     probe,
 };
-use crate::{bazelrc::read_bazelrc, image, server::ServerArgs, warn, workspace::root_around};
+use crate::{
+    bazelrc::{BazelOptions, read_bazelrc},
+    image,
+    server::ServerArgs,
+    warn,
+    workspace::root_around,
+};
 
 /// The flags of `setup` for a build in an image.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -30,23 +36,28 @@ pub(super) struct ImageArgs {
     #[arg(long, requires = "image")]
     write: bool,
     /// The image's C compiler, like clang or /opt/gcc/bin/gcc, or none for a platform without a C++
-    /// toolchain [default: its CC, or else gcc, or else clang]
+    /// toolchain [default: each build's CC, or else the image's CC, gcc or clang]
     #[arg(long, value_name = "PROGRAM", requires = "image")]
     compiler: Option<String>,
     /// A further property of the platform, like Pool=large or Arch=arm64; repeatable
     #[arg(long, value_name = "NAME=VALUE", requires = "image", value_parser = parse_property)]
     platform: Vec<(String, String)>,
-    /// The package for the platform and the toolchain, from the workspace's root
-    #[arg(long, value_name = "FOLDER", requires = "image", default_value = "remote", value_parser = parse_package)]
-    package: String,
+    /// The name for Bazel's --config. Configs with other names stay as they are
+    #[arg(long = "config_name", value_name = "NAME", requires = "image", default_value = DEFAULT_CONFIG, value_parser = parse_config_name)]
+    config_name: String,
+    /// The package for the platform and the toolchain, from the workspace's root [default: the
+    /// config's name]
+    #[arg(long, value_name = "FOLDER", requires = "image", value_parser = parse_package)]
+    package: Option<String>,
 }
 
 /// The files of a workspace that the command edits.
 pub(super) struct WorkspaceFiles {
     build: UserFile,
+    toolchain: Vec<UserFile>,
     modules: BazelModules,
     bazelrc: UserFile,
-    /// The lines of `.bazelrc` and its imports without the block, or why they cannot be read.
+    /// The lines of `.bazelrc` and its imports without the blocks, or why they cannot be read.
     own_lines: Result<Vec<BazelrcLine>, String>,
 }
 
@@ -61,29 +72,33 @@ pub(super) async fn run(
     let root = root_around(&here).context(
         "no MODULE.bazel or WORKSPACE is in this folder or above it; run this in a Bazel workspace",
     )?;
+    let name = &args.config_name;
+    let package = args.package.as_ref().unwrap_or(name);
     // A pull can take minutes, so problems are reported before it. The files are read again after
     // it.
-    WorkspaceFiles::read(root, &args.package)?;
+    let variable = WorkspaceFiles::read(root, package, name)?.compiler_variable(name);
+    let compiler = args.compiler.as_deref().or(variable.as_deref());
     let connection = server.connect().await?;
     let image = image::with_scheme(image);
     let pinned = image::resolve(&connection, instance, &image, "pin").await?.digest_reference;
     let mut properties =
         BTreeMap::from_iter(args.platform.iter().map(|(name, value)| (&**name, &**value)));
     properties.insert(IMAGE, &pinned);
-    let tools =
-        probe::run(&connection, instance, properties.clone(), args.compiler.as_deref()).await;
+    let tools = probe::run(&connection, instance, properties.clone(), compiler).await;
     let tools = tools.with_context(|| format!("cannot examine {image}"))?;
-    tools.warnings().for_each(warn);
+    tools.warnings.iter().map(String::as_str).for_each(warn);
     let build = RemoteBuildConfig {
         server: server.address()?.to_string(),
         origin: server.host_and_origin()?.1,
         instance,
-        package: &args.package,
+        name,
+        package,
+        fixed_compiler: args.compiler.as_deref(),
         image: &image,
         properties,
         tools,
     };
-    let files = WorkspaceFiles::read(root, &args.package)?;
+    let files = WorkspaceFiles::read(root, package, name)?;
     let changes = files.changes(&build);
     for conflict in files.conflicts(&build) {
         warn(&Printable(&conflict).to_string());
@@ -103,26 +118,42 @@ pub(super) async fn run(
     for change in &changes {
         report.push(change.write()?);
     }
-    Ok(format!("{}\nNow run: bazel test --config={CONFIG} //...\n", report.join("\n")))
+    Ok(format!("{}\nNow run: bazel test --config={name} //...\n", report.join("\n")))
 }
 
 impl WorkspaceFiles {
-    pub(super) fn read(root: &Path, package: &str) -> anyhow::Result<Self> {
+    pub(super) fn read(root: &Path, package: &str, config: &str) -> anyhow::Result<Self> {
         let folder = root.join(package);
         let advice = "choose a new folder with --package";
         anyhow::ensure!(folder.is_dir() || !folder.exists(), "{package} is a file; {advice}");
         let name = ["BUILD.bazel", "BUILD"].into_iter().find(|it| folder.join(it).is_file());
-        let build = UserFile::read(root, &format!("{package}/{}", name.unwrap_or("BUILD.bazel")))?;
+        let read = |name: &str| UserFile::read(root, &format!("{package}/{name}"), config);
+        let build = read(name.unwrap_or("BUILD.bazel"))?;
         // A folder with the user's own files is refused: a new BUILD file would take the folder's
         // files out of the globs of the package above.
         let is_used = fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some());
         anyhow::ensure!(
             build.has_block() || !is_used,
-            "{package} has files that this command did not write; {advice}"
+            "{package} has files that this command did not write for --config={config}; {advice}"
         );
-        let bazelrc = UserFile::read(root, ".bazelrc")?;
-        let own_lines = lines_outside(&bazelrc.block_text(), &root.join(".bazelrc"));
-        Ok(Self { build, modules: BazelModules::read(root)?, bazelrc, own_lines })
+        let mut toolchain = Vec::new();
+        for name in TOOLCHAIN_FILES {
+            let file = read(name)?;
+            let is_free = file.has_block() || !folder.join(name).exists();
+            anyhow::ensure!(is_free, "this command did not write {package}/{name}; {advice}");
+            toolchain.push(file);
+        }
+        let bazelrc = UserFile::read(root, ".bazelrc", config)?;
+        let own_lines = lines_outside(&bazelrc.generated_text(), &root.join(".bazelrc"));
+        let options = BazelOptions::with(own_lines.as_deref().unwrap_or_default(), None);
+        let modules = BazelModules::read(root, config, &options)?;
+        Ok(Self { build, toolchain, modules, bazelrc, own_lines })
+    }
+
+    /// The `CC` that the workspace gives to builds with `config`.
+    fn compiler_variable(&self, config: &str) -> Option<String> {
+        let options = BazelOptions::with(self.own_lines.as_ref().ok()?, Some(config.to_owned()));
+        options.all("repo_env").iter().rev().find_map(|it| it.strip_prefix("CC=")).map(Into::into)
     }
 
     /// Warnings about the workspace's choices that the config overrides.
@@ -131,6 +162,16 @@ impl WorkspaceFiles {
             Ok(own) => conflicts::warnings(own, build),
             Err(why) => vec![format!("cannot tell which of your flags are overridden: {why}")],
         };
+        let name = build.name;
+        let mut own = self.own_lines.iter().flatten();
+        if name != DEFAULT_CONFIG
+            && !self.bazelrc.has_block()
+            && own.any(|it| it.config.as_deref() == Some(name))
+        {
+            all.push(format!(
+                "your own --config={name} becomes remote; to keep it apart, choose another --config_name"
+            ));
+        }
         let toolchains = self.modules.toolchains.join(", ");
         if !toolchains.is_empty() && build.tools.compiler.is_some() {
             all.push(format!(
@@ -143,8 +184,8 @@ impl WorkspaceFiles {
             all.push(format!(
                 "the image's platform takes precedence over the execution platforms that \
                  MODULE.bazel registers ({platforms}), which get the actions that it does not suit, \
-                 such as Bazel 9's tests for your --platforms; if they have exec_properties, they \
-                 have the image only with the generated platform in their `parents`"
+                 such as Bazel 9's tests for your --platforms; they have the image \
+                 only with the generated platform in their `parents`"
             ));
         }
         all
@@ -152,10 +193,15 @@ impl WorkspaceFiles {
 
     /// `.bazelrc` is last, so that it never names a target that a failed write has left out.
     pub(super) fn changes(&self, build: &RemoteBuildConfig<'_>) -> Vec<FileEdit<'_>> {
-        let mut all = vec![self.build.with_block(&build.build_file(&self.modules))];
-        all.extend(self.modules.add_missing(build.tools.compiler.is_some()));
+        let if_compiler = |text| build.tools.compiler.is_some().then_some(text);
+        let mut all = vec![self.build.with_block(Some(build.build_file(&self.modules)))];
+        for (file, text) in self.toolchain.iter().zip(build.toolchain_files(&self.modules)) {
+            all.push(file.with_block(if_compiler(text)));
+        }
+        all.push(self.modules.edit(if_compiler(build.repositories(&self.modules))));
         let own = self.own_lines.as_deref().unwrap_or_default();
-        all.push(self.bazelrc.with_block(&build.bazelrc(own)));
+        all.push(self.bazelrc.with_block(Some(build.bazelrc(own))));
+        all.retain(|it| !it.is_empty());
         all
     }
 }
@@ -180,6 +226,13 @@ fn parse_property(text: &str) -> Result<(String, String), &'static str> {
         ),
         _ => Ok((name.trim().to_owned(), value.trim().to_owned())),
     }
+}
+
+fn parse_config_name(text: &str) -> Result<String, &'static str> {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "_-".contains(it);
+    (text.starts_with(char::is_alphanumeric) && text.chars().all(is_plain))
+        .then(|| text.to_owned())
+        .ok_or("use letters, digits, _ and -, like remote-clang")
 }
 
 fn parse_package(text: &str) -> Result<String, &'static str> {

@@ -1,11 +1,11 @@
-//! Names the flags of a workspace's `.bazelrc` that `--config=remote` overrides. The messages have
-//! no values, which may be credentials.
+//! Names the flags of a workspace's `.bazelrc` that the generated config overrides. The messages
+//! have no values, which may be credentials.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
-use super::generate::{CONFIG, RemoteBuildConfig};
+use super::generate::RemoteBuildConfig;
 use crate::bazelrc::options_in;
 
 pub(super) const KEEP_TOOLCHAIN: &str = "--compiler=none keeps your own C++ toolchain";
@@ -14,17 +14,22 @@ pub(super) const KEEP_TOOLCHAIN: &str = "--compiler=none keeps your own C++ tool
 pub(super) fn warnings(own: &[BazelrcLine], build: &RemoteBuildConfig<'_>) -> Vec<String> {
     let written = bazelrc_lines(&build.bazelrc(own));
     let written = BTreeMap::from_iter(written.iter().flat_map(|it| options_in(&it.words)));
+    let config = build.name;
     let properties = build.all_properties();
     let mut ignored = BTreeSet::new();
     let mut overridden = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut others = BTreeSet::new();
     // All configs count, because a command can combine any of them with this one.
     for line in own {
         for (flag, value) in options_in(&line.words) {
+            others.extend(lost_setting(flag, value, build));
             if flag == "remote_default_exec_properties" {
                 let property = value.split_once('=');
                 let missing = property.filter(|(name, value)| properties.get(name) != Some(value));
                 ignored.extend(missing.map(|(name, _)| name));
-            } else if written.get(flag).is_some_and(|written| overrides(written, value)) {
+            } else if flag != "repo_env"
+                && written.get(flag).is_some_and(|written| overrides(written, value))
+            {
                 let config = line.config.as_ref().map(|it| format!(":{it}")).unwrap_or_default();
                 overridden.entry(flag).or_default().insert(format!("`{}{config}`", line.command));
             }
@@ -32,26 +37,42 @@ pub(super) fn warnings(own: &[BazelrcLine], build: &RemoteBuildConfig<'_>) -> Ve
     }
     let ignored = ignored.into_iter().map(|name| {
         format!(
-            "with --config={CONFIG}, Bazel ignores your --remote_default_exec_properties for {name}; \
+            "with --config={config}, Bazel ignores your --remote_default_exec_properties for {name}; \
              give this command such properties with --image or --platform=NAME=VALUE"
         )
     });
     let overridden = overridden.into_iter().map(|(flag, lines)| {
         format!(
-            "--config={CONFIG} overrides your --{flag} for {}, unless Bazel applies yours later; {}",
+            "--config={config} overrides your --{flag} for {}, unless Bazel applies yours later; {}",
             Vec::from_iter(lines).join(", "),
             advice(flag)
         )
     });
-    ignored.chain(overridden).collect()
+    let others = others.into_iter().map(|text| format!("with --config={config}, {text}"));
+    ignored.chain(overridden).chain(others).collect()
+}
+
+/// What becomes of a flag that the config defeats without setting it.
+fn lost_setting(flag: &str, value: &str, build: &RemoteBuildConfig<'_>) -> Option<&'static str> {
+    match flag {
+        "experimental_remote_repo_contents_cache" => overrides("false", value).then_some(
+            "Bazel does not fill your --experimental_remote_repo_contents_cache, because it uploads \
+             no local result; fill it with `bazel fetch --remote_cache=URL` without that config",
+        ),
+        "repo_env" | "action_env" if build.tools.compiler.is_some() => {
+            (value.strip_prefix("CC=")? != build.fixed_compiler?).then_some(
+                "--compiler overrides your CC; without that flag, CC chooses among the image's compilers",
+            )
+        }
+        _ => None,
+    }
 }
 
 fn overrides(written: &str, own: &str) -> bool {
     match written {
         "true" => !["true", "yes", "1"].contains(&own),
         "false" => !["false", "no", "0"].contains(&own),
-        // Features add up, and `-NAME` turns off only that one.
-        _ => written.strip_prefix('-').map_or(written != own, |feature| feature == own),
+        _ => written != own,
     }
 }
 
@@ -64,7 +85,6 @@ fn advice(flag: &str) -> &'static str {
         "host_platform" | "extra_execution_platforms" => {
             "your platform has the image only if the generated one is in its `parents`"
         }
-        "features" | "host_features" => "the image's toolchain has no layering_check",
         _ => "a line for that config after the block keeps yours",
     }
 }

@@ -1,6 +1,5 @@
-//! Edits the user's `.bazelrc`, `BUILD` and `MODULE.bazel` for `setup bazel --write`. Generated
-//! lines are appended, or replace one block between marker comments. Every other byte stays as it
-//! is.
+//! Edits the user's files for `setup bazel --write`. Generated lines are appended, or replace the
+//! block between the marker comments of one config. Every other byte stays as it is.
 
 use std::{
     fs::{self, Permissions},
@@ -15,6 +14,8 @@ use anyhow::Context as _;
 // Users' files already contain these markers, so their text must never change.
 const BEGIN: &str = "# BEGIN buildbuildbuild setup";
 const END: &str = "# END buildbuildbuild setup";
+/// The markers of any other config end with its name.
+pub(super) const DEFAULT_CONFIG: &str = "remote";
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
@@ -25,6 +26,8 @@ pub(super) struct UserFile {
     /// The target, if the file is a symbolic link.
     path: PathBuf,
     bytes: Vec<u8>,
+    /// The first and the last line of the config's block.
+    markers: [String; 2],
     /// The byte range of the generated block, including both markers.
     block: Option<Range<usize>>,
 }
@@ -32,13 +35,16 @@ pub(super) struct UserFile {
 /// New lines for a file.
 pub(super) struct FileEdit<'a> {
     file: &'a UserFile,
-    lines: String,
-    /// The lines go to the end if they replace nothing.
-    replaced: Option<Range<usize>>,
+    /// These go before the block, and are the user's from then on.
+    added: String,
+    /// Empty if the file is to have no block.
+    block: String,
 }
 
 impl UserFile {
-    pub(super) fn read(root: &Path, name: &str) -> anyhow::Result<Self> {
+    pub(super) fn read(root: &Path, name: &str, config: &str) -> anyhow::Result<Self> {
+        let suffix = if config == DEFAULT_CONFIG { String::new() } else { format!(" {config}") };
+        let markers = [BEGIN, END].map(|it| format!("{it}{suffix}"));
         let read = || {
             let mut path = root.join(name);
             let mut bytes = Vec::new();
@@ -50,7 +56,8 @@ impl UserFile {
                 bytes = fs::read(&path)?;
             }
             anyhow::ensure!(!bytes.contains(&0), "it is in UTF-16 or not text; save it as UTF-8");
-            Ok(Self { name: name.to_owned(), path, block: find_block(&bytes)?, bytes })
+            let block = find_block(&bytes, &markers)?;
+            Ok(Self { name: name.to_owned(), path, bytes, markers, block })
         };
         read().with_context(|| format!("cannot use {name}"))
     }
@@ -63,28 +70,38 @@ impl UserFile {
         self.block.is_some()
     }
 
-    /// Empty if there is no block.
-    pub(super) fn block_text(&self) -> String {
-        bbb_textfile::decode(&self.bytes[self.block.clone().unwrap_or_default()])
+    /// The lines in the blocks of all configs.
+    pub(super) fn generated_text(&self) -> String {
+        let text = self.text();
+        let blocks = text.split(BEGIN).skip(1);
+        blocks.filter_map(|it| Some(it.split_once(END)?.0.split_once('\n')?.1)).collect()
     }
 
-    /// Replaces the block, or adds one.
-    pub(super) fn with_block(&self, lines: &str) -> FileEdit<'_> {
-        let lines = format!(
-            "{BEGIN}\n# Running the command again replaces this block. Put your own lines after it.\n{lines}{END}\n"
-        );
-        FileEdit { file: self, lines, replaced: self.block.clone() }
-    }
-
-    /// Adds lines that are the user's from then on.
-    pub(super) const fn with_appended(&self, lines: String) -> FileEdit<'_> {
-        FileEdit { file: self, lines, replaced: None }
+    /// Replaces the block, or adds one. `None` removes it.
+    pub(super) fn with_block(&self, lines: Option<String>) -> FileEdit<'_> {
+        let [begin, end] = &self.markers;
+        let block = lines.map(|lines| format!(
+            "{begin}\n# Running the command again replaces this block. Put your own lines after it.\n{lines}{end}\n"
+        ));
+        FileEdit { file: self, added: String::new(), block: block.unwrap_or_default() }
     }
 }
 
 impl FileEdit<'_> {
+    /// Also adds lines outside the block.
+    pub(super) fn adding(self, added: String) -> Self {
+        Self { added, ..self }
+    }
+
+    /// Whether there is nothing to write or to remove.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.added.is_empty() && self.block.is_empty() && !self.file.has_block()
+    }
+
     pub(super) fn preview(&self) -> String {
-        format!("# In {}:\n{}", self.file.name, self.lines)
+        let is_removed = self.block.is_empty() && self.file.has_block();
+        let note = if is_removed { "# Remove the generated block.\n" } else { "" };
+        format!("# In {}:\n{}{}{note}", self.file.name, self.added, self.block)
     }
 
     /// Returns a line for the report.
@@ -94,6 +111,11 @@ impl FileEdit<'_> {
         if new == *old {
             return Ok(format!("{name} is up to date."));
         }
+        // A file in the root stays, because it may be what marks the workspace.
+        if new.is_empty() && name.contains('/') {
+            fs::remove_file(path).with_context(|| format!("cannot remove {name}"))?;
+            return Ok(format!("Removed {name}."));
+        }
         replace(path, &new).with_context(|| format!("cannot write {name}"))?;
         Ok(format!("Wrote {name}."))
     }
@@ -102,8 +124,8 @@ impl FileEdit<'_> {
         let old = &self.file.bytes[..];
         let first_line = old.split(|&it| it == b'\n').next().unwrap_or_default();
         let newline = if first_line.ends_with(b"\r") { "\r\n" } else { "\n" };
-        let lines = self.lines.replace('\n', newline);
-        if let Some(block) = &self.replaced {
+        let lines = [&*self.added, &self.block].concat().replace('\n', newline);
+        if let Some(block) = &self.file.block {
             return [&old[..block.start], lines.as_bytes(), &old[block.end..]].concat();
         }
         // The blank line also ends a last line that a backslash continues.
@@ -116,19 +138,19 @@ impl FileEdit<'_> {
     }
 }
 
-fn find_block(bytes: &[u8]) -> anyhow::Result<Option<Range<usize>>> {
+fn find_block(bytes: &[u8], [begin, end]: &[String; 2]) -> anyhow::Result<Option<Range<usize>>> {
     let text = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
     let mut offset = bytes.len() - text.len();
     let mut markers = Vec::new();
     for line in text.split_inclusive(|&it| it == b'\n') {
-        let marker = [BEGIN, END].into_iter().find(|it| line.trim_ascii() == it.as_bytes());
+        let marker = [begin, end].into_iter().position(|it| line.trim_ascii() == it.as_bytes());
         markers.extend(marker.map(|it| (it, offset..offset + line.len())));
         offset += line.len();
     }
     match &markers[..] {
         [] => Ok(None),
-        [(BEGIN, first), (END, last)] => Ok(Some(first.start..last.end)),
-        _ => anyhow::bail!("it must have one line {BEGIN:?} and then one line {END:?}, or neither"),
+        [(0, first), (1, last)] => Ok(Some(first.start..last.end)),
+        _ => anyhow::bail!("it must have one line {begin:?} and then one line {end:?}, or neither"),
     }
 }
 

@@ -1,30 +1,26 @@
-//! Generates the BUILD file (platform and C++ toolchain) and the `.bazelrc` lines of
+//! Generates the package (platform and C++ toolchain) and the `.bazelrc` lines of
 //! `setup bazel --image`. Nothing in them depends on the client's machine, so they can be
 //! committed.
 
 use std::collections::BTreeMap;
 
 use bbb_digest::InstanceName;
-use bbb_platform::names::IMAGE;
 use bbb_textfile::BazelrcLine;
 
 use super::{
     modules::{BazelModules, PLATFORMS, RULES_CC},
-    probe::{Compiler, Cpu, ImageTools},
+    probe::{self, ImageTools},
 };
 use crate::bazelrc::BazelOptions;
 
-/// The name for Bazel's `--config`.
-pub(super) const CONFIG: &str = "remote";
-const REPRODUCIBLE_FLAGS: [&str; 4] = [
-    "-Wno-builtin-macro-redefined",
-    r#"-D__DATE__="redacted""#,
-    r#"-D__TIMESTAMP__="redacted""#,
-    r#"-D__TIME__="redacted""#,
-];
+/// The files beside the BUILD file that make the toolchain, in the order of
+/// [`RemoteBuildConfig::toolchain_files`].
+pub(super) const TOOLCHAIN_FILES: [&str; 3] = ["probe.sh", "detection.bzl", "toolchain.bzl"];
 
 /// The inputs of the generated files.
 pub(super) struct RemoteBuildConfig<'a> {
+    /// The name for Bazel's `--config`.
+    pub(super) name: &'a str,
     pub(super) server: String,
     /// The server as a browser writes it.
     pub(super) origin: String,
@@ -33,13 +29,15 @@ pub(super) struct RemoteBuildConfig<'a> {
     /// The image as the user named it. The properties have its digest.
     pub(super) image: &'a str,
     pub(super) properties: BTreeMap<&'a str, &'a str>,
+    /// The value of `--compiler`. Without it, each build's `CC` chooses.
+    pub(super) fixed_compiler: Option<&'a str>,
     pub(super) tools: ImageTools,
 }
 
 impl RemoteBuildConfig<'_> {
     /// `own` are the workspace's other lines.
     pub(super) fn bazelrc(&self, own: &[BazelrcLine]) -> String {
-        let Self { server, origin, package, .. } = self;
+        let Self { name, server, origin, package, .. } = self;
         let platform = format!("//{package}:linux");
         let mut lines = vec![
             // The cache is set too, or Bazel would combine the executor with a cache that another
@@ -58,15 +56,7 @@ impl RemoteBuildConfig<'_> {
             // values let different clients share results.
             format!("--host_cpu={}", self.tools.cpu.flag),
         ];
-        // An execution platform of the workspace would otherwise have the worker's own tools. Bazel
-        // may refuse two defaults for one property.
-        let has_default = own.iter().flat_map(|it| &it.words).any(|it| it.contains(IMAGE));
-        if let Some(image) = self.properties.get(IMAGE).filter(|_| !has_default) {
-            lines.push(format!(
-                "--remote_default_exec_properties={IMAGE}={image}  # For your own platforms."
-            ));
-        }
-        let own = BazelOptions::with(own, Some(CONFIG.to_owned()));
+        let own = BazelOptions::with(own, Some(self.name.to_owned()));
         // Bazel's default of five retries does not outlast a short fault of the bucket.
         for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "15")] {
             if own.last(flag).is_none() {
@@ -79,14 +69,16 @@ impl RemoteBuildConfig<'_> {
                 quoted(self.instance.as_str())
             ));
         }
-        if let Some(compiler) = &self.tools.compiler {
+        let mut common = "";
+        if self.tools.compiler.is_some() {
             lines.push(format!("--extra_toolchains=//{package}:cc  # Takes precedence over registered C++ toolchains."));
-            if compiler.is_clang {
-                // The check would need a module map that lists every header of the image.
-                lines.push("--features=-layering_check --host_features=-layering_check".to_owned());
-            }
+            lines.push("--repo_env=BBB_DETECT_CC_IN=image".to_owned());
+            // Within the config, the flag would make Bazel fetch all repositories again whenever
+            // a build switches between local and remote.
+            common = "common --experimental_repo_remote_exec  # For toolchain.bzl.\n";
         }
-        Vec::from_iter(lines.iter().map(|flags| format!("build:{CONFIG} {flags}\n"))).concat()
+        Vec::from_iter(lines.iter().map(|flags| format!("build:{name} {flags}\n"))).concat()
+            + common
     }
 
     pub(super) fn all_properties(&self) -> BTreeMap<&str, &str> {
@@ -108,45 +100,53 @@ impl RemoteBuildConfig<'_> {
             image = self.image,
             properties = dict(self.all_properties()),
         );
-        match &self.tools.compiler {
-            Some(compiler) => with_toolchain(&platform, compiler, cpu, modules),
-            None => platform,
+        if self.tools.compiler.is_none() {
+            return platform;
         }
+        let toolchain =
+            format!(include_str!("toolchain.txt"), repository = self.repository(), cpu = cpu.flag);
+        platform + &toolchain
     }
-}
 
-/// The flags follow those that Bazel gives a local compiler, so that a workspace builds in the same
-/// way with both.
-fn with_toolchain(platform: &str, compiler: &Compiler, cpu: Cpu, modules: &BazelModules) -> String {
-    let library = compiler.library.as_ref().map(|it| format!("-l{it}"));
-    let libcxx = (compiler.library.as_deref() == Some("c++")).then_some("-stdlib=libc++");
-    format!(
-        include_str!("toolchain.txt"),
-        rules_cc = modules.repository(RULES_CC),
-        platform = platform,
-        kind = if compiler.is_clang { "clang" } else { "gcc" },
-        cpu = cpu.flag,
-        // Bazel rejects a compile that has read other headers, such as another compiler's.
-        includes = list(compiler.include_folders.iter().map(String::as_str)),
-        cxx_flags = list(compiler.standard_flag.as_deref().into_iter().chain(libcxx)),
-        link_flags = list(
-            compiler
-                .linker_flag
-                .as_deref()
-                .into_iter()
-                .chain(["-Wl,--no-as-needed", "-Wl,-z,relro,-z,now"])
-        ),
-        link_libs = list(
-            ["-Wl,--as-needed"]
-                .into_iter()
-                .chain(library.as_deref())
-                .chain(["-lm", "-Wl,--no-as-needed"])
-        ),
-        has_start_lib = if compiler.linker_flag.is_some() { "True" } else { "False" },
-        tools = dict(compiler.tools.iter().map(|(name, path)| (&**name, &**path))),
-        unfiltered_flags =
-            list(compiler.path_flag.as_deref().into_iter().chain(REPRODUCIBLE_FLAGS)),
-    )
+    /// The texts of [`TOOLCHAIN_FILES`].
+    pub(super) fn toolchain_files(&self, modules: &BazelModules) -> [String; 3] {
+        let [detection, toolchain] = [include_str!("detection.bzl"), include_str!("toolchain.bzl")]
+            .map(|template| {
+                template
+                    .replace("%{config}", self.name)
+                    .replace("%{cpu}", self.tools.cpu.flag)
+                    .replace("%{repository}", &self.repository())
+                    .replace("%{rules_cc}", modules.repository(RULES_CC))
+            });
+        let toolchain = format!(
+            "{toolchain}\n_ATTRIBUTES = dict(\n    compiler = {},\n    exec_properties = {},\n)\n",
+            quoted(self.fixed_compiler.unwrap_or_default()),
+            dict(self.all_properties())
+        );
+        [probe::SCRIPT.to_owned(), detection, toolchain]
+    }
+
+    /// The lines of `MODULE.bazel` or `WORKSPACE` that define the toolchain's repositories.
+    pub(super) fn repositories(&self, modules: &BazelModules) -> String {
+        let repository = self.repository();
+        let define = |file: &str, name: &str| {
+            let label = format!("//{}:{file}.bzl", self.package);
+            let symbol = name.replace('-', "__");
+            if modules.is_enabled {
+                format!(
+                    "\n{symbol} = use_extension(\"{label}\", \"{file}\", dev_dependency = True)\n\
+                     use_repo({symbol}, \"{name}\")\n"
+                )
+            } else {
+                format!("\nload(\"{label}\", {symbol} = \"repository\")\n\n{symbol}()\n")
+            }
+        };
+        define("detection", &format!("{repository}_detection")) + &define("toolchain", &repository)
+    }
+
+    fn repository(&self) -> String {
+        format!("bbb_{}_cc", self.name)
+    }
 }
 
 /// A string for Starlark or `.bazelrc`.
@@ -155,16 +155,8 @@ fn quoted(text: &str) -> String {
 }
 
 /// The value of an attribute, laid out as Buildifier does.
-fn list<'a>(items: impl Iterator<Item = &'a str>) -> String {
-    let items = Vec::from_iter(items.map(quoted));
-    format!("[{}]", if items.len() < 2 { items.concat() } else { one_per_line(&items) })
-}
-
 fn dict<'a>(entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let entry = |(key, value)| format!("{}: {}", quoted(key), quoted(value));
-    format!("{{{}}}", one_per_line(&Vec::from_iter(entries.into_iter().map(entry))))
-}
-
-fn one_per_line(items: &[String]) -> String {
-    format!("\n        {},\n    ", items.join(",\n        "))
+    let entries = Vec::from_iter(entries.into_iter().map(entry));
+    format!("{{\n        {},\n    }}", entries.join(",\n        "))
 }

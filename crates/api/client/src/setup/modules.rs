@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, path::Path};
 use bbb_textfile::{Starlark, StarlarkCall};
 
 use super::files::{FileEdit, UserFile};
+use crate::bazelrc::BazelOptions;
 
 pub(super) const PLATFORMS: &str = "platforms";
 pub(super) const RULES_CC: &str = "rules_cc";
@@ -19,9 +20,10 @@ const MAX_FILES: usize = 256;
 
 /// The direct dependencies of a workspace.
 pub(super) struct BazelModules {
-    /// `MODULE.bazel`, or `None` if there is only a `WORKSPACE`. Bazel then defines `platforms` and
-    /// `rules_cc` itself, so nothing is added.
-    file: Option<UserFile>,
+    /// Whether `file` is `MODULE.bazel`. With `WORKSPACE`, Bazel defines `platforms` and `rules_cc`
+    /// itself.
+    pub(super) is_enabled: bool,
+    file: UserFile,
     /// The name of each module's repository.
     repositories: BTreeMap<String, String>,
     /// The labels in `register_toolchains`. A label does not tell the toolchain's language.
@@ -31,12 +33,17 @@ pub(super) struct BazelModules {
 }
 
 impl BazelModules {
-    pub(super) fn read(root: &Path) -> anyhow::Result<Self> {
-        let file = root.join(FILE).exists().then(|| UserFile::read(root, FILE)).transpose()?;
+    pub(super) fn read(root: &Path, config: &str, options: &BazelOptions) -> anyhow::Result<Self> {
+        let exists = |name: &&str| root.join(name).is_file();
+        let is_off = options.last("enable_bzlmod").is_some() && !options.is_on("enable_bzlmod");
+        let legacy = ["WORKSPACE.bazel", "WORKSPACE"].into_iter().find(exists);
+        let legacy = legacy.filter(|_| is_off || !exists(&FILE));
+        let is_enabled = legacy.is_none();
+        let file = UserFile::read(root, legacy.unwrap_or(FILE), config)?;
         let mut repositories = BTreeMap::new();
         let mut toolchains = Vec::new();
         let mut execution_platforms = Vec::new();
-        let mut pending = Vec::from_iter(file.as_ref().map(UserFile::text));
+        let mut pending = Vec::from_iter(is_enabled.then(|| file.text()));
         let mut files = 1;
         while let Some(text) = pending.pop() {
             let source = Starlark::new(&text);
@@ -60,11 +67,12 @@ impl BazelModules {
                     "{FILE} includes more than {MAX_FILES} files, or itself"
                 );
                 pending.push(
-                    UserFile::read(root, label.replace(':', "/").trim_start_matches('/'))?.text(),
+                    UserFile::read(root, label.replace(':', "/").trim_start_matches('/'), config)?
+                        .text(),
                 );
             }
         }
-        Ok(Self { file, repositories, toolchains, execution_platforms })
+        Ok(Self { is_enabled, file, repositories, toolchains, execution_platforms })
     }
 
     /// The name by which BUILD files know a module.
@@ -72,12 +80,15 @@ impl BazelModules {
         self.repositories.get(module).map_or(module, String::as_str)
     }
 
-    pub(super) fn add_missing(&self, has_toolchain: bool) -> Option<FileEdit<'_>> {
+    /// Adds the missing modules, and the lines that define the toolchain's repositories.
+    pub(super) fn edit(&self, toolchain: Option<String>) -> FileEdit<'_> {
+        let has_toolchain = toolchain.is_some();
         let needed = VERSIONS.iter().filter(|(name, _)| has_toolchain || *name != RULES_CC);
-        let missing = needed.filter(|(name, _)| !self.repositories.contains_key(*name));
+        let missing =
+            needed.filter(|(name, _)| self.is_enabled && !self.repositories.contains_key(*name));
         let lines = Vec::from_iter(missing.map(|(name, version)| {
             format!("bazel_dep(name = \"{name}\", version = \"{version}\")\n")
         }));
-        self.file.as_ref().filter(|_| !lines.is_empty()).map(|it| it.with_appended(lines.concat()))
+        self.file.with_block(toolchain).adding(lines.concat())
     }
 }

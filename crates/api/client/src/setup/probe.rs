@@ -1,7 +1,7 @@
 //! Finds a container image's architecture and C++ compiler, by running `probe.sh` in the image on a
-//! worker. `setup bazel --image` generates a toolchain from the result.
+//! worker. The generated toolchain runs the same script, and reads more of its lines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bbb_action_diff::Printable;
 use bbb_digest::InstanceName;
@@ -15,9 +15,8 @@ pub(super) const SCRIPT: &str = include_str!("probe.sh");
 pub(super) struct ImageTools {
     pub(super) cpu: Cpu,
     pub(super) compiler: Option<Compiler>,
-    has_bash: bool,
-    /// Whether the user has asked for no compiler.
-    is_platform_only: bool,
+    /// What will not work in the image.
+    pub(super) warnings: Vec<String>,
 }
 
 /// The names of an architecture.
@@ -36,17 +35,6 @@ pub(super) struct Cpu {
 pub(super) struct Compiler {
     pub(super) path: String,
     pub(super) version: String,
-    pub(super) is_clang: bool,
-    /// Keeps GCC from making the paths of headers absolute.
-    pub(super) path_flag: Option<String>,
-    /// Selects a linker that has `--start-lib`.
-    pub(super) linker_flag: Option<String>,
-    pub(super) standard_flag: Option<String>,
-    /// `stdc++` or `c++`. `None` if only C works.
-    pub(super) library: Option<String>,
-    pub(super) include_folders: BTreeSet<String>,
-    /// The paths of `ar` and others, by Bazel's names.
-    pub(super) tools: BTreeMap<String, String>,
 }
 
 pub(super) async fn run(
@@ -91,55 +79,8 @@ impl ImageTools {
             }
             None => anyhow::bail!("it has no uname on its PATH"),
         };
-        let tools = all("tool").filter_map(|it| it.split_once(' '));
-        let compiler = all("compiler").next().map(|path| Compiler {
-            tools: tools
-                .chain([("gcc", path)])
-                .map(|(name, path)| (name.into(), path.into()))
-                .collect(),
-            path: path.to_owned(),
-            version: one("version").unwrap_or_default(),
-            is_clang: all("kind").eq(["clang"]),
-            path_flag: one("path_flag"),
-            linker_flag: one("linker_flag"),
-            standard_flag: one("standard_flag"),
-            library: one("library"),
-            include_folders: all("include").map(normalized).collect(),
-        });
-        Ok(Self {
-            cpu,
-            compiler,
-            has_bash: one("bash").is_some(),
-            is_platform_only: one("platform_only").is_some(),
-        })
+        let compiler = one("compiler")
+            .map(|path| Compiler { path, version: one("version").unwrap_or_default() });
+        Ok(Self { cpu, compiler, warnings: all("warning").map(str::to_owned).collect() })
     }
-
-    /// What will not work in the image.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = &'static str> {
-        let compiler = match &self.compiler {
-            None if self.is_platform_only => None,
-            None => Some(
-                "the image has no GCC or Clang on its PATH, so it gets no C++ toolchain; --compiler names one elsewhere",
-            ),
-            Some(Compiler { library: None, .. }) => {
-                Some("the image's compiler builds C, but not C++")
-            }
-            Some(_) => None,
-        };
-        let shell = "the image has no /bin/bash, which Bazel needs for tests and genrules";
-        compiler.into_iter().chain((!self.has_bash).then_some(shell))
-    }
-}
-
-/// Resolves `..` as Bazel does, without regard to symbolic links.
-fn normalized(path: &str) -> String {
-    let mut names = Vec::new();
-    for name in path.split('/') {
-        match name {
-            "" | "." => {}
-            ".." => _ = names.pop(),
-            _ => names.push(name),
-        }
-    }
-    format!("/{}", names.join("/"))
 }

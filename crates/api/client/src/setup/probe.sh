@@ -1,4 +1,4 @@
-# Prints what a C++ toolchain must know of this system, as lines of KEY=VALUE. $1 is the compiler that the user names.
+# Finds the C compiler of this system and its tools, and prints lines of KEY=VALUE. $1 is the compiler that the user names.
 # It needs only a POSIX shell and uname, and writes to the current folder.
 exec 2>&1
 export LC_ALL=C
@@ -29,29 +29,24 @@ newest() {
 compile() { PATH=/bin:/usr/bin:/usr/local/bin "$cc" "$@"; }
 builds() { errors=$(compile -o probe.out "$@" 2>&1); }
 
-print_include_folders() {
-  compile -E -v -o probe.out "$@" 2>&1 | while IFS= read -r line; do
-    case $line in ' /'*) [ ! -d "${line# }" ] || echo "include=${line# }" ;; esac
-  done
-}
-
 echo "machine=$(uname -m)"
-[ ! -x /bin/bash ] || echo bash=yes
+[ -x /bin/bash ] || echo "warning=the image has no /bin/bash, which Bazel needs for tests, genrules and Clang"
 if [ "$1" = none ]; then
-  echo platform_only=yes
   exit 0
 elif [ -n "$1" ]; then
-  cc=$(first_of "$1" || newest "$1") || fail "it has no program $1; correct --compiler"
-else
-  cc=$(first_of "${CC:-gcc}" gcc clang cc || newest gcc || newest clang) || exit 0
+  cc=$(first_of "$1" || newest "$1") || fail "it has no program $1; correct CC, or the --compiler of setup"
+elif ! cc=$(first_of "${CC:-gcc}" gcc clang cc || newest gcc || newest clang); then
+  echo "warning=the image has no GCC or Clang on its PATH, so it gets no C++ toolchain; --compiler names one elsewhere"
+  exit 0
 fi
+echo "found=$cc"
 case ${cc##*/} in *++*) fail "$cc would compile C as C++; name the C compiler with --compiler" ;; esac
 
 echo 'int main(void) { return 0; }' >probe.c
 printf '#include <string>\nint main(int, char **words) { return std::string(*words).empty(); }\n' >probe.cc
 case $(compile -E -dM probe.c) in
-  *__clang__*) kind=clang paths='' ;;
-  *__GNUC__*) kind=gcc paths=-fno-canonical-system-headers ;;
+  *__clang__*) kind=clang ;;
+  *__GNUC__*) kind=gcc ;;
   *) fail "$cc is neither GCC nor Clang; name one with --compiler" ;;
 esac
 version=$(compile -dumpversion)
@@ -63,28 +58,40 @@ for versioned in "$folder/$kind-$major" "$folder/$(compile -dumpmachine)-$kind-$
   # shellcheck disable=SC3013 # POSIX has -ef since 2024, and dash and BusyBox have it
   if [ "$versioned" -ef "$cc" ]; then cc=$versioned; fi
 done
-printf '%s\n' "compiler=$cc" "kind=$kind" "version=$version" "path_flag=$paths"
+printf '%s\n' "compiler=$cc" "version=$version"
 
-# Bazel prefers these linkers for local builds too.
+# Bazel tries the same linkers.
 for linker in -fuse-ld=lld -fuse-ld=gold ''; do
-  builds $linker ${linker:+-Wl,--start-lib,--end-lib} probe.c && break
+  builds $linker probe.c && break
   [ -n "$linker" ] || fail "$cc cannot build a C program: $errors"
 done
-echo "linker_flag=$linker"
 
-print_include_folders $paths probe.c
-[ $kind = gcc ] || echo "include=$(compile -print-resource-dir)/share"
-if builds $linker $paths probe.cc -lstdc++; then
-  echo library=stdc++
-  print_include_folders $paths probe.cc
-elif builds $linker $paths -stdlib=libc++ probe.cc -lc++; then
-  echo library=c++
+# Bazel assumes C++17 and libstdc++. An image without them gets other defaults for its variables.
+standard=-std=c++17
+builds -E -x c++ $standard probe.c || { standard='' && echo default.BAZEL_CXXOPTS=; }
+if builds $linker probe.cc -lstdc++; then
+  :
+elif builds $linker -stdlib=libc++ probe.cc -lc++; then
+  echo "default.BAZEL_CXXOPTS=${standard:+$standard:}-stdlib=libc++"
+  echo default.BAZEL_LINKLIBS=-Wl,--as-needed:-lc++:-lm:-Wl,--no-as-needed
+else
+  echo default.BAZEL_LINKLIBS=-lm
+  echo "warning=the image's compiler builds C, but not C++"
 fi
-# A workspace can choose this library with its own flags.
-print_include_folders $paths -stdlib=libc++ probe.cc
-! builds -E -std=c++17 probe.cc || echo standard_flag=-std=c++17
 
-for tool in ar cpp dwp gcov ld llvm-cov llvm-profdata nm objcopy objdump strip; do
-  path=$(first_of "$folder/$tool-$major" "$folder/$tool" "$folder/llvm-$tool" "$tool" "llvm-$tool-$major" "llvm-$tool")
-  echo "tool=$tool ${path:-$folder/$tool}"
+for tool in ar c++filt cpp dwp ld nm objcopy objdump strip; do
+  llvm=llvm-$tool
+  [ $tool != c++filt ] || llvm=llvm-cxxfilt
+  echo "tool.$tool=$(first_of "$folder/$tool" "$folder/$llvm" "$tool" "$llvm-$major" "$llvm")"
 done
+
+# Only the compiler's own tools can read its coverage data.
+own() { first_of "$folder/$1-$major" "$folder/$1" "$1-$major" "$1"; }
+gcov=gcov
+if [ $kind = clang ]; then
+  gcov=llvm-cov
+  for tool in llvm-cov llvm-profdata; do echo "tool.$tool=$(own $tool)"; done
+  path=$(first_of find) || echo "warning=the image has no find, which Bazel needs for layering_check"
+fi
+path=$(own $gcov) || echo "warning=the image has no $gcov, so bazel coverage reports nothing for C and C++"
+echo "tool.gcov=$path"

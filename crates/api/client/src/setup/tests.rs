@@ -1,5 +1,5 @@
 //! The edits of `setup bazel --write` in real folders, and its script with this machine's shell and
-//! compiler. The end-to-end suite `setup` gives the result to Bazel.
+//! compiler. The end-to-end suites `setup` and `toolchain` give the result to Bazel.
 
 use std::{
     env, fs,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::bazelrc::{BazelOptions, read_bazelrc};
 
-const GCC: &str = "machine=x86_64\nbash=yes\ncompiler=/usr/bin/gcc\nkind=gcc\nlibrary=stdc++\n";
+const GCC: &str = "machine=x86_64\ncompiler=/usr/bin/gcc\n";
 const BUILD: &str = "remote/BUILD.bazel";
 const MODULE: &str = "MODULE.bazel";
 
@@ -34,16 +34,22 @@ fn workspace(files: &[(&str, &str)]) -> TempDir {
 
 /// Writes the files for an image whose probe prints `facts`, and returns what is printed.
 fn set_up(root: &TempDir, facts: &str) -> anyhow::Result<String> {
+    set_up_named(root, facts, "remote")
+}
+
+fn set_up_named(root: &TempDir, facts: &str, name: &str) -> anyhow::Result<String> {
     let build = RemoteBuildConfig {
+        name,
+        fixed_compiler: Some("gcc"),
         server: "grpc://node:1".into(),
         origin: "http://node:1".into(),
         instance: &"team/a".parse()?,
-        package: "remote",
+        package: name,
         image: "docker://tools:1",
         properties: [("Pool", r#"a"b\"#), ("osfamily", "Linux")].into(),
         tools: ImageTools::parse(0, facts)?,
     };
-    let files = WorkspaceFiles::read(root.path(), "remote")?;
+    let files = WorkspaceFiles::read(root.path(), name, name)?;
     let warnings = files.conflicts(&build).into_iter().map(|it| Ok(it + "\n"));
     warnings.chain(files.changes(&build).iter().map(|it| it.write())).collect()
 }
@@ -62,7 +68,7 @@ fn keeps_the_users_lines_however_they_are_saved() {
         ["build -c opt\n", "build -c opt", "build -c opt \\", "\u{feff}# a\r\nbuild -c opt", ""]
     {
         let root = workspace(&[(MODULE, ""), (".bazelrc", own)]);
-        assert_eq!(set_up(&root, GCC).unwrap().matches("Wrote").count(), 3);
+        assert_eq!(set_up(&root, GCC).unwrap().matches("Wrote").count(), 6);
         let text = read(&root, ".bazelrc");
         assert!(text.starts_with(own), "{text}");
         let endings = if own.contains('\r') { text.lines().count() } else { 0 };
@@ -84,7 +90,7 @@ fn a_later_run_replaces_only_its_block() {
         fs::write(root.path().join(name), edited(read(&root, name))).unwrap();
     }
     for root in [&root, &fresh] {
-        set_up(root, &GCC.replace("gcc", "clang")).unwrap();
+        set_up(root, &GCC.replace("x86_64", "aarch64")).unwrap();
     }
     for name in [BUILD, ".bazelrc"] {
         assert_eq!(read(&root, name), edited(read(&fresh, name)));
@@ -100,7 +106,7 @@ proptest::proptest! {
         let path = root.path().join("file");
         fs::write(&path, &own).unwrap();
         let [first, second, third] = ["a\n", "longer\n", "a\n"].map(|lines| {
-            UserFile::read(root.path(), "file").unwrap().with_block(lines).write().unwrap();
+            UserFile::read(root.path(), "file", "a").unwrap().with_block(Some(lines.into())).write().unwrap();
             fs::read(&path).unwrap()
         });
         assert!(second.starts_with(&own) && first != second && first == third);
@@ -108,7 +114,7 @@ proptest::proptest! {
 
     #[test]
     fn reads_any_module_file(text in r#"(bazel_dep\(|register_toolchains\(|name=|[ä"'\\#\n()]){0,30}"#) {
-        WorkspaceFiles::read(workspace(&[(MODULE, &text)]).path(), "remote").unwrap();
+        WorkspaceFiles::read(workspace(&[(MODULE, &text)]).path(), "remote", "remote").unwrap();
     }
 }
 
@@ -169,24 +175,24 @@ fn adds_only_missing_modules_and_uses_the_workspaces_names() {
             (is_added, true),
             "{own}"
         );
-        assert!(read(&root, BUILD).contains(&format!("\"@{repository}//cc:")), "{own}");
+        assert!(
+            read(&root, "remote/detection.bzl").contains(&format!("\"@{repository}//cc/")),
+            "{own}"
+        );
     }
 }
 
 #[test]
-fn describes_the_images_compiler_and_architecture() {
+fn describes_the_images_architecture() {
     let root = workspace(&[(MODULE, "")]);
-    set_up(&root, "machine=aarch64\ncompiler=/llvm/bin/clang\nkind=clang\nlibrary=c++\ninclude=/llvm/bin/../include").unwrap();
+    set_up(&root, "machine=aarch64\ncompiler=/llvm/bin/clang").unwrap();
     let text = read(&root, BUILD) + &read(&root, ".bazelrc");
     for part in [
         "cpu:aarch64",
         "--host_cpu=aarch64",
         r#""Arch": "arm64""#,
         r#""Pool": "a\"b\\""#,
-        r#""gcc": "/llvm/bin/clang""#,
-        r#""/llvm/include""#,
-        "-stdlib=libc++",
-        "-lc++",
+        ":cc-compiler-aarch64",
     ] {
         assert!(text.contains(part), "{part} in {text}");
     }
@@ -201,21 +207,41 @@ fn an_image_without_a_compiler_gets_only_a_platform() {
     assert!(
         text.contains("platform(") && !text.contains("toolchain") && !text.contains("rules_cc")
     );
-    let warnings = |facts| ImageTools::parse(0, facts).unwrap().warnings().count();
-    assert_eq!(
-        ["machine=x86_64", "machine=x86_64\nplatform_only=yes", GCC].map(warnings),
-        [2, 1, 0]
-    );
+}
+
+#[test]
+fn a_run_without_a_compiler_removes_the_earlier_toolchain() {
+    let root = workspace(&[(MODULE, "")]);
+    set_up(&root, GCC).unwrap();
+    set_up(&root, "machine=x86_64").unwrap();
+    assert_eq!(fs::read_dir(root.path().join("remote")).unwrap().count(), 1);
+    assert!(![BUILD, MODULE, ".bazelrc"].iter().any(|it| read(&root, it).contains("toolchain")));
+    fs::write(root.path().join("remote/toolchain.bzl"), "# mine").unwrap();
+    assert!(set_up(&root, GCC).unwrap_err().to_string().contains("remote/toolchain.bzl"));
+}
+
+#[test]
+fn named_configs_leave_each_other_alone() {
+    let root = workspace(&[(MODULE, ""), (".bazelrc", "build:mine -c opt")]);
+    let arm = GCC.replace("x86_64", "aarch64");
+    for written in [6, 0] {
+        for (name, facts) in [("remote-arm", &*arm), ("remote", GCC)] {
+            let report = set_up_named(&root, facts, name).unwrap();
+            assert_eq!((report.matches("Wrote").count(), report.lines().count()), (written, 1));
+        }
+    }
+    assert!(read(&root, ".bazelrc").contains("build:remote-arm --cpu=aarch64"));
+    assert!(WorkspaceFiles::read(root.path(), "remote", "other").is_err());
+    assert!(set_up_named(&root, GCC, "mine").unwrap().contains("--config=mine becomes remote"));
 }
 
 #[test]
 fn local_results_reach_no_cache() {
     let root = workspace(&[(".bazelrc", "build --remote_upload_local_results --disk_cache=/a")]);
-    set_up(&root, &format!("{GCC}include=/usr/include")).unwrap();
+    set_up(&root, GCC).unwrap();
     let options = remote_options(&root);
     assert_eq!(options.last("remote_upload_local_results"), Some("false"));
     assert_eq!(options.last("disk_cache"), None);
-    assert!(read(&root, BUILD).contains(r#"include_directories = ["/usr/include"]"#));
 }
 
 #[test]
@@ -241,7 +267,8 @@ fn names_each_choice_that_it_overrides() {
         ("own", "build:arm --cpu=arm", "--cpu for `build:arm`"),
         ("own", "build --host_platform=//:mine", "`parents`"),
         ("own", "build --extra_toolchains=//:mine", "--compiler=none"),
-        ("own", "build --features=layering_check", "no layering_check"),
+        ("own", "build:clang --repo_env CC=clang", "overrides your CC"),
+        ("own", "startup --experimental_remote_repo_contents_cache", "does not fill"),
         ("own", "build:ci --config=remote --remote_upload_local_results", "a client's tools"),
         ("own", "build --remote_cache=https://me:secret@cache", "--remote_cache"),
         ("own", "test --remote_default_exec_properties Pool=secret", "properties for Pool;"),
@@ -249,10 +276,10 @@ fn names_each_choice_that_it_overrides() {
         (MODULE, "register_toolchains(\r\n'//:a', '@b//:all')", "(//:a, @b//:all)"),
         (MODULE, "register_execution_platforms('//:gpu')", "(//:gpu)"),
     ] {
-        let agreeing = "try-import own\nbuild --jobs=200 --features=pic --remote_upload_local_results=no \
+        let agreeing = "try-import own\nbuild --jobs=200 --repo_env=CC=gcc --remote_upload_local_results=no \
                         --remote_default_exec_properties=Arch=amd64";
         let root = workspace(&[(".bazelrc", agreeing), (name, text)]);
-        let report = set_up(&root, &GCC.replace("gcc", "clang")).unwrap();
+        let report = set_up(&root, GCC).unwrap();
         assert!(report.contains(expected) && !report.contains("secret"), "{text}: {report}");
         assert_eq!(report.lines().count(), 2, "{text}: {report}");
     }
@@ -277,13 +304,7 @@ fn probe(names: &[&str], variable: &str, flag: &str) -> anyhow::Result<Option<Pa
         .output()?;
     let tools =
         ImageTools::parse(output.status.code().unwrap(), &String::from_utf8(output.stdout)?)?;
-    Ok(tools.compiler.map(|it| {
-        assert!(
-            it.include_folders.iter().any(|it| Path::new(it).join("stdio.h").exists()),
-            "{it:?}"
-        );
-        Path::new(&it.path).strip_prefix(&folder).unwrap().to_owned()
-    }))
+    Ok(tools.compiler.map(|it| Path::new(&it.path).strip_prefix(&folder).unwrap().to_owned()))
 }
 
 #[test]

@@ -169,11 +169,12 @@ async fn setup_for_an_image(terminal: &mut Terminal, registry: &str) {
     terminal.write("MODULE.bazel", "");
     let line = format!(
         "setup bazel --server=grpc://{} --image={registry}/tools --write --compiler=none \
-         --platform=Pool=large --package=far && cat far/BUILD.bazel && rm MODULE.bazel .bazelrc",
+         --platform=Pool=large --package=far --config_name=big && grep build:big .bazelrc && \
+         cat far/BUILD.bazel && rm MODULE.bazel .bazelrc",
         node.address()
     );
     let text = terminal.run(&line, r#""Pool": "large""#);
-    assert!(text.contains(pinned.trim()) && !text.contains("cc_toolchain"), "{text}");
+    assert!(text.contains(pinned.trim()) && !text.contains("toolchain("), "{text}");
 }
 
 fn other_tools(terminal: &mut Terminal) {

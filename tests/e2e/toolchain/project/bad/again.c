@@ -1,0 +1,1 @@
+int plain = 2;
