@@ -1,5 +1,6 @@
 //! The subcommand `init`: writes the files that set up a cluster, from the flags of its first node.
 
+mod bazelrc;
 mod certificates;
 mod clients;
 mod inherited;
@@ -77,7 +78,7 @@ pub fn run(
     let mut files = vec![
         ("this-machine.env", env_file(&flags, &inherited, |_| true)?),
         ("buildbuildbuild.service", service.unit()),
-        ("bazelrc", clients.bazelrc(token.as_deref())),
+        ("bazelrc", bazelrc::lines(&clients, token.as_deref())),
         ("admin.env", clients.admin_env()?),
         ("prometheus.yml", clients.prometheus()),
     ];

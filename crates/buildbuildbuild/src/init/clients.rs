@@ -1,13 +1,14 @@
-//! The settings that `init` writes for the cluster's clients: Bazel, an administrator's shell and
-//! Prometheus.
+//! How clients reach the cluster that `init` sets up, and the settings for an administrator's shell
+//! and for Prometheus.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::{assignment, certificates::CA, quoted};
+use super::{assignment, certificates::CA};
 use crate::flags::Settings;
 
 /// Bazel and the subcommands have the same flags for a client's certificate.
-const CLIENT_CERTIFICATE: &str = "--tls_client_certificate=client.pem --tls_client_key=client.key";
+pub(super) const CLIENT_CERTIFICATE: &str =
+    "--tls_client_certificate=client.pem --tls_client_key=client.key";
 
 /// How clients reach the cluster.
 pub(super) struct Clients<'a> {
@@ -33,47 +34,6 @@ impl PrivateCa {
 }
 
 impl Clients<'_> {
-    /// With a policy file, the required header is for administrators, and developers get `token`.
-    pub(super) fn bazelrc(&self, token: Option<&str>) -> String {
-        let settings = self.settings;
-        let server = self.server();
-        let role = if settings.accepts_actions() { "executor" } else { "cache" };
-        let mut options = vec![
-            format!("--remote_{role}={server}"),
-            format!("--jobs={}", (2 * settings.worker_slots).max(50)),
-            "--incompatible_strict_action_env".to_owned(),
-            format!("--bes_backend={server}"),
-            format!("--bes_results_url={}/i/", self.web_ui()),
-        ];
-        // Bazel's default of five retries does not outlast a short fault of the bucket.
-        let workspace = bbb_client::read_bazelrc(Path::new(".bazelrc")).unwrap_or_default();
-        if bbb_client::BazelOptions::with(&workspace, None).last("remote_retries").is_none() {
-            options.push("--remote_retries=15".to_owned());
-        }
-        if token.is_some() {
-            options.push("--noremote_upload_local_results".to_owned());
-        }
-        let header = match (&settings.access.policy, settings.access.header()) {
-            (Some(_), _) => {
-                Some(format!("{}={}", bbb_access::TOKEN_HEADER, token.unwrap_or("TOKEN")))
-            }
-            (None, header) => header.map(|header| format!("{}={}", header.name, header.value)),
-        };
-        if let Some(header) = header {
-            let header = shlex::try_quote(&header).unwrap_or_default();
-            options.push(format!("--remote_header={header}"));
-            options
-                .push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
-        }
-        options.extend(
-            self.private_ca.iter().map(|ca| format!("--tls_certificate={}", quoted(&ca.path))),
-        );
-        if settings.has_client_ca() {
-            options.push(CLIENT_CERTIFICATE.to_owned());
-        }
-        format!("build {}\n", options.join("\nbuild "))
-    }
-
     /// The shell's variables with which the subcommands need no flags.
     pub(super) fn admin_env(&self) -> anyhow::Result<String> {
         let token = self.settings.access.header().map(|header| header.value.clone());
@@ -115,7 +75,7 @@ impl Clients<'_> {
         if self.settings.has_client_ca() { format!("{line} {CLIENT_CERTIFICATE}") } else { line }
     }
 
-    fn server(&self) -> String {
+    pub(super) fn server(&self) -> String {
         let listen = self.settings.listen;
         match &self.private_ca {
             Some(ca) => ca.url("grpcs", listen.port()),
@@ -123,7 +83,7 @@ impl Clients<'_> {
         }
     }
 
-    fn web_ui(&self) -> String {
+    pub(super) fn web_ui(&self) -> String {
         let Settings { listen, web_ui, .. } = self.settings;
         match &self.private_ca {
             Some(ca) if web_ui.public_url.is_none() && web_ui.listen.is_none() => {

@@ -236,6 +236,14 @@ async fn a_node_keeps_its_default_name_across_restarts() {
 }
 
 #[test]
+fn a_lookup_in_a_lost_cache_is_retried_only_twice() {
+    let folder = tempfile::tempdir().unwrap();
+    run(folder.path(), &["init", "--dir=made", "--listen=127.0.0.1", "--worker_slots=0"]);
+    let lines = bbb_client::read_bazelrc(&folder.path().join("made/bazelrc")).unwrap();
+    assert_eq!(bbb_client::BazelOptions::of(&lines).last("remote_retries"), Some("2"));
+}
+
+#[test]
 fn raises_bazels_retries_unless_the_workspace_sets_them() {
     for (own, is_written) in [("", true), ("common --remote_retries=30\r\n", false)] {
         let folder = tempfile::tempdir().unwrap();

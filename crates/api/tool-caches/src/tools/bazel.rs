@@ -158,6 +158,8 @@ fn setup(setup: &Setup) -> String {
     let url = format!("{}{}", setup.origin(), setup.instance_path());
     format!(
         "# In .bazelrc. grpc:// is faster, and has the same results.\nbuild --remote_cache={url}\n{token}\
-         # Stops using a cache that is down.\nbuild --experimental_circuit_breaker_strategy=failure\n"
+         # Stops using a cache that is down.\nbuild --experimental_circuit_breaker_strategy=failure\n\
+         # Keeps the files that the build then needs.\nbuild --remote_download_outputs=all\n\
+         build:no-cluster --remote_cache=\n"
     )
 }
