@@ -13,8 +13,8 @@ _PLACE = "BBB_DETECT_CC_IN"
 _IGNORED = ["PATH", "HOMEBREW_RUBY_PATH"]
 _VARIABLES = [it for it in VARIABLES if it not in _IGNORED]
 
-# Bazel gives this to actions, whatever the image says.
-_ACTION_PATH = "/bin:/usr/bin:/usr/local/bin"
+# The folders that Bazel gives to actions, whatever the image says, in the order of a usual shell.
+_ACTION_PATH = "/usr/local/bin:/usr/bin:/bin"
 
 def _warn(text):
     # buildifier: disable=print
