@@ -1,5 +1,5 @@
 //! The lines for each developer's `.bazelrc` that `init` writes
-//! (docs/adr/0136-a-build-outlives-its-cache.md).
+//! (docs/adr/0126-a-build-outlives-its-cache.md).
 
 use std::path::Path;
 
