@@ -63,8 +63,12 @@ impl Setup {
     pub(crate) fn unset_if_unusable(&self, tool: &str, variables: &str) -> String {
         let pipe = self.if_token(r#"echo "x-build-key: ${BBB_TOKEN:-}" | "#);
         let header = self.if_token(" -H @-");
-        // sccache and Nx fail if only curl trusts the CA. All of them read `SSL_CERT_FILE`.
-        let env = if self.origin.starts_with("https:") { "env -u CURL_CA_BUNDLE " } else { "" };
+        // sccache and Nx fail if only curl trusts the CA, so curl gets the file that they read.
+        let env = if self.origin.starts_with("https:") {
+            "CURL_CA_BUNDLE=${SSL_CERT_FILE:-} "
+        } else {
+            ""
+        };
         let url = self.url(tool);
         format!(
             "# The job goes on without a cache that is down or refuses it.
