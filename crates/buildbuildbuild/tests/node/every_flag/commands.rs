@@ -128,7 +128,11 @@ async fn every_subcommand_runs_with_each_of_its_flags() {
 }
 
 fn machine(terminal: &mut Terminal) {
-    terminal.run("init --dir=set-up --listen=127.0.0.1 && ls set-up", "\nthis-machine.env\n");
+    terminal.run(
+        "init --dir=set-up --listen=127.0.0.1 --tls_names=a && ls set-up",
+        "\nthis-machine.env\n",
+    );
+    terminal.run("init --dir=set-up --renew", "for 127.0.0.1, a, localhost.");
     terminal
         .run("!worker --server=$NODE --cache_dir=worker --sandbox=none", "lacks the right work");
     terminal.run("sockaddr 127.0.0.7", "127.0.0.7\n");

@@ -114,8 +114,11 @@ async fn merge_leave_and_resume(one: &Node, other: &Node) {
 
     let mut step = BuildStep::new("shared");
     step.require("Pool", "main");
-    let name = step.start(one).await.message().await.unwrap().unwrap().name;
+    let mut leaving = step.start(one).await;
+    let name = leaving.message().await.unwrap().unwrap().name;
     page_when(other, "/queue", "", |page| page.to_string().contains("//:shared")).await;
+    drop(leaving);
+    page_when(other, "/queue", "", |page| !page.to_string().contains("//:shared")).await;
     let mut joined = step.in_build("second").start(other).await;
     joined.message().await.unwrap();
     let resumed =

@@ -83,7 +83,7 @@ async fn an_operation_whose_client_has_left_is_not_listed_as_queued() {
     let (_group, scheduler) = start();
     let _stays = scheduler.submit(submission("a")).await.unwrap();
     scheduler.submit(submission("b")).await.unwrap().on_drop(crate::Absence::Left);
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    time::sleep(Duration::from_secs(1)).await;
     for (stage, count) in [(Some(StageKind::Queued), 1), (None, 2)] {
         let filter = OperationFilter { instance: None, stage };
         let listing = scheduler.list(filter, Page { after: None, size: 10 }).await.unwrap();

@@ -14,7 +14,7 @@ const CLEANERS: [(&[&str], bool); 4] = [
 
 /// By tmpfiles.d(5), a directory is not cleaned if an exclusive `flock` on it is refused.
 fn is_skipped_by_tmpfiles(dir: &Path) -> bool {
-    std::fs::File::open(dir).unwrap().try_lock().is_err()
+    fs::File::open(dir).unwrap().try_lock().is_err()
 }
 
 fn clean(dir: &Path, chosen: &[&str]) {

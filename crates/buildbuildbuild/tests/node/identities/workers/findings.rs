@@ -59,7 +59,7 @@ async fn an_expiring_token_is_announced_and_its_renewal_interrupts_no_action() {
     assert!(until(|| worker.log().contains("its token expires within")).await, "{}", worker.log());
     let mut running = Running::start(node.acting_as(ADMIN), WAITING, Default::default()).await;
     assert_eq!(running.stdout(&node).await.line().await, "begun\n");
-    node.await_text("/status", "will soon expire, which stops w@worker/one").await;
+    node.await_text("/status", "will soon expire on w@worker/one").await;
 
     fs::write(&file, node.administer(&["token", "create", "worker/one", "--expires_in=1d"]))
         .unwrap();

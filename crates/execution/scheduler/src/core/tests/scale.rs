@@ -206,11 +206,11 @@ fn after_a_restart_of_all_nodes_an_action_waits_for_its_worker() {
             world.join(1, 0);
         }
         if has_history {
-            world.core.restore(crate::History::decode(&earlier.core.history().encode()).unwrap());
+            world.core.restore(History::decode(&earlier.core.history().encode()).unwrap());
         }
         let id =
             world.submit(Submission { requirement: gpu.clone(), ..submission(1, 0, 0) }).unwrap();
-        world.wait(Duration::from_secs(29));
+        world.wait_alive(Duration::from_secs(29));
         assert_eq!(world.end(id).is_none(), waits);
         world.wait(Duration::from_secs(2));
         assert!(matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_)))));
