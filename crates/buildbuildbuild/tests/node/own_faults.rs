@@ -51,6 +51,7 @@ const FAULTS: &[(Machine, &str, &str, &str, &str)] = &[
     (WithoutSandbox, "true", "network=off", "network", "--sandbox=namespaces"),
     (WithoutSandbox, "true", "InputRootAbsolutePath=/a", "InputRoot", "--sandbox=namespaces"),
     (SmallDisk, "cat /dev/zero >file; true", "", "disk was full", "larger disks"),
+    (SmallDisk, "fallocate -l 165M file; yes", "", "disk was full", "larger disks"),
     (SmallMemory, "true", "memory=1024", "limit of 1024 bytes", "1024MiB"),
     (SmallMemory, "true", "max-mem=4096", "limit of 4096 bytes", "max-mem"),
     (SmallMemory, LEAK, "memory=16MiB", "memory limit killed", "property memory"),

@@ -22,7 +22,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_reads::Recording;
 use bbb_reapi::Invalid;
 use bbb_sandbox_api::{
-    Error::{OutOfMemory, PossiblyOutOfMemory},
+    Error::{OutOfMemory, PossiblyOutOfMemory, Stream},
     Exit, Limits, Network, Request, Sandbox, Status, Usage,
 };
 use bbb_staging::StagedInputs;
@@ -217,13 +217,7 @@ impl Runner for SandboxRunner {
             && sandbox_config.caches.is_empty()
             && own_sandbox.is_none();
         let (alive, all_exited) = oneshot::channel();
-        let mut request = prepared.request(sandbox_config, alive);
-        request.watches_links_and_renames = !prepared.loaded.tolerates_overlay(&self.settings);
-        request.grace = prepared.loaded.options.termination_grace.unwrap_or(request.grace);
-        if mount_point == Path::new("/") {
-            request.skipped_mounts =
-                root_mount::plan(&prepared.loaded.inputs, &prepared.loaded.command)?;
-        }
+        let request = prepared.request(sandbox_config, &self.settings, alive)?;
         let timeout = prepared.timeout();
         let limit = timeout.saturating_add(request.grace).saturating_add(SANDBOX_GRACE);
         let mut monitored = self.disk_monitor.begin(&prepared.folder, Some(&prepared.inputs));
@@ -265,7 +259,15 @@ impl Runner for SandboxRunner {
             Ok(Err(bbb_sandbox_api::Error::Invalid(reason))) => {
                 Err(Invalid::new("command", reason).into())
             }
-            Ok(Err(error)) => Err(Error::fault("run the command", error)),
+            Ok(Err(error)) => {
+                // A command that fills the disk leaves no room for its own complaint.
+                if matches!(error, Stream(_))
+                    && let Some(excess) = check_disk_usage(&monitored, last_space).await?
+                {
+                    return prepared.await_kill(excess, all_exited, started, mount_point).await;
+                }
+                Err(Error::fault("run the command", error))
+            }
         }
     }
 }
@@ -274,10 +276,12 @@ impl PreparedAction {
     fn request(
         &self,
         SandboxConfig { mount_point, limits, network, caches }: SandboxConfig,
+        settings: &Settings,
         alive: oneshot::Sender<()>,
-    ) -> Request {
+    ) -> Result<Request, Error> {
         let command = &self.loaded.command;
-        Request {
+        let mut request = Request {
+            watches_links_and_renames: !self.loaded.tolerates_overlay(settings),
             environment: self
                 .environment()
                 .map(|(name, value)| (name.into(), value.into()))
@@ -308,7 +312,12 @@ impl PreparedAction {
                 self.stdout(),
                 self.stderr(),
             )
+        };
+        request.grace = self.loaded.options.termination_grace.unwrap_or(request.grace);
+        if request.mount_point == Path::new("/") {
+            request.skipped_mounts = root_mount::plan(&self.loaded.inputs, command)?;
         }
+        Ok(request)
     }
 
     /// Set if the sandbox has killed the command for what it printed.
