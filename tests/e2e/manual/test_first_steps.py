@@ -58,7 +58,7 @@ def test_cluster_on_one_machine(machine: Machine, first: Block, second: Block) -
 def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -> None:
     """The stand-in for ssh plays the three machines."""
     machine.environment["PATH"] = f"{Path(__file__).parent}/hosts:{machine.environment['PATH']}"
-    token = find(r"bbb_\S+", machine.run(steps.take()))
+    token = find(r"(?m)^bbb_\S+$", machine.run(steps.take()))
     machine.repeat(". buildbuildbuild-cluster/admin.env && buildbuildbuild status", until="3 members")
     machine.append(".bazelrc", re.sub(r"bbb_[\w-]+", token, machine.read("buildbuildbuild-cluster/bazelrc")))
     machine.run(renew.take())

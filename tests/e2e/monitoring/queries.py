@@ -55,7 +55,7 @@ def rules():
 
 def selectors(query):
     """The metric names of a query, each with its label matchers."""
-    query = re.sub(r"\bby \([^)]*\)|\[\w+\]", "", query)
+    query = re.sub(r"\b(by|on) \([^)]*\)|\[\w+\]", "", query)
     for name, matchers, call in re.findall(STRING + r"|\b([a-z_]\w*)(\{[^}]*\})?(\s*\()?", query):
         if name and not call and name not in ("and", "or", "unless"):
             yield name, re.findall(rf"(\w+)(=~|!~|!=|=)({STRING})", matchers)
@@ -74,7 +74,7 @@ def names(page):
             labels.update(re.findall(r'(\w+)=""', "".join(re.findall(rf"(?m)^{name}\{{.*", page))))
             if not found:
                 yield f"no series {name}{{{required}}}: {query}"
-        used = re.findall(r"\w+", " ".join(re.findall(r"\bby \(([^)]*)\)", query)))
+        used = re.findall(r"\w+", " ".join(re.findall(r"\b(?:by|on) \(([^)]*)\)", query)))
         used += [matcher[0] for _, matchers in selectors(query) for matcher in matchers]
         for label in set(used) - labels:
             yield f"no label {label}: {query}"

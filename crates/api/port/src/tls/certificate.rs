@@ -15,8 +15,8 @@ use x509_parser::{
 
 const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3600;
 
-/// The time that is left to a certificate whose renewal is overdue: in its last two weeks, or in the
-/// last quarter of a short life. Tools such as cert-manager renew when a third is left.
+/// The time that is left to a certificate whose renewal is overdue: in its last two weeks, or in
+/// the last quarter of a short life. Tools such as cert-manager renew when a third is left.
 pub(super) fn expiring_in(certificate: &[u8], now: SystemTime) -> Option<Duration> {
     let validity = parse(certificate)?.validity().clone();
     let [start, end] = [validity.not_before, validity.not_after].map(|it| it.timestamp());
