@@ -74,10 +74,10 @@ class Servers:
         (self.folder / "builds.pem").write_text((self.folder / "server.pem").read_text() + (self.folder / "server.key").read_text())
         text = (CHECKOUT / "packaging/proxies" / ("nginx.conf" if kind == "nginx" else "haproxy.cfg")).read_text()
         edits = {f"10.0.0.{number}:1234": f"{HOST}:{node_port}" for number, node_port in enumerate(node_ports, 1)}
-        edits |= {r".*10\.0\.0\..*": "", r" :?443 ": f" {HOST}:{port} ", r"#(?=\w)": "", r"(_pass \w+):": r"\1s:"}
+        edits |= {r".*(10\.0\.0\.|proto h2).*": "", r" :?443 ": f" {HOST}:{port} ", r"#(?=\w)": "", r"(_pass \w+):": r"\1s:"}
         edits |= {"/etc/ssl/(private/|builds-)": f"{self.folder}/", "builds.example.com": "localhost"}
         if kind == "tcp":
-            edits |= {"mode http": "mode tcp", " ssl crt .*| (check-)?proto h2": "", "ssl alpn h2 check-alpn h2": "check-ssl"}
+            edits |= {"mode http": "mode tcp", " ssl crt .*| (check-)?alpn h2": "", " ssl ": " check-ssl "}
         for pattern, replacement in edits.items():
             text = re.sub(pattern, replacement, text)
         if kind == "nginx":
