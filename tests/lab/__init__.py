@@ -3,6 +3,7 @@
 | module | job |
 |---|---|
 | `cluster`, `node` | start and stop nodes that share a bucket |
+| `reference` | the cluster of the production checklist, with TLS, a policy and a load balancer |
 | `slow_bucket`, `traffic` | control that bucket, and analyse its log of requests |
 | `s3_server`, `s3_objects` | the bucket's process |
 | `client`, `actions`, `build_events` | call a node as a build tool does |
@@ -10,7 +11,7 @@
 | `runner` | run experiments and print their rows |
 | `tasks`, `loopback` | waiting and concurrency; ports and HTTP |
 
-Each subpackage holds the experiments on one subject. gRPC and the API's messages come from BuildStream's environment
+Each other subpackage holds the experiments on one subject. gRPC and the API's messages come from BuildStream's environment
 (`scripts/setup-clients buildstream`).
 """
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from lab.loopback import CHECKOUT
 from lab.manual import Block, all_blocks
+from lab.reference.deployment import Deployment, Variant
 from lab.tasks import wait_for
 
 from .machine import Machine
@@ -23,10 +24,10 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 @pytest.fixture
 def tls(machine: Machine) -> str:
-    """A certificate for the printed hosts, which the machine trusts. Returns a node's flags for it."""
+    """A certificate for HOST, which the machine trusts. Returns a node's flags for it."""
     machine.run(
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=host -addext basicConstraints=CA:FALSE"
-        " -addext subjectAltName=DNS:host,DNS:build.example.com,DNS:builds.example.com -keyout server.key -out server.pem"
+        " -addext subjectAltName=DNS:host -keyout server.key -out server.pem"
     )
     machine.environment |= dict.fromkeys(("SSL_CERT_FILE", "CURL_CA_BUNDLE"), str(machine.folder / "server.pem"))
     return "--tls_cert=server.pem --tls_key=server.key"
@@ -45,7 +46,18 @@ def s3(machine: Machine) -> str:
     return curl
 
 
+@pytest.fixture
+def site(request: pytest.FixtureRequest, machine: Machine, s3: str) -> Deployment:
+    """The reference cluster. The reader has sourced its admin.env, and Bazel has the developers' lines."""
+    flags = [flag for mark in request.node.iter_markers("node_flags") for flag in mark.args]
+    site = Deployment(machine.home / "faulty/cluster", machine, 9000, Variant(flags=flags))
+    machine.environment |= site.admin
+    machine.append(".bazelrc", (site.folder / "bazelrc").read_text())
+    return site
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "node_flags: what a page adds to the nodes of the reference cluster")
     config.addinivalue_line("markers", "slow: runs only in the release tier")
 
 

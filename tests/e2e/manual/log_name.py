@@ -1,21 +1,24 @@
-"""python -m manual.log_name SCRIPT: runs an action on the node at port 1234, and prints the name of its log, which Bazel does not show."""
+"""python -m manual.log_name SCRIPT: runs an action on the reference cluster, and prints the name of its log, which Bazel does not show."""
 
-import asyncio
+import os
 import sys
+from pathlib import Path
 
+import grpc
 from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2 as reapi
 from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2_grpc as services
 from lab.actions import Action
-from lab.client import Client
 
 
-async def main(script: str) -> None:
-    client, action = Client(1234), Action(script)
-    for blob in action.blobs.values():
-        await client.write(blob)
-    async for operation in services.ExecutionStub(client.channel).Execute(reapi.ExecuteRequest(action_digest=action.digest.message())):
+def main(script: str) -> None:
+    action, token = Action(script), [("x-build-key", os.environ["BBB_TOKEN"])]
+    tls = grpc.ssl_channel_credentials(Path(os.environ["BBB_TLS_CERTIFICATE"]).read_bytes())
+    channel = grpc.secure_channel(os.environ["BBB_SERVER"].removeprefix("grpcs://"), tls)
+    upload = reapi.BatchUpdateBlobsRequest(requests=[{"digest": digest.message(), "data": data} for digest, data in action.blobs.items()])
+    services.ContentAddressableStorageStub(channel).BatchUpdateBlobs(upload, metadata=token)
+    for operation in services.ExecutionStub(channel).Execute(reapi.ExecuteRequest(action_digest=action.digest.message()), metadata=token):
         print("log:", reapi.ExecuteOperationMetadata.FromString(operation.metadata.value).stdout_stream_name, flush=True)
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    main(sys.argv[1])

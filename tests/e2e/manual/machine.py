@@ -18,8 +18,6 @@ from .job import Job
 
 SERVES = r"(?m)^listens on|Attached to the cluster"
 EXECUTOR = "--remote_executor=grpc://HOST:1234"
-EVENTS = "--bes_backend=grpc://HOST:1234"
-ADMIN = "x-admin=open-sesame"
 
 
 class Machine(ExitStack):
@@ -86,22 +84,17 @@ class Machine(ExitStack):
         """Starts a node that answers at every printed host."""
         return self.start(f"buildbuildbuild --listen=0.0.0.0 --worker_slots={slots} {' '.join(flags)}")
 
-    def node_with_policy(self, *flags: str, slots: int = 2) -> Job:
-        """Starts a node with policy.toml, by default that of `init`. Our commands then act as its administrator."""
-        if not (self.folder / "policy.toml").exists():
-            self.run("buildbuildbuild init && cp buildbuildbuild-cluster/policy.toml .")
-        self.environment["BBB_TOKEN"] = ADMIN.partition("=")[2]
-        return self.node("--policy=policy.toml", f"--required_header={ADMIN}", *flags, slots=slots)
-
-    def token(self, name: str) -> str:
-        return self.run(f"buildbuildbuild token create {name} 2>/dev/null").strip()
-
     def build(self, *flags: str) -> str:
         """Lets Bazel build one action that no cache has."""
         return self.run(f"bazel build //:table --action_env=NEW={uuid.uuid4()} {' '.join(flags)}")
 
+    def curl(self, path: str, *options: str, token: str = "$BBB_TOKEN") -> str:
+        """Calls the reference cluster."""
+        access = f'--cacert "$BBB_TLS_CERTIFICATE" -H "x-build-key: {token}"'
+        return self.run(f"curl -sS {access} {' '.join(options)} 'https://builds.example.com{path}'")
+
     def query(self, sql: str) -> list[list[Any]]:
-        """Asks the node about its history."""
-        page = self.run(f"curl -sS --fail-with-body 'http://HOST:1234/data.json?q={quote(sql)}'")
+        """Asks the reference cluster about its history."""
+        page = self.curl(f"/data.json?q={quote(sql)}", "--fail-with-body")
         rows: list[list[Any]] = json.loads(page)["answer"]["rows"]
         return rows

@@ -27,4 +27,4 @@ def find(pattern: str, output: str) -> str:
 
 def link_in(output: str) -> str:
     """The link to a build's page."""
-    return find(r"http://\S+/i/[0-9a-f-]{36}", output)
+    return find(r"https?://\S+/i/[0-9a-f-]{36}", output)

@@ -1,24 +1,25 @@
 """TLS, headers, tokens, and withdrawing what a writer has cached."""
 
 from lab.manual import Block
+from lab.reference.deployment import Deployment
 from lab.shell import commands
 
 from .claims import runs, slow
-from .machine import ADMIN, Machine
+from .machine import Machine
 from .output import find
 
-
-def status(machine: Machine, header: str, *arguments: str) -> int:
-    """The status of a request for one entry of the cache."""
-    return int(machine.run(f"curl -sS -o /dev/null -w '%{{http_code}}' -H '{header}' {' '.join(arguments)} http://HOST:1234/gradle/abc"))
+STATUS = "-o /dev/null -w '%{http_code}'"
+ENTRY, WRITE = "/gradle/abc", "-X PUT -d result"
 
 
-def writes(machine: Machine, header: str) -> bool:
-    return status(machine, header, "-X PUT -d result") < 300
+def writes(machine: Machine, token: str) -> bool:
+    return int(machine.curl(ENTRY, STATUS, WRITE, token=token)) < 300
 
 
-def hits(machine: Machine) -> bool:
-    return {200: True, 404: False}[status(machine, ADMIN.replace("=", ": "))]
+def hits(site: Deployment) -> bool:
+    """All nodes must agree."""
+    (status,) = {site.get(node, ENTRY)[0] for node in site.nodes}
+    return {200: True, 404: False}[status]
 
 
 @runs("docs/how-to/tls.md#with-your-own-certificate", "node")
@@ -30,54 +31,46 @@ def test_tls(machine: Machine, tls: str, node: Block) -> None:
 @runs("docs/how-to/secure.md", "node")
 def test_readers_and_writers(machine: Machine, node: Block) -> None:
     machine.start(node.take())
-    assert writes(machine, "x-key: CI_SECRET")
-    assert not writes(machine, "x-key: DEVELOPER_SECRET")
-    assert [status(machine, f"x-key: {key}") for key in ("DEVELOPER_SECRET", "other")] == [200, 401]
-
-
-@runs("docs/how-to/identities.md#start-with-named-tokens", "create")
-def test_named_token(machine: Machine, tls: str, create: Block) -> None:
-    machine.node_with_policy(tls, slots=0)
-    del machine.environment["BBB_TOKEN"]
-    token = find(r"bbb_\S+", machine.run(create.take({"NAME=VALUE": ADMIN})))
-    assert "token:ci/main" in machine.run(f"BBB_TOKEN={token} buildbuildbuild whoami --server=grpcs://HOST:1234")
+    requests = [f"CI_SECRET {WRITE}", f"DEVELOPER_SECRET {WRITE}", "DEVELOPER_SECRET", "other"]
+    assert [int(machine.run(f"curl -sS {STATUS} http://HOST:1234{ENTRY} -H x-key:{it}")) for it in requests] == [200, 403, 200, 401]
 
 
 @slow
+@runs("docs/how-to/identities.md#start-with-named-tokens", "create")
 @runs("docs/how-to/rotate-keys.md", "withdraw")
-def test_leaked_token(machine: Machine, withdraw: Block) -> None:
-    machine.node_with_policy(slots=0)
-    leaked = machine.token("ci/main")
-    its_id = find(r"\b[0-9a-f]{8,}\b", machine.run("buildbuildbuild token list | grep ci/main"))
-    second = machine.token("ci/main")
-    assert writes(machine, f"x-build-key: {leaked}") and hits(machine)
+def test_leaked_token(machine: Machine, site: Deployment, create: Block, withdraw: Block) -> None:
+    site.command("token", "revoke", "ci/main")
+    leaked = find(r"bbb_\S+", machine.run(create.take()))
+    assert "token:ci/main" in machine.run(f"BBB_TOKEN={leaked} buildbuildbuild whoami")
+    its_id = find(r"\b[0-9a-f]{8,}\b", machine.run("buildbuildbuild token list | grep ci/main | grep -v revoked"))
+    second = site.new_token("ci/main")
+    assert writes(machine, leaked) and hits(site)
     machine.run(withdraw.take({"ID": its_id}))
-    assert not hits(machine)
-    assert [writes(machine, f"x-build-key: {token}") for token in (leaked, second)] == [False, True]
+    assert not hits(site)
+    assert [writes(machine, token) for token in (leaked, second)] == [False, True]
 
 
 @slow
 @runs("docs/how-to/remove-bad-results.md#distrust-one-writer", "examples")
-def test_distrust_a_writer(machine: Machine, examples: Block) -> None:
-    machine.node_with_policy("--node_name=worker-7", slots=0)
-    by_identity, *others = commands(examples.take())
-    assert writes(machine, f"x-build-key: {machine.token('ci/nightly')}")
-    assert hits_after_each(machine, [by_identity]) == [False]
-    assert writes(machine, f"x-build-key: {machine.token('ci/main')}")
-    assert hits_after_each(machine, others) == [True, False, False, True]
+def test_distrust_a_writer(machine: Machine, site: Deployment, examples: Block) -> None:
+    writer = site.workers[0]
+    by_identity, *others = commands(examples.take({"worker-7": writer.name}))
+    assert writes(machine, site.new_token("ci/nightly"))
+    assert hits_after_each(machine, site, [by_identity]) == [False]
+    machine.curl(ENTRY, WRITE, f"--fail --connect-to :::{writer.port}", token=site.new_token("ci/main"))
+    assert hits_after_each(machine, site, others) == [True, False, False, True]
 
 
 @slow
 @runs("docs/how-to/remove-bad-results.md#set-a-cutoff", "examples")
-def test_cutoff(machine: Machine, examples: Block) -> None:
-    machine.node(slots=0)
-    assert writes(machine, "x-key: none")
-    assert hits_after_each(machine, list(commands(examples.take()))) == [False, False, False, True]
+def test_cutoff(machine: Machine, site: Deployment, examples: Block) -> None:
+    assert writes(machine, site.new_token("ci/main"))
+    assert hits_after_each(machine, site, list(commands(examples.take()))) == [False, False, False, True]
 
 
-def hits_after_each(machine: Machine, script: list[str]) -> list[bool]:
+def hits_after_each(machine: Machine, site: Deployment, script: list[str]) -> list[bool]:
     answers = []
     for command in script:
         machine.run(command)
-        answers.append(hits(machine))
+        answers.append(hits(site))
     return answers

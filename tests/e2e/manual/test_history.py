@@ -4,16 +4,18 @@ import re
 import sys
 import uuid
 
+import pytest
 from lab.loopback import CHECKOUT
 from lab.manual import Block
+from lab.reference.deployment import Deployment
 from lab.tasks import wait_for
 
 from .claims import runs, slow
-from .machine import EVENTS, EXECUTOR, Machine
-from .output import command_and_sample, find, shows
+from .machine import Machine
+from .output import command_and_sample, shows
 
-pytestmark = slow
-RECORDED = f"{EXECUTOR} {EVENTS} --build_metadata=USER=dev1 --build_metadata=BRANCH_NAME=main"
+pytestmark = [slow, pytest.mark.usefixtures("site")]
+RECORDED = "--build_metadata=USER=dev1 --build_metadata=BRANCH_NAME=main"
 
 
 def recorded_build(machine: Machine) -> str:
@@ -26,8 +28,7 @@ def recorded_build(machine: Machine) -> str:
 
 @runs("docs/how-to/find-cache-misses.md#find-out-why-actions-ran", "console")
 @runs("docs/how-to/monitor.md#the-log", "log_line")
-def test_why(machine: Machine, console: Block, log_line: Block) -> None:
-    node = machine.node("--node_name=node-2")
+def test_why(machine: Machine, site: Deployment, console: Block, log_line: Block) -> None:
     machine.append("lib/BUILD", 'load("@rules_cc//cc:defs.bzl", "cc_library")\ncc_library(name = "net", srcs = ["net.c", "config.h"])')
     machine.append("lib/net.c", '#include "config.h"\nint retries = RETRIES;\n')
     for retries, invocation in ((3, "fdf2d6f6"), (5, "4f960fc0")):
@@ -37,13 +38,13 @@ def test_why(machine: Machine, console: Block, log_line: Block) -> None:
     command, sample = command_and_sample(console.take({"_objs/net/net.pic.d": "…", "144": "…"}))
     machine.repeat(command, until="2 actions ran because")
     assert shows(machine.run(command), sample)
-    assert shows(node.output, re.sub(r"_ms=\d+", "_ms=…", log_line.take({"10.0.0.7": "10.0.0.1", "144": "…"})))
+    line = log_line.take({"10.0.0.7": "127.0.0.1…", "144": "…", "node-2": "…"})
+    assert shows(site.logged("INFO.*Action ended.*4f960fc0.*CppCompile.*")[0], re.sub(r"_ms=\d+", "_ms=…", line))
 
 
 @runs("docs/how-to/post-reports.md", "report", "weekly")
 @runs("docs/how-to/query-data.md#the-query-box", "query")
 def test_reports(machine: Machine, report: Block, weekly: Block, query: Block) -> None:
-    machine.node()
     machine.environment |= {"INVOCATION_ID": recorded_build(machine), "GITHUB_STEP_SUMMARY": "summary.md"}
     machine.run(report.take())
     assert "//:table" in machine.read("summary.md")
@@ -53,36 +54,35 @@ def test_reports(machine: Machine, report: Block, weekly: Block, query: Block) -
 
 @runs("docs/how-to/forget.md", "forget")
 def test_forget(machine: Machine, forget: Block) -> None:
-    machine.node()
     deleted, kept = recorded_build(machine), recorded_build(machine)
     machine.run(forget.take({"ID": deleted, "NAME": "dev1"}))
     assert machine.query("SELECT invocation, user_name FROM builds") == [[kept, "<forgotten>"]]
 
 
 @runs("docs/how-to/debug-an-action.md#run-it-on-your-machine", "replay")
-def test_replay(machine: Machine, replay: Block) -> None:
-    node = machine.node()
-    machine.build(EXECUTOR)
+def test_replay(machine: Machine, site: Deployment, replay: Block) -> None:
+    machine.build()
     machine.environment["TMPDIR"] = str(machine.folder)
-    machine.run(replay.take({"HASH/SIZE": node.expect('Action ended.* action="(.*?)"')[1]}))
+    machine.run(replay.take({"HASH/SIZE": site.logged('Action ended.* action="(.*?)"')[1]}))
     (table,) = machine.folder.rglob("table.inc")
     assert table.read_text().startswith("2,\n3,\n5,\n")
 
 
+@pytest.mark.node_flags("--drain_timeout=1s")
 @runs("docs/how-to/debug-an-action.md#follow-its-output", "follow")
 def test_live_log(machine: Machine, follow: Block) -> None:
-    machine.node("--drain_timeout=1s")
     machine.environment["PYTHONPATH"] = f"{CHECKOUT}/tests:{CHECKOUT}/tests/e2e"
     action = machine.spawn(f"'{sys.executable}' -Bm manual.log_name 'echo so far; sleep infinity'")
     machine.spawn(follow.take({"NAME": action.expect(r"log: (\S+)\n")[1]})).expect("so far")
 
 
 @runs("docs/how-to/monitor.md#prometheus-and-grafana", "settings", "create")
-def test_prometheus(machine: Machine, settings: Block, create: Block) -> None:
-    machine.node_with_policy(slots=0)
+def test_prometheus(machine: Machine, site: Deployment, settings: Block, create: Block) -> None:
     machine.add_tools("prometheus/usr/bin")
     machine.copy("monitoring")
-    machine.append("prometheus.yml", settings.take({"TOKEN": find(r"bbb_\S+", machine.run(create.take()))}))
+    machine.run(f'cp "$BBB_TLS_CERTIFICATE" . && {create.take()}')
+    targets = {f"node{number}:1234": f"127.0.0.1:{node.port}" for number, node in enumerate(site.fronts, 1)}
+    machine.append("prometheus.yml", settings.take(targets))
     machine.append("prometheus.yml", "global: {scrape_interval: 2s}\n")
     machine.spawn("prometheus --config.file=prometheus.yml --storage.tsdb.path=data").expect("Server is ready")
     machine.repeat("promtool query instant http://127.0.0.1:9090 'sum(up)'", until="=> 2")

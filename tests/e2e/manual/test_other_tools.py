@@ -9,13 +9,7 @@ from .claims import runs, slow
 from .job import Failed
 from .machine import Machine
 
-pytestmark = slow
-CURL = 'curl -sS --fail -H "x-build-key: $BBB_TOKEN" https://builds.example.com'
-
-
-@pytest.fixture(autouse=True)
-def node(machine: Machine, tls: str) -> None:
-    machine.node_with_policy(tls, "--port=443", slots=0)
+pytestmark = [slow, pytest.mark.usefixtures("site")]
 
 
 @runs("docs/how-to/other-tools.md#connect-a-tool", "setup")
@@ -26,11 +20,12 @@ def test_setup(machine: Machine, setup: Block) -> None:
 
 @runs("docs/how-to/other-tools.md#remove-one-bad-entry", "delete")
 def test_remove_an_entry(machine: Machine, delete: Block) -> None:
-    entry = f"{CURL}/nx/v1/cache/1234"
-    assert machine.run(f"{entry} -X PUT -d bad -o /dev/null && {entry}") == "bad"
+    entry = "/nx/v1/cache/1234"
+    machine.curl(entry, "-X PUT -d bad")
+    assert machine.curl(entry) == "bad"
     machine.run(delete.take({"HASH": "1234"}))
     with pytest.raises(Failed, match="error: 404"):
-        machine.run(entry)
+        machine.curl(entry, "--fail")
 
 
 @runs("docs/how-to/other-tools.md#keep-the-folders-of-a-ci-job", "job")
@@ -52,4 +47,4 @@ def test_import(machine: Machine, s3: str, imports: Block) -> None:
     key = f"builds/old/cas/{in_bucket[:2]}/{in_bucket}"
     machine.run(f"{s3} -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' -H 'content-type: text/plain' -X PUT -d bucket $AWS_ENDPOINT_URL/{key}")
     machine.run(imports.take({"BUCKET": "builds", "PREFIX": "old"}))
-    assert [machine.run(f"{CURL}/cas/{blob}") for blob in (on_disk, in_bucket)] == ["disk", "bucket"]
+    assert [machine.curl(f"/cas/{blob}") for blob in (on_disk, in_bucket)] == ["disk", "bucket"]

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from servers import until
+from lab.reference.servers import until
 
 CHAINS = 6
 LEVELS = 5

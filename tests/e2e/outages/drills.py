@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from builds import Build
-from deployment import SLOTS, Deployment
 from faults import dropped, frozen
 from lab.loopback import HOST
 from lab.node import Node
-from servers import until
+from lab.reference.deployment import SLOTS, Deployment
+from lab.reference.servers import until
 
 # The empty blob, which a node serves without its bucket.
 BLOB = "/cas/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
@@ -127,9 +127,10 @@ def all_restart_and_workers_later(site: Deployment, _: Build) -> Iterator[None]:
     workers = [*site.workers, site.external]
     for node in [*workers, *site.fronts]:
         node.kill()
+    began = time.monotonic()
     for node in site.fronts:
         site.start(node)
-    time.sleep(20)
+    time.sleep(max(0, began + 20 - time.monotonic()))
     for node in workers:
         site.start(node)
     yield

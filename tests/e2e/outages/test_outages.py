@@ -7,13 +7,16 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from builds import CHAINS, LEVELS, RAN_AGAIN, Build
-from deployment import Deployment
 from drills import DRILLS, Drill, link_to_the_leader_is_cut
-from faults import dropped
-from servers import until
+from faults import dropped, own_disk
+from lab.loopback import free_port
+from lab.reference.deployment import Deployment, Variant
+from lab.reference.servers import until
 
 IS_LONG = os.environ.get("BBB_LONG") == "yes"
 OUTAGE_S = 600 if IS_LONG else 70
@@ -25,12 +28,17 @@ def cleanup() -> Iterator[ExitStack]:
         yield stack
 
 
+def deploy(name: str, cleanup: ExitStack, variant: Variant) -> Deployment:
+    variant = replace(variant, sandbox_flags=[f"--sandbox_folder={os.environ['GATES']}"], disk=own_disk)
+    return Deployment(Path(os.environ["BBB_WORK"], "faulty", name), cleanup, int(os.environ["S3_PORT"]), variant)
+
+
 @pytest.fixture(params=["haproxy", "nginx"])
 def site(request: pytest.FixtureRequest, drill: Drill, cleanup: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Deployment:
     if has_groups := drill.event is link_to_the_leader_is_cut:
         # The sandbox does not start as root with another group.
         monkeypatch.setenv("BBB_SANDBOX", "none")
-    return Deployment(f"{request.param}-{drill.event.__name__}", cleanup, request.param, drill.flags, has_groups)
+    return deploy(f"{request.param}-{drill.event.__name__}", cleanup, Variant(request.param, drill.flags, has_groups=has_groups))
 
 
 def check_nothing_is_lost(site: Deployment, acknowledged_levels: dict[Build, int]) -> None:
@@ -69,8 +77,8 @@ def test_drill(site: Deployment, drill: Drill) -> None:
 
 
 def test_the_bucket_is_down_for_all(cleanup: ExitStack) -> None:
-    site = Deployment("down-for-all", cleanup, "haproxy")
-    tcp = site.servers.balancer("tcp", [node.port for node in site.fronts])
+    site = deploy("down-for-all", cleanup, Variant())
+    site.servers.balancer("tcp", tcp := free_port(), [node.port for node in site.fronts])
     remote, early, late = Build("remote"), Build("early", server="second"), Build("late", server="second")
     uploads = 'bbb_rpc_seconds_count.*"UpdateActionResult"'
     with ExitStack() as stack:

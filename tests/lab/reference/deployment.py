@@ -7,51 +7,66 @@ import re
 import shlex
 import ssl
 import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from dataclasses import dataclass
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-from faults import own_disk
-from lab.loopback import HOST
-from lab.node import ExternalWorker, Node
-from servers import TIMEOUT_S, BucketProxy, Prometheus, Servers, is_listening, until
+from ..loopback import HOST
+from ..node import ExternalWorker, Node
+from ..tasks import wait_for
+from .servers import TIMEOUT_S, BucketProxy, Prometheus, Servers, is_listening, until
 
 BINARY = Path(os.environ["BBB_BINARY"])
 SLOTS = 2
-SHOW_GATES = f"--sandbox_folder={os.environ['GATES']}"
+NAME, PORT = "builds.example.com", 443
 
 
-class TlsNode(Node):  # type: ignore[misc, unused-ignore]
+class TlsNode(Node):
     async def _is_healthy(self) -> bool:
         assert self.is_running, self.log()
         return is_listening(self.port)
 
 
+@dataclass(frozen=True)
+class Variant:
+    balancer: str = "haproxy"
+    # For `init`, and for that and the external worker.
+    flags: Sequence[str] = ()
+    sandbox_flags: Sequence[str] = ()
+    # Provides a node's --cache_dir.
+    disk: Callable[[Path], AbstractContextManager[object]] = nullcontext
+    # Makes a node's port to the bucket its group id too, by which nft knows its packets.
+    has_groups: bool = False
+
+
 class Deployment:
     """Two nodes without slots behind a balancer, of which the first leads, two workers and an external one, MinIO and Prometheus."""
 
-    def __init__(self, name: str, cleanup: ExitStack, balancer: str, flags: Sequence[str] = (), has_groups: bool = False) -> None:
-        """With `has_groups`, a node's port to the bucket is also its group id, by which nft knows its packets."""
-        self.name = name
-        self.folder = Path(os.environ["BBB_WORK"], "faulty", name)
+    def __init__(self, folder: Path, cleanup: ExitStack, minio_port: int, variant: Variant) -> None:
+        """`NAME` must resolve to loopback."""
+        self.name = folder.name
+        self.folder = folder
         self.buckets: dict[Node, BucketProxy] = {}
         self.servers = Servers(self.folder, cleanup)
         self._cleanup = cleanup
-        self._has_groups = has_groups
-        bucket = [f"--bucket=s3://bbb/{name}", f"--endpoint=http://{HOST}:{os.environ['S3_PORT']}", "--region=us-east-1"]
-        self.init("--tls_names=localhost", f"--listen={HOST}", *bucket, SHOW_GATES, *flags)
-        self._admin = dict(word.split("=", 1) for word in shlex.split((self.folder / "admin.env").read_text()) if word != "export")
-        self._admin["HOME"] = str(self.folder)
-        self._tls = ssl.create_default_context(cafile=self._admin["BBB_TLS_CERTIFICATE"])
+        self._minio_port = minio_port
+        self._variant = variant
+        bucket = [f"--bucket=s3://bbb/{self.name}", f"--endpoint=http://{HOST}:{minio_port}", "--region=us-east-1"]
+        addresses = [f"--tls_names={NAME}", f"--public_url=https://{NAME}", f"--listen={HOST}"]
+        self.init(*addresses, *bucket, *variant.flags, *variant.sandbox_flags)
+        for name in ("admin.env", "bazelrc"):
+            (folder / name).write_text((folder / name).read_text().replace(":1234", f":{PORT}"))
+        self.admin = dict(word.split("=", 1) for word in shlex.split((self.folder / "admin.env").read_text()) if word != "export")
+        self._tls = ssl.create_default_context(cafile=self.admin["BBB_TLS_CERTIFICATE"])
         self.fronts = [self.add_node(slots=0) for _ in range(2)]
         self.workers = [self.add_node(SLOTS) for _ in range(2)]
-        self.port = self.servers.balancer(balancer, [node.port for node in self.fronts])
-        self._admin["BBB_SERVER"] = f"grpcs://localhost:{self.port}"
+        self.servers.balancer(variant.balancer, PORT, [node.port for node in self.fronts])
         self.prometheus = Prometheus(self.servers, self.new_token("metrics/prometheus"))
         self.update_targets()
-        worker_flags = [SHOW_GATES, f"--tls_certificate={self.folder}/ca.pem"]
+        worker_flags = [*variant.sandbox_flags, f"--tls_certificate={self.folder}/ca.pem"]
         self.external = ExternalWorker(BINARY, self.folder / "external", SLOTS, self.new_token("worker/office"), worker_flags)
         self._equip(self.external)
         self.start(self.external)
@@ -65,11 +80,12 @@ class Deployment:
     def nodes(self) -> list[Node]:
         return [node for node in self.buckets if node.is_running]
 
-    def add_node(self, slots: int) -> Node:
-        bucket = BucketProxy(self.servers)
-        flags = [f"--config={self.folder}/other-machines.env", f"--endpoint=http://{HOST}:{bucket.port}"]
-        group = bucket.port if self._has_groups else 0
-        prelude = f'unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY && set -- setpriv --regid={group} --clear-groups "$@"'
+    def add_node(self, slots: int, *own_flags: str) -> Node:
+        bucket = BucketProxy(self.servers, self._minio_port)
+        flags = [f"--config={self.folder}/other-machines.env", f"--endpoint=http://{HOST}:{bucket.port}", *own_flags]
+        prelude = "unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY"
+        if self._variant.has_groups:
+            prelude += f' && set -- setpriv --regid={bucket.port} --clear-groups "$@"'
         node = TlsNode(BINARY, self.folder / f"node-{len(self.buckets) + 1}", slots, flags, prelude)
         self.buckets[node] = bucket
         self._equip(node)
@@ -77,7 +93,7 @@ class Deployment:
         return node
 
     def start(self, node: Node) -> None:
-        asyncio.run(node.attach(self.port, "grpcs") if isinstance(node, ExternalWorker) else node.start([]))
+        asyncio.run(node.attach(PORT, "grpcs") if isinstance(node, ExternalWorker) else node.start([]))
 
     def stop(self, node: Node) -> None:
         asyncio.run(node.stop(TIMEOUT_S))
@@ -93,7 +109,7 @@ class Deployment:
             yield
 
     def _equip(self, node: Node) -> None:
-        self._cleanup.enter_context(own_disk(node.folder / "cache"))
+        self._cleanup.enter_context(self._variant.disk(node.folder / "cache"))
         self._cleanup.callback(self.stop, node)
 
     # What an operator does and sees
@@ -102,7 +118,8 @@ class Deployment:
         subprocess.run([BINARY, "init", f"--dir={self.folder}", *flags], stdout=subprocess.DEVNULL, check=True)
 
     def attempt(self, *words: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([BINARY, *words], env=self._admin, capture_output=True, text=True, timeout=TIMEOUT_S)
+        environment = self.admin | {"HOME": str(self.folder)}
+        return subprocess.run([BINARY, *words], env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
 
     def command(self, *words: str) -> str:
         done = self.attempt(*words)
@@ -119,9 +136,13 @@ class Deployment:
 
     def get(self, node: Node, path: str, token: str = "") -> tuple[int, str]:
         with closing(HTTPSConnection(HOST, node.port, timeout=60, context=self._tls)) as connection:
-            connection.request("GET", path, headers={"x-build-key": token or self._admin["BBB_TOKEN"]})
+            connection.request("GET", path, headers={"x-build-key": token or self.admin["BBB_TOKEN"]})
             response = connection.getresponse()
             return response.status, response.read().decode()
+
+    def logged(self, pattern: str) -> re.Match[str]:
+        """Waits until a node's log has this regular expression."""
+        return wait_for(f"a node logs '{pattern}'", lambda: re.search(pattern, "".join(node.log() for node in self.nodes)))
 
     def health(self, node: Node) -> int:
         return self.get(node, "/healthz")[0]
@@ -141,9 +162,9 @@ class Deployment:
         until("status --check passes", lambda: not self.complaint())
         until("all nodes are scraped", lambda: len(self.prometheus.values("instance", "up == 1")) == len(self.nodes))
 
-    def bazel_flags(self, port: int | None = None, use: str = "executor") -> list[str]:
+    def bazel_flags(self, port: int = PORT, use: str = "executor") -> list[str]:
         """The lines of `init`, as CI has them."""
         text = re.sub(r"=bbb_[\w-]+", f"={self._token}", (self.folder / "bazelrc").read_text())
-        text = text.replace(":1234", f":{port or self.port}").replace("remote_executor", f"remote_{use}")
+        text = text.replace(f":{PORT}", f":{port}").replace("remote_executor", f"remote_{use}")
         flags = shlex.split("\n".join(re.findall("(?m)^build (.*)", text)), comments=True)
         return [*flags, "--remote_upload_local_results", "--remote_download_all"]

@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import quote
 
-from lab.loopback import CHECKOUT, HOST, free_port
+from ..loopback import CHECKOUT, HOST, free_port
 
 CLIENTS = Path(os.environ["BBB_CLIENTS"])
 TIMEOUT_S = 240
@@ -68,14 +68,13 @@ class Servers:
         (self.folder / f"{port}.cfg").write_text(f"global\n    maxconn 500\n{configuration}")
         self.start(port, CLIENTS / "proxies/programs/haproxy", "-f", f"{port}.cfg")
 
-    def balancer(self, kind: str, node_ports: Sequence[int]) -> int:
-        """Starts `nginx`, `haproxy`, or the latter for `tcp`, as the file's comments say for nodes with TLS. Returns its port."""
-        port: int = free_port()
+    def balancer(self, kind: str, port: int, node_ports: Sequence[int]) -> None:
+        """Starts `nginx`, `haproxy`, or the latter for `tcp`, as the file's comments say for nodes with TLS."""
         (self.folder / "builds.pem").write_text((self.folder / "server.pem").read_text() + (self.folder / "server.key").read_text())
         text = (CHECKOUT / "packaging/proxies" / ("nginx.conf" if kind == "nginx" else "haproxy.cfg")).read_text()
         edits = {f"10.0.0.{number}:1234": f"{HOST}:{node_port}" for number, node_port in enumerate(node_ports, 1)}
         edits |= {r".*(10\.0\.0\.|proto h2).*": "", r" :?443 ": f" {HOST}:{port} ", r"#(?=\w)": "", r"(_pass \w+):": r"\1s:"}
-        edits |= {"/etc/ssl/(private/|builds-)": f"{self.folder}/", "builds.example.com": "localhost"}
+        edits |= {"/etc/ssl/(private/|builds-)": f"{self.folder}/"}
         if kind == "tcp":
             edits |= {"mode http": "mode tcp", " ssl crt .*| (check-)?alpn h2": "", " ssl ": " check-ssl "}
         for pattern, replacement in edits.items():
@@ -87,14 +86,13 @@ class Servers:
             self.start(port, CLIENTS / "proxies/programs/nginx", "-p", self.folder, "-e", "stderr", "-c", "nginx.conf")
         else:
             self.haproxy(port, text)
-        return port
 
 
 class BucketProxy:
-    def __init__(self, servers: Servers) -> None:
-        self.port: int = free_port()
+    def __init__(self, servers: Servers, minio_port: int) -> None:
+        self.port = free_port()
         self._control = free_port()
-        servers.haproxy(self.port, BUCKET_PROXY.format(host=HOST, port=self.port, control=self._control, minio=os.environ["S3_PORT"]))
+        servers.haproxy(self.port, BUCKET_PROXY.format(host=HOST, port=self.port, control=self._control, minio=minio_port))
 
     @contextmanager
     def refusing(self, method: str = "all") -> Iterator[None]:
