@@ -264,8 +264,9 @@ impl FinishedCommand {
     }
 
     /// Whether it is a test that has failed or timed out, for no reason that the worker knows.
-    fn is_failed_test(&self) -> bool {
-        let has_failed = self.exit.status.code() != 0 || self.exit.timed_out;
+    fn may_have_missed_network(&self) -> bool {
+        // A shell exits with 126 or 127 if it cannot start a program.
+        let has_failed = !matches!(self.exit.status.code(), 0 | 126 | 127) || self.exit.timed_out;
         has_failed && self.prepared.loaded.is_test() && !self.exceeded_resources()
     }
 
@@ -296,7 +297,7 @@ impl FinishedCommand {
         if facts.was_denied_network {
             notes
                 .push("ran without the network, because the client lacks the right network".into());
-        } else if !facts.had_network && self.is_failed_test() {
+        } else if !facts.had_network && self.may_have_missed_network() {
             notes.push(
                 "ran without the network; if it needs one, set the platform property network=bridge".into(),
             );

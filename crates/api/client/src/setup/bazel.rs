@@ -179,6 +179,14 @@ impl WorkspaceFiles {
                  MODULE.bazel registers ({toolchains}); {KEEP_TOOLCHAIN}"
             ));
         }
+        if self.modules.has("rules_python") && !build.tools.has_python {
+            all.push(format!(
+                "the image has no python3, with which Python programs and tests start even if they \
+                 bring an interpreter; add it, or build with \
+                 --@{}//python/config_settings:bootstrap_impl=script",
+                self.modules.repository("rules_python")
+            ));
+        }
         let platforms = self.modules.execution_platforms.join(", ");
         if !platforms.is_empty() {
             all.push(format!(

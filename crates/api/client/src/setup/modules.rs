@@ -75,6 +75,10 @@ impl BazelModules {
         Ok(Self { is_enabled, file, repositories, toolchains, execution_platforms })
     }
 
+    pub(super) fn has(&self, module: &str) -> bool {
+        self.repositories.contains_key(module)
+    }
+
     /// The name by which BUILD files know a module.
     pub(super) fn repository<'a>(&'a self, module: &'a str) -> &'a str {
         self.repositories.get(module).map_or(module, String::as_str)
@@ -84,8 +88,7 @@ impl BazelModules {
     pub(super) fn edit(&self, toolchain: Option<String>) -> FileEdit<'_> {
         let has_toolchain = toolchain.is_some();
         let needed = VERSIONS.iter().filter(|(name, _)| has_toolchain || *name != RULES_CC);
-        let missing =
-            needed.filter(|(name, _)| self.is_enabled && !self.repositories.contains_key(*name));
+        let missing = needed.filter(|(name, _)| self.is_enabled && !self.has(name));
         let lines = Vec::from_iter(missing.map(|(name, version)| {
             format!("bazel_dep(name = \"{name}\", version = \"{version}\")\n")
         }));

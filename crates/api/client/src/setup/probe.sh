@@ -31,6 +31,7 @@ builds() { errors=$(compile -o probe.out "$@" 2>&1); }
 
 echo "machine=$(uname -m)"
 [ -x /bin/bash ] || echo "warning=the image has no /bin/bash, which Bazel needs for tests, genrules and Clang"
+echo "python=$(PATH=/bin:/usr/bin:/usr/local/bin && first_of python3)"
 if [ "$1" = none ]; then
   exit 0
 elif [ -n "$1" ]; then
@@ -84,6 +85,9 @@ for tool in ar c++filt cpp dwp ld nm objcopy objdump strip; do
   [ $tool != c++filt ] || llvm=llvm-cxxfilt
   echo "tool.$tool=$(first_of "$folder/$tool" "$folder/$llvm" "$tool" "$llvm-$major" "$llvm")"
 done
+
+builds $linker --coverage probe.c ||
+  echo "warning=the image lacks the compiler's runtime libraries, such as libclang-rt-dev, so bazel coverage fails for C and C++"
 
 # Only the compiler's own tools can read its coverage data.
 own() { first_of "$folder/$1-$major" "$folder/$1" "$1-$major" "$1"; }

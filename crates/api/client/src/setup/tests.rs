@@ -274,6 +274,7 @@ fn names_each_choice_that_it_overrides() {
         ("own", "test --remote_default_exec_properties Pool=secret", "properties for Pool;"),
         ("own", "import absent", "cannot tell"),
         (MODULE, "register_toolchains(\r\n'//:a', '@b//:all')", "(//:a, @b//:all)"),
+        (MODULE, "bazel_dep(name = 'rules_python', repo_name = 'py')", "--@py//python/"),
         (MODULE, "register_execution_platforms('//:gpu')", "(//:gpu)"),
     ] {
         let agreeing = "try-import own\nbuild --jobs=200 --repo_env=CC=gcc --remote_upload_local_results=no \
