@@ -14,6 +14,7 @@ pytestmark = [slow, pytest.mark.usefixtures("site")]
 
 @runs("docs/how-to/other-tools.md#connect-a-tool", "setup")
 def test_setup(machine: Machine, setup: Block) -> None:
+    machine.environment["SSL_CERT_FILE"] = machine.environment["BBB_TLS_CERTIFICATE"]
     lines = machine.run(setup.take())
     assert machine.run(f"{lines}printenv TURBO_API").startswith("https://builds.example.com")
 

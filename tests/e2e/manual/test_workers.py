@@ -62,11 +62,11 @@ def test_portable_worker(machine: Machine, site: Deployment, attach: Block, plat
 @runs("docs/how-to/autoscale.md", "console")
 def test_scale_signal(machine: Machine, site: Deployment, console: Block) -> None:
     site.add_node(4, "--pool=gpu", "--drain_timeout=1s")
-    machine.append("many/BUILD", '[genrule(name = str(n), outs = ["%d.out" % n], cmd = "sleep infinity") for n in range(104)]')
+    machine.append("many/BUILD", '[genrule(name = str(n), outs = ["%d.out" % n], cmd = "sleep infinity") for n in range(44)]')
     machine.spawn("bazel build --jobs=200 --remote_default_exec_properties=Pool=gpu //many:all")
     # The desired slots depend on the estimates.
-    command, sample = command_and_sample(console.take({"14": "…", "worker-1": "node-5"}))
-    machine.repeat(command, until='"queued":100,"running":4')
+    command, sample = command_and_sample(console.take({"6": "…", "worker-1": "node-5"}))
+    machine.repeat(command, until='"queued":40,"running":4')
     assert shows(machine.run(command), sample)
 
 

@@ -26,7 +26,8 @@ BLOB = "/cas/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 @dataclass(frozen=True)
 class Drill:
     event: Callable[[Deployment, Build], AbstractContextManager[None]]
-    build: Literal["passes", "repeats commands", "waits", "fails"]
+    # Bazel gives up on a refused download after a minute, but repeats a refused action much longer.
+    build: Literal["passes", "repeats commands", "waits", "waits or fails"]
     # A regular expression for the output of a failing `status --check`. Without one, the check passes.
     status: str = ""
     # The alerts that fire if the event lasts. If the build waits or fails, the drill lasts until they have.
@@ -151,7 +152,7 @@ DRILLS = [
     Drill(ordinary_day, "passes"),
     Drill(bucket_refuses_a_worker_briefly, "passes"),
     Drill(bucket_refuses_a_front, "passes", "node-2: it lost the bucket", ("BbbFinding",)),
-    Drill(only_a_worker_has_the_key, "fails", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
+    Drill(only_a_worker_has_the_key, "waits or fails", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
     Drill(bucket_refuses_writes, "waits", "takes no writes", ("BbbBucketFailing",)),
     Drill(disk_of_the_leader_hangs, "repeats commands", "node-1: .*not returned", ("BbbFinding", "BbbCriticalFinding")),
     Drill(disks_of_workers_hang, "repeats commands", "node-3: .*not returned", ("BbbFinding", "BbbCriticalFinding", "BbbWorkerFinding")),

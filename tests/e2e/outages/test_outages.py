@@ -58,20 +58,19 @@ def test_drill(site: Deployment, drill: Drill) -> None:
         build.wait_at_gate()
         with drill.event(site, build):
             build.gate.touch()
-            if passes := drill.build not in ("waits", "fails"):
+            if passes := not drill.build.startswith("waits"):
                 print(f"the build ended after {build.finish():.0f} s")
                 assert drill.build == "repeats commands" or RAN_AGAIN not in build.log()
             until(f"status says '{drill.status}'", lambda: re.search(drill.status or r"\A\Z", site.complaint()))
             alerts = site.prometheus.active if passes else site.prometheus.fired
             until(f"the alerts include {drill.alerts}", lambda: alerts() >= set(drill.alerts))
             print(f"pending or firing: {sorted(site.prometheus.active())}")
-            assert drill.build != "fails" or build.has_failed(), build.log()
-            assert build.is_running() == (drill.build == "waits"), build.log()
+            assert passes or build.is_running() or (drill.build == "waits or fails" and build.has_failed()), build.log()
         if drill.build == "waits":
             build.finish()
     site.wait_until_whole()
     assert site.prometheus.fired() <= set(drill.alerts)
-    if drill.build == "fails":
+    if drill.build == "waits or fails":
         build.run(site.bazel_flags())
     check_nothing_is_lost(site, {build: LEVELS})
 
