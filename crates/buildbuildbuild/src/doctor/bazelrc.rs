@@ -78,18 +78,21 @@ fn check_url(check: &mut Check<'_>, flag: &str, text: &str, settings: &Settings)
     let fix = format!("Use --{flag}={}", own_url(settings));
     // Without a scheme, Bazel uses TLS.
     let full = if text.contains("://") { text.to_owned() } else { format!("grpcs://{text}") };
-    let Some(url) = Url::parse(&full).ok().filter(|url| ["grpc", "grpcs"].contains(&url.scheme()))
-    else {
+    let is_served = |url: &Url| match url.scheme() {
+        "http" | "https" => flag == "remote_cache",
+        scheme => ["grpc", "grpcs"].contains(&scheme),
+    };
+    let Some(url) = Url::parse(&full).ok().filter(is_served) else {
         return check.error(
             format!("--{flag}={text} is no gRPC address"),
-            "The node serves Bazel by gRPC only.",
+            "Bazel does not reach the node.",
             fix,
         );
     };
-    if url.port() != Some(settings.listen.port()) {
+    if url.port_or_known_default() != Some(settings.listen.port()) {
         let what = format!("--{flag}={text} names another port than this node's");
         check.warning(what, "Bazel does not reach the node, unless a load balancer is there.", fix);
-    } else if (url.scheme() == "grpcs") != settings.tls.is_some() {
+    } else if url.scheme().ends_with('s') != settings.tls.is_some() {
         let (bazel, node) =
             if settings.tls.is_some() { ("without", "needs it") } else { ("with", "has none") };
         check.error(

@@ -265,7 +265,8 @@ fn names_wrong_lines_of_a_bazelrc() {
     for (rc, flags, kind, text) in [
         ("build --jobs=9", "", "error", "sets neither"),
         ("build --remote_cache=node:0", "", "error", "connects with TLS, and the node has none"),
-        ("build --remote_cache=http://node:0", "", "error", "is no gRPC address"),
+        ("build --remote_executor=http://node:0", "", "error", "is no gRPC address"),
+        ("build --remote_cache=https://node:0", "", "error", "connects with TLS"),
         ("build --remote_cache=grpc://node:9092", "", "warning", "names another port"),
         ("build --remote_cache=grpc://node:0", "", "warning", "--incompatible_strict_action_env"),
         (
