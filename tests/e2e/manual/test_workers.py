@@ -23,7 +23,9 @@ def test_external_worker(machine: Machine, site: Deployment, rule: Block, attach
     assert rule.take() in (site.folder / "policy.toml").read_text()
     create, work = commands(attach.take())
     worker = machine.start(work.replace("…", find(r"bbb_\S+", machine.run(create))))
-    assert "1 remote." in machine.build("--remote_default_exec_properties=bbb-workers=external")
+    build = "bazel clean && bazel build //:table --remote_default_exec_properties=bbb-workers=external"
+    assert "1 remote." in machine.run(build) and "1 remote cache hit" in machine.run(build)
+    machine.repeat("buildbuildbuild distrust --identity=worker/office", until="hits: 1")
     site.logged('Action ended.*@worker/office"')
     machine.run(withdraw.take())
     with pytest.raises(Failed, match="revoked"):

@@ -111,12 +111,21 @@ fn name_condition(column: &str, name: &str) -> String {
     }
 }
 
-/// The column that names the writer of a cache hit.
-const fn writer_column(kind: WriterKind) -> &'static str {
+/// The SQL condition that this writer has stored the result of a cache hit.
+fn writer_condition(kind: WriterKind, name: &str) -> String {
     match kind {
-        WriterKind::Identity => "writer",
-        WriterKind::Scope => "writer_scope",
-        WriterKind::Node => "writer_node",
+        WriterKind::Identity => {
+            // An external worker is called `NAME@IDENTITY`, without `token:`.
+            let worker = "substr(writer_node, instr(writer_node, '@') + 1)";
+            let [client, worker, worker_with_token] =
+                ["writer", worker, &format!("'token:' || {worker}")]
+                    .map(|it| name_condition(it, name));
+            format!(
+                "({client} OR instr(writer_node, '@') > 0 AND ({worker} OR {worker_with_token}))"
+            )
+        }
+        WriterKind::Scope => name_condition("writer_scope", name),
+        WriterKind::Node => name_condition("writer_node", name),
     }
 }
 
@@ -127,17 +136,16 @@ async fn is_unrecorded(index: &RowIndex, kind: WriterKind, name: &str) -> bool {
         WriterKind::Scope => &[("actions", "scope")],
         WriterKind::Node => &[("actions", "node"), ("actions", "worker"), ("audit", "node")],
     };
-    let columns = columns.iter().copied().chain([("actions", writer_column(kind))]);
-    let selects = columns.map(|(table, column)| {
-        format!("SELECT 1 FROM {table} WHERE {}", name_condition(column, name))
-    });
+    let selects = (columns.iter().map(|&(table, column)| (table, name_condition(column, name))))
+        .chain([("actions", writer_condition(kind, name))])
+        .map(|(table, condition)| format!("SELECT 1 FROM {table} WHERE {condition}"));
     let sql = selects.collect::<Vec<_>>().join(" UNION ALL ") + " LIMIT 1";
     index.sql(&sql).await.is_ok_and(|answer| answer.rows.is_empty())
 }
 
 /// Whether any build got cache hits from a writer, and lines about those builds.
 async fn affected_builds(index: &RowIndex, kind: WriterKind, name: &str) -> (bool, String) {
-    let condition = name_condition(writer_column(kind), name);
+    let condition = writer_condition(kind, name);
     let sql = format!(
         "SELECT invocation, identity, count(*) FROM actions WHERE outcome = 'hit' AND {condition}
          GROUP BY 1, 2 ORDER BY max(ts) DESC"
