@@ -50,7 +50,7 @@ pub fn run(
     flags: &Flags,
     machine: &Machine,
 ) -> anyhow::Result<String> {
-    let tls_names = certificates::parse_names(tls_names)?;
+    let tls_names = certificates::parse_names(tls_names, *renew)?;
     if *renew {
         return certificates::renew(dir, tls_names);
     }

@@ -58,8 +58,9 @@ def test_cluster_on_one_machine(machine: Machine, first: Block, second: Block) -
 def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -> None:
     """The stand-in for ssh plays the three machines."""
     machine.environment["PATH"] = f"{Path(__file__).parent}/hosts:{machine.environment['PATH']}"
-    token = find(r"(?m)^bbb_\S+$", machine.run(steps.take()))
+    token = find(r"(?m)^bbb_\S+$", machine.run(steps.take({"node1 node2": "node1=0 node2"})))
     machine.repeat(". buildbuildbuild-cluster/admin.env && buildbuildbuild status", until="3 members")
+    assert ["SLOTS=0" in machine.run(f"ssh node{it} cat /etc/default/buildbuildbuild") for it in (1, 2)] == [True, False]
     machine.append(".bazelrc", re.sub(r"bbb_[\w-]+", token, machine.read("buildbuildbuild-cluster/bazelrc")))
     machine.run(renew.take())
     served = "openssl s_client -connect node1:1234 -CAfile buildbuildbuild-cluster/ca.pem -x509_strict -verify_return_error"

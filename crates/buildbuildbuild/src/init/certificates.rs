@@ -31,11 +31,12 @@ const CA_DAYS: u32 = 30 * 365;
 /// macOS refuses a server's certificate for more than 825 days.
 const CERTIFICATE_DAYS: u32 = 2 * 365;
 
-/// The values of `--tls_names` as a certificate has them.
-pub(super) fn parse_names(typed: &[String]) -> anyhow::Result<Vec<String>> {
+/// The values of `--tls_names` as a certificate has them. Clients use the first name of a new
+/// certificate, so that one cannot be a wildcard.
+pub(super) fn parse_names(typed: &[String], is_renewal: bool) -> anyhow::Result<Vec<String>> {
     let parse = |(index, typed): (usize, &String)| {
         let name = typed.trim().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
-        let host = name.strip_prefix("*.").filter(|_| index > 0).unwrap_or(&name);
+        let host = name.strip_prefix("*.").filter(|_| is_renewal || index > 0).unwrap_or(&name);
         anyhow::ensure!(
             ServerName::try_from(host).is_ok(),
             "--tls_names has {typed:?}: use a host name or an IP address, without scheme or port. \
@@ -78,6 +79,7 @@ pub(super) fn renew(dir: &Path, more_names: Vec<String>) -> anyhow::Result<Strin
     file.persist(&path)?;
     Ok(format!(
         "Wrote {}, valid for {CERTIFICATE_DAYS} days for {listed}.\n\
+         If a load balancer has this certificate too, replace its copy and reload it.\n\
          On each node, copy it over the file of --tls_cert. No restart is needed.\n",
         path.display()
     ))

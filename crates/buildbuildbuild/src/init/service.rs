@@ -116,8 +116,10 @@ impl SystemdService {
     pub(super) fn commands(&self, written_to: &Path, dir: &Path, settings: &str) -> Vec<String> {
         let quoted_dir = quoted(dir);
         let absolute_dir = std::path::absolute(written_to).unwrap_or_default();
-        let mut lines =
-            vec!["id buildbuildbuild || useradd --system --user-group buildbuildbuild".to_owned()];
+        let mut lines = vec![
+            "id buildbuildbuild 2>/dev/null || useradd --system --user-group buildbuildbuild"
+                .to_owned(),
+        ];
         for folder in &self.writable {
             lines.push(format!("install -d -o buildbuildbuild {}", quoted(folder)));
             // The instructions start a node by hand first, which leaves files of another user in
