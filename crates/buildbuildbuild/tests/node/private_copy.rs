@@ -248,14 +248,14 @@ ways!(as_this_user, User::Same, Sandbox);
 ways!(without_privileges, User::Nobody, Nobody);
 
 #[tokio::test]
-async fn a_failure_in_an_overlay_names_the_remedy() {
+async fn a_compilers_error_gets_no_hint_about_its_overlay() {
     bbb_testing::needs!(Sandbox);
     let node = start(User::Same, &[]).await;
     let tree = large("tools", 0..1);
     assert_eq!(node.run(&tree, "false").await.message, "");
     let tree = with_compiler(tree, true);
-    assert!(node.run(&tree, "false").await.message.contains("staging=plain"));
-    assert_eq!(node.run(&tree, "true").await.message, "");
+    let failed = node.run(&tree, "stat -fc %T .; false").await;
+    assert_eq!((&*failed.stdout, &*failed.message), ("overlayfs\n", ""));
 }
 
 #[tokio::test]

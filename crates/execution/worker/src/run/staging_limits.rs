@@ -4,6 +4,7 @@
 //! input with another inode number. Compilers do not mind. Other commands meet an overlay only for
 //! a large toolchain, or below the FUSE layer.
 
+use bbb_reapi::CommandKind;
 use bbb_sandbox_api::{ExecRoot, OverlayEffect, Status};
 use rustix::process::Signal;
 
@@ -45,7 +46,9 @@ impl FinishedCommand {
             // The staged files may be damaged, so later actions must not get them.
             inputs.retire();
         }
-        let hint = matches!(inputs.exec_root(), ExecRoot::Overlay { .. })
+        // Above a compiler's ordinary error, the hint would read as its cause.
+        let is_compiler = self.prepared.loaded.command.kind() == CommandKind::Compiler;
+        let hint = (matches!(inputs.exec_root(), ExecRoot::Overlay { .. }) && !is_compiler)
             .then_some(OVERLAY_HINT)
             .or(inputs.are_hard_links().then_some(LINK_HINT));
         self.add_notes(
