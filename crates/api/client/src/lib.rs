@@ -79,8 +79,8 @@ pub enum ClientCommand {
     /// Pin the tag of a container image to its digest, or warm an image on all workers
     #[command(display_order = 240)]
     Image(image::Args),
-    /// Print the lines that connect a build tool to a cluster's cache, or set up a Bazel workspace
-    /// for an image
+    /// Print the lines that connect a build tool to a cluster's cache, or set up a project of Bazel
+    /// or Buck2 for remote execution
     #[command(display_order = 260)]
     Setup(Box<setup::Args>),
     /// Save or restore the folders of a CI job, or import the cache of bazel-remote

@@ -1,8 +1,11 @@
 //! The subcommand `setup`, which prints the configuration that connects a build tool to the
-//! cluster, from the route `/setup/TOOL`. With `--image`, it configures a Bazel workspace for
-//! remote execution instead.
+//! cluster, from the route `/setup/TOOL`. For Buck2, and for Bazel with `--image`, it configures a
+//! project for remote execution instead.
 
+mod args;
 mod bazel;
+mod buck2;
+mod buckconfig;
 mod conflicts;
 mod files;
 mod generate;
@@ -19,13 +22,13 @@ use crate::{retry::RetryPolicy, server::ServerArgs};
 /// The command line of `setup`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// bazel, ccache, sccache, gradle, turborepo, nx, go, or files for any CI job
+    /// bazel, buck2, ccache, sccache, gradle, turborepo, nx, go, or files for any CI job
     tool: String,
     /// The instance name
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     instance: InstanceName,
     #[command(flatten)]
-    bazel: bazel::ImageArgs,
+    remote: args::RemoteArgs,
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -34,13 +37,14 @@ pub struct Args {
 ///
 /// # Errors
 /// If the node cannot be reached, or does not know the tool, or the workspace cannot be set up.
-pub(crate) async fn run(Args { tool, instance, bazel, server }: Args) -> anyhow::Result<String> {
-    if let Some(image) = &bazel.image {
-        anyhow::ensure!(
-            tool.trim().eq_ignore_ascii_case("bazel"),
-            "--image is only for `setup bazel`"
-        );
-        return bazel::run(image, &bazel, &instance, &server).await;
+pub(crate) async fn run(Args { tool, instance, remote, server }: Args) -> anyhow::Result<String> {
+    match (&*tool.trim().to_ascii_lowercase(), &remote.image) {
+        ("bazel", Some(image)) => return bazel::run(image, &remote, &instance, &server).await,
+        ("buck2", _) => return buck2::run(&remote, &instance, &server).await,
+        _ => anyhow::ensure!(
+            !remote.is_given(),
+            "these flags are only for `setup bazel --image=IMAGE` and `setup buck2`"
+        ),
     }
     let (_, origin) = server.host_and_origin()?;
     let query =

@@ -32,7 +32,11 @@ pub struct TlsArgs {
 
 impl TlsArgs {
     pub(crate) fn is_given(&self) -> bool {
-        self.tls_certificate.is_some() || self.has_client_key()
+        self.has_ca() || self.has_client_key()
+    }
+
+    pub(crate) fn has_ca(&self) -> bool {
+        self.tls_certificate.is_some()
     }
 
     pub(crate) fn has_client_key(&self) -> bool {

@@ -2,17 +2,18 @@
 //! container image (docs/adr/0103-setup-asks-the-image-for-its-compiler.md). No file changes until
 //! all checks have passed.
 
-use std::{collections::BTreeMap, env, fs, path::Path};
+use std::{env, path::Path};
 
 use anyhow::Context as _;
 use bbb_action_diff::Printable;
 use bbb_digest::InstanceName;
-use bbb_platform::names::{IMAGE, REGISTRY_PASSWORD, REGISTRY_USERNAME};
+use bbb_platform::names::IMAGE;
 use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
 use super::{
+    args::RemoteArgs,
     conflicts::{self, KEEP_TOOLCHAIN},
-    files::{DEFAULT_CONFIG, FileEdit, UserFile},
+    files::{DEFAULT_CONFIG, FileEdit, UserFile, read_package},
     generate::{RemoteBuildConfig, TOOLCHAIN_FILES},
     modules::BazelModules,
     probe,
@@ -24,32 +25,6 @@ use crate::{
     warn,
     workspace::root_around,
 };
-
-/// The flags of `setup` for a build in an image.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-pub(super) struct ImageArgs {
-    /// For bazel: pin this container image, and print a platform, a C++ toolchain and
-    /// --config=remote for it
-    #[arg(long, value_name = "IMAGE")]
-    pub(super) image: Option<String>,
-    /// Write them into the workspace, and keep its other lines
-    #[arg(long, requires = "image")]
-    write: bool,
-    /// The image's C compiler, like clang or /opt/gcc/bin/gcc, or none for a platform without a C++
-    /// toolchain [default: each build's CC, or else the image's CC, gcc or clang]
-    #[arg(long, value_name = "PROGRAM", requires = "image")]
-    compiler: Option<String>,
-    /// A further property of the platform, like Pool=large or Arch=arm64; repeatable
-    #[arg(long, value_name = "NAME=VALUE", requires = "image", value_parser = parse_property)]
-    platform: Vec<(String, String)>,
-    /// The name for Bazel's --config. Configs with other names stay as they are
-    #[arg(long = "config_name", value_name = "NAME", requires = "image", default_value = DEFAULT_CONFIG, value_parser = parse_config_name)]
-    config_name: String,
-    /// The package for the platform and the toolchain, from the workspace's root [default: the
-    /// config's name]
-    #[arg(long, value_name = "FOLDER", requires = "image", value_parser = parse_package)]
-    package: Option<String>,
-}
 
 /// The files of a workspace that the command edits.
 pub(super) struct WorkspaceFiles {
@@ -64,7 +39,7 @@ pub(super) struct WorkspaceFiles {
 /// Returns the lines, or with `--write` a report of the changes.
 pub(super) async fn run(
     image: &str,
-    args: &ImageArgs,
+    args: &RemoteArgs,
     instance: &InstanceName,
     server: &ServerArgs,
 ) -> anyhow::Result<String> {
@@ -73,18 +48,17 @@ pub(super) async fn run(
         "no MODULE.bazel or WORKSPACE is in this folder or above it; run this in a Bazel workspace",
     )?;
     let name = &args.config_name;
-    let package = args.package.as_ref().unwrap_or(name);
+    let package = args.package();
     // A pull can take minutes, so problems are reported before it. The files are read again after
     // it.
-    let variable = WorkspaceFiles::read(root, package, name)?.compiler_variable(name);
-    let compiler = args.compiler.as_deref().or(variable.as_deref());
+    let files = WorkspaceFiles::read(root, package, name)?;
+    let compiler = files.compiler(args.compiler.as_deref(), name)?;
     let connection = server.connect().await?;
     let image = image::with_scheme(image);
     let pinned = image::resolve(&connection, instance, &image, "pin").await?.digest_reference;
-    let mut properties =
-        BTreeMap::from_iter(args.platform.iter().map(|(name, value)| (&**name, &**value)));
+    let mut properties = args.properties();
     properties.insert(IMAGE, &pinned);
-    let tools = probe::run(&connection, instance, properties.clone(), compiler).await;
+    let tools = probe::run(&connection, instance, properties.clone(), compiler.as_deref()).await;
     let tools = tools.with_context(|| format!("cannot examine {image}"))?;
     tools.warnings.iter().map(String::as_str).for_each(warn);
     let build = RemoteBuildConfig {
@@ -124,30 +98,30 @@ pub(super) async fn run(
 impl WorkspaceFiles {
     pub(super) fn read(root: &Path, package: &str, config: &str) -> anyhow::Result<Self> {
         let folder = root.join(package);
-        let advice = "choose a new folder with --package";
-        anyhow::ensure!(folder.is_dir() || !folder.exists(), "{package} is a file; {advice}");
         let name = ["BUILD.bazel", "BUILD"].into_iter().find(|it| folder.join(it).is_file());
-        let read = |name: &str| UserFile::read(root, &format!("{package}/{name}"), config);
-        let build = read(name.unwrap_or("BUILD.bazel"))?;
-        // A folder with the user's own files is refused: a new BUILD file would take the folder's
-        // files out of the globs of the package above.
-        let is_used = fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some());
-        anyhow::ensure!(
-            build.has_block() || !is_used,
-            "{package} has files that this command did not write for --config={config}; {advice}"
-        );
-        let mut toolchain = Vec::new();
-        for name in TOOLCHAIN_FILES {
-            let file = read(name)?;
-            let is_free = file.has_block() || !folder.join(name).exists();
-            anyhow::ensure!(is_free, "this command did not write {package}/{name}; {advice}");
-            toolchain.push(file);
-        }
+        let (build, toolchain) =
+            read_package(root, package, config, name.unwrap_or("BUILD.bazel"), &TOOLCHAIN_FILES)?;
         let bazelrc = UserFile::read(root, ".bazelrc", config)?;
         let own_lines = lines_outside(&bazelrc.generated_text(), &root.join(".bazelrc"));
         let options = BazelOptions::with(own_lines.as_deref().unwrap_or_default(), None);
         let modules = BazelModules::read(root, config, &options)?;
         Ok(Self { build, toolchain, modules, bazelrc, own_lines })
+    }
+
+    /// The compiler to look for, if the `flag` or the workspace names one.
+    pub(super) fn compiler(
+        &self,
+        flag: Option<&str>,
+        config: &str,
+    ) -> anyhow::Result<Option<String>> {
+        // Such a module may also serve only for a formatter, or for another platform.
+        if let (None, Some(module)) = (flag, self.modules.with_a_compiler()) {
+            anyhow::bail!(
+                "the image's compiler would replace that of {module}, and drop its flags; \
+                 {KEEP_TOOLCHAIN}, and --compiler=gcc or --compiler=clang takes the image's"
+            );
+        }
+        Ok(flag.map(str::to_owned).or_else(|| self.compiler_variable(config)))
     }
 
     /// The `CC` that the workspace gives to builds with `config`.
@@ -175,16 +149,18 @@ impl WorkspaceFiles {
         let toolchains = self.modules.toolchains.join(", ");
         if !toolchains.is_empty() && build.tools.compiler.is_some() {
             all.push(format!(
-                "the image's compiler takes precedence over any C++ toolchain among those that \
-                 MODULE.bazel registers ({toolchains}); {KEEP_TOOLCHAIN}"
+                "if one of the toolchains that MODULE.bazel registers ({toolchains}) is for C++, the \
+                 image's compiler takes precedence over it; in that case, {KEEP_TOOLCHAIN}"
             ));
         }
-        if self.modules.has("rules_python") && !build.tools.has_python {
+        if let Some(rules) = self.modules.repository("rules_python")
+            && self.modules.is_enabled
+            && build.tools.lacks.iter().any(|it| it == "python3")
+        {
             all.push(format!(
                 "the image has no python3, with which Python programs and tests start even if they \
                  bring an interpreter; add it, or build with \
-                 --@{}//python/config_settings:bootstrap_impl=script",
-                self.modules.repository("rules_python")
+                 --@{rules}//python/config_settings:bootstrap_impl=script"
             ));
         }
         let platforms = self.modules.execution_platforms.join(", ");
@@ -206,7 +182,7 @@ impl WorkspaceFiles {
         for (file, text) in self.toolchain.iter().zip(build.toolchain_files(&self.modules)) {
             all.push(file.with_block(if_compiler(text)));
         }
-        all.push(self.modules.edit(if_compiler(build.repositories(&self.modules))));
+        all.push(self.modules.file.with_block(if_compiler(build.repositories(&self.modules))));
         let own = self.own_lines.as_deref().unwrap_or_default();
         all.push(self.bazelrc.with_block(Some(build.bazelrc(own))));
         all.retain(|it| !it.is_empty());
@@ -222,34 +198,4 @@ fn lines_outside(block: &str, bazelrc: &Path) -> Result<Vec<BazelrcLine>, String
         }
     }
     Ok(lines)
-}
-
-fn parse_property(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) =
-        text.split_once('=').filter(|(name, _)| !name.trim().is_empty()).ok_or("use NAME=VALUE")?;
-    match &*name.trim().to_ascii_lowercase() {
-        IMAGE => Err("use --image"),
-        REGISTRY_USERNAME | REGISTRY_PASSWORD => Err(
-            "credentials do not belong in a BUILD file; use --header=x-buildbuddy-platform.NAME=VALUE",
-        ),
-        _ => Ok((name.trim().to_owned(), value.trim().to_owned())),
-    }
-}
-
-fn parse_config_name(text: &str) -> Result<String, &'static str> {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "_-".contains(it);
-    (text.starts_with(char::is_alphanumeric) && text.chars().all(is_plain))
-        .then(|| text.to_owned())
-        .ok_or("use letters, digits, _ and -, like remote-clang")
-}
-
-fn parse_package(text: &str) -> Result<String, &'static str> {
-    let path =
-        text.strip_prefix("//").or(text.strip_prefix("./")).unwrap_or(text).trim_end_matches('/');
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let is_name = |name: &str| name.bytes().all(is_plain) && name.bytes().any(|it| it != b'.');
-    path.split('/')
-        .all(is_name)
-        .then(|| path.to_owned())
-        .ok_or("use a folder below the workspace's root, like tools/remote")
 }

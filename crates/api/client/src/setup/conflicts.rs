@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
 use super::generate::RemoteBuildConfig;
-use crate::bazelrc::options_in;
+use crate::bazelrc::{BazelOptions, options_in};
 
 pub(super) const KEEP_TOOLCHAIN: &str = "--compiler=none keeps your own C++ toolchain";
 
@@ -35,6 +35,7 @@ pub(super) fn warnings(own: &[BazelrcLine], build: &RemoteBuildConfig<'_>) -> Ve
             }
         }
     }
+    others.extend(flags_of_the_client(own));
     let ignored = ignored.into_iter().map(|name| {
         format!(
             "with --config={config}, Bazel ignores your --remote_default_exec_properties for {name}; \
@@ -49,7 +50,37 @@ pub(super) fn warnings(own: &[BazelrcLine], build: &RemoteBuildConfig<'_>) -> Ve
         )
     });
     let others = others.into_iter().map(|text| format!("with --config={config}, {text}"));
-    ignored.chain(overridden).chain(others).collect()
+    ignored.chain(overridden).chain(others).chain(missing_linkers(own, build)).collect()
+}
+
+/// GCC would only say that it cannot find `ld`.
+fn missing_linkers(own: &[BazelrcLine], build: &RemoteBuildConfig<'_>) -> Vec<String> {
+    let is_used = |flag: &String| own.iter().flat_map(|it| &it.words).any(|it| it.contains(flag));
+    let linkers = build.tools.lacks.iter().filter_map(|it| it.strip_prefix("ld."));
+    linkers
+        .map(|it| format!("-fuse-ld={it}"))
+        .filter(|flag| build.tools.compiler.is_some() && is_used(flag))
+        .map(|flag| format!("the image has no linker for your {flag} on the PATH of actions"))
+        .collect()
+}
+
+/// The config cannot have these flags itself: on Linux they would move the lines for `linux` behind
+/// those that override them.
+fn flags_of_the_client(own: &[BazelrcLine]) -> Option<&'static str> {
+    let has = |config| own.iter().any(|line| line.config.as_deref() == Some(config));
+    if !BazelOptions::with(own, None).is_on("enable_platform_specific_config") {
+        None
+    } else if has("linux") {
+        Some(
+            "a client on macOS or Windows needs --noenable_platform_specific_config \
+             --config=linux before it, or the image gets the flags for that system",
+        )
+    } else {
+        (has("macos") || has("windows")).then_some(
+            "a client on macOS or Windows needs --noenable_platform_specific_config, or the image \
+             gets the flags for that system",
+        )
+    }
 }
 
 /// What becomes of a flag that the config defeats without setting it.

@@ -2,12 +2,16 @@
 
 _FILE = "unix_cc_configure.bzl"
 
+# Empty if MODULE.bazel has no such dependency. Bazel itself has one, whose canonical name then serves.
+_RULES_CC = "%{rules_cc}"
+
 def _has(ctx, package, name):
     return ctx.path(Label(package + ":BUILD")).dirname.get_child(name).exists
 
 def _detection_impl(ctx):
     built_in = "@bazel_tools//tools/cpp"
-    package = "@%{rules_cc}//cc/private/toolchain"
+    rules_cc = "@" + (_RULES_CC or ("@rules_cc+" if "+" in ctx.name else "@rules_cc~"))
+    package = rules_cc + "//cc/private/toolchain"
 
     # Before version 8, Bazel uses its own code, unless rules_cc is a module of 0.0.11 or later.
     if _has(ctx, built_in, "BUILD.tpl"):
@@ -21,6 +25,7 @@ def _detection_impl(ctx):
     ctx.file("defs.bzl", "\n".join([
         'load("%s:%s", "configure_unix_toolchain")' % (package, _FILE),
         "detect = configure_unix_toolchain",
+        "RULES_CC = %r" % rules_cc,
         "VARIABLES = %r" % sorted(variables),
     ]))
 

@@ -1,4 +1,4 @@
-//! Edits the user's files for `setup bazel --write`. Generated lines are appended, or replace the
+//! Edits the user's files for `setup --write`. Generated lines are appended, or replace the
 //! block between the marker comments of one config. Every other byte stays as it is.
 
 use std::{
@@ -35,8 +35,6 @@ pub(super) struct UserFile {
 /// New lines for a file.
 pub(super) struct FileEdit<'a> {
     file: &'a UserFile,
-    /// These go before the block, and are the user's from then on.
-    added: String,
     /// Empty if the file is to have no block.
     block: String,
 }
@@ -66,6 +64,12 @@ impl UserFile {
         bbb_textfile::decode(&self.bytes)
     }
 
+    /// The text before the block and after it.
+    pub(super) fn text_around_block(&self) -> [String; 2] {
+        let block = self.block.clone().unwrap_or(self.bytes.len()..self.bytes.len());
+        [&self.bytes[..block.start], &self.bytes[block.end..]].map(bbb_textfile::decode)
+    }
+
     pub(super) const fn has_block(&self) -> bool {
         self.block.is_some()
     }
@@ -83,25 +87,20 @@ impl UserFile {
         let block = lines.map(|lines| format!(
             "{begin}\n# Running the command again replaces this block. Put your own lines after it.\n{lines}{end}\n"
         ));
-        FileEdit { file: self, added: String::new(), block: block.unwrap_or_default() }
+        FileEdit { file: self, block: block.unwrap_or_default() }
     }
 }
 
 impl FileEdit<'_> {
-    /// Also adds lines outside the block.
-    pub(super) fn adding(self, added: String) -> Self {
-        Self { added, ..self }
-    }
-
     /// Whether there is nothing to write or to remove.
     pub(super) const fn is_empty(&self) -> bool {
-        self.added.is_empty() && self.block.is_empty() && !self.file.has_block()
+        self.block.is_empty() && !self.file.has_block()
     }
 
     pub(super) fn preview(&self) -> String {
         let is_removed = self.block.is_empty() && self.file.has_block();
         let note = if is_removed { "# Remove the generated block.\n" } else { "" };
-        format!("# In {}:\n{}{}{note}", self.file.name, self.added, self.block)
+        format!("# In {}:\n{}{note}", self.file.name, self.block)
     }
 
     /// Returns a line for the report.
@@ -124,7 +123,7 @@ impl FileEdit<'_> {
         let old = &self.file.bytes[..];
         let first_line = old.split(|&it| it == b'\n').next().unwrap_or_default();
         let newline = if first_line.ends_with(b"\r") { "\r\n" } else { "\n" };
-        let lines = [&*self.added, &self.block].concat().replace('\n', newline);
+        let lines = self.block.replace('\n', newline);
         if let Some(block) = &self.file.block {
             return [&old[..block.start], lines.as_bytes(), &old[block.end..]].concat();
         }
@@ -136,6 +135,36 @@ impl FileEdit<'_> {
         });
         [old, gap.as_bytes(), lines.as_bytes()].concat()
     }
+}
+
+/// Reads the build file and the `others` of the generated package.
+pub(super) fn read_package(
+    root: &Path,
+    package: &str,
+    config: &str,
+    build: &str,
+    others: &[&str],
+) -> anyhow::Result<(UserFile, Vec<UserFile>)> {
+    let folder = root.join(package);
+    let advice = "choose a new folder with --package";
+    anyhow::ensure!(folder.is_dir() || !folder.exists(), "{package} is a file; {advice}");
+    let read = |name: &str| UserFile::read(root, &format!("{package}/{name}"), config);
+    let build = read(build)?;
+    // A folder with the user's own files is refused: a new build file would take the folder's files
+    // out of the globs of the package above.
+    let is_used = fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some());
+    anyhow::ensure!(
+        build.has_block() || !is_used,
+        "{package} has files that this command did not write for this tool and config; {advice}"
+    );
+    let mut files = Vec::new();
+    for name in others {
+        let file = read(name)?;
+        let is_free = file.has_block() || !folder.join(name).exists();
+        anyhow::ensure!(is_free, "this command did not write {package}/{name}; {advice}");
+        files.push(file);
+    }
+    Ok((build, files))
 }
 
 fn find_block(bytes: &[u8], [begin, end]: &[String; 2]) -> anyhow::Result<Option<Range<usize>>> {

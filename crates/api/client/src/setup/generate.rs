@@ -8,7 +8,7 @@ use bbb_digest::InstanceName;
 use bbb_textfile::BazelrcLine;
 
 use super::{
-    modules::{BazelModules, PLATFORMS, RULES_CC},
+    modules::BazelModules,
     probe::{self, ImageTools},
 };
 use crate::bazelrc::BazelOptions;
@@ -95,7 +95,8 @@ impl RemoteBuildConfig<'_> {
         let cpu = self.tools.cpu;
         let platform = format!(
             include_str!("platform.txt"),
-            platforms = modules.repository(PLATFORMS),
+            // The canonical name needs no dependency.
+            platforms = modules.repository("platforms").unwrap_or("@platforms"),
             cpu = cpu.constraint,
             image = self.image,
             properties = dict(self.all_properties()),
@@ -116,7 +117,7 @@ impl RemoteBuildConfig<'_> {
                     .replace("%{config}", self.name)
                     .replace("%{cpu}", self.tools.cpu.flag)
                     .replace("%{repository}", &self.repository())
-                    .replace("%{rules_cc}", modules.repository(RULES_CC))
+                    .replace("%{rules_cc}", modules.repository("rules_cc").unwrap_or_default())
             });
         let toolchain = format!(
             "{toolchain}\n_ATTRIBUTES = dict(\n    compiler = {},\n    exec_properties = {},\n)\n",
@@ -150,13 +151,16 @@ impl RemoteBuildConfig<'_> {
 }
 
 /// A string for Starlark or `.bazelrc`.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"))
 }
 
 /// The value of an attribute, laid out as Buildifier does.
-fn dict<'a>(entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+pub(super) fn dict<'a>(entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let entry = |(key, value)| format!("{}: {}", quoted(key), quoted(value));
     let entries = Vec::from_iter(entries.into_iter().map(entry));
+    if entries.is_empty() {
+        return "{}".to_owned();
+    }
     format!("{{\n        {},\n    }}", entries.join(",\n        "))
 }

@@ -1,20 +1,24 @@
-//! Finds the `bazel_dep`s of `MODULE.bazel`, and adds `platforms` and `rules_cc` if the BUILD file
-//! that `setup bazel --image` generates needs them. Also finds what the file registers.
+//! Finds the `bazel_dep`s of `MODULE.bazel`, and what the file registers.
+//!
+//! The command adds no dependency. Any version of its choice could break a workspace with a strict
+//! `--lockfile_mode` or `--check_direct_dependencies`.
 
 use std::{collections::BTreeMap, path::Path};
 
 use bbb_textfile::{Starlark, StarlarkCall};
 
-use super::files::{FileEdit, UserFile};
+use super::files::UserFile;
 use crate::bazelrc::BazelOptions;
 
-pub(super) const PLATFORMS: &str = "platforms";
-pub(super) const RULES_CC: &str = "rules_cc";
-/// Bazel takes the highest version that any module asks for. An old `rules_cc` thus leaves the
-/// workspace's rules as they are. `platforms` has only constraints, so it gets the version for
-/// which Bazel 9.0 prints no warning.
-const VERSIONS: [(&str, &str); 2] = [(PLATFORMS, "1.0.0"), (RULES_CC, "0.0.9")];
 const FILE: &str = "MODULE.bazel";
+/// The usual modules for a hermetic C++ toolchain.
+const COMPILERS: [&str; 5] = [
+    "gcc_toolchain",
+    "hermetic_cc_toolchain",
+    "llvm",
+    "toolchains_llvm",
+    "toolchains_llvm_bootstrapped",
+];
 /// Bounds the work on files that include each other.
 const MAX_FILES: usize = 256;
 
@@ -23,7 +27,7 @@ pub(super) struct BazelModules {
     /// Whether `file` is `MODULE.bazel`. With `WORKSPACE`, Bazel defines `platforms` and `rules_cc`
     /// itself.
     pub(super) is_enabled: bool,
-    file: UserFile,
+    pub(super) file: UserFile,
     /// The name of each module's repository.
     repositories: BTreeMap<String, String>,
     /// The labels in `register_toolchains`. A label does not tell the toolchain's language.
@@ -75,23 +79,17 @@ impl BazelModules {
         Ok(Self { is_enabled, file, repositories, toolchains, execution_platforms })
     }
 
-    pub(super) fn has(&self, module: &str) -> bool {
-        self.repositories.contains_key(module)
+    /// A dependency that brings a C++ compiler.
+    pub(super) fn with_a_compiler(&self) -> Option<&'static str> {
+        COMPILERS.into_iter().find(|it| self.repositories.contains_key(*it))
     }
 
-    /// The name by which BUILD files know a module.
-    pub(super) fn repository<'a>(&'a self, module: &'a str) -> &'a str {
-        self.repositories.get(module).map_or(module, String::as_str)
-    }
-
-    /// Adds the missing modules, and the lines that define the toolchain's repositories.
-    pub(super) fn edit(&self, toolchain: Option<String>) -> FileEdit<'_> {
-        let has_toolchain = toolchain.is_some();
-        let needed = VERSIONS.iter().filter(|(name, _)| has_toolchain || *name != RULES_CC);
-        let missing = needed.filter(|(name, _)| self.is_enabled && !self.has(name));
-        let lines = Vec::from_iter(missing.map(|(name, version)| {
-            format!("bazel_dep(name = \"{name}\", version = \"{version}\")\n")
-        }));
-        self.file.with_block(toolchain).adding(lines.concat())
+    /// The name by which BUILD files know a module, if they can see it.
+    pub(super) fn repository<'a>(&'a self, module: &'a str) -> Option<&'a str> {
+        if self.is_enabled {
+            self.repositories.get(module).map(String::as_str)
+        } else {
+            Some(module)
+        }
     }
 }

@@ -15,8 +15,8 @@ pub(super) const SCRIPT: &str = include_str!("probe.sh");
 pub(super) struct ImageTools {
     pub(super) cpu: Cpu,
     pub(super) compiler: Option<Compiler>,
-    /// Whether actions find a `python3`.
-    pub(super) has_python: bool,
+    /// The programs that some workspaces need, and that actions do not find.
+    pub(super) lacks: Vec<String>,
     /// What will not work in the image.
     pub(super) warnings: Vec<String>,
 }
@@ -83,7 +83,7 @@ impl ImageTools {
         };
         let compiler = one("compiler")
             .map(|path| Compiler { path, version: one("version").unwrap_or_default() });
-        let warnings = all("warning").map(str::to_owned).collect();
-        Ok(Self { cpu, compiler, has_python: one("python").is_some(), warnings })
+        let [lacks, warnings] = ["lacks", "warning"].map(|it| all(it).map(str::to_owned).collect());
+        Ok(Self { cpu, compiler, lacks, warnings })
     }
 }

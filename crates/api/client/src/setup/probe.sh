@@ -31,7 +31,9 @@ builds() { errors=$(compile -o probe.out "$@" 2>&1); }
 
 echo "machine=$(uname -m)"
 [ -x /bin/bash ] || echo "warning=the image has no /bin/bash, which Bazel needs for tests, genrules and Clang"
-echo "python=$(PATH=/bin:/usr/bin:/usr/local/bin && first_of python3)"
+for program in python3 ld.gold ld.lld ld.mold; do
+  (PATH=/bin:/usr/bin:/usr/local/bin && first_of $program >/dev/null) || echo "lacks=$program"
+done
 if [ "$1" = none ]; then
   exit 0
 elif [ -n "$1" ]; then
@@ -87,7 +89,7 @@ for tool in ar c++filt cpp dwp ld nm objcopy objdump strip; do
 done
 
 builds $linker --coverage probe.c ||
-  echo "warning=the image lacks the compiler's runtime libraries, such as libclang-rt-dev, so bazel coverage fails for C and C++"
+  echo "warning=the image lacks the compiler's runtime libraries, such as libclang-rt-dev, so coverage and sanitizers fail to link"
 
 # Only the compiler's own tools can read its coverage data.
 own() { first_of "$folder/$1-$major" "$folder/$1" "$1-$major" "$1"; }
@@ -97,5 +99,5 @@ if [ $kind = clang ]; then
   for tool in llvm-cov llvm-profdata; do echo "tool.$tool=$(own $tool)"; done
   path=$(first_of find) || echo "warning=the image has no find, which Bazel needs for layering_check"
 fi
-path=$(own $gcov) || echo "warning=the image has no $gcov, so bazel coverage reports nothing for C and C++"
+path=$(own $gcov) || echo "warning=the image has no $gcov, without which bazel coverage reports nothing for C and C++"
 echo "tool.gcov=$path"

@@ -18,11 +18,11 @@ use super::{
 };
 use crate::bazelrc::{BazelOptions, read_bazelrc};
 
-const GCC: &str = "machine=x86_64\ncompiler=/usr/bin/gcc\n";
+const GCC: &str = "machine=x86_64\ncompiler=/usr/bin/gcc\nlacks=python3\nlacks=ld.lld\n";
 const BUILD: &str = "remote/BUILD.bazel";
 const MODULE: &str = "MODULE.bazel";
 
-fn workspace(files: &[(&str, &str)]) -> TempDir {
+pub(super) fn workspace(files: &[(&str, &str)]) -> TempDir {
     let root = tempfile::tempdir().unwrap();
     for (name, text) in files {
         let path = root.path().join(name);
@@ -58,7 +58,7 @@ fn remote_options(root: &TempDir) -> BazelOptions {
     BazelOptions::of(&read_bazelrc(&root.path().join(".bazelrc")).unwrap())
 }
 
-fn read(root: &TempDir, name: &str) -> String {
+pub(super) fn read(root: &TempDir, name: &str) -> String {
     fs::read_to_string(root.path().join(name)).unwrap()
 }
 
@@ -151,35 +151,35 @@ fn keeps_a_link_and_the_mode_of_its_target() {
 }
 
 #[test]
-fn adds_only_missing_modules_and_uses_the_workspaces_names() {
-    for (own, is_added, repository) in [
-        ("", true, "rules_cc"),
-        ("# bazel_dep(name = 'rules_cc')", true, "rules_cc"),
-        (r#""""a " \""" bazel_dep(name = "rules_cc")""""#, true, "rules_cc"),
-        ("git_override(module_name = 'rules_cc')\nbazel_dep(name = 'rules_cc2')", true, "rules_cc"),
-        ("bazel_dep(name = 'rules_cc', repo_name = None)", true, "rules_cc"),
+fn adds_no_module_and_uses_the_workspaces_names() {
+    for (own, repository) in [
+        ("", ""),
+        ("# bazel_dep(name = 'rules_cc')", ""),
+        (r#""""a " \""" bazel_dep(name = "rules_cc")""""#, ""),
+        ("git_override(module_name = 'rules_cc')\nbazel_dep(name = 'rules_cc2')", ""),
+        ("bazel_dep(name = 'rules_cc', repo_name = None)", ""),
         (
             "\u{feff}bazel_dep (\r\n version = V, # it's (new)\r\n name=\"rules_cc\",\r\n)",
-            false,
             "rules_cc",
         ),
-        ("include('//deps:cc.MODULE.bazel')", false, "cc"),
+        ("include('//deps:cc.MODULE.bazel')", "cc"),
     ] {
         let included = "bazel_dep(name = 'rules_cc', repo_name = 'cc')";
         let root = workspace(&[(MODULE, own), ("deps/cc.MODULE.bazel", included)]);
         set_up(&root, GCC).unwrap();
         let text = read(&root, MODULE);
-        let added = text.strip_prefix(own).unwrap();
-        assert_eq!(
-            (added.contains("rules_cc"), added.contains("platforms")),
-            (is_added, true),
-            "{own}"
-        );
-        assert!(
-            read(&root, "remote/detection.bzl").contains(&format!("\"@{repository}//cc/")),
-            "{own}"
-        );
+        assert!(!text.strip_prefix(own).unwrap().contains("bazel_dep"), "{own}");
+        let name = format!("_RULES_CC = {repository:?}");
+        assert!(read(&root, "remote/detection.bzl").contains(&name), "{own}");
     }
+}
+
+#[test]
+fn a_workspace_with_its_own_compiler_must_choose() {
+    let root = workspace(&[(MODULE, "bazel_dep(name = 'toolchains_llvm')")]);
+    let files = WorkspaceFiles::read(root.path(), "remote", "remote").unwrap();
+    assert!(files.compiler(None, "remote").unwrap_err().to_string().contains("--compiler=none"));
+    assert_eq!(files.compiler(Some("none"), "remote").unwrap().as_deref(), Some("none"));
 }
 
 #[test]
@@ -272,6 +272,9 @@ fn names_each_choice_that_it_overrides() {
         ("own", "build:ci --config=remote --remote_upload_local_results", "a client's tools"),
         ("own", "build --remote_cache=https://me:secret@cache", "--remote_cache"),
         ("own", "test --remote_default_exec_properties Pool=secret", "properties for Pool;"),
+        ("own", "common --enable_platform_specific_config\nbuild:linux -k", "--config=linux"),
+        ("own", "build --enable_platform_specific_config\nbuild:macos -k", "specific_config, or"),
+        ("own", "build --linkopt=-fuse-ld=lld --host_linkopt=-fuse-ld=gold", "your -fuse-ld=lld"),
         ("own", "import absent", "cannot tell"),
         (MODULE, "register_toolchains(\r\n'//:a', '@b//:all')", "(//:a, @b//:all)"),
         (MODULE, "bazel_dep(name = 'rules_python', repo_name = 'py')", "--@py//python/"),

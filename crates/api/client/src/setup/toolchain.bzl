@@ -3,7 +3,7 @@
 Bazel's detection of a local compiler runs unchanged, but its commands are remote actions.
 """
 
-load("@%{repository}_detection//:defs.bzl", "VARIABLES", "detect")
+load("@%{repository}_detection//:defs.bzl", "RULES_CC", "VARIABLES", "detect")
 load(":detection.bzl", "reproducible")
 
 # The config sets this variable to `image`.
@@ -90,7 +90,7 @@ def _image_context(ctx, facts, labels):
 
 def _resolve_loads(ctx, labels):
     """This repository cannot see the dependencies of rules_cc, so it loads the originals of linked files."""
-    text = ctx.read("BUILD").replace('"@rules_cc//', '"@%{rules_cc}//')
+    text = ctx.read("BUILD").replace('"@rules_cc//', '"%s//' % RULES_CC)
     originals = {ctx.path(path).realpath: label for path, label in labels.items()}
     for file in ctx.path(".").readdir():
         if file.realpath in originals:
