@@ -30,6 +30,7 @@ pub use server::ExecutionServer;
 use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Gate, Rights};
+use bbb_digest::Digest;
 use bbb_port::client;
 use bbb_reapi::{
     RequestMetadata,
@@ -40,7 +41,7 @@ use bbb_reapi::{
 };
 use bbb_scheduler::{Absence, Dispatch, End, OperationState, Stage, Watch};
 use bbb_tracker::{TrackedExecution, Tracker};
-use futures::{StreamExt as _, stream, stream::BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _, future, stream, stream::BoxStream};
 use tokio::time;
 use tonic::{Request, Response, Status};
 
@@ -51,7 +52,7 @@ use self::{
     platform_headers::LoggedHeaders,
 };
 use crate::{
-    caller,
+    caller, request_metadata,
     status::{self, IntoStatus as _},
 };
 
@@ -140,6 +141,7 @@ impl execution_server::Execution for Execution {
         let client = client::of(&headers, &extensions);
         let caller = caller::of(&extensions);
         let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
+        let is_buck2 = request_metadata::is_buck2(&metadata);
         let admission = Admission {
             gate: &self.gate,
             settings: self.settings,
@@ -153,10 +155,12 @@ impl execution_server::Execution for Execution {
         {
             AdmissionOutcome::Finished(operation) => stream::iter([Ok(*operation)]).boxed(),
             AdmissionOutcome::Admitted(submission, pending, completion) => {
+                let action = submission.key.action;
                 let watch = self.dispatch.submit(*submission).await;
                 let mut watch = watch.map_err(|error| error.into_status())?;
                 let tracked = pending.map(|pending| pending.submitted(&watch.current()));
-                updates(watch, tracked, completion)
+                let updates = updates(watch, tracked, completion);
+                if is_buck2 { withheld(updates, action).await? } else { updates }
             }
         };
         Ok(Response::new(operations))
@@ -228,6 +232,16 @@ fn updates(
         Some((Ok(operation), stream_state))
     })
     .boxed()
+}
+
+/// Buck2 repeats an `Execute` call that fails before its response has begun, but never one that
+/// breaks later. So its response waits for the result, and the build survives the loss of this node
+/// (ADR 127).
+async fn withheld(updates: Operations, action: Digest) -> Result<Operations, Status> {
+    let last = updates.try_fold(Operation::default(), |_, update| future::ok(update)).await?;
+    // `buck2 log what-ran` lists only the actions that it has seen executing.
+    let executing = message::executing(last.name.clone(), action);
+    Ok(stream::iter([Ok(executing), Ok(last)]).boxed())
 }
 
 struct OperationStream {

@@ -1,4 +1,4 @@
-//! Parses REAPI's `RequestMetadata` header, and detects Bazel versions that need workarounds.
+//! Parses REAPI's `RequestMetadata` header, and detects the clients that need workarounds.
 
 use base64::{Engine as _, engine::DecodePaddingMode, engine::general_purpose as engines};
 use bbb_build_events::repair_encoding;
@@ -31,6 +31,11 @@ pub(crate) fn of(headers: &HeaderMap) -> RequestMetadata {
 /// Whether the client is Bazel.
 pub(crate) fn is_bazel(metadata: &RequestMetadata) -> bool {
     metadata.tool.split(' ').next() == Some("bazel")
+}
+
+/// Whether the client is Buck2.
+pub(crate) fn is_buck2(metadata: &RequestMetadata) -> bool {
+    metadata.tool.split(' ').next() == Some("buck2")
 }
 
 /// Whether Bazel uploads a file that build events name. It does so even if it uploads no results.

@@ -17,7 +17,10 @@ use std::{
 use axum::body::Body;
 use bbb_lifecycle::Stop;
 use bytes::Bytes;
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Either, select},
+};
 use http::{HeaderMap, Response};
 use http_body::{Frame, SizeHint};
 use tonic::Status;
@@ -118,12 +121,22 @@ impl OpenCall {
         Self { call_counts: Arc::clone(call_counts), call_type, _guard: guard, timer, interrupt }
     }
 
-    /// Keeps the call open for as long as the body of `response` is being sent.
-    pub(crate) fn respond(
+    /// Keeps the call open until `response` has come and its body is sent.
+    pub(crate) async fn respond(
         mut self,
-        response: Response<Body>,
+        response: BoxFuture<'static, Response<Body>>,
         chunks: BodyChunks,
     ) -> Response<TrackedBody> {
+        let response = match self.interrupt.take() {
+            None => response.await,
+            Some(interrupt) => match select(response, interrupt).await {
+                Either::Left((response, interrupt)) => {
+                    self.interrupt = Some(interrupt);
+                    response
+                }
+                Either::Right((status, _)) => status.into_http(),
+            },
+        };
         self.record_status(response.headers());
         response.map(|body| TrackedBody { body, call: self, chunks })
     }

@@ -195,8 +195,7 @@ impl CallHandler {
             None => self.route(request.map(Body::new)),
         };
         let call = OpenCall::start(kind, call_counts, drain, metrics.as_ref(), stop);
-        let chunks = self.body_chunks.clone();
-        response.map(|response| call.respond(response, chunks))
+        call.respond(response, self.body_chunks.clone())
     }
 
     /// Passes a request to its service, once the connection has the slot that it needs.

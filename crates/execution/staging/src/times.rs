@@ -14,8 +14,8 @@ use bbb_disk::input_mtime;
 const EARLIEST: Duration = Duration::from_secs(347_155_200);
 const SPAN_NANOS: u64 = 40 * 365 * 86_400 * 1_000_000_000;
 
-/// The directory below which Bazel puts generated files, and how much later those are.
-const GENERATED: &str = "bazel-out";
+/// The directories below which Bazel and Buck2 put generated files, and how much later those are.
+const GENERATED: [&str; 2] = ["bazel-out", "buck-out"];
 const GENERATED_DELAY: Duration = Duration::from_hours(24);
 
 /// How inputs get their modification times.
@@ -57,10 +57,10 @@ impl InputTimes {
     }
 }
 
-/// Whether the entries of `directory` are generated. [`GENERATED`] is not at the top with
+/// Whether the entries of `directory` are generated. Bazel's is not at the top with
 /// `--experimental_sibling_repository_layout`.
 pub(crate) fn holds_generated(directory: &str) -> bool {
-    directory.split('/').any(|name| name == GENERATED)
+    directory.split('/').any(|name| GENERATED.contains(&name))
 }
 
 fn derive(digest: Digest) -> SystemTime {

@@ -133,9 +133,15 @@ impl LoadedAction {
         self.task.attempt as usize >= MAX_ATTEMPTS
     }
 
-    /// Whether the command is known to be a test.
+    /// Whether the command is known to be a test. Buck2 sets no variable for one, but only its
+    /// tests have a timeout and no outputs.
     pub(crate) fn is_test(&self) -> bool {
-        self.command.kind() == CommandKind::Test
+        match self.command.kind() {
+            CommandKind::Other => {
+                self.action.timeout.is_some() && self.command.outputs.iter().next().is_none()
+            }
+            kind => kind == CommandKind::Test,
+        }
     }
 
     /// Whether the command is a known compiler, or a tool that can be a persistent worker.

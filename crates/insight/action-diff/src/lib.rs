@@ -27,7 +27,7 @@ mod whitespace;
 pub use action::{ActionView, Variable, load_action};
 pub use action_diff::{ActionDiff, ValueChange, diff_actions};
 pub use changes::{ChangeSummary, compare_actions};
-pub use configuration::around_configuration;
+pub use configuration::{around_configuration, buck2_target};
 pub use execution_log::ExecutionLog;
 pub use explanation::{EarlierBuild, Explanation, explain_against};
 pub use load::{

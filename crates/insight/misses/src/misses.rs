@@ -36,6 +36,9 @@ pub struct MissGroup {
     /// The `ts` and digest of the first action.
     #[serde(skip)]
     pub first: (Timestamp, String),
+    /// Whether the actions are Buck2's, for which Bazel's flags are no advice.
+    #[serde(skip)]
+    pub is_buck2: bool,
 }
 
 impl Misses {
@@ -99,6 +102,7 @@ fn groups(rows: &[MissRow], is_partial: bool) -> Vec<MissGroup> {
             is_lower_bound: is_partial || (may_lack_rows && !causes.is_empty()),
             baselines: members().map(|row| row.baseline).collect(),
             first: (first.ts, first.action.clone()),
+            is_buck2: first.output.starts_with("buck-out/"),
             causes,
         })
     };

@@ -106,7 +106,7 @@ fn sentence(group: &MissGroup, compared_with: ComparedWith) -> Option<Vec<Senten
         other_causes_remark(group)
     )));
     // `Inputs` means that the input roots differ, but the changed files are unknown.
-    if group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
+    if !group.is_buck2 && group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
         pieces.push(SentencePiece::Words(
             " The cache does not have their names; Bazel reports them with ".into(),
         ));

@@ -23,7 +23,7 @@ use tokio::{sync::Notify, time};
 
 use crate::comparison::{ActionFieldHashes, compare_stored};
 use crate::history::{ActionHistory, MissCause};
-use crate::request::{ActionRequest, digest_text};
+use crate::request::{ActionRequest, digest_text, infer_target};
 use crate::result;
 use crate::reuse::ReusableResult;
 use crate::shape::shape;
@@ -270,6 +270,7 @@ impl ActionRows {
 /// Fills in the columns that a result determines, and returns its outputs.
 fn fill(key: &ActionKey, row: &mut ActionRow, result: &ActionResult) -> Vec<TreeEntry> {
     let outputs = result::fill(row, key.action.function(), result);
+    infer_target(&mut row.target, outputs.first().map(|output| output.name.as_str()));
     row.shape = shape(row, outputs.iter().map(|output| output.name.as_str()));
     outputs
 }

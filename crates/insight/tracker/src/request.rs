@@ -1,8 +1,9 @@
 //! A client's request about one action, and the columns of its `ActionRow` that are known before
 //! there is a result.
 
+use bbb_action_diff::buck2_target;
 use bbb_digest::Digest;
-use bbb_reapi::RequestMetadata;
+use bbb_reapi::{Command, RequestMetadata};
 use bbb_rows::{ActionRow, Outcome, Timestamp};
 use bbb_scheduler::ActionKey;
 use bbb_telemetry::Client;
@@ -27,6 +28,16 @@ impl ActionRequest {
     pub fn by(mut self, identity: &str, scope: &str) -> Self {
         identity.clone_into(&mut self.identity);
         self.key.restrictions.scope = (!scope.is_empty()).then(|| scope.into());
+        self
+    }
+
+    /// Adds what `command` tells about the target. A test has no outputs, and gets the target of
+    /// its program.
+    #[must_use]
+    pub fn for_command(mut self, command: &Command) -> Self {
+        let output = command.outputs.iter().map(|output| &*output.declared).min();
+        let program = command.arguments.first().map(|it| it.trim_start_matches("./"));
+        infer_target(&mut self.metadata.target, output.or(program));
         self
     }
 
@@ -65,6 +76,15 @@ impl ActionRequest {
 /// A digest as rows hold it: `hash/size`.
 pub fn digest_text(digest: Digest) -> String {
     [digest.hex().as_str(), "/", &digest.size_bytes().to_string()].concat()
+}
+
+/// Buck2 names no target in its requests, but the `path` of an output does.
+pub(crate) fn infer_target(target: &mut String, path: Option<&str>) {
+    if target.is_empty()
+        && let Some(label) = path.and_then(buck2_target)
+    {
+        *target = bounded(&label);
+    }
 }
 
 pub(crate) fn bounded(text: &str) -> String {

@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     inline::{InlineHints, Inlining},
+    request_metadata,
     status::{self, IntoStatus as _},
 };
 
@@ -95,9 +96,10 @@ impl Admission<'_> {
         let loaded = match lookup? {
             ActionLookup::Loaded(loaded) => loaded,
             ActionLookup::Missing(missing) => {
-                return Ok(missing_inputs_outcome(instance, digest, &missing));
+                return Ok(missing_inputs_outcome(instance, digest, &missing, tracked.metadata()));
             }
         };
+        let tracked = tracked.for_command(&loaded.command);
         let options = self.options(&loaded, &headers)?;
         let restrictions = self.restrictions(caller, &instance, &options)?;
         let key = ActionKey { instance, action: digest, restrictions };
@@ -300,7 +302,12 @@ fn missing_inputs_outcome(
     instance: InstanceName,
     action: Digest,
     missing: &[Digest],
+    client: &RequestMetadata,
 ) -> AdmissionOutcome {
-    let operation = message::refused(instance, action, status::missing_inputs_message(missing));
-    AdmissionOutcome::Finished(Box::new(operation))
+    let mut status = status::missing_inputs_message(missing);
+    if request_metadata::is_buck2(client) {
+        status.message +=
+            "; Buck2's daemon assumes that the cache still has them: run `buck2 kill`";
+    }
+    AdmissionOutcome::Finished(Box::new(message::refused(instance, action, status)))
 }

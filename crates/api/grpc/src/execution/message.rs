@@ -132,6 +132,12 @@ pub(super) fn cached(
     unscheduled(instance, action, response)
 }
 
+/// An operation that tells only that it executes.
+pub(super) fn executing(name: String, action: Digest) -> Operation {
+    let metadata = encoded_metadata(WireStage::Executing, action, None, Default::default());
+    Operation { name, metadata: Some(metadata), done: false, result: None }
+}
+
 /// A finished operation for a rejected action. The scheduler never sees it.
 pub(super) fn refused(instance: InstanceName, action: Digest, status: rpc::Status) -> Operation {
     let message = status.message.clone();

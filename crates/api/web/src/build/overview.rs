@@ -128,8 +128,10 @@ fn draw(request: &PageRequest, build: &Invocation, view: &BuildOverview) -> Mark
             @match (&view.repeat, build.source) {
                 (Some(repeat), _) => (section("Repeat this build", repeat)),
                 (None, BuildSource::Requests) => (section("No build events", html! { p.muted {
-                    "This page is made from the client's requests, so it has no log, targets or tests. "
-                    "Bazel sends those when " code { "--bes_backend" } " names this cluster."
+                    "This page is made from the client's requests, so it shows only the actions that reached the cluster."
+                    @if build.summary.tool == "bazel" {
+                        " Bazel sends its log, targets and tests when " code { "--bes_backend" } " names this cluster."
+                    }
                     @if build.id().ends_with("-auto") {
                         " The client sent no id of the whole build either, so its requests are grouped by their "
                         "origin and time. They can belong to several builds."

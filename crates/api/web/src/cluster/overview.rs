@@ -188,7 +188,7 @@ fn first_build(view: &OverviewView) -> Markup {
     html! {
         p.muted { "Add these lines to your " code { ".bazelrc" } ". Bazel then prints a link to each build." }
         (command(&view.bazelrc))
-        p.muted { "Buck2, BuildStream, Pants, moon and reclient need only the first address." }
+        p.muted { "For Buck2, run " code { "buildbuildbuild setup buck2" } ". BuildStream, Pants, moon and reclient need only the first address." }
         @if view.state.slots() == 0 && view.worker_command.is_none() {
             p.muted { "So far this is only a cache. To run actions too, start a node with " code { "--worker_slots=8" } "." }
         }

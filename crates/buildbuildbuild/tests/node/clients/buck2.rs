@@ -1,15 +1,20 @@
-//! Buck2 (`remote_execution/oss/re_grpc/src/client.rs`).
+//! The calls that Buck2 makes in the suite `buck2`.
+
+use std::time::Duration;
+
+use bbb_reapi::to_duration;
+use tonic::Code;
 
 use super::{
     action::{ShellAction, content, digest},
-    client::Client,
+    client::{Client, response},
 };
 use crate::rig::{Files, Node};
 
 #[tokio::test]
 async fn batches_count_only_the_data_of_tiny_files() {
     let node = Node::start(&[]).await;
-    let mut buck2 = Client::new(&node, "buck2", "");
+    let mut buck2 = Client::new(&node, "buck2", "0.1.0");
     let batch_bytes = buck2.capabilities().await.max_batch_total_size_bytes as usize;
     buck2.max_reply_bytes = 2 * batch_bytes;
     // Buck2 fills a batch by its data alone, so the digests of small files take the message beyond
@@ -23,7 +28,7 @@ async fn batches_count_only_the_data_of_tiny_files() {
 #[tokio::test]
 async fn outputs_may_be_declared_as_both_file_and_directory() {
     let node = Node::start(&[]).await;
-    let buck2 = Client::new(&node, "buck2", "");
+    let buck2 = Client::new(&node, "buck2", "0.1.0");
     let mut action = ShellAction::new("cp in out/file; mkdir out/dir", &[]).with_input("in", b"x");
     action.command.output_files = vec!["out/dir".into(), "out/file".into()];
     action.command.output_directories = action.command.output_files.clone();
@@ -33,7 +38,36 @@ async fn outputs_may_be_declared_as_both_file_and_directory() {
     assert!(result.execution_metadata.is_some(), "Buck2 requires it");
 }
 
-/// Buck2 never calls `WaitExecution`, so the result must come on the first call.
+/// Buck2 repeats a call only if it fails before its response has begun.
+#[tokio::test]
+async fn a_node_that_stops_has_not_begun_its_response() {
+    let node = Node::start(&["--drain_timeout=1s"]).await;
+    let buck2 = Client::new(&node, "buck2", "0.1.0");
+    let output = "buck-out/v2/art/root/lib/__table__/output_artifacts/out";
+    let action = ShellAction::new("echo began $((6 * 7)); sleep 1000", &[output]);
+    buck2.upload_batch(&action.blobs()).await;
+    let page = format!("/a/sha256/{}/{}", action.digest().hash, action.digest().size_bytes);
+    let (call, ()) = tokio::join!(buck2.try_execute(&action), async {
+        assert!(node.await_text(&page, "began 42").await.contains("root//lib:table"));
+        node.begin_drain();
+    });
+    assert_eq!(call.unwrap_err().code(), Code::Unavailable);
+}
+
+#[tokio::test]
+async fn a_test_has_a_timeout_and_no_outputs() {
+    let node = Node::start(&[]).await;
+    let buck2 = Client::new(&node, "buck2", "0.1.0");
+    let test = ShellAction::new("[ a -nt b ] || [ b -nt a ]", &[]);
+    let mut test = test.with_input("a", b"1").with_input("b", b"2");
+    test.command.environment_variables.clear();
+    test.action.timeout = Some(to_duration(Duration::from_secs(600)));
+    let refusal = response(buck2.execute(&test).await).await.status.unwrap();
+    assert!(refusal.message.ends_with("run `buck2 kill`"), "{refusal:?}");
+    buck2.build(&test).await;
+}
+
+/// Buck2 never calls `WaitExecution`, and without a load balancer it has no other node to call.
 #[tokio::test]
 async fn a_draining_node_waits_for_a_long_action_on_another_node() {
     let bucket = tempfile::tempdir().unwrap();

@@ -167,9 +167,16 @@ impl Client {
     }
 
     pub(super) async fn execute(&self, action: &ShellAction) -> Streaming<Operation> {
+        self.try_execute(action).await.unwrap()
+    }
+
+    pub(super) async fn try_execute(
+        &self,
+        action: &ShellAction,
+    ) -> Result<Streaming<Operation>, Status> {
         let action_digest = Some(action.digest());
         let request = self.request(reapi::ExecuteRequest { action_digest, ..Default::default() });
-        ExecutionClient::new(self.transport()).execute(request).await.unwrap().into_inner()
+        Ok(ExecutionClient::new(self.transport()).execute(request).await?.into_inner())
     }
 
     /// What clients that upload in batches do for an action: a cache miss, the upload, a successful
