@@ -1,0 +1,4 @@
+#pragma once
+
+// For numbers below 1000.
+bool is_prime(int number);
