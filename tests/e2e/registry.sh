@@ -30,6 +30,12 @@ make_image() {
   if [ "$base" = none ]; then umoci new --image "$layout:$tag"; else umoci tag --image "$layout:$base" "$tag"; fi
   for layer in "$@"; do umoci raw add-layer --image "$layout:$tag" "$layer" || die "cannot add $layer to $tag"; done
 }
+# make_small_image TAG: BusyBox, Bash and tcc. Bazel's tests and Buck2's genrules start with /usr/bin/env.
+make_small_image() {
+  tar -C "$clients/small-image" -cf "$work/$1.tar" .
+  tar -C "$clients/small-image" -rf "$work/$1.tar" --transform=s,bin/busybox,usr/bin/env, bin/busybox
+  make_image "$1" none "$work/$1.tar"
+}
 # push TAG NAME: copies an image to the registry 'open'.
 push() {
   skopeo --insecure-policy copy --quiet --dest-tls-verify=false "oci:$layout:$1" "docker://${registry_at[open]}/$2" || die "cannot push $2"

@@ -30,6 +30,17 @@ def test_example(example: Project, node: None) -> None:
     assert example.executors()["Re"] == 4
 
 
+@pytest.mark.parametrize("settings", ["", "[build]\nexecution_platforms = shop//:own"], ids=["no_platform", "own_platform"])
+def test_without_a_prelude(example: Project, node: None, settings: str) -> None:
+    shutil.copytree(Path(__file__).parent / "bare", example.folder, dirs_exist_ok=True)
+    (example.folder / ".buckconfig").write_text(f"[cells]\nshop = .\n{settings}\n")
+    assert ("visibility" in example.run("buildbuildbuild setup buck2 --write")) == bool(settings)
+    cache = CACHE.replace("root", "shop")
+    for flags, executor in (("", "Re"), (cache, "Local"), (cache, "Cache")):
+        example.run("buck2 clean")
+        assert (example.text(f"{flags} :hello"), example.executors()) == ("hello\n", {executor: 1})
+
+
 def test_manual(project: Project) -> None:
     project.run(printed(f"{PAGE}#buck2"))
     assert set(project.executors()) == {"Local", "Re"}
@@ -90,7 +101,8 @@ def test_blake3_is_named(project: Project) -> None:
 def test_a_local_result_is_not_the_images(project: Project) -> None:
     project.run(f"buildbuildbuild setup buck2 --write --image={os.environ['REGISTRY']}/small:1")
     project.genrule("where", "if [ -e /usr/bin/g++ ]; then echo client; else echo image; fi >$OUT", UPLOADED)
-    for flags, place, executor in (("", "client", "Local"), (CACHE, "client", "Local"), (CACHE, "client", "Cache"), (REMOTE, "image", "Re")):
+    for flags, executor in (("", "Local"), (CACHE, "Local"), (CACHE, "Cache"), (REMOTE, "Re")):
+        place = "image" if flags == REMOTE else "client"
         project.run("buck2 clean")
         assert (project.text(f"{flags} :where").strip(), project.executors()) == (place, {executor: 1})
 
@@ -107,7 +119,7 @@ def test_a_build_is_explained(project: Project, site: Deployment) -> None:
     for _ in range(2):
         project.append("primes.h", "// An edit.")
         (build,) = re.findall(r"Build ID: (\S+)", project.run("buck2 build //..."))
-    why = wait_for("it is explained", lambda: re.fullmatch("(?s).*2 actions ran because primes.h changed.*", site.attempt("why", build).stdout))
+    wait_for("it is explained", lambda: "2 actions ran because primes.h changed" in site.attempt("why", build).stdout)
     pages = [site.get(site.fronts[0], f"/i/{build}{page}")[1] for page in ("", "/actions")]
-    for text in [why[0], *pages]:
+    for text in [site.command("why", build), *pages]:
         assert "root//:primes_test" in re.sub("<.*?>", "", text) and "bazel" not in text.lower()

@@ -98,8 +98,10 @@ def only_a_worker_has_the_key(site: Deployment, _: Build) -> Iterator[None]:
         assert not any('finding="unfit"' in node.log() for node in site.fronts)
 
 
-def bucket_refuses_writes(site: Deployment, _: Build) -> AbstractContextManager[None]:
-    return site.refused(site.nodes, "PUT")
+@contextmanager
+def bucket_refuses_writes(site: Deployment, _: Build) -> Iterator[None]:
+    with site.refused(site.nodes, "PUT"):
+        yield
 
 
 @contextmanager

@@ -159,7 +159,7 @@ pub(crate) const REFUSED_ACTIONS: FindingKind = FindingKind {
     state: HealthState::Degraded("refused actions"),
     severity: Severity::Warning,
     title: "Actions failed because no worker matches them",
-    remedy: "Start a node whose --platform has their properties, or change the build's exec_properties.",
+    remedy: "Start a node whose --platform has their properties, or change the build's platform properties.",
 };
 
 pub(crate) const BUCKET_LIFECYCLE_RULE: FindingKind = FindingKind {

@@ -129,6 +129,16 @@ async fn on_an_ordinary_worker() {
 }
 
 #[tokio::test]
+async fn pages_do_not_blame_the_network_for_a_failed_test() {
+    bbb_testing::needs!(Sandbox);
+    let node = Node::start(&[]).await;
+    assert!(final_failure(&node, "exit 42", "").await.contains("ran without the network"));
+    let rows = "/data.json?q=SELECT+exit_code,message+FROM+actions";
+    let rows = node.await_text(rows, "[42,").await;
+    assert!(rows.contains(r#"[42,""]"#), "{rows}");
+}
+
+#[tokio::test]
 async fn without_a_sandbox() {
     check(WithoutSandbox, Node::start(&["--sandbox=none"]).await).await;
 }

@@ -101,7 +101,7 @@ fn sentence(row: &ActionRow, miss: &MissRow) -> String {
         "No details are known, because one of the two actions is not in the cache.";
     match miss.reason {
         MissReason::Unknown if row.outcome == Outcome::Miss => {
-            "The client looked the action up, but has not run it here or uploaded it, so there is nothing to compare.".into()
+            "The client looked the action up, but no run or upload of it has ended here, so there is nothing to compare.".into()
         }
         MissReason::Unknown if miss.previous.is_empty() => {
             "No earlier run of this action was found, but the search did not reach the oldest rows.".into()

@@ -61,8 +61,11 @@ pub fn is_test(mnemonic: &str) -> bool {
 }
 
 /// Joins the message of a response's status with the response's notes, which may repeat it.
-pub(crate) fn explanation(status: String, notes: String) -> String {
-    if notes.contains(&status) { notes } else { format!("{status}\n{notes}").trim_end().into() }
+pub(crate) fn explanation(status: &str, notes: &str) -> String {
+    // Each failed test gets this note. Pages would show it as the cause.
+    let notes = notes.lines().filter(|note| !note.starts_with("ran without the network;"));
+    let notes = Vec::from_iter(notes).join("\n");
+    if notes.contains(status) { notes } else { format!("{status}\n{notes}").trim_end().into() }
 }
 
 fn fill_outputs(row: &mut ActionRow, outputs: &[TreeEntry]) {

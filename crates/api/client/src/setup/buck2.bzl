@@ -17,7 +17,8 @@ def _platform(base, attrs):
     properties = _machine(base.configuration) | attrs.properties
     if not attrs.remote:
         # Properties are in the cache key. This one keeps the results of a client's tools apart from the workers'.
-        properties["tools"] = "client"
+        host = [host_info().os, host_info().arch]
+        properties["client"] = ",".join([name for part in host for name in dir(part) if getattr(part, name)])
     return ExecutionPlatformInfo(
         label = base.label,
         configuration = base.configuration,
@@ -37,7 +38,8 @@ def _platform(base, attrs):
     )
 
 def _impl(ctx):
-    base = ctx.attrs.base[ExecutionPlatformRegistrationInfo]
+    plain = struct(label = ctx.label.raw_target(), configuration = ConfigurationInfo(constraints = {}, values = {}))
+    base = ctx.attrs.base[ExecutionPlatformRegistrationInfo] if ctx.attrs.base else struct(platforms = [plain])
     kept = {it: getattr(base, it) for it in ["exec_marker_constraint", "fallback"] if getattr(base, it, None) != None}
     platforms = [_platform(it, ctx.attrs) for it in base.platforms]
     return [DefaultInfo(), ExecutionPlatformRegistrationInfo(platforms = platforms, **kept)]
@@ -46,7 +48,7 @@ execution_platforms = rule(
     doc = "The execution platforms of `base`, with their configurations and another executor.",
     impl = _impl,
     attrs = {
-        "base": attrs.dep(providers = [ExecutionPlatformRegistrationInfo]),
+        "base": attrs.option(attrs.dep(providers = [ExecutionPlatformRegistrationInfo]), default = None),
         "properties": attrs.dict(attrs.string(), attrs.string(), default = {}),
         "remote": attrs.bool(default = True),
     },

@@ -17,6 +17,7 @@ use crate::{address::Address, image, server::ServerArgs, warn, whoami};
 
 const CLIENT: &str = "buck2_re_client";
 const PLATFORMS: &str = "build.execution_platforms";
+const PRELUDES_PLATFORMS: &str = "prelude//platforms:default";
 
 /// The inputs of the generated lines.
 struct Cluster<'a> {
@@ -36,6 +37,8 @@ struct Project<'a> {
     /// The settings that the generated block overrides, and those that override it.
     earlier: BuckConfig,
     later: BuckConfig,
+    /// Whether it has the usual prelude, and not an empty one or its own.
+    has_prelude: bool,
 }
 
 /// Returns the lines, or with `--write` a report of the changes.
@@ -116,24 +119,35 @@ impl<'a> Project<'a> {
         let name = names.and_then(|it| it.split(',').next()).map_or("BUCK", str::trim);
         anyhow::ensure!(!name.contains('/'), "buildfile.name in {FILE} is not a file's name");
         let (build, mut others) = read_package(root, package, DEFAULT_CONFIG, name, &["defs.bzl"])?;
-        Ok(Self { package, buckconfig, build, rules: others.remove(0), earlier, later })
+        let prelude = earlier.get("cells.prelude").or(earlier.get("repositories.prelude"));
+        let has_prelude = earlier.get("external_cells.prelude").is_some()
+            || prelude.is_some_and(|it| root.join(it).join("platforms/defs.bzl").exists());
+        Ok(Self {
+            package,
+            buckconfig,
+            build,
+            rules: others.remove(0),
+            earlier,
+            later,
+            has_prelude,
+        })
     }
 
     fn label(&self, name: &str) -> String {
         format!("{}//{}:{name}", self.earlier.root_cell().unwrap_or_default(), self.package)
     }
 
-    /// The project's own execution platforms, unless they are the prelude's.
+    /// The project's own execution platforms.
     fn own_platforms(&self) -> Option<&str> {
-        let is_own = |it: &&str| !it.starts_with("prelude//") && !it.starts_with(&self.label(""));
-        self.earlier.get(PLATFORMS).filter(is_own)
+        let default = self.has_prelude.then_some(PRELUDES_PLATFORMS);
+        self.earlier.get(PLATFORMS).filter(|it| !it.starts_with(&self.label(""))).or(default)
     }
 
     /// `.buckconfig` is last, so that it never names a target that a failed write has left out.
     fn changes(&self, cluster: &Cluster<'_>) -> [FileEdit<'_>; 3] {
         let build = format!(
             include_str!("buck2.txt"),
-            base = quoted(self.own_platforms().unwrap_or("prelude//platforms:default")),
+            base = self.own_platforms().map_or_else(|| "None".to_owned(), quoted),
             properties = dict(cluster.properties.clone()),
             cache = self.label("cache"),
         );
@@ -162,10 +176,11 @@ impl<'a> Project<'a> {
                 all.push(format!("the block overrides your {key}; a line after it keeps yours"));
             }
         }
-        if self.own_platforms().is_some() {
+        if self.own_platforms().is_some_and(|it| it != PRELUDES_PLATFORMS) {
             all.push(format!(
-                "the platforms of your {PLATFORMS} keep their configurations, but not their \
-                 executor_config; give their properties with --image or --platform=NAME=VALUE"
+                "the target of your {PLATFORMS} needs visibility = [\"PUBLIC\"]. Its platforms keep \
+                 their configurations, but not their executor_config; give their properties with \
+                 --image or --platform=NAME=VALUE"
             ));
         }
         if !cluster.needs_token && own(&format!("{CLIENT}.http_headers")).is_some() {

@@ -233,6 +233,8 @@ impl Display for MissReport {
 fn write_action(f: &mut fmt::Formatter<'_>, run: &ActionRow) -> fmt::Result {
     let names = [&*run.mnemonic, &run.target, &run.output].join(" ");
     let digest = action_digest(run).map(|digest| digest.to_string()).unwrap_or_default();
-    writeln!(f, "\n== {}\n   {digest}", Printable(names.trim()))?;
+    let names =
+        crate::listings::first_non_empty([names.trim(), "An action that the client has not named"]);
+    writeln!(f, "\n== {}\n   {digest}", Printable(names))?;
     run.reuse_sentence().iter().try_for_each(|sentence| writeln!(f, "{}", Printable(sentence)))
 }

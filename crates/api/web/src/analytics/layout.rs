@@ -90,7 +90,7 @@ pub(super) fn over_time<'a>(
 /// Says that `things` are absent, and which flags make Bazel report them.
 pub(super) fn nothing_recorded(request: &PageRequest, things: &str) -> Markup {
     let next_step = html! {
-        p { "Choose another period, or add these lines to " code { ".bazelrc" } " and build." }
+        p { "Choose another period. If you use Bazel, add these lines to " code { ".bazelrc" } " and build." }
         (bbb_html::command(&crate::connect::bazelrc(request)))
     };
     empty(&format!("No {things} in this period"), next_step)

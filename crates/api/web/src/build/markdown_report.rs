@@ -188,6 +188,9 @@ fn next_steps(build: &Invocation, view: &BuildOverview, links: &Links) -> String
     if build.has_events() {
         steps.push(links.to("Read the whole log", &build.url("log").join("raw")));
     }
+    if steps.is_empty() && view.repeat.is_none() {
+        return String::new();
+    }
     document.push("### Next steps");
     document.push(&steps.iter().map(|step| format!("- {step}\n")).collect::<String>());
     let tests = repeat_failed_tests.as_ref().map(|repeat| (view.next_steps.repeat_title(), repeat));

@@ -93,7 +93,7 @@ fn of_action_queue(queue: &ActionQueueSummary) -> Option<Notice> {
             )
         } else {
             format!(
-                "Start a node that offers {} (--platform), or change the build's exec_properties.",
+                "Start a node that offers {} (--platform), or change the build's platform properties.",
                 queue.name()
             )
         };

@@ -74,6 +74,6 @@ fn refusal_notice(build: &str, pool: &str) -> Notice {
         kind: "refused_actions",
         tone: Tone::Warn,
         title: format!("Build {} found no matching worker in the pool “{pool}”", format::short(build)),
-        detail: "Start a node whose --platform has the properties of its failed actions, or change its exec_properties.".to_owned(),
+        detail: "Start a node whose --platform has the properties of its failed actions, or change those properties.".to_owned(),
     }
 }

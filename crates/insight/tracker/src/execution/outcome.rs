@@ -24,7 +24,7 @@ impl OperationOutcome {
             End::Decided(response) => match ExecuteResponse::decode(&**response) {
                 Ok(ExecuteResponse { status, result, cached_result, message, .. }) => {
                     let status = status.unwrap_or_default();
-                    let message = result::explanation(status.message, message);
+                    let message = result::explanation(&status.message, &message);
                     return Self { status: status.code, message, result, is_cached: cached_result };
                 }
                 Err(_) => Code::Internal,

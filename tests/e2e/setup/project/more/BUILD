@@ -8,7 +8,7 @@ cc_binary(name = "tool", srcs = ["tool.c"])
 genrule(
     name = "made",
     outs = ["made.txt"],
-    cmd = select({"@platforms//os:linux": "$(execpath :tool) >$@"}),
+    cmd = select({"@@platforms//os:linux": "$(execpath :tool) >$@"}),
     tools = [":tool"],
 )
 
