@@ -50,8 +50,9 @@ const FAULTS: &[(Machine, &str, &str, &str, &str)] = &[
     (Ordinary, "true", "InputRootAbsolutePath=/usr/new", "cannot be at /usr/new", "read-only"),
     (WithoutSandbox, "true", "network=off", "network", "--sandbox=namespaces"),
     (WithoutSandbox, "true", "InputRootAbsolutePath=/a", "InputRoot", "--sandbox=namespaces"),
-    (SmallDisk, "cat /dev/zero >file; true", "", "disk was full", "larger disks"),
-    (SmallDisk, "fallocate -l 165M file; yes", "", "disk was full", "larger disks"),
+    // At full speed from the start, they could be stopped before they have half of so small a disk.
+    (SmallDisk, "for n in $(seq 24); do fallocate -l 5M $n; sleep 0.05; done; cat /dev/zero >file; true", "", "disk was full", "larger disks"),
+    (SmallDisk, "for n in $(seq 30); do fallocate -l 5M $n; sleep 0.05; done; yes", "", "disk was full", "larger disks"),
     (SmallMemory, "true", "memory=1024", "limit of 1024 bytes", "1024MiB"),
     (SmallMemory, "true", "max-mem=4096", "limit of 4096 bytes", "max-mem"),
     (SmallMemory, LEAK, "memory=16MiB", "memory limit killed", "property memory"),
@@ -103,6 +104,11 @@ async fn check(machine: Machine, mut node: Node) {
     for (_, script, property, cause, remedy) in FAULTS.iter().filter(|row| row.0 == machine) {
         let answer = final_failure(&node, script, property).await;
         assert!(answer.contains(cause) && answer.contains(remedy), "{script} {property}: {answer}");
+        // Until the action's files are deleted, the full disk would lose the next upload.
+        let disk = format!("/proc/{}/root{}", node.id(), node.actions().display());
+        let has_room =
+            || rustix::fs::statvfs(&disk).is_ok_and(|it| it.f_bfree > it.f_blocks / 10 * 9);
+        assert!(machine != SmallDisk || until(has_room).await);
     }
     let passed = node.run(&Files::new(), TEST).await;
     assert_eq!((passed.code, &*passed.message), (0, ""));

@@ -126,7 +126,7 @@ fn setup_checks_its_flags_and_the_workspace_before_it_calls_the_node() {
         ("checkout", "bazel --image=a --package=../b", "below the workspace's root"),
         ("checkout", "bazel --image=a --package=/b", "below the workspace's root"),
         ("checkout", "bazel --image=a --platform=container-registry-password=b", "--header"),
-        ("checkout", "bazel", "--image <IMAGE>"),
+        ("checkout", "bazel", "--image=IMAGE"),
         ("checkout", "ccache --image=a", "only for `setup bazel --image"),
     ] {
         let line = format!("setup {line} --write {server}");
