@@ -9,20 +9,28 @@ use std::sync::Arc;
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{Blob, Content, Encoding, Error, Result, blocking, zstd};
 use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quick_cache::{Weighter, sync::Cache};
 
-/// Larger blobs are compressed while they are sent, and not cached.
+use crate::{Budget, Reservation};
+
+/// Larger blobs are compressed while they are sent, so that their first reader does not wait.
 const MAX_BLOB_BYTES: u64 = 4 << 20;
 
 /// Smaller blobs are compressed on the async thread, in a fraction of a millisecond.
 const MAX_INLINE_BYTES: usize = 64 << 10;
+
+/// The cache gives each shard at least 32 of these, so it has one shard, which fits large frames.
+const EXPECTED_ENTRIES: usize = 60;
 
 /// The memory of an entry besides its bytes, without the instance's name.
 const ENTRY_BYTES: usize = 256;
 
 /// Includes the instance, because a client could forge a blob with the same SHA-1 as a blob of
 /// another instance.
-type BlobKey = (InstanceName, Digest);
+pub(super) type BlobKey = (InstanceName, Digest);
+
+pub(super) type Pieces = zstd::ByteStream<Error>;
 
 /// Compressed blobs within a memory limit. Clones share them.
 #[derive(Clone, Debug)]
@@ -39,29 +47,79 @@ impl Weighter<BlobKey, Bytes> for EntryWeight {
 
 impl CompressedBlobs {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        // A low estimate of the entry count gives the cache few shards, so that each shard can hold
-        // the largest blob.
-        let entries = (limit_bytes / (MAX_BLOB_BYTES / 16)) as usize;
-        Self(Arc::new(Cache::with_weighter(entries.max(1), limit_bytes, EntryWeight)))
+        Self(Arc::new(Cache::with_weighter(EXPECTED_ENTRIES, limit_bytes, EntryWeight)))
     }
 
-    /// The memory that [`Self::get`] needs for this blob, or `None` if the blob must be streamed
-    /// instead.
-    pub(super) fn needed_bytes(blob: &Blob) -> Option<u64> {
+    /// Whether this is a whole, uncompressed blob that the node has at hand. No other is cached.
+    pub(super) fn accepts(blob: &Blob) -> bool {
         let is_whole = match &blob.content {
             Content::Bytes(bytes) => bytes.len() as u64 == blob.size_bytes,
             Content::File(file) => file.range == (0..blob.size_bytes),
             Content::Stream(_) => false,
         };
-        let qualifies = is_whole && blob.encoding == Encoding::Identity;
+        is_whole && blob.encoding == Encoding::Identity
+    }
+
+    /// The memory that [`Self::get_or_compress`] needs for this blob, or `None` if the blob must be
+    /// streamed instead.
+    pub(super) fn needed_bytes(blob: &Blob) -> Option<u64> {
         // The blob, zstd's buffer and the copy that is cached.
-        (qualifies && blob.size_bytes <= MAX_BLOB_BYTES).then_some(3 * blob.size_bytes)
+        (Self::accepts(blob) && blob.size_bytes <= MAX_BLOB_BYTES).then_some(3 * blob.size_bytes)
     }
 
     /// Returns the blob as one zstd frame. [`Self::needed_bytes`] must be `Some` for it. Concurrent
     /// readers compress it once.
-    pub(super) async fn get(&self, key: BlobKey, blob: Blob) -> Result<Bytes> {
+    pub(super) async fn get_or_compress(&self, key: BlobKey, blob: Blob) -> Result<Bytes> {
         self.0.get_or_insert_async(&key, compress(blob)).await
+    }
+
+    /// The cached frame, if `budget` can spare the memory until its reader drops it.
+    pub(super) fn get(&self, key: &BlobKey, budget: &Budget) -> Option<Bytes> {
+        let frame = self.0.get(key)?;
+        Some(budget.try_reserve_spare(frame.len() as u64)?.holding(frame))
+    }
+
+    /// Passes on the pieces of a blob's frame, and caches a copy once they have ended without an
+    /// error. It gives up a copy that outgrows half of the cache, or what `budget` can spare.
+    pub(super) fn record(&self, key: BlobKey, frame: Pieces, budget: &Budget) -> Pieces {
+        let copy = FrameCopy {
+            cache: self.clone(),
+            key,
+            budget: budget.clone(),
+            bytes: Vec::new(),
+            memory: Reservation::default(),
+        };
+        let pieces = stream::try_unfold((frame, Some(copy)), |(mut frame, copy)| async move {
+            let Some(piece) = frame.try_next().await? else {
+                if let Some(FrameCopy { cache, key, bytes, .. }) = copy {
+                    cache.0.insert(key, bytes.into_boxed_slice().into());
+                }
+                return Ok(None);
+            };
+            let copy = copy.and_then(|copy| copy.extended(&piece));
+            Ok(Some((piece, (frame, copy))))
+        });
+        pieces.boxed()
+    }
+}
+
+/// The part of a frame that its first reader has got so far.
+struct FrameCopy {
+    cache: CompressedBlobs,
+    key: BlobKey,
+    budget: Budget,
+    bytes: Vec<u8>,
+    memory: Reservation,
+}
+
+impl FrameCopy {
+    fn extended(mut self, piece: &[u8]) -> Option<Self> {
+        if (self.bytes.len() + piece.len()) as u64 > self.cache.0.capacity() / 2 {
+            return None;
+        }
+        self.memory.merge(self.budget.try_reserve_spare(piece.len() as u64)?);
+        self.bytes.extend_from_slice(piece);
+        Some(self)
     }
 }
 
@@ -93,7 +151,7 @@ mod tests {
     /// Offers `content` under the digest of "one", which shows whether it is used.
     async fn read(cache: &CompressedBlobs, instance: &str, content: &[u8; 3]) -> Bytes {
         let key = (instance.parse().unwrap(), Digest::of(Function::Sha1, b"one"));
-        zstd::decode_bytes(&cache.get(key, blob(content)).await.unwrap(), 3).unwrap()
+        zstd::decode_bytes(&cache.get_or_compress(key, blob(content)).await.unwrap(), 3).unwrap()
     }
 
     #[tokio::test]
@@ -109,6 +167,37 @@ mod tests {
         let cache = CompressedBlobs::new(0);
         assert_eq!(read(&cache, "a", b"one").await, "one");
         assert_eq!(read(&cache, "a", b"two").await, "two");
+    }
+
+    /// Streams `pieces` through a cache of 1 MiB, stops after `count` of them, and returns what the
+    /// cache then has.
+    async fn recorded(pieces: Vec<Result<Bytes>>, count: usize, budget: &Budget) -> Option<Bytes> {
+        let cache = CompressedBlobs::new(1 << 20);
+        let key = (InstanceName::default(), Digest::of(Function::Sha1, b"one"));
+        let expected: Vec<_> =
+            pieces.iter().take(count).map(|it| it.as_ref().ok().cloned()).collect();
+        let sent = cache.record(key.clone(), stream::iter(pieces).boxed(), budget);
+        assert_eq!(sent.take(count).map(Result::ok).collect::<Vec<_>>().await, expected);
+        assert_eq!(budget.free_bytes(), budget.total_bytes());
+        cache.get(&key, &Budget::new(1 << 30))
+    }
+
+    #[tokio::test]
+    async fn a_streamed_frame_is_cached_only_if_it_is_whole_and_fits() {
+        let piece = |byte| Ok(Bytes::from(vec![byte; 200 << 10]));
+        let (ample, tight) = (Budget::new(1 << 30), Budget::new(600 << 10));
+        let whole = recorded(vec![piece(1), piece(2)], 3, &ample).await.unwrap();
+        assert!(whole == [piece(1).unwrap(), piece(2).unwrap()].concat());
+
+        let fault = Err(Error::unavailable("reading", std::io::Error::other("a bad block")));
+        assert_eq!(recorded(vec![piece(1), fault], 3, &ample).await, None, "a failed read");
+        assert_eq!(recorded(vec![piece(1), piece(2)], 1, &ample).await, None, "the client left");
+        assert_eq!(
+            recorded(vec![piece(1), piece(2), piece(3)], 4, &ample).await,
+            None,
+            "too large"
+        );
+        assert_eq!(recorded(vec![piece(1), piece(2)], 3, &tight).await, None, "no spare memory");
     }
 
     #[test]

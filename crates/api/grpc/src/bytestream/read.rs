@@ -1,22 +1,26 @@
 //! Handles `ByteStream.Read`: streams a range of a blob, uncompressed or as zstd.
 
+use std::io;
+
 use bbb_access::{Caller, Rights};
 use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
 use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, ReadOptions, zstd};
 use bbb_tracker::{Transfer, TransferMeter};
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
-    CompressedBlobs, logs,
+    CompressedBlobs,
+    compressed::{BlobKey, Pieces},
+    logs,
     message::{DATA_FIELD, MAX_DATA_BYTES},
 };
 use crate::{
-    Budget, ServiceContext,
+    Budget, Reservation, ServiceContext,
     context::undecodable,
     limits::SMALL_REPLY_BYTES,
     status::{IntoStatus as _, not_found, out_of_range},
@@ -63,15 +67,40 @@ pub(super) async fn read(
     if resource.compressor == Compressor::Identity {
         return send_uncompressed(blob, budget, deadline).await;
     }
-    let memory =
-        CompressedBlobs::needed_bytes(&blob).and_then(|bytes| budget.try_reserve_spare(bytes));
-    let Some(memory) = memory else {
-        return Ok(streaming_response(compressed(blob, budget), deadline));
+    send_compressed(blob, (resource.instance, resource.digest), cache, budget, deadline).await
+}
+
+/// Sends the blob as zstd. A slow reader holds a cached frame even after the cache has evicted it,
+/// so the frame also counts against `budget`.
+async fn send_compressed(
+    blob: Blob,
+    key: BlobKey,
+    cache: &CompressedBlobs,
+    budget: &Budget,
+    deadline: Option<Instant>,
+) -> Result<Response, Status> {
+    let needed_bytes = CompressedBlobs::needed_bytes(&blob);
+    if let Some(memory) = needed_bytes.and_then(|bytes| budget.try_reserve_spare(bytes)) {
+        let frame = cache.get_or_compress(key, blob).await.map_err(Error::into_status)?;
+        return Ok(send(memory.holding(frame), deadline));
+    }
+    let key = CompressedBlobs::accepts(&blob).then_some(key);
+    if let Some(frame) = key.as_ref().and_then(|key| cache.get(key, budget)) {
+        return Ok(send(frame, deadline));
+    }
+    let encoding = blob.encoding;
+    let stored = pieces(Blob { encoding: Encoding::Identity, ..blob }, budget);
+    if encoding == Encoding::Zstd {
+        return Ok(streaming_response(stored, deadline));
+    }
+    let Some(memory) = budget.try_reserve_spare(ENCODER_BYTES) else {
+        return Ok(streaming_response(small_frames(stored), deadline));
     };
-    let frame = cache.get((resource.instance, resource.digest), blob).await;
-    // A slow reader holds the frame even after the cache has evicted it, so the frame also counts
-    // against the request budget.
-    Ok(send(memory.holding(frame.map_err(Error::into_status)?), deadline))
+    let mut frame = one_frame(stored, memory);
+    if let Some(key) = key {
+        frame = cache.record(key, frame, budget);
+    }
+    Ok(streaming_response(frame, deadline))
 }
 
 /// Sends bytes that are in memory, as a unary response if they fit into one message.
@@ -126,7 +155,7 @@ async fn send_uncompressed(
 }
 
 /// As [`Blob::into_stream`], with files read by [`read_piece`].
-fn pieces(blob: Blob, budget: &Budget) -> BoxStream<'static, Result<Bytes, Error>> {
+fn pieces(blob: Blob, budget: &Budget) -> Pieces {
     let Blob { encoding: Encoding::Identity, content: Content::File(file), .. } = blob else {
         return blob.into_stream();
     };
@@ -155,43 +184,29 @@ async fn read_piece(file: &mut PinnedFile, budget: &Budget) -> Result<Bytes, Err
     Ok(memory.unwrap_or_default().holding(piece))
 }
 
-/// Streams the blob as zstd, compressing it unless it is stored compressed.
-fn compressed(blob: Blob, budget: &Budget) -> BoxStream<'static, Result<Bytes, Error>> {
-    match (blob.encoding, blob.content) {
-        (Encoding::Zstd, Content::Stream(stream)) => stream,
-        (Encoding::Zstd, Content::Bytes(bytes)) => stream::once(async { Ok(bytes) }).boxed(),
-        (encoding, content) => {
-            let stored = pieces(Blob { encoding: Encoding::Identity, content, ..blob }, budget);
-            match encoding {
-                Encoding::Zstd => stored,
-                Encoding::Identity => encode(stored, budget),
-            }
-        }
-    }
+/// Compresses with one encoder, whose `memory` stays reserved until the client has read all.
+fn one_frame(stored: Pieces, memory: Reservation) -> Pieces {
+    let frame = zstd::encode(stored, compression_failed).inspect(move |_| {
+        let _owned_by_the_stream = &memory;
+    });
+    frame.boxed()
 }
 
-/// Compresses as one frame if `budget` can spare an encoder until the client has read all.
-/// Otherwise each small piece is a frame, which needs no memory in between.
-fn encode(
-    stored: BoxStream<'static, Result<Bytes, Error>>,
-    budget: &Budget,
-) -> BoxStream<'static, Result<Bytes, Error>> {
-    let failed = |error| Error::unavailable("compressing a blob", error);
-    if let Some(memory) = budget.try_reserve_spare(ENCODER_BYTES) {
-        let frame = zstd::encode(stored, failed).inspect(move |_| {
-            let _owned_by_the_stream = &memory;
-        });
-        return frame.boxed();
-    }
-    let frames = stored.map_ok(move |piece| {
+/// Makes a frame of each small piece, which needs no memory in between.
+fn small_frames(stored: Pieces) -> Pieces {
+    let frames = stored.map_ok(|piece| {
         // Even the empty blob needs a frame.
         let starts = (0..piece.len().max(1)).step_by(SMALL_REPLY_BYTES as usize);
         stream::iter(starts).map(move |start| {
             let end = piece.len().min(start + SMALL_REPLY_BYTES as usize);
-            zstd::encode_bytes(&piece[start..end]).map_err(failed)
+            zstd::encode_bytes(&piece[start..end]).map_err(compression_failed)
         })
     });
     frames.try_flatten().boxed()
+}
+
+fn compression_failed(error: io::Error) -> Error {
+    Error::unavailable("compressing a blob", error)
 }
 
 fn streaming_response(
