@@ -129,6 +129,27 @@ def test_the_example_builds_with_the_gcc_of_an_image(monkeypatch: pytest.MonkeyP
     assert processes(output).keys() == {"remote"}
 
 
+def test_a_new_trial_works_on_a_host_that_refuses_the_sandbox(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This one is the last, because it empties the cache."""
+    run("docker compose down --volumes", COPY)
+    for name in ("refusing-host.yaml", "refusing-host.json"):
+        shutil.copy(Path(__file__).with_name(name), COPY)
+    monkeypatch.setenv("COMPOSE_FILE", "compose.yaml:compose.override.yaml:refusing-host.yaml")
+    status = follow("start-it", COPY)
+    assert "3 members" in status
+    assert "no sandbox" in status
+    assert "The node runs under a seccomp filter" in status
+    run("bazel clean", EXAMPLE)
+    output = follow("build-the-example", COPY)
+    assert "2 tests pass" in output
+    assert processes(output).keys() == {"remote"}
+
+    monkeypatch.delenv("COMPOSE_FILE")
+    run("docker compose up --wait", COPY)
+    wait_for("all workers are back", is_whole)
+    assert "no sandbox" not in run("docker compose exec node-1 buildbuildbuild status", COPY)
+
+
 def follow(anchor: str, folder: Path) -> str:
     return run(manual.printed(f"docs/start/compose.md#{anchor}"), folder)
 
