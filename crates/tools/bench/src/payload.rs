@@ -21,6 +21,8 @@ use crate::failure::Failure;
 pub(crate) const TAIL_BYTES: usize = 32;
 /// Half-compressible data alternates random and mostly zero stripes of this length.
 const STRIPE_BYTES: usize = 4096;
+/// The base-2 logarithm of the number of different words in text.
+const VOCABULARY_BITS: u32 = 13;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Compressibility {
@@ -28,6 +30,8 @@ pub(crate) enum Compressibility {
     Random,
     /// Compresses to about half.
     Half,
+    /// Words, which compress to about a third. That takes much longer than for `Half`.
+    Text,
 }
 
 /// A blob: its digest and its bytes in two parts.
@@ -83,9 +87,8 @@ pub(crate) struct BlobSource {
     /// Random, so that a server has seen none of the blobs in an earlier benchmark.
     session: u64,
     next_tail: AtomicU64,
-    /// The buffers from which bodies are sliced, for `Compressibility::Random` and
-    /// `Compressibility::Half`, in that order.
-    buffers: Mutex<[Bytes; 2]>,
+    /// The buffers from which bodies are sliced, one for each [`Compressibility`].
+    buffers: Mutex<[Bytes; 3]>,
     function: Function,
 }
 
@@ -117,7 +120,7 @@ impl BlobSource {
     /// The first `size` bytes of the matching buffer, which grows as needed.
     fn buffer(&self, compressibility: Compressibility, size: usize) -> Bytes {
         let mut buffers = self.buffers.lock().unwrap_or_else(PoisonError::into_inner);
-        let buffer = &mut buffers[usize::from(compressibility == Compressibility::Half)];
+        let buffer = &mut buffers[compressibility as usize];
         if buffer.len() < size {
             *buffer = fill(self.session, compressibility, size);
         }
@@ -150,8 +153,22 @@ fn fill(session: u64, compressibility: Compressibility, size: usize) -> Bytes {
                 stripe.iter_mut().step_by(64).for_each(|byte| *byte = random.random_range(0..4));
             });
         }
+        Compressibility::Text => bytes.copy_from_slice(&text(&mut random, size)[..size]),
     }
     bytes.freeze()
+}
+
+/// At least `size` bytes of words, of which a few are frequent and many are rare.
+fn text(random: &mut SmallRng, size: usize) -> Vec<u8> {
+    let words: Vec<String> = (0..1_u64 << VOCABULARY_BITS)
+        .map(|_| format!("{:x} ", random.next_u64() >> random.random_range(16..56)))
+        .collect();
+    let mut text = Vec::new();
+    while text.len() < size {
+        let bits = random.random_range(1..=VOCABULARY_BITS);
+        text.extend_from_slice(words[random.random_range(0..1 << bits)].as_bytes());
+    }
+    text
 }
 
 /// Makes blobs of one size that differ in their tails.
@@ -243,6 +260,13 @@ mod tests {
             assert!((400_000..700_000).contains(&frame.len()), "{} bytes", frame.len());
             assert_eq!(zstd::decode_all(frame.as_slice()).unwrap(), blob.to_vec());
         }
+    }
+
+    #[test]
+    fn text_compresses_to_about_a_third() {
+        let blob = source().template(Compressibility::Text, 1 << 20).blob();
+        let frame = zstd::encode_all(blob.to_vec().as_slice(), FRAME_LEVEL).unwrap();
+        assert!((280_000..420_000).contains(&frame.len()), "{} bytes", frame.len());
     }
 
     #[test]

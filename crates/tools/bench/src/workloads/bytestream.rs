@@ -16,7 +16,7 @@ use crate::wire::DataScanner;
 
 const IDENTITY: &str = "blobs";
 const ZSTD: &str = "compressed-blobs/zstd";
-/// Size of the blobs that are sent as zstd.
+/// Size of the half-compressible blobs, and the least size of those with text.
 const ZSTD_BYTES: usize = 1 << 20;
 /// One in this many compressed reads is verified. Uncompressed reads always are.
 const DECOMPRESS_EVERY: u64 = 16;
@@ -31,12 +31,13 @@ pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> 
         let size = Size(bytes);
         let concurrency = default_concurrency(bytes);
         let bytes = bytes.max(TAIL_BYTES);
-        let transfer = |encoding| Transfer { source: Arc::clone(source), bytes, encoding };
+        let transfer =
+            |encoding, data| Transfer { source: Arc::clone(source), bytes, encoding, data };
         specs.push(
             WorkloadSpec::new(
                 format!("write-{size}"),
                 format!("ByteStream write of {size}, new bytes"),
-                Write(transfer(Encoding::Identity)),
+                Write(transfer(Encoding::Identity, Compressibility::Random)),
             )
             .needs(Requirement::GrpcOnly)
             .default_concurrency(concurrency)
@@ -46,15 +47,30 @@ pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> 
             WorkloadSpec::new(
                 format!("read-{size}"),
                 format!("ByteStream read of {size}"),
-                Read(transfer(Encoding::Identity)),
+                Read(transfer(Encoding::Identity, Compressibility::Random)),
             )
             .needs(Requirement::GrpcOnly)
             .default_concurrency(concurrency),
         );
+        if bytes >= ZSTD_BYTES {
+            specs.push(
+                WorkloadSpec::new(
+                    format!("read-zstd-text-{size}"),
+                    format!("ByteStream read of {size} of text as zstd"),
+                    Read(transfer(Encoding::Zstd, Compressibility::Text)),
+                )
+                .needs(Requirement::Zstd)
+                .default_concurrency(concurrency),
+            );
+        }
     }
     let size = Size(ZSTD_BYTES);
-    let transfer =
-        || Transfer { source: Arc::clone(source), bytes: ZSTD_BYTES, encoding: Encoding::Zstd };
+    let transfer = || Transfer {
+        source: Arc::clone(source),
+        bytes: ZSTD_BYTES,
+        encoding: Encoding::Zstd,
+        data: Compressibility::Half,
+    };
     specs.push(
         WorkloadSpec::new(
             format!("write-zstd-{size}"),
@@ -97,15 +113,12 @@ struct Transfer {
     source: Arc<BlobSource>,
     bytes: usize,
     encoding: Encoding,
+    data: Compressibility,
 }
 
 impl Transfer {
     fn template(&self) -> BlobTemplate {
-        let compressibility = match self.encoding {
-            Encoding::Identity => Compressibility::Random,
-            Encoding::Zstd => Compressibility::Half,
-        };
-        self.source.template(compressibility, self.bytes)
+        self.source.template(self.data, self.bytes)
     }
 }
 
