@@ -36,7 +36,7 @@ pub(crate) fn open_cluster_warning(
     open.then(|| {
         format!(
             "no --secret_key: anyone who can reach {} can join the cluster {} and read and write \
-             its data{auth_note}",
+             its data{auth_note}. Give all nodes one key",
             cluster.advertised_gossip(gossip),
             cluster.name
         )

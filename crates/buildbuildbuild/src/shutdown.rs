@@ -68,7 +68,7 @@ impl Shutdown<'_> {
         let deadline = Instant::now() + self.drain_timeout;
         tokio::select! {
             () = async { self.drain(deadline).await; self.close(deadline).await } => {}
-            signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed"),
+            signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
         }
         outcome
     }

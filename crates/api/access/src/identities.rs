@@ -299,7 +299,10 @@ impl Identities {
                     (AuditEvent::PolicyLoaded, checksum(&bytes))
                 }
                 Err(error) => {
-                    tracing::warn!(error, "Refused the changed policy file; keeping the last one");
+                    tracing::warn!(
+                        error,
+                        "Refused the changed policy file; keeping the last one. Correct the file before the node restarts"
+                    );
                     (AuditEvent::PolicyRefused, error)
                 }
             };

@@ -177,7 +177,7 @@ impl Distrust {
                 let error = format!("{error:#}");
                 tracing::warn!(
                     error,
-                    "Failed to refresh the distrust cutoff; keeping the last one"
+                    "Failed to refresh the distrust cutoff; keeping the last one, so newly distrusted results may be served. Check access to the bucket"
                 );
             }
             was_failing = read.is_err();

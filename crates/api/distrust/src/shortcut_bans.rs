@@ -181,7 +181,10 @@ impl ShortcutBans {
             let synced = self.save(&mut list).await.and(self.load(&mut list).await);
             if let (Err(error), false) = (&synced, was_failing) {
                 let error = format!("{error:#}");
-                tracing::warn!(error, "Failed to read or store the cold tools; trying again");
+                tracing::warn!(
+                    error,
+                    "Failed to read or store the cold tools; trying again. Persistent workers and reuse are off until the list has been read once. Check access to cold-tools/v1/ in the bucket and in --cache_dir"
+                );
             }
             was_failing = synced.is_err();
             self.refresh.mark_done();

@@ -103,7 +103,10 @@ impl ClusterClient {
             sleep(RENEW_CREDENTIALS_EVERY).await;
             if let Err(error) = self.renew_headers().await {
                 let error = format!("{error:#}");
-                tracing::warn!(error, "Failed to renew the worker's login; keeping its last token");
+                tracing::warn!(
+                    error,
+                    "Failed to renew the worker's login; keeping its last token. Fix the cause before that token expires"
+                );
             }
         }
     }

@@ -11,6 +11,7 @@ use tokio::{
 };
 
 const CHECK_DISK_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const REMEDY: &str = "See this state in docs/runbook.md.";
 
 /// The current findings. Clones share their state.
 #[derive(Clone, Default)]
@@ -25,7 +26,9 @@ impl Findings {
                 None => all.remove(finding),
             };
             match (&before, cause) {
-                (None, Some(cause)) => tracing::warn!(finding, cause, "New health finding"),
+                (None, Some(cause)) => {
+                    tracing::warn!(finding, cause, remedy = REMEDY, "New health finding")
+                }
                 (Some(_), None) => tracing::info!(finding, "Health finding cleared"),
                 _ => {}
             }

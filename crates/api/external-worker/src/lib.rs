@@ -154,7 +154,7 @@ impl ExternalWorker {
                 tracing::info!(signal, timeout = ?drain, "Draining; a second signal stops the worker at once");
                 tokio::select! {
                     _ = tasks.shut_down(drain + STOP_GRACE) => {}
-                    signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed"),
+                    signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
                 }
                 Ok(())
             }

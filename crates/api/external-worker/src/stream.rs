@@ -90,7 +90,12 @@ impl Attach for Dialler {
             Ok((connection, proto::Welcome { name, findings, .. })) => {
                 tracing::info!(name, server = self.cluster.server.url(), "Attached to the cluster");
                 for (finding, cause) in findings.unwrap_or_default().causes {
-                    tracing::warn!(finding, cause, "New health finding");
+                    tracing::warn!(
+                        finding,
+                        cause,
+                        remedy = crate::findings::REMEDY,
+                        "New health finding"
+                    );
                 }
                 *history = AttachHistory { was_attached: true, logged: None };
                 return Ok(connection);
@@ -101,7 +106,10 @@ impl Attach for Dialler {
         {
             self.cluster.refuse(message);
         } else if history.logged.as_ref() != Some(&message) {
-            tracing::warn!(reason = message, "Failed to attach to the cluster; retrying");
+            tracing::warn!(
+                reason = message,
+                "Failed to attach to the cluster; retrying. If this lasts, run `buildbuildbuild doctor --server=URL` here"
+            );
             history.logged = Some(message);
         }
         Err(DispatchError::Stopped)

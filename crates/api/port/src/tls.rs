@@ -166,7 +166,7 @@ impl ClientTls {
                     if error != last_error {
                         tracing::warn!(
                             error,
-                            "Failed to reload the TLS files; keeping the old certificate"
+                            "Failed to reload the TLS files; keeping the old certificate. Correct the files before it expires or the node restarts"
                         );
                         last_error = error;
                     }

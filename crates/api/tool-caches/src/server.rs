@@ -165,7 +165,7 @@ impl ToolCaches {
                 tool,
                 error,
                 left_out,
-                "A tool's cache is unavailable; its builds go on without it"
+                "A tool's cache is unavailable; its builds go on without it. If this lasts, run `buildbuildbuild status`"
             );
         }
         if is_health_check(&target, head) {

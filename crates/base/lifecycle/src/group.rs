@@ -77,7 +77,7 @@ impl TaskGroup {
         let stop = self.stop.clone();
         let guarded = async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
-                tracing::error!("task panicked");
+                tracing::error!("task panicked; please report this bug");
                 let message = format!("task {group}/{name} panicked");
                 if let Some(host) = host::current() {
                     host.panicked(message.clone());
@@ -133,7 +133,7 @@ impl TaskGroup {
             tracing::warn!(
                 group = self.name,
                 left = self.len(),
-                "Tasks still running after the shutdown grace period; no longer waiting for them"
+                "Tasks still running after the shutdown grace period; no longer waiting for them. Unless the disk or the bucket hangs, please report this bug"
             );
         }
         self.len()

@@ -23,7 +23,10 @@ pub(super) async fn watch(distrust: Arc<Distrust>, health: NodeHealth) {
         losses.extend(distrust.restore_if_deleted().await);
         losses.extend(distrust.writers.take_losses());
         for loss in &losses {
-            tracing::warn!(loss, "A stored record was deleted by another program");
+            tracing::warn!(
+                loss,
+                "A stored record was deleted by another program; stop that lifecycle rule or clean-up job, and create lost tokens again"
+            );
         }
         let cause = match losses.as_slice() {
             [] if Instant::now() < report_until => continue,

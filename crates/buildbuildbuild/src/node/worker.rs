@@ -203,7 +203,7 @@ async fn layer_settings(
             flags,
             reason,
             remedy = FUSE_REMEDY,
-            "FUSE does not work here; actions run, but their reads are not recorded and all inputs are fetched"
+            "FUSE does not work here; actions run, but their reads are not recorded and all inputs are fetched. Apply the remedy and restart the node"
         );
         return (LayerSettings::default(), Some(reason));
     }
@@ -294,7 +294,7 @@ async fn start_sandbox(
             "cannot create the worker's folder (--cache_dir); check its permissions and free space",
         )?;
         if let Err(error) = bbb_worker::stop_inheritance(folder) {
-            tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs");
+            tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs. Make the node's user its owner, or use another file system");
         }
     }
     let mut config = settings.sandbox_config(folder);

@@ -246,7 +246,11 @@ impl UnpackedImages {
                 UnpackingState::Ready(pinned)
             }
             Err(error) => {
-                tracing::warn!(image, error = with_causes(&error), "Failed to provide an image");
+                tracing::warn!(
+                    image,
+                    error = with_causes(&error),
+                    "Failed to provide an image; the actions that wait for it fail. See docs/reference/registries.md#errors"
+                );
                 table.counts.failed += 1;
                 let pull = unpacking.pull.clone();
                 let failure = Arc::new(Failure { error, pull, at: Instant::now() });

@@ -124,7 +124,7 @@ impl WorkerConnection {
             Err(TrySendError::Full(report)) => {
                 tracing::warn!(
                     ?report,
-                    "The scheduler is not reading this worker's reports; dropping a report"
+                    "The scheduler is not reading this worker's reports; dropping a report. If this repeats, check the leader's CPU and network, or restart it"
                 );
                 false
             }

@@ -420,7 +420,7 @@ impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
                 tracing::info!(%operation, %action, reason, "Task failed because of what its action needs; the scheduler may retry it");
             }
             Outcome::Failed(reason) => {
-                tracing::warn!(%operation, %action, reason, "Task failed because of a fault on this worker; the scheduler may retry it");
+                tracing::warn!(%operation, %action, reason, "Task failed because of a fault on this worker; the scheduler may retry it. If this repeats, fix or stop this worker");
             }
         }
         outcome

@@ -338,7 +338,7 @@ impl PreparedAction {
         mount_point: PathBuf,
     ) -> Result<FinishedCommand, Error> {
         let action = self.action_digest();
-        tracing::warn!(%action, %excess, "Killing an action that writes too much; if it needs the space, raise --cache_size or free the disk");
+        tracing::warn!(%action, %excess, "Killing an action that writes too much; unless it writes without end, raise --cache_size or free the disk");
         if !excess.is_actions_fault() {
             return Err(match excess.full {
                 Some(_) => Error::RanOutOfSpace(excess.to_string()),

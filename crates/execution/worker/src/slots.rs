@@ -345,7 +345,7 @@ async fn execute(executor: &dyn Executor, task: Task, channels: TaskChannels) {
     if time::timeout(RELEASE_TIMEOUT, released.recv()).await.is_err() {
         tracing::warn!(
             ?id,
-            "Timed out waiting for a finished task to release its resources; reporting its end anyway"
+            "Timed out waiting for a finished task to release its resources; reporting its end anyway. Look for processes in state D, and for a hanging disk or mount"
         );
     }
 }

@@ -122,7 +122,10 @@ impl EventStore {
             let Err(error) = written.map_err(Error::from).flatten() else { return Ok(()) };
             if !self.is_unreachable.swap(true, Relaxed) {
                 let error = with_causes(&error);
-                tracing::warn!(error, "Failed to write build events to the bucket; spooling them");
+                tracing::warn!(
+                    error,
+                    "Failed to write build events to the bucket; spooling them. Fix the bucket before the spool is full"
+                );
             }
         }
         let _writing = self.spool_recount.read().await;

@@ -123,7 +123,7 @@ impl RowWriter {
     pub async fn append(&self, rows: Vec<AnyRow>) {
         let row_writer = self.clone();
         if let Err(error) = blocking(move || row_writer.split(rows)).await {
-            tracing::error!(%error, "Failed to encode recorded rows; pages will lack them");
+            tracing::error!(%error, "Failed to encode recorded rows; pages will lack them. Please report this bug");
         }
     }
 
@@ -209,7 +209,7 @@ impl RowWriter {
         if queue.bytes + content.len() > self.0.max_queued_bytes {
             if !std::mem::replace(&mut queue.has_overflowed, true) {
                 tracing::warn!(
-                    "Recorded rows arrive faster than they are stored; dropping new ones"
+                    "Recorded rows arrive faster than they are stored; dropping new ones. Check the bucket; a larger --memory bridges a longer outage"
                 );
             }
             rows.iter().for_each(|row| self.0.recorder.count_dropped(row.table(), 1));

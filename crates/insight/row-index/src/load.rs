@@ -306,8 +306,7 @@ impl PendingSummary {
         tables: &[RowTable],
         content: &[u8],
     ) -> Result<Self> {
-        let skip =
-            |error| tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal");
+        let skip = |error| tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal; pages lack its rows. Delete it from insight/v1/journal to end this warning");
         let Ok(lines) = SegmentLines::decode(content).map_err(skip) else { return Ok(self) };
         for &table in tables {
             let mut keys = KeyCollector::new(table);
@@ -320,7 +319,7 @@ impl PendingSummary {
                 Err(error) => damage = Some(error),
             })?;
             if let Some(error) = damage {
-                tracing::warn!(%segment, %error, "Skipping rows of a damaged segment of the journal");
+                tracing::warn!(%segment, %error, "Skipping rows of a damaged segment of the journal; it is never compacted. Delete it from insight/v1/journal, which also removes its other rows");
             }
             self = self.add_batch(
                 db,

@@ -157,7 +157,7 @@ impl BatchSender {
             tracing::warn!(
                 error,
                 left_out,
-                "Failed to send traces; they are dropped. Check --otlp_endpoint, --otlp_header and the collector"
+                "Failed to send traces; they are dropped. Check --otlp_endpoint, --otlp_header and the collector, which must accept OTLP/HTTP with JSON, usually on port 4318"
             );
         }
     }

@@ -24,7 +24,7 @@ impl Format1 {
         // Otherwise uploads of blobs that went with the bucket would be skipped as duplicates.
         self.existence.forget_all();
         let bucket = format!("bucket({})", self.settings.location);
-        tracing::warn!(%bucket, "Bucket version object not found; returning UNAVAILABLE instead of cache misses. If the bucket was emptied on purpose, restart a node");
+        tracing::warn!(%bucket, "Bucket version object not found; returning UNAVAILABLE instead of cache misses. If the bucket was emptied on purpose, restart a node; otherwise look for a lifecycle rule, and restore the backup");
         Error::unavailable(self.lost_version(), io::ErrorKind::NotFound.into())
     }
 

@@ -188,7 +188,7 @@ impl BlobObject {
                 return Ok(());
             }
             DamageAction::GiveUp => {
-                tracing::warn!(key = %self.key, %damage, "Bytes from the bucket were corrupted differently on each read; giving up. Check the network and any proxy before the bucket");
+                tracing::warn!(key = %self.key, %damage, "Bytes from the bucket were corrupted differently on each read; giving up. Check the network, any proxy before the bucket, and this node's memory");
             }
             DamageAction::Quarantine => self.bucket.quarantine(&self.key, damage, meta).await,
         }

@@ -100,7 +100,7 @@ async fn delete_until_writable(items: &ItemStore) -> PackSet {
                 due = Instant::now() + STEPS[step].pause_before;
             }
             Err(error) => {
-                tracing::warn!(%error, "Failed to make space in the full bucket; will retry");
+                tracing::warn!(%error, "Failed to make space in the full bucket; will retry. Check the bucket and its permissions");
                 due = Instant::now() + STEPS[1].pause_before;
             }
         }

@@ -238,7 +238,9 @@ pub(super) async fn back_off_after_failure(
         Ok(()) => return *failures = 0,
         // A lost page and a full bucket have reports of their own.
         Err(Failure::Conflict | Failure::Missing | Failure::Full(_)) => {}
-        Err(error) => tracing::warn!(%error, "Failed to {work}; will retry"),
+        Err(error) => {
+            tracing::warn!(%error, "Failed to {work}; will retry. If this lasts, check the bucket and its permissions")
+        }
     }
     time::sleep(RETRY.jittered(*failures)).await;
     *failures = failures.saturating_add(1);

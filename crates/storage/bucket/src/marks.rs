@@ -151,7 +151,7 @@ impl Bucket {
                 }
                 sleep(RENEW_EVERY).await;
                 if let Err(error) = self.write_mark(mark).await {
-                    tracing::warn!(%error, "Failed to renew this node's mark in the bucket; will retry");
+                    tracing::warn!(%error, "Failed to renew this node's mark in the bucket; will retry. Check access to meta/nodes, or new peers cannot admit this node");
                 }
             }
         };

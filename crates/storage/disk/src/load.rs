@@ -89,7 +89,10 @@ impl Disk {
             }
             Ok(false) => Loading::Interrupted,
             Err(error) => {
-                tracing::warn!(?error, "Failed to load the index snapshot; scanning all files");
+                tracing::warn!(
+                    ?error,
+                    "Failed to load the index snapshot; scanning all files. If this happens at every start, check the disk"
+                );
                 Loading::Done
             }
         }

@@ -77,7 +77,7 @@ impl DiskQueue {
         match self.disk.reserve_file(size_bytes).await {
             Ok(reservation) => Ok(Some(Box::new(reservation))),
             Err(error) => {
-                tracing::warn!(%digest, %error, "A pending write-back does not fit in --cache_size; disk use may exceed the limit until it is uploaded");
+                tracing::warn!(%digest, %error, "A pending write-back does not fit in --cache_size; disk use may exceed the limit until it is uploaded. Keep space free until then");
                 Ok(None)
             }
         }

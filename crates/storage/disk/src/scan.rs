@@ -34,7 +34,7 @@ impl Disk {
                 .map_err(|error| Error::unavailable("emptying the trash", error))
         });
         if let Err(error) = emptied.await {
-            tracing::warn!(%error, "Failed to delete temporary files of the previous run; they still take space in --cache_dir");
+            tracing::warn!(%error, "Failed to delete temporary files of the previous run; they still take space in --cache_dir. Correct their owner, and restart the node");
         }
         match self.scan(opened_at, &stop).await {
             Ok(true) => {
@@ -48,7 +48,7 @@ impl Disk {
             }
             Ok(false) => return,
             Err(error) => {
-                tracing::error!(%error, "Failed to scan the disk store; index misses are checked on disk");
+                tracing::error!(%error, "Failed to scan the disk store; index misses are checked on disk, and disk use may exceed --cache_size. Fix the cause and restart the node");
             }
         }
         self.scrub(&stop).await;
@@ -129,7 +129,7 @@ impl Disk {
             // Removed with the last entry of its instance.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) if is_absent(&error) => {
-                tracing::warn!(path = %path.display(), "Ignoring a file where the disk store expects a folder");
+                tracing::warn!(path = %path.display(), "Ignoring a file where the disk store expects a folder; that folder's blobs cannot be stored. Delete the file");
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -155,7 +155,7 @@ impl Disk {
                     }
                 }
                 None => {
-                    tracing::warn!(path = %entry.path().display(), "Ignoring an unrecognized file in the disk store");
+                    tracing::warn!(path = %entry.path().display(), "Ignoring an unrecognized file in the disk store; it is never evicted. Delete it");
                 }
             }
         }

@@ -228,7 +228,7 @@ impl LocalLogs {
         while stop.until_requested(ticks.tick()).await.is_some() {
             for (log, live) in self.abandoned() {
                 if let Err(error) = self.finish(&log, &live).await {
-                    tracing::warn!(%log, %error, "Failed to store an abandoned log; will retry");
+                    tracing::warn!(%log, %error, "Failed to store an abandoned log; will retry. Check the bucket, or the disk without one");
                 }
             }
             self.flush().await;
@@ -266,7 +266,7 @@ impl LocalLogs {
                 && !is_failing
             {
                 tracing::warn!(%error, "Failed to write the log journal; a crash would lose the output of running \
-                 actions");
+                 actions. Check the bucket, or the disk without one");
             }
             is_failing = outcome.is_err();
         }

@@ -56,7 +56,7 @@ impl LogIndex {
     pub(super) fn enqueue(&self, log: &LogResource, digest: Digest) -> bool {
         let mut pending = self.pending();
         if pending.count >= MAX_PENDING {
-            tracing::warn!(%log, "Log index queue is full; this log will only be readable for a short time");
+            tracing::warn!(%log, "Log index queue is full; this log will only be readable for a short time. Check the bucket, or the disk without one");
             return false;
         }
         pending.count += 1;
@@ -76,7 +76,7 @@ impl LogIndex {
                         flushed.extend(named.map(|(instance, id)| LogResource { instance, id }));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "Failed to write the index of finished logs; will retry");
+                        tracing::warn!(%error, "Failed to write the index of finished logs; will retry. Check the bucket, or the disk without one");
                         let mut pending = self.pending();
                         pending.count += page_logs.len();
                         pending

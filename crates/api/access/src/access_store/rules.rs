@@ -28,7 +28,10 @@ impl ListRules for EntryRules {
     fn parse(name: &str, bytes: &[u8]) -> Option<AccessEntry> {
         let entry = serde_json::from_slice(bytes).ok();
         if entry.is_none() {
-            tracing::warn!(name, "An object among the stored tokens is unreadable; ignoring it");
+            tracing::warn!(
+                name,
+                "An object among the stored tokens is unreadable; ignoring it. Upgrade this node if a later release wrote it; otherwise delete it from access/v1/ and repeat the command that made it"
+            );
         }
         entry
     }

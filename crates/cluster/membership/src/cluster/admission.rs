@@ -132,7 +132,7 @@ impl Admission {
             Err(IntroduceError::Unreachable(error)) => node.record_failure(id, &*error, now),
             Err(IntroduceError::Refused(reason)) => {
                 if !node.is_failure_logged || node.properties.is_some() {
-                    tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster");
+                    tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster; correct its settings, or give it another --cluster_name");
                 }
                 node.is_failure_logged = true;
                 node.properties = None;
@@ -267,7 +267,7 @@ impl LiveNode {
             tracing::warn!(
                 node = %id, port = %id.port, error,
                 "Node not admitted: it gossips, but its port gave no answer for {grace_period:?}. \
-                 Check that firewalls allow TCP to it",
+                 Check its --listen, that firewalls allow TCP to it, and that no proxy terminates TLS",
             );
         }
     }

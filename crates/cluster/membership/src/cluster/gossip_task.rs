@@ -145,6 +145,6 @@ impl<E: PacketCipher> GossipTask<E> {
 }
 
 async fn pause_after(error: &io::Error) {
-    tracing::warn!(%error, "Failed to receive gossip; retrying");
+    tracing::warn!(%error, "Failed to receive gossip; retrying. If this repeats, check the network interface");
     time::sleep(RECEIVE_PAUSE).await;
 }

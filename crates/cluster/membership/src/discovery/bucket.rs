@@ -293,7 +293,7 @@ fn report(outcome: Result<(), RequestError>, throttle: &Throttle, action: &str) 
         Ok(()) if throttle.clear() => tracing::info!("Able to {action} again"),
         Ok(()) => {}
         Err(error) if throttle.admit().is_some() => {
-            tracing::warn!(%error, "Failed to {action}; will retry");
+            tracing::warn!(%error, "Failed to {action}; will retry. Check access to --autojoin_s3, or new nodes may not find the cluster");
         }
         Err(error) => tracing::debug!(%error, "Still cannot {action}"),
     }

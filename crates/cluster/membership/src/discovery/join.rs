@@ -100,7 +100,7 @@ impl JoinList {
             }
             Err(error) => {
                 if throttle.admit().is_some() {
-                    tracing::warn!(%host, %error, "Cannot resolve a --join host; will retry");
+                    tracing::warn!(%host, %error, "Cannot resolve a --join host; will retry. Check the name, unless it is a headless service that has no pod yet");
                 }
                 Vec::new()
             }

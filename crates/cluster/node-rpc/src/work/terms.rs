@@ -77,7 +77,7 @@ impl SchedulerTerms {
                     return;
                 },
                 cause = failure(term.as_ref()) => {
-                    tracing::error!(story = cause, "The scheduler failed; starting a new one");
+                    tracing::error!(story = cause, "The scheduler failed; starting a new one. Please report this bug");
                     self.end().await;
                     time::sleep(RESTART_DELAY).await;
                 }

@@ -128,7 +128,7 @@ impl UnpackedImages {
         let entries = unpacked.entry_count();
         let write = move || pinned.unpacked().folder().write_marker(pinned.bytes(), entries);
         if let Err(error) = blocking(write).await.flatten() {
-            tracing::warn!(manifest = %unpacked.manifest(), %error, "Failed to mark an unpacked image as complete; it is unpacked again after a restart");
+            tracing::warn!(manifest = %unpacked.manifest(), %error, "Failed to mark an unpacked image as complete; it is unpacked again after a restart. Check the disk of --cache_dir");
         }
     }
 
@@ -174,7 +174,7 @@ impl ImageTable {
 /// Removes a folder on a blocking thread.
 pub(super) async fn remove(folder: ImageFolder) {
     if let Err(error) = blocking(move || folder.remove()).await {
-        tracing::error!(%error, "Removal of an unpacked image did not finish; it still takes space in --cache_dir");
+        tracing::error!(%error, "Removal of an unpacked image did not finish; it still takes space in --cache_dir. Check the disk; a restart tries again");
     }
 }
 

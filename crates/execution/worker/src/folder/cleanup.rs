@@ -322,7 +322,7 @@ impl Drop for ActionFolder {
             match moved.and_then(|()| fs::rename(&self.path, &self.kept_path)) {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::warn!(path = %self.path.display(), %error, "Failed to keep an action's folder; removing it");
+                    tracing::warn!(path = %self.path.display(), %error, "Failed to keep an action's folder; removing it. Fix the cause and run the action again");
                 }
             }
         }
@@ -373,7 +373,9 @@ impl Emptier {
             folders.into_iter().for_each(|used| emptier.empty_one(used));
         });
         if emptied.await.is_err() {
-            tracing::error!("Removal of folders panicked; please report this bug");
+            tracing::error!(
+                "Removal of folders panicked; please report this bug, and restart the node to free their space"
+            );
         }
     }
 
@@ -405,7 +407,9 @@ impl Emptier {
 async fn remove_all(mut folders: mpsc::Receiver<UsedFolder>) {
     while let Some(used) = folders.recv().await {
         if bbb_sync::spawn_blocking(move || remove(&used)).await.is_err() {
-            tracing::error!("Removal of a large folder panicked; please report this bug");
+            tracing::error!(
+                "Removal of a large folder panicked; please report this bug, and restart the node to free its space"
+            );
         }
     }
 }
@@ -417,7 +421,7 @@ fn remove(used: &UsedFolder) {
 }
 
 fn cannot_remove(path: &Path, error: &io::Error) {
-    tracing::warn!(path = %path.display(), %error, "Failed to remove an action's folder; it still takes space in --cache_dir");
+    tracing::warn!(path = %path.display(), %error, "Failed to remove an action's folder; it still takes space in --cache_dir. Check it for mounts and immutable files, and delete it");
 }
 
 /// A reference that keeps a folder from being cleaned up.

@@ -53,7 +53,7 @@ impl KeptRoots {
             {
                 tracing::warn!(
                     error = with_causes(&error),
-                    "Failed to account for some kept exec roots; disk use may exceed --cache_size"
+                    "Failed to account for some kept exec roots; disk use may exceed --cache_size. Delete those that you no longer need, and restart the node"
                 );
             }
         });
@@ -108,7 +108,7 @@ impl KeptRoots {
         let roots = Arc::downgrade(self);
         Box::new(move || {
             if let Err(error) = remove_tree(&path) {
-                tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; delete it by hand to free its space");
+                tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; check it for mounts and immutable files, and delete it to free its space");
             }
             let removed = Weak::upgrade(&roots).and_then(|roots| roots.by_path().remove(&path));
             drop(removed);
@@ -142,7 +142,7 @@ impl FinishedCommand {
             blocking("keep the exec root", move || {
                 let to = folder.part(FolderPart::Root);
                 if let Err(error) = merge_layers(&view, &to) {
-                    tracing::warn!(path = %to.display(), %error, "Failed to merge overlay layers; the kept exec root is incomplete");
+                    tracing::warn!(path = %to.display(), %error, "Failed to merge overlay layers; the kept exec root is incomplete. Fix the cause and run the action again");
                 }
                 // The files of the upper layer are now linked into the merged folder.
                 let layers = [FolderPart::Upper, FolderPart::Work, FolderPart::Lower];

@@ -259,6 +259,6 @@ impl CacheGuard {
 
 fn remove(folder: &Path) {
     if let Err(error) = remove_tree(folder) {
-        tracing::warn!(path = %folder.display(), %error, "Failed to remove a folder of --sandbox_cache; it takes space until the next start");
+        tracing::warn!(path = %folder.display(), %error, "Failed to remove a folder of --sandbox_cache; it takes space until the next start. Check it for mounts and immutable files");
     }
 }

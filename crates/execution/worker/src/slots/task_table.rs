@@ -244,7 +244,7 @@ impl TaskTable {
             tracing::warn!(
                 operation = %task.operation,
                 action = %task.submission.key.action,
-                "Killing an action that outlasted --drain_timeout; it will run again"
+                "Killing an action that outlasted --drain_timeout; it will run again. If this is frequent, raise the timeout"
             );
         }
         self.return_tasks(|_| true);
@@ -293,7 +293,7 @@ impl TaskTable {
             }
         }
         for (id, fate) in late {
-            tracing::warn!(operation = %self.entries[&id].task.operation, ?fate, "Stopping a task that waited too long for a scheduler or a slot");
+            tracing::warn!(operation = %self.entries[&id].task.operation, ?fate, "Stopping a task that waited too long for a scheduler or a slot; unless long actions fill the slots, check the network between the nodes");
             self.stop(id, fate);
         }
     }

@@ -212,7 +212,11 @@ impl<'a> ChunkWriter<'a> {
             store.dropped_events.fetch_add(events, Relaxed);
             if warnings.admit().is_some() {
                 let error = with_causes(&error);
-                tracing::warn!(error, events, "Failed to store build events; dropping them");
+                tracing::warn!(
+                    error,
+                    events,
+                    "Failed to store build events; dropping them, so the build's pages stay incomplete. Check the bucket and the disk of --cache_dir"
+                );
             }
         }
         lock(stats).count_chunk(events, started.elapsed());

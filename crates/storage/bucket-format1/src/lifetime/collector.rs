@@ -129,7 +129,7 @@ impl Collector {
         let collect = async {
             loop {
                 let pause = self.run_once().await.unwrap_or_else(|error| {
-                    tracing::warn!(%error, "Failed to collect expired objects; retrying");
+                    tracing::warn!(%error, "Failed to collect expired objects; retrying. If this lasts, check the bucket and its permissions");
                     RETRY_INTERVAL
                 });
                 time::sleep(pause).await;
@@ -163,7 +163,7 @@ impl Collector {
         }
         // A failed group waits for the next round, so that one bad shard does not block the others.
         if let Err(error) = self.sweep(progress.group).await {
-            tracing::warn!(%error, group = progress.group, "Failed to collect a group of shards; it waits for the next round");
+            tracing::warn!(%error, group = progress.group, "Failed to collect a group of shards; it waits for the next round. If this lasts, check the bucket and its permissions");
         }
         progress.group += 1;
         if progress.group == GROUPS {
@@ -331,7 +331,7 @@ async fn delete_page(
         // Protected objects must not keep the collector from the remaining pages.
         Some(error @ Failure::Refused(_)) => {
             let objects = keys.len() - deleted.count;
-            tracing::warn!(objects, %error, "Not allowed to delete expired objects (s3:DeleteObject); they stay");
+            tracing::warn!(objects, %error, "Not allowed to delete expired objects (s3:DeleteObject); they stay. Grant the permission, and turn off Object Lock");
             Ok(())
         }
         failure => failure.map_or(Ok(()), Err),

@@ -72,7 +72,7 @@ impl QueueFolder {
                     _ => tracing::error!(
                         name,
                         "Damaged instance name in the write-back journal; its pending writes are not \
-                     uploaded"
+                     uploaded. Check the disk of --cache_dir"
                     ),
                 }
             } else {
@@ -86,7 +86,7 @@ impl QueueFolder {
                 None => {
                     tracing::error!(
                         name,
-                        "Ignoring an unrecognized file in the write-back journal"
+                        "Ignoring an unrecognized file in the write-back journal; delete it, unless a later release wrote it and will run again"
                     );
                 }
             }
@@ -155,7 +155,7 @@ impl QueueFolder {
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(path = %path.display(), %error, "Failed to remove a write-back journal file; the next start may upload it again. Check that --cache_dir is writable");
+            tracing::error!(path = %path.display(), %error, "Failed to remove a write-back journal file; the next start may upload it again. Check that --cache_dir is writable, and delete the file");
         }
     }
 

@@ -51,7 +51,7 @@ impl JournalFolder {
         tasks.spawn("log journal accounting", async move {
             let registered = stop.until_requested(for_task.register_existing(hosts)).await;
             if let Some(Err(error)) = registered {
-                tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size");
+                tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size. Check the permissions of --cache_dir, and restart the node");
             }
         });
         Ok(journals)

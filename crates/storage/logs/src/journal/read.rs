@@ -94,7 +94,7 @@ impl JournalReader {
                 Ok(segment.map(|segment| (segment.offset, segment.bytes)))
             }
             Err(error) => {
-                tracing::warn!(entry = %name, %error, "Skipping a corrupt log journal entry; a log may lack some output");
+                tracing::warn!(entry = %name, %error, "Skipping a corrupt log journal entry; a log may lack some output. If this repeats, check the bucket, or the disk without one");
                 Ok(None)
             }
         }

@@ -110,7 +110,7 @@ impl WriteBackQueue {
             }
             UploadOutcome::Dropped(error) => {
                 let QueueEntry { kind, digest, .. } = entry;
-                tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it");
+                tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it. If this repeats, check the disk of --cache_dir");
                 self.state().backlog.dropped += 1;
                 self.remove(&entry, &limits).await;
             }

@@ -186,20 +186,20 @@ impl TargetState {
             Reach::Unknown => tracing::warn!(
                 %target,
                 "The target is not a broadcast address of this host's networks; announcements \
-                 may reach no node"
+                 may reach no node. Correct --autojoin_udp, or set it to false and use --join or --autojoin_s3"
             ),
         }
     }
 
     fn warn_cannot_listen(&mut self, error: &io::Error) {
         if self.listen_warning.admit().is_some() {
-            tracing::warn!(target = %self.target, %error, "Cannot listen for announcements; will retry");
+            tracing::warn!(target = %self.target, %error, "Cannot listen for announcements; will retry. Check that the interface is up, and that no other program has the port of --autojoin_udp");
         }
     }
 
     fn warn_cannot_send(&mut self, error: &io::Error) {
         if self.send_warning.admit().is_some() {
-            tracing::warn!(target = %self.target, %error, "Cannot announce this node; will retry");
+            tracing::warn!(target = %self.target, %error, "Cannot announce this node; will retry. Check the routes and the firewall, or use --join or --autojoin_s3");
         }
     }
 }
