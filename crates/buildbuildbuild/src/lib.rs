@@ -1,6 +1,7 @@
 //! The implementation of the `buildbuildbuild` binary. [`flags`] parses the command line and
 //! [`node`] assembles a node from the other crates. [`init`], [`doctor`] and [`mod@bench`] are
-//! subcommands; `bbb-client` has the others.
+//! subcommands; `bbb-client` has the others. `operator` has the routes for operators, and `health`
+//! the *findings*: health problems with a remedy, such as a full disk.
 
 mod assets;
 pub mod bench;

@@ -7,7 +7,9 @@
 //! layers that restrict them, or a refusal.
 //!
 //! Without `--policy` the [`AccessRules`] of the flags decide. With it, [`Identities`] gives each
-//! caller an [`Identity`] by the rules of the [`PolicyFile`].
+//! caller an [`Identity`] by the rules of the [`PolicyFile`]. An external worker reads inputs with
+//! a [`Ticket`], which is valid for one lease. [`OutageGuard`] is the circuit breaker for outages
+//! of the bucket.
 //!
 //! The crate knows no protocol beyond HTTP headers. Error messages that name a client's flags are
 //! left to its users.

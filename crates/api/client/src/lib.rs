@@ -1,4 +1,5 @@
-//! The client commands: subcommands that call a running node and need nothing else of it.
+//! The client commands: subcommands that call a running node and need nothing else of it. External
+//! workers use its transfers of blobs too.
 //!
 //! The binaries `bbb` and `buildbuildbuild` both offer [`ClientCommand`]. The crate compiles for
 //! macOS too, so it must not depend on the node, the sandbox, the disk store, the web UI or a

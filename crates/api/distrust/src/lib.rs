@@ -10,6 +10,8 @@
 //! - was executed at another path than the [`CacheExecRoot`]; or
 //! - is the tombstone of a removed result.
 //!
+//! Operators see a shortcut ban as a *cold tool* or as *wrong reuse*.
+//!
 //! This state is in the bucket, or in `--cache_dir` on a node without one. The HTTP routes that
 //! change it are in the binary's crate.
 

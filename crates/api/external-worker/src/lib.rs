@@ -3,8 +3,8 @@
 //!
 //! The worker is that of `bbb-worker`. This crate gives it another way to connect: an
 //! [`Attach`](bbb_worker::Attach) whose stream goes to any node's client port (`stream`), and a
-//! [`Coordinator`] that fills the local cache through that port (`blobs`). It listens nowhere, and
-//! compiles for macOS too.
+//! [`Coordinator`] that fills the local cache through that port (`blobs`). It listens nowhere,
+//! knows neither the bucket nor the policy, and compiles for macOS too.
 
 mod blobs;
 mod client;

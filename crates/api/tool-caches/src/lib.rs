@@ -2,7 +2,8 @@
 //!
 //! Each protocol is one file in `tools`, which maps its requests to *entries*: names for a blob or
 //! a tree. An entry is stored as an action result under a key that no action has, so scopes,
-//! distrust, write-back and expiry apply to it unchanged.
+//! distrust, write-back and expiry apply to it unchanged. The crate knows neither gRPC nor the
+//! bucket.
 //!
 //! Each layer uses only those below it:
 //!

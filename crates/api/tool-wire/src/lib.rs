@@ -1,5 +1,6 @@
 //! The JSON messages of the commands `cache save`, `cache restore` and `gocacheprog`. The client
-//! (`bbb-client`) and the node (`bbb-tool-caches`) share these definitions.
+//! (`bbb-client`) and the node (`bbb-tool-caches`) share these definitions. The crate knows no
+//! files and no stores.
 
 pub mod files;
 pub mod go;

@@ -10,7 +10,7 @@
 //!   (`results`).
 //!
 //! Blobs do not pass through this crate. The CAS services serve them on any node, to a worker with
-//! a ticket.
+//! a ticket. The crate does not know how actions run.
 
 mod admission;
 mod chunks;

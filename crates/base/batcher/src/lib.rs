@@ -2,7 +2,8 @@
 //!
 //! Requests with the same [`BatchKey`] wait in one queue. No timer is involved: a request waits
 //! only until the queue may start another call, and that call takes the requests that have arrived
-//! by then. So a call always starts after its requests were submitted.
+//! by then. So a call always starts after its requests were submitted. The crate does not know what
+//! is requested.
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -4,7 +4,7 @@
 //! its function and its size is not negative. It can be used as a key or in a file name without
 //! further checks.
 //!
-//! This crate is in the lowest layer and does not depend on messages, files or time.
+//! This crate is in the lowest layer and does not depend on messages, files, time or tokio.
 
 mod digest;
 mod function;

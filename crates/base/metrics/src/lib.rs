@@ -2,7 +2,7 @@
 //!
 //! There is no global registry. A component owns its [`Counters`] and [`Histograms`], or keeps
 //! plain statistics, and adds them to a [`Scrape`] when one is requested. Label values that clients
-//! choose must pass a [`SeriesLimit`].
+//! choose must pass a [`SeriesLimit`]. The crate does not know what is counted.
 
 #![expect(
     clippy::expect_used,

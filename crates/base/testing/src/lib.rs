@@ -1,6 +1,6 @@
 //! What the tests of all crates share: waits for a condition, and the one way to skip a test that
 //! the machine cannot run, and to leave its long form to the release tier (the checks of
-//! `scripts/test release`).
+//! `scripts/test release`). It knows nothing of the product.
 //!
 //! A skipped test counts as passed, so under the variable `CI` it fails instead, unless its reason
 //! is in [`ALLOWED`]. Every skip is printed, and appended to the file that `BBB_SKIPS` names, which

@@ -1,7 +1,10 @@
 //! Cluster membership: discovery, failure detection, trust between nodes, and which node owns which
 //! data.
 //!
-//! Other crates watch the [`ClusterView`] and need not know how it is maintained.
+//! *Discovery* supplies addresses, and *gossip* (SWIM) detects failures. In an *introduction*, two
+//! nodes prove over mTLS that they share the bucket. They are then *members* in each other's
+//! [`ClusterView`], which other crates watch. A stopping member *drains*: it takes no new work, but
+//! still serves.
 //!
 //! Packets not sealed with a cluster key have no effect. A dead member leaves the view within
 //! seconds; a slow one stays. Every table and packet is bounded.

@@ -4,11 +4,11 @@
 //! - [`Introductions`] exchanges identities with a new member and checks that both nodes share a
 //!   bucket.
 //! - [`PeerTier`] sits between disk and bucket. Each digest has an owner node, which is asked
-//!   first.
+//!   first. A *hint* tells the owner a *location*, a node that caches the blob.
 //! - [`WriteBackNodes`] finds the writes that nodes with `--write_back` have not uploaded yet, and
 //!   replicates each of them to a second such node.
 //! - [`SharedImages`] has one node pull a container image for all.
-//! - [`Fitness`] takes a node out of service while it alone cannot work.
+//! - [`Fitness`] takes a node out of service while it is *unfit*: it alone cannot work.
 //! - [`work`] connects all nodes' clients and workers to one scheduler.
 //!
 //! Every wait for a peer has a named timeout. A slow or dead peer is skipped in favour of the

@@ -2,7 +2,8 @@
 //! scheduler's types.
 //!
 //! Incoming messages are validated only here. A malformed message fails its call or closes its
-//! stream. Members and external workers share the messages about tasks.
+//! stream. Members and external workers share the messages about tasks. The crate knows no
+//! connections.
 
 mod estimates;
 mod executions;

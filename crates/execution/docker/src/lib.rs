@@ -5,8 +5,8 @@
 //! action's image before the command.
 //!
 //! The daemon reaches registries through `proxy`, which poses as each of them with a certificate
-//! from `ca`. `registry_api` answers its requests from the cluster's images, which `pulls`
-//! resolves for the action.
+//! from `ca`. `registry_api` answers its requests from the cluster's images, which `pulls` resolves
+//! for the action. The crate knows neither namespaces nor how registries are asked.
 
 mod ca;
 mod daemon;

@@ -2,7 +2,7 @@
 //!
 //! [`UnpackedImages`] is the node's cache. It makes each image one [`FlatTree`]: a folder with all
 //! layers applied, which serves as the lower layer of an overlay. [`ImageStager`] gives it to the
-//! worker.
+//! worker. The crate does not know how registries are asked.
 
 mod accounts;
 mod cache;

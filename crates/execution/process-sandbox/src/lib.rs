@@ -1,5 +1,5 @@
 //! A [`Sandbox`] of plain processes, for Linux and macOS. It isolates nothing: a command can do
-//! whatever the worker can.
+//! whatever the worker can. The crate knows nothing of REAPI or storage.
 //!
 //! - Each command leads a process group. The group is killed when the command ends, times out or is
 //!   cancelled, and when the worker dies. A process that has left the group, as a daemon does,

@@ -1,8 +1,10 @@
 //! Runs commands in a Linux sandbox with namespaces, mounts and resource limits.
 //!
-//! The crate implements the interface of `bbb-sandbox-api`, and exports all of that crate too.
+//! The crate implements the interface of `bbb-sandbox-api`, and exports all of that crate too. It
+//! knows nothing of REAPI or storage.
 //!
-//! [`start`] probes the machine, starts the [`launcher`] process and returns a [`Sandbox`].
+//! [`start`] probes the machine, starts the [`launcher`] process and returns a [`Sandbox`]. The
+//! launcher forks the sandboxes. In each, an *init* process starts the command.
 //!
 //! # With namespaces ([`Mode::Namespaces`])
 //! An action gets user, mount, pid, ipc, uts and network namespaces, and runs as uid and gid 1000

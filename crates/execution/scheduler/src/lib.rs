@@ -3,6 +3,14 @@
 //! The interface is [`Dispatch`]. Clients submit actions and watch them; workers attach and get a
 //! [`WorkerConnection`].
 //!
+//! Each *operation* waits in an *action queue*, one for each kind of worker. A *lease* assigns it
+//! to a worker as a *task*. Each lease is an *attempt*, and each start of the command an
+//! *execution*. A worker runs one task in each *slot*, and prefetches a few more, which the
+//! scheduler can *recall*.
+//!
+//! *Estimates* from earlier executions order the queues and reserve resources. The scheduler tests
+//! a suspect worker with a *probe*, an action that has passed before, and *quarantines* a bad one.
+//!
 //! This crate does not depend on REAPI messages, files or commands. Results are opaque bytes.
 
 mod connection;

@@ -1,7 +1,7 @@
 //! Turns an input tree into an exec root that behaves like a private copy of it.
 //!
-//! The exec root is a `plain` folder, whose entries the `pool` passes from one action to the next,
-//! or an overlay of these layers, from the top down:
+//! The exec root is a `plain` folder, whose entries the `pool` *lends* to one action after another
+//! and checks for changes in between. Or it is an overlay of these layers, from the top down:
 //!
 //! | layer | holds | belongs to |
 //! |---|---|---|

@@ -6,6 +6,9 @@
 //! all in the task's `folder`. Another way to stage or run is a [`Stager`] or [`Runner`] around
 //! these; see [`LocalExecutor::wrap`]. Blobs, results and logs go through a [`Coordinator`].
 //!
+//! Two optional *shortcuts* save work. A *persistent worker* keeps a compiler running, and *reuse*
+//! serves an earlier result if nothing that its command read has changed.
+//!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
 //!   else. A persistent worker also has its own memory and scratch files from earlier actions.

@@ -1,6 +1,6 @@
 //! Finds out why the actions of a whole build missed the cache. It picks the earlier version of
 //! each action from the row index, compares the two with `bbb-action-diff`, and follows generated
-//! inputs back to the changed source, option or variable.
+//! inputs back to the *root cause*: the changed source, option or variable.
 //!
 //! A result depends only on what all nodes share: recorded rows, build events and the cache. It is
 //! worked out in the background, and stored as rows of `misses` once the build has ended. No action

@@ -5,8 +5,8 @@
 //! A recheck replaces no cached result, and skips actions that use the network, a device or a
 //! counted resource.
 //!
-//! `queue` samples the results, `rerun` executes their actions, `verdict` decides what is to blame
-//! for a difference, and `rows` records it.
+//! `queue` samples the results, `rerun` executes their actions, `verdict` blames a difference on
+//! the writer, a worker, a shortcut or nondeterminism, and `rows` records it.
 
 mod candidate;
 mod queue;

@@ -1,9 +1,9 @@
 //! Answers queries about rows, for the web UI and subcommands, from a node's disposable SQLite
 //! index of the row archive (`bbb-row-archive`). It holds nothing that the archive lacks.
 //!
-//! One SQLite file holds the builds, the [`rollup`]s, and which objects may hold which key. Other
-//! rows are read from the archive on demand. The file is a cache: the first query creates it, and
-//! so does the next one after it was deleted.
+//! One SQLite file holds the builds, the [`rollup`]s (daily sums), and which objects may hold which
+//! key. Other rows are read from the archive on demand. The file is a cache: the first query
+//! creates it, and so does the next one after it was deleted.
 
 mod action_search;
 mod attempts;

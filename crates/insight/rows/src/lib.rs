@@ -1,5 +1,7 @@
 //! The schema of the build history: one Rust type for each table's rows, and the [`Recorder`] that
-//! buffers them in memory. This crate makes no rows and stores none.
+//! buffers them in memory, and drops them rather than block. A *row* records one event, such as a
+//! cache lookup, an execution, a test run or an *invocation* (one Bazel command). This crate makes
+//! no rows and stores none.
 //!
 //! `bbb-tracker` makes rows from REAPI calls and `bbb-build-events` from Bazel's event stream.
 //! `bbb-row-archive` stores them in the bucket, and `bbb-row-index` queries them.

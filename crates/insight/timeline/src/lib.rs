@@ -3,7 +3,7 @@
 //!
 //! The inputs are the rows that the cluster recorded, one for each request for an action, and
 //! Bazel's profile. [`ActionConverter`] turns rows into an [`ActionSet`], and [`Timeline::new`]
-//! computes the rest from that set. This crate does no I/O and knows nothing of HTTP.
+//! computes the rest from that set. This crate does no I/O and knows nothing of HTTP or HTML.
 
 mod action_name;
 mod action_set;

@@ -2,8 +2,8 @@
 //! cost and capacity.
 //!
 //! Most public modules have a function `report` that returns the JSON form of a page. It reads the
-//! row index, mostly its daily sums (`bbb_row_index::rollup`). Reports block and read no clock. The
-//! manual's page on analytics explains their methods.
+//! row index, mostly its daily sums (`bbb_row_index::rollup`). Reports block, read no clock and
+//! know no HTML. The manual's page on analytics explains their methods.
 
 mod arithmetic;
 mod builds;

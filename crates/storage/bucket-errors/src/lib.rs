@@ -1,7 +1,8 @@
 //! The error responses of object stores, and which of them are worth a retry.
 //!
 //! The cache retries until a deadline, in `bbb-bucket-client`. Tokens, rows and build events have
-//! their own ways through an outage, and only need [`retried`] to pass over a stray fault.
+//! their own ways through an outage, and only need [`retried`] to pass over a stray fault. The
+//! crate knows no connections.
 
 mod answers;
 

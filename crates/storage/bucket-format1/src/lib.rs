@@ -1,9 +1,9 @@
 //! Bucket format 1: each blob or record is one object, whose `Last-Modified` is the only record of
 //! its use. `docs/internals/bucket.md` explains the design.
 //!
-//! [`Format1`] is one node's state. `object` has the byte layout, and `lifetime` renews and deletes
-//! objects. After an upgrade the objects stay in place, and only reads come here. The crate does
-//! not know packs.
+//! [`Format1`] is one node's state. `object` has the byte layout, and `lifetime` *renews* the
+//! objects in use, by copying them, and deletes the rest. After an upgrade the objects stay in
+//! place, and only reads come here. The crate does not know packs.
 
 mod check;
 mod compress;

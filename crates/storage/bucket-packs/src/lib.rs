@@ -8,12 +8,13 @@
 //! | item | one small blob, chunk, record or list of chunks |
 //! | entry | what the index knows about one key: where its item is, and when it was used |
 //! | pack | an object with items and a table of entries. One PUT makes both durable |
-//! | series | the packs of one process, numbered from 0 |
+//! | series | the packs of one process, numbered from 0. It *announces* each to its peers |
 //! | sorted run | entries sorted by key, in pages |
 //! | manifest | names the sorted runs, and how much of each series they cover |
 //! | tail | the packs that the manifest does not cover. Every node has their entries in memory |
 //! | checkpoint | writes the tail as a sorted run |
-//! | sweep | one pass of garbage collection |
+//! | sweep | one pass of garbage collection. It *retires* unused packs and repacks sparse ones |
+//! | recovery | rebuilds a damaged index from the packs |
 //!
 //! | layer | files |
 //! |---|---|

@@ -11,7 +11,7 @@
 //! This crate opens a bucket, passes each call to the format that the bucket has (`cas.rs`,
 //! `records.rs`), and upgrades it (`maintenance.rs`). The formats are `bbb-bucket-format1` and
 //! `bbb-bucket-packs`, and `bbb-bucket-client` sends their requests. Other crates import all that
-//! they need from here.
+//! they need from here. The crate does not know the disk store.
 
 mod bucket;
 mod cas;

@@ -1,5 +1,6 @@
 //! The disk tier: stores blobs and results as files in one folder, within a size limit. A node uses
-//! it as its only store, or as the local cache in front of a bucket.
+//! it as its only store, or as the local cache in front of a bucket. The crate does not know
+//! buckets.
 //!
 //! Guarantees:
 //! - An acknowledged write survives `kill -9` of the process.
@@ -16,10 +17,11 @@
 //! carries it over a restart.
 //!
 //! `layout` makes every path, `index` tracks entries and space, `state` opens the folder, `space`
-//! evicts, `writers` and `hashing` batch the work of concurrent writes, and `write_out` detects
-//! writes that never reached the device. `blobs`, `records` and `links` implement the storage
-//! traits for one instance, and `queue` keeps the pending write-backs; `external` accounts for
-//! files that other components keep in the folder. See `docs/concepts/durability.md`.
+//! evicts, `scrub` rereads the files, `writers` and `hashing` batch the work of concurrent writes,
+//! and `write_out` detects writes that never reached the device. `blobs`, `records` and `links`
+//! implement the storage traits for one instance, and `queue` keeps the pending write-backs;
+//! `external` accounts for files that other components keep in the folder, such as staged inputs
+//! and images. See `docs/concepts/durability.md`.
 
 mod batcher;
 mod blobs;

@@ -4,6 +4,9 @@
 //! values. A node's disk implements [`LocalStore`] and [`QueueStore`]; the bucket implements
 //! [`BackingStores`] and [`Existence`].
 //!
+//! A *record* is a named value that expires like an action result, such as a remote asset or a
+//! resolved image. A result's [`Provenance`] says who wrote it, and how.
+//!
 //! Every implementation serves only bytes whose hash was checked on the way in, never reports a
 //! fault as a miss, and bounds every buffer. [`conformance`] tests these guarantees.
 //!

@@ -1,4 +1,5 @@
 //! The object store of tests: [`TestBucket`] has a clock, counts requests, and can be slow or fail.
+//! It does not know the formats of a bucket.
 //!
 //! A request crosses the network ([`Conditions`]), meets the test's own [`Script`] and the
 //! [`Faults`], and is executed with the server's [`Quirks`]. All of these are off until a test sets

@@ -1,5 +1,5 @@
-//! Combines a node's local cache with a backing store that all nodes share. The node serves
-//! clients, workers and peers from the result.
+//! Combines a node's local cache with a backing store that all nodes share: the bucket, or a peer
+//! in front of it. The node serves clients, workers and peers from the result.
 //!
 //! Guarantees:
 //! - A write is acknowledged, and a blob is reported as present, only if it is durable in the
@@ -15,8 +15,9 @@
 //! The bucket does so with chunk hashes.
 //!
 //! The local cache holds only copies. They can be evicted at any time, and do not prove that the
-//! backing store still has the blob. Pending write-backs are the exception to this and to the first
-//! guarantee; see `write_back`.
+//! backing store still has the blob. With `write_back`, the disk acknowledges a write, which is
+//! *pending* until its upload, and a second node keeps a *replica* meanwhile. That is the exception
+//! to this and to the first guarantee.
 //!
 //! Each policy is a layer that implements `Cas` or `ActionCache` and wraps another. [`Tiers`]
 //! stacks them, outermost first:
@@ -31,7 +32,8 @@
 //! | `reuse_chunks` | fetches only the chunks of a large blob that no cached blob has |
 //! | `recent_results` | serves results from memory for a moment, unless the bucket has an index |
 //!
-//! The crate knows the local and the backing store only by the traits of `bbb-store`.
+//! The crate knows the local and the backing store only by the traits of `bbb-store`, and knows no
+//! gRPC.
 
 mod by_owner;
 mod direct;
