@@ -295,7 +295,7 @@ mod tests {
         assert!(open.lines[4].contains("--remote_executor=grpc://"), "{open:?}");
         let required_header = vec!["x-key=v".to_owned()];
         let guarded = summarize(Flags { required_header, ..cluster(None) }, "10.1.2.3:1234");
-        assert!(guarded.warnings[0].ends_with(", bypassing client authentication"), "{guarded:?}");
+        assert!(guarded.warnings[0].contains(", bypassing client authentication."), "{guarded:?}");
         let sealed = summarize(cluster(Some(KEY)), "10.1.2.3:1234");
         assert!(sealed.lines[3].contains("which is encrypted with its key;"), "{sealed:?}");
         assert_eq!(sealed.warnings.len(), 1, "{sealed:?}");

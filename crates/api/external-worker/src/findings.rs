@@ -27,7 +27,7 @@ impl Findings {
             };
             match (&before, cause) {
                 (None, Some(cause)) => {
-                    tracing::warn!(finding, cause, remedy = REMEDY, "New health finding")
+                    tracing::warn!(finding, cause, remedy = REMEDY, "New health finding");
                 }
                 (Some(_), None) => tracing::info!(finding, "Health finding cleared"),
                 _ => {}
