@@ -2,7 +2,8 @@
 //! inode before it runs it.
 //!
 //! The cache keeps a spare hard link to an input of an earlier action, never to the store's file.
-//! That action may have changed the file, so it is hashed before each use.
+//! That action may have changed the file, so it is hashed before each use. Extended attributes
+//! that it has set are not checked, and reach the next action.
 
 use std::{
     collections::HashMap,

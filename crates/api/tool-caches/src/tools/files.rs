@@ -57,7 +57,8 @@ const MAX_METADATA_BYTES: usize = 64 << 10;
 const MAX_SAVES: usize = 64;
 
 /// A save reads and rewrites the list of its key's paths, under the lock that the key's hash
-/// selects.
+/// selects. The lock covers only this node. If two nodes save different paths under one key at the
+/// same moment, a restore without paths may bring only one of the saves.
 static KEY_LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
 
 type Paths = BTreeSet<String>;

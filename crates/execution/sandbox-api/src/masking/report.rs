@@ -12,7 +12,8 @@ const MAX_ESCAPE_BYTES: usize = 16;
 /// Ends a CDATA section and begins the next, which is how `]]>` is written in one.
 const CDATA_BREAK: &[u8] = b"]]><![CDATA[";
 
-/// Copies `report` to `masked`, with `***` for each of `secrets`. All other bytes stay.
+/// Copies `report` to `masked`, with `***` for each of `secrets`. All other bytes stay. A secret
+/// that resembles the report's markup can therefore make the report invalid.
 ///
 /// # Errors
 /// If reading or writing fails.

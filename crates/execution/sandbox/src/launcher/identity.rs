@@ -206,7 +206,7 @@ fn map_and_open<const COUNT: usize>(
 /// Moves this process into a nested user namespace, in which its ids are those of `user`.
 ///
 /// The kernel counts processes per user and namespace, so `RLIMIT_NPROC` then applies to this
-/// action alone.
+/// action alone. Before Linux 5.14, it counts all processes of the actions' user together.
 pub(crate) fn enter_own_namespace(user: User) -> Result<(), SetupError> {
     sys::unshare(libc::CLONE_NEWUSER, SetupStep::UserNamespace)?;
     // A process must be dumpable to write its own id maps. The init shares this memory and becomes
