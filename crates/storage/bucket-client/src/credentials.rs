@@ -179,7 +179,7 @@ impl<C> CredentialCache<C> {
             tracing::warn!(
                 source = self.name,
                 error = with_causes(error),
-                "Failed to renew the bucket's credentials; using the previous ones until they expire"
+                "Failed to renew the bucket's credentials; using the previous ones until they expire, in at most five minutes. Fix the cause in `error`"
             );
         }
         outcome

@@ -191,7 +191,7 @@ impl SsoRole {
             tracing::warn!(
                 file = %self.token_file.display(),
                 %error,
-                "Failed to write the renewed SSO token; the next renewal may need a new login"
+                "Failed to write the renewed SSO token; the next renewal may need a new login. Make the file's folder writable for the node's user"
             );
         }
         Ok(())
