@@ -23,7 +23,7 @@ use std::{
 use bbb_sync::with_causes;
 use object_store::{
     Certificate,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider},
 };
 
 use crate::{
@@ -47,10 +47,11 @@ pub fn aws_region() -> Option<String> {
 /// The S3 server that `AWS_ENDPOINT_URL`, a similar variable or the AWS profile names. Reads the
 /// profile's files.
 pub fn aws_endpoint() -> Option<String> {
-    AwsEnvironment::of_process().endpoint()
+    AwsEnvironment::of_process().endpoint().ok()?
 }
 
 /// Environment variables, trimmed and without the empty ones.
+#[derive(Clone)]
 pub struct AwsEnvironment {
     variables: HashMap<String, String>,
 }
@@ -62,18 +63,22 @@ enum CredentialSource {
     /// Static credentials in the profile's files.
     Profile(ProfileProvider),
     /// A profile whose keys come from a role, SSO or a program.
-    RoleChain(Profile),
+    RoleChain,
     WebIdentity {
         token_file: String,
         role: String,
         session: Option<String>,
     },
+    Machine(MachineSource),
+}
+
+/// A service that issues the credentials of this container or machine.
+enum MachineSource {
     /// A container's URL for credentials, without a token file.
     Container(String),
     /// The agent of ECS, or that of EKS with a token file. `object_store` reads their variables
     /// itself.
     ContainerAgent,
-    /// Nothing is configured, so `object_store` asks the machine's metadata service.
     MetadataService,
 }
 
@@ -87,7 +92,7 @@ impl CredentialSource {
             SourceCredentials::WebIdentity { token_file, role } if chain.roles.is_empty() => {
                 Self::WebIdentity { token_file, role: role.arn, session: role.session_name }
             }
-            _ => Self::RoleChain(profile),
+            _ => Self::RoleChain,
         }
     }
 }
@@ -110,41 +115,73 @@ impl AwsEnvironment {
     /// A builder with the credentials and the other `AWS_` variables, but without an endpoint.
     /// Roles are assumed in `region`. Sends no request and starts no program.
     pub(crate) fn builder(&self, region: &str) -> Result<AmazonS3Builder, BucketError> {
+        let mut builder = self.builder_without(&[]);
+        let keys: AwsCredentialProvider = match self.credential_source()? {
+            CredentialSource::Variables => return Ok(builder),
+            CredentialSource::Machine(source) => self.machine_provider(&source, region)?,
+            CredentialSource::Profile(keys) => Arc::new(keys),
+            CredentialSource::RoleChain => {
+                let services = self.services(region)?;
+                let keys = RoleChainSource { environment: self.clone(), services };
+                Arc::new(RenewingProvider::new("AWS profile", keys))
+            }
+            CredentialSource::WebIdentity { token_file, role, session } => {
+                let session = session.as_deref().unwrap_or(sts::DEFAULT_SESSION_NAME);
+                builder = builder
+                    .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, token_file)
+                    .with_config(AmazonS3ConfigKey::RoleArn, role)
+                    .with_config(AmazonS3ConfigKey::RoleSessionName, session);
+                if let Some(sts) = self.service_endpoint("sts", &[AwsService::Sts.variable()])? {
+                    builder = builder.with_config(AmazonS3ConfigKey::StsEndpoint, sts);
+                }
+                self.renewing("web identity", builder.clone(), region)?
+            }
+        };
+        Ok(builder.with_credentials(keys))
+    }
+
+    /// A builder with the `AWS_` variables, except for the S3 endpoint and the keys `left_out`.
+    fn builder_without(&self, left_out: &[AmazonS3ConfigKey]) -> AmazonS3Builder {
         let mut builder = AmazonS3Builder::new();
         for (name, value) in self.variables.iter().filter(|(name, _)| name.starts_with("AWS_")) {
             match name.to_ascii_lowercase().parse() {
                 Ok(AmazonS3ConfigKey::Endpoint | AmazonS3ConfigKey::S3Endpoint) | Err(_) => {}
+                Ok(key) if left_out.contains(&key) => {}
                 Ok(key) => builder = builder.with_config(key, value),
             }
         }
-        Ok(match self.credential_source()? {
-            CredentialSource::Variables => builder,
-            CredentialSource::MetadataService => {
-                self.renewing("EC2 metadata service", builder, region)?
-            }
-            CredentialSource::ContainerAgent => {
-                self.renewing("container credentials", builder, region)?
-            }
-            CredentialSource::Profile(keys) => builder.with_credentials(Arc::new(keys)),
-            CredentialSource::RoleChain(profile) => {
-                let keys = RoleChainSource { profile, services: self.services(region)? };
-                builder.with_credentials(Arc::new(RenewingProvider::new("AWS profile", keys)))
-            }
-            CredentialSource::Container(uri) => {
+        builder
+    }
+
+    fn machine_provider(
+        &self,
+        source: &MachineSource,
+        region: &str,
+    ) -> Result<AwsCredentialProvider, BucketError> {
+        use AmazonS3ConfigKey::{
+            ContainerCredentialsFullUri, ContainerCredentialsRelativeUri, WebIdentityTokenFile,
+        };
+        // `object_store` takes the first source that is set, which may not be the one that a
+        // profile's `credential_source` names.
+        match source {
+            MachineSource::Container(uri) => {
                 let token = self.first(&["AWS_CONTAINER_AUTHORIZATION_TOKEN"]);
-                let keys = ContainerSource::new(&uri, token.as_deref(), &self.connector()?)?;
-                let keys = RenewingProvider::new("AWS_CONTAINER_CREDENTIALS_FULL_URI", keys);
-                builder.with_credentials(Arc::new(keys))
+                let keys = ContainerSource::new(uri, token.as_deref(), &self.connector()?)?;
+                Ok(Arc::new(RenewingProvider::new("AWS_CONTAINER_CREDENTIALS_FULL_URI", keys)))
             }
-            CredentialSource::WebIdentity { token_file, role, session } => {
-                let session = session.as_deref().unwrap_or(sts::DEFAULT_SESSION_NAME);
-                let builder = builder
-                    .with_config(AmazonS3ConfigKey::WebIdentityTokenFile, token_file)
-                    .with_config(AmazonS3ConfigKey::RoleArn, role)
-                    .with_config(AmazonS3ConfigKey::RoleSessionName, session);
-                self.renewing("web identity", builder, region)?
+            MachineSource::ContainerAgent => {
+                let builder = self.builder_without(&[WebIdentityTokenFile]);
+                self.renewing("container credentials", builder, region)
             }
-        })
+            MachineSource::MetadataService => {
+                let earlier = [
+                    WebIdentityTokenFile,
+                    ContainerCredentialsRelativeUri,
+                    ContainerCredentialsFullUri,
+                ];
+                self.renewing("EC2 metadata service", self.builder_without(&earlier), region)
+            }
+        }
     }
 
     /// Puts [`RenewingProvider`] in front of the source that `object_store` chooses for `builder`.
@@ -153,17 +190,17 @@ impl AwsEnvironment {
         name: &'static str,
         builder: AmazonS3Builder,
         region: &str,
-    ) -> Result<AmazonS3Builder, BucketError> {
+    ) -> Result<AwsCredentialProvider, BucketError> {
         let observer = ExpiryObserver::new(self.connector()?);
         // Only the credential provider of this client is used.
-        let client = with_base_options(builder.clone())
+        let client = with_base_options(builder)
             .with_bucket_name("unused")
             .with_s3_express(false)
             .with_region(region)
             .with_http_connector(observer.clone())
             .build()
             .map_err(|error| BucketError::Settings { what: with_causes(&error) })?;
-        Ok(builder.with_credentials(observer.renewing(name, client.credentials())))
+        Ok(observer.renewing(name, client.credentials()))
     }
 
     /// The HTTP connector, which trusts the CAs of `AWS_CA_BUNDLE` or the profile's `ca_bundle`.
@@ -174,29 +211,55 @@ impl AwsEnvironment {
     }
 
     /// The server to use without `--endpoint`; none means Amazon S3.
-    pub(crate) fn endpoint(&self) -> Option<String> {
+    pub(crate) fn endpoint(&self) -> Result<Option<String>, BucketError> {
         let variables = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-        self.setting(&variables, "endpoint_url").filter(|_| self.uses_configured_endpoints())
+        Ok(self.service_endpoint("s3", &variables)?.or_else(|| self.profile_endpoint()))
     }
 
     /// Whether a variable or a profile says where the credentials come from.
     pub(crate) fn has_configured_credentials(&self) -> bool {
-        !matches!(self.credential_source(), Ok(CredentialSource::MetadataService) | Err(_))
+        !matches!(
+            self.credential_source(),
+            Ok(CredentialSource::Machine(MachineSource::MetadataService)) | Err(_)
+        )
     }
 
     fn services(&self, region: &str) -> Result<AwsServices, BucketError> {
         let ca_certificates =
             self.ca_certificates(|pem| reqwest::Certificate::from_pem_bundle(pem).ok())?;
-        let used = |endpoint: Option<String>| endpoint.filter(|_| self.uses_configured_endpoints());
-        let sts = self.setting(&[AwsService::Sts.variable(), "AWS_ENDPOINT_URL"], "endpoint_url");
+        let sts =
+            self.service_endpoint("sts", &[AwsService::Sts.variable(), "AWS_ENDPOINT_URL"])?;
         Ok(AwsServices {
             ca_certificates,
             region: region.to_owned(),
-            sts: used(sts),
+            sts: sts.or_else(|| self.profile_endpoint()),
             // The general endpoint is an S3 server, which must not get the token of a user's login.
-            sso_portal: used(self.first(&[AwsService::SsoPortal.variable()])),
-            sso_oidc: used(self.first(&[AwsService::SsoOidc.variable()])),
+            sso_portal: self.service_endpoint("sso", &[AwsService::SsoPortal.variable()])?,
+            sso_oidc: self.service_endpoint("sso_oidc", &[AwsService::SsoOidc.variable()])?,
         })
+    }
+
+    /// The first of `variables` that is set, or else the endpoint of `service` in the profile's
+    /// `[services]` section.
+    fn service_endpoint(
+        &self,
+        service: &str,
+        variables: &[&str],
+    ) -> Result<Option<String>, BucketError> {
+        if !self.uses_configured_endpoints() {
+            return Ok(None);
+        }
+        if let Some(endpoint) = self.first(variables) {
+            return Ok(Some(endpoint));
+        }
+        let profile = self.profile();
+        let endpoint = profile.service_endpoint(service);
+        endpoint.map_err(|what| BucketError::Profile { name: profile.name, what })
+    }
+
+    /// The profile's endpoint for all services.
+    fn profile_endpoint(&self) -> Option<String> {
+        self.setting(&[], "endpoint_url").filter(|_| self.uses_configured_endpoints())
     }
 
     /// The certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, parsed from PEM.
@@ -244,7 +307,7 @@ impl AwsEnvironment {
         let profile = self.profile();
         let unusable = |what| BucketError::Profile { name: profile.name.clone(), what };
         let settings = profile.read().map_err(|error| unusable(error.to_string()))?;
-        let why = match RoleChain::of(&profile) {
+        let why = match RoleChain::of(self) {
             Ok(Some(chain)) => return Ok(CredentialSource::of(chain, profile)),
             Ok(None) => settings.why_no_keys(),
             Err(wrong_settings) => wrong_settings,
@@ -254,24 +317,27 @@ impl AwsEnvironment {
         if is_chosen {
             return Err(unusable(why));
         }
+        let source = self.container_source().or_else(|| self.metadata_source());
+        source.map(CredentialSource::Machine).ok_or_else(|| BucketError::NoKeys {
+            what: format!("AWS_EC2_METADATA_DISABLED is set, and for the profile 'default', {why}"),
+        })
+    }
+
+    fn container_source(&self) -> Option<MachineSource> {
         if self.variables.contains_key("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
-            return Ok(CredentialSource::ContainerAgent);
+            return Some(MachineSource::ContainerAgent);
         }
-        if let Some(uri) = self.first(&["AWS_CONTAINER_CREDENTIALS_FULL_URI"]) {
-            let has_token_file =
-                self.variables.contains_key("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
-            return Ok(if has_token_file {
-                CredentialSource::ContainerAgent
-            } else {
-                CredentialSource::Container(uri)
-            });
-        }
-        if self.is_true("AWS_EC2_METADATA_DISABLED") {
-            let what =
-                format!("AWS_EC2_METADATA_DISABLED is set, and for the profile 'default', {why}");
-            return Err(BucketError::NoKeys { what });
-        }
-        Ok(CredentialSource::MetadataService)
+        let uri = self.first(&["AWS_CONTAINER_CREDENTIALS_FULL_URI"])?;
+        let has_token_file = self.variables.contains_key("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
+        Some(if has_token_file {
+            MachineSource::ContainerAgent
+        } else {
+            MachineSource::Container(uri)
+        })
+    }
+
+    fn metadata_source(&self) -> Option<MachineSource> {
+        (!self.is_true("AWS_EC2_METADATA_DISABLED")).then_some(MachineSource::MetadataService)
     }
 
     fn chosen_profile(&self) -> Option<String> {

@@ -59,7 +59,7 @@ pub fn s3(
         .with_region(&settings.region)
         .with_virtual_hosted_style_request(settings.virtual_hosted_style)
         .with_http_connector(connector.clone());
-    if settings.endpoint.is_some() || environment.endpoint().is_some() {
+    if settings.endpoint.is_some() || environment.endpoint()?.is_some() {
         // In this mode `object_store` adds nothing to the URL, which has the bucket's name in
         // either style.
         builder = builder
@@ -111,7 +111,7 @@ fn bucket_url(
     settings: &BucketSettings,
 ) -> Result<String, BucketError> {
     let is_flag = settings.endpoint.is_some();
-    let configured = settings.endpoint.clone().or_else(|| environment.endpoint());
+    let configured = if is_flag { settings.endpoint.clone() } else { environment.endpoint()? };
     let amazon = || format!("https://s3.{}.amazonaws.com", settings.region);
     let is_from_environment = configured.is_some() && !is_flag;
     let endpoint = configured.clone().unwrap_or_else(amazon);

@@ -1,13 +1,14 @@
 //! Resolves an AWS profile to credentials, including role chaining by `source_profile`.
 //!
-//! A chain starts with source credentials (static, web identity, SSO or a program), and then
-//! assumes each role with the credentials of the step before. The rules are those of "Assume role
-//! credential provider" in the reference of the AWS SDKs.
+//! A chain starts with source credentials (static, web identity, the machine's, SSO or a program),
+//! and then assumes each role with the credentials of the step before. The rules are those of
+//! "Assume role credential provider" in the reference of the AWS SDKs.
 
 use bbb_dyn_async::dyn_async;
 use object_store::aws::AwsCredential;
 
 use super::{
+    AwsEnvironment, MachineSource,
     process::CredentialProcess,
     profile::{Profile, ProfileSettings},
     services::AwsServices,
@@ -26,7 +27,15 @@ pub(super) struct RoleChain {
 /// The source at the start of a chain.
 pub(super) enum SourceCredentials {
     Static(AwsCredential),
-    WebIdentity { token_file: String, role: Role },
+    WebIdentity {
+        token_file: String,
+        role: Role,
+    },
+    /// A role with a `credential_source`.
+    Machine {
+        source: MachineSource,
+        role: Role,
+    },
     Sso(SsoRole),
     Process(CredentialProcess),
 }
@@ -34,8 +43,8 @@ pub(super) enum SourceCredentials {
 impl RoleChain {
     /// Reads the profile's files. `None` if the profile names no source of credentials. An error
     /// says what is wrong with the settings.
-    pub(super) fn of(profile: &Profile) -> Result<Option<Self>, String> {
-        let mut profile = profile.clone();
+    pub(super) fn of(environment: &AwsEnvironment) -> Result<Option<Self>, String> {
+        let mut profile = environment.profile();
         let mut names = vec![profile.name.clone()];
         let mut roles = Vec::new();
         loop {
@@ -60,7 +69,7 @@ impl RoleChain {
                     continue;
                 }
             }
-            return match SourceCredentials::of(&profile, &settings).map_err(located)? {
+            return match SourceCredentials::of(environment, &profile, &settings).map_err(located)? {
                 Some(first) => Ok(Some(Self { first, roles })),
                 None if roles.is_empty() => Ok(None),
                 None => Err(located(settings.why_no_keys())),
@@ -68,11 +77,20 @@ impl RoleChain {
         }
     }
 
-    async fn fetch(self, services: &AwsServices) -> Result<ExpiringCredentials, CredentialsError> {
+    async fn fetch(
+        self,
+        environment: &AwsEnvironment,
+        services: &AwsServices,
+    ) -> Result<ExpiringCredentials, CredentialsError> {
         let mut keys = match self.first {
             SourceCredentials::Static(keys) => ExpiringCredentials::new(keys, None)?,
             SourceCredentials::WebIdentity { token_file, role } => {
                 role.assume_with_web_identity(services, &token_file).await?
+            }
+            SourceCredentials::Machine { source, role } => {
+                let provider = environment.machine_provider(&source, &services.region);
+                let provider = provider.map_err(|error| permanent(error.to_string()))?;
+                role.assume(services, &*provider.get_credential().await?).await?
             }
             SourceCredentials::Sso(role) => role.fetch(services).await?,
             SourceCredentials::Process(process) => process.run().await?,
@@ -92,8 +110,28 @@ fn role_and_source(settings: &ProfileSettings, is_source: bool) -> Option<(Strin
     settings.get("role_arn").zip(settings.get("source_profile"))
 }
 
+/// The source that a `credential_source` names. An error says why it cannot be used.
+fn named_source(environment: &AwsEnvironment, name: &str) -> Result<MachineSource, String> {
+    let source = match name {
+        "Ec2InstanceMetadata" => {
+            environment.metadata_source().ok_or("AWS_EC2_METADATA_DISABLED is set")
+        }
+        "EcsContainer" => {
+            environment.container_source().ok_or("no AWS_CONTAINER_CREDENTIALS_ variable is set")
+        }
+        // With that variable, no profile is asked for keys.
+        "Environment" => Err("AWS_ACCESS_KEY_ID is not set"),
+        _ => Err("must be Ec2InstanceMetadata, EcsContainer or Environment"),
+    };
+    source.map_err(|problem| format!("its credential_source is {name}, but {problem}"))
+}
+
 impl SourceCredentials {
-    fn of(profile: &Profile, settings: &ProfileSettings) -> Result<Option<Self>, String> {
+    fn of(
+        environment: &AwsEnvironment,
+        profile: &Profile,
+        settings: &ProfileSettings,
+    ) -> Result<Option<Self>, String> {
         if let Some(keys) = settings.keys() {
             return Ok(Some(Self::Static(keys)));
         }
@@ -101,10 +139,15 @@ impl SourceCredentials {
             if let Some(token_file) = settings.get("web_identity_token_file") {
                 return Ok(Some(Self::WebIdentity { token_file, role: Role::of(arn, settings) }));
             }
-            // The credentials of the sources below would not be those of the role, so a role
-            // without a source gives none.
             if !settings.has("source_profile") {
-                return Ok(None);
+                // The credentials of the sources below would not be those of the role, so a role
+                // without a source gives none.
+                let Some(name) = settings.get("credential_source") else { return Ok(None) };
+                let source = named_source(environment, &name)?;
+                return Ok(Some(Self::Machine {
+                    source,
+                    role: Role::of(arn, settings).checked()?,
+                }));
             }
         }
         if let Some(role) = SsoRole::of(profile, settings)? {
@@ -118,18 +161,18 @@ impl SourceCredentials {
 /// Fetches the credentials of a profile. Each fetch reads the files again, so source credentials
 /// can be rotated.
 pub(super) struct RoleChainSource {
-    pub(super) profile: Profile,
+    pub(super) environment: AwsEnvironment,
     pub(super) services: AwsServices,
 }
 
 #[dyn_async]
 impl FetchCredentials for RoleChainSource {
     async fn fetch(&self) -> Result<ExpiringCredentials, CredentialsError> {
-        let unusable =
-            |what: &str| permanent(format!("'{}' cannot be used: {what}", self.profile.name));
+        let name = self.environment.profile().name;
+        let unusable = |what: &str| permanent(format!("'{name}' cannot be used: {what}"));
         // Blocks for small local files, once in the lifetime of the credentials.
-        let chain = RoleChain::of(&self.profile).map_err(|what| unusable(&what))?;
+        let chain = RoleChain::of(&self.environment).map_err(|what| unusable(&what))?;
         let chain = chain.ok_or_else(|| unusable("it no longer names a source of keys"))?;
-        chain.fetch(&self.services).await
+        chain.fetch(&self.environment, &self.services).await
     }
 }

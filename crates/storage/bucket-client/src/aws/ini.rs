@@ -1,8 +1,8 @@
-//! Parses one profile or SSO session out of `~/.aws/credentials` or `~/.aws/config`.
+//! Parses one section out of `~/.aws/credentials` or `~/.aws/config`.
 //!
 //! The dialect is that of botocore's `configloader`: Python's INI format, in which a line that is
-//! indented further than a setting without a value belongs to that setting. Such nested settings
-//! are skipped.
+//! indented further than a setting without a value belongs to that setting. Such a nested setting
+//! gets a name like `s3.endpoint_url`.
 
 use std::collections::HashMap;
 
@@ -25,15 +25,20 @@ pub(crate) fn profile(
     section(text, |header| profile_name(header, file) == Some(name))
 }
 
-/// The settings of `[sso-session NAME]`, in the same form.
-pub(super) fn sso_session(text: &str, name: &str) -> Option<HashMap<String, String>> {
-    section(text, |header| name_after("sso-session", header) == Some(name))
+/// The settings of `[KEYWORD NAME]`, in the same form.
+pub(super) fn named_section(
+    text: &str,
+    keyword: &str,
+    name: &str,
+) -> Option<HashMap<String, String>> {
+    section(text, |header| name_after(keyword, header) == Some(name))
 }
 
 fn section(text: &str, is_wanted: impl Fn(&str) -> bool) -> Option<HashMap<String, String>> {
     let mut settings: Option<HashMap<_, _>> = None;
     let mut in_section = false;
-    let mut parent_indent = None;
+    // The indent and the name of the setting that has opened a block of nested settings.
+    let mut parent: Option<(usize, String)> = None;
     for line in text.lines() {
         let indent = line.len() - line.trim_start().len();
         let line = line.trim();
@@ -42,19 +47,20 @@ fn section(text: &str, is_wanted: impl Fn(&str) -> bool) -> Option<HashMap<Strin
         }
         if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             in_section = is_wanted(header.trim());
-            parent_indent = None;
+            parent = None;
             if in_section {
                 settings.get_or_insert_default();
             }
         } else if let Some((key, value)) = line.split_once(['=', ':'])
             && in_section
-            && parent_indent.is_none_or(|parent| indent <= parent)
         {
+            let mut key = key.trim().to_ascii_lowercase();
             let value = value.trim();
-            // `s3 =` opens a block of nested settings.
-            parent_indent = value.is_empty().then_some(indent);
+            match &parent {
+                Some((outer, name)) if indent > *outer => key = format!("{name}.{key}"),
+                _ => parent = value.is_empty().then(|| (indent, key.clone())),
+            }
             if !value.is_empty() {
-                let key = key.trim().to_ascii_lowercase();
                 settings.get_or_insert_default().insert(key, value.to_owned());
             }
         }

@@ -38,12 +38,27 @@ impl Profile {
         self.read_sections(|text, file| ini::profile(text, file, &self.name))
     }
 
-    /// Reads the settings of `[sso-session NAME]` in the config file.
-    pub(super) fn read_sso_session(&self, name: &str) -> io::Result<ProfileSettings> {
+    /// Reads the settings of `[KEYWORD NAME]` in the config file, such as `[sso-session NAME]`.
+    pub(super) fn read_section(&self, keyword: &str, name: &str) -> io::Result<ProfileSettings> {
         self.read_sections(|text, file| match file {
-            ProfileFile::Config => ini::sso_session(text, name),
+            ProfileFile::Config => ini::named_section(text, keyword, name),
             ProfileFile::Credentials => None,
         })
+    }
+
+    /// The `endpoint_url` of `service` in the `[services]` section that the profile names. An
+    /// unreadable profile names none. A missing section is an error, because the requests would go
+    /// to Amazon instead.
+    pub(super) fn service_endpoint(&self, service: &str) -> Result<Option<String>, String> {
+        let settings = self.read().unwrap_or_default();
+        let ignore = settings.get("ignore_configured_endpoint_urls");
+        let is_ignored = ignore.is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let Some(name) = settings.get("services").filter(|_| !is_ignored) else { return Ok(None) };
+        let services = self.read_section("services", &name).map_err(|error| error.to_string())?;
+        if services.sections.is_empty() {
+            return Err(format!("there is no [services {name}] in the config file"));
+        }
+        Ok(services.get(&format!("{service}.endpoint_url")))
     }
 
     fn read_sections(
@@ -91,11 +106,12 @@ impl ProfileSettings {
         let needs_source = if self.has("source_profile") {
             "its source_profile is the profile itself, which has no keys"
         } else {
-            "has neither source_profile nor web_identity_token_file (credential_source is not supported)"
+            "has neither source_profile, credential_source nor web_identity_token_file"
         };
         let incomplete = [
             ("role_arn", needs_source),
             ("source_profile", "lacks role_arn"),
+            ("credential_source", "lacks role_arn"),
             ("sso_session", "lacks sso_account_id and sso_role_name"),
             ("sso_start_url", "lacks sso_account_id and sso_role_name"),
         ];

@@ -80,7 +80,9 @@ impl SsoRole {
         let required = |name| settings.get(name).ok_or_else(|| lacks("it", name));
         let (region, cache_key) = match settings.get("sso_session") {
             Some(name) => {
-                let session = profile.read_sso_session(&name).map_err(|error| error.to_string())?;
+                let session = profile
+                    .read_section("sso-session", &name)
+                    .map_err(|error| error.to_string())?;
                 let section = format!("[sso-session {name}] in the config file is absent or");
                 (session.get("sso_region").ok_or_else(|| lacks(&section, "sso_region"))?, name)
             }

@@ -189,7 +189,7 @@ impl Role {
         let remedy = match &*code {
             "AccessDenied" => "check the role's trust policy and external_id",
             "InvalidClientTokenId" | "SignatureDoesNotMatch" | "ExpiredToken" => {
-                "check the keys of source_profile and this machine's clock"
+                "check the keys of source_profile or credential_source, and this machine's clock"
             }
             _ => "check the role's settings in the profile",
         };

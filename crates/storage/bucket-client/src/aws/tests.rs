@@ -71,7 +71,7 @@ fn variables_take_precedence_over_the_profile() {
     assert_eq!(region(&[("AWS_PROFILE", "ci")]), None);
     assert_eq!(region(&[("AWS_DEFAULT_REGION", "b")]).unwrap(), "b");
     assert_eq!(region(&[("AWS_DEFAULT_REGION", "b"), ("AWS_REGION", "a\r")]).unwrap(), "a");
-    let endpoint = |variables| environment(&home, variables).endpoint();
+    let endpoint = |variables| environment(&home, variables).endpoint().unwrap();
     assert_eq!(endpoint(&[]), None);
     assert_eq!(endpoint(&[("AWS_PROFILE", "ci")]).unwrap(), "http://127.0.0.1:9000");
     assert_eq!(
@@ -86,6 +86,73 @@ fn web_identity_of_a_profile_reaches_the_client() {
     let value = |key| builder.get_config_value(&key).unwrap();
     assert_eq!(value(AmazonS3ConfigKey::RoleArn), "arn:aws:iam::1:role/x");
     assert_eq!(value(AmazonS3ConfigKey::WebIdentityTokenFile), "/run/token");
+}
+
+const SERVICES: &str = "\u{feff}[default]\r
+services = local\r
+endpoint_url = https://general
+[services other]
+s3 =
+  endpoint_url = https://other
+[services local]\r
+endpoint_url = https://misplaced
+s3 =\r
+  addressing_style = path
+  # A comment.
+  endpoint_url = https://s3:9000\r
+sts =
+\tendpoint_url = https://sts
+sso =
+  endpoint_url = https://portal
+sso_oidc =
+  endpoint_url = https://oidc
+[profile partial]
+services = other
+endpoint_url = https://general
+[profile ignoring]
+services = local
+ignore_configured_endpoint_urls = true
+[profile mistyped]
+services = locl
+";
+
+#[test]
+fn services_section_ranks_between_the_variables_and_the_endpoint_of_the_profile() {
+    let home = home();
+    fs::write(home.path().join(".aws/config"), SERVICES).unwrap();
+    for (variable, expected) in [
+        (("AWS_PROFILE", "default"), "s3:9000 sts portal oidc"),
+        (("AWS_PROFILE", "partial"), "other general - -"),
+        (("AWS_ENDPOINT_URL", "all"), "all all portal oidc"),
+        (("AWS_ENDPOINT_URL_SSO", "own"), "s3:9000 sts own oidc"),
+        (("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true"), "- - - -"),
+        (("AWS_PROFILE", "ignoring"), "- - - -"),
+    ] {
+        let environment = environment(&home, &[variable]);
+        let AwsServices { sts, sso_portal, sso_oidc, .. } = environment.services("r").unwrap();
+        let urls = [environment.endpoint().unwrap(), sts, sso_portal, sso_oidc];
+        let hosts = urls.map(|url| url.as_deref().unwrap_or("-").replace("https://", ""));
+        assert_eq!(hosts.join(" "), expected, "{variable:?}");
+    }
+}
+
+#[test]
+fn web_identity_uses_the_sts_of_the_services_section() {
+    let home = home();
+    fs::write(home.path().join(".aws/config"), SERVICES).unwrap();
+    let variables = [("AWS_WEB_IDENTITY_TOKEN_FILE", "/run/token"), ("AWS_ROLE_ARN", "arn")];
+    let builder = environment(&home, &variables).builder("eu-west-1").unwrap();
+    assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::StsEndpoint).unwrap(), "https://sts");
+}
+
+#[test]
+fn missing_services_section_is_refused_unless_a_variable_names_the_endpoint() {
+    let home = home();
+    fs::write(home.path().join(".aws/config"), SERVICES).unwrap();
+    let profile = ("AWS_PROFILE", "mistyped");
+    let error = environment(&home, &[profile]).endpoint().unwrap_err().to_string();
+    assert!(error.contains("no [services locl]"), "{error}");
+    environment(&home, &[profile, ("AWS_ENDPOINT_URL", "all")]).endpoint().unwrap();
 }
 
 #[test]

@@ -89,6 +89,10 @@ impl Fixture {
 
     /// An S3 client for the profile `it`, with every endpoint at the server.
     fn client(&self) -> Result<AmazonS3, String> {
+        self.client_with(&[])
+    }
+
+    fn client_with(&self, more_variables: &[(&str, &str)]) -> Result<AmazonS3, String> {
         let [sts, portal, oidc] = ["sts", "sso", "oidc"].map(|it| format!("{}/{it}", self.url));
         let variables = [
             ("AWS_PROFILE", "it"),
@@ -97,6 +101,7 @@ impl Fixture {
             ("AWS_ENDPOINT_URL_SSO_OIDC", &oidc),
             ("AWS_METADATA_ENDPOINT", &self.url),
         ];
+        let variables = [&variables, more_variables].concat();
         let builder = environment(&self.home, &variables).builder("eu-west-1");
         let builder = builder
             .map_err(|error| error.to_string())?
@@ -215,9 +220,69 @@ async fn chain_starts_at_own_keys_a_process_sso_or_a_web_identity() {
     }
 }
 
+const MACHINE_ROLE: &str = "[profile it]\nrole_arn = arn:it\ncredential_source";
+
+#[tokio::test]
+async fn role_is_assumed_with_the_keys_of_its_credential_source_and_no_other() {
+    let keys = json!({"AccessKeyId": "MACHINE", "SecretAccessKey": "hunter", "Token": "hunter-m",
+                      "Expiration": FUTURE});
+    let metadata = [
+        "/latest/api/token",
+        "/latest/meta-data/iam/security-credentials/",
+        "/latest/meta-data/iam/security-credentials/name",
+    ];
+    for (source, has_token_file, paths) in [
+        ("Ec2InstanceMetadata", true, &metadata[..]),
+        ("EcsContainer", true, &["/container"]),
+        ("EcsContainer", false, &["/container"]),
+    ] {
+        let fixture = Fixture::new(&format!("{MACHINE_ROLE} = {source}")).await;
+        fixture.write("token", "jwt");
+        fixture.respond(paths[1..].iter().map(|_| (200, "name".to_owned())));
+        fixture.respond([(200, keys.to_string()), assumed("AssumeRole", "IT")]);
+        let token = format!("{}/token", fixture.home.path().display());
+        let client = fixture.client_with(&[
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", &token),
+            ("AWS_ROLE_ARN", "arn:web"),
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &format!("{}/container", fixture.url)),
+            ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", if has_token_file { &token } else { "" }),
+        ]);
+        assert_eq!(client.unwrap().credentials().get_credential().await.unwrap().key_id, "IT");
+        let mut requests = fixture.take_requests();
+        let sts = requests.pop().unwrap();
+        assert_eq!(requests.iter().map(|it| it.uri().path()).collect::<Vec<_>>(), paths);
+        assert!(header(&sts, "authorization").contains("Credential=MACHINE/"), "{source}");
+        assert_eq!(header(&sts, "x-amz-security-token"), "hunter-m");
+    }
+}
+
+#[tokio::test]
+async fn failing_or_disabled_credential_source_gives_no_keys() {
+    let fixture = Fixture::new(&format!("{MACHINE_ROLE} = Ec2InstanceMetadata")).await;
+    fixture.respond([(503, String::new())]);
+    assert!(!fixture.assert_fails(&["EC2 metadata service", "503"]).await, "it is retried");
+    assert_eq!(fixture.take_requests().len(), 1);
+    let error = fixture.client_with(&[("AWS_EC2_METADATA_DISABLED", "true")]).unwrap_err();
+    assert!(error.contains("but AWS_EC2_METADATA_DISABLED is set"), "{error}");
+}
+
+#[tokio::test]
+async fn other_sources_of_keys_take_precedence_over_credential_source() {
+    let role = format!("{MACHINE_ROLE} = Environment\n");
+    let fixture = Fixture::new(&format!("{BASE}{role}source_profile = base")).await;
+    let variables = [("AWS_ACCESS_KEY_ID", "VARIABLE"), ("AWS_SECRET_ACCESS_KEY", "s")];
+    let client = fixture.client_with(&variables).unwrap();
+    assert_eq!(client.credentials().get_credential().await.unwrap().key_id, "VARIABLE");
+    fixture.respond([assumed("AssumeRole", "IT")]);
+    assert_eq!(fixture.keys().await, "IT hunter hunter-IT");
+    fixture.write(".aws/config", &format!("{role}{}", BASE.replace("base", "it")));
+    assert_eq!(fixture.keys().await, "BASE hunter -");
+}
+
 #[tokio::test]
 async fn invalid_settings_are_refused_before_any_request() {
     let role = "role_arn = r\nsource_profile";
+    let named = "role_arn = r\ncredential_source";
     for (settings, expected) in [
         (
             format!("{role} = b\n[profile b]\n{role} = c\n[profile c]\n{role} = b"),
@@ -229,6 +294,11 @@ async fn invalid_settings_are_refused_before_any_request() {
         (format!("{role} = base\nmfa_serial = m"), "mfa_serial needs a code"),
         ("role_arn = r\ncredential_process = true".to_owned(), "neither source_profile"),
         ("source_profile = base".to_owned(), "lacks role_arn"),
+        ("credential_source = EcsContainer".to_owned(), "credential_source, but lacks role_arn"),
+        (format!("{named} = Ec2"), "is Ec2, but must be Ec2InstanceMetadata"),
+        (format!("{named} = EcsContainer"), "no AWS_CONTAINER_CREDENTIALS_ variable"),
+        (format!("{named} = Environment"), "AWS_ACCESS_KEY_ID is not set"),
+        (format!("{named} = Ec2InstanceMetadata\nmfa_serial = m"), "mfa_serial needs a code"),
         ("credential_process = get 'hunter".to_owned(), "unclosed quote"),
         ("sso_account_id = 1\nsso_session = x".to_owned(), "[sso-session x]"),
         ("sso_account_id = 1\nsso_region = r".to_owned(), "lacks sso_start_url"),
@@ -245,7 +315,7 @@ async fn unsupported_default_profile_leaves_the_choice_to_later_sources() {
     let default = "[default]\nrole_arn = r\nsource_profile = base\nmfa_serial = m";
     let fixture = Fixture::new(&format!("{BASE}{default}")).await;
     let source = |variables| environment(&fixture.home, variables).credential_source();
-    assert!(matches!(source(&[]), Ok(CredentialSource::MetadataService)));
+    assert!(matches!(source(&[]), Ok(CredentialSource::Machine(MachineSource::MetadataService))));
     let Err(error) = source(&[("AWS_EC2_METADATA_DISABLED", "true")]) else { panic!("has keys") };
     assert!(error.to_string().contains("mfa_serial needs a code"), "{error}");
 }
