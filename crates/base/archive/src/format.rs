@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Read, SeekFrom};
 
+use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 
@@ -15,11 +16,12 @@ use super::{
 const READ_BYTES: usize = 128 << 10;
 
 /// Decoder memory limits, 128 MiB each. That is zstd's default limit; `xz -9` needs 64 MiB.
+/// bzip2 never needs more than 4 MiB.
 const ZSTD_WINDOW_LOG: u32 = 27;
 const XZ_MEMORY_KIB: u32 = 128 << 10;
 
-/// Returns the tar stream inside `packed`, which is plain or compressed with gzip, zstd or xz. No
-/// bytes at all count as a plain archive. The size of the output is not limited.
+/// Returns the tar stream inside `packed`, which is plain or compressed with gzip, bzip2, zstd or
+/// xz. No bytes at all count as a plain archive. The size of the output is not limited.
 ///
 /// [`TarEntries`](crate::TarEntries) can tell from the returned reader's errors whether `packed`
 /// was unreadable or damaged, even through another reader.
@@ -33,7 +35,9 @@ pub fn decompress_tar<'a>(mut packed: impl Read + 'a) -> Result<Box<dyn Read + '
     let format = match Format::starting_with(&start) {
         _ if start.is_empty() => Format::Tar,
         Ok(Format::Zip) | Err(_) => {
-            return Err(UnpackError::Format("it is neither tar, tar.gz, tar.zst nor tar.xz"));
+            return Err(UnpackError::Format(
+                "it is neither tar, tar.gz, tar.bz2, tar.zst nor tar.xz",
+            ));
         }
         Ok(format) => format,
     };
@@ -44,8 +48,10 @@ pub fn decompress_tar<'a>(mut packed: impl Read + 'a) -> Result<Box<dyn Read + '
 pub(super) enum Format {
     Tar,
     Gzip,
+    Bzip2,
     Zstd,
     Xz,
+    /// Also any unknown start: a zip archive is found from its end, and may have a prefix.
     Zip,
 }
 
@@ -70,11 +76,12 @@ impl Format {
             // A zstd frame or a skippable frame.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Ok(Self::Zstd),
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Ok(Self::Xz),
-            [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..] => Ok(Self::Zip),
-            [b'B', b'Z', b'h', ..] => Err(UnpackError::Format("bzip2 is not supported")),
+            [b'B', b'Z', b'h', ..] => Ok(Self::Bzip2),
             [b'7', b'z', 0xbc, 0xaf, ..] => Err(UnpackError::Format("7z is not supported")),
-            [b'P', b'K', ..] => Err(UnpackError::Format("split zip archives are not supported")),
-            _ => Err(UnpackError::Format("it is neither tar, tar.gz, tar.zst, tar.xz nor zip")),
+            [b'P', b'K', 7, 8, ..] => {
+                Err(UnpackError::Format("split zip archives are not supported"))
+            }
+            _ => Ok(Self::Zip),
         }
     }
 
@@ -86,66 +93,75 @@ impl Format {
         let source = BufReader::with_capacity(READ_BYTES, ArchiveReader(archive));
         Ok(match self {
             Self::Tar | Self::Zip => Box::new(source),
-            Self::Gzip => Box::new(BufReader::new(GzipMembers::new(source))),
+            Self::Gzip => members(source, 0x1f, GzDecoder::new, GzDecoder::into_inner),
+            Self::Bzip2 => members(source, b'B', BzDecoder::new, BzDecoder::into_inner),
             Self::Zstd => {
                 let mut decoder =
                     zstd::Decoder::with_buffer(source).map_err(UnpackError::from_reader)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(UnpackError::from_reader)?;
-                Box::new(BufReader::new(decoder))
+                Box::new(decoder)
             }
             Self::Xz => {
                 // `true` allows concatenated streams.
-                Box::new(BufReader::new(XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB)))
+                Box::new(XzReader::new_mem_limit(source, true, XZ_MEMORY_KIB))
             }
         })
     }
 }
 
-/// Reads the concatenated members of a gzip file (RFC 1952, section 2.2). Like gzip, it skips zero
-/// padding.
-struct GzipMembers<R> {
-    state: GzipState<R>,
+/// Reads the concatenated members of a gzip file (RFC 1952, section 2.2) or streams of a bzip2
+/// file, which begin with `first_byte`. Skips zero padding, which `bsdtar` writes to a pipe.
+fn members<'a, R: BufRead + 'a, D: Read + 'a>(
+    source: R,
+    first_byte: u8,
+    start: fn(R) -> D,
+    finish: fn(D) -> R,
+) -> Box<dyn Read + 'a> {
+    Box::new(Members { state: MemberState::Between(source), first_byte, start, finish })
 }
 
-enum GzipState<R> {
-    Within(GzDecoder<R>),
+struct Members<R, D> {
+    state: MemberState<R, D>,
+    first_byte: u8,
+    start: fn(R) -> D,
+    finish: fn(D) -> R,
+}
+
+enum MemberState<R, D> {
+    Within(D),
     Between(R),
     /// Finished or failed.
     Done,
 }
 
-impl<R: BufRead> GzipMembers<R> {
-    fn new(source: R) -> Self {
-        Self { state: GzipState::Within(GzDecoder::new(source)) }
-    }
-}
-
-impl<R: BufRead> Read for GzipMembers<R> {
+impl<R: BufRead, D: Read> Read for Members<R, D> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if buffer.is_empty() {
             return Ok(0);
         }
         loop {
             // An error leaves the state at `Done`.
-            match std::mem::replace(&mut self.state, GzipState::Done) {
-                GzipState::Done => return Ok(0),
-                GzipState::Within(mut member) => match member.read(buffer)? {
-                    0 => self.state = GzipState::Between(member.into_inner()),
+            match std::mem::replace(&mut self.state, MemberState::Done) {
+                MemberState::Done => return Ok(0),
+                MemberState::Within(mut member) => match member.read(buffer)? {
+                    0 => self.state = MemberState::Between((self.finish)(member)),
                     count => {
-                        self.state = GzipState::Within(member);
+                        self.state = MemberState::Within(member);
                         return Ok(count);
                     }
                 },
-                GzipState::Between(mut source) => match source.fill_buf()? {
+                MemberState::Between(mut source) => match source.fill_buf()? {
                     [] => return Ok(0),
-                    [0x1f, ..] => self.state = GzipState::Within(GzDecoder::new(source)),
+                    [first, ..] if *first == self.first_byte => {
+                        self.state = MemberState::Within((self.start)(source));
+                    }
                     padded => {
                         let zeros = padded.iter().take_while(|byte| **byte == 0).count();
                         if zeros == 0 {
                             return Err(UnpackError::damaged("it has trailing data").into_io());
                         }
                         source.consume(zeros);
-                        self.state = GzipState::Between(source);
+                        self.state = MemberState::Between(source);
                     }
                 },
             }

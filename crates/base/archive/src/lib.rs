@@ -1,18 +1,16 @@
-//! Unpacks tar (plain, gzip, zstd or xz) and zip archives into a [`Sink`]. The format is detected
-//! from the first bytes, not the file name.
+//! Unpacks tar (plain, gzip, bzip2, zstd or xz) and zip archives into a [`Sink`]. The format is
+//! detected from the content, not the file name.
 //!
 //! The sink always receives a valid tree: names are checked, parents come first, no path repeats,
 //! no entry is below a symlink, and no symlink leaves the root, even through other symlinks.
-//! Entries, bytes, depth and decoder memory are bounded. A truncated archive is an error, never a
-//! partial tree.
-//!
-//! tar and zip are parsed here because libraries are lenient, allocate what headers claim, and
-//! disagree on ambiguous archives. This code rejects ambiguous ones.
+//! Entries, bytes, depth and decoder memory are bounded. Ambiguous archives are rejected, and so
+//! are truncated ones, unless a tar archive is cut exactly between two entries and no compression
+//! shows it. ADR 23 says why the parsers are our own.
 //!
 //! For the layers of container images, [`decompress_tar`] and [`TarEntries`] offer the entries of a
 //! tar stream as they are, without these checks.
 //!
-//! All functions block. The crate knows nothing of digests, stores or tasks.
+//! All functions block. The crate does not know where entries go, nor digests, stores or tasks.
 
 mod error;
 mod format;
@@ -43,6 +41,7 @@ pub use tar::{
 
 use format::Format;
 use meter::SizeLimiter;
+use tar::Dialect;
 use validator::TreeValidator;
 
 /// Unpacks an archive into `sink`.
@@ -59,12 +58,14 @@ pub fn unpack(
     let limiter = SizeLimiter::new(limits, Some(archive_bytes));
     match Format::of(&mut archive)? {
         Format::Zip => zip::unpack(archive, archive_bytes, &limiter, &mut validator)?,
-        format => tar::unpack(limiter.bound(format.reader(archive)?), &mut validator)?,
+        format => {
+            tar::unpack(format.reader(archive)?, Dialect::OpenEnded, &limiter, &mut validator)?;
+        }
     }
     validator.finish()
 }
 
-/// Unpacks an uncompressed tar stream into `sink`.
+/// Unpacks an uncompressed tar stream into `sink`. It must have its end blocks.
 ///
 /// # Errors
 /// As [`unpack`].
@@ -73,8 +74,8 @@ pub fn unpack_tar(
     limits: &UnpackLimits,
     sink: &mut dyn Sink,
 ) -> Result<(), UnpackError> {
-    let stream = SizeLimiter::new(limits, None).bound(source::ArchiveReader(stream));
+    let limiter = SizeLimiter::new(limits, None);
     let mut validator = TreeValidator::new(limits, sink);
-    tar::unpack(stream, &mut validator)?;
+    tar::unpack(source::ArchiveReader(stream), Dialect::Strict, &limiter, &mut validator)?;
     validator.finish()
 }

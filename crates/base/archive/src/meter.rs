@@ -3,14 +3,13 @@
 use std::{
     cell::Cell,
     io::{self, Read},
-    rc::Rc,
 };
 
 use super::{error::UnpackError, limits::UnpackLimits};
 
 /// Counts unpacked bytes across all readers of one archive.
 pub(super) struct SizeLimiter {
-    unpacked_bytes: Rc<Cell<u64>>,
+    unpacked_bytes: Cell<u64>,
     max_bytes: u64,
     /// The end of the error message, which says which limit applied.
     message: &'static str,
@@ -27,41 +26,34 @@ impl SizeLimiter {
         } else {
             "bytes when it is unpacked"
         };
-        Self { unpacked_bytes: Rc::default(), max_bytes: by_ratio.min(limits.bytes), message }
+        Self { unpacked_bytes: Cell::new(0), max_bytes: by_ratio.min(limits.bytes), message }
+    }
+
+    /// Counts `bytes` against the limit.
+    pub(super) fn count(&self, bytes: u64) -> Result<(), UnpackError> {
+        self.unpacked_bytes.update(|unpacked| unpacked.saturating_add(bytes));
+        if self.unpacked_bytes.get() > self.max_bytes {
+            return Err(UnpackError::LimitExceeded(format!("{} {}", self.max_bytes, self.message)));
+        }
+        Ok(())
     }
 
     /// Wraps `reader` so that its output counts against the limit.
-    pub(super) fn bound<R>(&self, reader: R) -> LimitedReader<R> {
-        let Self { unpacked_bytes, max_bytes, message } = self;
-        LimitedReader {
-            reader,
-            unpacked_bytes: Rc::clone(unpacked_bytes),
-            max_bytes: *max_bytes,
-            message,
-        }
+    pub(super) const fn bound<R>(&self, reader: R) -> LimitedReader<'_, R> {
+        LimitedReader { reader, limiter: self }
     }
 }
 
 /// A counting reader. Its I/O errors wrap an [`UnpackError`].
-pub(super) struct LimitedReader<R> {
+pub(super) struct LimitedReader<'a, R> {
     reader: R,
-    unpacked_bytes: Rc<Cell<u64>>,
-    max_bytes: u64,
-    message: &'static str,
+    limiter: &'a SizeLimiter,
 }
 
-impl<R: Read> Read for LimitedReader<R> {
+impl<R: Read> Read for LimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.reader.read(buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::Interrupted => error,
-            _ => UnpackError::from_reader(error).into_io(),
-        })?;
-        let unpacked_bytes = self.unpacked_bytes.get().saturating_add(count as u64);
-        self.unpacked_bytes.set(unpacked_bytes);
-        if unpacked_bytes > self.max_bytes {
-            let what = format!("{} {}", self.max_bytes, self.message);
-            return Err(UnpackError::LimitExceeded(what).into_io());
-        }
-        Ok(count)
+        let read = self.reader.read(buffer).map_err(UnpackError::from_reader);
+        read.and_then(|count| self.limiter.count(count as u64).map(|()| count))
+            .map_err(UnpackError::into_io)
     }
 }

@@ -11,15 +11,17 @@ pub trait Archive: Read + Seek {}
 impl<T: Read + Seek> Archive for T {}
 
 /// Marks errors of the underlying reader as `Unreadable`, so that they are not reported as archive
-/// damage.
+/// damage. Repeats interrupted reads, which not every decompressor survives.
 pub(super) struct ArchiveReader<R>(pub(super) R);
 
 impl<R: Read> Read for ArchiveReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::Interrupted => error,
-            _ => UnpackError::Unreadable(error).into_io(),
-        })
+        loop {
+            match self.0.read(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                read => return read.map_err(|error| UnpackError::Unreadable(error).into_io()),
+            }
+        }
     }
 }
 

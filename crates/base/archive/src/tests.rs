@@ -2,6 +2,7 @@
 
 mod make;
 mod real_tools;
+mod sparse_files;
 mod tar_archives;
 mod zip_archives;
 
@@ -65,17 +66,22 @@ fn refused(archive: &[u8]) -> String {
     unpacked(archive).expect_err("it was unpacked").to_string()
 }
 
+/// The lengths at which `archive` can be cut so that it yields another tree.
+#[track_caller]
+fn undetected_cuts(archive: &[u8]) -> Vec<usize> {
+    let whole = unpacked(archive).unwrap();
+    let is_undetected = |len: &usize| match unpacked(&archive[..*len]) {
+        Ok(part) => part != whole,
+        Err(UnpackError::Damaged(_) | UnpackError::Format(_) | UnpackError::Entry { .. }) => false,
+        Err(error) => panic!("cut off after {len} bytes: {error:?}"),
+    };
+    (0..archive.len()).filter(is_undetected).collect()
+}
+
 /// Asserts that every prefix of `archive` is rejected or yields the complete tree.
 #[track_caller]
 fn assert_no_partial_tree(archive: &[u8]) {
-    let whole = unpacked(archive).unwrap();
-    for len in 0..archive.len() {
-        match unpacked(&archive[..len]) {
-            Ok(part) => assert_eq!(part, whole, "cut off after {len} of {} bytes", archive.len()),
-            Err(UnpackError::Damaged(_) | UnpackError::Format(_) | UnpackError::Entry { .. }) => {}
-            Err(error) => panic!("cut off after {len} bytes: {error:?}"),
-        }
-    }
+    assert_eq!(undetected_cuts(archive), [0; 0]);
 }
 
 #[test]
@@ -92,7 +98,6 @@ fn rejects_unknown_formats() {
         b"".as_slice(),
         b"x",
         b"<!DOCTYPE html>",
-        b"BZh91AY&SY",
         b"7z\xbc\xaf\x27\x1c",
         b"PK\x07\x08PK\x03\x04",
         &[b'a'; 10_000],
@@ -105,6 +110,26 @@ fn rejects_unknown_formats() {
     assert!(matches!(error, UnpackError::Damaged(_)), "{error:?}");
     let page = make::gzip(&[b'a'; 10_000]);
     assert!(matches!(unpacked(&page).unwrap_err(), UnpackError::Format(_)));
+}
+
+#[test]
+fn interrupted_reads_are_repeated() {
+    struct Interrupting<'a>(&'a [u8], bool);
+    impl Read for Interrupting<'_> {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.1 = !self.1;
+            if self.1 {
+                Err(io::ErrorKind::Interrupted.into())
+            } else {
+                self.0.read(&mut buffer[..1])
+            }
+        }
+    }
+    let archive = make::tar(&[make::file("a", b"x")]);
+    let packed = [make::gzip(&archive), vec![0; 600], make::gzip(&archive)].concat();
+    let mut stream = Vec::new();
+    decompress_tar(Interrupting(&packed, false)).unwrap().read_to_end(&mut stream).unwrap();
+    assert_eq!(stream, archive.repeat(2));
 }
 
 #[test]

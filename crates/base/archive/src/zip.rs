@@ -1,18 +1,21 @@
-//! Unpacks zip and zip64 archives (PKWARE, APPNOTE.TXT) with stored or deflated files.
+//! Unpacks zip and zip64 archives (PKWARE, APPNOTE.TXT) with stored, deflate or bzip2 files.
 //!
 //! The central directory defines the content. It is checked against the local headers before
 //! anything is unpacked: names must match, and entries must not overlap as they do in zip bombs.
 //! Encryption, split archives and other compression methods are rejected.
 
 mod directory;
+mod end;
+mod fields;
 
 use std::io::{self, BufReader, Read};
 
+use bzip2::bufread::BzDecoder;
 use flate2::{Crc, bufread::DeflateDecoder};
 
 use super::{
     error::{UnpackError, bad_entry},
-    meter::{LimitedReader, SizeLimiter},
+    meter::SizeLimiter,
     source::{Archive, ArchiveReader, seek},
     validator::{MAX_TARGET_BYTES, TreeValidator},
 };
@@ -42,7 +45,7 @@ fn unpack_entry<A: Archive>(
     limiter: &SizeLimiter,
     validator: &mut TreeValidator<'_>,
 ) -> Result<(), UnpackError> {
-    let name = &entry.name;
+    let name = &entry.path();
     seek(archive, entry.data_offset)?;
     let compressed = ArchiveReader(archive).take(entry.compressed_bytes);
     let content: &mut dyn Read = match entry.method {
@@ -50,6 +53,7 @@ fn unpack_entry<A: Archive>(
         Method::Deflated => {
             &mut DeflateDecoder::new(BufReader::with_capacity(READ_BYTES, compressed))
         }
+        Method::Bzip2 => &mut BzDecoder::new(BufReader::with_capacity(READ_BYTES, compressed)),
     };
     let mut content = CheckedEntry {
         content: limiter.bound(content),
@@ -74,7 +78,7 @@ fn unpack_entry<A: Archive>(
 
 /// Verifies an entry's length and CRC-32. Never yields more than the declared length.
 struct CheckedEntry<R> {
-    content: LimitedReader<R>,
+    content: R,
     remaining_bytes: u64,
     crc: Crc,
     expected_crc: u32,

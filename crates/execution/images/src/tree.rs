@@ -6,6 +6,7 @@
 //! | owner, extended attributes | dropped: everything belongs to the node's user |
 //! | mode | the owner may read and write, and enter folders; set-user-ID and set-group-ID are dropped |
 //! | device, named pipe | removes what was at its path, and is not created |
+//! | sparse file | written in full, with zeros for its holes |
 //! | symlink | kept as text, and followed only within the tree |
 //! | `.wh.NAME`, `.wh..wh..opq` | removes what lower layers put there, wherever it stands in the layer |
 //! | a path that exists | a folder merges with a folder; anything else is replaced |
@@ -141,8 +142,7 @@ impl FlatTree {
         self.layer += 1;
         read_ahead::decompressed(packed, self.usage.stream_limit(), |stream| {
             let applied = self.apply_entries(TarEntries::new(&mut *stream));
-            self.usage.count_stream(stream.received_bytes());
-            applied
+            applied.and_then(|()| Ok(self.usage.count_stream(stream.received_bytes())?))
         })?
     }
 
@@ -154,6 +154,7 @@ impl FlatTree {
     fn apply_entries(&mut self, mut entries: TarEntries<impl BufRead>) -> Result<(), TreeError> {
         while let Some(entry) = entries.next_entry()? {
             self.usage.count_entry()?;
+            self.usage.count_stream(entry.hole_bytes)?;
             self.apply_entry(&entry, &mut entries).map_err(|error| error.at(&entry.path))?;
         }
         self.close_last_parent()?;

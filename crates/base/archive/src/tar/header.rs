@@ -15,6 +15,8 @@ const TYPE_FLAG: usize = 156;
 const LINK_TARGET: Range<usize> = 157..257;
 const MAGIC: Range<usize> = 257..263;
 const PREFIX: Range<usize> = 345..500;
+const GNU_SPARSE_MAP: Range<usize> = 386..483;
+const GNU_SPARSE_SIZE: Range<usize> = 483..495;
 
 pub(super) struct Header {
     pub(super) kind: TypeFlag,
@@ -44,6 +46,8 @@ pub(super) enum TypeFlag {
     HardLink,
     Device,
     Pipe,
+    /// A sparse file in the old GNU format.
+    GnuSparse,
     /// GNU long path of the next entry.
     GnuLongPath,
     /// GNU long link target of the next entry.
@@ -71,7 +75,7 @@ impl TypeFlag {
             b'x' | b'X' => Self::PaxRecords,
             b'g' => Self::GlobalPaxRecords,
             b'V' => Self::VolumeLabel,
-            b'S' => Self::Unsupported("is a sparse file"),
+            b'S' => Self::GnuSparse,
             b'M' => Self::Unsupported("began in another volume"),
             _ => Self::Unsupported("has an unknown type"),
         }
@@ -101,8 +105,13 @@ impl Header {
     }
 }
 
+/// The fields with a sparse file's map and size. `None` for another header than GNU's.
+pub(super) fn gnu_fields(block: &[u8; BLOCK_BYTES]) -> Option<(&[u8], &[u8])> {
+    (&block[MAGIC] == b"ustar ").then(|| (&block[GNU_SPARSE_MAP], &block[GNU_SPARSE_SIZE]))
+}
+
 /// Text, up to the end or a NUL.
-fn field(bytes: &[u8]) -> &[u8] {
+pub(super) fn field(bytes: &[u8]) -> &[u8] {
     bytes.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
@@ -119,7 +128,7 @@ fn has_valid_checksum(block: &[u8; BLOCK_BYTES]) -> bool {
 }
 
 /// Parses octal padded with spaces or NULs, or GNU's base-256 form after a 0x80 byte.
-fn number(bytes: &[u8]) -> Option<u64> {
+pub(super) fn number(bytes: &[u8]) -> Option<u64> {
     if let [0x80, number @ ..] = bytes {
         let (high, low) = number.split_at(number.len().checked_sub(8)?);
         let low = u64::from_be_bytes(low.try_into().ok()?);

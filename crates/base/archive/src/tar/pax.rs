@@ -1,7 +1,7 @@
 //! Parses the pax extended headers of a tar archive, which override an entry's path, link target,
 //! size or mtime (POSIX.1-2017, pax, "pax Extended Header").
 
-use super::header::Mtime;
+use super::{header::Mtime, sparse::SparseMap};
 
 /// The pax records that matter for unpacking. Others are ignored.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -10,19 +10,25 @@ pub(super) struct Records {
     pub(super) target: Option<Vec<u8>>,
     pub(super) size_bytes: Option<u64>,
     pub(super) mtime: Option<Mtime>,
+    pub(super) sparse: Option<SparseMap>,
 }
 
 impl Records {
     /// Whether a record changes an entry's path, link target or size.
     pub(super) const fn changes_layout(&self) -> bool {
-        self.path.is_some() || self.target.is_some() || self.size_bytes.is_some()
+        self.path.is_some()
+            || self.target.is_some()
+            || self.size_bytes.is_some()
+            || self.sparse.is_some()
     }
 
     /// Parses records, overriding earlier values.
     ///
     /// # Errors
-    /// If a record is malformed or describes a sparse file.
+    /// If a record is malformed.
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> Result<(), &'static str> {
+        // Maps of several headers do not add up, so that the size of one header bounds the map.
+        let mut sparse: Option<SparseMap> = None;
         while !bytes.is_empty() {
             let (key, value, rest) = record(bytes).ok_or("is a malformed pax record")?;
             bytes = rest;
@@ -31,22 +37,25 @@ impl Records {
             match key {
                 b"path" => self.path = text,
                 b"linkpath" => self.target = text,
-                b"size" => self.size_bytes = size(value)?,
+                b"size" if value.is_empty() => self.size_bytes = None,
+                b"size" => self.size_bytes = Some(decimal(value).ok_or("has an invalid size")?),
                 b"mtime" => self.mtime = time(value),
-                _ if key.starts_with(b"GNU.sparse.") => return Err("describes a sparse file"),
-                _ => {}
+                _ => {
+                    if let Some(key) = key.strip_prefix(b"GNU.sparse.") {
+                        let added = sparse.get_or_insert_default().add_record(key, value);
+                        added.ok_or("has an invalid record of a sparse file")?;
+                    }
+                }
             }
         }
+        self.sparse = sparse.or(self.sparse.take());
         Ok(())
     }
 }
 
-fn size(value: &[u8]) -> Result<Option<u64>, &'static str> {
-    if value.is_empty() {
-        return Ok(None);
-    }
-    let digits = str::from_utf8(value).ok().filter(|text| text.bytes().all(|c| c.is_ascii_digit()));
-    digits.and_then(|digits| digits.parse().ok()).map(Some).ok_or("has an invalid size")
+/// Parses digits without a sign.
+pub(super) fn decimal(value: &[u8]) -> Option<u64> {
+    str::from_utf8(value).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
 /// Parses seconds with an optional sign and fraction. Returns `None` for an invalid time, so that
@@ -68,8 +77,7 @@ fn time(value: &[u8]) -> Option<Mtime> {
 fn record(bytes: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     // No valid length has more digits.
     let space = bytes.iter().take(20).position(|byte| *byte == b' ')?;
-    let digits = str::from_utf8(&bytes[..space]).ok()?;
-    let len: usize = digits.parse().ok().filter(|_| !digits.starts_with('+'))?;
+    let len = usize::try_from(decimal(&bytes[..space])?).ok()?;
     let (record, rest) = bytes.split_at_checked(len)?;
     let record = record.get(space + 1..)?.strip_suffix(b"\n")?;
     let equals = record.iter().position(|byte| *byte == b'=')?;
@@ -80,7 +88,7 @@ fn record(bytes: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
 }
 
 fn is_name(key: &[u8]) -> bool {
-    matches!(key, b"path" | b"linkpath")
+    matches!(key, b"path" | b"linkpath" | b"GNU.sparse.name")
 }
 
 #[cfg(test)]
@@ -96,7 +104,7 @@ mod tests {
     fn records_are_read_or_refused() {
         let records = read(b"9 path=a\n19 comment=x=1\nz y\n11 size=12\n").unwrap();
         let path = Some(b"a".to_vec());
-        assert_eq!(records, Records { path, target: None, size_bytes: Some(12), mtime: None });
+        assert_eq!(records, Records { path, size_bytes: Some(12), ..Records::default() });
         assert_eq!(read(b"9 path=a\n8 path=\n"), Ok(Records::default()));
         for bytes in [
             b"9 path=a".as_slice(),
@@ -110,7 +118,9 @@ mod tests {
             b" 9 path=a\n",
             b"11 size=-1\n",
             b"11 path=a\0\n",
-            b"25 GNU.sparse.realsize=1\n",
+            b"25 GNU.sparse.realsize=x\n",
+            b"25 GNU.sparse.numbytes=1\n",
+            b"22 GNU.sparse.name=a\0\n",
         ] {
             assert!(read(bytes).is_err(), "{:?}", str::from_utf8(bytes));
         }

@@ -37,9 +37,17 @@ fn unpacks_archives_of_real_tools() {
     assert_is_tree(include_bytes!("../fixtures/ustar.tar.zst"), 80, true);
     assert_is_tree(include_bytes!("../fixtures/oldgnu.tar.xz"), 150, true);
     assert_is_tree(include_bytes!("../fixtures/python.tar.gz"), 150, true);
+    assert_is_tree(include_bytes!("../fixtures/parts.tar.bz2"), 150, true);
     assert_is_tree(include_bytes!("../fixtures/info.zip"), 150, false);
+    assert_is_tree(include_bytes!("../fixtures/bzip2.zip"), 150, false);
     assert_is_tree(include_bytes!("../fixtures/zip64.zip"), 150, false);
     assert_is_tree(include_bytes!("../fixtures/streamed.zip"), 150, false);
+}
+
+#[test]
+fn a_zip64_archive_may_have_a_prefix_and_trailing_bytes() {
+    let archive: &[u8] = include_bytes!("../fixtures/zip64.zip");
+    assert_is_tree(&[b"#!/bin/sh\n", archive, b"signature"].concat(), 150, false);
 }
 
 #[test]
@@ -60,11 +68,7 @@ fn reads_concatenated_xz_streams_and_limits_memory() {
 }
 
 #[test]
-fn rejects_encrypted_and_sparse_archives() {
+fn rejects_encrypted_archives() {
     let message = refused(include_bytes!("../fixtures/encrypted.zip"));
     assert!(message.contains("\"secret\" is encrypted"), "{message}");
-    let message = refused(include_bytes!("../fixtures/sparse.tar.gz"));
-    assert!(message.contains("\"sparse\" is a sparse file"), "{message}");
-    let message = refused(include_bytes!("../fixtures/sparse-pax.tar.gz"));
-    assert!(message.contains("describes a sparse file"), "{message}");
 }

@@ -5,7 +5,7 @@ use std::io;
 use proptest::prelude::*;
 
 use super::{
-    make::{directory, entry, file, gzip, header, link, records, sum, symlink, tar, zstd},
+    make::{bzip2, directory, entry, file, gzip, header, link, records, sum, symlink, tar, zstd},
     *,
 };
 
@@ -50,6 +50,7 @@ fn sink_receives_parents_first() {
     assert_eq!(unpacked(&archive).unwrap(), expected);
     assert_eq!(unpacked(&gzip(&archive)).unwrap(), expected);
     assert_eq!(unpacked(&zstd(&archive)).unwrap(), expected);
+    assert_eq!(unpacked(&bzip2(&archive)).unwrap(), expected);
     assert_eq!(unpacked(&tar(&[])).unwrap(), [""; 0]);
 }
 
@@ -183,18 +184,12 @@ fn rejects_unsupported_entry_types() {
         (b'3', "device"),
         (b'4', "device"),
         (b'6', "pipe"),
-        (b'S', "sparse"),
         (b'M', "volume"),
         (b'D', "unknown type"),
         (b'A', "unknown type"),
     ] {
         assert_refused(&[entry(kind, b"x", b"", b"")], "x", what);
     }
-    assert_refused(
-        &[records(&[("GNU.sparse.major", "1")]), file("x", b"")],
-        "PaxHeaders/x",
-        "sparse",
-    );
     let all = entry(b'g', b"g", b"", b"11 path=ab\n");
     assert_refused(&[all, file("x", b"")], "g", "all entries");
 }
@@ -212,24 +207,28 @@ fn reports_corruption() {
     assert!(refused(&archive).contains("damaged"), "{}", refused(&archive));
     let announced = tar(&[records(&[("path", "x")])]);
     assert!(refused(&announced).contains("announced"), "{}", refused(&announced));
-    let mut archive = gzip(&tar(&[file("a", b"x")]));
-    archive.extend_from_slice(&[0; 1000]);
-    assert!(unpacked(&archive).is_ok());
-    archive.push(b'x');
-    assert!(refused(&archive).contains("trailing data"), "{}", refused(&archive));
+    for compress in [gzip, bzip2] {
+        let mut archive = compress(&tar(&[file("a", b"x")]));
+        archive.extend_from_slice(&[0; 1000]);
+        assert!(unpacked(&archive).is_ok());
+        archive.push(b'x');
+        assert!(refused(&archive).contains("trailing data"), "{}", refused(&archive));
+    }
     let mut archive = zstd(&tar(&[file("a", b"x")]));
     archive.extend_from_slice(b"garbage");
     assert!(refused(&archive).contains("damaged"), "{}", refused(&archive));
 }
 
 #[test]
-fn reads_concatenated_gzip_members_and_zstd_frames() {
+fn reads_concatenated_members_streams_and_frames() {
     let archive = tar(&[file("a", &[b'a'; 3000]), file("b", b"y")]);
     let expected = ["a = 3000 bytes", "b = y"];
     for cut in [1, 511, 700, 4000, archive.len()] {
         let (start, end) = archive.split_at(cut);
-        let gzipped = [gzip(start), gzip(b""), gzip(end)].concat();
-        assert_eq!(unpacked(&gzipped).unwrap(), expected);
+        for compress in [gzip, bzip2] {
+            let members = [compress(start), compress(b""), compress(end)].concat();
+            assert_eq!(unpacked(&members).unwrap(), expected);
+        }
         let skipped = [0x53, 0x2a, 0x4d, 0x18, 3, 0, 0, 0, 1, 2, 3].to_vec();
         let zstd = [skipped, zstd(start), zstd(b""), zstd(end)].concat();
         assert_eq!(unpacked(&zstd).unwrap(), expected);
@@ -240,11 +239,28 @@ fn reads_concatenated_gzip_members_and_zstd_frames() {
 fn truncation_never_yields_a_partial_tree() {
     let archive =
         tar(&[directory("d"), file("d/a", &[b'a'; 700]), symlink("s", "d"), link("l", "d/a")]);
-    assert_no_partial_tree(&archive);
-    assert_no_partial_tree(&gzip(&archive));
-    assert_no_partial_tree(&[gzip(&archive[..800]), gzip(&archive[800..])].concat());
-    assert_no_partial_tree(&zstd(&archive));
-    assert_no_partial_tree(&[zstd(&archive[..800]), zstd(&archive[800..])].concat());
+    for compress in [gzip, bzip2, zstd] {
+        assert_no_partial_tree(&compress(&archive));
+        assert_no_partial_tree(&[compress(&archive[..800]), compress(&archive[800..])].concat());
+    }
+    // A stream must have its end blocks.
+    for len in 0..archive.len() - 512 {
+        assert!(unpack_tar(&archive[..len], &LIMITS, &mut Recorder::default()).is_err(), "{len}");
+    }
+}
+
+#[test]
+fn the_end_blocks_may_be_missing_after_a_whole_entry() {
+    let entries =
+        [directory("d"), file("d/a", &[b'a'; 700]), records(&[("mtime", "1")]), file("b", b"y")];
+    let archive = entries.concat();
+    assert_eq!(unpacked(&archive).unwrap(), ["d/", "d/a = 700 bytes", "b = y"]);
+    // These are whole archives of one entry and of two.
+    assert_eq!(undetected_cuts(&archive), [512, 2048]);
+    for compress in [gzip, bzip2, zstd] {
+        assert_no_partial_tree(&compress(&archive));
+        assert!(refused(&compress(b"")).contains("truncated"));
+    }
 }
 
 #[test]
@@ -260,7 +276,7 @@ fn enforces_limits() {
     let archive = tar(&[file("a", &zeros)]);
     let limits = UnpackLimits { ratio_exempt_bytes: 1 << 20, ..LIMITS };
     assert!(unpacked_within(&archive, &limits).is_ok());
-    for compressed in [gzip(&archive), zstd(&archive)] {
+    for compressed in [gzip(&archive), bzip2(&archive), zstd(&archive)] {
         assert!(unpacked(&compressed).is_ok());
         let error = unpacked_within(&compressed, &limits).unwrap_err();
         assert!(

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::{
-    make::{Zipped, deflated, stored, zip},
+    make::{Zipped, bzip2, deflated, stored, zip},
     *,
 };
 
@@ -74,7 +74,7 @@ fn rejects_encryption_and_unknown_methods() {
     for flags in [1, 1 << 5, 1 << 6, 1 << 13] {
         assert_refused(&[Zipped { flags, ..stored("a", b"x") }], "a", "encrypted");
     }
-    assert_refused(&[Zipped { method: 12, ..stored("a", b"x") }], "a", "method 12");
+    assert_refused(&[Zipped { method: 14, ..stored("a", b"x") }], "a", "method 14");
     assert_refused(&[Zipped { method: 99, ..stored("a", b"x") }], "a", "method 99");
 }
 
@@ -89,9 +89,74 @@ fn central_directory_must_match_local_headers_and_content() {
     assert_refused(&[Zipped { size_bytes: 1, ..deflated("a", b"xy") }], "a", "longer");
     assert_refused(&[Zipped { size_bytes: 3, ..deflated("a", b"xy") }], "a", "shorter");
     assert_refused(&[Zipped { size_bytes: 3, ..stored("a", b"xy") }], "a", "two sizes differ");
-    let mut archive = zip(&[stored("a", b"x")]);
-    archive.extend_from_slice(b"garbage");
-    assert!(refused(&archive).contains("no end"), "{}", refused(&archive));
+    let cut = Zipped { method: 12, compressed: bzip2(b"x")[..30].into(), ..stored("a", b"x") };
+    assert_refused(&[cut], "a", "truncated");
+}
+
+#[test]
+fn an_archive_may_have_a_prefix_and_trailing_bytes() {
+    let archive = zip(&[stored("a", b"x"), deflated("b", b"y")]);
+    // The second prefix stands for the code of a self-extractor.
+    for prefix in [b"".as_slice(), b"#!/bin/sh\n", b"MZ PK\x03\x04 PK\x01\x02 PK\x05\x06"] {
+        for trailer in [b"".as_slice(), b"garbage", &[0; 10_000]] {
+            let whole = [prefix, &archive, trailer].concat();
+            assert_eq!(unpacked(&whole).unwrap(), ["a = x", "b = y"]);
+        }
+    }
+    let buried = [archive, vec![0; 70_000]].concat();
+    assert!(refused(&buried).contains("no end record"), "{}", refused(&buried));
+
+    // `zip -A` adds the prefix to the offsets: in the entry at 42, and in the end record at 16.
+    let mut adjusted = [b"#!".as_slice(), &zip(&[stored("a", b"x")])].concat();
+    let end = adjusted.len() - 22;
+    adjusted[end - 47 + 42] += 2;
+    adjusted[end + 16] += 2;
+    assert_eq!(unpacked(&adjusted).unwrap(), ["a = x"]);
+}
+
+#[test]
+fn an_inner_archive_does_not_pass_for_a_truncated_outer_one() {
+    for inner in [zip(&[stored("inner", b"x")]), zip(&[])] {
+        let outer = zip(&[stored("lib.jar", &inner), stored("more", b"y")]);
+        assert_no_partial_tree(&outer);
+        assert_no_partial_tree(&[b"#!/bin/sh\n".as_slice(), &outer].concat());
+    }
+}
+
+#[test]
+fn archives_in_a_row_are_ambiguous() {
+    let second = zip(&[stored("second", b"y")]);
+    for first in [zip(&[stored("a", b"x")]), zip(&[])] {
+        let cut = [&first, &second[..40]].concat();
+        assert!(refused(&cut).contains("several archives"), "{}", refused(&cut));
+    }
+    let both = [b"#!".to_vec(), zip(&[stored("a", b"x")]), second].concat();
+    assert!(refused(&both).contains("several archives"), "{}", refused(&both));
+}
+
+#[test]
+fn names_that_are_not_utf8_are_decoded() {
+    let named =
+        |name: &[u8]| Zipped { name: name.into(), local_name: name.into(), ..stored("", b"") };
+    let translated = |name: &[u8], of: &[u8], path: &str| {
+        let head = [0x75, 0x70, 5 + path.len() as u8, 0, 1];
+        let extra = [&head[..], &stored("", of).sum.to_le_bytes(), path.as_bytes()].concat();
+        Zipped { extra, ..named(name) }
+    };
+    for (file, path) in [
+        (named(b"\x80gr\x94\xe1e\xff"), "Çgröße\u{a0}"),
+        (named("größe".as_bytes()), "größe"),
+        (translated(b"\xa4\xa0", b"\xa4\xa0", "да"), "да"),
+        // In Shift JIS, the second byte of a character can be that of the backslash.
+        (translated(b"\x95\\", b"\x95\\", "表"), "表"),
+        (translated(b"\x82", b"an earlier name", "да"), "é"),
+        (translated(b"plain", b"plain", "other"), "plain"),
+    ] {
+        assert_eq!(unpacked(&zip(&[file])).unwrap(), [format!("{path} = ")]);
+    }
+    assert_refused(&[translated(b"\x82", b"\x82", "../x")], "../x", "with '..'");
+    assert_refused(&[named(b"\x82"), stored("é", b"")], "é", "already exists");
+    assert_refused(&[Zipped { flags: 1 << 11, ..named(b"\x82") }], "\u{fffd}", "not UTF-8");
 }
 
 /// The overlapping zip bomb, in which each file contains the next one's header (Fifield, 2019).
@@ -134,8 +199,10 @@ proptest! {
     #[test]
     fn corrupt_archives_do_not_panic(
         changes in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>()), 1..12),
+        prefix_bytes in 0..2_usize,
     ) {
-        let mut archive = zip(&[deflated("a", &[b'a'; 100]), symlink("l", "a"), stored("d/b", b"x")]);
+        let archive = zip(&[deflated("a", &[b'a'; 100]), symlink("l", "a"), stored("d/b", b"x")]);
+        let mut archive = [vec![b'#'; prefix_bytes], archive].concat();
         for (at, byte) in changes {
             let at = at.index(archive.len());
             archive[at] = byte;

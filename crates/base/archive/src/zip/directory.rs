@@ -1,11 +1,15 @@
 //! Reads a zip archive's central directory and checks it against the local headers.
 //!
-//! Byte offsets are those of PKWARE's APPNOTE.TXT, section 4.3. The *end record* closes the archive
-//! and locates the central directory. In zip64, a *locator* before it points to a second end record
-//! with 64-bit fields.
+//! Byte offsets are those of PKWARE's APPNOTE.TXT, section 4.3.
 
-use std::io::{BufReader, Read};
+use std::{
+    borrow::Cow,
+    io::{BufReader, Read},
+};
 
+use flate2::Crc;
+
+use super::{end, fields::Fields};
 use crate::{
     error::{UnpackError, bad_entry},
     source::{Archive, ArchiveReader, seek},
@@ -15,12 +19,6 @@ use crate::{
 /// Size limit of the central directory, whose names are kept in memory.
 const MAX_DIRECTORY_BYTES: u64 = 64 << 20;
 
-/// Sizes of the end record, its longest comment, the zip64 locator and the zip64 end record.
-const END_BYTES: usize = 22;
-const MAX_COMMENT_BYTES: usize = 65_535;
-const LOCATOR_BYTES: usize = 20;
-const END_64_BYTES: usize = 56;
-
 /// Fixed sizes of a central directory header and a local header.
 const CENTRAL_BYTES: usize = 46;
 const LOCAL_BYTES: usize = 30;
@@ -28,8 +26,16 @@ const LOCAL_BYTES: usize = 30;
 /// Flag bits: encrypted, patch data, strong encryption, encrypted directory.
 const REFUSED_FLAGS: u16 = 1 | 1 << 5 | 1 << 6 | 1 << 13;
 
-/// Id of the extra field that holds values too large for their header fields.
+/// The flag bit that declares the name to be UTF-8.
+const UTF8_FLAG: u16 = 1 << 11;
+
+/// Ids of extra fields: values too large for their header fields, and the name in UTF-8.
 const ZIP64: u16 = 1;
+const UNICODE_PATH: u16 = 0x7075;
+
+/// The upper half of code page 437, in which names are by default (APPNOTE.TXT, appendix D).
+const CP437: &str = "ÇüéâäàåçêëèïîìÄÅÉæÆôöòûùÿÖÜ¢£¥₧ƒáíóúñÑªº¿⌐¬½¼¡«»░▒▓│┤╡╢╖╕╣║╗╝╜╛┐\
+    └┴┬├─┼╞╟╚╔╩╦╠═╬╧╨╤╥╙╘╒╓╫╪┘┌█▄▌▐▀αßΓπΣσµτΦΘΩδ∞φε∩≡±≥≤⌠⌡÷≈°∙·√ⁿ²■\u{a0}";
 
 /// Creator systems whose external attributes hold a file mode: Unix and Darwin.
 const MODE_SYSTEMS: [u8; 2] = [3, 19];
@@ -42,7 +48,9 @@ const S_IFLNK: u32 = 0o120_000;
 
 /// A file of an archive.
 pub(super) struct ZipEntry {
-    pub(super) name: Vec<u8>,
+    /// The name as written.
+    name: Vec<u8>,
+    encoding: Encoding,
     pub(super) kind: EntryKind,
     pub(super) method: Method,
     /// Offset and length of the compressed data.
@@ -51,6 +59,30 @@ pub(super) struct ZipEntry {
     /// Length and CRC-32 of the uncompressed data.
     pub(super) size_bytes: u64,
     pub(super) crc: u32,
+}
+
+/// How a name is encoded. A name that is valid UTF-8 counts as that, because many tools omit the
+/// flag.
+enum Encoding {
+    Utf8,
+    Cp437,
+    /// Any code page, with the same name in UTF-8.
+    Translated(Vec<u8>),
+}
+
+impl ZipEntry {
+    /// The decoded name.
+    pub(super) fn path(&self) -> Cow<'_, [u8]> {
+        match &self.encoding {
+            Encoding::Utf8 => Cow::Borrowed(&self.name),
+            Encoding::Translated(path) => Cow::Borrowed(path),
+            Encoding::Cp437 => {
+                let page: Vec<char> = ('\0'..='\x7f').chain(CP437.chars()).collect();
+                let path: String = self.name.iter().map(|byte| page[usize::from(*byte)]).collect();
+                Cow::Owned(path.into())
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +97,7 @@ pub(super) enum EntryKind {
 pub(super) enum Method {
     Stored,
     Deflated,
+    Bzip2,
 }
 
 /// A central directory entry, not yet checked against its local header.
@@ -76,21 +109,13 @@ struct CentralHeader {
     header_offset: u64,
 }
 
-/// The central directory's offset, size and entry count.
-#[derive(Debug)]
-struct DirectoryLocation {
-    at: u64,
-    bytes: u64,
-    entries: u64,
-}
-
 /// Reads and validates the directory. Returns the entries in order of their offsets.
 pub(super) fn read<A: Archive>(
     archive: &mut BufReader<A>,
     archive_bytes: u64,
     validator: &TreeValidator<'_>,
 ) -> Result<Vec<ZipEntry>, UnpackError> {
-    let location = find_end(archive, archive_bytes)?;
+    let location = end::locate_directory(archive, archive_bytes)?;
     if location.entries > validator.max_entries() as u64 {
         return Err(UnpackError::LimitExceeded(format!("{} entries", validator.max_entries())));
     }
@@ -111,6 +136,7 @@ pub(super) fn read<A: Archive>(
     entries.sort_by_key(|central| central.header_offset);
     let mut previous_end = 0;
     for CentralHeader { entry, method, header_offset } in &mut entries {
+        *header_offset = header_offset.saturating_add(location.offset_shift);
         if *header_offset < previous_end {
             return Err(bad_entry(&entry.name, "overlaps another one"));
         }
@@ -123,66 +149,8 @@ pub(super) fn read<A: Archive>(
             return Err(bad_entry(&entry.name, "extends into the central directory"));
         }
     }
+    location.check_surroundings(archive, entries.first().map_or(0, |first| first.header_offset))?;
     Ok(entries.into_iter().map(|central| central.entry).collect())
-}
-
-/// Locates the central directory through the end record.
-fn find_end<A: Archive>(
-    archive: &mut BufReader<A>,
-    archive_bytes: u64,
-) -> Result<DirectoryLocation, UnpackError> {
-    let tail_bytes = archive_bytes.min((END_BYTES + MAX_COMMENT_BYTES + LOCATOR_BYTES) as u64);
-    let tail_at = archive_bytes - tail_bytes;
-    seek(archive, tail_at)?;
-    let mut tail = vec![0; tail_bytes as usize];
-    ArchiveReader(&mut *archive).read_exact(&mut tail).map_err(UnpackError::from_reader)?;
-    // The true end record is the one whose comment (its length is at offset 20) ends the file.
-    let ends_archive = |at: &usize| {
-        let end = Fields(&tail[*at..]);
-        end.starts_with(b"PK\x05\x06")
-            && end
-                .u16(20)
-                .is_some_and(|comment| at + END_BYTES + usize::from(comment) == tail.len())
-    };
-    let at = (0..tail.len().saturating_sub(END_BYTES - 1)).rev().find(ends_archive);
-    let at = at.ok_or_else(|| {
-        UnpackError::damaged("it has no end record: it is truncated or has trailing data")
-    })?;
-    let fields = Fields(&tail[at..]);
-    let is_64 = at >= LOCATOR_BYTES && tail[at - LOCATOR_BYTES..].starts_with(b"PK\x06\x07");
-    let (end, end_at) = if is_64 {
-        let locator = Fields(&tail[at - LOCATOR_BYTES..at]);
-        let end_at = locator.u64(8).unwrap_or(u64::MAX);
-        (read_end_64(archive, end_at, tail_at + (at - LOCATOR_BYTES) as u64)?, end_at)
-    } else {
-        (fields.end(), tail_at + at as u64)
-    };
-    let end = end.ok_or_else(|| UnpackError::damaged("it is part of a split archive"))?;
-    if end.at.checked_add(end.bytes).is_some_and(|after| after <= end_at) {
-        Ok(end)
-    } else {
-        Err(UnpackError::damaged("its central directory is out of bounds"))
-    }
-}
-
-/// Reads the zip64 end record at the offset `at`. `None` for a split archive.
-fn read_end_64<A: Archive>(
-    archive: &mut BufReader<A>,
-    at: u64,
-    locator_at: u64,
-) -> Result<Option<DirectoryLocation>, UnpackError> {
-    let broken = || UnpackError::damaged("its zip64 end record is invalid");
-    if at.checked_add(END_64_BYTES as u64).is_none_or(|after| after > locator_at) {
-        return Err(broken());
-    }
-    seek(archive, at)?;
-    let mut end = [0; END_64_BYTES];
-    ArchiveReader(archive).read_exact(&mut end).map_err(UnpackError::from_reader)?;
-    let end = Fields(&end);
-    if !end.starts_with(b"PK\x06\x06") {
-        return Err(broken());
-    }
-    Ok(end.zip64_end_record())
 }
 
 impl CentralHeader {
@@ -211,7 +179,7 @@ impl CentralHeader {
 
     /// `None` if a field is missing, such as a zip64 value that the header announces.
     fn parse(fixed: &Fields<'_>, name: Vec<u8>, extra: &[u8]) -> Result<Option<Self>, UnpackError> {
-        let mut zip64 = Zip64Values::of(extra);
+        let mut zip64 = Zip64Values(extra_field(extra, ZIP64).unwrap_or(Fields(&[])));
         let read = (|| {
             let flags = fixed.u16(8)?;
             let method = fixed.u16(10)?;
@@ -227,13 +195,11 @@ impl CentralHeader {
         if flags & REFUSED_FLAGS != 0 {
             return Err(bad_entry(&name, "is encrypted, or a patch"));
         }
-        if name.contains(&b'\\') {
-            return Err(bad_entry(&name, "has a backslash in its name, which APPNOTE.TXT forbids"));
-        }
         let known = match method {
             0 if size_bytes == compressed_bytes => Method::Stored,
             0 => return Err(bad_entry(&name, "is uncompressed, but its two sizes differ")),
             8 => Method::Deflated,
+            12 => Method::Bzip2,
             _ => {
                 return Err(bad_entry(
                     &name,
@@ -246,6 +212,7 @@ impl CentralHeader {
             return Err(bad_entry(&name, "is a directory, but has content"));
         }
         let entry = ZipEntry {
+            encoding: encoding_of(&name, flags, extra),
             name,
             kind,
             method: known,
@@ -254,8 +221,24 @@ impl CentralHeader {
             size_bytes,
             crc,
         };
+        if entry.path().contains(&b'\\') {
+            let what = "has a backslash in its name, which APPNOTE.TXT forbids";
+            return Err(bad_entry(&entry.name, what));
+        }
         Ok(Some(Self { entry, method, header_offset }))
     }
+}
+
+fn encoding_of(name: &[u8], flags: u16, extra: &[u8]) -> Encoding {
+    if flags & UTF8_FLAG != 0 || str::from_utf8(name).is_ok() {
+        return Encoding::Utf8;
+    }
+    // The field has the version 1, the CRC-32 of the name that it translates, and the translation.
+    let mut crc = Crc::new();
+    crc.update(name);
+    extra_field(extra, UNICODE_PATH)
+        .filter(|field| field.starts_with(&[1]) && field.u32(1) == Some(crc.sum()))
+        .map_or(Encoding::Cp437, |field| Encoding::Translated(field.0[5..].to_vec()))
 }
 
 /// An entry's type, from its trailing slash and its Unix mode, if any.
@@ -300,26 +283,22 @@ fn check_local_header<A: Archive>(
     Ok(at + LOCAL_BYTES as u64 + u64::from(name_bytes) + u64::from(extra_bytes))
 }
 
+/// The value of the first extra field with the id `id`.
+fn extra_field(mut extra: &[u8], id: u16) -> Option<Fields<'_>> {
+    loop {
+        let fields = Fields(extra);
+        let (value, rest) = extra.get(4..)?.split_at_checked(fields.u16(2)?.into())?;
+        if fields.u16(0) == Some(id) {
+            return Some(Fields(value));
+        }
+        extra = rest;
+    }
+}
+
 /// The 64-bit values of a zip64 extra field, which must be consumed in order.
 struct Zip64Values<'a>(Fields<'a>);
 
-impl<'a> Zip64Values<'a> {
-    fn of(mut extra: &'a [u8]) -> Self {
-        loop {
-            let fields = Fields(extra);
-            let (Some(number), Some(len)) = (fields.u16(0), fields.u16(2)) else {
-                return Self(Fields(&[]));
-            };
-            let Some(value) = extra.get(4..4 + usize::from(len)) else {
-                return Self(Fields(&[]));
-            };
-            if number == ZIP64 {
-                return Self(Fields(value));
-            }
-            extra = &extra[4 + usize::from(len)..];
-        }
-    }
-
+impl Zip64Values<'_> {
     /// Returns `value`, or the next 64-bit value if it is the placeholder `u32::MAX`.
     fn widen(&mut self, value: u32) -> Option<u64> {
         if value != u32::MAX {
@@ -328,56 +307,5 @@ impl<'a> Zip64Values<'a> {
         let zip64 = self.0.u64(0)?;
         self.0 = Fields(&self.0.0[8..]);
         Some(zip64)
-    }
-}
-
-/// Reads little-endian integers at byte offsets.
-struct Fields<'a>(&'a [u8]);
-
-impl Fields<'_> {
-    fn starts_with(&self, start: &[u8]) -> bool {
-        self.0.starts_with(start)
-    }
-
-    fn array<const N: usize>(&self, at: usize) -> Option<[u8; N]> {
-        self.0.get(at..)?.first_chunk().copied()
-    }
-
-    fn u16(&self, at: usize) -> Option<u16> {
-        self.array(at).map(u16::from_le_bytes)
-    }
-
-    fn u32(&self, at: usize) -> Option<u32> {
-        self.array(at).map(u32::from_le_bytes)
-    }
-
-    fn u64(&self, at: usize) -> Option<u64> {
-        self.array(at).map(u64::from_le_bytes)
-    }
-
-    /// Parses an end record. `None` for a split archive.
-    fn end(&self) -> Option<DirectoryLocation> {
-        let disk = self.u16(4)?;
-        let start_disk = self.u16(6)?;
-        let entries_on_disk = self.u16(8)?;
-        let entries = self.u16(10)?;
-        let is_single_disk = disk == 0 && start_disk == 0 && entries_on_disk == entries;
-        let bytes = self.u32(12)?.into();
-        let at = self.u32(16)?.into();
-        is_single_disk.then_some(DirectoryLocation { at, bytes, entries: entries.into() })
-    }
-
-    /// Parses a zip64 end record. `None` for a split archive.
-    fn zip64_end_record(&self) -> Option<DirectoryLocation> {
-        let disk = self.u32(16)?;
-        let start_disk = self.u32(20)?;
-        let entries_on_disk = self.u64(24)?;
-        let entries = self.u64(32)?;
-        let is_single_disk = disk == 0 && start_disk == 0 && entries_on_disk == entries;
-        is_single_disk.then_some(DirectoryLocation {
-            at: self.u64(48)?,
-            bytes: self.u64(40)?,
-            entries,
-        })
     }
 }

@@ -73,11 +73,7 @@ impl BufRead for Decompressed {
         {
             self.piece = io::Cursor::new(piece?);
             self.bytes += self.piece.get_ref().len() as u64;
-            let StreamLimit { used_bytes, max_bytes } = self.limit;
-            if used_bytes + self.bytes > max_bytes {
-                let what = format!("{max_bytes} bytes in its decompressed layers");
-                return Err(UnpackError::LimitExceeded(what).into_io());
-            }
+            self.limit.check(self.bytes).map_err(UnpackError::into_io)?;
         }
         self.piece.fill_buf()
     }

@@ -3,6 +3,8 @@
 
 use std::io;
 
+use bbb_archive::UnpackError;
+
 use super::TreeError;
 
 /// The unit in which files take space.
@@ -36,15 +38,26 @@ pub(super) struct Usage {
     reserved_bytes: u64,
     bytes: u64,
     entries: u64,
-    /// The decompressed size of the layers so far.
+    /// The decompressed size of the layers so far, with the holes of sparse files.
     stream_bytes: u64,
 }
 
 /// The limit on the decompressed size of all layers, and how much of it earlier layers used.
 #[derive(Clone, Copy)]
 pub(super) struct StreamLimit {
-    pub(super) used_bytes: u64,
-    pub(super) max_bytes: u64,
+    used_bytes: u64,
+    max_bytes: u64,
+}
+
+impl StreamLimit {
+    /// Fails unless there is room for `bytes` more.
+    pub(super) fn check(self, bytes: u64) -> Result<(), UnpackError> {
+        if self.used_bytes.saturating_add(bytes) > self.max_bytes {
+            let what = format!("{} bytes in its decompressed layers", self.max_bytes);
+            return Err(UnpackError::LimitExceeded(what));
+        }
+        Ok(())
+    }
 }
 
 impl Usage {
@@ -85,8 +98,10 @@ impl Usage {
         Ok(())
     }
 
-    pub(super) const fn count_stream(&mut self, bytes: u64) {
-        self.stream_bytes += bytes;
+    pub(super) fn count_stream(&mut self, bytes: u64) -> Result<(), UnpackError> {
+        self.stream_limit().check(bytes)?;
+        self.stream_bytes = self.stream_bytes.saturating_add(bytes);
+        Ok(())
     }
 
     pub(super) const fn stream_limit(&self) -> StreamLimit {

@@ -75,6 +75,7 @@ fn layers_change_those_below_as_the_specification_says() {
         ("usr/lib/ lib->usr/lib | lib/ lib/x=2", "lib/ lib/x=2 usr/ usr/lib/"),
         ("a=1 | | | a! b! c=>b", ""),
         ("./a=1 /b=1 ../../c=1", "a=1 b=1 c=1"),
+        ("a=1 | a*3 b=2", "a=\0\0\0 b=2"),
         ("| .wh.absent absent/.wh.too", ""),
     ];
     for (layers, expected) in cases {
@@ -129,6 +130,15 @@ fn broken_and_oversized_layers_are_refused_with_the_cause() {
     rig.tree.apply(&*large).unwrap();
     let more = rig.tree.apply(&*layer([format!("b={}", "x".repeat(600_000))]));
     assert!(matches!(more, Err(TreeError::TooManyBytes(_))), "{more:?}");
+}
+
+#[test]
+fn a_sparse_file_counts_with_its_full_size() {
+    let large = Rig::with("a*2000000").err();
+    assert!(matches!(large, Some(TreeError::TooManyBytes(_))), "{large:?}");
+    // Each file fits and replaces the one before, so only their sum bounds the writing.
+    let many = Rig::with(&"a*600000 ".repeat(10)).err();
+    assert!(matches!(many, Some(TreeError::LimitExceeded(_))), "{many:?}");
 }
 
 fn entry() -> impl Strategy<Value = String> {
