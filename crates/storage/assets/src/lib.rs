@@ -1,7 +1,9 @@
-//! The Remote Asset API's backend: fetches and records assets by URI and qualifiers.
+//! The Remote Asset API's backend: downloads files, unpacks archives and fetches Git repositories,
+//! and records these assets by URI and qualifiers.
 //!
 //! An origin is the server that an asset's URL names. A record maps a URI and qualifiers to content
-//! in the CAS. The fetch policy says which addresses may be contacted.
+//! in the CAS, and expires like an action result. The fetch policy says which addresses may be
+//! contacted.
 //!
 //! Guarantees:
 //! - A returned asset is complete and in the CAS.

@@ -74,7 +74,11 @@ impl OriginClient {
         let tls = tls_builder().and_then(|builder| builder.with_platform_verifier());
         let tls = tls.map(|builder| Arc::new(builder.with_no_client_auth())).map_err(Arc::new);
         if let Err(error) = &tls {
-            tracing::warn!(%error, "Failed to load CA certificates; https fetches will fail");
+            tracing::warn!(
+                %error,
+                "Failed to load CA certificates; https fetches will fail. Install the system's \
+                 certificates or set SSL_CERT_FILE, and restart"
+            );
         }
         let origins = Self {
             policy: Arc::new(policy),
@@ -102,7 +106,11 @@ impl OriginClient {
     pub fn with_proxies(self, variable: impl Fn(&str) -> Option<String>) -> Self {
         let proxies = Proxies::for_downloads(variable);
         for why in proxies.errors() {
-            tracing::warn!(%why, "Invalid proxy variable; fetches that need this proxy will fail");
+            tracing::warn!(
+                %why,
+                "Invalid proxy variable; fetches that need this proxy will fail. Correct it and \
+                 restart"
+            );
         }
         Self { proxies: Arc::new(proxies), ..self }
     }
