@@ -14,6 +14,46 @@ Examples:
   buildbuildbuild init --bucket=s3://builds --endpoint=https://s3.example.com
   buildbuildbuild init --bucket=$HOME/bucket --listen=127.0.0.1";
 
+/// The flags of a node that `worker` takes.
+pub(super) const WORKER_FLAGS: [&str; 26] = [
+    "cache_dir",
+    "cache_size",
+    "config",
+    "default_image",
+    "download_concurrency",
+    "drain_timeout",
+    "hard_link_inputs",
+    "image_folder",
+    "log_format",
+    "loglevel",
+    "memory",
+    "no_cleanup_execroot",
+    "node_name",
+    "persistent_workers",
+    "platform",
+    "pool",
+    "preemptible",
+    "print_config",
+    "sandbox",
+    "sandbox_cache",
+    "sandbox_device",
+    "sandbox_folder",
+    "sandbox_nested_namespaces",
+    "sandbox_containers",
+    "sandbox_network",
+    "worker_slots",
+];
+
+/// The end of `worker --help`.
+fn worker_help() -> String {
+    let flags = WORKER_FLAGS.map(|name| format!("--{name}")).join(", ");
+    format!(
+        "A worker also takes these flags, which buildbuildbuild --help describes: {flags}. \
+         Its defaults are --worker_slots=auto and --sandbox=namespaces.\n\n\
+         Example:\n  BBB_TOKEN=… buildbuildbuild worker --server=grpcs://HOST --pool=gpu"
+    )
+}
+
 /// What the binary does instead of running a node.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -27,7 +67,7 @@ pub enum Subcommand {
     Doctor(DoctorArgs),
     /// Run actions for a cluster, with only its address and a token; takes a node's flags for
     /// slots, folder, platform and sandbox
-    #[command(display_order = 25, after_help = super::worker::help())]
+    #[command(display_order = 25, after_help = worker_help())]
     Worker(Box<ServerArgs>),
     /// Verify, repair or upgrade the bucket; takes the flags of a node
     #[command(display_order = 30)]

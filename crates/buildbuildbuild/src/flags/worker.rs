@@ -1,46 +1,10 @@
 //! Resolves the settings of `buildbuildbuild worker`, an external worker. It accepts only a subset
 //! of a node's flags, and defaults to automatic slots and a mandatory sandbox.
 
-use super::{error::FlagError, machine::Machine, raw::Flags, settings::Settings, sources::Origin};
-
-const WORKER_FLAGS: [&str; 26] = [
-    "cache_dir",
-    "cache_size",
-    "config",
-    "default_image",
-    "download_concurrency",
-    "drain_timeout",
-    "hard_link_inputs",
-    "image_folder",
-    "log_format",
-    "loglevel",
-    "memory",
-    "no_cleanup_execroot",
-    "node_name",
-    "persistent_workers",
-    "platform",
-    "pool",
-    "preemptible",
-    "print_config",
-    "sandbox",
-    "sandbox_cache",
-    "sandbox_device",
-    "sandbox_folder",
-    "sandbox_nested_namespaces",
-    "sandbox_containers",
-    "sandbox_network",
-    "worker_slots",
-];
-
-/// The end of `worker --help`.
-pub(super) fn help() -> String {
-    let flags = WORKER_FLAGS.map(|name| format!("--{name}")).join(", ");
-    format!(
-        "A worker also takes these flags, which buildbuildbuild --help describes: {flags}. \
-         Its defaults are --worker_slots=auto and --sandbox=namespaces.\n\n\
-         Example:\n  BBB_TOKEN=… buildbuildbuild worker --server=grpcs://HOST --pool=gpu"
-    )
-}
+use super::{
+    error::FlagError, machine::Machine, raw::Flags, settings::Settings, sources::Origin,
+    subcommand::WORKER_FLAGS,
+};
 
 impl Settings {
     /// Resolves the flags of an external worker.
