@@ -1,7 +1,8 @@
 //! Reads the operator's registry credentials (`--registry_config`) from Docker's `config.json` or
-//! Podman's `auth.json`. Only `auths` is used; credential helpers are not run.
+//! Podman's `auth.json`. It holds logins in `auths`, or names credential helpers.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     fs::File,
     io::{self, Read as _},
@@ -11,14 +12,19 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bbb_sync::{lock, with_causes};
-use serde_json::Value;
+use serde::Deserialize as _;
+use serde_json::{Map, Value};
 
 use crate::{
     PullCredentials,
-    reference::{RegistryHost, is_within},
+    credential_helper::{HelperQuery, MAX_SERVER_BYTES},
+    reference::{DOCKER_HUB, RegistryHost, is_within},
 };
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// The address under which `docker login` stores the login for Docker Hub.
+const DOCKER_HUB_LOGIN: &str = "https://index.docker.io/v1/";
 
 /// A credentials file. It is read again before each use, because tokens such as ECR's last only
 /// hours. Cheap to clone.
@@ -41,6 +47,10 @@ struct LastRead {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct DockerAuths {
     entries: Vec<AuthEntry>,
+    /// `credHelpers`. An empty name exempts the registry from `credsStore`.
+    helpers: Vec<(RegistryHost, HelperQuery)>,
+    /// `credsStore`, the helper for all other registries. Empty if there is none.
+    store: String,
     warnings: Vec<String>,
 }
 
@@ -90,7 +100,7 @@ impl DockerConfig {
         &self.0.path
     }
 
-    /// Logs the parts of the file that are ignored, such as credential helpers.
+    /// Logs the parts of the file that are ignored, each with its remedy.
     pub(crate) fn log_warnings(&self) {
         for what in &lock(&self.0.state).auths.warnings {
             tracing::warn!(path = %self.0.path.display(), what, "Ignoring a part of --registry_config");
@@ -121,7 +131,7 @@ impl DockerConfig {
             Err(_) if was_broken => {}
             Err(error) => {
                 let error = with_causes(&error);
-                tracing::warn!(%path, error, "Failed to reload --registry_config; using the previous logins");
+                tracing::warn!(%path, error, "Failed to reload --registry_config; using the previous logins. Fix the file");
             }
         }
     }
@@ -143,18 +153,16 @@ impl DockerAuths {
             .map_err(|error| DockerConfigError::Syntax(error.line(), error.column()))?;
         let json = json.as_object().ok_or(DockerConfigError::Shape)?;
         let mut parsed = Self::default();
-        for helper in ["credsStore", "credHelpers"].into_iter().filter(|it| json.contains_key(*it))
-        {
-            parsed.warnings.push(format!(
-                "{helper}: credential helpers are not run; write the logins into auths"
-            ));
-        }
+        parsed.add_helpers(json);
         match json.get("auths") {
             Some(Value::Object(auths)) => {
                 auths.iter().try_for_each(|(key, entry)| parsed.add(key, entry))?;
             }
             Some(_) => return Err(DockerConfigError::Shape),
-            None => parsed.warnings.push("the file has no auths, and so no logins".to_owned()),
+            None if !parsed.helpers.is_empty() || !parsed.store.is_empty() => {}
+            None => {
+                parsed.warnings.push("the file has no logins; add auths or credHelpers".to_owned());
+            }
         }
         Ok(parsed)
     }
@@ -174,9 +182,42 @@ impl DockerAuths {
             .map(|entry| &entry.credentials)
     }
 
+    /// What to ask which helper for the credentials of `registry`.
+    pub(crate) fn helper(&self, registry: &RegistryHost) -> Option<HelperQuery> {
+        let named = self.helpers.iter().find(|(host, _)| host == registry);
+        let query = named.map(|(_, query)| query.clone()).unwrap_or_else(|| {
+            let host = registry.to_string();
+            let server = if host == DOCKER_HUB { DOCKER_HUB_LOGIN.to_owned() } else { host };
+            HelperQuery { helper: self.store.clone(), server, expects_login: false }
+        });
+        Some(query).filter(|query| !query.helper.is_empty())
+    }
+
+    /// A malformed helper is only a warning, because the logins in `auths` work without it.
+    fn add_helpers(&mut self, json: &Map<String, Value>) {
+        match Option::<String>::deserialize(json.get("credsStore").unwrap_or(&Value::Null)) {
+            Ok(store) => self.store = store.unwrap_or_default(),
+            Err(_) => self.warnings.push("credsStore is not a name; write one like pass".into()),
+        }
+        let usage = r#"credHelpers is malformed; write {"HOST": "NAME"}"#;
+        let helpers = json.get("credHelpers").unwrap_or(&Value::Null);
+        let Ok(helpers) = Option::<BTreeMap<String, String>>::deserialize(helpers) else {
+            return self.warnings.push(usage.to_owned());
+        };
+        for (server, helper) in helpers.unwrap_or_default() {
+            match parse_key(&server).filter(|_| server.len() <= MAX_SERVER_BYTES) {
+                Some((registry, "")) => {
+                    self.helpers
+                        .push((registry, HelperQuery { helper, server, expects_login: true }));
+                }
+                _ => self.warnings.push(usage.to_owned()),
+            }
+        }
+    }
+
     fn add(&mut self, key: &str, entry: &Value) -> Result<(), DockerConfigError> {
         let Some((registry, prefix)) = parse_key(key) else {
-            self.warnings.push("a key in auths is not a registry's host or URL".to_owned());
+            self.warnings.push("a key in auths names no registry; write a host or URL".to_owned());
             return Ok(());
         };
         let malformed = || DockerConfigError::Entry(registry.to_string());
@@ -267,8 +308,34 @@ mod tests {
                 assert_eq!(found(&auths, registry, "a"), None);
             }
             let warnings = auths.warnings.join("\n");
-            assert!(warnings.contains("credsStore: credential helpers are not run"), "{warnings}");
             assert!(warnings.contains("azure.io: identitytoken"), "{warnings}");
+        }
+    }
+
+    #[test]
+    fn a_registry_has_its_own_helper_or_else_the_store() {
+        let json = json!({"credsStore": "pass", "credHelpers": {"A.io": "ecr-login", "b.io": ""}});
+        let auths = DockerAuths::parse(json.to_string().as_bytes()).unwrap();
+        let asked = ["a.io", "b.io", "c.io:5000", "docker.io"].map(|host| {
+            let query = auths.helper(&RegistryHost::parse(host).unwrap());
+            query.map(|it| format!("{} {}", it.helper, it.server)).unwrap_or_default()
+        });
+        assert_eq!(
+            asked,
+            ["ecr-login A.io", "", "pass c.io:5000", "pass https://index.docker.io/v1/"]
+        );
+        assert!(auths.warnings.is_empty());
+    }
+
+    #[test]
+    fn a_malformed_helper_is_only_a_warning() {
+        for (key, value) in
+            [("credsStore", "5"), ("credHelpers", "[]"), ("credHelpers", r#"{"a.io/b": "c"}"#)]
+        {
+            let text = format!(r#"{{"auths": {{}}, "{key}": {value}}}"#);
+            let auths = DockerAuths::parse(text.as_bytes()).unwrap();
+            assert!(auths.warnings.concat().contains(key), "{text}");
+            assert_eq!(auths.helper(&RegistryHost::parse("a.io").unwrap()), None);
         }
     }
 

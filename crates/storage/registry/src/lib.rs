@@ -1,4 +1,4 @@
-//! Pulls container images from registries into the CAS.
+//! Resolves references to container images, and pulls their layers from registries into the CAS.
 //!
 //! [`Registries`] is the [`ImageSource`] of one node. It resolves a reference from memory, else
 //! from a record in the store, else at the registry's mirrors and the registry. Layers stay packed,
@@ -13,9 +13,10 @@
 //!   stored.
 //! - An image that was resolved with a client's credentials is cached only for those credentials.
 //!
-//! This crate knows nothing about unpacking, actions or other nodes.
+//! This crate knows nothing about unpacking, actions, workers or other nodes.
 
 mod challenge;
+mod credential_helper;
 mod docker_config;
 mod failure;
 mod layers;

@@ -162,7 +162,9 @@ impl CredentialsIds {
         credentials: &CredentialsSource,
     ) -> Result<CredentialsId, Error> {
         let credentials = match credentials {
-            CredentialsSource::Anonymous => return Ok(CredentialsId("anonymous".to_owned())),
+            CredentialsSource::Anonymous | CredentialsSource::FailedHelper(_) => {
+                return Ok(CredentialsId("anonymous".to_owned()));
+            }
             // Every client may use the operator's credentials, so the ID omits the password. The
             // records then survive its rotation.
             CredentialsSource::Operator(_) => return Ok(CredentialsId("operator".to_owned())),

@@ -8,7 +8,7 @@ use url::{Host, Url};
 pub(crate) const SCHEME: &str = "docker://";
 
 /// Docker Hub's name in references, and the host that serves its API.
-const DOCKER_HUB: &str = "docker.io";
+pub(crate) const DOCKER_HUB: &str = "docker.io";
 const DOCKER_HUB_API: &str = "registry-1.docker.io";
 
 const MAX_HOST_BYTES: usize = 255;

@@ -15,6 +15,7 @@ use url::Url;
 
 use crate::{
     DockerAuths, DockerConfig, Mirror, PullCredentials, Reference, Settings,
+    credential_helper::CredentialHelpers,
     failure::RegistryError,
     reference::RegistryHost,
     repository::{CredentialsSource, Repository, RepositoryEndpoint},
@@ -30,6 +31,7 @@ const MIRROR_DEMOTED_FOR: Duration = Duration::from_secs(60);
 pub(crate) struct RegistryClient {
     origins: OriginClient,
     config: Option<DockerConfig>,
+    helpers: Arc<CredentialHelpers>,
     mirrors: Vec<Mirror>,
     sessions: Mutex<Cache<RepositoryEndpoint, Arc<Repository>>>,
     /// When each mirror last failed to answer.
@@ -54,6 +56,7 @@ impl RegistryClient {
         Self {
             origins: origins.allowing(settings.named_servers()),
             config: settings.config.clone(),
+            helpers: Arc::new(CredentialHelpers::new(settings)),
             mirrors: settings.mirrors.clone(),
             sessions: Mutex::new(Cache::new(MAX_SESSIONS)),
             mirror_outages: Mutex::default(),
@@ -71,33 +74,44 @@ impl RegistryClient {
             Some(config) => config.auths().await,
             None => Arc::new(DockerAuths::default()),
         };
-        let operator_credentials = |host: &RegistryHost, name: &str| {
-            auths
-                .find(host, name)
-                .cloned()
-                .map_or(CredentialsSource::Anonymous, CredentialsSource::Operator)
-        };
         let host = reference.registry();
         let name = reference.repository();
-        let mirrors = self.mirrors.iter().filter(|mirror| mirror.of == *host).map(|mirror| {
-            RepositoryEndpoint {
+        let mut mirrors = Vec::new();
+        for mirror in self.mirrors.iter().filter(|mirror| mirror.of == *host) {
+            let name_there = mirror.repository(name);
+            mirrors.push(RepositoryEndpoint {
                 server: format!("the mirror {}", mirror.host),
                 url: repository_url(&mirror.api, name),
-                name: mirror.repository(name),
-                credentials: operator_credentials(&mirror.host, &mirror.repository(name)),
+                credentials: self.operator_credentials(&auths, &mirror.host, &name_there).await,
+                name: name_there,
                 is_mirror: true,
-            }
-        });
+            });
+        }
         let registry = RepositoryEndpoint {
             server: host.to_string(),
             url: repository_url(host.api(), name),
             name: name.to_owned(),
-            credentials: credentials
-                .cloned()
-                .map_or_else(|| operator_credentials(host, name), CredentialsSource::Client),
+            credentials: match credentials {
+                Some(credentials) => CredentialsSource::Client(credentials.clone()),
+                None => self.operator_credentials(&auths, host, name).await,
+            },
             is_mirror: false,
         };
-        Servers { mirrors: mirrors.collect(), registry }
+        Servers { mirrors, registry }
+    }
+
+    /// A login in the file wins over a helper, so it works even if the helper is not installed.
+    async fn operator_credentials(
+        &self,
+        auths: &DockerAuths,
+        host: &RegistryHost,
+        repository: &str,
+    ) -> CredentialsSource {
+        match (auths.find(host, repository), auths.helper(host)) {
+            (Some(credentials), _) => CredentialsSource::Operator(credentials.clone()),
+            (None, Some(query)) => self.helpers.get(query).await,
+            (None, None) => CredentialsSource::Anonymous,
+        }
     }
 
     /// Runs `request` against each of `servers` until one succeeds or the failure is final.
@@ -136,7 +150,7 @@ impl RegistryClient {
                 outcome => return outcome.map(Some),
             };
             if matches!(failure, RegistryError::Unavailable(..)) && !self.is_demoted(mirror) {
-                tracing::warn!(%failure, "Registry mirror is unavailable; preferring the registry for a minute");
+                tracing::warn!(%failure, "Registry mirror is unavailable; preferring the registry for a minute. Check the mirror");
                 lock(&self.mirror_outages).insert(mirror.server.clone(), Instant::now());
             } else {
                 tracing::debug!(%failure, "Registry mirror failed");

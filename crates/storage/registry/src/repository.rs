@@ -54,6 +54,8 @@ pub(crate) struct RepositoryEndpoint {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum CredentialsSource {
     Anonymous,
+    /// Anonymous, because the operator's credential helper has failed with this error.
+    FailedHelper(String),
     Operator(PullCredentials),
     Client(PullCredentials),
 }
@@ -291,7 +293,8 @@ impl Repository {
     /// The error for refused access. It names both causes, because many registries answer alike for
     /// a private repository and for one that does not exist.
     fn denied(&self, status: StatusCode) -> RegistryError {
-        let cause = match self.endpoint.credentials {
+        let cause = match &self.endpoint.credentials {
+            CredentialsSource::FailedHelper(error) => &format!("it needs a login, but {error}"),
             CredentialsSource::Anonymous if self.endpoint.is_mirror => {
                 "it needs a login from --registry_config"
             }

@@ -35,6 +35,10 @@ pub struct Settings {
     pub outage_timeout: Duration,
     /// How long a failed pull is answered from memory.
     pub failure_remembered_for: Duration,
+    /// How long the answer or failure of a credential helper is used. Helpers state no expiry.
+    pub helper_fresh_for: Duration,
+    /// How long a pull waits for a credential helper.
+    pub helper_timeout: Duration,
 }
 
 impl Default for Settings {
@@ -50,6 +54,8 @@ impl Default for Settings {
             confirm_within: Duration::from_secs(5),
             outage_timeout: Duration::from_secs(30),
             failure_remembered_for: Duration::from_secs(10),
+            helper_fresh_for: Duration::from_secs(60),
+            helper_timeout: Duration::from_secs(10),
         }
     }
 }

@@ -17,9 +17,10 @@ use crate::flags::{
 const SERVICE_SETTINGS: &str = "/etc/default/buildbuildbuild";
 
 /// Variables that name credentials.
-const CREDENTIAL_VARIABLES: [&str; 10] = [
+const CREDENTIAL_VARIABLES: [&str; 12] = [
     "AWS_CONFIG_FILE",
     "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+    "AWS_ECR_CACHE_DIR",
     "AWS_SHARED_CREDENTIALS_FILE",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
     "AZURE_CONFIG_DIR",
@@ -28,10 +29,11 @@ const CREDENTIAL_VARIABLES: [&str; 10] = [
     "CREDENTIALS_DIRECTORY",
     "GOOGLE_APPLICATION_CREDENTIALS",
     "NETRC",
+    "PASSWORD_STORE_DIR",
 ];
 
 /// The usual paths of credentials.
-const CREDENTIALS_IN_HOME: [&str; 9] = [
+const CREDENTIALS_IN_HOME: [&str; 11] = [
     "~/.aws",
     "~/.aws/config",
     "~/.aws/credentials",
@@ -39,8 +41,10 @@ const CREDENTIALS_IN_HOME: [&str; 9] = [
     "~/.config/gcloud",
     "~/.config/gcloud/application_default_credentials.json",
     "~/.docker",
+    "~/.ecr",
     "~/.git-credentials",
     "~/.netrc",
+    "~/.password-store",
 ];
 
 /// The files to hide that flags name: keys, registry credentials, the policy and `--config`.

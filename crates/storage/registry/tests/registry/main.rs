@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
+mod credential_helpers;
 mod freshness;
 mod layers;
 mod logins;
