@@ -1,5 +1,5 @@
-//! Decodes text files as editors and shells save them: settings, keys, certificates and AWS
-//! profiles.
+//! The encodings and line syntax of files that people edit: settings, keys, certificates, AWS
+//! profiles, `.bazelrc` and Starlark. The crate knows no flag or setting by its name.
 //!
 //! Notepad writes a byte-order mark, and `>` in Windows PowerShell writes UTF-16. Neither is
 //! visible to the person who saved the file, so neither may change what the file means.
