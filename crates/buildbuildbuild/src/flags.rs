@@ -58,6 +58,6 @@ pub(crate) use sources::{
 };
 pub use subcommand::{BucketAction, BucketArgs, DoctorArgs, InitArgs, Subcommand};
 pub use tls::TlsFlags;
-pub use units::{format_bytes, format_duration};
+pub use units::format_duration;
 pub use values::RequiredHeader;
 pub use web_ui::{WebUiFlags, WebUiMode};

@@ -7,12 +7,13 @@ mod actions;
 use std::net::SocketAddr;
 
 use bbb_bucket::GUARANTEED_LIFETIME_WITH_LIMIT;
+use bbb_platform::decimal::format_bytes;
 
 pub use actions::WorkerCapabilities;
 pub(crate) use actions::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy};
 
 use crate::exposure::{open_cluster_warning, open_executor_warning, unreachable_port_warning};
-use crate::flags::{BucketFlags, ClusterFlags, Settings, WebUiMode, format_bytes, format_duration};
+use crate::flags::{BucketFlags, ClusterFlags, Settings, WebUiMode, format_duration};
 
 /// The last line of an unoptimized build's summary.
 const DEBUG_BUILD: &str = "this is a debug build: good for trying out, but not for measuring; \

@@ -18,7 +18,6 @@ const GROUPS: [&str; 8] =
 const LAYERS: [(&str, u8); 70] = [
     ("bbb-dyn-async", 0),
     ("bbb-digest", 1),
-    ("bbb-html", 1),
     ("bbb-lifecycle", 1),
     ("bbb-metrics", 1),
     ("bbb-outbound", 1),
@@ -29,6 +28,7 @@ const LAYERS: [(&str, u8); 70] = [
     ("bbb-sync", 1),
     ("bbb-textfile", 1),
     ("bbb-batcher", 2),
+    ("bbb-html", 2),
     ("bbb-membership", 2),
     ("bbb-oidc", 2),
     ("bbb-rows", 2),

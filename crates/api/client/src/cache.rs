@@ -18,6 +18,7 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_platform::decimal::format_bytes;
 use bbb_tool_wire::{
     WireDigest,
     files::{RestoreRequest, RestoreResponse, TOOL},
@@ -26,7 +27,7 @@ use bbb_tool_wire::{
 use self::{paths::SavedPaths, restore::PartlyWritten, scan::TreeScan};
 use crate::{
     blobs::CacheClient,
-    progress::{Progress, size},
+    progress::Progress,
     remote_cas::LocalBlob,
     retry::{RetryPolicy, is_denied, is_unavailable},
     server::ServerArgs,
@@ -217,7 +218,7 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
         content_bytes: scan.content_bytes,
     };
     client.post(TOOL, "save", &saved).await?;
-    let [all, transferred] = [scan.content_bytes, progress.done_bytes()].map(size);
+    let [all, transferred] = [scan.content_bytes, progress.done_bytes()].map(format_bytes);
     Ok(format!(
         "saved {:?}: {} files, {all}; uploaded {transferred}\n",
         saved.key,
@@ -286,7 +287,7 @@ async fn restore(
     let is_whole = named.iter().all(|path| all.cover(path));
     let outcome = if found_key == key && is_whole { "hit" } else { "fallback" };
     let content_bytes = contents.values().map(contents::SavedItem::size_bytes).sum();
-    let [all, transferred] = [content_bytes, progress.done_bytes()].map(size);
+    let [all, transferred] = [content_bytes, progress.done_bytes()].map(format_bytes);
     Ok(Some(format!(
         "{outcome} {found_key:?}: {all}; wrote {written} files, downloaded {transferred}\n"
     )))

@@ -7,6 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bbb_platform::decimal::format_bytes;
+
 const WIDTH: u64 = 30;
 const REDRAW_EVERY: Duration = Duration::from_millis(100);
 
@@ -45,7 +47,7 @@ impl Progress {
         state.last_drawn = Some(Instant::now());
         let filled = (state.done_bytes * WIDTH / state.total_bytes.max(1)).min(WIDTH);
         let bar = "#".repeat(filled as usize) + &"-".repeat((WIDTH - filled) as usize);
-        let [done, total] = [state.done_bytes, state.total_bytes].map(size);
+        let [done, total] = [state.done_bytes, state.total_bytes].map(format_bytes);
         let _closed = write!(io::stderr(), "\r\x1b[K{label} [{bar}] {done} of {total}");
     }
 
@@ -63,14 +65,5 @@ impl Drop for Progress {
         if self.state().last_drawn.is_some() {
             let _closed = write!(io::stderr(), "\r\x1b[K");
         }
-    }
-}
-
-/// A number of bytes for people.
-pub(crate) fn size(bytes: u64) -> String {
-    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    match units.into_iter().find(|(_, bits)| bytes >> bits > 0) {
-        Some((unit, bits)) => format!("{:.1} {unit}", bytes as f64 / f64::from(1_u32 << bits)),
-        None => format!("{bytes} B"),
     }
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+pub use bbb_platform::decimal::format_bytes as bytes;
 use chrono::{DateTime, SecondsFormat};
 use maud::{Markup, html};
 
@@ -76,20 +77,6 @@ pub fn micros_of(part_us: u64, whole_us: u64) -> String {
     format!("{part:.decimals$} of {whole:.decimals$} {unit}")
 }
 
-/// `512 B`, `1.5 KiB`, `230 MiB`.
-pub fn bytes(size: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let mut value = size as f64;
-    let mut unit = 0;
-    // The limits 999.5 and 99.95 keep the number at three digits after rounding.
-    while value >= 999.5 {
-        value /= 1024.0;
-        unit += 1;
-    }
-    let decimals = usize::from(unit > 0 && value < 99.95);
-    format!("{value:.decimals$} {}", UNITS[unit])
-}
-
 /// The first eight characters of a hash or an id.
 pub fn short(id: &str) -> &str {
     // The ids of Pants are `pants_run_TIME_RANDOM`. They all begin alike, so the random part is
@@ -134,8 +121,6 @@ mod tests {
     #[test]
     fn units_change_at_their_limits() {
         assert_eq!([999, 1000, 1_234_567].map(count), ["999", "1,000", "1,234,567"]);
-        assert_eq!([999, 1536, 1_048_575].map(bytes), ["999 B", "1.5 KiB", "1.0 MiB"]);
-        assert_eq!(bytes(u64::MAX), "16.0 EiB");
         assert_eq!([-1, 59_999, 65_000].map(millis), ["0 ms", "59.9 s", "1 min 05 s"]);
     }
 

@@ -11,6 +11,8 @@
 //! - [`Override`]: whether a property may be set in a request header instead of the action.
 //! - [`redacted`]: the form in which a value may be printed.
 //!
+//! [`decimal`] has the sizes and durations of the whole program.
+//!
 //! The crate knows nothing of protocol messages, workers or sandboxes.
 
 mod bazel_hints;

@@ -198,7 +198,8 @@ impl ActionOptions {
                 self.set_shared_memory(bytes(value.strip_suffix(['b', 'B']).unwrap_or(value))?)?;
             }
             Setting::DefaultTimeout => {
-                let timeout = decimal::duration(value).ok_or("a duration like 90s or 1h30m")?;
+                let timeout =
+                    decimal::duration(value).ok_or("a duration like 90s, 5min or 1h30m")?;
                 self.default_timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
             }
             Setting::TerminationGrace => {

@@ -9,13 +9,14 @@ use bbb_bucket::{
 };
 use bbb_distrust::EXEC_ROOT_SETTING;
 use bbb_html::format::duration;
+use bbb_platform::decimal::format_bytes;
 use bbb_sync::with_causes;
 
 use super::{
     exec_root::ExecRootState,
     finding::{Check, Findings},
 };
-use crate::flags::{BucketFlags, format_bytes};
+use crate::flags::BucketFlags;
 
 const MAX_LATENCY: Duration = Duration::from_millis(100);
 const MIN_BYTES_PER_S: f64 = 10e6;

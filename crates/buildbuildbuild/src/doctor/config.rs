@@ -3,10 +3,11 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use bbb_platform::decimal::format_bytes;
 use bbb_textfile::{Assignment, SystemdVariable, assignments, decode, systemd_variables};
 
 use super::finding::Check;
-use crate::flags::{Flags, Settings, format_bytes, is_library_variable, read_bytes, variable_of};
+use crate::flags::{Flags, Settings, is_library_variable, read_bytes, variable_of};
 
 /// Where distributions keep the files that units name in `EnvironmentFile=`.
 const SERVICE_FOLDERS: [&str; 2] = ["/etc/default", "/etc/sysconfig"];

@@ -7,6 +7,7 @@ use std::{
     time::Instant,
 };
 
+use bbb_platform::decimal::format_bytes;
 use bbb_sandbox::{Config, Enforced, LinuxSandbox, Mode, Sandbox as _, SandboxFeatures};
 use bbb_sync::with_causes;
 use rustix::process::{Resource, getrlimit};
@@ -15,7 +16,7 @@ use tempfile::TempDir;
 use super::{finding::Check, unit::Unit};
 use crate::{
     containers,
-    flags::{Settings, format_bytes, free_bytes},
+    flags::{Settings, free_bytes},
     namespaces::NamespaceRefusal,
     open_files,
     summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy},

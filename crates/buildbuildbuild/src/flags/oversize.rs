@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use super::units::format_bytes;
+use bbb_platform::decimal::format_bytes;
 
 /// A warning if the limit exceeds the file system of `cache_dir`, which need not exist yet.
 pub(super) fn cache_size(limit_bytes: u64, cache_dir: &Path) -> Option<String> {

@@ -2,9 +2,13 @@
 //! secrets.
 
 use bbb_bucket::{BucketLocation, CloudVariable};
+use bbb_platform::decimal::format_bytes;
 use clap::CommandFactory as _;
 
-use super::{Flags, Machine, Settings, format_bytes, format_duration, sources::RawSetting, spec};
+use super::{
+    machine::Machine, raw::Flags, settings::Settings, sources::RawSetting, spec,
+    units::format_duration,
+};
 
 const HIDDEN: &str = "<hidden>";
 

@@ -1,9 +1,8 @@
-//! Parses and formats the sizes, durations, percentages and booleans in flag values.
+//! Parses the sizes, percentages and booleans in flag values, and formats durations.
 
 use std::time::Duration;
 
-pub(crate) use bbb_reapi::decimal::duration as parse_duration;
-use bbb_reapi::decimal::{self, Scaled};
+use bbb_platform::decimal;
 
 /// Parses a Go-style boolean: `1`, `t`, `true` or their opposites, case-insensitively.
 pub(crate) fn parse_bool(text: &str) -> Option<bool> {
@@ -38,28 +37,8 @@ pub(crate) fn why_not_a_size(text: &str) -> String {
 /// invalid percentage.
 pub(crate) fn parse_share(text: &str, whole: u64) -> Option<Option<u64>> {
     let number = text.trim().strip_suffix('%')?.trim_end();
-    let share = scaled(number, u128::from(whole)).map(|scaled| scaled / 100);
+    let share = decimal::scaled(number, u128::from(whole)).map(|scaled| scaled.floor() / 100);
     Some(share.and_then(|share| u64::try_from(share).ok()).filter(|share| *share <= whole))
-}
-
-/// A decimal number times a unit, rounded down.
-fn scaled(number: &str, unit: u128) -> Option<u128> {
-    decimal::scaled(number, unit).map(Scaled::floor)
-}
-
-/// Formats a size, such as `12.5 GiB`.
-pub fn format_bytes(bytes: u64) -> String {
-    let units = [("TiB", 1u64 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    for (name, unit) in units {
-        if bytes >= unit {
-            let tenths = u128::from(bytes) * 10 / u128::from(unit);
-            return match tenths % 10 {
-                0 => format!("{} {name}", tenths / 10),
-                tenth => format!("{}.{tenth} {name}", tenths / 10),
-            };
-        }
-    }
-    format!("{bytes} bytes")
 }
 
 /// A duration as it is written on a command line: `30d`, `1h30m`, `0s`; what is below a second is

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use bbb_platform::decimal::{self, format_bytes};
+
 use super::error::FlagError;
 use super::units;
 
@@ -54,11 +56,10 @@ pub(crate) fn parse_timeout(
     let Some(text) = text else { return Ok(default) };
     let allows_zero = zero == Zero::Allowed;
     let is_valid = |duration: &Duration| *duration <= MAX && (allows_zero || !duration.is_zero());
-    let parsed = units::parse_duration(text).filter(is_valid);
+    let parsed = decimal::duration(text).filter(is_valid);
     let lower_bound = if allows_zero { "" } else { " more than 0" };
-    parsed.ok_or_else(|| {
-        FlagError::value(flag, text, format!("use a duration{lower_bound}, like 300s, 5m or 1h30m"))
-    })
+    let advice = format!("use a duration{lower_bound}, like 300s, 5min, 1h30m or 2w");
+    parsed.ok_or_else(|| FlagError::value(flag, text, advice))
 }
 
 pub(crate) fn parse_choice<T: Copy>(
@@ -135,9 +136,9 @@ pub(crate) fn parse_size(
 ) -> Result<u64, FlagError> {
     let bytes = units::parse_share(text, whole).unwrap_or_else(|| units::parse_bytes(text));
     bytes.filter(|bytes| *bytes >= min).ok_or_else(|| {
-        let min = units::format_bytes(min);
+        let min = format_bytes(min);
         let fault = match bytes {
-            Some(bytes) => format!("this is only {}", units::format_bytes(bytes)),
+            Some(bytes) => format!("this is only {}", format_bytes(bytes)),
             None => units::why_not_a_size(text),
         };
         let advice = format!("use a size of at least {min}, like 8GiB, 500MB or 25% ({fault})");

@@ -4,10 +4,11 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bbb_disk::{Disk, DiskProblem, DiskStats};
+use bbb_platform::decimal::format_bytes;
 use tokio::time::{Instant, sleep};
 
 use super::{NodeHealth, kinds};
-use crate::flags::{format_bytes, format_duration};
+use crate::flags::format_duration;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 

@@ -19,6 +19,7 @@ use std::{
 
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
+use bbb_platform::decimal::format_bytes;
 use bbb_reads::Recording;
 use bbb_reapi::Invalid;
 use bbb_sandbox_api::{
@@ -37,7 +38,7 @@ use crate::{
     coordinator::PersistentExecution,
     error::Error,
     folder::{
-        free_space::{ByteSize, DiskSample},
+        free_space::DiskSample,
         parts::FolderPart,
         reclaim::Reclaimer,
         scratch::{DiskExcess, DiskMonitor, MonitoredAction},
@@ -145,7 +146,7 @@ impl FinishedCommand {
             self.memory_fault = Some(format!(
                 "{fault}; the action had reached {}. If it needs that much, state its need in the \
                  platform property memory, and add a worker that offers it",
-                ByteSize(peak_bytes)
+                format_bytes(peak_bytes)
             ));
             self.fail_as_killed();
             return Ok(self);

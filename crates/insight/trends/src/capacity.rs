@@ -42,21 +42,13 @@ impl FromStr for AcceptableWait {
     type Err = InvalidInput;
 
     fn from_str(text: &str) -> Result<Self, InvalidInput> {
-        let invalid = || InvalidInput("expected a wait of up to a day, such as 30s or 2min".into());
-        let text = text.trim().to_ascii_lowercase();
-        let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-        let unit_seconds = match unit {
-            "ms" => 0.001,
-            "" | "s" | "sec" | "secs" | "second" | "seconds" => 1.0,
-            "m" | "min" | "mins" | "minute" | "minutes" => 60.0,
-            "h" | "hour" | "hours" => 3600.0,
-            _ => return Err(invalid()),
-        };
-        let seconds = number.trim().parse::<f64>().map_err(|_| invalid())? * unit_seconds;
-        (0.0..=86_400.0)
-            .contains(&seconds)
-            .then_some(Self((seconds * 1e6).round() as u64))
-            .ok_or_else(invalid)
+        bbb_platform::decimal::duration_or_seconds(&text.to_ascii_lowercase())
+            .map(|wait| wait.as_secs_f64())
+            .filter(|seconds| *seconds <= 86_400.0)
+            .map(|seconds| Self((seconds * 1e6).round() as u64))
+            .ok_or_else(|| {
+                InvalidInput("expected a wait of up to a day, such as 30s or 2min".into())
+            })
     }
 }
 

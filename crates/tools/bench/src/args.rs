@@ -7,6 +7,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use bbb_digest::Function;
+use bbb_reapi::decimal;
 
 use crate::digest::parse_function;
 
@@ -158,28 +159,16 @@ impl FromStr for Address {
     }
 }
 
-/// A size in bytes, with an optional suffix `B`, `KiB`, `MiB` or `GiB`.
+/// A size in bytes. It is displayed exactly, because it is a part of the names of workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size(pub(crate) usize);
 
 impl FromStr for Size {
-    type Err = String;
+    type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let shift = match unit {
-            "" | "B" => 0,
-            "KiB" | "K" => 10,
-            "MiB" | "M" => 20,
-            "GiB" | "G" => 30,
-            _ => return Err(format!("unit {unit:?}: use KiB, MiB or GiB")),
-        };
-        let number: usize = number.parse().map_err(|_| "not a number of bytes".to_owned())?;
-        match number.checked_mul(1 << shift) {
-            Some(bytes) if bytes > 0 => Ok(Self(bytes)),
-            _ => Err("must be above 0 and fit in a machine word".to_owned()),
-        }
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bytes = decimal::bytes(text).and_then(|bytes| usize::try_from(bytes.floor()).ok());
+        bytes.filter(|bytes| *bytes > 0).map(Self).ok_or("use a size above 0, like 1KiB or 16MiB")
     }
 }
 
@@ -216,12 +205,9 @@ fn property(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds: f64 = text.parse().map_err(|_| "not a number of seconds".to_owned())?;
-    match Duration::try_from_secs_f64(seconds) {
-        Ok(duration) if !duration.is_zero() => Ok(duration),
-        _ => Err("must be over 0 seconds".to_owned()),
-    }
+fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let duration = decimal::duration_or_seconds(text).filter(|duration| !duration.is_zero());
+    duration.ok_or("use seconds or a duration above 0, like 0.5 or 5min")
 }
 
 #[cfg(test)]
@@ -250,7 +236,7 @@ mod tests {
             let size: Size = text.parse().unwrap();
             assert_eq!((size.0, size.to_string().as_str()), (bytes, shown));
         }
-        for bad in ["", "MiB", "1kb", "0", "-1", "99999999999999999999", "99999999999999999GiB"] {
+        for bad in ["", "MiB", "1xb", "0", "-1", "99999999999999999999", "99999999999999999GiB"] {
             assert!(bad.parse::<Size>().is_err(), "{bad}");
         }
     }
@@ -261,6 +247,7 @@ mod tests {
         assert!("x token=a".parse::<Header>().is_err());
         assert!("x".parse::<Header>().is_err());
         assert_eq!(seconds("0.5"), Ok(Duration::from_millis(500)));
+        assert_eq!(seconds("5min"), Ok(Duration::from_secs(300)));
         assert!(seconds("0").is_err() && seconds("-1").is_err() && seconds("nan").is_err());
     }
 }

@@ -7,6 +7,7 @@
 use std::{env, io, path::Path as FilePath, sync::Arc};
 
 use anyhow::Context as _;
+use bbb_platform::decimal::format_bytes;
 use bbb_store::zstd;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::{Method, StatusCode};
@@ -16,11 +17,7 @@ use object_store::{
     ObjectMeta, ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, path::Path,
 };
 
-use crate::{
-    blobs::CacheClient,
-    progress::{Progress, size},
-    warn,
-};
+use crate::{blobs::CacheClient, progress::Progress, warn};
 
 const CONCURRENT_COPIES: usize = 64;
 const MAX_WARNINGS: u64 = 10;
@@ -86,7 +83,7 @@ pub(super) async fn run(source: &str, node: &CacheClient) -> anyhow::Result<Stri
         copied + present + skipped > 0,
         "{source} has no entries of bazel-remote: expected folders like cas.v2 and ac.v2 there"
     );
-    let size = size(progress.done_bytes());
+    let size = format_bytes(progress.done_bytes());
     Ok(format!(
         "imported {copied} entries; {present} were there, {skipped} were skipped; {size} in all\n"
     ))

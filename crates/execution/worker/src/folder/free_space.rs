@@ -1,7 +1,7 @@
 //! Samples the free space and inodes of the worker's file system, and defines when it counts as
 //! full. `reclaim` evicts by these samples, and `scratch` kills actions by them.
 
-use std::{fmt, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use crate::error::Error;
 
@@ -90,19 +90,6 @@ pub(crate) struct Shortfall {
 impl Shortfall {
     pub(crate) const fn is_zero(self) -> bool {
         self.bytes == 0 && self.files == 0
-    }
-}
-
-/// Displays a number of bytes in binary units.
-pub(crate) struct ByteSize(pub(crate) u64);
-
-impl fmt::Display for ByteSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-        match units.into_iter().find(|(unit, _)| self.0 >= *unit) {
-            Some((unit, name)) => write!(f, "{:.1} {name}", self.0 as f64 / unit as f64),
-            None => write!(f, "{} bytes", self.0),
-        }
     }
 }
 

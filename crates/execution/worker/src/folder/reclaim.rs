@@ -15,10 +15,11 @@ use std::{
 };
 
 use bbb_disk::ExternalEntries;
+use bbb_platform::decimal::format_bytes;
 
 use crate::{
     error::Error,
-    folder::free_space::{ByteSize, DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
+    folder::free_space::{DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
 };
 
 /// Free space that an action should find beyond the reserve, but at most 1/`HEADROOM_SHARE` of the
@@ -150,7 +151,11 @@ impl Reclaimer {
 
     fn explain(&self, disk: DiskSample) -> String {
         let shortage = if disk.shortfall(0).bytes > 0 {
-            format!("{} free, actions need {}", ByteSize(disk.free_bytes), ByteSize(RESERVE_BYTES))
+            format!(
+                "{} free, actions need {}",
+                format_bytes(disk.free_bytes),
+                format_bytes(RESERVE_BYTES)
+            )
         } else {
             format!("{} inodes free, actions need {RESERVE_INODES}", disk.free_files)
         };

@@ -57,9 +57,9 @@ async fn fills(rig: &Rig, what: &str, script: &str) -> Done {
 
 fn assert_killed_for_writing(done: &Done, what: &str) {
     let (code, limit) = if what.starts_with("std") {
-        (153, "printed more than 8.0 MiB")
+        (153, "printed more than 8 MiB")
     } else {
-        (137, "its --cache_size is 32.0 MiB")
+        (137, "its --cache_size is 32 MiB")
     };
     assert_eq!((done.code(), done.result().exit_code), (0, code), "{what}: {}", done.error());
     let message = &done.response.message;

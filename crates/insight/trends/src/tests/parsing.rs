@@ -23,7 +23,7 @@ fn prices_are_read_as_people_type_them() {
 
 #[test]
 fn waits_are_read_as_people_type_them() {
-    for text in ["90", " 90 S", "1.5min", "90000ms"] {
+    for text in ["90", " 90 S", "1.5min", "90000ms", "1m 30s"] {
         assert_eq!(text.parse(), Ok(AcceptableWait(90_000_000)));
     }
     assert!(["-1", "25h", "inf", ""].iter().all(|text| text.parse::<AcceptableWait>().is_err()));

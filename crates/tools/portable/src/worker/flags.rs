@@ -117,7 +117,7 @@ fn size(text: &str) -> Result<u64, &'static str> {
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
     let parsed = decimal::duration(text).filter(|duration| *duration <= MAX_DURATION);
-    parsed.ok_or("use a duration, like 300s, 5m or 1h30m")
+    parsed.ok_or("use a duration, like 300s, 5min, 1h30m or 2w")
 }
 
 pub(super) fn name(text: &str) -> Result<String, String> {

@@ -3,7 +3,9 @@
 
 use std::fmt;
 
-use crate::folder::free_space::{ByteSize, DiskSample};
+use bbb_platform::decimal::format_bytes;
+
+use crate::folder::free_space::DiskSample;
 
 use super::measure::FolderUsage;
 
@@ -86,17 +88,17 @@ impl fmt::Display for DiskExcess {
             return write!(
                 f,
                 "the action printed more than {}, the limit for stdout and stderr on this worker",
-                ByteSize(bytes)
+                format_bytes(bytes)
             );
         }
         let least = if is_incomplete { "at least " } else { "" };
-        write!(f, "the action wrote {least}{} in {files} files, ", ByteSize(bytes))?;
+        write!(f, "the action wrote {least}{} in {files} files, ", format_bytes(bytes))?;
         match self.full {
             Some(disk) => {
                 write!(
                     f,
                     "and the worker's disk was full: {} were free",
-                    ByteSize(disk.free_bytes)
+                    format_bytes(disk.free_bytes)
                 )?;
                 if disk.all_files.is_some() {
                     write!(f, ", and {} files", disk.free_files)?;
@@ -108,7 +110,7 @@ impl fmt::Display for DiskExcess {
             None => f.write_str("and the worker had no more space")?,
         }
         match self.limit_bytes {
-            Some(limit) => write!(f, " (its --cache_size is {})", ByteSize(limit)),
+            Some(limit) => write!(f, " (its --cache_size is {})", format_bytes(limit)),
             None => Ok(()),
         }
     }
@@ -149,7 +151,7 @@ mod tests {
         let excess = DiskExcess::new(usage, limit_bytes, None);
         assert_eq!(
             excess.to_string(),
-            "the action wrote 1.5 GiB in 12 files, more than half of the worker's space (its --cache_size is 2.0 GiB)"
+            "the action wrote 1.5 GiB in 12 files, more than half of the worker's space (its --cache_size is 2 GiB)"
         );
         let full = DiskSample {
             all_bytes: 100 << 20,
@@ -162,7 +164,7 @@ mod tests {
         let excess = DiskExcess::new(usage, None, Some(full));
         assert_eq!(
             excess.to_string(),
-            "the action wrote at least 1.5 GiB in 12 files, and the worker's disk was full: 1000 bytes were free, and 7 files"
+            "the action wrote at least 1.5 GiB in 12 files, and the worker's disk was full: 1000 B were free, and 7 files"
         );
     }
 }
