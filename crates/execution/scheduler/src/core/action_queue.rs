@@ -14,17 +14,15 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, LimitReached, Now, QueueId, WorkerId,
-    exclusion::EXCLUSION_CHECK_EVERY,
     explain::explain,
     fair_queue::{FairQueue, Flow, OperationSeq},
     limits::{
-        LAST_WORKER_GRACE, MAX_IDLE_QUEUES, MAX_QUEUES, QUEUED_ELSEWHERE, STARTUP_GRACE,
-        UNSATISFIABLE_GRACE,
+        EXCLUSION_CHECK_EVERY, LAST_WORKER_GRACE, MAX_IDLE_QUEUES, MAX_QUEUES,
+        NON_PREEMPTIBLE_WAIT, QUEUED_ELSEWHERE, STARTUP_GRACE, UNSATISFIABLE_GRACE,
     },
-    non_preemptible::NON_PREEMPTIBLE_WAIT,
     prefetched::Prefetched,
     timers::{Deadline, TimerOwner},
-    worker::{Load, Need, Vacancy},
+    worker::{Load, Need, Vacancy, Worker},
 };
 use crate::{Demand, End, Failure, Lease, Platform, WorkerOffer};
 
@@ -152,6 +150,11 @@ impl ActionQueue {
         self.priority_bounds().min()
     }
 
+    /// Whether and how `worker` can take an operation of this queue, whose id is `id`.
+    pub(super) fn vacancy_at(&self, id: QueueId, worker: &Worker) -> Option<Vacancy> {
+        worker.vacancy(id, &self.key.requirement, self.need())
+    }
+
     /// Adds a worker to `with_free_slot` or `with_prefetch_room`.
     pub(super) fn insert(&mut self, load: Load, vacancy: Option<Vacancy>) {
         match vacancy {
@@ -199,7 +202,7 @@ impl Core {
                 queue.worker_count += 1;
                 queue.slots += u64::from(worker.offer.slots);
                 if let Some(load) = worker.indexed_load {
-                    queue.insert(load, worker.vacancy(id, &queue));
+                    queue.insert(load, queue.vacancy_at(id, worker));
                 }
             }
         }

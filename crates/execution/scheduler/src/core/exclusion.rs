@@ -13,11 +13,8 @@ use super::{
     Core, Now,
     action_queue::QueueKey,
     fair_queue::OperationSeq,
-    limits::{MAX_ATTEMPTS, MAX_QUEUES},
+    limits::{EXCLUSION_CHECK_EVERY, MAX_ATTEMPTS, MAX_QUEUES},
 };
-
-/// How often a queued operation checks that there is still another worker to wait for.
-pub(super) const EXCLUSION_CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// How long an exclusion lasts, after the first and each further fault. The fault may have been
 /// brief, and the other workers may be busy for an hour.

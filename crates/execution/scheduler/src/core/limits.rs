@@ -115,6 +115,13 @@ pub(crate) const QUEUED_ELSEWHERE: Duration = Duration::from_secs(2);
 /// How long an operation waits after the last suitable worker left, since nodes may be restarting.
 pub(crate) const LAST_WORKER_GRACE: Duration = Duration::from_secs(30);
 
+/// How often a queued operation that excludes workers checks that there is still another worker
+/// to wait for.
+pub(crate) const EXCLUSION_CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// How long an operation waits for a non-preemptible worker.
+pub(crate) const NON_PREEMPTIBLE_WAIT: Duration = Duration::from_secs(20);
+
 /// The longest time that an operation may wait for a slot.
 pub(crate) const MAX_QUEUED_FOR: Duration = Duration::from_secs(24 * 3600);
 
@@ -141,10 +148,6 @@ pub(crate) const AGED_AFTER: Duration = Duration::from_secs(30);
 /// One in this many tasks of a worker is the oldest operation regardless of priority, if that has
 /// waited for [`AGED_AFTER`]. This prevents starvation and leaves most slots to urgent work.
 pub(crate) const AGED_EVERY: u64 = 4;
-
-/// How much more load than the least busy worker a worker may have and still be preferred for its
-/// cached inputs: a quarter of its capacity, in the unit of `Load::busy`.
-pub(crate) const LOCALITY_LOAD_MARGIN: u64 = super::worker::FULL_LOAD / 4;
 
 /// How often an operation's queue position is published while the queue is short.
 pub(crate) const POSITION_EVERY: Duration = Duration::from_secs(10);

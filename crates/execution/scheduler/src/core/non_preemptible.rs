@@ -1,10 +1,8 @@
 //! Keeps long actions and retries away from preemptible workers, where they could be lost again.
 //!
 //! Such an operation is queued in an action queue of its own, which only non-preemptible workers
-//! serve. If it is still there after [`NON_PREEMPTIBLE_WAIT`], any worker may have it: most
+//! serve. If it is still there after `NON_PREEMPTIBLE_WAIT`, any worker may have it: most
 //! machines are not taken away.
-
-use std::time::Duration;
 
 use bbb_sync::OrBug as _;
 
@@ -17,8 +15,6 @@ use crate::Estimate;
 
 /// An action is long from this estimated run time on.
 const LONG_MS: u32 = 60_000;
-/// How long an operation waits for a non-preemptible worker.
-pub(super) const NON_PREEMPTIBLE_WAIT: Duration = Duration::from_secs(20);
 
 impl Core {
     /// Whether an operation for this queue is to wait for a non-preemptible worker.

@@ -16,13 +16,15 @@ use super::{
     action_queue::Reservation,
     fair_queue::{Head, OperationSeq},
     health::OVERDUE_MARGIN,
-    limits::{
-        AGED_AFTER, AGED_EVERY, LOCALITY_LOAD_MARGIN, MAX_QUEUED_FOR, MAX_RECALLS, phase_limit,
-    },
+    limits::{AGED_AFTER, AGED_EVERY, MAX_QUEUED_FOR, MAX_RECALLS, phase_limit},
     operation::Phase,
-    worker::{Grant, GrantState, Load, Vacancy},
+    worker::{FULL_LOAD, Grant, GrantState, Load, Vacancy},
 };
 use crate::{AttemptId, Lease, Progress, Staged, ToWorker};
+
+/// How much more load than the least busy worker a worker may have and still be preferred for its
+/// cached inputs: a quarter of its capacity, in the unit of `Load::busy`.
+const LOCALITY_LOAD_MARGIN: u64 = FULL_LOAD / 4;
 
 impl Core {
     /// Chooses a worker for a queued operation: one with a free slot, or else one that can
@@ -207,7 +209,7 @@ impl Core {
                 queue.with_prefetch_room.remove(&before);
             }
             if let Some(load) = load {
-                queue.insert(load, worker.vacancy(*queue_id, queue));
+                queue.insert(load, queue.vacancy_at(*queue_id, worker));
             }
         }
     }
@@ -247,7 +249,7 @@ impl Core {
         for queue_id in worker.queues.iter().filter(|queue| !worker.lacks_image_of(**queue)) {
             let Some(queue) = self.queues.get(queue_id).or_bug() else { continue };
             let Some(first) = queue.ready.head() else { continue };
-            let fits = worker.vacancy(*queue_id, queue).is_some();
+            let fits = queue.vacancy_at(*queue_id, worker).is_some();
             let may_reserve = worker.reserved.is_none() && queue.reserved.is_none();
             if fits {
                 head = Some(head.map_or(first, |head| head.min(first)));
@@ -295,7 +297,7 @@ impl Core {
             let suitable = worker.queues.iter().filter_map(|queue_id| {
                 let queue = self.queues.get(queue_id)?;
                 let (oldest_lease, assigned_worker) = queue.recallable.first_key_value()?;
-                let fits = worker.vacancy(*queue_id, queue) == Some(Vacancy::Slot);
+                let fits = queue.vacancy_at(*queue_id, worker) == Some(Vacancy::Slot);
                 fits.then_some((*oldest_lease, *assigned_worker))
             });
             let Some((lease, assigned_worker)) = suitable.min() else { return };

@@ -31,7 +31,7 @@ impl Core {
     pub(super) fn pick_reserved(&self, worker: &Worker) -> Option<OperationSeq> {
         let queue_id = worker.reserved?.queue;
         let queue = self.queues.get(&queue_id).or_bug()?;
-        let fits = worker.vacancy(queue_id, queue) == Some(Vacancy::Slot);
+        let fits = queue.vacancy_at(queue_id, worker) == Some(Vacancy::Slot);
         let reservation = queue.reserved.filter(|_| fits)?;
         if reservation.is_for_oldest {
             Some(reservation.seq)

@@ -24,7 +24,7 @@ impl Core {
                 busy: worker.busy().min(worker.offer.slots),
                 draining: worker.draining,
                 quarantine_reason: worker.health.trouble().map(str::to_owned),
-                findings: worker.findings(now),
+                findings: worker.observations.findings(now, worker.failures, worker.draining),
             })
             .collect();
         workers.sort_by(|one, other| one.offer.name.cmp(&other.offer.name));

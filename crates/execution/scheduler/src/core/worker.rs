@@ -16,10 +16,10 @@ use std::{
 };
 
 use super::{
-    Now, QueueId, WorkerId, action_queue::ActionQueue, claims::Claims, fair_queue::OperationSeq,
-    health_record::Health, timers::Deadline, worker_findings::Observations,
+    Now, QueueId, WorkerId, claims::Claims, fair_queue::OperationSeq, health_record::Health,
+    timers::Deadline, worker_findings::Observations,
 };
-use crate::{Demand, Lease, Measurement, WorkerOffer};
+use crate::{Demand, Lease, Measurement, Platform, WorkerOffer};
 
 #[derive(Debug)]
 pub(super) struct Worker {
@@ -182,13 +182,18 @@ impl Worker {
         }
     }
 
-    /// Whether and how the worker can take a task of this queue.
-    pub(super) fn vacancy(&self, id: QueueId, queue: &ActionQueue) -> Option<Vacancy> {
+    /// Whether and how the worker can take a task of the queue `id`.
+    pub(super) fn vacancy(
+        &self,
+        id: QueueId,
+        requirement: &Platform,
+        need: Need,
+    ) -> Option<Vacancy> {
         let reserved_by_other = self.reserved.filter(|reserved| reserved.queue != id);
-        let need = self.capped(queue.need());
+        let need = self.capped(need);
         if !self.has_vacancy()
             || self.lacks_image_of(id)
-            || !self.claims.admits(&queue.key.requirement, reserved_by_other.map(|it| it.since))
+            || !self.claims.admits(requirement, reserved_by_other.map(|it| it.since))
             || reserved_by_other.is_some_and(|reserved| !self.fits_beside(reserved, need))
         {
             return None;

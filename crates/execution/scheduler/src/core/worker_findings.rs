@@ -3,7 +3,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use super::{Now, worker::Worker};
+use super::Now;
 use crate::findings::{DUPLICATE_WORKER, WORKER_FAILING, WorkerFindings};
 
 /// This many faults in a row are a finding.
@@ -34,21 +34,20 @@ impl Observations {
     fn duplicate(&self, now: Now) -> Option<&Range<Duration>> {
         self.duplicate_refused.as_ref().filter(|it| now.since_start < it.end + DUPLICATE_AFTER)
     }
-}
 
-impl Worker {
-    pub(super) fn findings(&self, now: Now) -> WorkerFindings {
-        let mut findings = self.observations.reported.clone();
-        if let Some((at, reason)) = &self.observations.last_fault
-            && self.failures >= MIN_FAULTS
+    /// The findings of a worker whose last `failures` attempts have failed.
+    pub(super) fn findings(&self, now: Now, failures: u32, is_draining: bool) -> WorkerFindings {
+        let mut findings = self.reported.clone();
+        if let Some((at, reason)) = &self.last_fault
+            && failures >= MIN_FAULTS
             && now.since_start < *at + FAULT_COUNTS_FOR
         {
-            let cause = format!("{} faults in a row, the last: {reason}", self.failures);
+            let cause = format!("{failures} faults in a row, the last: {reason}");
             findings.insert(WORKER_FAILING.to_owned(), cause);
         }
         // No finding for a draining worker: the other process is its successor, waiting for the
         // name.
-        if let Some(refused) = self.observations.duplicate(now).filter(|_| !self.draining)
+        if let Some(refused) = self.duplicate(now).filter(|_| !is_draining)
             && refused.start + DUPLICATE_AFTER <= refused.end
         {
             let cause = "a second process asks for this name, and gets no actions".to_owned();

@@ -1,8 +1,8 @@
 //! An operation that has failed on one worker waits for another.
 
 use super::super::{
-    exclusion::{EXCLUDED_FOR, EXCLUSION_CHECK_EVERY},
-    limits::{LAST_WORKER_GRACE, MAX_REFUSALS},
+    exclusion::EXCLUDED_FOR,
+    limits::{EXCLUSION_CHECK_EVERY, LAST_WORKER_GRACE, MAX_REFUSALS},
     *,
 };
 use super::world::{World, decided, platform, submission};

@@ -1,7 +1,10 @@
 //! Workers that come and go: the slots that an autoscaler is asked for, sleeping pools, and
 //! preemptible workers.
 
-use super::super::{limits::LAST_WORKER_GRACE, non_preemptible::NON_PREEMPTIBLE_WAIT, *};
+use super::super::{
+    limits::{LAST_WORKER_GRACE, NON_PREEMPTIBLE_WAIT},
+    *,
+};
 use super::world::{World, decided, submission};
 use crate::{
     Demand, Description, End, Failure, FromWorker, Measurement, Platform, Submission, WorkerOffer,

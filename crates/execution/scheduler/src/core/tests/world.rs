@@ -683,7 +683,7 @@ impl World {
             assert!(worker.reserved.is_none_or(|reserved| !worker.lacks_image_of(reserved.queue)));
             for queue_id in &worker.queues {
                 let queue = &core.queues[queue_id];
-                let vacancy = worker.vacancy(*queue_id, queue);
+                let vacancy = queue.vacancy_at(*queue_id, worker);
                 let load = worker.load(*id);
                 assert_eq!(
                     queue.with_free_slot.contains(&load),
