@@ -228,12 +228,10 @@ impl NodeHealth {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         // A query keeps the bucket's check running for a while.
         self.healthz.query();
-        findings::merge(
-            &self.name,
-            |kind| self.diagnosis(kind),
-            self.view().as_deref(),
-            &lock(&self.fleet),
-        )
+        let view = self.view();
+        let fleet = lock(&self.fleet);
+        let own = |kind: &FindingKind| self.diagnosis(kind);
+        findings::merge(&self.name, own, view.as_deref(), |finding| fleet.add_to(finding))
     }
 
     /// How many workers have a finding, as the scheduler knows it.

@@ -5,7 +5,7 @@
 //! may also infer one from a link or from `.bazelrc`. Other people write links and rc files, so an
 //! inferred server gets only credentials that are known to be meant for that server.
 
-use std::{env, net::TcpStream, sync::Once, time::Duration};
+use std::{net::TcpStream, sync::Once, time::Duration};
 
 use anyhow::Context as _;
 use http::{HeaderMap, HeaderName, Uri};
@@ -14,6 +14,7 @@ use crate::{
     address::Address,
     stored_credentials::{StoredCredentials, bearer},
     tls::TlsArgs,
+    variables::variable,
     warn,
     workspace::Workspace,
 };
@@ -239,11 +240,6 @@ fn server_from_bazelrc(
 
 fn has_local_node() -> bool {
     TcpStream::connect_timeout(&([127, 0, 0, 1], DEFAULT_PORT).into(), LOCAL_NODE_TIMEOUT).is_ok()
-}
-
-/// An empty variable counts as unset.
-pub(crate) fn variable(name: &str) -> Option<String> {
-    Some(env::var_os(name)?.to_string_lossy().trim().to_owned()).filter(|it| !it.is_empty())
 }
 
 #[cfg(test)]

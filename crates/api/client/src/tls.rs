@@ -13,7 +13,7 @@ use rustls::{
 use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio_rustls::TlsConnector;
 
-use crate::server::variable;
+use crate::variables::variable;
 
 /// The certificates of a client.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]

@@ -1,9 +1,14 @@
-//! Turns `BBB_*` environment variables into flags, by the same rules as a node, so that an external
-//! worker's service needs no command line.
+//! Reads `BBB_*` environment variables. They turn into flags by the same rules as on a node, so
+//! that an external worker's service needs no command line.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, env};
 
 use clap::{Arg, ArgAction, Command};
+
+/// An empty variable counts as unset.
+pub(crate) fn variable(name: &str) -> Option<String> {
+    Some(env::var_os(name)?.to_string_lossy().trim().to_owned()).filter(|it| !it.is_empty())
+}
 
 /// The flags of `command` that `variables` set and `arguments` lack, as additional arguments.
 pub fn flags_from_variables(

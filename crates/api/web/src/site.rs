@@ -99,6 +99,26 @@ pub struct Finding {
     pub nodes: Vec<String>,
 }
 
+impl Finding {
+    /// The first finding of a node or an external worker, in a few words.
+    pub(crate) fn first_of(name: &String, findings: &[Self]) -> Option<(Tone, String)> {
+        let finding = findings.iter().find(|finding| finding.nodes.contains(name))?;
+        let (initial, rest) = finding.label.split_at_checked(1)?;
+        Some((finding.tone(), initial.to_uppercase() + rest))
+    }
+
+    const fn tone(&self) -> Tone {
+        if self.is_critical { Tone::Bad } else { Tone::Warn }
+    }
+}
+
+impl From<&Finding> for Notice {
+    fn from(finding: &Finding) -> Self {
+        let Finding { kind, title, detail, .. } = finding;
+        Self { kind, tone: finding.tone(), title: title.clone(), detail: detail.clone() }
+    }
+}
+
 /// What a node last reported about itself.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct NodeSummary {

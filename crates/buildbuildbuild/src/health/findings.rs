@@ -3,10 +3,7 @@
 
 use bbb_membership::{ClusterView, MemberLoad};
 
-use super::{
-    fleet::Fleet,
-    kinds::{self, FindingKind},
-};
+use super::kinds::{self, FindingKind};
 
 /// How many nodes a title names.
 pub(super) const MAX_NAMED: usize = 3;
@@ -72,12 +69,12 @@ pub(super) fn advertises(load: &MemberLoad, kind: &FindingKind) -> bool {
 }
 
 /// Merges the findings of the node `name`, whose diagnoses `own` gives, with those of the other
-/// members.
+/// members. `add_workers` completes each finding with what the scheduler knows.
 pub(super) fn merge(
     name: &str,
     own: impl Fn(&FindingKind) -> Option<Diagnosis>,
     view: Option<&ClusterView>,
-    fleet: &Fleet,
+    add_workers: impl Fn(&mut Finding),
 ) -> Vec<Finding> {
     let findings = kinds::ALL.iter().map(|&kind| {
         let (cause, remedy) = match own(kind) {
@@ -96,7 +93,7 @@ pub(super) fn merge(
         });
         let cause = joined(cause.into_iter().chain(unfit.take(MAX_NAMED)));
         let mut finding = Finding { kind, nodes, cause, remedy };
-        fleet.add_to(&mut finding);
+        add_workers(&mut finding);
         finding
     });
     let mut findings: Vec<_> = findings.filter(|finding| !finding.nodes.is_empty()).collect();

@@ -19,13 +19,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::{
     announcements::{MAX_RELAYED_BYTES, Subscribers},
     proto::AnnounceRequest,
-    service::MAX_MESSAGE_BYTES,
+    wire::MAX_REQUEST_BYTES,
 };
 
 /// The bounds of one round. Further announcements are not relayed, so their senders call the
 /// recipients directly. A round is one message, half of which is left for the fields around the
 /// counted bytes.
-const MAX_ROUND_BYTES: usize = MAX_MESSAGE_BYTES / 2;
+const MAX_ROUND_BYTES: usize = MAX_REQUEST_BYTES / 2;
 const MAX_ROUND_ANNOUNCEMENTS: usize = 4096;
 
 /// Each call of a round delays the next round by this much. An announcement that finds the relay
@@ -132,6 +132,6 @@ mod tests {
         // The last announcement may cross the bound on bytes.
         relayed.push(announcement(MAX_RELAYED_BYTES));
         let round = AnnounceRequest { relayed, ..Default::default() };
-        assert!(round.encoded_len() <= MAX_MESSAGE_BYTES, "{}", round.encoded_len());
+        assert!(round.encoded_len() <= MAX_REQUEST_BYTES, "{}", round.encoded_len());
     }
 }

@@ -21,9 +21,6 @@ use crate::{
     wire,
 };
 
-/// The largest accepted request. A full batch of hints takes a few hundred kilobytes.
-pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 20;
-
 /// The longest accepted node name in a hint. No member has a longer one.
 const MAX_NODE_NAME_BYTES: usize = 128;
 
@@ -42,7 +39,7 @@ impl NodeService {
         introductions: Arc<Introductions>,
     ) -> NodeServer<Self> {
         NodeServer::new(Self { disk, tier, introductions })
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_decoding_message_size(wire::MAX_REQUEST_BYTES)
     }
 }
 

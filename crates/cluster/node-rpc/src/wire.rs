@@ -6,6 +6,10 @@ pub(crate) use bbb_work_wire::{digest, read_digest};
 
 use crate::proto;
 
+/// The largest request that the service `Node` accepts. A full batch of hints takes a few hundred
+/// kilobytes.
+pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
+
 /// Finds another member by name. If the view briefly has two, returns the one that started last.
 pub(crate) fn other_member<'a>(view: &'a ClusterView, name: &str) -> Option<&'a MemberId> {
     let named = view.others().filter(|member| *member.id.name == *name);

@@ -1,26 +1,20 @@
-//! [`Layer`]: the FUSE layer of one execution. The sandbox mounts it ([`TopLayer`]), and the worker
-//! serves its reads and collects its read set ([`InputLayer`]).
+//! [`Layer`]: the FUSE layer of one execution. The sandbox mounts it (`requests.rs`), and the
+//! worker serves its reads and collects its read set ([`InputLayer`]).
 //!
 //! A layer is never used for a second execution: the kernel caches lookups, and would not repeat
 //! them.
 
 use std::{
-    fmt, io,
-    os::fd::OwnedFd,
+    fmt,
     sync::{Arc, Mutex},
 };
 
 use bbb_dyn_async::dyn_async;
-use bbb_sandbox_api::TopLayer;
 use bbb_staging::{Error, StagedInputs};
 use bbb_sync::lock;
 use bbb_worker::{InputLayer, ObservedReads, PreparedAction};
 
-use crate::{
-    inodes::InodeTable,
-    read_queue::ReadQueue,
-    requests::{FuseHandler, spawn_session},
-};
+use crate::{inodes::InodeTable, read_queue::ReadQueue};
 
 pub(crate) struct Layer {
     pub(crate) inodes: Mutex<InodeTable>,
@@ -37,12 +31,6 @@ impl Layer {
 impl fmt::Debug for Layer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Layer")
-    }
-}
-
-impl TopLayer for Layer {
-    fn serve(self: Arc<Self>, device: OwnedFd) -> io::Result<()> {
-        spawn_session(FuseHandler { layer: self }, device)
     }
 }
 

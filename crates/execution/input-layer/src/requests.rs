@@ -6,6 +6,7 @@
 
 use std::{ffi::OsStr, io, os::fd::OwnedFd, sync::Arc, thread, time::Duration};
 
+use bbb_sandbox_api::TopLayer;
 use bbb_sync::lock;
 use fuser::{
     Config, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
@@ -29,8 +30,14 @@ pub(crate) fn spawn_session(files: impl Filesystem, device: OwnedFd) -> io::Resu
     thread::Builder::new().name("input-layer".into()).spawn(serve).map(drop)
 }
 
-pub(crate) struct FuseHandler {
-    pub(crate) layer: Arc<Layer>,
+impl TopLayer for Layer {
+    fn serve(self: Arc<Self>, device: OwnedFd) -> io::Result<()> {
+        spawn_session(FuseHandler { layer: self }, device)
+    }
+}
+
+struct FuseHandler {
+    layer: Arc<Layer>,
 }
 
 impl Filesystem for FuseHandler {

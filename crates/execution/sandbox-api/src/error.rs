@@ -3,7 +3,7 @@
 
 use std::io;
 
-use crate::request::Exit;
+use crate::exit::Exit;
 
 /// An execution that gave no [`crate::Exit`]. Never the action's own failure.
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,7 @@
 //! folders.
 
 mod error;
+mod exit;
 mod features;
 mod masking;
 mod os;
@@ -31,14 +32,14 @@ use std::sync::Arc;
 use bbb_dyn_async::dyn_async;
 
 pub use error::{Error, StartError};
+pub use exit::{Exit, OverlayEffect, Status, Usage};
 pub use features::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
 pub use masking::{MaskExtent, mask_report};
 pub use removal::remove_tree;
 pub use request::{
-    CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, Exit, ImageRoot,
-    Limits, LoopbackPort, Network, OverlayEffect, Request, SkippedMounts, Staging, Status,
-    TopLayer, UNIQUE_MOUNT_POINT, Usage, User, below_exec_root, is_normal_path,
-    is_valid_mount_point,
+    CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot,
+    Limits, LoopbackPort, Network, Request, SkippedMounts, Staging, TopLayer, UNIQUE_MOUNT_POINT,
+    User, below_exec_root, is_normal_path, is_valid_mount_point,
 };
 pub use spawned::{Control, OpenFolders, Process, Spawned, UsageSample};
 pub use view::{ExecRootEntry, ExecRootView, FileKind, Origin, ViewError};

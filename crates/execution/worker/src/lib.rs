@@ -44,7 +44,6 @@ pub use load::LoadedAction;
 pub use local::LocalExecutor;
 pub use member::{BackgroundHistory, NodeCoordinator, ResultWriter, ToolChecks};
 pub use run::host_tools::host_tools;
-pub use run::input_layer::{InputLayer, ObservedReads};
 pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };
@@ -52,5 +51,6 @@ pub use run::{FinishedCommand, Runner, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use slots::{Attach, MAX_SLOTS_PER_CORE, Slots, default_prefetch};
 pub use stage::image::StagedImage;
+pub use stage::input_layer::{InputLayer, ObservedReads};
 pub use stage::prepared::PreparedAction;
 pub use stage::{InputStager, Stager};

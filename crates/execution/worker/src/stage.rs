@@ -2,6 +2,7 @@
 
 pub(crate) mod damage_check;
 pub(crate) mod image;
+pub(crate) mod input_layer;
 mod policy;
 pub(crate) mod prepared;
 

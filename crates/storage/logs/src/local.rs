@@ -26,7 +26,6 @@ use super::{
     journal::{Journal, MIN_LOG_AGE},
     live_log::{LiveLog, LogStatus},
     pages::LogIndex,
-    relayed::with_stored_rest,
     tail,
     writer::{ClientLogWriter, Quota},
 };
@@ -334,7 +333,7 @@ impl Logs for LocalLogs {
                     }
                     let cas = self.instances.get(&log.instance).cas;
                     // An external worker relays only the start of a log. The rest is in the blob.
-                    return Ok(with_stored_rest(tail, offset, live, cas));
+                    return Ok(tail::with_stored_rest(tail, offset, live, cas));
                 }
                 // The file is being moved into the CAS.
                 Err(error) if is_live => {

@@ -14,13 +14,10 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::ExternalPin;
 use bbb_reapi::LogHost;
-use bbb_store::{Cas, Error, ReadOptions, blocking};
+use bbb_store::{Error, blocking};
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{
-    ActionLogs, LocalLogs, LogBytes, LogError, client_logs::RESERVATION_BYTES, live_log::LiveLog,
-};
+use super::{ActionLogs, LocalLogs, client_logs::RESERVATION_BYTES};
 
 /// The stdout and stderr of one attempt. Dropping this without calling `end` marks them as
 /// interrupted.
@@ -104,29 +101,4 @@ impl Drop for RelayedFile {
         // The folder is emptied at the next start.
         let _ = fs::remove_file(&self.path);
     }
-}
-
-/// Follows `tail`, which starts at `offset`. If the file is shorter than the finished log, goes on
-/// with the blob.
-pub(super) fn with_stored_rest(
-    tail: LogBytes,
-    offset: u64,
-    live: Arc<LiveLog>,
-    cas: Arc<dyn Cas>,
-) -> LogBytes {
-    stream::try_unfold((tail, offset, live, cas), async |(mut pieces, offset, live, cas)| {
-        let piece = match (pieces.try_next().await, live.digest.get()) {
-            (Err(LogError::Truncated), Some(digest)) => {
-                let rest = cas.get(*digest, ReadOptions::part(offset, None)).await?;
-                pieces = rest.into_stream().map_err(LogError::from).boxed();
-                pieces.try_next().await?
-            }
-            (piece, _) => piece?,
-        };
-        Ok(piece.map(|piece| {
-            let end = offset + piece.len() as u64;
-            (piece, (pieces, end, live, cas))
-        }))
-    })
-    .boxed()
 }

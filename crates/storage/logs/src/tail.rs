@@ -3,12 +3,15 @@
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path, sync::Arc, time::Duration};
 
 use bbb_lifecycle::Stop;
-use bbb_store::{Error, blocking};
+use bbb_store::{Cas, Error, ReadOptions, blocking};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{sync::watch, time};
 
-use super::{LogBytes, LogError, live_log::LogStatus};
+use super::{
+    LogBytes, LogError,
+    live_log::{LiveLog, LogStatus},
+};
 
 /// The read size, which also bounds each reader's memory.
 const PIECE_BYTES: usize = 256 << 10;
@@ -110,4 +113,29 @@ async fn read(file: &Arc<File>, offset: u64) -> Result<Bytes, LogError> {
         Ok(Bytes::from(piece))
     });
     Ok(read.await?)
+}
+
+/// Follows `tail`, which starts at `offset`. If the file is shorter than the finished log, goes on
+/// with the blob.
+pub(super) fn with_stored_rest(
+    tail: LogBytes,
+    offset: u64,
+    live: Arc<LiveLog>,
+    cas: Arc<dyn Cas>,
+) -> LogBytes {
+    stream::try_unfold((tail, offset, live, cas), async |(mut pieces, offset, live, cas)| {
+        let piece = match (pieces.try_next().await, live.digest.get()) {
+            (Err(LogError::Truncated), Some(digest)) => {
+                let rest = cas.get(*digest, ReadOptions::part(offset, None)).await?;
+                pieces = rest.into_stream().map_err(LogError::from).boxed();
+                pieces.try_next().await?
+            }
+            (piece, _) => piece?,
+        };
+        Ok(piece.map(|piece| {
+            let end = offset + piece.len() as u64;
+            (piece, (pieces, end, live, cas))
+        }))
+    })
+    .boxed()
 }

@@ -3,6 +3,7 @@
 
 mod flags;
 mod machine;
+mod name;
 mod self_test;
 
 use std::{
@@ -58,7 +59,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let tasks = TaskGroup::new("disk");
     let disk = Disk::open(DiskSettings::new(cache_dir, args.cache_size), &tasks)
         .context("cannot use --cache_dir")?;
-    let name = args.node_name.clone().unwrap_or_else(|| machine::default_name(disk.dir()));
+    let name = args.node_name.clone().unwrap_or_else(|| name::default_name(disk.dir()));
     let slots = args.worker_slots.unwrap_or_else(machine::cores);
     let capacity = Demand {
         millicpus: 1000 * u64::from(machine::cores()),

@@ -11,7 +11,6 @@ use bbb_tracker::LiveAction;
 use maud::html;
 use serde::Serialize;
 
-use super::notices::first_finding;
 use crate::{
     live,
     site::{Finding, Notice},
@@ -66,7 +65,7 @@ impl ExternalWorker {
             (Some(_), _) => (Tone::Warn, "Taken out"),
             (None, _) => (Tone::Good, "Attached"),
         };
-        let finding = first_finding(&self.name, findings).filter(|_| tone == Tone::Good);
+        let finding = Finding::first_of(&self.name, findings).filter(|_| tone == Tone::Good);
         finding.unwrap_or_else(|| (tone, label.to_owned()))
     }
 }

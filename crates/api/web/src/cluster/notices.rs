@@ -31,17 +31,6 @@ pub(super) fn of_cluster(state: &ClusterState, refused: Option<Notice>) -> Vec<N
     notices
 }
 
-const fn tone(finding: &Finding) -> Tone {
-    if finding.is_critical { Tone::Bad } else { Tone::Warn }
-}
-
-impl From<&Finding> for Notice {
-    fn from(finding: &Finding) -> Self {
-        let Finding { kind, title, detail, .. } = finding;
-        Self { kind, tone: tone(finding), title: title.clone(), detail: detail.clone() }
-    }
-}
-
 /// The `findings`, and the faults of the bucket on `nodes`.
 pub(super) fn of_nodes(nodes: &[NodeSummary], findings: &[Finding]) -> Vec<Notice> {
     let findings = findings.iter().map(Notice::from);
@@ -125,16 +114,9 @@ fn affected_names(nodes: &[NodeSummary], is_affected: fn(&NodeSummary) -> bool) 
     }
 }
 
-/// The first finding of a node or an external worker, in a few words.
-pub(super) fn first_finding(name: &String, findings: &[Finding]) -> Option<(Tone, String)> {
-    let finding = findings.iter().find(|finding| finding.nodes.contains(name))?;
-    let (initial, rest) = finding.label.split_at_checked(1)?;
-    Some((tone(finding), initial.to_uppercase() + rest))
-}
-
 /// The status of a node in a few words: its first finding, or else whether it is healthy.
 pub(super) fn health(node: &NodeSummary, findings: &[Finding]) -> (Tone, String) {
-    if let Some(finding) = first_finding(&node.name, findings) {
+    if let Some(finding) = Finding::first_of(&node.name, findings) {
         return finding;
     }
     let (tone, label) = match node {

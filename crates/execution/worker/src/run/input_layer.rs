@@ -1,44 +1,22 @@
-//! Runs a command with an [`InputLayer`]: a FUSE file system above the staged inputs that sees
-//! every lookup (`--reuse`) and may fetch files on demand (`--lazy_inputs`). The read set becomes a
-//! [`Recording`]. `bbb-input-layer` implements the layer.
+//! Runs a command with an [`InputLayer`](crate::InputLayer), and turns the read set into a
+//! [`Recording`].
 
-use std::{fmt, fs, io, path::Path, sync::Arc, time::Duration};
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
-use bbb_dyn_async::dyn_async;
 use bbb_reads::{AccessMarks, ReadSet, Recording, SubtreeEntry};
-use bbb_sandbox_api::{ExecRoot, TopLayer};
-use bbb_staging::StagedInputs;
+use bbb_sandbox_api::ExecRoot;
 
 use crate::{
     error::{Error, blocking, within},
     load::LoadedAction,
     run::{FinishedCommand, Runner},
     settings::Settings,
-    stage::prepared::PreparedAction,
+    stage::{input_layer::ObservedReads, prepared::PreparedAction},
 };
 
 /// A command that fails after waiting longer than this for lazy inputs is retried without the
 /// layer. The limit is not relative to its duration, because tests set deadlines for single steps.
 const NEGLIGIBLE_WAIT: Duration = Duration::from_millis(10);
-
-/// The top overlay layer of one execution.
-#[dyn_async]
-pub trait InputLayer: TopLayer + fmt::Debug {
-    /// Serves reads of lazy inputs while the command runs. Returns only if that fails.
-    async fn serve_reads(&self, inputs: &Arc<StagedInputs>) -> bbb_staging::Error;
-
-    /// Returns the observed reads. Called once, after all processes of the command have ended.
-    fn finish(&self) -> ObservedReads;
-}
-
-/// The reads that an [`InputLayer`] has observed.
-#[derive(Debug)]
-pub struct ObservedReads {
-    /// All paths that the command has looked at.
-    pub reads: ReadSet,
-    /// How long its reads have waited, in sum.
-    pub waited: Duration,
-}
 
 impl LoadedAction {
     /// Adds the paths that the worker looks at outside the sandbox: the working directory, the

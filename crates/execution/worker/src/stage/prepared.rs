@@ -20,11 +20,8 @@ use crate::{
         parts::FolderPart,
     },
     load::LoadedAction,
-    run::{
-        devices::DeviceGrant, host_ports::PortGrant, input_layer::InputLayer,
-        sandbox_cache::CacheGuard,
-    },
-    stage::{damage_check::DiskDamageCheck, image::StagedImage},
+    run::{devices::DeviceGrant, host_ports::PortGrant, sandbox_cache::CacheGuard},
+    stage::{damage_check::DiskDamageCheck, image::StagedImage, input_layer::InputLayer},
 };
 
 /// A task whose exec root is complete. Dropping it releases the action's folder.

@@ -9,11 +9,10 @@ use bbb_platform::{decimal, forbids_network, implied_offers, parse_pool};
 use bbb_process_sandbox::Xcodes;
 use bbb_scheduler::{MAX_SLOTS, Platform};
 
-use super::machine;
+use super::{machine, name};
 
 const OS_FAMILY: &str = "OSFamily";
 const MIN_CACHE_BYTES: u64 = 1 << 20;
-const MAX_NAME_BYTES: usize = 100;
 
 /// Ten years. Longer durations could overflow a deadline.
 const MAX_DURATION: Duration = Duration::from_secs(3_650 * 86_400);
@@ -45,7 +44,7 @@ pub(crate) struct Args {
     pool: Vec<String>,
     /// Name of the worker in results, logs and the web UI [default: the host name and a random
     /// suffix, which --cache_dir remembers until the next boot]
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = name::parse)]
     pub(super) node_name: Option<String>,
     /// Graceful shutdown on SIGTERM: how long running actions and uploads may finish
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = duration)]
@@ -118,17 +117,6 @@ fn size(text: &str) -> Result<u64, &'static str> {
 fn duration(text: &str) -> Result<Duration, &'static str> {
     let parsed = decimal::duration(text).filter(|duration| *duration <= MAX_DURATION);
     parsed.ok_or("use a duration, like 300s, 5min, 1h30m or 2w")
-}
-
-pub(super) fn name(text: &str) -> Result<String, String> {
-    if (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(is_name_char) {
-        return Ok(text.to_owned());
-    }
-    Err(format!("use up to {MAX_NAME_BYTES} letters, digits, -, _ and ."))
-}
-
-pub(super) fn is_name_char(c: char) -> bool {
-    c.is_ascii_alphanumeric() || "-_.".contains(c)
 }
 
 fn property(text: &str) -> Result<(String, String), &'static str> {

@@ -1,5 +1,5 @@
-//! Inspects the host for the defaults of `bbb worker`, on Linux and macOS: cores, memory, cache
-//! folder and name. Also sets the open file limit.
+//! Inspects the host for the defaults of `bbb worker`, on Linux and macOS: cores, memory and cache
+//! folder. Also sets the open file limit.
 
 use std::{
     env, fs, io,
@@ -12,15 +12,6 @@ use std::{
 use anyhow::Context as _;
 use bbb_scheduler::MAX_SLOTS;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use super::flags;
-
-/// The file in `--cache_dir` with the suffix of the default name, and on a second line the boot id
-/// for which it was chosen.
-const SUFFIX_FILE: &str = "worker_name_suffix";
-
-/// How much of the host name the default name has.
-const MAX_HOST_CHARS: usize = 63;
 
 /// The highest soft limit on open files. Actions inherit it, and some programs close every possible
 /// descriptor.
@@ -53,29 +44,6 @@ pub(super) fn cache_dir() -> Option<PathBuf> {
     Some(caches.join("bbb-worker"))
 }
 
-/// The host name with a random suffix, which `cache_dir` remembers until the next boot. Clones of a
-/// virtual machine can have the same disk, host name and hardware id, so only the boot id tells
-/// them apart.
-pub(super) fn default_name(cache_dir: &Path) -> String {
-    let system = rustix::system::uname();
-    let host = system.nodename().to_string_lossy();
-    let host = host.split('.').next().unwrap_or_default().chars();
-    let host: String = host.filter(|c| flags::is_name_char(*c)).take(MAX_HOST_CHARS).collect();
-    let path = cache_dir.join(SUFFIX_FILE);
-    let name = |suffix: &str| format!("{host}-{suffix}");
-    let boot_line = format!("\n{}", boot_id());
-    if let Some(suffix) = fs::read_to_string(&path).unwrap_or_default().strip_suffix(&boot_line)
-        && let Ok(name) = flags::name(&name(suffix))
-    {
-        return name;
-    }
-    let suffix = format!("{:06x}", bbb_sync::random() & 0xff_ffff);
-    if let Err(error) = fs::write(path, format!("{suffix}{boot_line}")) {
-        tracing::info!(%error, "Failed to store the worker's name; the next start chooses another");
-    }
-    name(&suffix)
-}
-
 /// The first `xcrun` in `PATH`.
 pub(super) fn xcrun() -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
@@ -105,7 +73,7 @@ fn soft_limit(Rlimit { current, maximum }: Rlimit) -> u64 {
 }
 
 /// Empty if it is unknown.
-fn boot_id() -> String {
+pub(super) fn boot_id() -> String {
     let of_linux = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
     of_linux.or_else(|| sysctl("kern.bootsessionuuid")).unwrap_or_default()
 }
@@ -125,16 +93,5 @@ mod tests {
             assert_eq!(soft_limit(Rlimit { current, maximum: None }), WANTED_OPEN_FILES);
         }
         assert_eq!(soft_limit(Rlimit { current: Some(256), maximum: Some(1024) }), 1024);
-    }
-
-    #[test]
-    fn a_name_lasts_through_a_restart_but_not_into_a_clone_of_the_disk() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = default_name(folder.path());
-        assert_eq!(default_name(folder.path()), first);
-        let file = folder.path().join(SUFFIX_FILE);
-        fs::write(&file, fs::read_to_string(&file).unwrap().replace(&boot_id(), "another"))
-            .unwrap();
-        assert_ne!(default_name(folder.path()), first);
     }
 }
