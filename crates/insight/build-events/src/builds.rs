@@ -5,7 +5,6 @@
 mod attempts;
 
 use std::{
-    fmt,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -312,12 +311,6 @@ impl Builds {
         model.checked = Some(Instant::now());
         let build = Arc::clone(model.fold.build());
         Ok(BuildSnapshot { build, listing, silence, received_ms: model.fold.received_ms })
-    }
-}
-
-impl fmt::Debug for Builds {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Builds").finish_non_exhaustive()
     }
 }
 

@@ -8,13 +8,12 @@ mod convert;
 mod entries;
 mod memory_limit;
 mod selection;
-mod tally;
 mod targets;
 
 use std::sync::Arc;
 
 pub(crate) use self::entries::{Entries, Entry, OutputSize};
-use self::{convert::millis, memory_limit::MemoryLimit, tally::Tally, targets::TargetIndex};
+use self::{convert::millis, memory_limit::MemoryLimit, targets::Targets};
 use crate::{
     chunk,
     model::{Build, BuildOption, Configuration, Outcome},
@@ -30,8 +29,7 @@ const MAX_LOG_BYTES: usize = 32 << 20;
 /// A build and the state needed to continue it.
 pub(crate) struct Fold {
     build: Arc<Build>,
-    targets: TargetIndex,
-    tally: Tally,
+    targets: Targets,
     memory: MemoryLimit,
     /// The most console output that the model keeps.
     log_bytes: usize,
@@ -47,8 +45,7 @@ impl Fold {
         let log_bytes = MAX_LOG_BYTES.min(limit_bytes / 4);
         Self {
             build: Arc::default(),
-            targets: TargetIndex::default(),
-            tally: Tally::default(),
+            targets: Targets::default(),
             memory: MemoryLimit::new(limit_bytes - log_bytes),
             log_bytes,
             analyzed_ms: 0,
@@ -63,7 +60,7 @@ impl Fold {
     /// An estimate of the memory in use.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.memory.used_bytes()
-            + self.tally.memory_bytes()
+            + self.targets.memory_bytes()
             + self.build.log.head.len()
             + self.build.log.tail.len()
     }
@@ -133,14 +130,13 @@ impl Fold {
         if let Payload::Configured(_) = payload {
             self.analyzed_ms = build.updated_ms;
         }
-        self.tally.apply(id.as_ref(), &payload, self.targets.selection.as_ref());
-        build.totals = self.tally.totals;
+        if let Some(id) = &id {
+            self.targets.count(build, id, &payload);
+        }
         let fits = self.memory.take(&payload, bytes.len());
         build.omitted.oversize_events += u64::from(stored.shortened || !fits);
         if fits {
             self.apply_payload(id, payload);
-        } else {
-            self.targets.apply_status(build, id, &payload);
         }
     }
 
@@ -188,7 +184,7 @@ impl Fold {
                 let metrics = build.metrics.get_or_insert_default();
                 convert::add_logged_metrics(metrics, &build.tool_logs);
             }
-            (payload, id) => self.targets.apply(build, id, payload),
+            (payload, id) => self.targets.list(build, id, payload),
         }
     }
 }

@@ -6,7 +6,10 @@ use std::{
     sync::Arc,
 };
 
-use super::{convert, selection::TestSelection, tally::Tally, targets::timeout_ms};
+use super::{
+    convert,
+    targets::{Targets, timeout_ms},
+};
 use crate::{
     chunk,
     model::{Build, File, Target, Test, TestAttempt, TestStatus},
@@ -47,10 +50,11 @@ struct KnownTarget {
 /// The state between two chunks of one build.
 #[derive(Default)]
 pub(crate) struct Entries {
-    selection: Option<TestSelection>,
     start_ms: u64,
     last_event: u64,
-    tally: Tally,
+    statuses: Targets,
+    /// Takes the counts of `statuses`. Its lists stay empty.
+    counted: Build,
     targets: BTreeMap<String, KnownTarget>,
     rules: HashSet<Rule>,
     /// By the id of a set: its own files, and the sets that it includes.
@@ -62,7 +66,9 @@ pub(crate) struct Entries {
 impl Entries {
     /// `build` is the model of the same events.
     pub(crate) fn of(build: &Build) -> Self {
-        Self { selection: TestSelection::of(build), start_ms: build.start_ms, ..Self::default() }
+        let mut entries = Self { start_ms: build.start_ms, ..Self::default() };
+        entries.statuses.select_tests(build);
+        entries
     }
 
     /// The entries that end in this chunk.
@@ -88,7 +94,7 @@ impl Entries {
     }
 
     fn apply_event(&mut self, id: Kind, payload: Payload, ended: &mut Vec<Entry>) {
-        let decided = self.tally.apply(Some(&id), &payload, self.selection.as_ref());
+        let decided = self.statuses.count(&mut self.counted, &id, &payload);
         match (payload, id) {
             (Payload::FileSet(set), Kind::FileSet(id)) => {
                 let set = convert::file_set(set);
