@@ -4,7 +4,10 @@ use std::{future::ready, io, net::SocketAddr, pin::pin, sync::Arc, time::Duratio
 
 use axum::{BoxError, body::Body, extract::Request, response::Response};
 use bbb_lifecycle::Stop;
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -92,59 +95,70 @@ impl Connection<'_> {
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { version, from, window_bytes, evictions, stop, .. } = self;
-        let call_counts = CallCounts::new(&self.drain.admission);
-        let mut redirects = self.drain.redirects.subscribe();
-        let closing = closing(stop.clone(), self.drain.admission.next_refusal()).boxed().shared();
-        let evicted = eviction(evictions, self.has_slot.clone(), &call_counts);
-        let executor = CallExecutor::default();
-        let builder = builder(version, window_bytes, executor.clone());
+        let Self { version, from, window_bytes, .. } = self;
         let files = socket_of
             .filter(|_| version == HttpVersion::Http1)
             .map(|it| (FileSender::default(), it));
-        let body_chunks = BodyChunks::default();
-        let refused = Arc::new(Notify::new());
-        let calls = CallHandler {
-            extensions: RequestExtensions {
-                connect_info: TcpConnectInfo { local_addr: None, remote_addr: Some(from) },
-                wait_budget: WaitBudget::of_window(u64::from(window_bytes)),
-                file_sender: files.as_ref().map(|(sender, _)| sender.clone()),
-                certificate: self.certificate,
-                open: bbb_telemetry::OpenConnection::default(),
-            },
-            routes: self.routes,
-            executor,
-            call_counts: Arc::clone(&call_counts),
-            drain: self.drain,
-            metrics: self.metrics,
-            has_slot: self.has_slot,
-            refused: Arc::clone(&refused),
-            body_chunks: body_chunks.clone(),
-            stop: stop.clone(),
-        };
-        let service = service_fn(move |request| calls.answer_or_reset(request));
+        let mut shutdown = Shutdown::of(&self);
+        let calls = CallHandler::new(self, files.as_ref().map(|(sender, _)| sender.clone()));
+        let call_counts = Arc::clone(&calls.call_counts);
+        let refused = Arc::clone(&calls.refused);
+        let builder = builder(version, window_bytes, calls.executor.clone());
         let buffer_bytes = (window_bytes / WRITE_BUFFER_DIVISOR).min(MAX_WRITE_BUFFER_BYTES);
-        let (io, flusher) = coalesce(io, buffer_bytes as usize, body_chunks);
-        let has_many_calls = || call_counts.open() > 1;
+        let (io, flusher) = coalesce(io, buffer_bytes as usize, calls.body_chunks.clone());
         let io = TokioIo::new(SendfileIo { io, files });
+        let service = service_fn(move |request| calls.answer_or_reset(request));
         let mut connection = pin!(builder.serve_connection(io, service));
+        let has_many_calls = || call_counts.open() > 1;
         let is_evicted = tokio::select! {
             ended = flusher.run(connection.as_mut(), has_many_calls) => return log_end(from, ended),
-            () = closing.clone() => false,
-            () = refused.notified() => false,
-            Ok(()) = redirects.changed() => false,
-            () = evicted => true,
+            is_evicted = shutdown.requested(&refused, &call_counts) => is_evicted,
         };
         connection.as_mut().graceful_shutdown();
         tokio::select! {
             ended = flusher.run(connection, has_many_calls) => log_end(from, ended),
             () = flushed(&call_counts), if is_evicted => {}
-            () = async { closing.await; sleep(CLOSE_GRACE).await } => {
-                let calls = call_counts.open();
-                if calls > 0 {
-                    tracing::info!(%from, calls, "Interrupting open calls because the node stops or steps aside");
-                }
-            }
+            () = shutdown.grace_ended(from, &call_counts) => {}
+        }
+    }
+}
+
+/// Decides when the node closes a connection.
+struct Shutdown<'a> {
+    /// See [`closing`].
+    closing: Shared<BoxFuture<'static, ()>>,
+    redirects: watch::Receiver<bool>,
+    evictions: Option<&'a Notify>,
+    has_slot: watch::Receiver<Option<bool>>,
+}
+
+impl<'a> Shutdown<'a> {
+    fn of(Connection { drain, evictions, has_slot, stop, .. }: &Connection<'a>) -> Self {
+        Self {
+            closing: closing(Stop::clone(stop), drain.admission.next_refusal()).boxed().shared(),
+            redirects: drain.redirects.subscribe(),
+            evictions: *evictions,
+            has_slot: has_slot.clone(),
+        }
+    }
+
+    /// Resolves when the connection must take no new calls. Returns whether it was evicted.
+    async fn requested(&mut self, refused: &Notify, call_counts: &CallCounts) -> bool {
+        tokio::select! {
+            () = self.closing.clone() => false,
+            () = refused.notified() => false,
+            Ok(()) = self.redirects.changed() => false,
+            () = eviction(self.evictions, self.has_slot.clone(), call_counts) => true,
+        }
+    }
+
+    /// Resolves when the open calls must be interrupted.
+    async fn grace_ended(&mut self, from: SocketAddr, call_counts: &CallCounts) {
+        (&mut self.closing).await;
+        sleep(CLOSE_GRACE).await;
+        let calls = call_counts.open();
+        if calls > 0 {
+            tracing::info!(%from, calls, "Interrupting open calls because the node stops or steps aside");
         }
     }
 }
@@ -166,6 +180,28 @@ struct CallHandler {
 }
 
 impl CallHandler {
+    fn new(connection: Connection<'_>, file_sender: Option<FileSender>) -> Self {
+        let Connection { from, certificate, metrics, routes, drain, has_slot, .. } = connection;
+        Self {
+            extensions: RequestExtensions {
+                connect_info: TcpConnectInfo { local_addr: None, remote_addr: Some(from) },
+                wait_budget: WaitBudget::of_window(u64::from(connection.window_bytes)),
+                file_sender,
+                certificate,
+                open: bbb_telemetry::OpenConnection::default(),
+            },
+            routes,
+            executor: CallExecutor::default(),
+            call_counts: CallCounts::new(&drain.admission),
+            drain,
+            metrics,
+            has_slot,
+            refused: Arc::default(),
+            body_chunks: BodyChunks::default(),
+            stop: connection.stop.clone(),
+        }
+    }
+
     fn answer_or_reset(
         &self,
         request: http::Request<Incoming>,
