@@ -233,6 +233,10 @@ pub enum Progress {
     Uploading,
 }
 
+/// The start of a line in the message of a response. Each test that fails without the network gets
+/// that line, whatever the cause. Its rest differs between releases.
+pub const NO_NETWORK_NOTE: &str = "ran without the network;";
+
 /// The outcome of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {

@@ -31,7 +31,7 @@ use bbb_reapi::{
     to_duration, to_timestamp,
 };
 use bbb_sandbox_api::{Capabilities, ExecRoot, ExecRootView, removal};
-use bbb_scheduler::Outcome;
+use bbb_scheduler::{NO_NETWORK_NOTE, Outcome};
 use prost::Message as _;
 use rustix::fs::OFlags;
 
@@ -53,7 +53,8 @@ use crate::{
 struct HashedOutputs {
     result: reapi::ActionResult,
     scan: OutputScan,
-    /// The digests of stdout and stderr.
+    /// The digests of stdout and stderr. `None` if one was truncated: its live log is then dropped
+    /// and not ended, so that readers see it as cut.
     streams: Option<(Digest, Digest)>,
     upload: Upload,
 }
@@ -71,7 +72,7 @@ pub(crate) struct FinishContext<'a> {
 impl FinishedCommand {
     /// Stores the outputs and, if it is cacheable, the result.
     pub(crate) async fn finish(
-        mut self,
+        self,
         FinishContext { settings, coordinator, kept_roots, store_bytes }: FinishContext<'_>,
         sandbox: Capabilities,
         clock: Clock,
@@ -80,18 +81,8 @@ impl FinishedCommand {
     ) -> Result<Outcome, Error> {
         let uploads_from = clock.now();
         let keeps_exec_root = self.is_kept(settings);
-        let function = self.prepared.action_digest().function();
-        let hashing =
-            Hashing { function, folder: Arc::clone(&self.prepared.folder), keep: keeps_exec_root };
-        let first = hashing.clone();
-        let (finished, scan, partly_hashed, is_truncated) = blocking("scan outputs", move || {
-            let (scan, partly_hashed, is_truncated) =
-                self.collect_and_hash(&first, sandbox, store_bytes)?;
-            Ok((self, scan, partly_hashed, is_truncated))
-        })
-        .await?;
-        let HashedOutputs { mut result, scan, streams, upload } =
-            finished.hash_outputs(settings, hashing, scan, partly_hashed).await?;
+        let (finished, HashedOutputs { mut result, scan, streams, upload }) =
+            self.collect_outputs(settings, sandbox, store_bytes).await?;
         let status = finished.status(&scan);
         let facts = &finished.facts(&status, settings, sandbox);
         let describe = || Some(metadata(&finished, settings, clock, times, uploads_from));
@@ -123,8 +114,7 @@ impl FinishedCommand {
             result.execution_metadata = describe();
         }
         finished.prepared.damage_check.check()?;
-        // A truncated log is dropped instead, so that readers see it as cut.
-        if !is_truncated && let Some((live_logs, (stdout, stderr))) = live_logs.zip(streams) {
+        if let Some((live_logs, (stdout, stderr))) = live_logs.zip(streams) {
             live_logs.end(stdout, stderr);
         }
 
@@ -140,6 +130,27 @@ impl FinishedCommand {
             if keeps_exec_root { finished.keep_and_log(kept_roots).await? } else { None };
         finished.prepared.inputs.set_in_use(keeps_exec_root);
         Ok(encode_response(result, status, finished.message(scan, facts, kept_path)))
+    }
+
+    /// Finds the outputs on a blocking thread, which takes `self` along, and hashes them.
+    async fn collect_outputs(
+        mut self,
+        settings: &Settings,
+        sandbox: Capabilities,
+        store_bytes: Option<u64>,
+    ) -> Result<(Self, HashedOutputs), Error> {
+        let hashing = Hashing {
+            function: self.prepared.action_digest().function(),
+            folder: Arc::clone(&self.prepared.folder),
+            keep: self.is_kept(settings),
+        };
+        let first = hashing.clone();
+        let scan = move || Ok((self.collect_and_hash(&first, sandbox, store_bytes)?, self));
+        let ((scan, partly_hashed, is_truncated), finished) =
+            blocking("scan outputs", scan).await?;
+        let mut outputs = finished.hash_outputs(settings, hashing, scan, partly_hashed).await?;
+        outputs.streams = outputs.streams.filter(|_| !is_truncated);
+        Ok((finished, outputs))
     }
 
     /// Finishes hashing, describes the outputs in a result, and finds out which have to be stored.
@@ -298,9 +309,9 @@ impl FinishedCommand {
             notes
                 .push("ran without the network, because the client lacks the right network".into());
         } else if !facts.had_network && self.may_have_missed_network() {
-            notes.push(
-                "ran without the network; if it needs one, set the platform property network=bridge".into(),
-            );
+            notes.push(format!(
+                "{NO_NETWORK_NOTE} if it needs one, set the platform property network=bridge"
+            ));
         }
         notes.extend(self.prepared.notes.iter().cloned());
         notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));

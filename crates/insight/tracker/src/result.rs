@@ -5,7 +5,7 @@ use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Function;
 use bbb_reapi::proto::{protobuf, reapi};
 use bbb_rows::{ActionRow, MissReason, Outcome};
-use bbb_scheduler::{Estimate, EstimateBasis};
+use bbb_scheduler::{Estimate, EstimateBasis, NO_NETWORK_NOTE};
 use bbb_store::ActionResult;
 use prost::Message as _;
 use prost_types::{Struct, value::Kind};
@@ -62,8 +62,8 @@ pub fn is_test(mnemonic: &str) -> bool {
 
 /// Joins the message of a response's status with the response's notes, which may repeat it.
 pub(crate) fn explanation(status: &str, notes: &str) -> String {
-    // Each failed test gets this note. Pages would show it as the cause.
-    let notes = notes.lines().filter(|note| !note.starts_with("ran without the network;"));
+    // Pages would show this note as the cause of a failure.
+    let notes = notes.lines().filter(|note| !note.starts_with(NO_NETWORK_NOTE));
     let notes = Vec::from_iter(notes).join("\n");
     if notes.contains(status) { notes } else { format!("{status}\n{notes}").trim_end().into() }
 }
