@@ -11,6 +11,7 @@ mod files;
 mod generate;
 mod modules;
 mod probe;
+mod starlark;
 #[cfg(test)]
 mod tests;
 

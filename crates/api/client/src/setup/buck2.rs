@@ -11,7 +11,7 @@ use super::{
     args::RemoteArgs,
     buckconfig::{BuckConfig, FILE, root_around},
     files::{DEFAULT_CONFIG, FileEdit, UserFile, read_package},
-    generate::{dict, quoted},
+    starlark::{dict, quoted},
 };
 use crate::{address::Address, image, server::ServerArgs, warn, whoami};
 
