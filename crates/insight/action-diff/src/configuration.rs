@@ -14,14 +14,20 @@ pub(crate) fn configuration(path: &str) -> Option<&str> {
 
 /// The target of a path like `buck-out/v2/art/CELL/HASH/PACKAGE/__NAME__/a.o`. The hash is absent
 /// in a content-based path, and there are two for a toolchain.
+///
+/// A folder of the package that both begins and ends with `__` is taken for the target: its path
+/// looks like that of a target with an output folder such as `__objects__`.
 pub fn buck2_target(path: &str) -> Option<String> {
     let segments = Vec::from_iter(path.strip_prefix("buck-out/")?.split('/'));
     let [_, "art" | "gen", cell, rest @ ..] = &segments[..] else { return None };
     let rest = if rest.first()?.split('-').all(is_hash) { &rest[1..] } else { rest };
-    let at = rest.iter().position(|it| it.starts_with("__"))?;
+    let first = rest.iter().position(|it| it.starts_with("__"))?;
+    let last = first + rest[first..].iter().position(|it| it.ends_with("__"))?;
+    let at = rest[..=last].iter().rposition(|it| it.starts_with("__"))?;
+    let package = rest[..at].join("/");
     let inner = rest[at..].join("/");
     let (name, _) = inner.strip_prefix("__")?.split_once("__/")?;
-    Some(format!("{cell}//{}:{name}", rest[..at].join("/")))
+    Some(format!("{cell}//{package}:{name}"))
 }
 
 fn is_hash(text: &str) -> bool {
@@ -47,7 +53,7 @@ mod tests {
         #[test]
         fn a_path_of_buck2_tells_its_target(
             hashes in "([0-9a-f]{16}(-[0-9a-f]{16})?/)?",
-            package in "([g-z][a-z_]{0,4}/){0,3}",
+            package in "([g-z][a-z_]{0,4}/){0,2}((__)?[g-z]{1,4}/){0,2}",
             name in "[a-z][a-z_.-]{0,4}[a-z](/[a-z])?",
         ) {
             let path = format!("buck-out/v2/art/shop/{hashes}{package}__{name}__/__objects__/a.o");
