@@ -14,7 +14,6 @@ pub(crate) mod warnings;
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
-    fmt,
     sync::Arc,
     time::Duration,
 };
@@ -266,12 +265,5 @@ fn checked_name(name: String) -> Result<String, String> {
         Err("has control characters".to_owned())
     } else {
         Ok(name)
-    }
-}
-
-/// Leaves out the secrets.
-impl fmt::Debug for PolicyFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PolicyFile").field("rules", &self.rules.len()).finish_non_exhaustive()
     }
 }

@@ -2,7 +2,7 @@
 //! local cache to the cluster's CAS; results and logs go over the stream to the node that the
 //! worker has dialled.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use bbb_digest::Digest;
 use bbb_disk::Disk;
@@ -141,11 +141,5 @@ impl LiveLogs for GrowingLogs {
 impl Drop for GrowingLogs {
     fn drop(&mut self) {
         self.cluster.with_task(self.operation, |task| task.logs = None);
-    }
-}
-
-impl fmt::Debug for RemoteCoordinator {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RemoteCoordinator").field("link", &self.cluster).finish_non_exhaustive()
     }
 }

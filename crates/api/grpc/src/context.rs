@@ -29,7 +29,7 @@ pub(crate) fn check_decoded_size(shape: &parts::Shape, message: &[u8]) -> Result
 }
 
 /// The dependencies of a cache service: request reader, reply budget and stores.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ServiceContext {
     /// How requests are read.
     pub wire: RequestReader,

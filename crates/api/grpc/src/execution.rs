@@ -71,7 +71,7 @@ pub struct ExecutionSettings {
 }
 
 /// The `Execution` service for clients. tonic frames its messages.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Execution {
     gate: Gate,
     dispatch: Arc<dyn Dispatch>,

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use crate::{caller, status::IntoStatus as _};
 
 /// Creates logs. Each has a name for readers, and a name with a token for its writer.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LogStreams {
     gate: Gate,
     logs: Arc<dyn Logs>,

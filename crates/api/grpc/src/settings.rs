@@ -3,7 +3,7 @@
 use bbb_tracker::Tracker;
 
 /// Settings of the client-facing services.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Settings {
     /// Whether clients may write action results.
     pub client_results: bool,

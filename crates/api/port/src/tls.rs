@@ -195,12 +195,6 @@ enum Reload {
     Renewed,
 }
 
-impl fmt::Debug for ClientTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ClientTls").field(&self.files).finish()
-    }
-}
-
 impl TlsFiles {
     fn cert_file(&self) -> TlsFile {
         TlsFile { flag: "tls_cert", path: self.cert.clone() }

@@ -20,7 +20,7 @@ mod leases;
 mod results;
 mod session;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bbb_access::Gate;
 use bbb_lifecycle::TaskGroup;
@@ -61,7 +61,6 @@ pub struct Gateway {
 }
 
 /// Implements `bbb.peer.v1.ExternalWorkers`.
-#[derive(Debug)]
 pub struct GatewayService(Arc<Gateway>);
 
 impl Gateway {
@@ -97,11 +96,5 @@ impl ExternalWorkers for GatewayService {
         let (session, mut outgoing) = Session::attach(Arc::clone(gateway), worker, hello).await?;
         gateway.tasks.spawn_until_stop("external worker", session.run(incoming));
         Ok(Response::new(stream::poll_fn(move |context| outgoing.poll_recv(context)).boxed()))
-    }
-}
-
-impl fmt::Debug for Gateway {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Gateway").finish_non_exhaustive()
     }
 }

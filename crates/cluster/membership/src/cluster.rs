@@ -7,7 +7,7 @@
 //!
 //! The caller supplies address discovery and the transport for introductions.
 
-use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
 use tokio::{
@@ -216,13 +216,5 @@ impl MembershipHandle {
         // Both fail only if gossip has ended already.
         let _ = self.leave.try_send(done);
         let _ = time::timeout(LEAVE_TIMEOUT, is_done).await;
-    }
-}
-
-impl fmt::Debug for MembershipHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MembershipHandle")
-            .field("me", self.view.borrow().me())
-            .finish_non_exhaustive()
     }
 }

@@ -16,7 +16,7 @@
 //! - If two nodes claim one address or name, the newer generation wins.
 //! - No packet causes a panic or unbounded growth.
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use foca::{Foca, Member, NoCustomBroadcast, Notification, PostcardCodec, Runtime, State, Timer};
 use rand::{SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
@@ -474,12 +474,6 @@ impl Runtime<GossipId> for Effects {
 
     fn submit_after(&mut self, timer: Timer<GossipId>, after: Duration) {
         self.timers.set(timer, self.now + after);
-    }
-}
-
-impl fmt::Debug for Gossip {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Gossip").field("me", self.me()).finish_non_exhaustive()
     }
 }
 

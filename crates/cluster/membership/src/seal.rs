@@ -26,7 +26,6 @@
 mod replay;
 
 use std::{
-    fmt,
     sync::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -278,12 +277,6 @@ impl Sealer {
         } else {
             Ok(())
         }
-    }
-}
-
-impl fmt::Debug for Sealer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer").field("purpose", &self.purpose).finish_non_exhaustive()
     }
 }
 

@@ -12,7 +12,7 @@ mod error;
 mod explain;
 mod leaf;
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -98,12 +98,6 @@ impl NodeTls {
     /// section 4.4.2.4), so pass read errors too.
     pub fn explain(&self, error: &(dyn std::error::Error + 'static)) -> String {
         explain::explain(error, self.is_keyless)
-    }
-}
-
-impl fmt::Debug for NodeTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeTls").field("is_open", &self.is_keyless).finish_non_exhaustive()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::{
     collections::HashMap,
-    fmt, mem,
+    mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -197,11 +197,5 @@ impl Drop for QueueGuard<'_> {
         if !self.is_removed {
             self.hint_sender.queues().remove(self.owner);
         }
-    }
-}
-
-impl fmt::Debug for HintSender {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HintSender").field("busy", &self.queues().len()).finish_non_exhaustive()
     }
 }

@@ -6,7 +6,6 @@
 
 use std::{
     collections::HashMap,
-    fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -97,12 +96,6 @@ fn key(instance: &InstanceName, digest: Digest) -> Key {
     let mut key = Key::default();
     key.copy_from_slice(&hasher.finish().hash()[..size_of::<Key>()]);
     key
-}
-
-impl fmt::Debug for LocationHints {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocationHints").field("len", &self.len()).finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 mod service;
 mod wire;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bbb_digest::{Digest, Function};
 use bbb_dyn_async::dyn_async;
@@ -170,11 +170,5 @@ impl Forwarder {
             message = rest.next(within).await?;
         }
         Ok(())
-    }
-}
-
-impl fmt::Debug for SharedImages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("SharedImages").field(&self.forwarder.local).finish()
     }
 }

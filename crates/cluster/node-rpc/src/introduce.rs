@@ -10,7 +10,6 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    fmt,
     sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
@@ -284,11 +283,5 @@ impl Introduce for Introductions {
     /// introductions.
     fn revision(&self) -> u64 {
         self.bucket.position().map_or(0, |position| position.series)
-    }
-}
-
-impl fmt::Debug for Introductions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Introductions").field("mark", &self.mark).finish_non_exhaustive()
     }
 }

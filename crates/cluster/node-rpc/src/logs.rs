@@ -5,7 +5,7 @@
 //! the host's journal. A journal's content is final only once the host has left the cluster.
 //! `LogError::Truncated` means that a log was interrupted and the rest of it is lost.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bbb_digest::InstanceName;
 use bbb_dyn_async::dyn_async;
@@ -282,12 +282,6 @@ impl RemoteLog {
                 }
             }
         }
-    }
-}
-
-impl fmt::Debug for SharedLogs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SharedLogs").field("local", &self.local).finish_non_exhaustive()
     }
 }
 

@@ -14,7 +14,7 @@ mod writer;
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
@@ -369,12 +369,4 @@ fn key(instance: &InstanceName, kind: EntryKind, digest: Digest) -> proto::Pendi
 fn read_key(key: &proto::PendingKey) -> Option<(InstanceName, EntryKind, Digest)> {
     let kind = if key.is_result { EntryKind::Result } else { EntryKind::Blob };
     Some((key.instance_name.parse().ok()?, kind, wire::read_digest(key.digest.as_ref()?)?))
-}
-
-impl fmt::Debug for WriteBackNodes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriteBackNodes")
-            .field("others", &lock(&self.others).len())
-            .finish_non_exhaustive()
-    }
 }

@@ -1,7 +1,7 @@
 //! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, pack announcements,
 //! blob-location hints and pending write-backs.
 
-use std::{collections::HashSet, fmt, sync::Arc};
+use std::{collections::HashSet, sync::Arc};
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_membership::IntroduceError;
@@ -154,10 +154,4 @@ impl Node for NodeService {
 
 fn instance(name: &str) -> Result<InstanceName, Status> {
     name.parse().map_err(|error| Status::invalid_argument(format!("instance_name: {error}")))
-}
-
-impl fmt::Debug for NodeService {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeService").field("tier", &self.tier).finish_non_exhaustive()
-    }
 }

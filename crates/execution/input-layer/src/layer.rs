@@ -4,10 +4,7 @@
 //! A layer is never used for a second execution: the kernel caches lookups, and would not repeat
 //! them.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex},
-};
+use std::sync::{Arc, Mutex};
 
 use bbb_dyn_async::dyn_async;
 use bbb_staging::{Error, StagedInputs};
@@ -25,12 +22,6 @@ impl Layer {
     pub(crate) fn above(prepared: &PreparedAction) -> Self {
         let inodes = Mutex::new(InodeTable::new(prepared.loaded.tree(), prepared.inputs.root()));
         Self { inodes, read_queue: ReadQueue::new() }
-    }
-}
-
-impl fmt::Debug for Layer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Layer")
     }
 }
 

@@ -1,7 +1,6 @@
 //! [`StagedInputs`]: the staged inputs of one action, and where each of them lies on the disk.
 
 use std::{
-    fmt,
     fs::Metadata,
     io,
     ops::Range,
@@ -233,10 +232,4 @@ impl InputFile {
 
 fn read_error(path: &str, error: io::Error) -> Error {
     Error::fault(format!("read the staged input {path:?}"), error)
-}
-
-impl fmt::Debug for StagedInputs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StagedInputs").field(&self.exec_root).finish()
-    }
 }

@@ -3,7 +3,7 @@
 //! dialled. The worker reports facts about an execution, and the coordinator decides where the
 //! result is cached.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
@@ -15,7 +15,7 @@ use crate::error::Error;
 
 /// The node through which a worker gets its leases and stores its results.
 #[dyn_async]
-pub trait Coordinator: Send + Sync + fmt::Debug + 'static {
+pub trait Coordinator: Send + Sync + 'static {
     /// The stores in which `task` finds its inputs and puts its outputs. A worker uses only their
     /// blobs and trees.
     fn stores(&self, task: &Task) -> Stores;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 ///
 /// `Display` names the executor in logs.
 #[dyn_async]
-pub trait Executor: Send + Sync + fmt::Debug + fmt::Display + 'static {
+pub trait Executor: Send + Sync + fmt::Display + 'static {
     /// Runs a task and stores its result.
     ///
     /// Dropping the future kills the task's processes and releases its folder. A clone of `report`
@@ -119,11 +119,5 @@ impl TaskReporter {
             // The worker loop has exited, so this task is about to be cancelled.
             future::pending::<()>().await;
         }
-    }
-}
-
-impl fmt::Debug for TaskReporter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TaskReporter")
     }
 }

@@ -445,9 +445,3 @@ impl<S, R> fmt::Display for LocalExecutor<S, R> {
         write!(f, "local({})", self.settings.worker)
     }
 }
-
-impl<S, R> fmt::Debug for LocalExecutor<S, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalExecutor").field("settings", &self.settings).finish_non_exhaustive()
-    }
-}

@@ -166,9 +166,3 @@ impl LiveLogs for ActionLogs {
         Self::end(*self, stdout, stderr);
     }
 }
-
-impl fmt::Debug for NodeCoordinator {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeCoordinator").field("name", &self.name).finish_non_exhaustive()
-    }
-}

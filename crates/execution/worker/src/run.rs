@@ -69,7 +69,6 @@ pub trait Runner: Send + Sync + 'static {
 }
 
 /// A finished command.
-#[derive(Debug)]
 pub struct FinishedCommand {
     pub(crate) prepared: PreparedAction,
     /// The path at which the command saw the exec root.

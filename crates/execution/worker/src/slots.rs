@@ -11,7 +11,7 @@ mod retained;
 mod task_table;
 mod warming;
 
-use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_scheduler::{
@@ -122,12 +122,6 @@ impl Slots {
             events,
         };
         tasks.spawn("slots", worker.run(receiver, tasks.stop()));
-    }
-}
-
-impl fmt::Debug for Slots {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Slots").field("offer", &self.offer).finish_non_exhaustive()
     }
 }
 

@@ -1,6 +1,5 @@
 //! [`Tracker`], the entry point for the gRPC services and the web UI, and its background tasks.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -221,11 +220,5 @@ impl TrackerState {
             tokio::time::timeout(LAST_POLL_WITHIN, self.executions.poll_detached(&*dispatch)).await;
         self.executions.abandon_detached();
         self.rows.explain_waiting_rows(&instances, &stop).await;
-    }
-}
-
-impl fmt::Debug for Tracker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tracker").field("is_on", &self.is_on()).finish_non_exhaustive()
     }
 }

@@ -20,8 +20,6 @@ mod relayed;
 mod tail;
 mod writer;
 
-use std::fmt;
-
 use bbb_digest::InstanceName;
 use bbb_dyn_async::dyn_async;
 use bbb_reapi::{LogResource, LogWriteResource};
@@ -95,7 +93,7 @@ pub struct LogPiece {
 
 /// Reads and writes logs, whichever node hosts them.
 #[dyn_async]
-pub trait Logs: Send + Sync + fmt::Debug + 'static {
+pub trait Logs: Send + Sync + 'static {
     /// Reads a log from an offset on, and waits for more until it ends.
     ///
     /// # Errors

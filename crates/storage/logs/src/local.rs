@@ -6,7 +6,7 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    fmt, fs, io,
+    fs, io,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -390,17 +390,5 @@ impl Drop for ActionLogs {
         for (log, live) in self.open.take().into_iter().flatten() {
             self.logs.interrupt(&log, &live);
         }
-    }
-}
-
-impl fmt::Debug for LocalLogs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalLogs").field("host", &self.host).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for ActionLogs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ActionLogs").finish_non_exhaustive()
     }
 }

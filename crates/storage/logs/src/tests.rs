@@ -4,6 +4,7 @@
 //! *journal* saves the new bytes of live logs every second, so that they outlive the node.
 
 use std::{
+    fmt,
     io::Write as _,
     sync::{
         Arc,

@@ -297,7 +297,7 @@ fn a_wrong_file_is_refused_with_its_line() {
         ("[issuer.people]", "[issuer.token]", 10, "is not token"),
         ("name = \"{email}\"", "name = {email}", 13, ""),
     ] {
-        let error = PolicyFile::parse(POLICY.replacen(from, to, 1).as_bytes()).unwrap_err();
+        let error = PolicyFile::parse(POLICY.replacen(from, to, 1).as_bytes()).err().unwrap();
         assert!(error.line == line && error.what.contains(what), "{to}: {error}");
     }
 }

@@ -8,7 +8,6 @@
 use std::{
     collections::VecDeque,
     convert::Infallible,
-    fmt,
     sync::{Arc, Mutex},
 };
 
@@ -86,12 +85,6 @@ impl ExpectedOutputs {
         let mut recent = lock(&self.recent);
         recent.truncate(MAX_ACTIONS - 1);
         recent.push_front(FinishedAction { kind: self.kind, output_paths: self.paths });
-    }
-}
-
-impl fmt::Debug for RecentOutputs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RecentOutputs").finish_non_exhaustive()
     }
 }
 

@@ -31,7 +31,7 @@ const BUFFER_BYTES: usize = 384;
 const YIELD_BYTES: usize = 32 << 10;
 
 /// Serves `Execute` and `WaitExecution`.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ExecutionServer(pub(super) Arc<Execution>);
 
 impl NamedService for ExecutionServer {

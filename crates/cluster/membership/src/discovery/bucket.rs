@@ -274,12 +274,6 @@ impl fmt::Display for BucketDiscovery {
     }
 }
 
-impl fmt::Debug for BucketDiscovery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BucketDiscovery").field("prefix", &self.prefix).finish_non_exhaustive()
-    }
-}
-
 /// Applies [`REQUEST_TIMEOUT`] to a bucket request.
 async fn with_timeout<T>(
     request: impl Future<Output = object_store::Result<T>>,

@@ -169,14 +169,5 @@ impl fmt::Display for JoinList {
     }
 }
 
-impl fmt::Debug for JoinList {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JoinList")
-            .field("hosts", &self.hosts)
-            .field("bound", &self.bound)
-            .finish_non_exhaustive()
-    }
-}
-
 #[cfg(test)]
 mod tests;

@@ -47,7 +47,6 @@ const MAX_PACKET_BYTES: usize = MAX_CONTACT_BYTES + Sealer::OVERHEAD_BYTES;
 
 /// Announces this node to broadcast addresses and multicast groups, and receives the announcements
 /// of others.
-#[derive(Debug)]
 pub struct UdpAnnouncer {
     targets: Vec<UdpTarget>,
     sealer: Sealer,

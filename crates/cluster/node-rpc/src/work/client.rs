@@ -200,12 +200,6 @@ fn malformed(malformed: Malformed) -> WorkError {
     WorkError::Unreachable(malformed.into())
 }
 
-impl fmt::Debug for PeerTransport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PeerTransport").finish_non_exhaustive()
-    }
-}
-
 impl fmt::Debug for WorkClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("WorkClient").field(&self.peer).finish()

@@ -316,12 +316,6 @@ impl Work for ClusterDispatch {
 
 impl fmt::Debug for ClusterDispatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterDispatch").field("terms", &self.terms).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for WorkSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WorkSettings").field("table", &self.table).finish_non_exhaustive()
+        f.debug_struct("ClusterDispatch").finish_non_exhaustive()
     }
 }

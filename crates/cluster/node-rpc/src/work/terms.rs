@@ -4,7 +4,7 @@
 //! A term starts with an empty scheduler. Its end closes all streams; nodes and workers then
 //! connect to the next scheduler and resend their state.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
@@ -178,12 +178,5 @@ fn work_error(error: DispatchError) -> WorkError {
     match error {
         DispatchError::Full(what) => WorkError::Full(what),
         DispatchError::Stopped => WorkError::NotScheduler,
-    }
-}
-
-impl fmt::Debug for SchedulerTerms {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_leader = self.current.borrow().is_some();
-        f.debug_struct("SchedulerTerms").field("is_scheduler", &is_leader).finish_non_exhaustive()
     }
 }

@@ -28,7 +28,7 @@ pub(super) const STREAM_CAPACITY: usize = 64;
 pub(super) const SILENCE_TIMEOUT: Duration = HEARTBEAT_EVERY.saturating_mul(3);
 
 /// Provides [`Work`] clients for other nodes.
-pub trait Transport: Send + Sync + fmt::Debug + 'static {
+pub trait Transport: Send + Sync + 'static {
     /// Returns the client for a member, without sending anything.
     fn to(&self, member: &MemberId) -> Arc<dyn Work>;
 }

@@ -116,7 +116,9 @@ impl ActionSpace for TempDir {
 }
 
 pub(super) fn layers(inputs: &StagedInputs) -> Vec<PathBuf> {
-    let ExecRoot::Overlay { lowers, .. } = inputs.exec_root() else { panic!("{inputs:?}") };
+    let ExecRoot::Overlay { lowers, .. } = inputs.exec_root() else {
+        panic!("{:?}", inputs.exec_root())
+    };
     lowers.clone()
 }
 

@@ -102,7 +102,6 @@ struct UsedFolder {
 }
 
 /// The folder of one action. It is cleaned up when this is dropped, unless it is to be kept.
-#[derive(Debug)]
 pub(crate) struct ActionFolder {
     path: PathBuf,
     /// The parts that already exist. `None` if the folder itself has to be created.

@@ -101,7 +101,7 @@ impl Upload {
 }
 
 /// How the files of an action are hashed.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Hashing {
     pub(crate) function: Function,
     /// The action's folder.

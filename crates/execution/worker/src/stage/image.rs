@@ -1,7 +1,7 @@
 //! [`StagedImage`]: the unpacked container image in which a task runs. The
 //! [`Stager`](crate::Stager) of `bbb-images` supplies it.
 
-use std::{any::Any, fmt, fs, io, path::PathBuf, sync::Arc};
+use std::{any::Any, fs, io, path::PathBuf, sync::Arc};
 
 use bbb_digest::Digest;
 
@@ -29,11 +29,5 @@ impl ActionFolder {
     pub(crate) fn make_image_parts(&self) -> io::Result<()> {
         let parts = [FolderPart::ImageUpper, FolderPart::ImageWork];
         parts.into_iter().try_for_each(|part| fs::create_dir(self.part(part)))
-    }
-}
-
-impl fmt::Debug for StagedImage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StagedImage").field(&self.digest_reference).finish()
     }
 }

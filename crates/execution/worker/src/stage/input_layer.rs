@@ -1,7 +1,7 @@
 //! [`InputLayer`]: a FUSE file system above the staged inputs that sees every lookup (`--reuse`)
 //! and may fetch files on demand (`--lazy_inputs`). `bbb-input-layer` implements it.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bbb_dyn_async::dyn_async;
 use bbb_reads::ReadSet;
@@ -10,7 +10,7 @@ use bbb_staging::StagedInputs;
 
 /// The top overlay layer of one execution.
 #[dyn_async]
-pub trait InputLayer: TopLayer + fmt::Debug {
+pub trait InputLayer: TopLayer {
     /// Serves reads of lazy inputs while the command runs. Returns only if that fails.
     async fn serve_reads(&self, inputs: &Arc<StagedInputs>) -> bbb_staging::Error;
 

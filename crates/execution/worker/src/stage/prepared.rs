@@ -2,7 +2,6 @@
 //! [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
 
 use std::{
-    fmt,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -168,12 +167,6 @@ impl PreparedAction {
             defaults.filter(|(name, _)| !own.iter().any(|(set, _)| set == name)).chain(own);
         let secrets = &self.loaded.task.submission.secrets;
         public.filter(|(name, _)| !secrets.contains(name)).chain(secrets.expose())
-    }
-}
-
-impl fmt::Debug for PreparedAction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PreparedAction").field("root", &self.root).finish_non_exhaustive()
     }
 }
 

@@ -55,7 +55,6 @@ fn submission(action: Digest) -> Submission {
 }
 
 /// An executor that never finishes and passes each task's `TaskReporter` to the test.
-#[derive(Debug)]
 struct NeverFinishing(mpsc::UnboundedSender<TaskReporter>);
 
 #[dyn_async]
@@ -74,7 +73,6 @@ impl fmt::Display for NeverFinishing {
 }
 
 /// Another executor, whose tasks are counted as they begin.
-#[derive(Debug)]
 struct Counted(Arc<dyn Executor>, AtomicUsize);
 
 #[dyn_async]

@@ -133,9 +133,9 @@ fn reads_lists() {
     let list = parse_list(" a:1, ,[fd00::1]:2,", bound).unwrap();
     assert_eq!(list.to_string(), "join list a:1,[fd00::1]:2");
     assert!(parse_list("", bound).unwrap().is_empty());
-    assert_eq!(parse_list("a:1,b", bound).unwrap_err(), JoinError::NotHostPort("b".to_owned()));
+    assert_eq!(parse_list("a:1,b", bound).err(), Some(JoinError::NotHostPort("b".to_owned())));
     let many = "a:1,".repeat(MAX_HOSTS + 1);
-    assert_eq!(parse_list(&many, bound).unwrap_err(), JoinError::TooMany(MAX_HOSTS + 1));
+    assert_eq!(parse_list(&many, bound).err(), Some(JoinError::TooMany(MAX_HOSTS + 1)));
 }
 
 #[tokio::test(start_paused = true)]

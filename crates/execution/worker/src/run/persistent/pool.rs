@@ -3,7 +3,6 @@
 
 use std::{
     collections::VecDeque,
-    fmt,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -250,11 +249,5 @@ impl PersistentWorkers {
     /// All zero if persistent workers are off.
     pub fn stats(&self) -> PersistentStats {
         self.0.as_ref().map(|pool| pool.stats()).unwrap_or_default()
-    }
-}
-
-impl fmt::Debug for PersistentWorkers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.stats().fmt(f)
     }
 }
