@@ -12,13 +12,14 @@ use std::{
     collections::HashMap,
     io,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::Context as _;
 use bbb_digest::InstanceName;
+use bbb_sync::lock;
 use bbb_tool_wire::{
     WireDigest,
     go::{MAX_BATCH, Output, TOOL},
@@ -123,7 +124,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let close = reader.join().ok().context("the thread that reads requests has failed")??;
     session.local.trim();
     if session.args.stats {
-        let HitStats { local_hits, remote_hits, misses } = &*session.counts();
+        let HitStats { local_hits, remote_hits, misses } = &*lock(&session.counts);
         warn(&format!(
             "{remote_hits} remote hits, {local_hits} local hits, {} misses",
             misses.len()
@@ -149,7 +150,7 @@ impl Session {
                 Command::Close => return Ok(Some(id)),
                 Command::Get => match self.local.get(&action) {
                     Some((output, path)) => {
-                        self.counts().local_hits += 1;
+                        lock(&self.counts).local_hits += 1;
                         Response::found(id, &output, path).send();
                     }
                     None => block_on(lookups.send((id, action)))?,
@@ -158,7 +159,7 @@ impl Session {
                     let digest = protocol::read_body(&mut input, body_bytes, |body| {
                         self.local.add_blob(body)
                     })?;
-                    let made_in = self.counts().misses.get(&action).map(Instant::elapsed);
+                    let made_in = lock(&self.counts).misses.get(&action).map(Instant::elapsed);
                     let output = Output {
                         action,
                         blob: WireDigest::of(digest),
@@ -182,11 +183,11 @@ impl Session {
             let output = output.map(without_future_time);
             match output.and_then(|output| Some((self.local.put(&output).ok()?, output))) {
                 Some((path, output)) => {
-                    self.counts().remote_hits += 1;
+                    lock(&self.counts).remote_hits += 1;
                     Response::found(id, &output, path).send();
                 }
                 None => {
-                    self.counts().misses.insert(action, Instant::now());
+                    lock(&self.counts).misses.insert(action, Instant::now());
                     Response::miss(id).send();
                 }
             }
@@ -261,10 +262,6 @@ impl Session {
             RetryPolicy::BEST_EFFORT
         };
         Ok(CacheClient { connection: client.connection.with_policy(policy), ..client.clone() })
-    }
-
-    fn counts(&self) -> std::sync::MutexGuard<'_, HitStats> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,11 +3,12 @@
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
 use bbb_platform::decimal::format_bytes;
+use bbb_sync::lock;
 
 const WIDTH: u64 = 30;
 const REDRAW_EVERY: Duration = Duration::from_millis(100);
@@ -34,11 +35,11 @@ impl Progress {
 
     /// Adds to the bytes that are to be moved.
     pub(crate) fn expect_bytes(&self, bytes: u64) {
-        self.state().total_bytes += bytes;
+        lock(&self.state).total_bytes += bytes;
     }
 
     pub(crate) fn advance(&self, bytes: u64) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.done_bytes += bytes;
         let Some(label) = self.label else { return };
         if state.last_drawn.is_some_and(|last_drawn| last_drawn.elapsed() < REDRAW_EVERY) {
@@ -52,17 +53,13 @@ impl Progress {
     }
 
     pub(crate) fn done_bytes(&self) -> u64 {
-        self.state().done_bytes
-    }
-
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state).done_bytes
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.state().last_drawn.is_some() {
+        if lock(&self.state).last_drawn.is_some() {
             let _closed = write!(io::stderr(), "\r\x1b[K");
         }
     }

@@ -6,20 +6,14 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use bbb_sync::lock;
 use tokio::sync::oneshot;
 
 /// The senders of all pending connections, oldest first. Dropping a sender evicts its connection.
-#[derive(Clone, Debug, Default)]
-struct EvictionSenders(Arc<Mutex<BTreeMap<u64, oneshot::Sender<()>>>>);
-
-impl EvictionSenders {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+type EvictionSenders = Arc<Mutex<BTreeMap<u64, oneshot::Sender<()>>>>;
 
 /// The pending connections of a port.
 #[derive(Debug)]
@@ -38,7 +32,7 @@ impl PendingConnections {
     pub(crate) fn add(&mut self) -> PendingConnection {
         self.last_id += 1;
         let (sender, evicted) = oneshot::channel();
-        let mut senders = self.senders.lock();
+        let mut senders = lock(&self.senders);
         if senders.len() >= self.limit {
             senders.pop_first();
         }
@@ -68,7 +62,7 @@ impl PendingConnection {
 
 impl Drop for PendingConnection {
     fn drop(&mut self) {
-        self.senders.lock().remove(&self.id);
+        lock(&self.senders).remove(&self.id);
     }
 }
 

@@ -27,12 +27,13 @@ mod replay;
 
 use std::{
     sync::{
-        Mutex, PoisonError,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use bbb_sync::lock;
 use chacha20poly1305::{AeadInPlace as _, KeyInit as _, Tag, XChaCha20Poly1305, XNonce};
 
 use crate::keys::{KeyId, KeyRing};
@@ -230,7 +231,7 @@ impl Sealer {
         secret.drain(..STAMP_BYTES);
         self.check_time(unix_ms(now), sealed_ms)?;
         if self.purpose.opens_once() {
-            let mut replays = self.replays.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut replays = lock(&self.replays);
             if !replays.admit(boot_id, counter, sealed_ms) {
                 return Err(UnsealError::Replayed);
             }

@@ -4,12 +4,12 @@
 use std::{
     collections::HashMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
-use bbb_sync::Breaker;
+use bbb_sync::{Breaker, lock};
 use rustls::pki_types::ServerName;
 use tokio::sync::watch;
 
@@ -90,7 +90,7 @@ impl Connections {
 
     /// Returns the handle for a node. It connects on first use.
     pub fn to(&self, id: &MemberId) -> Arc<Peer> {
-        let mut peers = self.peers();
+        let mut peers = lock(&self.peers);
         if let Some(peer) = peers.get(id) {
             return Arc::clone(peer);
         }
@@ -104,7 +104,7 @@ impl Connections {
 
     /// Removes a node's connection from the pool. Calls in flight can still finish.
     pub fn forget(&self, id: &MemberId) {
-        self.peers().remove(id);
+        lock(&self.peers).remove(id);
     }
 
     /// Returns a handle with a connection of its own, outside the pool.
@@ -112,16 +112,6 @@ impl Connections {
         let channel = self.dialer.dial(id, self.timeouts);
         let [connection, node, bucket] = Default::default();
         Peer { id: id.clone(), channel, connection, node, bucket }
-    }
-
-    fn peers(&self) -> MutexGuard<'_, HashMap<MemberId, Arc<Peer>>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Debug for Connections {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connections").field("peers", &self.peers().len()).finish_non_exhaustive()
     }
 }
 

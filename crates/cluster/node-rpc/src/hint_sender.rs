@@ -6,12 +6,13 @@
 use std::{
     collections::HashMap,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
+use bbb_sync::lock;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -92,7 +93,7 @@ impl HintSender {
     ) -> Option<oneshot::Receiver<()>> {
         let (attempted, is_attempted) = oneshot::channel();
         let hint = PendingHint { hint, attempted };
-        let mut queues = self.queues();
+        let mut queues = lock(&self.queues);
         match queues.get_mut(owner) {
             Some(batch) if batch.len() >= MAX_QUEUED => {
                 add(&self.counters.hints_dropped, 1);
@@ -152,7 +153,7 @@ impl HintSender {
 
     /// Takes the next batch. If the queue is empty, removes it and returns `None`.
     fn next_batch(&self, owner: &MemberId) -> Option<Vec<PendingHint>> {
-        let mut queues = self.queues();
+        let mut queues = lock(&self.queues);
         let batch = queues.get_mut(owner)?;
         if batch.is_empty() {
             queues.remove(owner);
@@ -177,10 +178,6 @@ impl HintSender {
             holdings: holdings.into_iter().map(holding).collect(),
         }
     }
-
-    fn queues(&self) -> MutexGuard<'_, HashMap<MemberId, Vec<PendingHint>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Removes an owner's queue if its sending task is cancelled.
@@ -195,7 +192,7 @@ struct QueueGuard<'a> {
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         if !self.is_removed {
-            self.hint_sender.queues().remove(self.owner);
+            lock(&self.hint_sender.queues).remove(self.owner);
         }
     }
 }

@@ -6,10 +6,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_digest::{Digest, Function, Hasher, InstanceName};
+use bbb_sync::lock;
 use quick_cache::sync::Cache;
 
 /// Approximate memory per hint: key, node number and cache overhead.
@@ -50,12 +51,12 @@ impl LocationHints {
 
     pub(crate) fn get(&self, instance: &InstanceName, digest: Digest) -> Option<Arc<str>> {
         let number = self.locations.get(&key(instance, digest))?;
-        self.node_names().by_number.get(number as usize).cloned()
+        lock(&self.node_names).by_number.get(number as usize).cloned()
     }
 
     /// Removes the blob's hint if it names `node`.
     pub(crate) fn remove(&self, instance: &InstanceName, digest: Digest, node: &str) {
-        let number = self.node_names().numbers.get(node).copied();
+        let number = lock(&self.node_names).numbers.get(node).copied();
         self.locations.remove_if(&key(instance, digest), |of| Some(*of) == number);
     }
 
@@ -64,7 +65,7 @@ impl LocationHints {
     }
 
     fn number(&self, node: &str) -> u32 {
-        let mut node_names = self.node_names();
+        let mut node_names = lock(&self.node_names);
         if let Some(number) = node_names.numbers.get(node) {
             return *number;
         }
@@ -78,10 +79,6 @@ impl LocationHints {
         node_names.by_number.push(Arc::clone(&node));
         node_names.numbers.insert(node, number);
         number
-    }
-
-    fn node_names(&self) -> MutexGuard<'_, NodeNames> {
-        self.node_names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -130,7 +127,9 @@ mod tests {
         for number in 0..20_000_u64 {
             let digest = Digest::of(Function::Sha256, &number.to_le_bytes());
             hints.insert(&instance, digest, &node(number));
-            assert!(hints.len() <= 1000 && hints.node_names().by_number.len() <= MAX_NODE_NAMES);
+            assert!(
+                hints.len() <= 1000 && lock(&hints.node_names).by_number.len() <= MAX_NODE_NAMES
+            );
             if let Some(holder) = hints.get(&instance, digest) {
                 assert_eq!(holder, node(number));
             }

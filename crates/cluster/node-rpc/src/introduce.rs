@@ -10,7 +10,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -209,12 +209,12 @@ impl Introductions {
         let mark: NodeMark = bucket_mark
             .parse()
             .map_err(|error| IntroduceError::Refused(format!("{name} has no bucket: {error}")))?;
-        if self.verified_marks().contains(&mark) {
+        if lock(&self.verified_marks).contains(&mark) {
             return Ok(());
         }
         match self.bucket.has_mark(mark).await {
             Ok(true) => {
-                let mut verified_marks = self.verified_marks();
+                let mut verified_marks = lock(&self.verified_marks);
                 if verified_marks.len() >= MAX_VERIFIED_MARKS {
                     verified_marks.clear();
                 }
@@ -228,10 +228,6 @@ impl Introductions {
             ))),
             Err(error) => Err(IntroduceError::Unreachable(Box::new(error))),
         }
-    }
-
-    fn verified_marks(&self) -> MutexGuard<'_, HashSet<NodeMark>> {
-        lock(&self.verified_marks)
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::{
     collections::HashSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_digest::Digest;
@@ -15,6 +15,7 @@ use bbb_store::{
     Cas, Error, ReadOptions,
     chunking::{MAX_CHUNK_BYTES, MIN_CHUNK_BYTES, cut},
 };
+use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _};
 use quick_cache::{Weighter, unsync::Cache};
 use tokio::sync::Semaphore;
@@ -64,7 +65,7 @@ impl Splitter {
     ) -> Result<Vec<Digest>, Status> {
         let fewest = blob.size_bytes().div_ceil(MAX_CHUNK_BYTES as u64);
         check_count(blob, fewest as usize, max_chunks)?;
-        let mut chunks = self.lists().get(&blob).map(|list| list.to_vec()).unwrap_or_default();
+        let mut chunks = lock(&self.lists).get(&blob).map(|list| list.to_vec()).unwrap_or_default();
         chunks.truncate(stored_prefix(cas, blob, &chunks).await?);
         check_count(blob, chunks.len(), max_chunks)?;
         if total_bytes(&chunks) == blob.size_bytes() {
@@ -119,10 +120,6 @@ impl Splitter {
         }
         Ok(())
     }
-
-    fn lists(&self) -> MutexGuard<'_, ChunkLists> {
-        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The leading chunks of a blob that are stored. Remembered on drop, which includes cancelled
@@ -135,7 +132,7 @@ struct SplitProgress<'a> {
 
 impl Drop for SplitProgress<'_> {
     fn drop(&mut self) {
-        let mut lists = self.splitter.lists();
+        let mut lists = lock(&self.splitter.lists);
         if lists.peek(&self.blob).map_or(0, |list| list.len()) < self.chunks.len() {
             lists.insert(self.blob, self.chunks.as_slice().into());
         }

@@ -3,10 +3,11 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
+use bbb_sync::lock;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     KeyUsagePurpose, date_time_ymd,
@@ -75,7 +76,7 @@ impl LeafResolver {
     /// Returns the certificate, renewing it if needed. Renewal holds the lock for well under a
     /// millisecond, twice a day.
     fn current(&self) -> Arc<CertifiedKey> {
-        let mut leaf = self.leaf.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leaf = lock(&self.leaf);
         let now_secs = self.clock.current_time().map(|now| now.as_secs());
         if let Some(now_secs) = now_secs.filter(|now| !leaf.is_fresh(*now)) {
             match issue(&self.issuer, &self.provider, now_secs) {

@@ -3,12 +3,13 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     task::{Context, Poll},
     time::Duration,
 };
 
 use bbb_membership::MemberId;
+use bbb_sync::lock;
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -55,7 +56,7 @@ impl Connector {
 
     async fn connect(self) -> io::Result<Stream> {
         let failed_at = Arc::clone(&self.failed_at);
-        let failed_at = || failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed_at = || lock(&failed_at);
         let last = *failed_at();
         if last.is_some_and(|last| last.elapsed() < RECONNECT_BACKOFF) {
             let what = "a recent attempt to connect to the peer failed";

@@ -23,7 +23,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -36,6 +36,7 @@ use bbb_sandbox_api::{
     remove_tree,
 };
 use bbb_staging::{ActionSpace, DIRECTORY_MODE, OverlayFolders};
+use bbb_sync::lock;
 use tokio::sync::mpsc;
 
 use crate::{
@@ -163,7 +164,7 @@ impl Cleaner {
     /// Discards the spare folders if the store has noticed more lost or deleted files. The cause
     /// may be another program's clean-up job, which would delete these empty folders too.
     pub(crate) fn discard_spares_if_damaged(&self, damage_count: u64) {
-        let mut spares = self.spare.folders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spares = lock(&self.spare.folders);
         if self.spare.damage_count.swap(damage_count, Ordering::Relaxed) != damage_count {
             for (path, _) in spares.drain(..) {
                 // If the queue is full, the next process removes the folder.
@@ -211,18 +212,17 @@ impl Cleaner {
 
 impl SparePool {
     fn take(&self) -> Option<(PathBuf, FolderParts)> {
-        self.folders.lock().unwrap_or_else(PoisonError::into_inner).pop()
+        lock(&self.folders).pop()
     }
 
     /// Empties a folder and adds it to the pool. Returns false if the pool is full. Blocks.
     fn recycle(&self, folder: &Path, budget: &mut Budget) -> Result<bool, Incomplete> {
-        let lock = || self.folders.lock().unwrap_or_else(PoisonError::into_inner);
         // Only this task adds folders, so the pool cannot fill up after the check.
-        if lock().len() >= self.limit {
+        if lock(&self.folders).len() >= self.limit {
             return Ok(false);
         }
         let parts = reset(folder, budget)?;
-        lock().push((folder.to_owned(), parts));
+        lock(&self.folders).push((folder.to_owned(), parts));
         Ok(true)
     }
 }

@@ -10,12 +10,13 @@
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant},
 };
 
 use bbb_disk::ExternalEntries;
 use bbb_platform::decimal::format_bytes;
+use bbb_sync::lock;
 
 use crate::{
     error::Error,
@@ -141,7 +142,7 @@ impl Reclaimer {
 
     /// Records whether the disk is full, and returns for how long it has been.
     fn full_for(&self, disk: DiskSample) -> Option<Duration> {
-        let mut since = self.full_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = lock(&self.full_since);
         if disk.shortfall(0).is_zero() {
             *since = None;
             return None;

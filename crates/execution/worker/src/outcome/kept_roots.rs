@@ -12,14 +12,14 @@ use std::{
     fs, io,
     os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::{ExecRoot, ExecRootView, FileKind, Origin, remove_tree};
 use bbb_store::Error as Storage;
-use bbb_sync::with_causes;
+use bbb_sync::{lock, with_causes};
 
 use crate::{
     error::{Error, blocking},
@@ -97,7 +97,7 @@ impl KeptRoots {
             };
         let pin = external_entry.pin();
         if pin.is_some() {
-            let replaced = self.by_path().insert(path.to_owned(), external_entry);
+            let replaced = lock(&self.by_path).insert(path.to_owned(), external_entry);
             drop(replaced);
         }
         Ok(pin)
@@ -110,13 +110,10 @@ impl KeptRoots {
             if let Err(error) = remove_tree(&path) {
                 tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; check it for mounts and immutable files, and delete it to free its space");
             }
-            let removed = Weak::upgrade(&roots).and_then(|roots| roots.by_path().remove(&path));
+            let removed =
+                Weak::upgrade(&roots).and_then(|roots| lock(&roots.by_path).remove(&path));
             drop(removed);
         })
-    }
-
-    fn by_path(&self) -> MutexGuard<'_, HashMap<PathBuf, ExternalEntry>> {
-        self.by_path.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

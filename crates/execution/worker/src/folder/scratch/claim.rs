@@ -1,9 +1,10 @@
 //! Accounts for an action's folder in the store's size limit.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bbb_disk::{ExternalEntries, Reservation};
 use bbb_store::Error as Storage;
+use bbb_sync::lock;
 
 /// The space reserved for an action's folder. Released when cleanup drops the last reference.
 #[derive(Debug, Default)]
@@ -32,7 +33,7 @@ impl SpaceClaim {
     ) -> Result<(), Storage> {
         let _growing = self.growing.lock().await;
         let more_bytes = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             if state.is_closed {
                 return Ok(());
             }
@@ -46,7 +47,7 @@ impl SpaceClaim {
             return Ok(());
         }
         let more = external_entries.reserve(more_bytes).await?;
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         match &mut state.reservation {
             Some(reservation) => reservation.absorb(more),
             none => *none = Some(more),
@@ -57,17 +58,17 @@ impl SpaceClaim {
     /// Accepts measurements again when a command starts, possibly after another has ended in the
     /// same folder.
     pub(crate) fn open(&self) {
-        self.state().is_closed = false;
+        lock(&self.state).is_closed = false;
     }
 
     /// Ignores further measurements, because the command has ended.
     pub(crate) fn close(&self) {
-        self.state().is_closed = true;
+        lock(&self.state).is_closed = true;
     }
 
     /// Releases the space of a file that the store is about to count itself.
     pub(crate) fn hand_over(&self, bytes: u64) {
-        if let Some(reservation) = &mut self.state().reservation {
+        if let Some(reservation) = &mut lock(&self.state).reservation {
             reservation.release(bytes);
         }
     }
@@ -77,9 +78,5 @@ impl SpaceClaim {
     pub(crate) async fn release_all(&self) {
         let _growing = self.growing.lock().await;
         self.hand_over(u64::MAX);
-    }
-
-    fn state(&self) -> std::sync::MutexGuard<'_, ClaimState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

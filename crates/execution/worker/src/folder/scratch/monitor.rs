@@ -6,14 +6,14 @@ use std::{
     collections::HashMap,
     future,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::{Duration, Instant},
 };
 
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_staging::StagedInputs;
 use bbb_store::Error as Storage;
-use bbb_sync::with_causes;
+use bbb_sync::{lock, with_causes};
 use tokio::{
     sync::{Notify, oneshot},
     time::{self, MissedTickBehavior},
@@ -160,7 +160,7 @@ impl DiskMonitor {
             end: Some(end),
         };
         let id = {
-            let mut running = self.0.running();
+            let mut running = lock(&self.0.running);
             running.last += 1;
             let id = running.last;
             running.all.insert(id, entry);
@@ -189,7 +189,7 @@ impl MonitoredAction {
     /// If the folder cannot be read.
     pub(crate) async fn excess_if_disk_was_full(&self) -> Result<Option<DiskExcess>, Error> {
         let disk = DiskSample::of(&self.shared.folder)?;
-        let earlier = self.shared.running().all.get(&self.id).and_then(|it| it.full);
+        let earlier = lock(&self.shared.running).all.get(&self.id).and_then(|it| it.full);
         let full = Some(disk).filter(DiskSample::is_full).or(earlier);
         if full.is_none() {
             return Ok(None);
@@ -211,26 +211,22 @@ impl MonitoredAction {
 impl Drop for MonitoredAction {
     fn drop(&mut self) {
         self.claim.close();
-        self.shared.running().all.remove(&self.id);
+        lock(&self.shared.running).all.remove(&self.id);
     }
 }
 
 impl MonitorState {
-    fn running(&self) -> MutexGuard<'_, RunningActions> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn limit_bytes(&self) -> Option<u64> {
         self.reclaimer.store().map(|store| store.limit_bytes())
     }
 
     fn is_idle(&self) -> bool {
-        self.running().all.is_empty()
+        lock(&self.running).all.is_empty()
     }
 
     /// The age of the oldest running action.
     fn oldest(&self, now: Instant) -> Option<Duration> {
-        let began = self.running().all.values().map(|entry| entry.began).min();
+        let began = lock(&self.running).all.values().map(|entry| entry.began).min();
         began.map(|began| now.saturating_duration_since(began))
     }
 
@@ -252,11 +248,11 @@ impl MonitorState {
     }
 
     fn mark_all_full(&self, disk: DiskSample) {
-        self.running().all.values_mut().for_each(|entry| entry.full = Some(disk));
+        lock(&self.running).all.values_mut().for_each(|entry| entry.full = Some(disk));
     }
 
     fn older_than(&self, age: Duration) -> Vec<(MonitorId, WatchedFolder)> {
-        let running = self.running();
+        let running = lock(&self.running);
         let old = running.all.iter().filter(|(_, entry)| entry.began.elapsed() >= age);
         old.map(|(id, entry)| (*id, entry.folder.clone())).collect()
     }
@@ -285,7 +281,10 @@ impl MonitorState {
 
     /// An action's claim, and what that must cover besides its writes.
     fn claim(&self, id: MonitorId) -> Option<(Arc<SpaceClaim>, u64)> {
-        self.running().all.get(&id).map(|entry| (Arc::clone(&entry.claim), entry.unreserved_bytes))
+        lock(&self.running)
+            .all
+            .get(&id)
+            .map(|entry| (Arc::clone(&entry.claim), entry.unreserved_bytes))
     }
 }
 
@@ -405,7 +404,7 @@ impl Sampler {
 
     /// Signals an action to stop. `None` if it has ended, or was signalled before.
     fn signal_kill(&mut self, id: MonitorId, excess: DiskExcess) -> Option<()> {
-        let mut running = self.shared.running();
+        let mut running = lock(&self.shared.running);
         let entry = running.all.get_mut(&id)?;
         let end = entry.end.take()?;
         self.last_kill = Some((Arc::downgrade(&entry.claim), Instant::now()));
