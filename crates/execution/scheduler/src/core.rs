@@ -128,7 +128,7 @@ pub enum Effect {
 pub struct LimitReached(pub String);
 
 /// The complete state of a scheduler.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Core {
     limits: Limits,
     operations: BTreeMap<OperationSeq, Box<Operation>>,
@@ -193,43 +193,7 @@ pub struct Core {
 impl Core {
     /// Creates a core without operations or workers.
     pub fn new(limits: Limits) -> Self {
-        Self {
-            limits,
-            operations: BTreeMap::new(),
-            by_id: HashMap::new(),
-            mergeable: HashMap::new(),
-            decided: HashMap::new(),
-            awaited: BTreeSet::new(),
-            finished: BTreeSet::new(),
-            finished_bytes: 0,
-            executing: 0,
-            parked: 0,
-            queues: BTreeMap::new(),
-            queue_ids: HashMap::new(),
-            idle_queues: BTreeSet::new(),
-            workers: BTreeMap::new(),
-            worker_names: HashMap::new(),
-            hints: OfferedHints::default(),
-            restarts: Restarts::default(),
-            locality: Locality::default(),
-            hot_parts: HotParts::default(),
-            history: History::default(),
-            shares: HashMap::new(),
-            known_good: KnownGood::default(),
-            health_checks: BTreeMap::new(),
-            preemptible: 0,
-            timers: Timers::default(),
-            effects: Vec::new(),
-            granted: 0,
-            retries: crate::Retries::default(),
-            waited: Duration::ZERO,
-            last_seq: 0,
-            last_queue: 0,
-            last_lease: 0,
-            last_served: 0,
-            last_event: Duration::ZERO,
-            resumed_at: Duration::ZERO,
-        }
+        Self { limits, ..Self::default() }
     }
 
     /// Takes the effects produced since the last call.

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The description that a worker sends when it attaches.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerOffer {
     /// The name shown to clients and operators.
     pub name: String,
@@ -74,24 +74,7 @@ impl WorkerOffer {
 
     /// An offer without platform properties, prefetching or resource capacity.
     pub fn of(name: impl Into<String>, slots: u32) -> Self {
-        Self {
-            name: name.into(),
-            slots,
-            platform: Platform::default(),
-            prefetch: 0,
-            capacity: Demand::default(),
-            uptime: None,
-            is_draining: false,
-            tools: String::new(),
-            sandbox_flags: String::new(),
-            max_slots: 0,
-            is_isolated: false,
-            gives_network: false,
-            is_preemptible: false,
-            can_warm: false,
-            can_probe: false,
-            process_id: None,
-        }
+        Self { name: name.into(), slots, ..Self::default() }
     }
 }
 

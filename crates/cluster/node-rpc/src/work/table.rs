@@ -62,7 +62,7 @@ pub struct OperationCounts {
 }
 
 /// All operations that this node knows.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct OperationTable {
     limits: TableLimits,
     entries: BTreeMap<Seq, TableEntry>,
@@ -87,20 +87,7 @@ pub(super) struct OperationTable {
 
 impl OperationTable {
     pub(super) fn new(limits: TableLimits) -> Self {
-        Self {
-            limits,
-            entries: BTreeMap::new(),
-            by_id: HashMap::new(),
-            mergeable: HashMap::new(),
-            ended: BTreeSet::new(),
-            ended_bytes: 0,
-            lookups: 0,
-            timers: BTreeSet::new(),
-            outbox: VecDeque::new(),
-            connected_at: None,
-            effects: Vec::new(),
-            last_seq: 0,
-        }
+        Self { limits, ..Self::default() }
     }
 
     /// Accepts an action under the new `id`, or merges it with an identical one accepted here.

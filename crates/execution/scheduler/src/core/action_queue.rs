@@ -70,7 +70,7 @@ impl QueueKey {
 }
 
 /// The unfinished operations with one [`QueueKey`], and the workers that serve them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ActionQueue {
     pub(crate) key: QueueKey,
     /// The operations that wait for a worker, in dispatch order.
@@ -112,22 +112,7 @@ pub(crate) struct Reservation {
 
 impl ActionQueue {
     pub(crate) fn new(key: QueueKey) -> Self {
-        Self {
-            key,
-            ready: FairQueue::default(),
-            with_free_slot: BTreeSet::new(),
-            with_prefetch_room: BTreeSet::new(),
-            prefetched: Prefetched::default(),
-            recallable: BTreeMap::new(),
-            reserved: None,
-            worker_count: 0,
-            slots: 0,
-            operations: 0,
-            parked: 0,
-            refuses_at: None,
-            last_lease_change: Duration::ZERO,
-            due: Deadline::default(),
-        }
+        Self { key, ..Self::default() }
     }
 
     /// The resources that each operation takes, before they are capped at a worker's capacity.

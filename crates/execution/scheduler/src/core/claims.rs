@@ -10,7 +10,7 @@ use bbb_platform::counted::{Amounts, Inventory};
 
 use crate::{Lease, Platform};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Claims {
     inventory: Inventory,
     /// The claims that are not empty.

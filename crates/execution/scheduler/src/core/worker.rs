@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{Demand, Lease, Measurement, Platform, WorkerOffer};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Worker {
     pub(super) offer: WorkerOffer,
     pub(super) name: Arc<str>,
@@ -163,22 +163,8 @@ impl Worker {
             claims: Claims::new(&offer.platform),
             offer,
             queues,
-            grants: BTreeMap::new(),
-            waiting: BTreeSet::new(),
-            awaiting_image: BTreeMap::new(),
-            used: Demand::default(),
-            memory_retries: 0,
             last_seen,
-            failures: 0,
-            health: Health::default(),
-            observations: Observations::default(),
-            disk_full_until: None,
-            backoff_until: None,
-            granted_count: 0,
-            reserved: None,
-            recalls: 0,
-            indexed_load: None,
-            due: Deadline::default(),
+            ..Self::default()
         }
     }
 

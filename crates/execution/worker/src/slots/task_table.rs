@@ -59,7 +59,7 @@ pub(super) enum Effect {
 }
 
 /// All tasks of a worker.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TaskTable {
     slots: usize,
     max_tasks: usize,
@@ -133,18 +133,7 @@ impl TaskTable {
             slots: offer.slots as usize,
             max_tasks: offer.slots.max(offer.max_slots).saturating_add(offer.prefetch) as usize,
             capacity: offer.capacity,
-            entries: BTreeMap::new(),
-            leases: HashMap::new(),
-            unclaimed: BTreeMap::new(),
-            waiting: BTreeSet::new(),
-            in_slots: 0,
-            in_use: Demand::default(),
-            retained: RetainedOutcomes::default(),
-            is_attached: false,
-            is_draining: false,
-            is_aside: false,
-            effects: Vec::new(),
-            last_task_id: 0,
+            ..Self::default()
         }
     }
 
