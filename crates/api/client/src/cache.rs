@@ -112,7 +112,8 @@ type Saved = bbb_tool_wire::files::SavedTree<SavedPaths>;
 
 /// Why an entry cannot be restored here without harm. It is found before anything is written, and
 /// the restore then reports a miss.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 struct RestoreConflict(String);
 
 /// Returns a line that says what was done.
@@ -311,11 +312,3 @@ async fn look_up(
 fn paths_of(saves: &[Saved]) -> SavedPaths {
     saves.iter().map(|saved| &saved.paths).collect()
 }
-
-impl std::fmt::Display for RestoreConflict {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for RestoreConflict {}

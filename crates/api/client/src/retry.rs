@@ -5,7 +5,6 @@
 //! a slow network completes.
 
 use std::{
-    fmt,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -47,13 +46,16 @@ pub(crate) struct RetryPolicy {
 pub(crate) struct ByteCounter(Arc<AtomicU64>);
 
 /// A refusal or fault that a caller acts on. Any other error ends a call at once.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     /// The caller lacks a permission.
+    #[error("{0}")]
     Denied(String),
     /// There was no answer, or gRPC's answer asks for a retry.
+    #[error("{0}")]
     Unavailable(String),
     /// An HTTP response that asks for a retry, with its text.
+    #[error("{text} ({0})", text = .1.trim())]
     Busy(StatusCode, String),
 }
 
@@ -215,19 +217,9 @@ pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     anyhow::Chain::new(error).next_back().unwrap_or(error).to_string()
 }
 
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Denied(message) | Self::Unavailable(message) => f.write_str(message),
-            Self::Busy(status, text) => write!(f, "{} ({status})", text.trim()),
-        }
-    }
-}
-
-impl std::error::Error for CallError {}
-
 /// A failure to connect, so no request was sent.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub(crate) struct CannotConnect {
     pub(crate) message: String,
     /// Whether the TLS handshake failed, which a retry would not change.
@@ -241,14 +233,6 @@ pub(crate) fn connect_error_in(error: &(dyn std::error::Error + 'static)) -> Opt
     let message = message.clone();
     Some(if *is_final { anyhow::anyhow!(message) } else { CallError::Unavailable(message).into() })
 }
-
-impl fmt::Display for CannotConnect {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for CannotConnect {}
 
 #[cfg(test)]
 mod tests {

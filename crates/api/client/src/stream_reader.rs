@@ -1,7 +1,7 @@
 //! A resumable `ByteStream.Read` of a blob or a log: after a failure, it continues at the current
 //! offset.
 
-use std::{fmt, ops::Range, sync::Mutex};
+use std::{ops::Range, sync::Mutex};
 
 use bbb_reapi::proto::bytestream::{
     ReadRequest, ReadResponse, byte_stream_client::ByteStreamClient,
@@ -21,7 +21,8 @@ pub(crate) struct StreamReader {
 }
 
 /// The node has no such blob or log. Holds the node's message.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(crate) struct NotFound(String);
 
 impl StreamReader {
@@ -77,11 +78,3 @@ impl StreamReader {
         Ok(piece.map(|piece| piece.data))
     }
 }
-
-impl fmt::Display for NotFound {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for NotFound {}

@@ -76,31 +76,3 @@ impl Default for PeerTimeouts {
         }
     }
 }
-
-impl PeerTimeouts {
-    /// Multiplies all timeouts by `factor`, for overloaded machines.
-    #[must_use]
-    pub fn scaled_by(self, factor: u32) -> Self {
-        Self {
-            connect: self.connect * factor,
-            handshake: self.handshake * factor,
-            ping_after: self.ping_after * factor,
-            ping: self.ping * factor,
-            owner_first_byte: self.owner_first_byte * factor,
-            peer_disk_first_byte: self.peer_disk_first_byte * factor,
-            disk_batch: self.disk_batch * factor,
-            idle: self.idle * factor,
-            existence: self.existence * factor,
-            result: self.result * factor,
-            locate: self.locate * factor,
-            pending: self.pending * factor,
-            through_bucket: self.through_bucket * factor,
-            replication: self.replication * factor,
-            hint_batch: self.hint_batch * factor,
-            hint_wait: self.hint_wait * factor,
-            asset_forwarding: self.asset_forwarding * factor,
-            image_resolved: self.image_resolved * factor,
-            image_progress: self.image_progress * factor,
-        }
-    }
-}

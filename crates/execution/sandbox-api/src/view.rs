@@ -47,8 +47,6 @@ pub struct ExecRootEntry {
     pub size_bytes: u64,
     /// When its content was changed last.
     pub modified: SystemTime,
-    /// The hard link count.
-    pub links: u64,
     /// The location on the host.
     pub origin: Origin,
 }
@@ -304,8 +302,8 @@ fn error_at(path: &Path) -> impl FnOnce(io::Error) -> ViewError {
 }
 
 fn entry(entry_stat: EntryStat, origin: Origin) -> ExecRootEntry {
-    let EntryStat { kind, mode, size_bytes, modified, links, .. } = entry_stat;
-    ExecRootEntry { kind, mode, size_bytes, modified, links, origin }
+    let EntryStat { kind, mode, size_bytes, modified, .. } = entry_stat;
+    ExecRootEntry { kind, mode, size_bytes, modified, origin }
 }
 
 /// Prepends the components of `path` to `remaining`. Returns false if the path starts outside the

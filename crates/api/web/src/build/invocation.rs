@@ -230,14 +230,17 @@ impl Invocation {
         self.source == BuildSource::Events
     }
 
-    /// The number of remote runs and cache hits that Bazel reports, if the cluster has recorded
-    /// none under the build's id.
-    pub(super) fn unrecorded_actions(&self) -> Option<u64> {
+    /// The number of remote runs and cache hits that Bazel reports.
+    pub(super) fn reported_actions(&self) -> u64 {
         let runners = self.events.metrics.iter().flat_map(|metrics| &metrics.runners);
         let remote =
             runners.filter(|runner| ["remote", "remote cache hit"].contains(&&*runner.name));
-        let count = remote.map(|runner| runner.count).fold(0, u64::saturating_add);
-        (count > 0 && self.summary.action_rows() == 0).then_some(count)
+        remote.map(|runner| runner.count).fold(0, u64::saturating_add)
+    }
+
+    /// That number, if the cluster has recorded no action under the build's id.
+    pub(super) fn unrecorded_actions(&self) -> Option<u64> {
+        Some(self.reported_actions()).filter(|count| *count > 0 && self.summary.action_rows() == 0)
     }
 
     pub(super) fn is_running(&self) -> bool {

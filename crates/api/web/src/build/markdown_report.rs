@@ -53,11 +53,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
 /// Whether the report is final: the build no longer changes, or its last event has arrived and the
 /// cluster has recorded as many actions as Bazel counts.
 fn is_final(build: &Invocation) -> bool {
-    let events = &build.events;
-    let runners = events.metrics.iter().flat_map(|metrics| &metrics.runners);
-    let remote = runners.filter(|runner| ["remote", "remote cache hit"].contains(&&*runner.name));
-    let reported = remote.map(|runner| runner.count).fold(0, u64::saturating_add);
-    !build.live || events.complete && build.summary.action_count() >= reported
+    !build.live || build.events.complete && build.summary.action_count() >= build.reported_actions()
 }
 
 fn status_section(build: &Invocation, view: &BuildOverview, links: &Links) -> String {

@@ -2,7 +2,7 @@
 //! scheduler on the leader, and looks up or cancels operations on other nodes. `dispatch.rs` and
 //! `accepting.rs` use it through [`Transport`].
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
@@ -12,7 +12,7 @@ use bbb_work_wire::{Malformed, Read, id, outcome_bytes, proto, read};
 use futures::{StreamExt as _, stream};
 use prost::Message;
 use tokio::sync::mpsc;
-use tonic::{Code, Streaming};
+use tonic::Code;
 
 use super::{
     FromScheduler, StreamEnds, ToScheduler, Transport, Work, WorkError, WorkRequest, WorkResponse,
@@ -44,21 +44,32 @@ impl Transport for PeerTransport {
 
 /// The client for one node. Its calls ignore open circuit breakers (`force_permits`), because no
 /// other node could serve them.
+#[derive(Debug)]
 struct WorkClient {
     peer: Arc<Peer>,
     tasks: TaskGroup,
 }
 
 impl WorkClient {
-    /// Spawns a task that decodes `messages` into the returned channel.
-    fn items<W: StreamItem>(
+    /// Opens a stream that sends `first`, and then the items of the returned sender.
+    async fn open<Sent, Received>(
         &self,
-        messages: Streaming<W::Message>,
-        capacity: usize,
-    ) -> mpsc::Receiver<W> {
-        let (to, items) = mpsc::channel(capacity);
-        self.tasks.spawn("node message reader", decode_batches(messages, to, self.tasks.stop()));
-        items
+        path: &'static str,
+        first: Vec<Sent::Message>,
+    ) -> Result<StreamEnds<Sent, Received>, WorkError>
+    where
+        Sent: StreamItem<Message: Message>,
+        Received: StreamItem<Message: Message>,
+    {
+        let (to, outgoing) = mpsc::channel(STREAM_CAPACITY);
+        let messages = stream::iter(first).chain(encode_batches::<Sent>(outgoing));
+        let permits = self.peer.force_permits();
+        let opening =
+            self.peer.bidi_streaming(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_TIMEOUT);
+        let messages = opening.await.map_err(work_error)?;
+        let (items, from) = mpsc::channel::<Received>(STREAM_CAPACITY);
+        self.tasks.spawn("node message reader", decode_batches(messages, items, self.tasks.stop()));
+        Ok(StreamEnds { to, from })
     }
 
     async fn call<T, Q, A>(&self, path: &'static str, message: Q) -> Result<T, WorkError>
@@ -86,21 +97,7 @@ impl WorkClient {
 #[dyn_async]
 impl Work for WorkClient {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
-        let (to, outgoing) = mpsc::channel(STREAM_CAPACITY);
-        let permits = self.peer.force_permits();
-        let path = "/bbb.peer.v1.Work/Operations";
-        let opened = self
-            .peer
-            .bidi_streaming(
-                permits,
-                path,
-                encode_batches(outgoing),
-                MAX_MESSAGE_BYTES,
-                OPEN_TIMEOUT,
-            )
-            .await;
-        let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
-        Ok(StreamEnds { to, from })
+        self.open("/bbb.peer.v1.Work/Operations", Vec::new()).await
     }
 
     async fn worker(
@@ -108,17 +105,7 @@ impl Work for WorkClient {
         offer: WorkerOffer,
         held_tasks: Vec<HeldTask>,
     ) -> Result<StreamEnds<FromWorker, ToWorker>, WorkError> {
-        let (to, reports) = mpsc::channel(STREAM_CAPACITY);
-        let first = stream::iter(attach_messages(offer, held_tasks));
-        let permits = self.peer.force_permits();
-        let path = "/bbb.peer.v1.Work/Worker";
-        let messages = first.chain(encode_batches(reports));
-        let opened = self
-            .peer
-            .bidi_streaming(permits, path, messages, MAX_MESSAGE_BYTES, OPEN_TIMEOUT)
-            .await;
-        let from = self.items(opened.map_err(work_error)?, STREAM_CAPACITY);
-        Ok(StreamEnds { to, from })
+        self.open("/bbb.peer.v1.Work/Worker", attach_messages(offer, held_tasks)).await
     }
 
     async fn unary(&self, work_request: WorkRequest) -> Result<WorkResponse, WorkError> {
@@ -198,10 +185,4 @@ fn work_error(error: CallError) -> WorkError {
 
 fn malformed(malformed: Malformed) -> WorkError {
     WorkError::Unreachable(malformed.into())
-}
-
-impl fmt::Debug for WorkClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("WorkClient").field(&self.peer).finish()
-    }
 }

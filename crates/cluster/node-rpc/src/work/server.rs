@@ -1,10 +1,12 @@
 //! The gRPC server for [`Work`]. Peers call it to submit operations and attach workers while this
 //! node is the leader, and to look up or cancel the operations that this node accepted.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
-use bbb_scheduler::{HeldTask, Listing, MAX_SLOTS, OperationFilter, Page, WorkerOffer};
+use bbb_scheduler::{
+    HeldTask, Listing, MAX_SLOTS, OperationFilter, OperationId, Page, WorkerOffer,
+};
 use bbb_work_wire::{
     Malformed,
     proto::{self, work_server},
@@ -45,8 +47,10 @@ impl WorkService {
 
     async fn cancel_or_forget(
         &self,
-        work_request: WorkRequest,
+        request: Request<proto::OperationRequest>,
+        of_id: fn(OperationId) -> WorkRequest,
     ) -> Result<Response<proto::DoneResponse>, Status> {
+        let work_request = of_id(read(request.into_inner().id).map_err(malformed)?);
         match self.work.unary(work_request).await.map_err(to_status)? {
             WorkResponse::Done(is_known) => Ok(Response::new(proto::DoneResponse { is_known })),
             _ => Err(mismatched_response()),
@@ -99,20 +103,14 @@ impl work_server::Work for WorkService {
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::DoneResponse>, Status> {
-        self.cancel_or_forget(WorkRequest::Cancel(
-            read(request.into_inner().id).map_err(malformed)?,
-        ))
-        .await
+        self.cancel_or_forget(request, WorkRequest::Cancel).await
     }
 
     async fn forget(
         &self,
         request: Request<proto::OperationRequest>,
     ) -> Result<Response<proto::DoneResponse>, Status> {
-        self.cancel_or_forget(WorkRequest::Forget(
-            read(request.into_inner().id).map_err(malformed)?,
-        ))
-        .await
+        self.cancel_or_forget(request, WorkRequest::Forget).await
     }
 
     async fn list(
@@ -136,12 +134,8 @@ impl work_server::Work for WorkService {
         &self,
         request: Request<proto::SnapshotRequest>,
     ) -> Result<Response<proto::SnapshotResponse>, Status> {
-        match self
-            .work
-            .unary(WorkRequest::Snapshot(request.into_inner().scaled_pool))
-            .await
-            .map_err(to_status)?
-        {
+        let work_request = WorkRequest::Snapshot(request.into_inner().scaled_pool);
+        match self.work.unary(work_request).await.map_err(to_status)? {
             WorkResponse::Snapshot(snapshot) => Ok(Response::new(snapshot.into())),
             _ => Err(mismatched_response()),
         }
@@ -204,10 +198,4 @@ fn malformed(malformed: Malformed) -> Status {
 
 fn mismatched_response() -> Status {
     Status::internal("the reply does not match the request")
-}
-
-impl fmt::Debug for WorkService {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WorkService").field("work", &self.work).finish_non_exhaustive()
-    }
 }

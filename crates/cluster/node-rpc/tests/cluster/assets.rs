@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     link::State,
-    rig::{Rig, ends, until},
+    rig::{Rig, ends, scaled_timeouts, until},
 };
 
 /// A fetch timeout that no test reaches.
@@ -119,10 +119,7 @@ async fn one_node_fetches_for_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_that_was_late_for_another_call_still_fetches() {
-    let bounds = PeerTimeouts {
-        hint_batch: Duration::from_millis(50),
-        ..PeerTimeouts::default().scaled_by(20)
-    };
+    let bounds = PeerTimeouts { hint_batch: Duration::from_millis(50), ..scaled_timeouts(20) };
     let rig = Rig::with(&["a", "b"], bounds).await;
     rig.cede_ownership("a", "b");
     assert!(fetch(&rig, "a", LONG).await.is_some(), "the nodes are connected");

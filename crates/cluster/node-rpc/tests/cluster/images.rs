@@ -19,7 +19,7 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     registry::{Response, Server, gated, name},
-    rig::{Node, Rig, blob, instance, until},
+    rig::{Node, Rig, blob, instance, scaled_timeouts, until},
 };
 
 /// A node's own source of images. It may reach only the registries that `settings` allows.
@@ -60,7 +60,7 @@ async fn pair(caller: Settings, owner: Option<Settings>, bounds: PeerTimeouts) -
 }
 
 fn patient() -> PeerTimeouts {
-    PeerTimeouts::default().scaled_by(20)
+    scaled_timeouts(20)
 }
 
 fn pull(server: &Server) -> ImageRequest {

@@ -20,7 +20,7 @@ use futures::{
 
 use crate::{
     link::State,
-    rig::{Rig, blob, instance, until},
+    rig::{Rig, blob, instance, scaled_timeouts, until},
 };
 
 /// Small ones that fit into one message, some that do not, and large ones that are streamed.
@@ -129,8 +129,7 @@ async fn an_owner_that_has_lost_its_disk_finds_what_others_hold() {
 async fn hints_of_concurrent_writes_are_batched() {
     // Writes do not wait for their hints, and the first call to each owner hangs until all are
     // queued.
-    let bounds =
-        PeerTimeouts { hint_wait: Duration::ZERO, ..PeerTimeouts::default().scaled_by(200) };
+    let bounds = PeerTimeouts { hint_wait: Duration::ZERO, ..scaled_timeouts(200) };
     let rig = Rig::with(&["a", "b", "c"], bounds).await;
     let set_links = |state| ["b", "c"].map(|name| rig.node(name).link.set(state));
     let blobs: Vec<_> = (0..1_000).map(|_| rig.blob_of(&["b", "c"], 300)).collect();

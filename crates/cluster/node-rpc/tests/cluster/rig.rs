@@ -85,7 +85,7 @@ pub(crate) struct Node {
 impl Rig {
     /// Starts a cluster with timeouts long enough for a busy machine.
     pub(crate) async fn of(names: &[&str]) -> Self {
-        Self::with(names, PeerTimeouts::default().scaled_by(20)).await
+        Self::with(names, scaled_timeouts(20)).await
     }
 
     /// Starts a cluster with the production timeouts.
@@ -95,10 +95,8 @@ impl Rig {
 
     /// Like `of`, but a forwarded fetch gets almost no time beyond its own timeout.
     pub(crate) async fn punctual(names: &[&str]) -> Self {
-        let bounds = PeerTimeouts {
-            asset_forwarding: Duration::from_millis(100),
-            ..PeerTimeouts::default().scaled_by(20)
-        };
+        let bounds =
+            PeerTimeouts { asset_forwarding: Duration::from_millis(100), ..scaled_timeouts(20) };
         Self::with(names, bounds).await
     }
 
@@ -514,5 +512,31 @@ impl Drop for Rig {
         for node in &self.nodes {
             node.link.set(State::Cut);
         }
+    }
+}
+
+/// The default timeouts times `factor`, so that a busy machine trips none.
+pub(crate) fn scaled_timeouts(factor: u32) -> PeerTimeouts {
+    let usual = PeerTimeouts::default();
+    PeerTimeouts {
+        connect: usual.connect * factor,
+        handshake: usual.handshake * factor,
+        ping_after: usual.ping_after * factor,
+        ping: usual.ping * factor,
+        owner_first_byte: usual.owner_first_byte * factor,
+        peer_disk_first_byte: usual.peer_disk_first_byte * factor,
+        disk_batch: usual.disk_batch * factor,
+        idle: usual.idle * factor,
+        existence: usual.existence * factor,
+        result: usual.result * factor,
+        locate: usual.locate * factor,
+        pending: usual.pending * factor,
+        through_bucket: usual.through_bucket * factor,
+        replication: usual.replication * factor,
+        hint_batch: usual.hint_batch * factor,
+        hint_wait: usual.hint_wait * factor,
+        asset_forwarding: usual.asset_forwarding * factor,
+        image_resolved: usual.image_resolved * factor,
+        image_progress: usual.image_progress * factor,
     }
 }

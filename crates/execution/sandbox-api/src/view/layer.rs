@@ -27,7 +27,6 @@ pub(super) struct EntryStat {
     pub(super) mode: u32,
     pub(super) size_bytes: u64,
     pub(super) modified: SystemTime,
-    pub(super) links: u64,
     /// A character device 0/0, which stands for a removed name in upper layers.
     is_whiteout_device: bool,
 }
@@ -64,7 +63,6 @@ pub(super) fn stat_entry(
         mode: original_modes.get(&device_and_inode(&stat)).copied().unwrap_or(permissions(&stat)),
         size_bytes: u64::try_from(stat.st_size).unwrap_or(0),
         modified: time(&stat),
-        links: stat.st_nlink as u64,
         is_whiteout_device: file_type == FileType::CharacterDevice && stat.st_rdev == 0,
     }))
 }

@@ -7,7 +7,7 @@ use bbb_test_bucket::Faults;
 use bbb_tiers::WriteBackSettings;
 
 use super::write;
-use crate::rig::{Rig, blob};
+use crate::rig::{Rig, blob, scaled_timeouts};
 
 const LARGE_BYTES: usize = 300_000;
 
@@ -39,7 +39,7 @@ async fn bytes_across_zones(rig: &Rig, len: usize) -> u64 {
 
 #[tokio::test]
 async fn only_small_pending_blobs_cross_zones() {
-    let rig = two_zones(PeerTimeouts::default().scaled_by(20)).await;
+    let rig = two_zones(scaled_timeouts(20)).await;
     assert_eq!(bytes_across_zones(&rig, 1000).await, 1000);
     assert_eq!(bytes_across_zones(&rig, LARGE_BYTES).await, 0);
 }
@@ -47,8 +47,7 @@ async fn only_small_pending_blobs_cross_zones() {
 #[tokio::test]
 async fn a_large_one_crosses_while_the_bucket_refuses_it() {
     let through_bucket = Duration::from_millis(100);
-    let rig =
-        two_zones(PeerTimeouts { through_bucket, ..PeerTimeouts::default().scaled_by(20) }).await;
+    let rig = two_zones(PeerTimeouts { through_bucket, ..scaled_timeouts(20) }).await;
     rig.node("a").faulty.set(Faults { full: true, ..Faults::default() });
     assert_eq!(bytes_across_zones(&rig, LARGE_BYTES).await, LARGE_BYTES as u64);
 }
