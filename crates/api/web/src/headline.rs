@@ -1,11 +1,10 @@
 //! The one-sentence summaries at the top of most pages, such as "9 of 11 minutes went to linking",
-//! and their HTML, Markdown and JSON forms.
+//! and their HTML and JSON forms.
 
-use std::fmt::{self, Display};
-
+pub(crate) use bbb_html::Sentence;
 use bbb_html::{Tone, Url, status_icon};
-use maud::{Markup, Render, html};
-use serde::{Serialize, Serializer};
+use maud::{Markup, html};
+use serde::Serialize;
 
 use crate::request::PageRequest;
 use crate::urls;
@@ -20,66 +19,6 @@ pub(crate) struct Headline {
     pub(crate) text: Sentence,
     /// The page with the evidence.
     pub(crate) url: Option<Url>,
-}
-
-/// Fixed wording and user-supplied names, kept apart so that each output format can quote the
-/// names.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Sentence(Vec<SentencePart>);
-
-#[derive(Clone, Debug)]
-enum SentencePart {
-    Words(String),
-    Name(String),
-}
-
-impl Sentence {
-    pub(crate) fn new(words: impl Display) -> Self {
-        Self::default().words(words)
-    }
-
-    /// Appends fixed wording, which must include its surrounding spaces.
-    pub(crate) fn words(mut self, words: impl Display) -> Self {
-        self.0.push(SentencePart::Words(words.to_string()));
-        self
-    }
-
-    /// Appends a label, path, branch or other text that came from a user.
-    pub(crate) fn name(mut self, name: impl Display) -> Self {
-        self.0.push(SentencePart::Name(name.to_string()));
-        self
-    }
-
-    pub(crate) fn markdown(&self) -> String {
-        let part = |part: &SentencePart| match part {
-            SentencePart::Words(words) => crate::markdown::words(words),
-            SentencePart::Name(name) => crate::markdown::code(name),
-        };
-        self.0.iter().map(part).collect()
-    }
-}
-
-impl Display for Sentence {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(SentencePart::Words(text) | SentencePart::Name(text))| {
-            formatter.write_str(text)
-        })
-    }
-}
-
-impl Serialize for Sentence {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl Render for Sentence {
-    fn render(&self) -> Markup {
-        html! { @for part in &self.0 { @match part {
-            SentencePart::Words(words) => (words),
-            SentencePart::Name(name) => code { (name) },
-        } } }
-    }
 }
 
 /// Give the result to `Page::headlines`, which puts it above the filters.

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 pub use explainer::Explainer;
 pub use misses::{MissGroup, Misses};
-pub use sentences::{ComparedWith, MissSentence, SentencePiece};
+pub use sentences::{ComparedWith, MissSentence};
 
 /// What an analysis reads.
 #[derive(Clone)]

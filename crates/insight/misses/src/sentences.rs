@@ -7,7 +7,7 @@
 
 use std::fmt::{self, Display};
 
-use bbb_html::format;
+use bbb_html::{Sentence, format};
 use bbb_rows::{Baseline, Cause, CauseKind, MissReason};
 
 use crate::misses::{MissGroup, Misses};
@@ -23,17 +23,8 @@ pub struct MissSentence<'a> {
     /// The group; `None` for the last sentence, which counts the groups that have none of their
     /// own.
     pub group: Option<&'a MissGroup>,
-    /// The sentence, split so that a page can style names differently.
-    pub pieces: Vec<SentencePiece>,
-}
-
-/// A part of a sentence.
-#[derive(Clone, Debug)]
-pub enum SentencePiece {
-    /// Fixed text of the sentence.
-    Words(String),
-    /// A path or name that came from a user.
-    Name(String),
+    /// The wording, and the names in it.
+    pub text: Sentence,
 }
 
 /// What the actions were compared with, which decides the verb of a sentence.
@@ -53,8 +44,8 @@ impl Misses {
         let mut unnamed_causes = 0;
         for group in self.groups() {
             if sentences.len() < MAX_SENTENCES {
-                let pieces = sentence(group, compared_with);
-                sentences.extend(pieces.map(|pieces| MissSentence { group: Some(group), pieces }));
+                let text = sentence(group, compared_with);
+                sentences.extend(text.map(|text| MissSentence { group: Some(group), text }));
             } else if is_explained(group) {
                 // A reason counts as one cause.
                 unnamed_causes += group.causes.len().max(1) as u64;
@@ -66,7 +57,7 @@ impl Misses {
                 "{} {verb} no more actions than these.",
                 format::plural(unnamed_causes, "further cause")
             );
-            sentences.push(MissSentence { group: None, pieces: vec![SentencePiece::Words(text)] });
+            sentences.push(MissSentence { group: None, text: Sentence::new(text) });
         }
         sentences
     }
@@ -74,9 +65,7 @@ impl Misses {
 
 impl Display for MissSentence<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.pieces.iter().try_for_each(
-            |(SentencePiece::Words(text) | SentencePiece::Name(text))| f.write_str(text),
-        )
+        self.text.fmt(f)
     }
 }
 
@@ -86,7 +75,7 @@ fn is_explained(group: &MissGroup) -> bool {
 }
 
 /// The sentence about `group`. `None` if it has neither causes nor a reason that can be worded.
-fn sentence(group: &MissGroup, compared_with: ComparedWith) -> Option<Vec<SentencePiece>> {
+fn sentence(group: &MissGroup, compared_with: ComparedWith) -> Option<Sentence> {
     let bound = if group.is_lower_bound { "At least " } else { "" };
     let verb = if compared_with == ComparedWith::EarlierVersions {
         "ran"
@@ -96,30 +85,21 @@ fn sentence(group: &MissGroup, compared_with: ComparedWith) -> Option<Vec<Senten
     let start = format!("{bound}{} {verb} because ", format::plural(group.actions, "action"));
     if group.causes.is_empty() {
         let reason_clause = reason_clause(group.reason, group.actions == 1)?;
-        return Some(vec![SentencePiece::Words(format!("{start}{reason_clause}."))]);
+        return Some(Sentence::new(format!("{start}{reason_clause}.")));
     }
-    let mut pieces = vec![SentencePiece::Words(start)];
-    pieces.extend(cause_clauses(&group.causes));
-    pieces.push(SentencePiece::Words(format!(
-        "{}.{}",
-        baseline_clause(group),
-        other_causes_remark(group)
-    )));
+    let end = format!("{}.{}", baseline_clause(group), other_causes_remark(group));
+    let text = with_cause_clauses(Sentence::new(start), &group.causes).words(end);
     // `Inputs` means that the input roots differ, but the changed files are unknown.
     if !group.is_buck2 && group.causes.iter().any(|cause| cause.kind == CauseKind::Inputs) {
-        pieces.push(SentencePiece::Words(
-            " The cache does not have their names; Bazel reports them with ".into(),
-        ));
-        pieces.push(SentencePiece::Name("--execution_log_compact_file".into()));
-        pieces.push(SentencePiece::Words(".".into()));
+        let hint = " The cache does not have their names; Bazel reports them with ";
+        return Some(text.words(hint).name("--execution_log_compact_file").words("."));
     }
-    Some(pieces)
+    Some(text)
 }
 
-/// `a.c changed, b.c was added and the variable TZ changed`.
-fn cause_clauses(causes: &[Cause]) -> Vec<SentencePiece> {
+/// Appends `a.c changed, b.c was added and the variable TZ changed`.
+fn with_cause_clauses(mut text: Sentence, causes: &[Cause]) -> Sentence {
     let named = if causes.len() > MAX_NAMED_CAUSES { MAX_NAMED_CAUSES - 1 } else { causes.len() };
-    let mut pieces = Vec::new();
     for (at, cause) in causes.iter().take(named).enumerate() {
         let separator = match at {
             0 => "",
@@ -128,15 +108,17 @@ fn cause_clauses(causes: &[Cause]) -> Vec<SentencePiece> {
         };
         // The words around the name, such as "the variable " and " changed".
         let (before, after) = cause.words();
-        pieces.push(SentencePiece::Words(format!("{separator}{before}")));
-        pieces.extend((!cause.name.is_empty()).then(|| SentencePiece::Name(cause.name.clone())));
-        pieces.push(SentencePiece::Words(after));
+        text = text.words(format!("{separator}{before}"));
+        if !cause.name.is_empty() {
+            text = text.name(&cause.name);
+        }
+        text = text.words(after);
     }
     if named < causes.len() {
         let others = format::plural((causes.len() - named) as u64, "other change");
-        pieces.push(SentencePiece::Words(format!(", along with {others}")));
+        text = text.words(format!(", along with {others}"));
     }
-    pieces
+    text
 }
 
 /// Names the baselines, the builds that the earlier versions came from. Users assume their own last

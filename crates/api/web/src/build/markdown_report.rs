@@ -155,7 +155,7 @@ fn list(headlines: &[Headline], links: &Links, is_restricted: bool) -> String {
     let item = |headline: &Headline| {
         let url = headline.url.as_ref().filter(|_| !is_restricted);
         let link = url.map(|url| format!(" {}", links.to("Details", url))).unwrap_or_default();
-        format!("- {}{link}\n", headline.text.markdown())
+        format!("- {}{link}\n", headline.text.encode(markdown::words, code))
     };
     headlines.iter().map(item).collect()
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bbb_action_diff::parse_digest;
 use bbb_html::{Column, Table, Tone, Url, format};
-use bbb_misses::{ComparedWith, MissGroup, MissSentence, Misses, SentencePiece};
+use bbb_misses::{ComparedWith, MissGroup, MissSentence, Misses};
 use bbb_timeline::ActionSet;
 use maud::html;
 
@@ -109,10 +109,7 @@ pub(super) fn cause_headlines(
         },
         tone: Tone::Info,
         url: evidence(sentence.group),
-        text: sentence.pieces.into_iter().fold(Sentence::default(), |text, piece| match piece {
-            SentencePiece::Words(words) => text.words(words),
-            SentencePiece::Name(name) => text.name(name),
-        }),
+        text: sentence.text,
     };
     misses.sentences(compared_with).into_iter().map(to_headline).collect()
 }
