@@ -32,29 +32,14 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.asset(bbb_html::chart::CSS);
     routes.get_filtered_by_instance("/trends", build_times::page);
     routes.get_filtered_by_instance("/summary", summary::page);
-    routes.get_filtered_by_instance("/tests", |request| {
-        test_history::page(request, test_history::GRID)
-    });
-    routes.get_filtered_by_instance("/tests/slow", |request| {
-        test_history::page(request, test_history::SLOWEST)
-    });
-    routes.get_filtered_by_instance("/tests/timeouts", |request| {
-        test_history::page(request, test_history::NEAR_TIMEOUT)
-    });
-    routes.get_filtered_by_instance("/tests/stable", |request| {
-        test_history::page(request, test_history::NEVER_FAILED)
-    });
+    for (path, tab) in test_history::TABS {
+        routes.get_filtered_by_instance(path, move |request| test_history::page(request, tab));
+    }
     routes.get_filtered_by_instance("/tests/flaky", flaky::ranking);
     routes.get_filtered_by_instance("/tests/flaky/logs", flaky::logs);
-    routes.get_filtered_by_instance("/cache", |request| cache::page(request, cache::OVERVIEW));
-    routes
-        .get_filtered_by_instance("/cache/targets", |request| cache::page(request, cache::TARGETS));
-    routes.get_filtered_by_instance("/cache/determinism", |request| {
-        cache::page(request, cache::DETERMINISM)
-    });
-    routes.get_filtered_by_instance("/cache/evictions", |request| {
-        cache::page(request, cache::EVICTIONS)
-    });
+    for (path, tab) in cache::TABS {
+        routes.get_filtered_by_instance(path, move |request| cache::page(request, tab));
+    }
     routes.get_filtered_by_instance("/cache/tools", tool_caches::page);
     routes.get_filtered_by_instance("/cost", cost::usage);
     routes.get_filtered_by_instance("/cost/savings", cost::savings);

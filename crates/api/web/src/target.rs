@@ -187,30 +187,18 @@ struct HistoryTab {
     table: Table,
 }
 
+impl HistoryTab {
+    fn of<R>(name: &'static str, title: &'static str, page: &RowPage<R>, table: Table) -> Self {
+        Self { name, title, rows: page.rows.len(), next: page.next, table }
+    }
+}
+
 fn history_tabs(request: &PageRequest, history: &TargetHistory) -> Vec<HistoryTab> {
     let TargetHistory { tests, builds, actions, unread_inputs, .. } = history;
     vec![
-        HistoryTab {
-            name: "tests",
-            title: "Test runs",
-            rows: tests.rows.len(),
-            next: tests.next,
-            table: tests_table(&tests.rows),
-        },
-        HistoryTab {
-            name: "builds",
-            title: "Builds",
-            rows: builds.rows.len(),
-            next: builds.next,
-            table: builds_table(&builds.rows),
-        },
-        HistoryTab {
-            name: "actions",
-            title: "Actions",
-            rows: actions.rows.len(),
-            next: actions.next,
-            table: actions_table(request, &actions.rows),
-        },
+        HistoryTab::of("tests", "Test runs", tests, tests_table(&tests.rows)),
+        HistoryTab::of("builds", "Builds", builds, builds_table(&builds.rows)),
+        HistoryTab::of("actions", "Actions", actions, actions_table(request, &actions.rows)),
         HistoryTab {
             name: "unread",
             title: "Unread inputs",

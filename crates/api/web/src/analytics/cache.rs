@@ -27,10 +27,13 @@ pub(super) struct Tab {
     draw: fn(&PageRequest, &Report) -> Markup,
 }
 
-pub(super) const OVERVIEW: Tab = Tab { headlines: cache_causes::headlines, draw: overview };
-pub(super) const TARGETS: Tab = Tab { headlines: costliest_target, draw: targets };
-pub(super) const DETERMINISM: Tab = Tab { headlines: most_nondeterministic, draw: determinism };
-pub(super) const EVICTIONS: Tab = Tab { headlines: cost_of_evictions, draw: evictions };
+/// The tabs, each with its path.
+pub(super) const TABS: [(&str, Tab); 4] = [
+    ("/cache", Tab { headlines: cache_causes::headlines, draw: overview }),
+    ("/cache/targets", Tab { headlines: costliest_target, draw: targets }),
+    ("/cache/determinism", Tab { headlines: most_nondeterministic, draw: determinism }),
+    ("/cache/evictions", Tab { headlines: cost_of_evictions, draw: evictions }),
+];
 
 pub(super) async fn page(request: PageRequest, Tab { headlines, draw }: Tab) -> PageResult {
     let period = parameters::period(&request)?;

@@ -28,10 +28,13 @@ pub(super) struct Tab {
     draw: fn(&Report) -> Markup,
 }
 
-pub(super) const GRID: Tab = Tab { headline: failures_headline, draw: grid };
-pub(super) const SLOWEST: Tab = Tab { headline: slowest_headline, draw: slowest };
-pub(super) const NEAR_TIMEOUT: Tab = Tab { headline: timeout_headline, draw: near_timeout };
-pub(super) const NEVER_FAILED: Tab = Tab { headline: never_failed_headline, draw: never_failed };
+/// The tabs, each with its path.
+pub(super) const TABS: [(&str, Tab); 4] = [
+    ("/tests", Tab { headline: failures_headline, draw: grid }),
+    ("/tests/slow", Tab { headline: slowest_headline, draw: slowest }),
+    ("/tests/timeouts", Tab { headline: timeout_headline, draw: near_timeout }),
+    ("/tests/stable", Tab { headline: never_failed_headline, draw: never_failed }),
+];
 
 pub(super) async fn page(request: PageRequest, tab: Tab) -> PageResult {
     let period = parameters::period(&request)?;
