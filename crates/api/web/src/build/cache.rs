@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use bbb_html::{Column, Figures, Table, format, meter, section, section_with};
+use bbb_html::{Column, Figures, Table, format, meter, section};
 use bbb_misses::{ComparedWith, MissGroup};
 use bbb_rows::{ActionRow, MissReason, Outcome, Reuse, TransferRow};
 use bbb_timeline::{Action, ActionSet};
@@ -204,32 +204,19 @@ fn draw(
         )
         .figure("Downloaded", or_dash(view.downloaded_bytes, format::bytes), "")
         .figure("Uploaded", or_dash(view.uploaded_bytes, format::bytes), "");
+    let url = &request.url;
     html! {
         (figures)
         @if action_cache.total() == 0 { (frame::no_actions(request, build)) }
-        @if view.causes.total > 0 {
-            (section_with("Root causes", "Generated inputs are followed back to what changed them", html! {
-                (why_ran::cause_table(build, actions, &view.causes.items)) (view.causes.links(&request.url))
-            }))
-        }
+        (view.causes.section(url, "Root causes", "Generated inputs are followed back to what changed them",
+            |groups| why_ran::cause_table(build, actions, groups)))
         div.columns {
             @if !view.reasons.is_empty() { (section("Why actions missed", reason_table(build, &view.reasons))) }
-            @if view.mnemonics.total > 0 {
-                (section("Action cache by kind", html! {
-                    (mnemonic_table(build, &view.mnemonics.items)) (view.mnemonics.links(&request.url))
-                }))
-            }
+            (view.mnemonics.section(url, "Action cache by kind", "", |rows| mnemonic_table(build, rows)))
         }
-        @if view.reused.total > 0 {
-            (section_with("Reused results", "An earlier run had read none of the inputs that changed", html! {
-                (reuse_table(&view.reused.items)) (view.reused.links(&request.url))
-            }))
-        }
-        @if view.misses.total > 0 {
-            (section_with("First misses", "An early miss often causes the later ones", html! {
-                (miss_table(request, build.id(), &view.misses.items)) (view.misses.links(&request.url))
-            }))
-        }
+        (view.reused.section(url, "Reused results", "An earlier run had read none of the inputs that changed", reuse_table))
+        (view.misses.section(url, "First misses", "An early miss often causes the later ones",
+            |misses| miss_table(request, build.id(), misses)))
     }
 }
 

@@ -1,7 +1,7 @@
 //! `/i/ID/vs/OTHER`: draws two builds side by side, with their figures, settings, results, lost
 //! cache hits and slowdowns. `differences` computes the lists.
 
-use bbb_html::{Column, Nav, Page, Table, Tone, format, section, section_with};
+use bbb_html::{Column, Nav, Page, Table, Tone, format, section};
 use bbb_misses::{ComparedWith, MissGroup};
 use bbb_timeline::Action;
 use maud::{Markup, Render, html};
@@ -167,16 +167,14 @@ fn card(role: &str, build: &Invocation) -> Markup {
     } } }
 }
 
-/// A section with one page of a list, unless the list is empty.
+/// A [`Paged::section`] with the length of the list beside its title.
 fn paged_section<T>(
     request: &PageRequest,
     title: &str,
     rows: &Paged<T>,
     table: impl Fn(&[T]) -> Table,
 ) -> Markup {
-    html! { @if rows.total > 0 {
-        (section_with(title, format::count(rows.total as u64), html! { (table(&rows.items)) (rows.links(&request.url)) }))
-    } }
+    rows.section(&request.url, title, &format::count(rows.total as u64), table)
 }
 
 fn figures(before: &Invocation, after: &Invocation) -> Table {

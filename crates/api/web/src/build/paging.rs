@@ -1,8 +1,8 @@
 //! Searching and paging for the lists on a build's pages. These lists are in memory, and the query
 //! parameters `q`, `offset` and `limit` select a part.
 
-use bbb_html::{Url, format, paging};
-use maud::Markup;
+use bbb_html::{Table, Url, format, paging, section_with};
+use maud::{Markup, html};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Serialize;
 
@@ -74,6 +74,19 @@ impl<T> Paged<T> {
         Paged { window: self.window, total: self.total, items }
     }
 
+    /// A section with the table of this page and its links, unless the whole list is empty.
+    pub(super) fn section(
+        &self,
+        url: &Url,
+        title: &str,
+        aside: &str,
+        table: impl FnOnce(&[T]) -> Table,
+    ) -> Markup {
+        html! { @if self.total > 0 {
+            (section_with(title, aside, html! { (table(&self.items)) (self.links(url)) }))
+        } }
+    }
+
     /// The links to the previous and the next page, if there are any.
     pub(super) fn links(&self, url: &Url) -> Markup {
         let PageWindow { parameter, offset, limit } = self.window;
@@ -117,7 +130,7 @@ impl TextFilter {
     /// `text` with the matches highlighted.
     pub(super) fn highlight(&self, text: &str) -> Markup {
         let mut end = 0;
-        maud::html! {
+        html! {
             @for found in self.0.iter().flat_map(|regex| regex.find_iter(text.as_bytes())) {
                 (text[std::mem::replace(&mut end, found.end())..found.start()])
                 mark { (text[found.range()]) }

@@ -2,7 +2,7 @@
 //! files of one attempt. The cases come from the attempt's `test.xml`.
 
 use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
-use bbb_html::{Column, Table, copy_button, empty, format, section, section_with, status_icon};
+use bbb_html::{Column, Table, copy_button, empty, format, section_with, status_icon};
 use bbb_rows::Timestamp;
 use maud::{Markup, html};
 use serde::Serialize;
@@ -223,9 +223,7 @@ fn draw_attempt(
         @if let Some(log) = &view.log {
             (section_with("Log", html! { @if let Some(url) = &log.url { a href=(url) { "Full log" } } }, log))
         }
-        @if view.files.total > 0 {
-            (section("Files", html! { (files::table(&view.files.items)) (view.files.links(&request.url)) }))
-        }
+        (view.files.section(&request.url, "Files", "", files::table))
     }
 }
 

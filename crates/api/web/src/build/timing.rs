@@ -5,8 +5,7 @@ use std::io::Read;
 
 use axum::response::IntoResponse;
 use bbb_html::{
-    Asset, Column, Table, Url, asset, empty, format, linked_stacked_bar, meter, section,
-    section_with,
+    Asset, Column, Table, Url, asset, empty, format, linked_stacked_bar, meter, section_with,
 };
 use bbb_timeline::{ExecutionTotals, Timeline, TimelineStep, WorkerTotals};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
@@ -168,22 +167,12 @@ fn tables(request: &PageRequest, build: &Invocation, view: &TimingView<'_>) -> M
         @if totals.exec_us > 0 {
             (section_with("Time in actions", "Summed over all finished actions", linked_stacked_bar(&stages, &sorted, format::micros)))
         }
-        @if view.critical_path.total > 0 {
-            (section_with("Critical path", source, html! {
-                (path_table(request, build, &view.critical_path.items)) (view.critical_path.links(url))
-            }))
-        }
+        (view.critical_path.section(url, "Critical path", source, |steps| path_table(request, build, steps)))
         div.columns {
-            @if view.phases.total > 0 {
-                (section("Phases", html! { (phase_table(build, &view.phases.items)) (view.phases.links(url)) }))
-            }
-            @if view.mnemonics.total > 0 {
-                (section("Kinds of action", html! { (mnemonic_table(build, &view.mnemonics.items)) (view.mnemonics.links(url)) }))
-            }
+            (view.phases.section(url, "Phases", "", |phases| phase_table(build, phases)))
+            (view.mnemonics.section(url, "Kinds of action", "", |rows| mnemonic_table(build, rows)))
         }
-        @if view.workers.total > 0 {
-            (section("Workers", html! { (worker_table(build, &view.workers.items)) (view.workers.links(url)) }))
-        }
+        (view.workers.section(url, "Workers", "", |workers| worker_table(build, workers)))
     }
 }
 
