@@ -15,7 +15,7 @@ use bbb_store::{CasExt as _, Stores};
 use tokio::sync::Mutex;
 
 use crate::request::Request;
-use crate::{Result, Sources};
+use crate::{Result, Sources, blocking};
 
 /// The largest execution log, as stored.
 const MAX_LOG_BYTES: u64 = 64 << 20;
@@ -172,10 +172,6 @@ impl<'a> Comparer<'a> {
 /// Bazel lists the compact log under this name, whatever the name of its file.
 fn execution_log(build: &Build) -> Option<&File> {
     build.tool_logs.iter().find(|file| file.name == "execution_log.binpb.zst")
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(work())).await?)
 }
 
 /// Whether `changes` is the smaller difference. Code (inputs and options) and environment are

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::analysis::{self, MAX_COMPARED, ROWS_ARRIVE_WITHIN, miss_count, stored_and_new};
 use crate::misses::Misses;
 use crate::request::hash;
-use crate::{Result, Sources};
+use crate::{Result, Sources, blocking};
 
 const CONCURRENT_ANALYSES: usize = 2;
 /// The most analyses that wait in the queue. Further pages show none.
@@ -185,10 +185,7 @@ impl AnalysisRequest {
             }
         };
         let is_partial = miss_count(&self.build) > MAX_COMPARED as u64;
-        let misses = bbb_row_archive::blocking(move || {
-            Ok::<_, bbb_row_index::Error>(Misses::new(rows, is_partial))
-        });
-        Ok(misses.await?)
+        blocking(move || Misses::new(rows, is_partial)).await
     }
 }
 

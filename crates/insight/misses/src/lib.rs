@@ -57,3 +57,8 @@ impl From<bbb_store::Error> for Error {
 }
 
 type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Runs `work` on a thread that may block.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(work())).await?)
+}

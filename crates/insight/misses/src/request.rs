@@ -10,7 +10,7 @@ use bbb_digest::Digest;
 use bbb_row_index::{LookupKey, RowIndex};
 use bbb_rows::{ActionRow, MissReason, MissRow, NotReused, Outcome, Timestamp};
 
-use crate::Result;
+use crate::{Result, blocking};
 
 /// One request for an action. The fields mean what the columns of [`ActionRow`] mean.
 #[derive(Clone, Debug)]
@@ -189,7 +189,7 @@ impl Requests {
     pub(crate) async fn load(index: &RowIndex, id: &str) -> Result<Self> {
         let mut names = Interner::default();
         let all = index.map_actions_of(id, move |row| Request::of(&row, &mut names)).await?;
-        Ok(bbb_row_archive::blocking(|| Ok::<_, bbb_row_index::Error>(Self::new(all))).await?)
+        blocking(|| Self::new(all)).await
     }
 
     /// Merges each failed lookup into the request that followed it.
