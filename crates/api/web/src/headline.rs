@@ -21,6 +21,16 @@ pub(crate) struct Headline {
     pub(crate) url: Option<Url>,
 }
 
+impl Headline {
+    pub(crate) fn new(kind: &'static str, tone: Tone, text: Sentence) -> Self {
+        Self { kind, tone, text, url: None }
+    }
+
+    pub(crate) fn link(self, url: Url) -> Self {
+        Self { url: Some(url), ..self }
+    }
+}
+
 /// Give the result to `Page::headlines`, which puts it above the filters.
 pub(crate) fn draw(request: &PageRequest, headlines: &[Headline]) -> Markup {
     html! { @if !headlines.is_empty() { ul.conclusions aria-label="Findings" {

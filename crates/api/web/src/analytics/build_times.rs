@@ -12,7 +12,7 @@ use maud::{Markup, html};
 use super::cells::{self, hours};
 use super::links::{self, number_link, secondary_number_link};
 use super::parameters::{self, GroupingChoice};
-use super::response::{self, new_headline};
+use super::response;
 use super::{layout, slowdown};
 use crate::error::Error;
 use crate::headline::{Headline, Sentence};
@@ -94,7 +94,7 @@ fn headlines(report: &Report) -> Vec<Headline> {
             (None, true) => ("no_slowdown", Tone::Good, "builds have not become clearly slower"),
             (None, false) => ("no_trend", Tone::Info, "a trend needs builds on more days"),
         };
-        found.push(new_headline(kind, tone, Sentence::new(format!("{took}, and {trend}.")), None));
+        found.push(Headline::new(kind, tone, Sentence::new(format!("{took}, and {trend}."))));
     }
     found.extend(
         changes(report)

@@ -58,7 +58,7 @@ fn costliest_target(report: &Report) -> Vec<Headline> {
             ));
     // An output path, which stands in for a missing label, has no page.
     let url = first.name.contains(':').then(|| links::target_until(&first.name, report.period.to));
-    vec![response::new_headline("costliest_target", Tone::Info, text, url)]
+    vec![Headline { kind: "costliest_target", tone: Tone::Info, text, url }]
 }
 
 fn most_nondeterministic(report: &Report) -> Vec<Headline> {
@@ -67,7 +67,7 @@ fn most_nondeterministic(report: &Report) -> Vec<Headline> {
         " gave different outputs for equal inputs {}.",
         plural(first.count, "time")
     ));
-    vec![response::new_headline("nondeterministic", Tone::Warn, text, None)]
+    vec![Headline::new("nondeterministic", Tone::Warn, text)]
 }
 
 fn cost_of_evictions(report: &Report) -> Vec<Headline> {
@@ -84,7 +84,7 @@ fn cost_of_evictions(report: &Report) -> Vec<Headline> {
             ),
         ),
     };
-    vec![response::new_headline("evictions", tone, Sentence::new(text), None)]
+    vec![Headline::new("evictions", tone, Sentence::new(text))]
 }
 
 fn overview(request: &PageRequest, report: &Report) -> Markup {

@@ -11,7 +11,7 @@ use bbb_trends::{Day, Period};
 
 use super::cells::{add_row, hours};
 use super::links::{self, number_links};
-use super::response::{self, new_headline};
+use super::response;
 use crate::diff;
 use crate::headline::{Headline, Sentence};
 
@@ -32,7 +32,7 @@ pub(super) fn headlines(report: &Report) -> Vec<Headline> {
         percent(report.total.hits, lookups),
         plural(lookups, "action")
     );
-    let mut headlines = vec![new_headline("hit_rate", Tone::Info, Sentence::new(rate), None)];
+    let mut headlines = vec![Headline::new("hit_rate", Tone::Info, Sentence::new(rate))];
     headlines.extend(super::cache_reuse::headlines(&report.reuse));
     for cause in report.settings.iter().take(NAMED_SETTINGS) {
         let text = subject("Differences in ", cause).words(format!(
@@ -41,12 +41,8 @@ pub(super) fn headlines(report: &Report) -> Vec<Headline> {
         ));
         let tone =
             if cause.lost_hits * WARN_AT_ONE_IN >= lookups { Tone::Warn } else { Tone::Info };
-        headlines.push(new_headline(
-            "costly_setting",
-            tone,
-            text,
-            Some(affected_builds_url(cause, report.period)),
-        ));
+        let url = affected_builds_url(cause, report.period);
+        headlines.push(Headline::new("costly_setting", tone, text).link(url));
     }
     let is_named = |cause: &&RootCause| {
         let mut named = report.settings.iter().take(NAMED_SETTINGS);
@@ -55,12 +51,8 @@ pub(super) fn headlines(report: &Report) -> Vec<Headline> {
     if let Some(cause) = report.causes.first().filter(|cause| !is_named(cause)) {
         let text = subject("The change that made the most actions run is that of ", cause)
             .words(format!(": {}.", plural(cause.actions, "action")));
-        headlines.push(new_headline(
-            "main_cause",
-            Tone::Info,
-            text,
-            Some(affected_builds_url(cause, report.period)),
-        ));
+        let url = affected_builds_url(cause, report.period);
+        headlines.push(Headline::new("main_cause", Tone::Info, text).link(url));
     }
     headlines
 }

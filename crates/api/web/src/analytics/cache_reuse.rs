@@ -6,7 +6,7 @@ use bbb_html::Tone;
 use bbb_html::format::plural;
 use bbb_row_index::rollup::ReuseUsage;
 
-use super::{cells::hours, links, response::new_headline};
+use super::{cells::hours, links};
 use crate::headline::{Headline, Sentence};
 
 const REUSED_ACTIONS_SQL: &str = "SELECT ts, target, action, reuse, reused_from, unread_changes FROM actions\n\
@@ -24,7 +24,7 @@ pub(super) fn headlines(reuse: &ReuseUsage) -> Vec<Headline> {
     };
     let sentences = [("reuse_saved", served(reuse)), ("reuse_would_save", compared(reuse))];
     let headline = |(kind, text): (_, Option<String>)| {
-        Some(new_headline(kind, tone, Sentence::new(text?), Some(links::query(query))))
+        Some(Headline::new(kind, tone, Sentence::new(text?)).link(links::query(query)))
     };
     sentences.into_iter().filter_map(headline).collect()
 }

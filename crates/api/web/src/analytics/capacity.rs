@@ -12,7 +12,7 @@ use maud::{Markup, html};
 
 use super::cells::{self, pool_name};
 use super::links::{self, secondary_number_link};
-use super::response::{self, new_headline, with_name};
+use super::response::{self, with_name};
 use super::{layout, parameters};
 use crate::headline::{Headline, Sentence};
 use crate::request::{PageRequest, PageResult};
@@ -72,7 +72,7 @@ fn headline(Pool { name, load }: &Pool, wait: AcceptableWait) -> Headline {
     if load.used_us == 0 {
         let text =
             pool.words(format!(" was asked for {}, and ran none.", plural(load.actions, "action")));
-        return new_headline("nothing_ran", Tone::Warn, text, None);
+        return Headline::new("nothing_ran", Tone::Warn, text);
     }
     let when = if load.replayed < load.actions { " on its busiest days" } else { "" };
     let needs = format!(
@@ -91,7 +91,7 @@ fn headline(Pool { name, load }: &Pool, wait: AcceptableWait) -> Headline {
     } else {
         ("enough_slots", Tone::Good)
     };
-    new_headline(kind, tone, pool.words(needs).words(waited), None)
+    Headline::new(kind, tone, pool.words(needs).words(waited))
 }
 
 /// The builds that queued longest among those that meet `condition`.

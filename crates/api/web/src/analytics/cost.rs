@@ -17,7 +17,7 @@ use super::cells::{self, amount, hours};
 use super::layout::{self, remark};
 use super::links::{self, number_link, secondary_number_link};
 use super::parameters::{self, GroupingChoice};
-use super::response::{self, new_headline, with_name};
+use super::response::{self, with_name};
 use crate::headline::{Headline, Sentence};
 use crate::request::{PageRequest, PageResult};
 use crate::urls;
@@ -106,7 +106,7 @@ fn usage_headline(report: &Report) -> Option<Headline> {
         text =
             with_name(text.words(format!("; the largest share, {share}, went to ")), &group.name);
     }
-    Some(new_headline("usage", Tone::Info, text.words("."), None))
+    Some(Headline::new("usage", Tone::Info, text.words(".")))
 }
 
 pub(super) async fn savings(request: PageRequest) -> PageResult {
@@ -151,7 +151,7 @@ fn saving_headline(saving: &Saving, prices: Option<&Prices>) -> Headline {
     if let Some(name) = subject_of(&saving.subject) {
         text = with_name(text.words(": "), name);
     }
-    new_headline("largest_saving", Tone::Info, text.words("."), None)
+    Headline::new("largest_saving", Tone::Info, text.words("."))
 }
 
 /// `period` has the parameters that select the period.

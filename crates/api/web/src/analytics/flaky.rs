@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::cells::{self, hours};
 use super::links::{number_link, secondary_number_link};
-use super::response::{self, new_headline, with_name};
+use super::response::{self, with_name};
 use super::{layout, parameters};
 use crate::error::{Error, Result};
 use crate::headline::{Headline, Sentence};
@@ -81,12 +81,8 @@ fn headline(report: &Report, logs: &Url) -> Option<Headline> {
         with_name(tests, &worst.target)
             .words(format!(" cost the most, {}", format::micros(worst.lost_us)))
     };
-    Some(new_headline(
-        "flaky_tests",
-        Tone::Warn,
-        text.words("."),
-        Some(logs.with("label", &worst.target)),
-    ))
+    let url = logs.with("label", &worst.target);
+    Some(Headline::new("flaky_tests", Tone::Warn, text.words(".")).link(url))
 }
 
 pub(super) fn table(tests: &[FlakyTest], logs: &Url) -> Table {
@@ -134,21 +130,15 @@ pub(super) async fn logs(request: PageRequest) -> PageResult {
         format::micros(test.lost_us),
     ));
     let logs = FlakeLogsView { test, builds, failed_log, passed_log };
-    response::send(
-        &request,
-        page,
-        &[new_headline("flaky_test", Tone::Warn, text, None)],
-        &logs,
-        || {
-            html! {
-                div.columns {
-                    (log_section("Failed", &logs.test.failed, logs.failed_log.as_deref()))
-                    (log_section("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
-                }
-                (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
+    response::send(&request, page, &[Headline::new("flaky_test", Tone::Warn, text)], &logs, || {
+        html! {
+            div.columns {
+                (log_section("Failed", &logs.test.failed, logs.failed_log.as_deref()))
+                (log_section("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
             }
-        },
-    )
+            (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
+        }
+    })
 }
 
 fn builds_table(builds: &[FlakyBuild]) -> Table {

@@ -1,7 +1,7 @@
 //! The last step of the analytics handlers: sends a `bbb-trends` report and its [`Headline`]s as
 //! JSON or as HTML.
 
-use bbb_html::{Page, Tone, Url};
+use bbb_html::Page;
 use maud::Markup;
 use serde::Serialize;
 
@@ -28,15 +28,6 @@ pub(super) fn send<R: Serialize>(
     request.respond(&ReportView { headlines, report }, |_| {
         page.headlines(headline::draw(request, headlines)).body(body())
     })
-}
-
-pub(super) fn new_headline(
-    kind: &'static str,
-    tone: Tone,
-    text: Sentence,
-    url: Option<Url>,
-) -> Headline {
-    Headline { kind, tone, text, url }
 }
 
 /// Appends a name from a client, which may be long.

@@ -14,7 +14,7 @@ use maud::{Markup, html};
 
 use super::cells::pool_name;
 use super::links::{self, number_link, secondary_number_link};
-use super::response::{new_headline, with_name};
+use super::response::with_name;
 use crate::headline::{Headline, Sentence};
 use crate::{listings, urls};
 
@@ -44,7 +44,7 @@ pub(super) fn headline(change: &TimeChange, last_day: Day, is_first: bool) -> He
     if change.slower && (is_first || change.ended.is_none()) {
         text = with_causes(text, change);
     }
-    new_headline(kind, tone, text.words("."), None)
+    Headline::new(kind, tone, text.words("."))
 }
 
 /// The measurements on both sides of a change. `builds` is the list of the selected builds.

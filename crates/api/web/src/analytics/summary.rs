@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::cells::{amount, clipped, hours};
 use super::links::{self, number_link};
-use super::response::{self, new_headline};
+use super::response;
 use super::{capacity, cost, flaky, layout, parameters, slowdown};
 use crate::error::Result;
 use crate::headline::{Headline, Sentence};
@@ -102,12 +102,12 @@ fn headlines(report: &Report) -> Vec<Headline> {
         } else {
             ""
         };
-        new_headline("steady_week", Tone::Info, Sentence::new(format!("{took}{same}.")), None)
+        Headline::new("steady_week", Tone::Info, Sentence::new(format!("{took}{same}.")))
     } else {
         let clauses: Vec<_> = moved.iter().take(MAX_NAMED).map(clause).collect();
         let text = Sentence::new(format!("Since the week before, {}.", clauses.join(", and ")));
         let is_worse = moved.iter().take(MAX_NAMED).any(|movement| tone(*movement) == Tone::Bad);
-        new_headline("changed_week", if is_worse { Tone::Warn } else { Tone::Info }, text, None)
+        Headline::new("changed_week", if is_worse { Tone::Warn } else { Tone::Info }, text)
     };
     let slowdowns = change.iter().chain(other_changes).enumerate().map(|(rank, change)| Headline {
         url: Some(Url::new("/trends").with("days", 14).with("to", week.period.to)),

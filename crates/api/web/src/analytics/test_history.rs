@@ -9,7 +9,7 @@ use maud::{Markup, html};
 
 use super::cells::{self, hours};
 use super::links::{self, number_link, secondary_number_link};
-use super::response::{self, new_headline, with_name};
+use super::response::{self, with_name};
 use super::{layout, parameters};
 use crate::headline::{Headline, Sentence};
 use crate::request::{PageRequest, PageResult};
@@ -65,12 +65,8 @@ fn failures_headline(report: &Report) -> Option<Headline> {
             ),
             _ => format!("No run failed in {} of {tests}.", plural(passed, "run")),
         };
-        return Some(new_headline(
-            "no_failures",
-            if passed == 0 { Tone::Info } else { Tone::Good },
-            Sentence::new(text),
-            None,
-        ));
+        let tone = if passed == 0 { Tone::Info } else { Tone::Good };
+        return Some(Headline::new("no_failures", tone, Sentence::new(text)));
     }
     let failures: u64 = worst.results.iter().map(|day| day.failed).sum();
     let runs = failures + worst.results.iter().map(|day| day.passed).sum::<u64>();
@@ -82,7 +78,7 @@ fn failures_headline(report: &Report) -> Option<Headline> {
         count(failures),
         plural(runs, "run")
     ));
-    Some(new_headline("failures", Tone::Warn, text, Some(history_url(&worst.target, report))))
+    Some(Headline::new("failures", Tone::Warn, text).link(history_url(&worst.target, report)))
 }
 
 fn slowest_headline(report: &Report) -> Option<Headline> {
@@ -92,7 +88,7 @@ fn slowest_headline(report: &Report) -> Option<Headline> {
         hours(test.mean_us),
         plural(test.runs, "run")
     ));
-    Some(new_headline("slowest_test", Tone::Info, text, Some(history_url(&test.target, report))))
+    Some(Headline::new("slowest_test", Tone::Info, text).link(history_url(&test.target, report)))
 }
 
 fn timeout_headline(report: &Report) -> Option<Headline> {
@@ -106,7 +102,7 @@ fn timeout_headline(report: &Report) -> Option<Headline> {
         ),
         timeouts => format!(" timed out in {} of {}.", count(timeouts), plural(test.runs, "run")),
     });
-    Some(new_headline("near_timeout", Tone::Warn, text, Some(history_url(&test.target, report))))
+    Some(Headline::new("near_timeout", Tone::Warn, text).link(history_url(&test.target, report)))
 }
 
 fn never_failed_headline(report: &Report) -> Option<Headline> {
@@ -118,7 +114,7 @@ fn never_failed_headline(report: &Report) -> Option<Headline> {
                 hours(test.total_us),
                 plural(test.runs, "run")
             ));
-    Some(new_headline("never_failed", Tone::Info, text, Some(history_url(&test.target, report))))
+    Some(Headline::new("never_failed", Tone::Info, text).link(history_url(&test.target, report)))
 }
 
 fn history_url(label: &str, report: &Report) -> Url {

@@ -65,12 +65,9 @@ pub(super) fn of_timeline(
 fn of_metrics(build: &Invocation) -> Option<Headline> {
     let path_us = build.events.metrics.as_ref()?.critical_path_ms.saturating_mul(1000);
     let share = format::micros_of(path_us, build.summary.duration_ms.saturating_mul(1000));
-    (path_us > 0).then(|| Headline {
-        kind: "time_critical_path",
-        tone: Tone::Info,
-        text: Sentence::new(format!("The longest chain of dependent actions took {share}.")),
-        url: Some(build.url("timing")),
-    })
+    let text = Sentence::new(format!("The longest chain of dependent actions took {share}."));
+    let headline = Headline::new("time_critical_path", Tone::Info, text);
+    (path_us > 0).then(|| headline.link(build.url("timing")))
 }
 
 /// Whether the build has more rows than are loaded, or Bazel counts more remote executions than

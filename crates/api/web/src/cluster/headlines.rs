@@ -17,9 +17,9 @@ pub(super) fn of_cluster(state: &ClusterState) -> Headline {
         Some((load_tone, slot_usage)) => {
             let shows_load = load_tone == Tone::Bad || tone == Tone::Good && state.queued > 0;
             let tone = if shows_load { load_tone } else { tone };
-            headline("cluster", tone, Sentence::new(format!("{nodes}; {slot_usage}.")))
+            Headline::new("cluster", tone, Sentence::new(format!("{nodes}; {slot_usage}.")))
         }
-        None => headline(
+        None => Headline::new(
             "cluster",
             Tone::Warn,
             Sentence::new(format!("{nodes}; the queue is not known.")),
@@ -32,7 +32,7 @@ pub(super) fn of_cluster(state: &ClusterState) -> Headline {
 pub(super) fn of_queue(state: &ClusterState) -> Option<Headline> {
     let (tone, slot_usage) = slot_usage(state)?;
     let (initial, rest) = slot_usage.split_at_checked(1)?;
-    Some(headline("queue", tone, Sentence::new(format!("{}{rest}.", initial.to_uppercase()))))
+    Some(Headline::new("queue", tone, Sentence::new(format!("{}{rest}.", initial.to_uppercase()))))
 }
 
 /// `2 of 3 nodes are healthy; see a (disk full).`
@@ -49,11 +49,7 @@ pub(super) fn of_nodes(state: &ClusterState) -> Headline {
         0 => ".".to_owned(),
         more => format!(" and {more} more."),
     };
-    headline("nodes", tone, text.words(end))
-}
-
-fn headline(kind: &'static str, tone: Tone, text: Sentence) -> Headline {
-    Headline { kind, tone, text, url: None }
+    Headline::new("nodes", tone, text.words(end))
 }
 
 fn healthy_nodes(state: &ClusterState) -> (Tone, String) {
