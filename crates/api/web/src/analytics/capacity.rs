@@ -181,7 +181,7 @@ fn grid(report: &Report) -> Markup {
     legend.push((Shade::Bad, "Longer"));
     let mut grid = HeatMap::new("Day", hour_labels(), &legend);
     for day in report.hours.chunk_by(|a, b| a.day == b.day).rev() {
-        let mut cells = vec![Cell::from((Shade::Empty, String::new())); 24];
+        let mut cells = vec![Cell { shade: Shade::Empty, text: String::new(), url: None }; 24];
         for capacity::Hour { day, hour, load } in day {
             let shade = limits
                 .iter()

@@ -45,12 +45,6 @@ pub struct Cell {
     pub url: Option<Url>,
 }
 
-impl From<(Shade, String)> for Cell {
-    fn from((shade, text): (Shade, String)) -> Self {
-        Self { shade, text, url: None }
-    }
-}
-
 /// Named rows of shaded cells. Each cell has its numbers as a tooltip, which screen readers
 /// announce.
 #[derive(Debug)]
@@ -68,11 +62,11 @@ impl<'a> HeatMap<'a> {
     }
 
     /// Adds a row. The links of its cells are not tab stops, because a grid has thousands.
-    pub fn row(&mut self, name: impl Render, cells: impl IntoIterator<Item = impl Into<Cell>>) {
+    pub fn row(&mut self, name: impl Render, cells: impl IntoIterator<Item = Cell>) {
         self.rows.push(html! {
             tr {
                 th scope="row" { (name) }
-                @for (Cell { shade, text, url }, label) in cells.into_iter().map(Into::into).zip(&self.labels) {
+                @for (Cell { shade, text, url }, label) in cells.into_iter().zip(&self.labels) {
                     @let title = (!text.is_empty()).then(|| format!("{label}: {text}"));
                     @if let (Some(url), Some(title)) = (url, &title) {
                         td class=(shade.class()) { a href=(url) title=(title) tabindex="-1" {} }
