@@ -8,8 +8,6 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use thiserror::Error;
-
 /// An address that an interface may carry, or that a filter names.
 ///
 /// A prefix is at most 32 (IPv4) or 128 (IPv6) bits; [`SockAddr::v4`] and [`SockAddr::v6`] clamp
@@ -38,40 +36,6 @@ pub enum SockAddr {
     Unix {
         /// The socket's path in the file system.
         path: String,
-    },
-}
-
-/// The text is not an IP address, network or endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{text:?} is not an IP address, network (10.0.0.0/8) or endpoint (10.0.0.1:80)")]
-pub struct AddressError {
-    /// The text that was refused.
-    pub text: String,
-}
-
-/// A failed [`SockAddr::math`].
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum MathError {
-    /// No such operation.
-    #[error("unknown operation {0:?}: use address, network or mask")]
-    Operation(String),
-    /// `address` and `network` need a signed value.
-    #[error("operation {operation:?} needs a sign before its value (+1, -1), got {value:?}")]
-    Sign {
-        /// The first argument of `math`, in lowercase.
-        operation: String,
-        /// The second argument of `math`, as written.
-        value: String,
-    },
-    /// The value is not a number, or is out of range for the address.
-    #[error("invalid value {value:?} for operation {operation:?} on {kind} addresses")]
-    Value {
-        /// The first argument of `math`, in lowercase.
-        operation: String,
-        /// The second argument of `math`, as written.
-        value: String,
-        /// `IPv4`, `IPv6` or `UNIX`.
-        kind: &'static str,
     },
 }
 
@@ -132,21 +96,34 @@ impl SockAddr {
         }
     }
 
-    /// First and last address of the network, as numbers; none for a Unix socket.
-    fn range(&self) -> Option<(u128, u128)> {
+    /// The address as a number, and the mask of its bits past the prefix; none for a Unix socket.
+    fn bits(&self) -> Option<(u128, u128)> {
         match self {
-            Self::V4 { ip, prefix, .. } => {
-                let bits = ip.to_bits();
-                let mask = mask_v4(*prefix);
-                Some((u128::from(bits & mask), u128::from(bits | !mask)))
-            }
-            Self::V6 { ip, prefix, .. } => {
-                let bits = ip.to_bits();
-                let mask = mask_v6(*prefix);
-                Some((bits & mask, bits | !mask))
-            }
+            Self::V4 { ip, prefix, .. } => Some((ip.to_bits().into(), host_mask(32, *prefix))),
+            Self::V6 { ip, prefix, .. } => Some((ip.to_bits(), host_mask(128, *prefix))),
             Self::Unix { .. } => None,
         }
+    }
+
+    /// An address of the same type without a port; none for a Unix socket. IPv4 takes `bits` modulo
+    /// 2^32.
+    fn with_bits(&self, bits: u128, prefix: u8) -> Option<Self> {
+        match self {
+            Self::V4 { .. } => Some(Self::v4(Ipv4Addr::from_bits(bits as u32), prefix)),
+            Self::V6 { .. } => Some(Self::v6(Ipv6Addr::from_bits(bits), prefix)),
+            Self::Unix { .. } => None,
+        }
+    }
+
+    /// First and last address of the network, as numbers; none for a Unix socket.
+    fn range(&self) -> Option<(u128, u128)> {
+        self.bits().map(|(bits, host)| (bits & !host, bits | host))
+    }
+
+    /// First and last host address. IPv4 networks larger than /31 reserve both of their ends.
+    fn usable_range(&self) -> Option<(u128, u128)> {
+        let reserved = u128::from(matches!(self, Self::V4 { prefix: 0..31, .. }));
+        self.range().map(|(first, last)| (first + reserved, last - reserved))
     }
 
     /// Whether the whole network of `other` lies in the network of `self`.
@@ -161,15 +138,10 @@ impl SockAddr {
 
     /// The network address, with the same prefix. A Unix socket is returned unchanged.
     pub fn network(&self) -> Self {
-        match self {
-            Self::V4 { ip, prefix, .. } => {
-                Self::v4(Ipv4Addr::from_bits(ip.to_bits() & mask_v4(*prefix)), *prefix)
-            }
-            Self::V6 { ip, prefix, .. } => {
-                Self::v6(Ipv6Addr::from_bits(ip.to_bits() & mask_v6(*prefix)), *prefix)
-            }
-            Self::Unix { .. } => self.clone(),
-        }
+        let network = self.range().zip(self.prefix());
+        network
+            .and_then(|((first, _), prefix)| self.with_bits(first, prefix))
+            .unwrap_or_else(|| self.clone())
     }
 
     /// The address alone, without its network, with its port.
@@ -185,47 +157,26 @@ impl SockAddr {
 
     /// The network's mask written as an address, none for a Unix socket.
     pub fn netmask(&self) -> Option<IpAddr> {
-        match self {
-            Self::V4 { prefix, .. } => Some(Ipv4Addr::from_bits(mask_v4(*prefix)).into()),
-            Self::V6 { prefix, .. } => Some(Ipv6Addr::from_bits(mask_v6(*prefix)).into()),
-            Self::Unix { .. } => None,
-        }
+        let (_, host) = self.bits()?;
+        self.with_bits(!host, 0)?.ip()
     }
 
     /// The broadcast address of an IPv4 network.
     pub fn broadcast(&self) -> Option<Ipv4Addr> {
-        match self {
-            Self::V4 { ip, prefix, .. } => {
-                Some(Ipv4Addr::from_bits(ip.to_bits() | !mask_v4(*prefix)))
-            }
-            _ => None,
-        }
+        let (_, last) = self.range()?;
+        matches!(self, Self::V4 { .. }).then(|| Ipv4Addr::from_bits(last as u32))
     }
 
     /// The first host address. Skips the network address in IPv4 networks larger than /31.
     pub fn first_usable(&self) -> Option<IpAddr> {
-        match self {
-            Self::V4 { ip, prefix, .. } => {
-                let first = ip.to_bits() & mask_v4(*prefix);
-                Some(Ipv4Addr::from_bits(first + u32::from(*prefix < 31)).into())
-            }
-            Self::V6 { .. } => self.network().ip(),
-            Self::Unix { .. } => None,
-        }
+        let (first, _) = self.usable_range()?;
+        self.with_bits(first, 0)?.ip()
     }
 
     /// The last host address. Skips the broadcast address in IPv4 networks larger than /31.
     pub fn last_usable(&self) -> Option<IpAddr> {
-        match self {
-            Self::V4 { ip, prefix, .. } => {
-                let last = ip.to_bits() | !mask_v4(*prefix);
-                Some(Ipv4Addr::from_bits(last - u32::from(*prefix < 31)).into())
-            }
-            Self::V6 { ip, prefix, .. } => {
-                Some(Ipv6Addr::from_bits(ip.to_bits() | !mask_v6(*prefix)).into())
-            }
-            Self::Unix { .. } => None,
-        }
+        let (_, last) = self.usable_range()?;
+        self.with_bits(last, 0)?.ip()
     }
 
     /// The bytes of the address, most significant first; empty for a Unix socket.
@@ -262,8 +213,7 @@ impl SockAddr {
             ("broadcast", Self::V4 { .. }) => self.broadcast().map(|ip| ip.to_string()),
             ("uint32", Self::V4 { ip, .. }) => Some(ip.to_bits().to_string()),
             ("uint128", Self::V6 { ip, .. }) => Some(ip.to_bits().to_string()),
-            ("size", Self::V4 { prefix, .. }) => Some((1u64 << (32 - prefix.min(&32))).to_string()),
-            ("size", Self::V6 { prefix, .. }) => Some(size_v6(*prefix)),
+            ("size", _) => self.bits().map(|(_, host)| network_size(host)),
             _ => None,
         }
     }
@@ -274,26 +224,42 @@ impl SockAddr {
     ///
     /// # Errors
     /// If the operation is unknown, the value is invalid, or this is a Unix socket.
-    pub fn math(&self, operation: &str, value: &str) -> Result<Self, MathError> {
+    pub fn math(&self, operation: &str, value: &str) -> Result<Self, String> {
         let operation = operation.to_lowercase();
         if !matches!(operation.as_str(), "address" | "network" | "mask") {
-            return Err(MathError::Operation(operation));
+            return Err(format!("unknown operation {operation:?}: use address, network or mask"));
         }
         let signed = value.starts_with(['+', '-']);
         if operation != "mask" && !signed {
-            return Err(MathError::Sign { operation, value: value.to_owned() });
+            return Err(format!(
+                "operation {operation:?} needs a sign before its value (+1, -1), got {value:?}"
+            ));
         }
         let number = if operation == "mask" && signed { None } else { value.parse::<i64>().ok() };
-        let result = number.and_then(|number| match self {
-            Self::V4 { ip, prefix, .. } => math_v4(&operation, *ip, *prefix, number),
-            Self::V6 { ip, prefix, .. } => math_v6(&operation, *ip, *prefix, number),
-            Self::Unix { .. } => None,
-        });
-        result.ok_or_else(|| MathError::Value {
-            operation,
-            value: value.to_owned(),
-            kind: self.kind(),
+        number.and_then(|number| self.calculate(&operation, number)).ok_or_else(|| {
+            let kind = self.kind();
+            format!("invalid value {value:?} for operation {operation:?} on {kind} addresses")
         })
+    }
+
+    /// Returns `None` if `number` is out of range: a mask is at most as long as the address, and an
+    /// offset for IPv4 has 32 bits plus a sign, as in go-sockaddr.
+    fn calculate(&self, operation: &str, number: i64) -> Option<Self> {
+        let (bits, host) = self.bits()?;
+        let prefix = self.prefix()?;
+        let width: u8 = if matches!(self, Self::V4 { .. }) { 32 } else { 128 };
+        // In two's complement, so that a negative offset counts backwards.
+        let offset = i128::from(number).cast_unsigned();
+        match operation {
+            "mask" => {
+                let kept = u8::try_from(number).ok().filter(|kept| *kept <= width)?;
+                self.with_bits(bits & !host_mask(width, kept), kept.min(prefix))
+            }
+            _ if width == 32 && !(-(1i64 << 32)..1i64 << 32).contains(&number) => None,
+            "address" => self.with_bits(bits.wrapping_add(offset), prefix),
+            // `network`: 0 is the first address of the network, and -1 the last.
+            _ => self.with_bits((bits & !host) | (offset & host), prefix),
+        }
     }
 
     /// Order by address. Addresses of different types are not ordered (equal), as in go-sockaddr.
@@ -353,10 +319,12 @@ impl fmt::Display for SockAddr {
 
 /// Parses `1.2.3.4`, `1.2.3.4/8`, `1.2.3.4:80`, `::1`, `[::1]`, `::1/64` and `[::1]:80`.
 impl FromStr for SockAddr {
-    type Err = AddressError;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, AddressError> {
-        let refused = || AddressError { text: text.to_owned() };
+    fn from_str(text: &str) -> Result<Self, String> {
+        let refused = || {
+            format!("{text:?} is not an IP address, network (10.0.0.0/8) or endpoint (10.0.0.1:80)")
+        };
         if let Some((ip, prefix)) = text.split_once('/') {
             let ip: IpAddr = ip.parse().map_err(|_| refused())?;
             let prefix: u8 = parse_decimal(prefix).ok_or_else(refused)?;
@@ -397,66 +365,17 @@ fn parse_decimal<N: FromStr>(text: &str) -> Option<N> {
     if digits { text.parse().ok() } else { None }
 }
 
-fn mask_v4(prefix: u8) -> u32 {
-    u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0)
+/// The mask of the bits past `prefix` in an address of `width` bits.
+fn host_mask(width: u8, prefix: u8) -> u128 {
+    let host_bits = width.saturating_sub(prefix);
+    u128::MAX.checked_shr(128 - u32::from(host_bits)).unwrap_or(0)
 }
 
-fn mask_v6(prefix: u8) -> u128 {
-    u128::MAX.checked_shl(128 - u32::from(prefix.min(128))).unwrap_or(0)
-}
-
-fn size_v6(prefix: u8) -> String {
-    match 1u128.checked_shl(128 - u32::from(prefix.min(128))) {
+/// The number of addresses in a network with the host mask `host`.
+fn network_size(host: u128) -> String {
+    match host.checked_add(1) {
         Some(size) => size.to_string(),
         // 2^128 does not fit in a `u128`.
         None => "340282366920938463463374607431768211456".to_owned(),
     }
-}
-
-/// [`SockAddr::math`] for IPv4. Returns `None` if `number` is out of range: 0 to 32 for a mask, and
-/// 32 bits plus a sign for an offset, as in go-sockaddr.
-fn math_v4(operation: &str, ip: Ipv4Addr, prefix: u8, number: i64) -> Option<SockAddr> {
-    let bits = ip.to_bits();
-    let mask = mask_v4(prefix);
-    if operation == "mask" {
-        let mask_bits = u8::try_from(number).ok().filter(|mask_bits| *mask_bits <= 32)?;
-        return Some(SockAddr::v4(
-            Ipv4Addr::from_bits(bits & mask_v4(mask_bits)),
-            mask_bits.min(prefix),
-        ));
-    }
-    if !(-(1i64 << 32)..1i64 << 32).contains(&number) {
-        return None;
-    }
-    // Offsets are modulo 2^32, so truncation is intended.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "modulo 2^32")]
-    let offset = number as u32;
-    let bits = match operation {
-        "address" => bits.wrapping_add(offset),
-        // `network`: 0 is the first address of the network, and -1 the last.
-        _ if number >= 0 => (bits & mask).wrapping_add(offset & !mask),
-        _ => (bits & mask).wrapping_add((!mask).wrapping_add(offset).wrapping_add(1) & !mask),
-    };
-    Some(SockAddr::v4(Ipv4Addr::from_bits(bits), prefix))
-}
-
-fn math_v6(operation: &str, ip: Ipv6Addr, prefix: u8, number: i64) -> Option<SockAddr> {
-    let bits = ip.to_bits();
-    let mask = mask_v6(prefix);
-    if operation == "mask" {
-        let mask_bits = u8::try_from(number).ok().filter(|mask_bits| *mask_bits <= 128)?;
-        return Some(SockAddr::v6(
-            Ipv6Addr::from_bits(bits & mask_v6(mask_bits)),
-            mask_bits.min(prefix),
-        ));
-    }
-    let distance = u128::from(number.unsigned_abs());
-    let bits = match (operation, number >= 0) {
-        ("address", true) => bits.wrapping_add(distance),
-        ("address", false) => bits.wrapping_sub(distance),
-        // `network`: 0 is the first address of the network, and -1 the last.
-        (_, true) => (bits & mask).wrapping_add(distance & !mask),
-        (_, false) => (bits | !mask).wrapping_sub((distance - 1) & !mask),
-    };
-    Some(SockAddr::v6(Ipv6Addr::from_bits(bits), prefix))
 }

@@ -41,7 +41,7 @@ mod syntax;
 mod tests;
 mod value;
 
-pub use address::{AddressError, MathError, SockAddr};
+pub use address::SockAddr;
 pub use error::{Error, EvalError, MAX_TEMPLATE_BYTES, ParseError, Position};
 pub use interfaces::{Flags, HostError, Interface, InterfaceAddress, Interfaces};
 

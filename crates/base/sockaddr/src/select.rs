@@ -145,12 +145,7 @@ fn parse_predicates(selector: &str, value: &str) -> Result<Vec<Predicate>, Strin
         }
         "network" => value
             .split('|')
-            .map(|network| {
-                network
-                    .parse()
-                    .map(Predicate::Network)
-                    .map_err(|error: crate::AddressError| error.to_string())
-            })
+            .map(|network| network.parse().map(Predicate::Network))
             .collect::<Result<_, _>>()?,
         "rfc" | "rfcs" => value.split('|').map(rfc_predicate).collect::<Result<_, _>>()?,
         "size" => vec![size_predicate(value)?],
@@ -416,7 +411,7 @@ pub(crate) fn math(
     entries: &[InterfaceAddress],
 ) -> Result<Addresses, String> {
     let moved = entries.iter().map(|entry| {
-        let address = entry.address.math(operation, value).map_err(|error| error.to_string())?;
+        let address = entry.address.math(operation, value)?;
         Ok(InterfaceAddress { address, interface: entry.interface.clone() })
     });
     moved.collect()
