@@ -279,13 +279,7 @@ impl Lexer<'_> {
         let unknown = || OffsetError::new(self.at + at, "unknown escape sequence");
         let (digits, radix) = match rest.chars().next() {
             Some(c) if c == quote || c == '\\' => {
-                value.push(if c == '\\' {
-                    b'\\'
-                } else if quote == '"' {
-                    b'"'
-                } else {
-                    b'\''
-                });
+                value.push(c as u8);
                 return Ok(2);
             }
             Some('x') => (2, 16),

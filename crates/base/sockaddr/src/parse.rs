@@ -83,6 +83,11 @@ impl Parser<'_> {
         }
     }
 
+    fn is_at_end_of_command(&self) -> bool {
+        matches!(self.peek(), TokenKind::Close | TokenKind::End)
+            || matches!(self.peek_word(), Some(Word::Pipe | Word::RightParen))
+    }
+
     fn skip_space(&mut self) {
         while *self.peek() == TokenKind::Space {
             self.next += 1;
@@ -205,7 +210,7 @@ impl Parser<'_> {
             "define" => self.define(at).map(|()| None),
             "block" => {
                 let name = self.template_name(&keyword)?;
-                let data = self.pipeline(&keyword, /* range */ false)?;
+                let data = self.pipeline(&keyword)?;
                 self.close(&keyword)?;
                 self.definition(at, &name, &keyword)?;
                 Ok(Some(Node::Call { at, name, data: Some(data) }))
@@ -214,16 +219,12 @@ impl Parser<'_> {
                 let name = self.template_name(&keyword)?;
                 self.skip_space();
                 let empty = *self.peek() == TokenKind::Close;
-                let data = if empty {
-                    None
-                } else {
-                    Some(self.pipeline(&keyword, /* range */ false)?)
-                };
+                let data = if empty { None } else { Some(self.pipeline(&keyword)?) };
                 self.close(&keyword)?;
                 Ok(Some(Node::Call { at, name, data }))
             }
             _ => {
-                let pipeline = self.pipeline("action", /* range */ false)?;
+                let pipeline = self.pipeline("action")?;
                 self.close("action")?;
                 Ok(Some(Node::Action(pipeline)))
             }
@@ -277,7 +278,7 @@ impl Parser<'_> {
         let at = self.tokens[self.next - 1].at;
         self.nest()?;
         let scope = self.variables.len();
-        let pipeline = self.pipeline(keyword, keyword == "range")?;
+        let pipeline = self.pipeline(keyword)?;
         self.close(keyword)?;
         let scope_with_pipeline = self.variables.len();
         let (body, mut terminator) = self.nodes()?;
@@ -308,16 +309,14 @@ impl Parser<'_> {
 
     /// Parses a pipeline, leaving the closing `}}` or `)` unconsumed. `context` names its place in
     /// errors. With `range`, it may set two variables.
-    fn pipeline(&mut self, context: &str, range: bool) -> Result<Pipeline, OffsetError> {
+    fn pipeline(&mut self, context: &str) -> Result<Pipeline, OffsetError> {
         self.skip_space();
         let at = self.at();
-        let (variables, declares) = self.declaration(range)?;
+        let (variables, declares) = self.declaration(context == "range")?;
         let mut commands = Vec::new();
         loop {
             self.skip_space();
-            let ends = matches!(self.peek(), TokenKind::Close | TokenKind::End)
-                || matches!(self.peek_word(), Some(Word::RightParen | Word::Pipe));
-            if ends {
+            if self.is_at_end_of_command() {
                 let what = format!("missing value in {context}, found {}", self.describe());
                 return Err(self.error_here(what));
             }
@@ -373,16 +372,12 @@ impl Parser<'_> {
         let mut arguments = Vec::new();
         while *self.peek() == TokenKind::Space {
             self.skip_space();
-            let ends = matches!(self.peek(), TokenKind::Close | TokenKind::End)
-                || matches!(self.peek_word(), Some(Word::Pipe | Word::RightParen));
-            if ends {
+            if self.is_at_end_of_command() {
                 break;
             }
             arguments.push(self.operand()?);
         }
-        let ends = matches!(self.peek(), TokenKind::Close | TokenKind::End)
-            || matches!(self.peek_word(), Some(Word::Pipe | Word::RightParen));
-        if !ends {
+        if !self.is_at_end_of_command() {
             return Err(self.error_here(format!("unexpected {}", self.describe())));
         }
         if !arguments.is_empty() && !first.can_take_value() {
@@ -429,7 +424,7 @@ impl Parser<'_> {
     fn parenthesized(&mut self, at: usize) -> Result<Operand, OffsetError> {
         self.next += 1;
         self.nest()?;
-        let pipeline = self.pipeline("parentheses", /* range */ false)?;
+        let pipeline = self.pipeline("parentheses")?;
         self.nesting -= 1;
         if !self.take(&Word::RightParen) {
             return Err(OffsetError::new(at, "\"(\" without \")\""));

@@ -37,37 +37,19 @@ pub(crate) fn default_interfaces(host: &Interfaces) -> Addresses {
 /// up, those on the default route first, IPv4 before IPv6, larger networks first.
 pub(crate) fn forwardable_interfaces(host: &Interfaces, class: AddressClass) -> Addresses {
     let private = class == AddressClass::Private;
-    let mut found: Addresses = host
-        .addresses()
-        .iter()
-        .filter(|entry| entry.address.ip().is_some() && entry.interface.flags.up)
-        .filter(|entry| {
-            is_forwardable(&entry.address) && is_special_purpose(&entry.address) == private
-        })
-        .cloned()
-        .collect();
-    sort_by(
-        &mut found,
-        &[SortOrder::ascending(SortKey::Default), SortOrder::ascending(SortKey::Type), BY_SIZE],
-        host,
-    );
-    found
+    let orders = [SortOrder::ascending(SortKey::Default), BY_TYPE, BY_SIZE];
+    sorted_ips(host, &orders, |InterfaceAddress { address, interface }| {
+        interface.flags.up && is_forwardable(address) && is_special_purpose(address) == private
+    })
 }
 
 /// `GetPrivateIPs` and `GetPublicIPs`: whether or not the interface is up. Public addresses need
 /// not be forwardable.
 pub(crate) fn all_ips(host: &Interfaces, class: AddressClass) -> Addresses {
     let private = class == AddressClass::Private;
-    let mut found: Addresses = host
-        .addresses()
-        .iter()
-        .filter(|entry| entry.address.ip().is_some())
-        .filter(|entry| is_special_purpose(&entry.address) == private)
-        .filter(|entry| !private || is_forwardable(&entry.address))
-        .cloned()
-        .collect();
-    sort_by(&mut found, &[SortOrder::ascending(SortKey::Type), BY_SIZE], host);
-    found
+    sorted_ips(host, &[BY_TYPE, BY_SIZE], |InterfaceAddress { address, .. }| {
+        is_special_purpose(address) == private && (!private || is_forwardable(address))
+    })
 }
 
 /// `GetInterfaceIP` and `GetInterfaceIPs`: addresses of the interfaces whose name matches. With
@@ -78,16 +60,21 @@ pub(crate) fn of_interface(
     forwardable: bool,
 ) -> Result<Addresses, String> {
     let regex = compile("name", name)?;
-    let mut found: Addresses = host
-        .addresses()
-        .iter()
-        .filter(|entry| entry.address.ip().is_some())
-        .filter(|entry| regex.is_match(entry.interface.name.as_bytes()))
-        .filter(|entry| !forwardable || is_forwardable(&entry.address))
-        .cloned()
-        .collect();
-    sort_by(&mut found, &[SortOrder::ascending(SortKey::Type), BY_SIZE], host);
-    Ok(found)
+    Ok(sorted_ips(host, &[BY_TYPE, BY_SIZE], |InterfaceAddress { address, interface }| {
+        regex.is_match(interface.name.as_bytes()) && (!forwardable || is_forwardable(address))
+    }))
+}
+
+/// The host's IP addresses that are `wanted`, sorted by `orders`.
+fn sorted_ips(
+    host: &Interfaces,
+    orders: &[SortOrder],
+    wanted: impl Fn(&InterfaceAddress) -> bool,
+) -> Addresses {
+    let ips = host.addresses().iter().filter(|entry| entry.address.ip().is_some());
+    let mut found: Addresses = ips.filter(|entry| wanted(entry)).cloned().collect();
+    sort_by(&mut found, orders, host);
+    found
 }
 
 /// The `include` function or its complement, `exclude`. An address matches if any `|`-separated
@@ -301,6 +288,7 @@ struct SortOrder {
     descending: bool,
 }
 
+const BY_TYPE: SortOrder = SortOrder::ascending(SortKey::Type);
 const BY_SIZE: SortOrder = SortOrder::ascending(SortKey::Size);
 
 impl SortOrder {

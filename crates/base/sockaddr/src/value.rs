@@ -118,12 +118,12 @@ impl fmt::Display for Value {
             Self::Int(value) => write!(f, "{value}"),
             Self::Float(value) => f.write_str(&float_text(*value)),
             Self::Str(text) => f.write_str(text),
-            Self::InterfaceAddresses(entries) => list(f, entries.iter()),
+            Self::InterfaceAddresses(entries) => list(f, &entries[..]),
             Self::InterfaceAddress(entry) => write!(f, "{entry}"),
             Self::Interface(interface) => write!(f, "{interface}"),
             Self::Address(address) => write!(f, "{address}"),
             Self::Ip(ip) => f.write_str(&ip_text(*ip)),
-            Self::Octets(octets) => list(f, octets.iter()),
+            Self::Octets(octets) => list(f, &octets[..]),
         }
     }
 }
@@ -133,16 +133,9 @@ pub(crate) fn length(length: usize) -> i64 {
     i64::try_from(length).unwrap_or(i64::MAX)
 }
 
-fn list<T: fmt::Display>(
-    f: &mut fmt::Formatter<'_>,
-    items: impl Iterator<Item = T>,
-) -> fmt::Result {
-    f.write_str("[")?;
-    for (index, item) in items.enumerate() {
-        f.write_str(if index == 0 { "" } else { " " })?;
-        write!(f, "{item}")?;
-    }
-    f.write_str("]")
+fn list(f: &mut fmt::Formatter<'_>, items: &[impl ToString]) -> fmt::Result {
+    let texts: Vec<_> = items.iter().map(ToString::to_string).collect();
+    write!(f, "[{}]", texts.join(" "))
 }
 
 /// Go's shortest form: with an exponent below 1e-4 and from 1e21 on.
