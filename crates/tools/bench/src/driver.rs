@@ -31,6 +31,9 @@ pub(crate) struct MeasurementLimits {
     pub(crate) timeout: Duration,
 }
 
+/// The outcome of [`Workload::prepare`].
+pub(crate) type Preparation = Result<Arc<dyn PreparedWorkload>, Failure>;
+
 /// A benchmark scenario.
 #[dyn_async]
 pub(crate) trait Workload: Send + Sync {
@@ -38,11 +41,7 @@ pub(crate) trait Workload: Send + Sync {
     ///
     /// # Errors
     /// Any [`Failure`], which cancels the measurement.
-    async fn prepare(
-        &self,
-        target: &Target,
-        limits: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure>;
+    async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation;
 }
 
 /// A workload whose data is on the server, ready for the calls of one measurement.

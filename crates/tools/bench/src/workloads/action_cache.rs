@@ -13,7 +13,7 @@ use tonic::Code;
 use super::spec::{Requirement, WorkloadSpec};
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
@@ -151,11 +151,7 @@ struct GetCalls {
 
 #[dyn_async]
 impl Workload for Get {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         target.upload(&self.0.blobs).await?;
         for (action, result) in &self.0.results {
             update(target, action, result).await?;
@@ -180,11 +176,7 @@ struct Miss(Arc<BlobSource>);
 
 #[dyn_async]
 impl Workload for Miss {
-    async fn prepare(
-        &self,
-        _: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, _: &Target, _: &MeasurementLimits) -> Preparation {
         Ok(Arc::new(self.clone()))
     }
 }
@@ -209,11 +201,7 @@ struct Update {
 
 #[dyn_async]
 impl Workload for Update {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         target.upload(&self.action_results.blobs).await?;
         Ok(Arc::new(self.clone()))
     }

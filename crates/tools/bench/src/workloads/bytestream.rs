@@ -6,7 +6,7 @@ use bbb_dyn_async::dyn_async;
 
 use super::spec::{Requirement, WorkloadSpec};
 use crate::args::{Args, Size};
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{
     Blob, BlobSource, BlobTemplate, Compressibility, FrameCompressor, TAIL_BYTES,
@@ -133,11 +133,7 @@ struct WriteCalls {
 
 #[dyn_async]
 impl Workload for Write {
-    async fn prepare(
-        &self,
-        _: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, _: &Target, _: &MeasurementLimits) -> Preparation {
         let template = self.0.template();
         let frames = (self.0.encoding == Encoding::Zstd).then(|| template.frames()).transpose()?;
         Ok(Arc::new(WriteCalls { template, frames }))
@@ -167,11 +163,7 @@ struct ReadCalls {
 
 #[dyn_async]
 impl Workload for Read {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         let template = self.0.template();
         let count = (WORKING_SET_BYTES / self.0.bytes).clamp(1, WORKING_SET_BLOBS);
         let blobs: Vec<Blob> = (0..count).map(|_| template.blob()).collect();

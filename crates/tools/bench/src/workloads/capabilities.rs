@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bbb_dyn_async::dyn_async;
 
 use super::spec::{Requirement, WorkloadSpec};
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::target::Target;
 
@@ -19,11 +19,7 @@ pub(super) fn spec() -> WorkloadSpec {
 
 #[dyn_async]
 impl Workload for GetCapabilities {
-    async fn prepare(
-        &self,
-        _: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, _: &Target, _: &MeasurementLimits) -> Preparation {
         Ok(Arc::new(Self))
     }
 }

@@ -13,7 +13,7 @@ use crate::args::Args;
 use crate::client::decode;
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource, Compressibility};
 use crate::target::Target;
@@ -86,11 +86,7 @@ struct FindMissingCalls {
 
 #[dyn_async]
 impl Workload for FindMissing {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         target.upload(&self.blobs).await?;
         let sets: Vec<Vec<Digest>> = if self.present {
             vec![self.blobs.iter().map(|blob| blob.digest.clone()).collect()]
@@ -161,11 +157,7 @@ struct BatchUpdateCalls(Arc<BlobSource>);
 
 #[dyn_async]
 impl Workload for BatchUpdate {
-    async fn prepare(
-        &self,
-        _: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, _: &Target, _: &MeasurementLimits) -> Preparation {
         Ok(Arc::new(BatchUpdateCalls(Arc::clone(&self.0))))
     }
 }
@@ -193,11 +185,7 @@ struct BatchReadCalls {
 
 #[dyn_async]
 impl Workload for BatchRead {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         let template = self.0.template(Compressibility::Random, BATCH_BLOB_BYTES);
         let blobs: Vec<Blob> = (0..BATCH).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;

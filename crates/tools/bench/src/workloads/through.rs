@@ -13,7 +13,7 @@ use super::action_cache::{self, ActionResults};
 use super::bytestream::{default_concurrency, read_identity};
 use super::spec::{Requirement, WorkloadSpec};
 use crate::args::{Args, Size};
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource, Compressibility, TAIL_BYTES};
 use crate::target::Target;
@@ -65,11 +65,7 @@ struct ReadCalls(Vec<Blob>);
 
 #[dyn_async]
 impl Workload for Read {
-    async fn prepare(
-        &self,
-        target: &Target,
-        limits: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation {
         let template = self.source.template(Compressibility::Random, self.size.0);
         let blobs: Vec<Blob> = (0..limits.calls).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
@@ -93,11 +89,7 @@ struct FindMissingCalls(Vec<Bytes>);
 
 #[dyn_async]
 impl Workload for FindMissing {
-    async fn prepare(
-        &self,
-        target: &Target,
-        limits: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation {
         let mut requests = Vec::new();
         for _ in 0..limits.calls {
             let blobs: Vec<Blob> = (0..DIGESTS).map(|_| self.0.unique_blob()).collect();
@@ -126,11 +118,7 @@ struct GetCalls(ActionResults);
 
 #[dyn_async]
 impl Workload for Get {
-    async fn prepare(
-        &self,
-        target: &Target,
-        limits: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation {
         let action_results = action_cache::action_results(&self.0, limits.calls as usize);
         target.upload(&action_results.blobs).await?;
         for (action, result) in &action_results.results {

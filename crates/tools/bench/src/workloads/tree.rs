@@ -12,7 +12,7 @@ use super::spec::WorkloadSpec;
 use crate::client::decode;
 use crate::digest::Digest;
 use crate::digest::FunctionExt as _;
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
@@ -77,11 +77,7 @@ fn directories(source: &BlobSource) -> Vec<Blob> {
 
 #[dyn_async]
 impl Workload for GetTree {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         target.upload(&self.blobs).await?;
         Ok(Arc::new(Self { blobs: Arc::clone(&self.blobs) }))
     }

@@ -6,7 +6,7 @@ use bbb_dyn_async::dyn_async;
 use bbb_reapi::proto::reapi::{Directory, FileNode};
 
 use super::action::{ActionFactory, execute};
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobTemplate, Compressibility};
 use crate::target::Target;
@@ -31,11 +31,7 @@ struct BuildCalls {
 
 #[dyn_async]
 impl Workload for Build {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         let Self(factory) = self;
         let script = format!("export PATH=/usr/bin:/bin; {SCRIPT}");
         let command = factory.command(&["/bin/sh", "-c", &script], &["output"]);

@@ -12,7 +12,7 @@ use tokio::sync::OnceCell;
 
 use super::action::{ActionFactory, execute, stdout};
 use crate::digest::Digest;
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, Compressibility};
 use crate::target::Target;
@@ -126,11 +126,7 @@ struct InputsCalls {
 
 #[dyn_async]
 impl Workload for Inputs {
-    async fn prepare(
-        &self,
-        target: &Target,
-        limits: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation {
         let base = self.base.get_or_init(async || self.base()).await;
         let command = self.command();
         target.upload(&base.blobs).await?;

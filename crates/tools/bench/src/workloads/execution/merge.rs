@@ -9,7 +9,7 @@ use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute, stdout};
 use crate::digest::Digest;
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::Blob;
 use crate::target::Target;
@@ -31,11 +31,7 @@ struct MergeCalls {
 
 #[dyn_async]
 impl Workload for Merge {
-    async fn prepare(
-        &self,
-        target: &Target,
-        limits: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation {
         let factory = &self.0;
         let command = factory.command(&["/bin/sh", "-c", SCRIPT], &[]);
         let root = factory.blob(&Directory::default());

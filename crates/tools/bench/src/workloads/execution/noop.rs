@@ -8,7 +8,7 @@ use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute};
 use crate::digest::Digest;
-use crate::driver::{MeasurementLimits, PreparedWorkload, Workload};
+use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::Blob;
 use crate::target::Target;
@@ -38,11 +38,7 @@ struct NoopCalls(Vec<Digest>);
 
 #[dyn_async]
 impl Workload for Noop {
-    async fn prepare(
-        &self,
-        target: &Target,
-        limits: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation {
         Ok(Arc::new(NoopCalls(upload(&self.0, target, limits.calls).await?)))
     }
 }
@@ -64,11 +60,7 @@ struct CachedCalls(Vec<Digest>);
 
 #[dyn_async]
 impl Workload for Cached {
-    async fn prepare(
-        &self,
-        target: &Target,
-        _: &MeasurementLimits,
-    ) -> Result<Arc<dyn PreparedWorkload>, Failure> {
+    async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
         let actions = upload(&self.0, target, CACHED).await?;
         for action in &actions {
             execute(target, action).await?;
