@@ -112,29 +112,19 @@ fn list(specs: &[WorkloadSpec]) -> anyhow::Result<()> {
 }
 
 /// The workloads that `--only` selects, by name or prefix.
-fn selected(args: &Args, specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<WorkloadSpec>> {
+fn selected(args: &Args, mut specs: Vec<WorkloadSpec>) -> anyhow::Result<Vec<WorkloadSpec>> {
     for name in &args.only {
         if !specs.iter().any(|spec| spec.name.starts_with(name.as_str())) {
             bail!("--only {name}: no workload begins with this; --list shows them");
         }
     }
     // An exact name selects only that workload, even if it is a prefix of others.
-    let is_named = |spec: &WorkloadSpec| {
-        args.only.iter().any(|name| {
-            if specs.iter().any(|other| other.name == *name) {
-                spec.name == *name
-            } else {
-                spec.name.starts_with(name.as_str())
-            }
-        })
+    let names: Vec<String> = specs.iter().map(|spec| spec.name.clone()).collect();
+    let selects = |name: &String, spec: &WorkloadSpec| {
+        if names.contains(name) { spec.name == *name } else { spec.name.starts_with(name.as_str()) }
     };
-    let is_selected: Vec<bool> =
-        specs.iter().map(|spec| args.only.is_empty() || is_named(spec)).collect();
-    Ok(specs
-        .into_iter()
-        .zip(is_selected)
-        .filter_map(|(spec, is_selected)| is_selected.then_some(spec))
-        .collect())
+    specs.retain(|spec| args.only.is_empty() || args.only.iter().any(|name| selects(name, spec)));
+    Ok(specs)
 }
 
 /// Connects to all servers that the flags name. With `--ceiling`, also starts a minimal server

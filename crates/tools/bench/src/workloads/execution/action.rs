@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bbb_reapi::proto::longrunning::{Operation, operation};
-use bbb_reapi::proto::reapi::{self as reapi, Action, Command, ExecuteResponse, Platform};
+use bbb_reapi::proto::reapi::{
+    self as reapi, Action, Command, Directory, ExecuteResponse, Platform,
+};
 use prost::Message;
 
 use crate::client::decode;
@@ -52,6 +54,23 @@ impl ActionFactory {
             platform: self.platform.clone(),
             ..Action::default()
         })
+    }
+
+    /// Uploads `count` new actions without inputs that run `arguments`.
+    pub(super) async fn upload(
+        &self,
+        target: &Target,
+        arguments: &[&str],
+        count: u64,
+    ) -> Result<Vec<Digest>, Failure> {
+        let command = self.command(arguments, &[]);
+        let root = self.blob(&Directory::default());
+        let mut blobs: Vec<Blob> =
+            (0..count).map(|_| self.action(&command, &root.digest)).collect();
+        let actions = blobs.iter().map(|action| action.digest.clone()).collect();
+        blobs.extend([command, root]);
+        target.upload(&blobs).await?;
+        Ok(actions)
     }
 
     pub(super) fn blob(&self, message: &impl Message) -> Blob {

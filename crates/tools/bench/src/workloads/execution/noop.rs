@@ -4,32 +4,15 @@
 use std::sync::Arc;
 
 use bbb_dyn_async::dyn_async;
-use bbb_reapi::proto::reapi::Directory;
 
 use super::action::{ActionFactory, execute};
 use crate::digest::Digest;
 use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
-use crate::payload::Blob;
 use crate::target::Target;
 
 /// The number of cached actions that calls cycle through.
 const CACHED: u64 = 100;
-
-/// Uploads `count` new actions without inputs.
-async fn upload(
-    factory: &ActionFactory,
-    target: &Target,
-    count: u64,
-) -> Result<Vec<Digest>, Failure> {
-    let command = factory.command(&["/bin/true"], &[]);
-    let root = factory.blob(&Directory::default());
-    let mut blobs: Vec<Blob> = (0..count).map(|_| factory.action(&command, &root.digest)).collect();
-    let actions = blobs.iter().map(|action| action.digest.clone()).collect();
-    blobs.extend([command, root]);
-    target.upload(&blobs).await?;
-    Ok(actions)
-}
 
 /// Each call executes an action of its own.
 pub(super) struct Noop(pub(super) ActionFactory);
@@ -39,7 +22,7 @@ struct NoopCalls(Vec<Digest>);
 #[dyn_async]
 impl Workload for Noop {
     async fn prepare(&self, target: &Target, limits: &MeasurementLimits) -> Preparation {
-        Ok(Arc::new(NoopCalls(upload(&self.0, target, limits.calls).await?)))
+        Ok(Arc::new(NoopCalls(self.0.upload(target, &["/bin/true"], limits.calls).await?)))
     }
 }
 
@@ -61,7 +44,7 @@ struct CachedCalls(Vec<Digest>);
 #[dyn_async]
 impl Workload for Cached {
     async fn prepare(&self, target: &Target, _: &MeasurementLimits) -> Preparation {
-        let actions = upload(&self.0, target, CACHED).await?;
+        let actions = self.0.upload(target, &["/bin/true"], CACHED).await?;
         for action in &actions {
             execute(target, action).await?;
         }
