@@ -16,15 +16,14 @@ use bbb_reapi::proto::protobuf::Any;
 use bbb_reapi::proto::reapi;
 use bbb_reapi::proto::semver::SemVer;
 use bytes::Bytes;
-use tokio_stream::StreamExt;
 use tokio_stream::wrappers::TcpListenerStream;
+use tokio_stream::{Stream, StreamExt};
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
-use tonic::server::{
-    ClientStreamingService, Grpc, NamedService, ServerStreamingService, UnaryService,
-};
+use tonic::server::{Grpc, NamedService};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
+use tower::service_fn;
 
 use crate::args::Address;
 
@@ -134,27 +133,15 @@ struct Data {
     data: Bytes,
 }
 
-#[derive(Clone)]
-struct Capabilities;
-
-impl NamedService for Capabilities {
-    const NAME: &'static str = "build.bazel.remote.execution.v2.Capabilities";
-}
-
-impl UnaryService<reapi::GetCapabilitiesRequest> for Capabilities {
-    type Response = reapi::ServerCapabilities;
-    type Future = std::future::Ready<Result<Response<Self::Response>, Status>>;
-
-    fn call(&mut self, _: Request<reapi::GetCapabilitiesRequest>) -> Self::Future {
-        std::future::ready(Ok(Response::new(capabilities())))
-    }
-}
+type Reply<T> = Result<Response<T>, Status>;
 
 /// Capabilities of typical encoded size.
-fn capabilities() -> reapi::ServerCapabilities {
+async fn get_capabilities(
+    _: Request<reapi::GetCapabilitiesRequest>,
+) -> Reply<reapi::ServerCapabilities> {
     let version = |minor| Some(SemVer { major: 2, minor, ..SemVer::default() });
     // The digest functions are SHA-256, SHA-1, SHA-384, SHA-512 and BLAKE3. The compressor is zstd.
-    reapi::ServerCapabilities {
+    Ok(Response::new(reapi::ServerCapabilities {
         cache_capabilities: Some(reapi::CacheCapabilities {
             digest_functions: vec![1, 2, 5, 6, 9],
             supported_compressors: vec![1],
@@ -170,98 +157,62 @@ fn capabilities() -> reapi::ServerCapabilities {
         low_api_version: version(0),
         high_api_version: version(11),
         ..reapi::ServerCapabilities::default()
-    }
+    }))
 }
 
-#[derive(Clone)]
-struct ByteStream {
+async fn write(request: Request<Streaming<Data>>) -> Reply<WriteResponse> {
+    let mut messages = request.into_inner();
+    let mut committed_size = 0;
+    while let Some(message) = messages.message().await? {
+        committed_size += message.data.len() as i64;
+    }
+    Ok(Response::new(WriteResponse { committed_size }))
+}
+
+async fn read(
     zeros: Bytes,
-}
-
-impl NamedService for ByteStream {
-    const NAME: &'static str = "google.bytestream.ByteStream";
-}
-
-impl ClientStreamingService<Data> for ByteStream {
-    type Response = WriteResponse;
-    type Future = BoxFuture<Response<Self::Response>, Status>;
-
-    fn call(&mut self, request: Request<Streaming<Data>>) -> Self::Future {
-        Box::pin(async move {
-            let mut messages = request.into_inner();
-            let mut committed_size = 0;
-            while let Some(message) = messages.message().await? {
-                committed_size += message.data.len() as i64;
-            }
-            Ok(Response::new(WriteResponse { committed_size }))
-        })
-    }
-}
-
-impl ServerStreamingService<ReadRequest> for ByteStream {
-    type Response = Data;
-    type ResponseStream = tokio_stream::Iter<Box<dyn Iterator<Item = Result<Data, Status>> + Send>>;
-    type Future = std::future::Ready<Result<Response<Self::ResponseStream>, Status>>;
-
-    fn call(&mut self, request: Request<ReadRequest>) -> Self::Future {
-        let name = request.into_inner().resource_name;
-        let size: Option<usize> = name.rsplit('/').next().and_then(|size| size.parse().ok());
-        let Some(size) = size else {
-            return std::future::ready(Err(Status::invalid_argument("no size")));
-        };
-        let zeros = self.zeros.clone();
-        let messages = (0..size)
-            .step_by(MESSAGE_BYTES)
-            .map(move |offset| Ok(Data { data: zeros.slice(..MESSAGE_BYTES.min(size - offset)) }));
-        let messages: Box<dyn Iterator<Item = _> + Send> = Box::new(messages);
-        std::future::ready(Ok(Response::new(tokio_stream::iter(messages))))
-    }
+    request: Request<ReadRequest>,
+) -> Reply<impl Stream<Item = Result<Data, Status>> + Send> {
+    let name = request.into_inner().resource_name;
+    let size: Option<usize> = name.rsplit('/').next().and_then(|size| size.parse().ok());
+    let size = size.ok_or_else(|| Status::invalid_argument("no size"))?;
+    let messages = (0..size)
+        .step_by(MESSAGE_BYTES)
+        .map(move |offset| Ok(Data { data: zeros.slice(..MESSAGE_BYTES.min(size - offset)) }));
+    Ok(Response::new(tokio_stream::iter(messages)))
 }
 
 /// Runs `/bin/true` for every action.
-#[derive(Clone)]
-struct Execution;
-
-impl NamedService for Execution {
-    const NAME: &'static str = "build.bazel.remote.execution.v2.Execution";
-}
-
-impl ServerStreamingService<reapi::ExecuteRequest> for Execution {
-    type Response = Operation;
-    type ResponseStream = tokio_stream::Once<Result<Operation, Status>>;
-    type Future = BoxFuture<Response<Self::ResponseStream>, Status>;
-
-    fn call(&mut self, _: Request<reapi::ExecuteRequest>) -> Self::Future {
-        Box::pin(async {
-            let spawned = || Command::new("/bin/true").status();
-            let status = bbb_sync::spawn_blocking(spawned).await;
-            let status = status.map_err(|error| Status::internal(error.to_string()))??;
-            let result = reapi::ActionResult {
-                exit_code: status.code().unwrap_or(-1),
-                ..reapi::ActionResult::default()
-            };
-            let response = reapi::ExecuteResponse {
-                result: Some(result),
-                ..reapi::ExecuteResponse::default()
-            };
-            let response = Any {
-                type_url: EXECUTE_RESPONSE.to_owned(),
-                value: prost::Message::encode_to_vec(&response),
-            };
-            let operation = Operation {
-                done: true,
-                result: Some(operation::Result::Response(response)),
-                ..Operation::default()
-            };
-            Ok(Response::new(tokio_stream::once(Ok(operation))))
-        })
-    }
+async fn execute(
+    _: Request<reapi::ExecuteRequest>,
+) -> Reply<tokio_stream::Once<Result<Operation, Status>>> {
+    let spawned = || Command::new("/bin/true").status();
+    let status = bbb_sync::spawn_blocking(spawned).await;
+    let status = status.map_err(|error| Status::internal(error.to_string()))??;
+    let result = reapi::ActionResult {
+        exit_code: status.code().unwrap_or(-1),
+        ..reapi::ActionResult::default()
+    };
+    let response =
+        reapi::ExecuteResponse { result: Some(result), ..reapi::ExecuteResponse::default() };
+    let response = Any {
+        type_url: EXECUTE_RESPONSE.to_owned(),
+        value: prost::Message::encode_to_vec(&response),
+    };
+    let operation = Operation {
+        done: true,
+        result: Some(operation::Result::Response(response)),
+        ..Operation::default()
+    };
+    Ok(Response::new(tokio_stream::once(Ok(operation))))
 }
 
 type HttpFuture = BoxFuture<http::Response<Body>, Infallible>;
 
 /// Routes HTTP requests to the methods of a gRPC service.
-trait Methods: NamedService + Clone + Send + 'static {
+trait Methods: Clone + Send + 'static {
+    const NAME: &'static str;
+
     /// Returns `None` for an unknown method.
     fn call(&self, request: http::Request<Body>) -> Option<HttpFuture>;
 }
@@ -270,7 +221,7 @@ trait Methods: NamedService + Clone + Send + 'static {
 #[derive(Clone)]
 struct TowerAdapter<S>(S);
 
-impl<S: NamedService> NamedService for TowerAdapter<S> {
+impl<S: Methods> NamedService for TowerAdapter<S> {
     const NAME: &'static str = S::NAME;
 }
 
@@ -288,40 +239,62 @@ impl<S: Methods> Service<http::Request<Body>> for TowerAdapter<S> {
     }
 }
 
+#[derive(Clone)]
+struct Capabilities;
+
 impl Methods for Capabilities {
+    const NAME: &'static str = "build.bazel.remote.execution.v2.Capabilities";
+
     fn call(&self, request: http::Request<Body>) -> Option<HttpFuture> {
         match method(&request) {
             "GetCapabilities" => Some(Box::pin(async move {
-                Ok(Grpc::new(ProstCodec::default()).unary(Self, request).await)
+                Ok(Grpc::new(ProstCodec::default())
+                    .unary(service_fn(get_capabilities), request)
+                    .await)
             })),
             _ => None,
         }
     }
 }
 
+#[derive(Clone)]
+struct Execution;
+
 impl Methods for Execution {
+    const NAME: &'static str = "build.bazel.remote.execution.v2.Execution";
+
     fn call(&self, request: http::Request<Body>) -> Option<HttpFuture> {
         match method(&request) {
             "Execute" => Some(Box::pin(async move {
-                Ok(Grpc::new(ProstCodec::default()).server_streaming(Self, request).await)
+                Ok(Grpc::new(ProstCodec::default())
+                    .server_streaming(service_fn(execute), request)
+                    .await)
             })),
             _ => None,
         }
     }
 }
 
+#[derive(Clone)]
+struct ByteStream {
+    zeros: Bytes,
+}
+
 impl Methods for ByteStream {
+    const NAME: &'static str = "google.bytestream.ByteStream";
+
     fn call(&self, request: http::Request<Body>) -> Option<HttpFuture> {
-        let service = self.clone();
+        let zeros = self.zeros.clone();
         match method(&request) {
             "Read" => Some(Box::pin(async move {
                 let mut grpc = Grpc::new(ProstCodec::<Data, ReadRequest>::default());
+                let service = service_fn(move |request| read(zeros.clone(), request));
                 Ok(grpc.server_streaming(service, request).await)
             })),
             "Write" => Some(Box::pin(async move {
                 let mut grpc = Grpc::new(ProstCodec::<WriteResponse, Data>::default())
                     .max_decoding_message_size(usize::MAX);
-                Ok(grpc.client_streaming(service, request).await)
+                Ok(grpc.client_streaming(service_fn(write), request).await)
             })),
             _ => None,
         }
