@@ -129,17 +129,7 @@ pub async fn search_live(
     search(dispatch, None, wanted, limit).await
 }
 
-pub(crate) async fn list(
-    dispatch: &dyn Dispatch,
-    instance: Option<&InstanceName>,
-    invocation: Option<&str>,
-    limit: usize,
-) -> Vec<LiveAction> {
-    let wanted = |state: &OperationState| invocation.is_none_or(|id| *id == *state.invocation);
-    search(dispatch, instance, wanted, limit).await.actions
-}
-
-async fn search(
+pub(crate) async fn search(
     dispatch: &dyn Dispatch,
     instance: Option<&InstanceName>,
     wanted: impl Fn(&OperationState) -> bool,

@@ -8,7 +8,7 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::RequestMetadata;
 use bbb_rows::{Recorder, Timestamp};
-use bbb_scheduler::{ActionKey, Dispatch, Submission};
+use bbb_scheduler::{ActionKey, Dispatch, OperationState, Submission};
 use bbb_store::{ActionResult, Instances};
 use bbb_telemetry::{Client, Telemetry};
 
@@ -29,11 +29,11 @@ const LAST_POLL_WITHIN: Duration = Duration::from_millis(200);
 /// scheduler.
 #[derive(Clone, Default)]
 pub struct Tracker {
-    dispatch: Option<Arc<dyn Dispatch>>,
     recording: Option<Arc<TrackerState>>,
 }
 
 struct TrackerState {
+    dispatch: Arc<dyn Dispatch>,
     rows: Arc<ActionRows>,
     executions: Arc<Executions>,
     transfers: Transfers,
@@ -55,31 +55,28 @@ impl Tracker {
         let rows = Arc::new(ActionRows::new(recorder, telemetry, memory_bytes));
         let executions = Executions::new(Arc::clone(&rows), Arc::clone(&observer), redaction);
         let recording = TrackerState {
+            dispatch,
             executions: Arc::new(executions),
             rows,
             transfers: Transfers::default(),
             anonymous: AnonymousInvocations::default(),
             observer,
         };
-        Self { dispatch: Some(dispatch), recording: Some(Arc::new(recording)) }
+        Self { recording: Some(Arc::new(recording)) }
     }
 
     /// Starts the background tasks. Stop `tasks` after the services, and before the scheduler and
     /// the row writer.
     pub fn spawn(&self, instances: Arc<Instances>, tasks: &TaskGroup) {
-        if let (Some(recording), Some(dispatch)) = (&self.recording, &self.dispatch) {
-            let rows = Arc::clone(&recording.rows);
-            let stores = Arc::clone(&instances);
-            // Reads the cached results that executions are about to replace, to notice if the new
-            // ones differ.
-            tasks.spawn_until_stop("earlier results", async move {
-                rows.read_replaced_results(&stores).await;
-            });
-            tasks.spawn(
-                "tracker",
-                Arc::clone(recording).run(instances, Arc::clone(dispatch), tasks.stop()),
-            );
-        }
+        let Some(recording) = &self.recording else { return };
+        let rows = Arc::clone(&recording.rows);
+        let stores = Arc::clone(&instances);
+        // Reads the cached results that executions are about to replace, to notice if the new
+        // ones differ.
+        tasks.spawn_until_stop("earlier results", async move {
+            rows.read_replaced_results(&stores).await;
+        });
+        tasks.spawn("tracker", Arc::clone(recording).run(instances, tasks.stop()));
     }
 
     /// Whether anything is recorded or reported.
@@ -194,30 +191,25 @@ impl Tracker {
         invocation: Option<&str>,
         limit: usize,
     ) -> Vec<LiveAction> {
-        match &self.dispatch {
-            Some(dispatch) => live::list(&**dispatch, instance, invocation, limit).await,
-            None => Vec::new(),
-        }
+        let Some(recording) = &self.recording else { return Vec::new() };
+        let wanted = |state: &OperationState| invocation.is_none_or(|id| *id == *state.invocation);
+        live::search(&*recording.dispatch, instance, wanted, limit).await.actions
     }
 }
 
 impl TrackerState {
     /// Records the rows that no client call completes: transfer sums, executions whose clients have
     /// left, and rows that wait for their miss reason.
-    async fn run(
-        self: Arc<Self>,
-        instances: Arc<Instances>,
-        dispatch: Arc<dyn Dispatch>,
-        stop: Stop,
-    ) {
+    async fn run(self: Arc<Self>, instances: Arc<Instances>, stop: Stop) {
+        let dispatch = &*self.dispatch;
         while stop.until_requested(tokio::time::sleep(TICK)).await.is_some() {
             self.transfers.tick(&self.rows.recorder, /* is_last */ false);
-            stop.until_requested(self.executions.poll_detached(&*dispatch)).await;
+            stop.until_requested(self.executions.poll_detached(dispatch)).await;
             self.rows.explain_waiting_rows(&instances, &stop).await;
         }
         self.transfers.tick(&self.rows.recorder, /* is_last */ true);
         let _ =
-            tokio::time::timeout(LAST_POLL_WITHIN, self.executions.poll_detached(&*dispatch)).await;
+            tokio::time::timeout(LAST_POLL_WITHIN, self.executions.poll_detached(dispatch)).await;
         self.executions.abandon_detached();
         self.rows.explain_waiting_rows(&instances, &stop).await;
     }
