@@ -308,7 +308,7 @@ impl Parser<'_> {
     }
 
     /// Parses a pipeline, leaving the closing `}}` or `)` unconsumed. `context` names its place in
-    /// errors. With `range`, it may set two variables.
+    /// errors. That of a `range` may set two variables.
     fn pipeline(&mut self, context: &str) -> Result<Pipeline, OffsetError> {
         self.skip_space();
         let at = self.at();
