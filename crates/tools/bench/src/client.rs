@@ -3,7 +3,6 @@
 //! It spreads calls round-robin over several HTTP/2 connections with large windows, reopens broken
 //! ones, and passes bodies through without copying. It is independent of any service.
 
-use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
@@ -43,16 +42,7 @@ pub(crate) struct ConnectionSettings {
     pub(crate) tls: Option<TlsConnector>,
 }
 
-impl fmt::Debug for ConnectionSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConnectionSettings")
-            .field("connections", &self.connections)
-            .finish_non_exhaustive()
-    }
-}
-
 /// Connections to one server.
-#[derive(Debug)]
 pub(crate) struct Client {
     authority: String,
     settings: ConnectionSettings,

@@ -56,7 +56,6 @@ pub(crate) struct RequestSettings {
 }
 
 /// A server under load.
-#[derive(Debug)]
 pub(crate) struct Target {
     /// Its name in reports.
     pub(crate) label: String,
