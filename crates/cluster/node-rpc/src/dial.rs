@@ -54,6 +54,7 @@ impl Dialer for TlsDialer {
             .keep_alive_timeout(timeouts.ping)
             .executor(Executor { group: self.group.clone() });
         let connector = Connector::new(to, tls, server_name, timeouts, &self.traffic);
+        let connector = service_fn(move |_: http::Uri| connector.clone().connect());
         let open = move || endpoint.connect_with_connector_lazy(connector.clone());
         let on_demand = OnDemandChannel::new(open, &self.group);
         let call = service_fn(move |request| on_demand.channel().oneshot(request));

@@ -4,14 +4,11 @@
 use std::{
     io,
     sync::{Arc, Mutex},
-    task::{Context, Poll},
     time::Duration,
 };
 
 use bbb_membership::MemberId;
 use bbb_sync::lock;
-use futures::future::BoxFuture;
-use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::{
@@ -20,7 +17,6 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::io::{InspectReader, InspectWriter};
-use tower::Service;
 
 use crate::{PeerTimeouts, traffic::Traffic};
 
@@ -54,7 +50,7 @@ impl Connector {
         Self { to: to.clone(), traffic, tls, server_name, timeouts, failed_at: Arc::default() }
     }
 
-    async fn connect(self) -> io::Result<Stream> {
+    pub(crate) async fn connect(self) -> io::Result<Stream> {
         let failed_at = Arc::clone(&self.failed_at);
         let failed_at = || lock(&failed_at);
         let last = *failed_at();
@@ -86,18 +82,4 @@ async fn within<T>(
     work: impl Future<Output = io::Result<T>> + Send,
 ) -> io::Result<T> {
     time::timeout(limit, work).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-}
-
-impl Service<Uri> for Connector {
-    type Response = Stream;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Self::Response>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        Box::pin(self.clone().connect())
-    }
 }
