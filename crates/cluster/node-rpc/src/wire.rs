@@ -28,26 +28,16 @@ pub(crate) fn read_member(introduction: &proto::Introduction) -> Option<MemberId
 
 impl From<MemberProperties> for proto::Properties {
     fn from(properties: MemberProperties) -> Self {
-        let MemberProperties {
-            version,
-            slots,
-            platform,
-            is_leaving,
-            unfit,
-            load,
-            zone,
-            is_preemptible,
-            knows_distinct_times,
-        } = properties;
+        let load = properties.load;
         Self {
-            version,
-            slots,
-            platform: platform.into_iter().collect(),
-            is_leaving,
-            unfit,
-            zone,
-            is_preemptible,
-            knows_distinct_times,
+            version: properties.version,
+            slots: properties.slots,
+            platform: properties.platform.into_iter().collect(),
+            is_leaving: properties.is_leaving,
+            unfit: properties.unfit,
+            zone: properties.zone,
+            is_preemptible: properties.is_preemptible,
+            knows_distinct_times: properties.knows_distinct_times,
             load: Some(proto::Load {
                 running: load.running,
                 queued: load.queued,
@@ -67,27 +57,16 @@ impl From<MemberProperties> for proto::Properties {
 
 impl From<proto::Properties> for MemberProperties {
     fn from(message: proto::Properties) -> Self {
-        let proto::Properties {
-            version,
-            slots,
-            platform,
-            is_leaving,
-            unfit,
-            load,
-            zone,
-            is_preemptible,
-            knows_distinct_times,
-        } = message;
-        let load = load.unwrap_or_default();
+        let load = message.load.unwrap_or_default();
         Self {
-            version,
-            slots,
-            platform: platform.into_iter().collect(),
-            is_leaving,
-            unfit,
-            zone,
-            is_preemptible,
-            knows_distinct_times,
+            version: message.version,
+            slots: message.slots,
+            platform: message.platform.into_iter().collect(),
+            is_leaving: message.is_leaving,
+            unfit: message.unfit,
+            zone: message.zone,
+            is_preemptible: message.is_preemptible,
+            knows_distinct_times: message.knows_distinct_times,
             load: MemberLoad {
                 running: load.running,
                 queued: load.queued,

@@ -48,25 +48,16 @@ pub fn image(image: &Image) -> ResolvedImage {
 /// # Errors
 /// If it is absent or malformed.
 pub fn read_image(message: Option<ResolvedImage>) -> Result<Image, Status> {
-    let read = |ResolvedImage {
-                    manifest,
-                    pinned,
-                    layers,
-                    environment,
-                    unconfirmed,
-                    entrypoint,
-                    knows_entrypoint,
-                    documents,
-                }| {
+    let read = |image: ResolvedImage| {
         let variable = |text: &String| text.split_once('=').map(|(k, v)| (k.into(), v.into()));
         Some(Image {
-            manifest: read_digest(&manifest?)?,
-            digest_reference: pinned,
-            layers: layers.iter().map(read_digest).collect::<Option<_>>()?,
-            environment: environment.iter().map(variable).collect::<Option<_>>()?,
-            entrypoint: knows_entrypoint.then_some(entrypoint),
-            documents,
-            unconfirmed,
+            manifest: read_digest(&image.manifest?)?,
+            digest_reference: image.pinned,
+            layers: image.layers.iter().map(read_digest).collect::<Option<_>>()?,
+            environment: image.environment.iter().map(variable).collect::<Option<_>>()?,
+            entrypoint: image.knows_entrypoint.then_some(image.entrypoint),
+            documents: image.documents,
+            unconfirmed: image.unconfirmed,
         })
     };
     message.and_then(read).ok_or_else(|| invalid("image"))
