@@ -179,9 +179,8 @@ impl Subscribers {
         id: &MemberId,
         request: proto::AnnounceRequest,
     ) -> Result<proto::AnnounceResponse, CallError> {
-        let peer = self.connections.to(id);
-        let permits = peer.acquire_permits(WaitsFor::Node)?;
-        peer.call(permits, "/bbb.peer.v1.Node/Announce", request, self.call_timeout()).await
+        let path = "/bbb.peer.v1.Node/Announce";
+        self.connections.call(id, WaitsFor::Node, path, request, self.call_timeout()).await
     }
 
     pub(crate) fn call_timeout(&self) -> Duration {

@@ -66,17 +66,13 @@ impl SharedAssets {
     {
         let owner = self.owner(key)?;
         let _permit = self.in_flight.try_acquire().ok()?;
-        let peer = self.connections.to(&owner);
         let path = match asset {
             Asset::Blob => FETCH_BLOB,
             Asset::Directory => FETCH_DIRECTORY,
         };
         let within = timeout.saturating_add(self.connections.timeouts().asset_forwarding);
         // The owner waits for an external server, so a timeout must not open its circuit breaker.
-        let call = async {
-            peer.call(peer.acquire_permits(WaitsFor::ExternalServer)?, path, request, within).await
-        };
-        match call.await {
+        match self.connections.call(&owner, WaitsFor::ExternalServer, path, request, within).await {
             Ok(answer) => {
                 tracing::debug!(%owner, "an asset was fetched by its owner");
                 Some(answer)

@@ -3,6 +3,7 @@
 
 use std::{error::Error as _, time::Duration};
 
+use bbb_membership::MemberId;
 use bbb_sync::Permit;
 use futures::Stream;
 use http::{Uri, uri::PathAndQuery};
@@ -11,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Status, Streaming, client::Grpc};
 use tonic_prost::ProstCodec;
 
-use crate::{Peer, PeerChannel};
+use crate::{Connections, Peer, PeerChannel};
 
 /// The default size limit of a response. Action results are the largest responses.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
@@ -64,6 +65,25 @@ pub(crate) enum WaitsFor {
     /// node only after a failed connection: even a slow node is worth asking, since it saves the
     /// cluster a second download.
     ExternalServer,
+}
+
+impl Connections {
+    /// Makes a unary call to `node`, unless a relevant breaker is open.
+    pub(crate) async fn call<Q, A>(
+        &self,
+        node: &MemberId,
+        waits_for: WaitsFor,
+        path: &'static str,
+        message: Q,
+        within: Duration,
+    ) -> Result<A, CallError>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let peer = self.to(node);
+        peer.call(peer.acquire_permits(waits_for)?, path, message, within).await
+    }
 }
 
 impl Peer {

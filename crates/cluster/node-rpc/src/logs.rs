@@ -168,13 +168,8 @@ impl Logs for SharedLogs {
         let Some(host) = self.host(log.log.id.host) else {
             return self.local.write_status(log).await;
         };
-        let peer = self.connections.to(&host);
         let request = QueryWriteStatusRequest { resource_name: log.to_string() };
-        let answer = async {
-            let permits = peer.acquire_permits(WaitsFor::Node)?;
-            peer.call(permits, QUERY, request, WRITE_TIMEOUT).await
-        };
-        match answer.await {
+        match self.connections.call(&host, WaitsFor::Node, QUERY, request, WRITE_TIMEOUT).await {
             Ok(QueryWriteStatusResponse { committed_size, complete }) => Ok(LogWriteStatus {
                 committed: u64::try_from(committed_size).unwrap_or_default(),
                 has_ended: complete,

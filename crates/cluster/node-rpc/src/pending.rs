@@ -171,12 +171,11 @@ impl WriteBackNodes {
         hash: Digest,
     ) -> Option<Digest> {
         let query = async |writer: Arc<WriterClient>| {
-            let peer = self.connections.to(writer.id());
             let request = key(instance, EntryKind::Blob, hash);
             let path = "/bbb.peer.v1.Node/FindPendingByHash";
             let within = self.connections.timeouts().pending;
             let response =
-                peer.call(peer.acquire_permits(WaitsFor::Node).ok()?, path, request, within).await;
+                self.connections.call(writer.id(), WaitsFor::Node, path, request, within).await;
             let proto::FindPendingByHashResponse { digest } = response.ok()?;
             wire::read_digest(&digest?).filter(|digest| digest.hash() == hash.hash())
         };
@@ -207,11 +206,10 @@ impl WriteBackNodes {
         instance: &InstanceName,
         digest: Digest,
     ) -> Result<proto::UploadPendingResponse, CallError> {
-        let peer = self.connections.to(node);
         let request = key(instance, EntryKind::Blob, digest);
         let path = "/bbb.peer.v1.Node/UploadPending";
         let within = self.connections.timeouts().pending;
-        peer.call(peer.acquire_permits(WaitsFor::Bucket)?, path, request, within).await
+        self.connections.call(node, WaitsFor::Bucket, path, request, within).await
     }
 
     /// Answers another node's [`Self::request_upload`].

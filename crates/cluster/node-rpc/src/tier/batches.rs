@@ -270,17 +270,8 @@ impl BatchSender {
         let timeouts = self.connections.timeouts();
         let within = if digests.len() > 1 { timeouts.disk_batch } else { timeouts.locate };
         add(&self.counters.locates, 1);
-        let peer = self.connections.to(&owner);
-        let call = async {
-            peer.call(
-                peer.acquire_permits(WaitsFor::Node)?,
-                "/bbb.peer.v1.Node/Locate",
-                request,
-                within,
-            )
-            .await
-        };
-        match call.await {
+        let path = "/bbb.peer.v1.Node/Locate";
+        match self.connections.call(&owner, WaitsFor::Node, path, request, within).await {
             Ok(proto::LocateResponse { holders, more_holders }) => std::iter::once(holders)
                 .chain(more_holders.into_iter().map(|more| more.names))
                 .collect(),

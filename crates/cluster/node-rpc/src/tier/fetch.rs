@@ -50,25 +50,16 @@ impl InstanceTier {
             Batched::Single(guard) => guard,
         };
         let peer = self.tier.peer(owner);
-        match peer.acquire_permits(WaitsFor::Bucket) {
-            Ok(permits) => {
-                self.get_from_peer(
-                    &peer,
-                    permits,
-                    PeerScope::AllTiers,
-                    digest,
-                    options,
-                    self.timeouts().owner_first_byte,
-                )
-                .await
-            }
+        let Ok(permits) = peer.acquire_permits(WaitsFor::Bucket) else {
             // A breaker is open. If it is only the bucket breaker, the owner's disk is still
             // readable, but a miss there is not authoritative.
-            Err(_) => match self.get_from_peer_disk(owner, digest, options).await {
+            return match self.get_from_peer_disk(owner, digest, options).await {
                 PeerRead::Missing => PeerRead::Failed,
                 outcome => outcome,
-            },
-        }
+            };
+        };
+        let within = self.timeouts().owner_first_byte;
+        self.get_from_peer(&peer, permits, PeerScope::AllTiers, digest, options, within).await
     }
 
     /// Reads a blob or a range of it from a peer's disk only.
@@ -83,23 +74,12 @@ impl InstanceTier {
             Batched::Single(guard) => guard,
         };
         let peer = self.tier.peer(location);
-        match peer.acquire_permits(WaitsFor::Node) {
-            Ok(permits) => {
-                self.get_from_peer(
-                    &peer,
-                    permits,
-                    PeerScope::DiskOnly,
-                    digest,
-                    options,
-                    self.timeouts().peer_disk_first_byte,
-                )
-                .await
-            }
-            Err(_) => {
-                add(&self.tier.counters.skipped_by_breaker, 1);
-                PeerRead::Unreachable
-            }
-        }
+        let Ok(permits) = peer.acquire_permits(WaitsFor::Node) else {
+            add(&self.tier.counters.skipped_by_breaker, 1);
+            return PeerRead::Unreachable;
+        };
+        let within = self.timeouts().peer_disk_first_byte;
+        self.get_from_peer(&peer, permits, PeerScope::DiskOnly, digest, options, within).await
     }
 
     /// Reads a pending blob from the disk of the node that has yet to upload it. No other source
@@ -117,15 +97,8 @@ impl InstanceTier {
         };
         let peer = self.tier.peer(writer);
         let within = self.timeouts().pending;
-        self.get_from_peer(
-            &peer,
-            peer.force_permits(),
-            PeerScope::DiskOnly,
-            digest,
-            options,
-            within,
-        )
-        .await
+        let permits = peer.force_permits();
+        self.get_from_peer(&peer, permits, PeerScope::DiskOnly, digest, options, within).await
     }
 
     async fn get_from_peer(

@@ -49,16 +49,9 @@ impl RemoteOwnedResults {
             digest_function: function_code(action.function()) as i32,
             ..GetActionResultRequest::default()
         };
-        let peer = self.instance_tier.tier.peer(owner);
-        match peer
-            .call(
-                peer.acquire_permits(WaitsFor::Bucket)?,
-                GET,
-                request,
-                self.instance_tier.timeouts().result,
-            )
-            .await
-        {
+        let connections = &self.instance_tier.tier.connections;
+        let within = connections.timeouts().result;
+        match connections.call(owner, WaitsFor::Bucket, GET, request, within).await {
             Err(CallError::Refused(status)) if status.code() == Code::NotFound => Ok(None),
             answer => answer.map(Some),
         }
@@ -77,14 +70,9 @@ impl RemoteOwnedResults {
             digest_function: function_code(action.function()) as i32,
             ..UpdateActionResultRequest::default()
         };
-        let peer = self.instance_tier.tier.peer(owner);
-        peer.call(
-            peer.acquire_permits(WaitsFor::Bucket)?,
-            UPDATE,
-            request,
-            self.instance_tier.timeouts().result,
-        )
-        .await
+        let connections = &self.instance_tier.tier.connections;
+        let within = connections.timeouts().result;
+        connections.call(owner, WaitsFor::Bucket, UPDATE, request, within).await
     }
 
     fn record_fallback(&self, owner: &MemberId, action: Digest, error: &CallError) {
