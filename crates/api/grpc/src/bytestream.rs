@@ -53,20 +53,10 @@ pub(crate) fn routes(
     let service = Arc::new(ByteStream { context, uploads, compressed, logs });
     let reader = Arc::clone(&service);
     let writer = Arc::clone(&service);
-    let querier = service;
     Router::new()
-        .route(
-            &format!("/{NAME}/Read"),
-            any(move |request: Request| async move { reader.read(request).await }),
-        )
-        .route(
-            &format!("/{NAME}/Write"),
-            any(move |request: Request| async move { writer.write(request).await }),
-        )
-        .route(
-            &format!("/{NAME}/QueryWriteStatus"),
-            any(move |request: Request| async move { querier.query(request).await }),
-        )
+        .route(&format!("/{NAME}/Read"), any(move |request| reader.read(request)))
+        .route(&format!("/{NAME}/Write"), any(move |request| writer.write(request)))
+        .route(&format!("/{NAME}/QueryWriteStatus"), any(move |request| service.query(request)))
 }
 
 struct ByteStream {
@@ -78,49 +68,31 @@ struct ByteStream {
 }
 
 impl ByteStream {
-    async fn read(&self, request: Request) -> Response {
+    async fn read(self: Arc<Self>, request: Request) -> Response {
         let caller = caller::of(request.extensions());
         let meter = self.context.meter(&request);
         self.context
             .wire
             .one_message(request, async |message, deadline| {
-                let logs = self.logs.as_deref();
-                read::read(
-                    &self.context,
-                    &caller,
-                    &meter,
-                    &self.compressed,
-                    logs,
-                    message,
-                    deadline,
-                )
-                .await
+                read::read(&self, &caller, &meter, message, deadline).await
             })
             .await
     }
 
-    async fn write(&self, request: Request) -> Response {
+    async fn write(self: Arc<Self>, request: Request) -> Response {
         let caller = caller::of(request.extensions());
         let meter = self.context.meter(&request);
         self.context
             .wire
             .stream(request, async |requests, _| {
-                let committed_size = write::write(
-                    &self.context,
-                    &caller,
-                    &meter,
-                    &self.uploads,
-                    self.logs.as_deref(),
-                    requests,
-                )
-                .await?;
+                let committed_size = write::write(&self, &caller, &meter, requests).await?;
                 let response = WriteResponse { committed_size };
                 Ok(unary(Message::encoded(response.encode_to_vec())))
             })
             .await
     }
 
-    async fn query(&self, request: Request) -> Response {
+    async fn query(self: Arc<Self>, request: Request) -> Response {
         let caller = caller::of(request.extensions());
         let is_bazel = request_metadata::is_bazel(&request_metadata::of(request.headers()));
         self.context

@@ -3,7 +3,6 @@
 use std::io;
 
 use bbb_access::{Caller, Rights};
-use bbb_logs::Logs;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
 use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, ReadOptions, zstd};
 use bbb_tracker::{Transfer, TransferMeter};
@@ -14,13 +13,13 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
-    CompressedBlobs,
+    ByteStream, CompressedBlobs,
     compressed::{BlobKey, Pieces},
     logs,
     message::{DATA_FIELD, MAX_DATA_BYTES},
 };
 use crate::{
-    Budget, Reservation, ServiceContext,
+    Budget, Reservation,
     context::undecodable,
     limits::SMALL_REPLY_BYTES,
     status::{IntoStatus as _, not_found, out_of_range},
@@ -32,18 +31,17 @@ const ENCODER_BYTES: u64 = 2 << 20;
 
 /// Handles a `Read` of a blob or a log.
 pub(super) async fn read(
-    context: &ServiceContext,
+    service: &ByteStream,
     caller: &Caller,
     meter: &TransferMeter<'_>,
-    cache: &CompressedBlobs,
-    logs: Option<&dyn Logs>,
     message: Bytes,
     deadline: Option<Instant>,
 ) -> Result<Response, Status> {
+    let ByteStream { context, compressed: cache, logs, .. } = service;
     let request = ReadRequest::decode(message).map_err(undecodable)?;
     let parsed = Resource::parse(&request.resource_name).map_err(|error| error.into_status())?;
     let invalid = |what| Err(Invalid::new("resource_name", what).into_status());
-    let resource = match (parsed, logs) {
+    let resource = match (parsed, logs.as_deref()) {
         (Resource::Blob(resource), _) => resource,
         (Resource::Log(log), Some(logs)) => {
             context.authorize(caller, &log.instance, Rights::READ)?;

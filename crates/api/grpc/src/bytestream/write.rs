@@ -7,7 +7,6 @@
 use std::{future::pending, io, sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Rights};
-use bbb_logs::Logs;
 use bbb_reapi::{Compressor, Invalid, UploadResource};
 use bbb_store::{Cas, Encoding, READ_CHUNK_BYTES, Source, SourceContent};
 use bbb_tracker::{Transfer, TransferMeter};
@@ -20,7 +19,7 @@ use tokio::{
 use tonic::Status;
 
 use super::{
-    WriteTarget,
+    ByteStream, WriteTarget,
     decoder::Decoder,
     memory::{MemoryPool, working_bytes},
     message::{WriteMessage, next},
@@ -31,7 +30,6 @@ use super::{
     write_resource,
 };
 use crate::{
-    ServiceContext,
     spool::SpoolSpace,
     status::{IntoStatus as _, aborted, deadline_exceeded, internal, spool_lost},
     wire::{Requests, Rope},
@@ -45,13 +43,12 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 
 /// Receives an upload and returns its `committed_size`.
 pub(super) async fn write(
-    context: &ServiceContext,
+    service: &ByteStream,
     caller: &Caller,
     meter: &TransferMeter<'_>,
-    uploads: &Arc<Uploads>,
-    logs: Option<&dyn Logs>,
     mut requests: Requests,
 ) -> Result<i64, Status> {
+    let ByteStream { context, uploads, logs, .. } = service;
     let began = Instant::now();
     let Some(first) = next(&mut requests).await? else {
         return Err(Invalid::new("message", "is missing: the stream is empty").into_status());
@@ -61,7 +58,7 @@ pub(super) async fn write(
         WriteTarget::Blob(upload) => upload,
         WriteTarget::Log(log) => {
             context.authorize(caller, &log.log.instance, Rights::STORE_BLOBS)?;
-            let logs = logs.ok_or_else(no_logs)?;
+            let logs = logs.as_deref().ok_or_else(no_logs)?;
             return super::logs::write(logs, &log, first, requests).await;
         }
     };
