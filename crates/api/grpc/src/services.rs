@@ -77,31 +77,20 @@ impl Services {
         gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let services =
-            Self::blob_services(settings.max_blob_bytes, budgets, &gate, logs, &settings.tracker);
-        let context = |max_message_bytes| ServiceContext {
-            wire: RequestReader::new(budgets.requests.clone(), max_message_bytes),
-            replies: budgets.replies.clone(),
-            gate: gate.clone(),
-            max_blob_bytes: settings.max_blob_bytes,
-            tracker: settings.tracker.clone(),
-        };
+        let context =
+            context(budgets, gate.clone(), settings.max_blob_bytes, settings.tracker.clone());
+        let services = Self::blob_services(&context, budgets, logs);
+        let wire = RequestReader::new(budgets.requests.clone(), MAX_SMALL_MESSAGE_BYTES);
         let router = (services.router)
-            .merge(capabilities::routes(context(MAX_SMALL_MESSAGE_BYTES), &settings))
-            .merge(action_cache::routes(context(MAX_MESSAGE_BYTES), settings.client_results));
+            .merge(capabilities::routes(ServiceContext { wire, ..context.clone() }, &settings))
+            .merge(action_cache::routes(context, settings.client_results));
         let (reporter, health_service) = tonic_health::server::health_reporter();
         let names = vec![capabilities::NAME, bytestream::NAME, action_cache::NAME, cas::NAME];
         Self {
             router,
-            gzip: budgets.gzip.clone(),
-            replies: budgets.replies.clone(),
-            web_ui: None,
-            other_protocol: None,
-            outage: None,
             callers: Callers::Clients(gate, &[]),
-            uploads: services.uploads,
-            health: services.health,
             grpc_health: Some(GrpcHealth::new(reporter, names)),
+            ..services
         }
         .with_reflection()
         .with_service(health_service)
@@ -132,12 +121,8 @@ impl Services {
         gate: Gate,
         logs: Option<Arc<dyn Logs>>,
     ) -> Self {
-        let mut services =
-            Self::blob_services(max_blob_bytes, budgets, &gate, logs, &Tracker::default());
-        let wire = RequestReader::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
-        let replies = budgets.replies.clone();
-        let context =
-            ServiceContext { wire, replies, gate, max_blob_bytes, tracker: Tracker::default() };
+        let context = context(budgets, gate, max_blob_bytes, Tracker::default());
+        let mut services = Self::blob_services(&context, budgets, logs);
         let accepts_results = true;
         services.router = services.router.merge(action_cache::routes(context, accepts_results));
         services
@@ -146,32 +131,19 @@ impl Services {
     /// A router for other nodes that serves only blobs. The node uses it for reads that must stay
     /// in its local cache.
     pub fn for_nodes_local(max_blob_bytes: u64, budgets: &Budgets, gate: Gate) -> Self {
-        Self::blob_services(max_blob_bytes, budgets, &gate, None, &Tracker::default())
+        let context = context(budgets, gate, max_blob_bytes, Tracker::default());
+        Self::blob_services(&context, budgets, None)
     }
 
     fn blob_services(
-        max_blob_bytes: u64,
+        context: &ServiceContext,
         budgets: &Budgets,
-        gate: &Gate,
         logs: Option<Arc<dyn Logs>>,
-        tracker: &Tracker,
     ) -> Self {
-        let context = || ServiceContext {
-            wire: RequestReader::new(budgets.requests.clone(), MAX_MESSAGE_BYTES),
-            replies: budgets.replies.clone(),
-            gate: gate.clone(),
-            max_blob_bytes,
-            tracker: tracker.clone(),
-        };
         let uploads = Arc::new(Uploads::new(budgets.uploads.clone()));
-        let router = Router::new()
-            .merge(bytestream::routes(
-                context(),
-                Arc::clone(&uploads),
-                budgets.compressed.clone(),
-                logs,
-            ))
-            .merge(cas::routes(context()));
+        let compressed = budgets.compressed.clone();
+        let router = bytestream::routes(context.clone(), Arc::clone(&uploads), compressed, logs)
+            .merge(cas::routes(context.clone()));
         Self {
             router,
             gzip: budgets.gzip.clone(),
@@ -330,6 +302,12 @@ impl Application for Services {
             classify: methods::classify,
         }
     }
+}
+
+/// The context of a service that reads messages of the usual size.
+fn context(budgets: &Budgets, gate: Gate, max_blob_bytes: u64, tracker: Tracker) -> ServiceContext {
+    let wire = RequestReader::new(budgets.requests.clone(), MAX_MESSAGE_BYTES);
+    ServiceContext { wire, replies: budgets.replies.clone(), gate, max_blob_bytes, tracker }
 }
 
 /// Polls interrupted uploads and drops the expired ones, until `stop`.
