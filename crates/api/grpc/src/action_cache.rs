@@ -6,12 +6,10 @@ use std::sync::Arc;
 
 use axum::{Router, routing::any};
 use bbb_access::{Caller, Credential, Rights};
-use bbb_digest::Digest;
 use bbb_port::client;
 use bbb_reapi::{
     Invalid, RequestMetadata, accept_result, parts,
-    proto::reapi::{self, GetActionResultRequest, UpdateActionResultRequest},
-    requested_function, required_digest,
+    proto::reapi::{GetActionResultRequest, UpdateActionResultRequest},
 };
 use bbb_store::Provenance;
 use bbb_telemetry::Client;
@@ -21,7 +19,7 @@ use tonic::Status;
 
 use crate::{
     ServiceContext, caller,
-    context::{check_decoded_size, instance, undecodable},
+    context::{check_decoded_size, instance, request_digest, undecodable},
     inline::{InlineHints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
     wire::{Message, Request, Response},
@@ -63,8 +61,8 @@ async fn look_up(
 ) -> Result<Message, Status> {
     check_decoded_size(parts::GET_ACTION_RESULT, &message)?;
     let request = GetActionResultRequest::decode(message).map_err(undecodable)?;
-    let action = action_digest(request.digest_function, request.action_digest.as_ref())
-        .map_err(|error| error.into_status())?;
+    let action =
+        request_digest(request.digest_function, "action_digest", request.action_digest.as_ref())?;
     let instance = instance(&request.instance_name)?;
     let stores = context.stores(caller, &instance)?;
     let scope = caller.scope_name(&instance);
@@ -105,11 +103,6 @@ async fn look_up(
     Ok(Message::encoded(memory.holding(result.encode_to_vec())))
 }
 
-fn action_digest(code: i32, wire: Option<&reapi::Digest>) -> Result<Digest, Invalid> {
-    let function = requested_function(code, wire)?;
-    required_digest(function, "action_digest", wire)
-}
-
 async fn update(context: &ServiceContext, client_results: bool, request: Request) -> Response {
     let caller = caller::of(request.extensions());
     let metadata = context.metadata(&request);
@@ -136,8 +129,8 @@ async fn store(
 ) -> Result<Message, Status> {
     check_decoded_size(parts::UPDATE_ACTION_RESULT, &message)?;
     let request = UpdateActionResultRequest::decode(message).map_err(undecodable)?;
-    let action = action_digest(request.digest_function, request.action_digest.as_ref())
-        .map_err(|error| error.into_status())?;
+    let action =
+        request_digest(request.digest_function, "action_digest", request.action_digest.as_ref())?;
     let mut result = request
         .action_result
         .ok_or_else(|| Invalid::new("action_result", "is not set").into_status())?;

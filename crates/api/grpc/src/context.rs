@@ -4,7 +4,9 @@ use std::{fmt, sync::Arc};
 
 use bbb_access::{Caller, Gate, Rights};
 use bbb_digest::{Digest, InstanceName, InstanceNameError};
-use bbb_reapi::{Invalid, RequestMetadata, parts};
+use bbb_reapi::{
+    Invalid, RequestMetadata, parts, proto::reapi, requested_function, required_digest,
+};
 use bbb_store::{Cas, Error, Stores};
 use bbb_tracker::{Tracker, TransferMeter};
 use bytes::Bytes;
@@ -26,6 +28,16 @@ pub(crate) fn undecodable(error: impl fmt::Display) -> Status {
 /// Refuses a message that would take many times its own memory once it is decoded.
 pub(crate) fn check_decoded_size(shape: &parts::Shape, message: &[u8]) -> Result<(), Status> {
     parts::check_request(shape, message).map_err(|invalid| invalid.into_status())
+}
+
+/// Parses the digest in a request's `field`, by the function that the request names or implies.
+pub(crate) fn request_digest(
+    function: i32,
+    field: &str,
+    wire: Option<&reapi::Digest>,
+) -> Result<Digest, Status> {
+    let function = requested_function(function, wire).map_err(Invalid::into_status)?;
+    required_digest(function, field, wire).map_err(Invalid::into_status)
 }
 
 /// The dependencies of a cache service: request reader, reply budget and stores.

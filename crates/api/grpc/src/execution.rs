@@ -46,7 +46,7 @@ use tokio::time;
 use tonic::{Request, Response, Status};
 
 use self::{
-    admission::{Admission, AdmissionOutcome, Completion},
+    admission::{AdmissionOutcome, Completion},
     dependencies::RecentOutputs,
     message::OperationName,
     platform_headers::LoggedHeaders,
@@ -142,17 +142,7 @@ impl execution_server::Execution for Execution {
         let caller = caller::of(&extensions);
         let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
         let is_buck2 = request_metadata::is_buck2(&metadata);
-        let admission = Admission {
-            gate: &self.gate,
-            settings: self.settings,
-            tracker: &self.tracker,
-            recent_outputs: &self.recent_outputs,
-            logged_headers: &self.logged_headers,
-            reuse: self.reuse.as_deref(),
-            cache: &*self.cache,
-        };
-        let operations = match admission.admit(&caller, request, metadata, client, &headers).await?
-        {
+        let operations = match self.admit(&caller, request, metadata, client, &headers).await? {
             AdmissionOutcome::Finished(operation) => stream::iter([Ok(*operation)]).boxed(),
             AdmissionOutcome::Admitted(submission, pending, completion) => {
                 let action = submission.key.action;

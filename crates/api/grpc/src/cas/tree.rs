@@ -7,10 +7,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use bbb_access::Caller;
 use bbb_digest::Digest;
-use bbb_reapi::{
-    Directory, Invalid, ToProto as _, proto::reapi::GetTreeRequest, requested_function,
-    required_digest,
-};
+use bbb_reapi::{Directory, Invalid, ToProto as _, proto::reapi::GetTreeRequest};
 use bbb_store::{CasExt as _, MAX_MESSAGE_BYTES, Stores, Walk};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
@@ -20,7 +17,7 @@ use tonic::Status;
 use super::page_token::{PageToken, PageTokens};
 use crate::{
     Budget, ServiceContext, caller,
-    context::{instance, undecodable},
+    context::{instance, request_digest, undecodable},
     status::{IntoStatus as _, internal, not_found},
     wire::{Message, Request, Response, spooled, streaming},
 };
@@ -77,7 +74,8 @@ async fn pages(
     caller: &Caller,
     request: &GetTreeRequest,
 ) -> Result<impl Stream<Item = Result<Message, Status>> + use<>, Status> {
-    let root = root(request).map_err(|error| error.into_status())?;
+    let root =
+        request_digest(request.digest_function, "root_digest", request.root_digest.as_ref())?;
     let page_size = match usize::try_from(request.page_size) {
         Ok(0) => MAX_PAGE,
         Ok(size) => size.min(MAX_PAGE),
@@ -137,12 +135,6 @@ fn send_cached(pages: Vec<Bytes>, replies: Budget) -> impl Stream<Item = Result<
             Ok(Message::encoded(memory.holding(page)))
         }
     })
-}
-
-fn root(request: &GetTreeRequest) -> Result<Digest, Invalid> {
-    let root = request.root_digest.as_ref();
-    let function = requested_function(request.digest_function, root)?;
-    required_digest(function, "root_digest", root)
 }
 
 impl Pagination {

@@ -3,47 +3,36 @@
 
 use std::sync::Arc;
 
-use bbb_access::{Allowance, Caller, Credential, Gate, Rights};
+use bbb_access::{Allowance, Caller, Credential, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::ActionOptions;
 use bbb_reapi::{
-    Invalid, RequestMetadata,
+    RequestMetadata,
     proto::{longrunning::Operation, reapi::ExecuteRequest},
-    requested_function, required_digest,
 };
 use bbb_scheduler::{ActionKey, Restrictions, Share, Submission};
 use bbb_store::{ActionResult, Error, Provenance, Stores};
 use bbb_telemetry::Client;
 use bbb_tracker::{
-    ActionRequest, AdmittedAction, NotReused, PendingExecution, ReusableResult, Tracker, describe,
+    ActionRequest, AdmittedAction, NotReused, PendingExecution, ReusableResult, describe,
 };
 use http::HeaderMap;
 use tonic::Status;
 
 use super::{
-    CacheStateSource, ExecutionSettings,
-    dependencies::{ExpectedOutputs, RecentOutputs},
+    Execution,
+    dependencies::ExpectedOutputs,
     loaded::{ActionLookup, LoadedAction, apply_routing_policy, load_action},
     message,
-    platform_headers::{LoggedHeaders, PlatformHeaders},
-    reuse::{CacheMiss, Reuse, ReuseMode, input_layer_use},
+    platform_headers::PlatformHeaders,
+    reuse::{CacheMiss, ReuseMode, input_layer_use},
 };
 use crate::{
+    context::{instance, request_digest},
     inline::{InlineHints, Inlining},
     request_metadata,
     status::{self, IntoStatus as _},
 };
-
-/// The parts of the `Execution` service that the checks use.
-pub(super) struct Admission<'a> {
-    pub(super) gate: &'a Gate,
-    pub(super) settings: ExecutionSettings,
-    pub(super) tracker: &'a Tracker,
-    pub(super) recent_outputs: &'a RecentOutputs,
-    pub(super) logged_headers: &'a LoggedHeaders,
-    pub(super) reuse: Option<&'a Reuse>,
-    pub(super) cache: &'a dyn CacheStateSource,
-}
 
 pub(super) enum AdmissionOutcome {
     /// A cache hit or missing inputs: the finished operation to return.
@@ -63,7 +52,7 @@ pub(super) struct Completion {
     pub(super) note: Option<&'static str>,
 }
 
-impl Admission<'_> {
+impl Execution {
     /// Answers a request from the action cache or by reuse, or else builds its submission for the
     /// scheduler.
     pub(super) async fn admit(
@@ -74,7 +63,12 @@ impl Admission<'_> {
         client: Client,
         headers: &HeaderMap,
     ) -> Result<AdmissionOutcome, Status> {
-        let (instance, digest) = parse(&request).map_err(|invalid| invalid.into_status())?;
+        let instance = instance(&request.instance_name)?;
+        let digest = request_digest(
+            request.digest_function,
+            "action_digest",
+            request.action_digest.as_ref(),
+        )?;
         let stores =
             self.gate.stores_for(caller, &instance, Rights::EXECUTE).map_err(Error::into_status)?;
         let headers = self.platform_headers(headers, &stores, digest).await?;
@@ -137,7 +131,7 @@ impl Admission<'_> {
         note: Option<&'static str>,
     ) -> AdmissionOutcome {
         let digest = submission.key.action;
-        if let Some((reuse, reusable)) = self.reuse.zip(reusable.as_ref().ok())
+        if let Some((reuse, reusable)) = self.reuse.as_deref().zip(reusable.as_ref().ok())
             && reuse.mode == ReuseMode::On
         {
             reuse.store(&submission, reusable).await;
@@ -183,7 +177,7 @@ impl Admission<'_> {
         options: &ActionOptions,
         stores: &Stores,
     ) -> Result<ReusableResult, NotReused> {
-        let reuse = self.reuse.ok_or(NotReused::Unknown)?;
+        let reuse = self.reuse.as_deref().ok_or(NotReused::Unknown)?;
         if !submission.accepts_cached
             || !submission.mergeable
             || options.forbids_reuse
@@ -221,7 +215,7 @@ impl Admission<'_> {
     ) -> Result<ActionOptions, Status> {
         let action_properties = loaded.action.properties(&loaded.command);
         headers
-            .options(action_properties, self.logged_headers)
+            .options(action_properties, &self.logged_headers)
             .map_err(|invalid| invalid.into_status())
     }
 
@@ -286,14 +280,6 @@ fn fair_share(
         None => client.address.map(|address| address.to_string()).unwrap_or_default().into(),
     };
     Share { name, weight, max_slots }
-}
-
-fn parse(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Invalid> {
-    let instance = (request.instance_name.parse())
-        .map_err(|error: bbb_digest::InstanceNameError| Invalid::new("instance_name", error))?;
-    let wire = request.action_digest.as_ref();
-    let function = requested_function(request.digest_function, wire)?;
-    Ok((instance, required_digest(function, "action_digest", wire)?))
 }
 
 /// Names all missing blobs in the response of a finished operation. The status of the call would
