@@ -2,6 +2,7 @@
 //! divide clients into readers and writers. `docs/how-to/secure.md` describes it for operators.
 
 use bbb_digest::InstanceName;
+use bbb_rows::InstanceSet;
 
 use crate::{
     caller::{Caller, Credential, Interface, KnownHeader},
@@ -47,11 +48,8 @@ impl AccessRules {
     }
 
     fn rights_by_certificate(&self, name: Option<&str>) -> Rights {
-        let matches = |pattern: &String| match (name, pattern.strip_suffix('*')) {
-            (Some(name), Some(prefix)) => name.starts_with(prefix),
-            (Some(name), None) => name == pattern,
-            (None, _) => false,
-        };
+        let matches =
+            |pattern: &String| name.is_some_and(|name| InstanceSet::matches(pattern, name));
         if self.certificate_writers.is_empty() || self.certificate_writers.iter().any(matches) {
             Rights::ALL
         } else {
