@@ -86,26 +86,16 @@ impl Admission {
     /// [`introduced`](Self::introduced) is called for it.
     pub(super) fn take_due(&mut self, now: Duration) -> Vec<MemberId> {
         let running = self.nodes.values().filter(|node| node.is_in_flight).count();
-        let mut due: Vec<(Duration, &MemberId)> = self
-            .nodes
-            .iter()
-            .filter(|(_, node)| !node.is_in_flight && node.due <= now)
-            .map(|(id, node)| (node.due, id))
-            .collect();
-        due.sort_unstable();
-        let due: Vec<MemberId> = due
-            .into_iter()
-            .take(MAX_INTRODUCTIONS.saturating_sub(running))
-            .map(|(_, id)| id.clone())
-            .collect();
         let longest_pause = self.longest_pause();
-        for id in &due {
-            if let Some(node) = self.nodes.get_mut(id) {
-                node.is_in_flight = true;
-                node.longest_pause = longest_pause;
-            }
+        let idle = self.nodes.iter_mut().filter(|(_, node)| !node.is_in_flight);
+        let mut due: Vec<_> = idle.filter(|(_, node)| node.due <= now).collect();
+        due.sort_by_key(|(_, node)| node.due);
+        due.truncate(MAX_INTRODUCTIONS.saturating_sub(running));
+        for (_, node) in &mut due {
+            node.is_in_flight = true;
+            node.longest_pause = longest_pause;
         }
-        due
+        due.into_iter().map(|(id, _)| id.clone()).collect()
     }
 
     /// When the next introduction is due. `None` if none is pending or the concurrency limit is

@@ -97,21 +97,15 @@ impl UnconfirmedPeers {
     /// Returns the addresses to probe now, most overdue first.
     pub(super) fn take_due(&mut self, now: Duration) -> Vec<SocketAddr> {
         self.drop_expired(now);
-        let mut due: Vec<(Duration, SocketAddr)> = self
-            .by_address
-            .iter()
-            .filter(|(_, peer)| peer.due <= now)
-            .map(|(address, peer)| (peer.due, *address))
-            .collect();
-        due.sort_unstable();
+        let mut due: Vec<_> =
+            self.by_address.iter_mut().filter(|(_, peer)| peer.due <= now).collect();
+        due.sort_unstable_by_key(|(address, peer)| (peer.due, **address));
         due.truncate(PROBES_PER_ROUND);
-        for (_, address) in &due {
-            if let Some(peer) = self.by_address.get_mut(address) {
-                peer.last_probe = now;
-                peer.due = now + peer.pause(now);
-            }
+        for (_, peer) in &mut due {
+            peer.last_probe = now;
+            peer.due = now + peer.pause(now);
         }
-        due.into_iter().map(|(_, address)| address).collect()
+        due.into_iter().map(|(address, _)| *address).collect()
     }
 
     /// Drops expired addresses. Warns about a node that sends hellos but does not answer at its

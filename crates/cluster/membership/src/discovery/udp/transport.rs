@@ -148,12 +148,8 @@ impl Transport {
         let first = self.poll_offset.checked_rem(sockets.len()).unwrap_or(0);
         let (before, after) = sockets.split_at(first);
         std::future::poll_fn(|cx| {
-            let mut each = after.iter().chain(before);
-            each.find_map(|socket| match poll(socket, cx, buffer) {
-                Poll::Ready(received) => Some(Poll::Ready(received)),
-                Poll::Pending => None,
-            })
-            .unwrap_or(Poll::Pending)
+            let mut polls = after.iter().chain(before).map(|socket| poll(socket, cx, buffer));
+            polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
         })
         .await
     }
