@@ -13,7 +13,7 @@ use bbb_store::{
 use futures::TryStreamExt as _;
 
 use super::{
-    LocalLogs, LogError, LogPiece, LogWriteStatus,
+    LocalLogs, LogError, LogPiece, LogWriteStatus, blocking_io,
     live_log::LiveLog,
     writer::{ClientLogWriter, LogFile, QuotaShare},
 };
@@ -38,10 +38,8 @@ impl LocalLogs {
         let path = self.folder.join(id.to_string());
         let share = self.quota.take_log()?;
         let file_path = path.clone();
-        let make = move || {
-            LogFile::make(file_path).map_err(|error| Error::unavailable("creating a log", error))
-        };
-        let writer = ClientLogWriter::new(blocking("creating a log", make).await?, share);
+        let file = blocking_io("creating a log", move || LogFile::make(file_path)).await?;
+        let writer = ClientLogWriter::new(file, share);
         let token = writer.token;
         self.table().live.insert(log.clone(), LiveLog::new(path, Some(writer)));
         Ok(LogWriteResource { log, token })

@@ -14,10 +14,10 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::ExternalPin;
 use bbb_reapi::LogHost;
-use bbb_store::{Error, blocking};
+use bbb_store::Error;
 use bytes::Bytes;
 
-use super::{ActionLogs, LocalLogs, client_logs::RESERVATION_BYTES};
+use super::{ActionLogs, LocalLogs, blocking_io, client_logs::RESERVATION_BYTES};
 
 /// The stdout and stderr of one attempt. Dropping this without calling `end` marks them as
 /// interrupted.
@@ -47,12 +47,11 @@ impl LocalLogs {
         instance: &InstanceName,
         number: u128,
     ) -> Result<RelayedLogs, Error> {
-        const WHAT: &str = "creating the logs of an external worker";
         let paths = [(); 2].map(|()| self.folder.join(uuid::Uuid::new_v4().to_string()));
-        let files = blocking(WHAT, move || {
+        let files = blocking_io("creating the logs of an external worker", move || {
             let files = paths.map(|path| RelayedFile { path, len: 0 });
-            let created = files.iter().try_for_each(|file| File::create_new(&file.path).map(drop));
-            created.map(|()| files).map_err(|error| Error::unavailable(WHAT, error))
+            files.iter().try_for_each(|file| File::create_new(&file.path).map(drop))?;
+            Ok(files)
         })
         .await?;
         let paths = files.each_ref().map(|file| file.path.clone());
@@ -67,7 +66,6 @@ impl RelayedLogs {
     /// # Errors
     /// If the piece cannot be stored. The log then grows no further until it ends.
     pub async fn append(&mut self, is_stderr: bool, offset: u64, data: Bytes) -> Result<(), Error> {
-        const WHAT: &str = "appending to the log of an external worker";
         let bytes = data.len() as u64;
         let index = usize::from(is_stderr);
         if offset != self.files[index].len {
@@ -80,12 +78,8 @@ impl RelayedLogs {
             self.reservations.push(entry.pin().ok_or_else(full)?);
         }
         let path = self.files[index].path.clone();
-        blocking(WHAT, move || {
-            let file = File::options().append(true).open(path);
-            file.and_then(|mut file| file.write_all(&data))
-                .map_err(|error| Error::unavailable(WHAT, error))
-        })
-        .await?;
+        let append = move || File::options().append(true).open(path)?.write_all(&data);
+        blocking_io("appending to the log of an external worker", append).await?;
         self.files[index].len += bytes;
         Ok(())
     }

@@ -3,13 +3,13 @@
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path, sync::Arc, time::Duration};
 
 use bbb_lifecycle::Stop;
-use bbb_store::{Cas, Error, ReadOptions, blocking};
+use bbb_store::{Cas, ReadOptions};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{sync::watch, time};
 
 use super::{
-    LogBytes, LogError,
+    LogBytes, LogError, blocking_io,
     live_log::{LiveLog, LogStatus},
 };
 
@@ -31,11 +31,7 @@ struct Tail {
 /// Opens a live log's file without following a symlink.
 pub(super) async fn open(path: &Path) -> Result<Arc<File>, LogError> {
     let path = path.to_owned();
-    let opened = blocking("opening a log", move || {
-        let opened = open_blocking(&path).map(Arc::new);
-        opened.map_err(|error| Error::unavailable("opening a log", error))
-    });
-    Ok(opened.await?)
+    Ok(Arc::new(blocking_io("opening a log", move || open_blocking(&path)).await?))
 }
 
 /// The blocking version of [`open`].
@@ -104,10 +100,9 @@ impl Tail {
 
 async fn read(file: &Arc<File>, offset: u64) -> Result<Bytes, LogError> {
     let file = Arc::clone(file);
-    let read = blocking("reading a log", move || {
+    let read = blocking_io("reading a log", move || {
         let mut piece = vec![0; PIECE_BYTES];
-        let count = file.read_at(&mut piece, offset);
-        let count = count.map_err(|error| Error::unavailable("reading a log", error))?;
+        let count = file.read_at(&mut piece, offset)?;
         piece.truncate(count);
         piece.shrink_to_fit();
         Ok(Bytes::from(piece))

@@ -16,6 +16,7 @@ use bbb_store::{Error, Result, blocking};
 use bytes::Bytes;
 
 use super::{EntryName, JournalStore};
+use crate::blocking_io;
 
 /// The maximum number of entries listed per node.
 const MAX_LISTED: usize = 64 << 10;
@@ -97,11 +98,8 @@ impl JournalStore for JournalFolder {
         self.register(entry, bytes.len() as u64).await?;
         let path = self.path(entry);
         let folder = self.folder.join(EntryName::folder(entry.host));
-        let write = move || {
-            let wrote = fs::create_dir_all(folder).and_then(|()| fs::write(path, bytes));
-            wrote.map_err(|error| Error::unavailable("writing a log journal entry", error))
-        };
-        let wrote = blocking("writing a log journal entry", write).await;
+        let write = move || fs::create_dir_all(folder).and_then(|()| fs::write(path, bytes));
+        let wrote = blocking_io("writing a log journal entry", write).await;
         if wrote.is_err() {
             self.remove(&[*entry]).await?;
         }
@@ -110,11 +108,8 @@ impl JournalStore for JournalFolder {
 
     async fn list(&self, host: LogHost, since_ms: u64) -> Result<Vec<EntryName>> {
         let folder = self.folder.join(EntryName::folder(host));
-        let list = move || {
-            let listed = list(&folder, host);
-            listed.map_err(|error| Error::unavailable("listing log journal entries", error))
-        };
-        let mut entries = blocking("listing log journal entries", list).await?;
+        let list = move || list(&folder, host);
+        let mut entries = blocking_io("listing log journal entries", list).await?;
         entries.retain(|entry| entry.at_ms >= since_ms);
         entries.sort_by_key(|entry| entry.at_ms);
         Ok(entries)
@@ -125,9 +120,9 @@ impl JournalStore for JournalFolder {
         let read = move || match fs::read(path) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Error::unavailable("reading a log journal entry", error)),
+            Err(error) => Err(error),
         };
-        blocking("reading a log journal entry", read).await
+        blocking_io("reading a log journal entry", read).await
     }
 
     async fn remove(&self, entries: &[EntryName]) -> Result<()> {
