@@ -3,18 +3,20 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
+    fmt, io,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use bbb_bucket_client::{
-    BucketSettings, BucketStats, RecentAttempts, budget::BufferBudget, store::BucketClient,
+    BucketSettings, BucketStats, RecentAttempts, budget::BufferBudget, retry::Failure,
+    store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{expiry_policies::ExpiryPolicies, format::FormatWatch, keys::ObjectKeys};
 use bbb_bucket_packs::{GUARANTEED_LIFETIME_WITH_LIMIT, Packs};
 use bbb_lifecycle::TaskGroup;
+use bbb_store::Error;
 use bytes::Bytes;
 use object_store::{ObjectStore, path::Path};
 
@@ -103,4 +105,9 @@ impl fmt::Debug for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Bucket").field("location", &self.settings.location).finish_non_exhaustive()
     }
+}
+
+/// The error for a request that has failed while doing `what`.
+pub(super) fn unavailable(what: &str, failure: Failure) -> Error {
+    Error::unavailable(what, io::Error::other(failure))
 }

@@ -6,17 +6,17 @@
 //! if it is missing. In format 2 a running node rewrites it too. If that write succeeds, the bucket
 //! still exists and was only emptied, so the miss is real.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use bbb_bucket_client::{
     retry::{self, Failure},
     stats::Request,
 };
 use bbb_bucket_layout::format::VERSION_NAME;
-use bbb_store::{Error, Result};
+use bbb_store::Result;
 use object_store::ObjectStoreExt as _;
 
-use super::Bucket;
+use super::{Bucket, bucket::unavailable};
 
 impl Bucket {
     /// Checks that the bucket answers within `deadline`, with retries, and is still the one that
@@ -46,18 +46,14 @@ impl Bucket {
     /// Checks the bucket's identity. Call before reporting a miss.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the version object is gone or the bucket does not answer.
+    /// `Error::Unavailable` if the version object is gone or the bucket does not answer.
     pub(super) async fn confirm_miss(&self) -> Result<()> {
         if self.format.has_version().await? {
             return Ok(());
         }
         if let Some(packs) = self.packs() {
-            return packs.restore_version().await.map_err(|failure| {
-                Error::unavailable(
-                    format!("writing meta/{VERSION_NAME}"),
-                    io::Error::other(failure),
-                )
-            });
+            let failed = |failure| unavailable(&format!("writing meta/{VERSION_NAME}"), failure);
+            return packs.restore_version().await.map_err(failed);
         }
         Err(self.format1.on_lost_version())
     }

@@ -8,21 +8,21 @@
 //! A node writes at most one entry a second and deletes it when it is no longer needed. Garbage
 //! collection deletes the entries of nodes that are gone.
 
-use std::{io, sync::Arc};
+use std::sync::Arc;
 
 use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::keys::JOURNAL;
 use bbb_dyn_async::dyn_async;
 use bbb_reapi::LogHost;
 use bbb_store::{
-    Error, Result,
+    Result,
     journal::{EntryName, JournalStore, MAX_ENTRY_BYTES},
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 
-use super::Bucket;
+use super::{Bucket, bucket::unavailable};
 
 /// The most entries listed: about a day's worth from a node that logs continuously.
 const MAX_LISTED: usize = 100_000;
@@ -80,8 +80,4 @@ impl JournalStore for Journals {
         let failure = self.bucket.store.delete_all(&keys).await.failure;
         failure.map_or(Ok(()), |failure| Err(unavailable("deleting log journal entries", failure)))
     }
-}
-
-fn unavailable(what: &str, failure: Failure) -> Error {
-    Error::unavailable(what, io::Error::other(failure))
 }

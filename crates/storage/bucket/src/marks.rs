@@ -9,7 +9,7 @@
 //! node rewrites its mark hourly and deletes it at shutdown. Other nodes delete the mark of a
 //! crashed node after a day.
 
-use std::{fmt, io, str::FromStr, sync::Arc, time::Duration};
+use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
     retry::{self, Failure, unless_full},
@@ -18,14 +18,14 @@ use bbb_bucket_client::{
 };
 use bbb_bucket_layout::{clock::ServerClock, keys::ObjectKeys};
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_store::{Error, Result};
+use bbb_store::Result;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::{ObjectStoreExt as _, path::Path};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::Bucket;
+use super::{Bucket, bucket::unavailable};
 
 /// The folder of marks, below `meta`.
 const FOLDER: &str = "nodes";
@@ -85,7 +85,7 @@ impl Bucket {
     /// stops.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if it cannot be written. In a full bucket, the task writes it later.
+    /// `Error::Unavailable` if it cannot be written. In a full bucket, the task writes it later.
     pub async fn publish_mark(self: &Arc<Self>, group: &TaskGroup) -> Result<NodeMark> {
         let mark = NodeMark(Uuid::new_v4());
         let written = unless_full(self.write_mark(mark).await);
@@ -99,7 +99,7 @@ impl Bucket {
     /// Whether a mark is in this bucket.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] on any fault.
+    /// `Error::Unavailable` on any fault.
     pub async fn has_mark(self: &Arc<Self>, mark: NodeMark) -> Result<bool> {
         // The peer will look for this node's mark too. In format 2, nodes keep running after the
         // bucket was emptied, so the mark may need restoring.
@@ -207,10 +207,6 @@ pub(crate) async fn count_format1_members(
 
 fn content(mark: NodeMark) -> Bytes {
     format!("{mark} reads format 2\n").into()
-}
-
-fn unavailable(what: &str, failure: Failure) -> Error {
-    Error::unavailable(what, io::Error::other(failure))
 }
 
 #[cfg(test)]
