@@ -9,7 +9,6 @@ use bbb_bucket_layout::{format::Format, keys::ObjectKind};
 use bbb_bucket_packs::{Announcement, Announcer, BucketFindings, Packs, SeriesPosition};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_dyn_async::dyn_async;
-use bbb_lifecycle::Stop;
 use bbb_store::{BucketIndex, Error, Records, Result};
 use tokio::time::{self, Instant};
 
@@ -124,16 +123,13 @@ impl Bucket {
     }
 
     /// Returns once the bucket has format 2 and this node uses it.
-    pub(crate) async fn watch_format(self: Arc<Self>, stop: Stop) {
-        let watch = async {
-            while self.packs().is_none() {
-                time::sleep(WATCH_EVERY).await;
-                if let Err(error) = self.confirm_format().await {
-                    tracing::debug!(%error, "Failed to read the bucket's format");
-                }
+    pub(crate) async fn watch_format(self: Arc<Self>) {
+        while self.packs().is_none() {
+            time::sleep(WATCH_EVERY).await;
+            if let Err(error) = self.confirm_format().await {
+                tracing::debug!(%error, "Failed to read the bucket's format");
             }
-        };
-        stop.until_requested(watch).await;
+        }
     }
 }
 

@@ -67,8 +67,8 @@ impl Bucket {
             folder::maintain(root, &FOLDERS, group);
         }
         let bucket = Arc::new(bucket);
-        group.spawn("bucket format", Arc::clone(&bucket).watch_format(group.stop()));
-        group.spawn("bucket settings", Arc::clone(&bucket).watch_retention(group.stop()));
+        group.spawn_until_stop("bucket format", Arc::clone(&bucket).watch_format());
+        group.spawn_until_stop("bucket settings", Arc::clone(&bucket).watch_retention());
         Ok(bucket)
     }
 

@@ -10,7 +10,6 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::{BucketSettings, Cloud, ObjectClients, settings_client::SettingReadError};
 use bbb_bucket_layout::{format::Format, keys::ObjectKeys};
-use bbb_lifecycle::Stop;
 use bbb_sync::lock;
 use tokio::time::sleep;
 
@@ -70,18 +69,13 @@ impl Bucket {
     }
 
     /// Checks at once and then regularly.
-    pub(crate) async fn watch_retention(self: Arc<Self>, stop: Stop) {
-        let watch = async {
-            while let Some(checked) =
-                check(&self.store.objects, &self.settings, self.format()).await
-            {
-                let has_hazard = checked.findings.iter().any(|found| found.kind.is_hazard());
-                let is_healthy = checked.is_answered && !has_hazard;
-                self.record_retention(checked);
-                sleep(if is_healthy { CHECK_EVERY } else { RECHECK_EVERY }).await;
-            }
-        };
-        stop.until_requested(watch).await;
+    pub(crate) async fn watch_retention(self: Arc<Self>) {
+        while let Some(checked) = check(&self.store.objects, &self.settings, self.format()).await {
+            let has_hazard = checked.findings.iter().any(|found| found.kind.is_hazard());
+            let is_healthy = checked.is_answered && !has_hazard;
+            self.record_retention(checked);
+            sleep(if is_healthy { CHECK_EVERY } else { RECHECK_EVERY }).await;
+        }
     }
 
     fn record_retention(&self, checked: RetentionCheck) {

@@ -46,11 +46,8 @@ impl KeptRoots {
     ) -> Arc<Self> {
         let roots = Arc::new(Self { external_entries, by_path: Mutex::default() });
         let task_roots = Arc::clone(&roots);
-        let stop = tasks.stop();
-        tasks.spawn("kept exec roots", async move {
-            if let Some(Err(error)) =
-                stop.until_requested(task_roots.register_existing(&folder)).await
-            {
+        tasks.spawn_until_stop("kept exec roots", async move {
+            if let Err(error) = task_roots.register_existing(&folder).await {
                 tracing::warn!(
                     error = with_causes(&error),
                     "Failed to account for some kept exec roots; disk use may exceed --cache_size. Delete those that you no longer need, and restart the node"

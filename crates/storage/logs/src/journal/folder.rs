@@ -47,11 +47,9 @@ impl JournalFolder {
         // `hosts` removes empty directories, so it must finish before any write can create one.
         let hosts = hosts(&folder);
         let journals = Arc::new(Self { folder, external_entries, cache_entries: Mutex::default() });
-        let stop = tasks.stop();
         let for_task = Arc::clone(&journals);
-        tasks.spawn("log journal accounting", async move {
-            let registered = stop.until_requested(for_task.register_existing(hosts)).await;
-            if let Some(Err(error)) = registered {
+        tasks.spawn_until_stop("log journal accounting", async move {
+            if let Err(error) = for_task.register_existing(hosts).await {
                 tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size. Check the permissions of --cache_dir, and restart the node");
             }
         });
