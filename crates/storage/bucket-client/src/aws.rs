@@ -15,7 +15,7 @@ mod sts;
 
 use std::{
     collections::HashMap,
-    env, fs,
+    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -30,6 +30,7 @@ use crate::{
     BucketError,
     credentials::{RenewingProvider, library::ExpiryObserver},
     http_options::with_base_options,
+    settings::process_variables,
     wire::BucketConnector,
 };
 use chain::{RoleChain, RoleChainSource, SourceCredentials};
@@ -99,10 +100,7 @@ impl CredentialSource {
 
 impl AwsEnvironment {
     pub(crate) fn of_process() -> Self {
-        Self::new(
-            env::vars_os()
-                .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())),
-        )
+        Self::new(process_variables())
     }
 
     /// Reads `variables` instead of those of the process.

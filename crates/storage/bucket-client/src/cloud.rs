@@ -7,11 +7,11 @@
 mod azure;
 mod google;
 
-use std::{collections::HashMap, env};
+use std::collections::HashMap;
 
 use http::Uri;
 
-use crate::{BucketError, BucketSettings, Cloud, ObjectClients};
+use crate::{BucketError, BucketSettings, Cloud, ObjectClients, settings::process_variables};
 
 /// What an environment variable of a [`Cloud`] holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,11 +108,7 @@ pub struct CloudEnvironment(HashMap<String, String>);
 
 impl CloudEnvironment {
     pub(crate) fn of_process() -> Self {
-        let variables = env::vars_os();
-        Self::new(
-            variables
-                .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())),
-        )
+        Self::new(process_variables())
     }
 
     /// Reads `variables` instead of those of the process.

@@ -13,7 +13,7 @@ use object_store::{
 use super::{
     BucketError, BucketLocation, BucketSettings, ObjectClients, aws::AwsEnvironment,
     cloud::CloudEnvironment, folder::Folder, http_options::with_base_options,
-    settings_client::SettingsClient,
+    settings_client::SettingsClient, store::Backend,
 };
 
 /// The HTTP client options that this module or the environment may have set.
@@ -79,10 +79,12 @@ pub fn s3(
     let store = builder.with_disable_bulk_delete(true).build().map_err(failed)?;
     let credentials = Arc::clone(store.credentials());
     let region = settings.region.clone();
-    Ok(ObjectClients::with_parts(Arc::new(store))
-        .with_copier(Arc::new(copier))
-        .with_bulk_delete(Arc::new(bulk))
-        .with_settings_client(SettingsClient { http, credentials, region, bucket_url }))
+    Ok(ObjectClients {
+        bulk: Some(Arc::new(bulk)),
+        backend: Backend::Server { copier: Arc::new(copier) },
+        settings_client: Some(Arc::new(SettingsClient { http, credentials, region, bucket_url })),
+        ..ObjectClients::with_parts(Arc::new(store))
+    })
 }
 
 /// Configures a client whose copies replace the metadata. S3 copies an object onto itself only in

@@ -1,6 +1,6 @@
 //! The configuration of the bucket tier, which the node fills from its flags.
 
-use std::time::Duration;
+use std::{env, time::Duration};
 
 use crate::location::BucketLocation;
 
@@ -55,4 +55,9 @@ impl BucketSettings {
             initial_setting: None,
         }
     }
+}
+
+/// The environment variables of this process, except those that are not UTF-8.
+pub(crate) fn process_variables() -> impl Iterator<Item = (String, String)> {
+    env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
 }

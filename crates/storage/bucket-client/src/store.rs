@@ -82,22 +82,6 @@ impl ObjectClients {
         let store = Arc::new(store);
         Self { store, parts: None, bulk: None, backend: Backend::Files, settings_client: None }
     }
-
-    /// Adds the client that reads the bucket's settings.
-    pub(super) fn with_settings_client(self, client: SettingsClient) -> Self {
-        Self { settings_client: Some(Arc::new(client)), ..self }
-    }
-
-    /// Adds the client for bulk deletes.
-    pub(super) fn with_bulk_delete(self, bulk: Arc<dyn ObjectStore>) -> Self {
-        Self { bulk: Some(bulk), ..self }
-    }
-
-    /// Adds a client whose copies replace the metadata, which S3 requires for copying an object
-    /// onto itself.
-    pub(super) fn with_copier(self, copier: Arc<dyn ObjectStore>) -> Self {
-        Self { backend: Backend::Server { copier }, ..self }
-    }
 }
 
 impl fmt::Debug for ObjectClients {

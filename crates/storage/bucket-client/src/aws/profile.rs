@@ -5,11 +5,12 @@ use std::{
     collections::HashMap,
     fs, io,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use async_trait::async_trait;
+use bbb_sync::lock;
 use object_store::{CredentialProvider, aws::AwsCredential};
 
 use super::ini::{self, ProfileFile};
@@ -140,7 +141,7 @@ impl CredentialProvider for ProfileProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        let (read_at, keys) = &mut *self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let (read_at, keys) = &mut *lock(&self.last_read);
         if read_at.elapsed() >= REREAD_AFTER {
             // Blocks for two small local files, once a minute.
             match self.profile.read().map(|settings| settings.keys()) {
