@@ -150,3 +150,11 @@ pub(crate) async fn blocking<T: Send + 'static>(
         Err(error) => Err(Error::fault(what, io::Error::other(error))),
     }
 }
+
+/// Like [`blocking`], for work whose every error is a fault of the worker in doing `what`.
+pub(crate) async fn blocking_io<T: Send + 'static, E: error::Error + Send + Sync + 'static>(
+    what: &'static str,
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, Error> {
+    blocking(what, move || work().map_err(|error| Error::fault(what, error))).await
+}

@@ -22,7 +22,7 @@ use bbb_store::Error as Storage;
 use bbb_sync::{lock, with_causes};
 
 use crate::{
-    error::{Error, blocking},
+    error::{Error, blocking, blocking_io},
     folder::{parts::FolderPart, scratch::measure_with_links_in_full},
     run::FinishedCommand,
 };
@@ -67,7 +67,7 @@ impl KeptRoots {
         };
         for path in paths.map_err(|error| Error::fault("list kept exec roots", error))? {
             if self.reserve_space(&path, &path).await?.is_none() {
-                remove_root(path).await?;
+                blocking_io("remove a kept exec root", move || remove_tree(&path)).await?;
             }
         }
         Ok(())
@@ -81,11 +81,8 @@ impl KeptRoots {
         path: &Path,
     ) -> Result<Option<ExternalPin>, Error> {
         let from = from.to_owned();
-        let usage = blocking("measure an exec root", move || {
-            measure_with_links_in_full(&from)
-                .map_err(|error| Error::fault("measure an exec root", error))
-        })
-        .await?;
+        let usage =
+            blocking_io("measure an exec root", move || measure_with_links_in_full(&from)).await?;
         let external_entry =
             match self.external_entries.add(usage.bytes, self.on_eviction(path.to_owned())).await {
                 Ok(external_entry) => external_entry,
@@ -112,13 +109,6 @@ impl KeptRoots {
             drop(removed);
         })
     }
-}
-
-async fn remove_root(path: PathBuf) -> Result<(), Error> {
-    blocking("remove a kept exec root", move || {
-        remove_tree(&path).map_err(|error| Error::fault("remove a kept exec root", error))
-    })
-    .await
 }
 
 impl FinishedCommand {

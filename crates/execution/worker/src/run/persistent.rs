@@ -34,7 +34,7 @@ pub use self::{
 };
 use crate::{
     coordinator::{Coordinator, PersistentExecution},
-    error::{Error, blocking},
+    error::{Error, blocking_io},
     folder::cleanup::Cleaner,
     run::{FinishedCommand, Runner, SandboxRunner, killed},
     settings::Settings,
@@ -226,7 +226,6 @@ impl PersistentRunner {
         action @ PersistentAction { prepared, .. }: &PersistentAction<'_>,
         is_protocol_trial: bool,
     ) -> Result<Served, Declined> {
-        const WHAT: &str = "store the outputs of a persistent worker";
         let warm = PersistentExecution {
             tool: action.key.tool(),
             is_reused: process.answered > 0,
@@ -251,12 +250,9 @@ impl PersistentRunner {
         }
         let root = prepared.root.clone();
         let stderr = prepared.stderr();
-        blocking(WHAT, move || {
-            let stored =
-                std::fs::write(stderr, response.output).and_then(|()| outputs.accept(&root));
-            stored.map_err(|error| Error::fault(WHAT, error))
-        })
-        .await?;
+        let store =
+            move || std::fs::write(stderr, response.output).and_then(|()| outputs.accept(&root));
+        blocking_io("store the outputs of a persistent worker", store).await?;
         let status = Status::Exited(response.exit_code);
         let exit = Exit {
             status,

@@ -13,7 +13,7 @@ use bbb_scheduler::{Staged, Task};
 use bbb_staging::StagedInputs;
 
 use crate::{
-    error::{Error, blocking},
+    error::{Error, blocking_io},
     folder::{
         cleanup::{ActionFolder, SharedFolder},
         parts::FolderPart,
@@ -125,11 +125,7 @@ impl PreparedAction {
     /// If the folders for the command's changes to the image cannot be created.
     pub async fn set_image(&mut self, image: StagedImage) -> Result<(), Error> {
         let folder = Arc::clone(&self.folder);
-        let make = move || {
-            let made = folder.make_image_parts();
-            made.map_err(|error| Error::fault("create the overlay of the image", error))
-        };
-        blocking("create the overlay of the image", make).await?;
+        blocking_io("create the overlay of the image", move || folder.make_image_parts()).await?;
         self.image = Some(image);
         Ok(())
     }

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    error::{Error, blocking},
+    error::{Error, blocking, blocking_io},
     folder::{
         cleanup::ActionFolder,
         free_space::{DiskSample, RESERVE_BYTES},
@@ -195,10 +195,8 @@ impl MonitoredAction {
             return Ok(None);
         }
         let folder = self.folder.clone();
-        let usage = blocking("measure the folder of an action", move || {
-            folder.measure().map_err(|error| Error::fault("measure the folder of an action", error))
-        })
-        .await?;
+        let usage =
+            blocking_io("measure the folder of an action", move || folder.measure()).await?;
         Ok(Some(DiskExcess::new(usage, self.shared.limit_bytes(), full)))
     }
 

@@ -27,7 +27,7 @@ use super::{
     root::{Changes, CopiedOutputs, PersistentRoot},
 };
 use crate::{
-    error::{Error, blocking},
+    error::{Error, blocking, blocking_io},
     executor::TaskReporter,
     folder::{
         cleanup::{Cleaner, SharedFolder},
@@ -344,14 +344,13 @@ async fn with_root<T: Send + 'static>(
 /// Creates the folder for a process's exec root, its `/tmp`, its stderr and its changes to an
 /// image.
 async fn make_folder(cleaner: &Cleaner, has_image: bool) -> Result<SharedFolder, Error> {
-    const WHAT: &str = "create the folder of a persistent worker";
     // The folder belongs to no task, and so holds no slot.
     let folder = Arc::new(cleaner.folder("persistent", &TaskReporter::to(|_| {})).await?);
     folder.set_reusable(false);
-    blocking(WHAT, move || {
+    blocking_io("create the folder of a persistent worker", move || {
         let made = folder.make(&[FolderPart::Root, FolderPart::Temporary, FolderPart::Stderr]);
         let made = made.and_then(|()| if has_image { folder.make_image_parts() } else { Ok(()) });
-        made.map(|()| folder).map_err(|error| Error::fault(WHAT, error))
+        made.map(|()| folder)
     })
     .await
 }
