@@ -3,10 +3,15 @@
 use std::{error, io, iter, time::Duration};
 
 use bbb_digest::Digest;
-use bbb_reapi::{Invalid, proto::rpc, status};
+use bbb_reapi::{
+    Invalid,
+    proto::{reapi, rpc},
+    status,
+};
 use bbb_scheduler::Outcome;
 use bbb_store::TreeError;
 use bbb_sync::with_causes;
+use prost::Message as _;
 
 /// Why an action produced no result, classified by whether and where a retry can help.
 #[derive(Debug, thiserror::Error)]
@@ -101,17 +106,16 @@ impl Error {
             || io_errors.any(|error| error.kind() == io::ErrorKind::StorageFull)
     }
 
-    /// Converts client errors to a final status through `decide`, and others to a retryable
-    /// failure.
-    pub(crate) fn into_outcome(self, decide: impl FnOnce(rpc::Status) -> Outcome) -> Outcome {
+    /// Converts client errors to a final status, and others to a retryable failure.
+    pub(crate) fn into_outcome(self) -> Outcome {
         match &self {
-            Self::Invalid(invalid) => decide(status::invalid(invalid)),
-            Self::Missing(digests) => decide(status::missing(digests)),
+            Self::Invalid(invalid) => refusal(status::invalid(invalid)),
+            Self::Missing(digests) => refusal(status::missing(digests)),
             Self::Refused(why) => {
-                decide(status::without_details(status::Code::FailedPrecondition, why))
+                refusal(status::without_details(status::Code::FailedPrecondition, why))
             }
             Self::Denied(why) => {
-                decide(status::without_details(status::Code::PermissionDenied, why))
+                refusal(status::without_details(status::Code::PermissionDenied, why))
             }
             Self::Unsuitable(why) => Outcome::unsuitable(why),
             Self::Repeat(why) => Outcome::repeat(why),
@@ -124,6 +128,12 @@ impl Error {
             }
         }
     }
+}
+
+/// The outcome that gives the client `status` and no result.
+pub(crate) fn refusal(status: rpc::Status) -> Outcome {
+    let response = reapi::ExecuteResponse { status: Some(status), ..Default::default() };
+    Outcome::Decided(response.encode_to_vec().into())
 }
 
 /// Fails if `work` takes longer than `limit`.

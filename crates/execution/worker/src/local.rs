@@ -12,11 +12,9 @@ use bbb_disk::ExternalEntries;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::requirement;
-use bbb_reapi::proto::reapi;
 use bbb_sandbox_api::{Capabilities, Network, Sandbox};
 use bbb_scheduler::{Outcome, Progress, Task};
 use bbb_staging::{LayerBudget, StagingChoice};
-use prost::Message as _;
 
 use crate::{
     coordinator::Coordinator,
@@ -267,11 +265,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         report.progress(Progress::Fetching);
         let mut prepared = self.stage(task, report).await?;
         prepared.loaded.check_secrets()?;
-        sandbox_config::check_capabilities(
-            &prepared,
-            settings.input_root.as_deref(),
-            self.capabilities,
-        )?;
+        sandbox_config::check_capabilities(&prepared, settings, self.capabilities)?;
         let fetched = clock.now();
         report.staged(prepared.staged);
         prepared.devices = self.take_devices(&prepared.loaded).await;
@@ -350,11 +344,8 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
     /// Runs the command with the folders of `--sandbox_cache` mounted, and stops it if they outgrow
     /// the disk store.
     async fn run_command(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
-        let mount_point = sandbox_config::mount_point(
-            &prepared,
-            self.settings.input_root.as_deref(),
-            self.capabilities,
-        )?;
+        let mount_point =
+            sandbox_config::mount_point(&prepared, &self.settings, self.capabilities)?;
         // An action whose input root is mounted at `/` brings its own file system, and gets no
         // caches. Nor does one that uses Docker: containers write as other users, so later actions
         // could not change their files.
@@ -405,15 +396,7 @@ impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
         let action = task.submission.key.action;
         // An error of the action becomes the client's response (`Decided`). A fault of this worker
         // becomes `Failed`.
-        let outcome = self.attempt(task, &report).await.unwrap_or_else(|error| {
-            error.into_outcome(|status| {
-                let response = reapi::ExecuteResponse {
-                    status: Some(status),
-                    ..reapi::ExecuteResponse::default()
-                };
-                Outcome::Decided(response.encode_to_vec().into())
-            })
-        });
+        let outcome = self.attempt(task, &report).await.unwrap_or_else(Error::into_outcome);
         match &outcome {
             Outcome::Decided(_) => tracing::debug!(%operation, %action, "Task finished"),
             Outcome::Failed(reason) if outcome.fault().is_none() => {

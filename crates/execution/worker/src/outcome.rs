@@ -43,7 +43,7 @@ use self::{
 };
 use crate::{
     coordinator::{Coordinator, ExecutionFacts, FinishedExecution, LiveLogs, UploadState},
-    error::{Error, blocking},
+    error::{Error, blocking, refusal},
     folder::{cleanup::ActionFolder, parts::FolderPart, scratch::DiskExcess},
     run::{FinishedCommand, killed},
     settings::Settings,
@@ -344,9 +344,7 @@ fn refused_if_too_large(result: &reapi::ActionResult) -> Option<Outcome> {
         "the result has {bytes} bytes, more than the limit of {MAX_RESULT_BYTES}: declare \
          directories as outputs instead of their files"
     );
-    let status = Some(status::without_details(Code::FailedPrecondition, what));
-    let response = reapi::ExecuteResponse { status, ..reapi::ExecuteResponse::default() };
-    Some(Outcome::Decided(response.encode_to_vec().into()))
+    Some(refusal(status::without_details(Code::FailedPrecondition, what)))
 }
 
 /// The size to which stdout and stderr are truncated when an action wrote too much.

@@ -177,8 +177,6 @@ impl FinishedCommand {
 pub struct SandboxRunner {
     pub(crate) sandbox: Arc<dyn Sandbox>,
     pub(crate) disk_monitor: DiskMonitor,
-    /// Resource limits per command.
-    pub(crate) limits: Limits,
     pub(crate) settings: Settings,
 }
 
@@ -193,14 +191,14 @@ impl SandboxRunner {
         Self {
             sandbox,
             disk_monitor: DiskMonitor::start(settings.folder.clone(), reclaimer, tasks),
-            limits: settings.limits,
             settings: settings.clone(),
         }
     }
 
     /// Keeps a command that prints in a loop from evicting much of a store of `store_bytes`.
     pub(crate) fn limit_streams(&mut self, store_bytes: u64) {
-        self.limits.stream_bytes.get_or_insert((store_bytes / STREAM_SHARE).min(MAX_STREAM_BYTES));
+        let limit_bytes = (store_bytes / STREAM_SHARE).min(MAX_STREAM_BYTES);
+        self.settings.limits.stream_bytes.get_or_insert(limit_bytes);
     }
 }
 
@@ -244,7 +242,7 @@ impl Runner for SandboxRunner {
                 prepared.folder.set_reusable(may_reuse_folder);
                 let excess = check_disk_usage(&monitored, last_space).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
-                let excess = excess.or_else(|| prepared.log_excess(&exit, self.limits));
+                let excess = excess.or_else(|| prepared.log_excess(&exit, self.settings.limits));
                 let mut finished = FinishedCommand::new(prepared, mount_point, exit);
                 finished.disk_excess = excess;
                 if finished.wrote_too_much() {

@@ -162,14 +162,12 @@ impl PersistentRunner {
         }
         let protocols = pool.protocols(&action.key, action.named_protocol)?;
         let (permit, idle) = pool.take(&action.key)?;
+        let into_idle = |process| IdleProcess::new(permit, &action.key, process);
         if let Some(mut process) = idle {
             let Err(reason) = process.resume(action).await else {
                 let (served, process) =
                     self.call_or_kill(process, action, /* is_protocol_trial */ false).await?;
-                return Ok((
-                    served,
-                    process.map(|process| IdleProcess::new(permit, &action.key, process)),
-                ));
+                return Ok((served, process.map(into_idle)));
             };
             tracing::debug!(%reason, "Replacing a persistent worker");
             process.end().await?;
@@ -185,10 +183,7 @@ impl PersistentRunner {
                     if !served.exit.timed_out {
                         pool.record_protocol(&action.key, protocol);
                     }
-                    return Ok((
-                        served,
-                        process.map(|process| IdleProcess::new(permit, &action.key, process)),
-                    ));
+                    return Ok((served, process.map(into_idle)));
                 }
                 Err(Declined::Because(reason)) if is_protocol_trial => {
                     reasons.push(format!("with {protocol}, {reason}"));

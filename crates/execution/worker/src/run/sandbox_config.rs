@@ -39,7 +39,7 @@ impl SandboxRunner {
             let why = "a recheck must not have the network, and the worker has no namespaces";
             return Err(Error::Refused(why.into()));
         }
-        let limits = action_limits(self.limits, options, features.limits);
+        let limits = action_limits(self.settings.limits, options, features.limits);
         if let Some(bytes) = limits.memory_bytes.filter(|bytes| *bytes < MIN_MEMORY_BYTES) {
             return Err(Error::Refused(format!(
                 "no command can start within a memory limit of {bytes} bytes; raise the platform \
@@ -47,11 +47,7 @@ impl SandboxRunner {
             )));
         }
         Ok(SandboxConfig {
-            mount_point: mount_point(
-                prepared,
-                self.settings.input_root.as_deref(),
-                features.capabilities,
-            )?,
+            mount_point: mount_point(prepared, &self.settings, features.capabilities)?,
             caches: prepared.cache.iter().flat_map(|cache| cache.mounts.clone()).collect(),
             limits,
             network: prepared.network,
@@ -63,7 +59,7 @@ impl SandboxRunner {
 /// starts, so that the refusal costs the action no attempt.
 pub(crate) fn check_capabilities(
     prepared: &PreparedAction,
-    input_root: Option<&Path>,
+    settings: &Settings,
     sandbox: Capabilities,
 ) -> Result<(), Error> {
     if prepared.loaded.options.network == Some(false) && !sandbox.isolates_network {
@@ -71,7 +67,7 @@ pub(crate) fn check_capabilities(
                    use --sandbox=namespaces, or remove the action's network property";
         return Err(Error::Unsuitable(why.to_owned()));
     }
-    mount_point(prepared, input_root, sandbox).map(drop)
+    mount_point(prepared, settings, sandbox).map(drop)
 }
 
 /// Lowers the worker's `limits` to what the action asks for. A request of 0 means none.
@@ -115,9 +111,10 @@ pub(crate) fn network(
 /// the cluster's cache uses, which the task's requirement states.
 pub(crate) fn mount_point(
     PreparedAction { loaded, image, .. }: &PreparedAction,
-    default: Option<&Path>,
+    settings: &Settings,
     sandbox: Capabilities,
 ) -> Result<PathBuf, Error> {
+    let default = settings.input_root.as_deref();
     // With an image at `/`, the worker's default cannot put the inputs there too.
     let default = default.filter(|point| image.is_none() || *point != Path::new("/"));
     match loaded.options.input_root.as_deref().map(Path::new).or(default) {
