@@ -51,13 +51,12 @@ pub use machine::Machine;
 pub use print::describe;
 pub(crate) use print::without_secret;
 pub use raw::Flags;
-pub use settings::{KeepExecRoot, LogFormat, SandboxChoice, Settings};
+pub use settings::{LogFormat, Settings};
 pub use sources::{Environment, Sources};
 pub(crate) use sources::{
     Origin, RawSetting, is_library_variable, read_bytes, read_text, variable_of,
 };
 pub use subcommand::{BucketAction, BucketArgs, DoctorArgs, InitArgs, Subcommand};
-pub use tls::TlsFlags;
 pub use units::format_duration;
 pub use values::RequiredHeader;
 pub use web_ui::{WebUiFlags, WebUiMode};

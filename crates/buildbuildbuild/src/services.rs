@@ -34,7 +34,7 @@ use bbb_worker_gateway::Gateway;
 use crate::{
     build_events::BuildEvents,
     distrust,
-    flags::{RequiredHeader, Settings, TlsFlags, WebUiMode},
+    flags::{RequiredHeader, Settings, WebUiMode},
     forget,
     health::{NodeHealth, WatchedBucket},
     identities,
@@ -347,9 +347,8 @@ pub(crate) fn max_blob_bytes(settings: &Settings) -> u64 {
 }
 
 /// Reads the certificates for clients.
-pub(crate) fn client_tls(flags: &TlsFlags) -> anyhow::Result<Arc<ClientTls>> {
-    let TlsFlags { cert, key, client_ca } = flags.clone();
-    let mut tls = ClientTls::open(TlsFiles { cert, key, client_ca })?;
+pub(crate) fn client_tls(files: &TlsFiles) -> anyhow::Result<Arc<ClientTls>> {
+    let mut tls = ClientTls::open(files.clone())?;
     tls.check_every = crate::speedup::TIMEOUTS.shorten(tls.check_every);
     Ok(Arc::new(tls))
 }

@@ -89,7 +89,7 @@ pub(super) fn resolve(
     let Some(GossipHosts { bind, advertise }) = hosts else {
         return without_address(flags, notes).map(|()| None);
     };
-    if let UdpDiscovery::NoAddress = udp {
+    if udp.as_ref().is_some_and(Vec::is_empty) {
         let template = flags.autojoin_udp.as_deref().unwrap_or(DEFAULT_UDP);
         notes.push(format!(
             "--autojoin_udp={template} gives no address on this machine: UDP discovery is off"
@@ -100,7 +100,7 @@ pub(super) fn resolve(
         bind: SocketAddr::new(bind, bind_port),
         advertise_host: advertise,
         advertise_port,
-        autojoin_udp: udp.targets(),
+        autojoin_udp: udp.unwrap_or_default(),
         autojoin_s3: flags.autojoin_s3.clone(),
         join,
         secret_keys,
@@ -159,43 +159,23 @@ const fn wildcard_like(host: IpAddr) -> IpAddr {
     }
 }
 
-/// The resolved `--autojoin_udp`.
-enum UdpDiscovery {
-    At(Vec<UdpTarget>),
-    Off,
-    /// Enabled, but the template yields no address.
-    NoAddress,
-}
-
-impl UdpDiscovery {
-    fn targets(self) -> Vec<UdpTarget> {
-        match self {
-            Self::At(targets) => targets,
-            Self::Off | Self::NoAddress => Vec::new(),
-        }
-    }
-}
-
+/// `None` if UDP discovery is off. The list is empty if the template yields no address.
 fn udp_targets(
     flags: &Flags,
     machine: &Machine,
     hosts: Option<&GossipHosts>,
-) -> Result<UdpDiscovery, FlagError> {
+) -> Result<Option<Vec<UdpTarget>>, FlagError> {
     let template = match flags.autojoin_udp.as_deref() {
-        Some(off) if off.is_empty() || units::parse_bool(off) == Some(false) => {
-            return Ok(UdpDiscovery::Off);
-        }
+        Some(off) if off.is_empty() || units::parse_bool(off) == Some(false) => return Ok(None),
         Some(template) => template,
         // Do not announce a node that other machines cannot reach.
-        None if hosts.is_none_or(|hosts| hosts.advertise.is_loopback()) => {
-            return Ok(UdpDiscovery::Off);
-        }
+        None if hosts.is_none_or(|hosts| hosts.advertise.is_loopback()) => return Ok(None),
         None => DEFAULT_UDP,
     };
     let text = evaluate("autojoin_udp", template, machine)?;
     let targets = UdpTarget::parse_list(&text)
         .map_err(|error| FlagError::value("autojoin_udp", template, error.to_string()))?;
-    Ok(if targets.is_empty() { UdpDiscovery::NoAddress } else { UdpDiscovery::At(targets) })
+    Ok(Some(targets))
 }
 
 fn join_list(list: Option<&str>) -> Result<Vec<HostPort>, FlagError> {

@@ -12,7 +12,9 @@ use std::time::{Duration, SystemTime};
 
 use bbb_distrust::cutoff_time;
 use bbb_platform::names::{INPUT_ROOT, POOL};
+use bbb_port::TlsFiles;
 use bbb_sandbox::Mode;
+use bbb_worker::KeepExecRoots;
 
 use super::access::AccessFlags;
 use super::actions::ActionFlags;
@@ -30,7 +32,7 @@ use super::node_name::DefaultName;
 use super::oversize;
 use super::placement::PlacementFlags;
 use super::raw::Flags;
-use super::tls::{self, TlsFlags};
+use super::tls;
 use super::traces;
 use super::values::{
     parse_boolean, parse_choice, parse_count, parse_log_filter, parse_name, parse_port, parse_size,
@@ -69,7 +71,7 @@ pub struct Settings {
     /// The worker's platform properties, sorted and deduplicated.
     pub platform: Vec<(String, String)>,
     /// How actions are isolated.
-    pub sandbox: SandboxChoice,
+    pub sandbox: Mode,
     /// Whether actions have network access by default.
     pub sandbox_network: bool,
     /// Whether that default gives each action ports of its own.
@@ -107,7 +109,7 @@ pub struct Settings {
     /// The cluster settings. `None` on a standalone node.
     pub cluster: Option<ClusterFlags>,
     /// TLS for clients; with `None` they connect in plain text.
-    pub tls: Option<TlsFlags>,
+    pub tls: Option<TlsFiles>,
     /// The files with keys or other secrets that the flags name.
     pub secret_files: Vec<PathBuf>,
     /// The secret files, `--policy` and `--config`, which actions must not see.
@@ -115,7 +117,7 @@ pub struct Settings {
     /// The web UI.
     pub web_ui: WebUiFlags,
     /// Which exec roots are kept.
-    pub keep_exec_root: KeepExecRoot,
+    pub keep_exec_root: KeepExecRoots,
     /// Directives for the filter of logs: `info`, or `warn,bbb_tiers=debug`.
     pub log_filter: String,
     /// How logs are written.
@@ -129,28 +131,6 @@ pub struct Settings {
     /// `None` with `--node_name`.
     pub(super) default_name: Option<DefaultName>,
     notes: Vec<String>,
-}
-
-/// How actions are isolated (`--sandbox`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SandboxChoice {
-    /// The best available sandbox.
-    Auto,
-    /// Namespaces, or refuse to run.
-    Namespaces,
-    /// No sandbox.
-    None,
-}
-
-/// Which exec roots stay on the disk after their action (`--no_cleanup_execroot`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeepExecRoot {
-    /// Every exec root is removed.
-    Never,
-    /// Those of failed actions stay.
-    Failed,
-    /// All stay.
-    All,
 }
 
 /// How log lines are written (`--log_format`).
@@ -296,11 +276,7 @@ impl Settings {
     /// The settings of a sandbox whose actions work in `folder`.
     pub fn sandbox_config(&self, folder: &Path) -> bbb_sandbox::Config {
         bbb_sandbox::Config {
-            mode: match self.sandbox {
-                SandboxChoice::Auto => Mode::Auto,
-                SandboxChoice::Namespaces => Mode::Namespaces,
-                SandboxChoice::None => Mode::None,
-            },
+            mode: self.sandbox,
             extra_system_folders: self.folders.shown.clone(),
             image_folders: self.folders.in_images.clone(),
             cache_points: self.folders.caches.clone(),
@@ -326,13 +302,10 @@ impl Settings {
     }
 }
 
-const SANDBOXES: [(&str, SandboxChoice); 3] = [
-    ("auto", SandboxChoice::Auto),
-    ("namespaces", SandboxChoice::Namespaces),
-    ("none", SandboxChoice::None),
-];
-const KEEP_CHOICES: [(&str, KeepExecRoot); 2] =
-    [("fail", KeepExecRoot::Failed), ("all", KeepExecRoot::All)];
+const SANDBOXES: [(&str, Mode); 3] =
+    [("auto", Mode::Auto), ("namespaces", Mode::Namespaces), ("none", Mode::None)];
+const KEEP_CHOICES: [(&str, KeepExecRoots); 2] =
+    [("fail", KeepExecRoots::Failed), ("all", KeepExecRoots::All)];
 const FORMATS: [(&str, LogFormat); 2] = [("text", LogFormat::Text), ("json", LogFormat::Json)];
 
 fn listen_host(
@@ -353,7 +326,7 @@ fn listen_host(
 /// Rejects contradictory sandbox flags.
 fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), FlagError> {
     let refuse = |what: &str| Err(FlagError::Contradiction(what.to_owned()));
-    if settings.sandbox == SandboxChoice::None
+    if settings.sandbox == Mode::None
         && flags.sandbox_network.is_some()
         && !settings.sandbox_network
     {
@@ -362,7 +335,7 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), FlagEr
              --sandbox_network=false",
         );
     }
-    if settings.sandbox == SandboxChoice::None && !settings.folders.caches.is_empty() {
+    if settings.sandbox == Mode::None && !settings.folders.caches.is_empty() {
         return refuse(
             "--sandbox_cache needs a sandbox: with --sandbox=none, actions share the host's folders",
         );
@@ -454,8 +427,8 @@ fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, FlagErro
     time.map(Some).map_err(|advice| FlagError::value("distrust_results_before", text, advice))
 }
 
-fn sandbox(flags: &Flags) -> Result<SandboxChoice, FlagError> {
-    parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, SandboxChoice::Auto)
+fn sandbox(flags: &Flags) -> Result<Mode, FlagError> {
+    parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, Mode::Auto)
 }
 
 fn sandbox_network(flags: &Flags) -> Result<bool, FlagError> {
@@ -472,9 +445,9 @@ fn hard_link_inputs(flags: &Flags) -> Result<bool, FlagError> {
     parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)
 }
 
-fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoot, FlagError> {
+fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoots, FlagError> {
     let text = flags.no_cleanup_execroot.as_deref();
-    parse_choice("no_cleanup_execroot", text, &KEEP_CHOICES, KeepExecRoot::Never)
+    parse_choice("no_cleanup_execroot", text, &KEEP_CHOICES, KeepExecRoots::None)
 }
 
 fn log_format(flags: &Flags) -> Result<LogFormat, FlagError> {

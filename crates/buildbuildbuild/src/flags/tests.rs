@@ -100,11 +100,11 @@ fn no_flags_at_all_give_the_documented_defaults() {
     assert_eq!((settings.worker_slots, settings.download_concurrency), (0, 10));
     let names: Vec<_> = settings.platform.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names, ["Arch", "OSFamily"]);
-    assert_eq!((settings.sandbox, settings.sandbox_network), (SandboxChoice::Auto, false));
+    assert_eq!((settings.sandbox, settings.sandbox_network), (bbb_sandbox::Mode::Auto, false));
     assert_eq!(settings.action_timeout, Duration::from_secs(3_600));
     assert_eq!(settings.drain_timeout, Duration::from_secs(25));
     assert!(settings.client_results);
-    assert_eq!(settings.keep_exec_root, KeepExecRoot::Never);
+    assert_eq!(settings.keep_exec_root, bbb_worker::KeepExecRoots::None);
     assert_eq!((settings.log_filter.as_str(), settings.log_format), ("info", LogFormat::Text));
     assert!(settings.notes().is_empty());
 }

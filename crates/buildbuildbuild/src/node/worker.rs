@@ -16,13 +16,13 @@ use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
-use bbb_worker::{Coordinator, Executor, KeepExecRoots, LocalExecutor, PersistentWorkers, Slots};
+use bbb_worker::{Coordinator, Executor, LocalExecutor, PersistentWorkers, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{components::Components, data::NodeStores};
 use crate::{
     containers,
-    flags::{KeepExecRoot, Settings},
+    flags::Settings,
     memory::MemorySplit,
     namespaces::NamespaceRefusal,
     summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, WorkerCapabilities, sandbox_remedy},
@@ -235,11 +235,7 @@ fn worker_settings(
         .find(|(name, _)| name == INPUT_ROOT)
         .map(|(_, path)| path.into());
     worker.cache_points.clone_from(&settings.folders.caches);
-    worker.keep = match settings.keep_exec_root {
-        KeepExecRoot::Never => KeepExecRoots::None,
-        KeepExecRoot::Failed => KeepExecRoots::Failed,
-        KeepExecRoot::All => KeepExecRoots::All,
-    };
+    worker.keep = settings.keep_exec_root;
     worker
 }
 

@@ -6,9 +6,9 @@
 use std::path::PathBuf;
 
 use bbb_sandbox::{Enforced, Enforcement, Mode, SandboxFeatures, StartError};
-use bbb_worker::StagingChoice;
+use bbb_worker::{KeepExecRoots, StagingChoice};
 
-use crate::flags::{KeepExecRoot, Settings};
+use crate::flags::Settings;
 use crate::namespaces::NamespaceRefusal;
 
 /// The remedy where `memory.oom.group` is set.
@@ -161,11 +161,11 @@ impl WorkerCapabilities {
     fn folders(&self, settings: &Settings) -> String {
         let folder = self.folder.display();
         let retention_note = match settings.keep_exec_root {
-            KeepExecRoot::Never => String::new(),
-            KeepExecRoot::Failed => {
+            KeepExecRoots::None => String::new(),
+            KeepExecRoots::Failed => {
                 format!("; exec roots of failed actions are kept in {folder}/kept")
             }
-            KeepExecRoot::All => format!("; all exec roots are kept in {folder}/kept"),
+            KeepExecRoots::All => format!("; all exec roots are kept in {folder}/kept"),
         };
         let shown = match settings.folders.shown.as_slice() {
             [] => String::new(),

@@ -1,7 +1,9 @@
 //! Validates `--platform=network=off`, with which a worker denies all actions the host's network,
 //! against the sandbox flags.
 
-use super::{SandboxChoice, Settings};
+use bbb_sandbox::Mode;
+
+use super::Settings;
 use crate::flags::error::FlagError;
 
 impl Settings {
@@ -19,7 +21,7 @@ pub(super) fn check(settings: &Settings) -> Result<(), FlagError> {
         let forbids = bbb_platform::forbids_network(name, value)
             .map_err(|valid| FlagError::value("platform", &property, format!("use {valid}")))?;
         let other = match settings.sandbox {
-            SandboxChoice::None => Some("--sandbox=none"),
+            Mode::None => Some("--sandbox=none"),
             _ => settings.sandbox_network.then_some("--sandbox_network"),
         };
         if let Some(other) = other.filter(|_| forbids) {
