@@ -2,7 +2,7 @@
 
 use bbb_scheduler::core::Limits;
 
-/// The tables below count in 1/N of `--memory`.
+/// The table below counts in 1/N of `--memory`.
 const TOTAL_SHARES: u64 = 32;
 
 /// The memory of a waiting `Execute` call, with its operation.
@@ -46,53 +46,15 @@ pub(crate) struct MemorySplit {
     pub(crate) events_bytes: u64,
 }
 
-/// The shares, not yet bytes, of a node with only its disk.
-const WITHOUT_BUCKET: MemorySplit = MemorySplit {
-    requests_bytes: 11,
-    node_requests_bytes: 0,
-    uploads_bytes: 6,
-    windows_bytes: 4,
-    blobs_bytes: 4,
-    trees_bytes: 4,
-    staging_metadata_bytes: 1,
-    fetches_bytes: 0,
-    peers_bytes: 0,
-    hints_bytes: 0,
-    results_bytes: 0,
-    bucket_bytes: 0,
-    index_bytes: 0,
-    insight_bytes: 1,
-    events_bytes: 1,
-};
-
-/// The shares of a node with a bucket.
-const WITH_BUCKET: MemorySplit = MemorySplit {
-    requests_bytes: 5,
-    node_requests_bytes: 1,
-    uploads_bytes: 3,
-    windows_bytes: 4,
-    blobs_bytes: 2,
-    trees_bytes: 4,
-    staging_metadata_bytes: 1,
-    fetches_bytes: 2,
-    peers_bytes: 1,
-    hints_bytes: 1,
-    results_bytes: 1,
-    bucket_bytes: 4,
-    index_bytes: 1,
-    insight_bytes: 1,
-    events_bytes: 1,
-};
-
 impl MemorySplit {
     /// The split of a node without a bucket.
     pub(crate) const fn without_bucket(memory_bytes: u64) -> Self {
-        WITHOUT_BUCKET.scaled_to(memory_bytes)
+        Self::new(memory_bytes, /* has_bucket */ false)
     }
 
     /// The split of a node with a bucket.
     pub(crate) const fn with_bucket(memory_bytes: u64) -> Self {
-        WITH_BUCKET.scaled_to(memory_bytes)
+        Self::new(memory_bytes, /* has_bucket */ true)
     }
 
     /// How many calls may wait for actions. They take half of `--memory` then.
@@ -136,25 +98,26 @@ impl MemorySplit {
         self.results_bytes / 4
     }
 
-    /// Scales a table of shares to bytes.
-    const fn scaled_to(self, memory_bytes: u64) -> Self {
+    /// Each row has two numbers of shares: for a node with only its disk, and for one with a bucket.
+    const fn new(memory_bytes: u64, has_bucket: bool) -> Self {
         let share = memory_bytes / TOTAL_SHARES;
+        let column = has_bucket as usize;
         Self {
-            requests_bytes: self.requests_bytes * share,
-            node_requests_bytes: self.node_requests_bytes * share,
-            uploads_bytes: self.uploads_bytes * share,
-            windows_bytes: self.windows_bytes * share,
-            blobs_bytes: self.blobs_bytes * share,
-            trees_bytes: self.trees_bytes * share,
-            staging_metadata_bytes: self.staging_metadata_bytes * share,
-            fetches_bytes: self.fetches_bytes * share,
-            peers_bytes: self.peers_bytes * share,
-            hints_bytes: self.hints_bytes * share,
-            results_bytes: self.results_bytes * share,
-            bucket_bytes: self.bucket_bytes * share,
-            index_bytes: self.index_bytes * share,
-            insight_bytes: self.insight_bytes * share,
-            events_bytes: self.events_bytes * share,
+            requests_bytes: [11, 5][column] * share,
+            node_requests_bytes: [0, 1][column] * share,
+            uploads_bytes: [6, 3][column] * share,
+            windows_bytes: [4, 4][column] * share,
+            blobs_bytes: [4, 2][column] * share,
+            trees_bytes: [4, 4][column] * share,
+            staging_metadata_bytes: [1, 1][column] * share,
+            fetches_bytes: [0, 2][column] * share,
+            peers_bytes: [0, 1][column] * share,
+            hints_bytes: [0, 1][column] * share,
+            results_bytes: [0, 1][column] * share,
+            bucket_bytes: [0, 4][column] * share,
+            index_bytes: [0, 1][column] * share,
+            insight_bytes: [1, 1][column] * share,
+            events_bytes: [1, 1][column] * share,
         }
     }
 
@@ -178,7 +141,8 @@ impl MemorySplit {
 }
 
 const _: () = assert!(
-    WITHOUT_BUCKET.sum() == TOTAL_SHARES && WITH_BUCKET.sum() == TOTAL_SHARES,
+    MemorySplit::without_bucket(TOTAL_SHARES).sum() == TOTAL_SHARES
+        && MemorySplit::with_bucket(TOTAL_SHARES).sum() == TOTAL_SHARES,
     "the memory shares must add up to the total"
 );
 
