@@ -14,7 +14,7 @@ mod network;
 mod security;
 mod unit;
 
-use bbb_client::WorkerServer;
+use bbb_client::{WorkerServer, print};
 use finding::{Findings, Level};
 use serde_json::json;
 use unit::Unit;
@@ -24,17 +24,11 @@ use crate::{
     node::check_external,
 };
 
-/// The result of all checks.
-#[derive(Debug)]
-pub struct DoctorReport {
-    /// The findings, for people or as JSON.
-    pub text: String,
-    /// Whether a finding would keep the node or its clients from working.
-    pub has_errors: bool,
-}
-
-/// Runs all checks that apply to `flags`.
-pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> DoctorReport {
+/// Runs all checks that apply to `flags`, and prints the findings.
+///
+/// # Errors
+/// If a finding would keep the node or its clients from working.
+pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> anyhow::Result<()> {
     let mut findings = Findings::default();
     config::check_file(findings.for_check("settings"), flags);
     let unit = Unit::of(flags);
@@ -68,7 +62,9 @@ pub async fn run(args: &DoctorArgs, flags: &Flags, machine: &Machine) -> DoctorR
     } else {
         findings.to_string()
     };
-    DoctorReport { text, has_errors }
+    print(&text);
+    anyhow::ensure!(!has_errors, "the node would not work; see the errors above");
+    Ok(())
 }
 
 async fn check_worker(findings: &mut Findings, args: &DoctorArgs, settings: &Settings) {

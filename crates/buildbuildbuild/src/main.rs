@@ -107,9 +107,7 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
     match subcommand {
         Subcommand::Init(args) => print(&init::run(&args, flags, &machine()?)?),
         Subcommand::Doctor(args) => {
-            let report = block_on(async { Ok(doctor::run(&args, flags, &machine()?).await) })?;
-            print(&report.text);
-            anyhow::ensure!(!report.has_errors, "the node would not work; see the errors above");
+            block_on(async { doctor::run(&args, flags, &machine()?).await })?
         }
         Subcommand::Worker(server) => run_worker(flags, *server)?,
         Subcommand::Bucket(args) => {

@@ -12,16 +12,12 @@ pub(crate) const RECOMMENDED_LIMIT: u64 = 8_192;
 /// Raises the soft limit to the hard limit. Child processes that already run are unaffected.
 pub(crate) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current == maximum {
-        return warn_if_low(current);
+    if current != maximum
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+    {
+        tracing::debug!(%error, "Failed to raise the open file limit");
     }
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => warn_if_low(maximum),
-        Err(error) => {
-            tracing::debug!(%error, "Failed to raise the open file limit");
-            warn_if_low(current);
-        }
-    }
+    warn_if_low(limit());
 }
 
 /// The current limit.
@@ -34,8 +30,8 @@ pub(crate) fn count() -> u64 {
     std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
 }
 
-fn warn_if_low(limit: Option<u64>) {
-    if let Some(limit) = limit.filter(|limit| *limit < RECOMMENDED_LIMIT) {
+fn warn_if_low(limit: u64) {
+    if limit < RECOMMENDED_LIMIT {
         tracing::warn!(
             limit,
             "The open file limit is low, which restricts connections and blob transfers; raise \

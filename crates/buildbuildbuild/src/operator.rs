@@ -22,7 +22,7 @@ use bbb_tracker::Tracker;
 use bbb_web::BucketUsage;
 use tokio::time::timeout;
 
-pub(crate) use self::metrics::WorkerMetrics;
+pub(crate) use self::metrics::{WorkerMetrics, WorkerSources};
 use crate::{
     build_events::BuildEvents, health::NodeHealth, insight::Insight,
     scheduler_handle::SchedulerHandle,

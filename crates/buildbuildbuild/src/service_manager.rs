@@ -19,20 +19,16 @@ pub(crate) fn notify_ready(scheduler: Option<SchedulerHandle>, tasks: &TaskGroup
     if !sd_notify::watchdog_enabled(/* unset_env */ false, &mut timeout_us) {
         return;
     }
-    let stop = tasks.stop();
-    tasks.spawn("watchdog", async move {
-        let feeding = async {
-            loop {
-                // This answers only if the runtime and the task that holds the node's operations
-                // are alive. If either hangs, the watchdog is not fed, and systemd ends the node.
-                if let Some(scheduler) = &scheduler {
-                    scheduler.local_work().await;
-                }
-                notify(NotifyState::Watchdog);
-                sleep(Duration::from_micros(timeout_us) / 4).await;
+    tasks.spawn_until_stop("watchdog", async move {
+        loop {
+            // This answers only if the runtime and the task that holds the node's operations
+            // are alive. If either hangs, the watchdog is not fed, and systemd ends the node.
+            if let Some(scheduler) = &scheduler {
+                scheduler.local_work().await;
             }
-        };
-        stop.until_requested(feeding).await;
+            notify(NotifyState::Watchdog);
+            sleep(Duration::from_micros(timeout_us) / 4).await;
+        }
     });
 }
 

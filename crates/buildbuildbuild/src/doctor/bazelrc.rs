@@ -24,7 +24,7 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
         return check.error(
             format!("{} sets neither --remote_executor nor --remote_cache", path.display()),
             "Bazel does not use the node.",
-            format!("Add: build --remote_cache={}", own_url(settings)),
+            format!("Add: build --remote_cache={}", settings.grpc_url(settings.listen)),
         );
     };
     check.ok(format!("Bazel{} uses {}", with_config(&options), without_login(server)));
@@ -67,15 +67,10 @@ fn without_login(url: &str) -> String {
     login.split_once("://").map_or_else(|| host.into(), |(scheme, _)| format!("{scheme}://{host}"))
 }
 
-fn own_url(settings: &Settings) -> String {
-    let scheme = if settings.tls.is_some() { "grpcs" } else { "grpc" };
-    format!("{scheme}://{}", settings.client_address(settings.listen))
-}
-
 /// Checks the scheme and the port of a server URL. Another port gets only a warning and no TLS
 /// check, because it may belong to a load balancer that terminates TLS.
 fn check_url(check: &mut Check<'_>, flag: &str, text: &str, settings: &Settings) {
-    let fix = format!("Use --{flag}={}", own_url(settings));
+    let fix = format!("Use --{flag}={}", settings.grpc_url(settings.listen));
     // Without a scheme, Bazel uses TLS.
     let full = if text.contains("://") { text.to_owned() } else { format!("grpcs://{text}") };
     let is_served = |url: &Url| match url.scheme() {

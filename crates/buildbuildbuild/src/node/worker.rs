@@ -11,12 +11,12 @@ use anyhow::Context as _;
 use bbb_disk::Disk;
 use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
-use bbb_input_layer::{InputLayerCounts, LayerSettings, LayerStager};
+use bbb_input_layer::{LayerSettings, LayerStager};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
-use bbb_worker::{Coordinator, Executor, LocalExecutor, PersistentWorkers, Slots};
+use bbb_worker::{Coordinator, Executor, LocalExecutor, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{components::Components, data::NodeStores};
@@ -25,6 +25,7 @@ use crate::{
     flags::Settings,
     memory::MemorySplit,
     namespaces::NamespaceRefusal,
+    operator::WorkerSources,
     summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, WorkerCapabilities, sandbox_remedy},
     task_groups::TaskGroups,
     terminated::RetryTerminated,
@@ -47,9 +48,7 @@ pub(super) struct StartedWorker<E> {
     pub(super) executor: E,
     pub(super) offer: WorkerOffer,
     pub(super) capabilities: WorkerCapabilities,
-    unpacked: Option<Arc<UnpackedImages>>,
-    persistent: PersistentWorkers,
-    layer_counts: Arc<InputLayerCounts>,
+    metrics: WorkerSources,
 }
 
 /// Starts the worker of a node, which attaches to the scheduler. Returns the probed capabilities.
@@ -75,7 +74,7 @@ pub(super) async fn start(
         image_source: Arc::new(move |_| Arc::clone(&source)),
     };
     let worker = start_executor(settings, disk, *memory, offer, cluster, groups).await?;
-    images.metrics.set_worker(worker.unpacked, worker.persistent, worker.layer_counts);
+    images.metrics.set_worker(worker.metrics);
     let mut slots = Slots::new(worker.offer, scheduler.dispatch(), Arc::new(worker.executor));
     if let Some(membership) = membership {
         slots = slots.stepping_aside_while(membership.unfit());
@@ -121,9 +120,11 @@ pub(super) async fn start_executor(
         .with_tree_cache(disk.external_entries(), &groups.cleaning)
         .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?;
     let staging_choice = local.staging_choice().clone();
-    let unpacked = images.as_ref().map(|images| Arc::clone(&images.unpacked));
-    let layer_counts = Arc::clone(&input_layer.counts);
-    let persistent = local.persistent_workers();
+    let metrics = WorkerSources {
+        images: images.as_ref().map(|images| Arc::clone(&images.unpacked)),
+        persistent: local.persistent_workers(),
+        input_layer: Arc::clone(&input_layer.counts),
+    };
     let with_images = |stager| ImageStager::new(LayerStager::new(stager, input_layer), images);
     let local = local.wrap(
         |stager| WithDocker::new(with_images(stager), docker.clone()),
@@ -138,7 +139,7 @@ pub(super) async fn start_executor(
         layer_refused,
         folder,
     };
-    Ok(StartedWorker { executor, offer, capabilities, unpacked, persistent, layer_counts })
+    Ok(StartedWorker { executor, offer, capabilities, metrics })
 }
 
 /// Starts the cache of unpacked images. Returns `None` if the sandbox lacks the overlays that

@@ -16,7 +16,7 @@ use bbb_metrics::Scrape;
 use bbb_port::HealthState;
 use bbb_rows::RowTable;
 pub(super) use work::requirements;
-pub(crate) use worker::WorkerMetrics;
+pub(crate) use worker::{WorkerMetrics, WorkerSources};
 
 use super::NodeState;
 use crate::{

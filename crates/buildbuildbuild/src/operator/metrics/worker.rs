@@ -17,10 +17,11 @@ pub(crate) struct WorkerMetrics {
     worker: Arc<OnceLock<WorkerSources>>,
 }
 
-struct WorkerSources {
-    images: Option<Arc<UnpackedImages>>,
-    persistent: PersistentWorkers,
-    input_layer: Arc<InputLayerCounts>,
+/// The parts of a worker that have metrics.
+pub(crate) struct WorkerSources {
+    pub(crate) images: Option<Arc<UnpackedImages>>,
+    pub(crate) persistent: PersistentWorkers,
+    pub(crate) input_layer: Arc<InputLayerCounts>,
 }
 
 impl WorkerMetrics {
@@ -29,13 +30,8 @@ impl WorkerMetrics {
     }
 
     /// Adds the parts of the worker, which starts later.
-    pub(crate) fn set_worker(
-        &self,
-        images: Option<Arc<UnpackedImages>>,
-        persistent: PersistentWorkers,
-        input_layer: Arc<InputLayerCounts>,
-    ) {
-        self.worker.get_or_init(|| WorkerSources { images, persistent, input_layer });
+    pub(crate) fn set_worker(&self, sources: WorkerSources) {
+        self.worker.get_or_init(|| sources);
     }
 
     pub(super) fn add_to(&self, scrape: &mut Scrape) {
