@@ -1,11 +1,11 @@
-//! [`CacheClient`] transfers many blobs between local files and a node's CAS: small ones in
-//! batches, large ones as streams. It also calls the HTTP routes that map keys to blobs. The
-//! subcommands `cache` and `gocacheprog` use it.
+//! Transfers many blobs between local files and a [`RemoteCas`]: small ones in batches, large ones
+//! as streams. Also calls the HTTP routes that map keys to blobs. The subcommands `cache` and
+//! `gocacheprog` use this.
 
 use std::{collections::HashMap, io::Write as _};
 
 use anyhow::Context as _;
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::Digest;
 use bbb_store::{Cas as _, ReadOptions};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -14,7 +14,6 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 
 use crate::{
-    connection::Connection,
     destination::{Destination, cannot_write},
     progress::Progress,
     remote_cas::{LocalBlob, RemoteCas},
@@ -28,14 +27,7 @@ const BATCH_BYTES: u64 = 2 << 20;
 const OVERHEAD_BYTES: u64 = 512;
 const CONCURRENT_CALLS: usize = 6;
 
-/// A client for one instance's CAS and HTTP caches.
-#[derive(Clone, Debug)]
-pub(crate) struct CacheClient {
-    pub(crate) connection: Connection,
-    pub(crate) instance: InstanceName,
-}
-
-impl CacheClient {
+impl RemoteCas {
     /// Uploads those of `blobs` that the node lacks.
     pub(crate) async fn upload(
         &self,
@@ -43,7 +35,7 @@ impl CacheClient {
         progress: &Progress,
     ) -> anyhow::Result<()> {
         let all: Vec<_> = blobs.keys().copied().collect();
-        let missing = self.cas().missing(&all).await?;
+        let missing = self.missing(&all).await?;
         progress.expect_bytes(missing.iter().map(Digest::size_bytes).sum());
         let send = async |batch: Vec<Digest>| {
             self.send(&batch, blobs).await?;
@@ -70,7 +62,7 @@ impl CacheClient {
             {
                 return self.stream_to(digest, &destinations[&digest], progress).await;
             }
-            for (digest, bytes) in self.read_batch(&batch).await? {
+            for (digest, bytes) in self.read_verified(&batch).await? {
                 for destination in &destinations[&digest] {
                     destination.replace_with(&mut &*bytes)?;
                 }
@@ -89,10 +81,10 @@ impl CacheClient {
     ) -> anyhow::Result<Vec<(Digest, Vec<u8>)>> {
         let read = async |batch: Vec<Digest>| match *batch {
             [digest] if digest.size_bytes() > MAX_BATCHED_BYTES => {
-                let blob = self.cas().get(digest, ReadOptions::ALL).await?;
+                let blob = self.get(digest, ReadOptions::ALL).await?;
                 Ok(vec![(digest, blob.into_bytes().await?.into())])
             }
-            _ => self.read_batch(&batch).await,
+            _ => self.read_verified(&batch).await,
         };
         stream::iter(batches(digests))
             .map(read)
@@ -148,21 +140,21 @@ impl CacheClient {
         for &digest in batch {
             let blob = blobs.get(&digest).context("the node asks for an unknown blob")?;
             if digest.size_bytes() > MAX_BATCHED_BYTES {
-                return self.cas().write(digest, blob).await;
+                return self.write(digest, blob).await;
             }
             contents.push((digest, blob.read_small(digest).await?));
         }
-        self.cas().write_batch(&contents).await
+        self.write_batch(&contents).await
     }
 
-    async fn read_batch(&self, batch: &[Digest]) -> anyhow::Result<Vec<(Digest, Vec<u8>)>> {
+    async fn read_verified(&self, batch: &[Digest]) -> anyhow::Result<Vec<(Digest, Vec<u8>)>> {
         let verified = |(&digest, content): (&Digest, Option<Bytes>)| {
             let bytes = content.ok_or(bbb_store::Error::Missing(digest))?;
             let is_intact = Digest::of(digest.function(), &bytes) == digest;
             anyhow::ensure!(is_intact, "the node sent other content for the blob {digest}");
             Ok((digest, bytes.into()))
         };
-        batch.iter().zip(self.cas().read_batch(batch).await?).map(verified).collect()
+        batch.iter().zip(self.read_batch(batch).await?).map(verified).collect()
     }
 
     async fn stream_to(
@@ -172,7 +164,7 @@ impl CacheClient {
         progress: &Progress,
     ) -> anyhow::Result<()> {
         let Some((first, others)) = destinations.split_first() else { return Ok(()) };
-        let mut pieces = self.cas().get(digest, ReadOptions::ALL).await?.into_stream();
+        let mut pieces = self.get(digest, ReadOptions::ALL).await?.into_stream();
         let mut file = first.temporary()?;
         while let Some(piece) = pieces.try_next().await? {
             file.write_all(&piece).with_context(|| cannot_write(&first.path))?;
@@ -182,10 +174,6 @@ impl CacheClient {
             destination.replace_with(&mut file.reopen()?)?;
         }
         first.persist(file)
-    }
-
-    fn cas(&self) -> RemoteCas {
-        RemoteCas { connection: self.connection.clone(), instance: self.instance.clone() }
     }
 }
 

@@ -26,9 +26,8 @@ use bbb_tool_wire::{
 
 use self::{paths::SavedPaths, restore::PartlyWritten, scan::TreeScan};
 use crate::{
-    blobs::CacheClient,
     progress::Progress,
-    remote_cas::LocalBlob,
+    remote_cas::{LocalBlob, RemoteCas},
     retry::{RetryPolicy, is_denied, is_unavailable},
     server::ServerArgs,
     warn,
@@ -154,14 +153,14 @@ pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
 }
 
 impl ClusterArgs {
-    async fn connect(&self, policy: RetryPolicy) -> anyhow::Result<CacheClient> {
+    async fn connect(&self, policy: RetryPolicy) -> anyhow::Result<RemoteCas> {
         let connection = self.server.connect_with(policy).await?;
-        Ok(CacheClient { connection, instance: self.instance.clone() })
+        Ok(RemoteCas { connection, instance: self.instance.clone() })
     }
 }
 
 impl FolderArgs {
-    async fn connect(&self) -> anyhow::Result<CacheClient> {
+    async fn connect(&self) -> anyhow::Result<RemoteCas> {
         self.cluster
             .connect(if self.best_effort { RetryPolicy::BEST_EFFORT } else { RetryPolicy::DEFAULT })
             .await
@@ -297,7 +296,7 @@ async fn restore(
 /// The saves that the node finds, oldest first. If `paths` is empty, they are all saves of the
 /// matching key.
 async fn look_up(
-    client: &CacheClient,
+    client: &RemoteCas,
     key: &str,
     paths: &SavedPaths,
     fallbacks: &[String],

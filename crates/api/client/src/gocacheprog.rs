@@ -32,10 +32,9 @@ use self::{
     protocol::{Command, Request, Response},
 };
 use crate::{
-    blobs::CacheClient,
     destination::Destination,
     progress::Progress,
-    remote_cas::LocalBlob,
+    remote_cas::{LocalBlob, RemoteCas},
     retry::{RetryPolicy, is_unavailable},
     server::ServerArgs,
     warn,
@@ -69,7 +68,7 @@ struct Session {
     args: Args,
     local: LocalCache,
     /// The client, and when it was created.
-    connection: tokio::sync::Mutex<Option<(Instant, CacheClient)>>,
+    connection: tokio::sync::Mutex<Option<(Instant, RemoteCas)>>,
     /// The file that tells later commands of an outage. A job runs Go many times, and only the
     /// first should wait.
     outage: OutageMark,
@@ -244,12 +243,12 @@ impl Session {
 
     /// The client for the next call. After a recent outage, it waits only briefly and does not
     /// retry.
-    async fn client(&self) -> anyhow::Result<CacheClient> {
+    async fn client(&self) -> anyhow::Result<RemoteCas> {
         let mut connection = self.connection.lock().await;
         let client = match &*connection {
             Some((made, client)) if made.elapsed() < RECONNECT_EVERY => client,
             _ => {
-                let client = CacheClient {
+                let client = RemoteCas {
                     connection: self.args.server.connect_with(RetryPolicy::BEST_EFFORT).await?,
                     instance: self.args.instance.clone(),
                 };
@@ -261,7 +260,7 @@ impl Session {
         } else {
             RetryPolicy::BEST_EFFORT
         };
-        Ok(CacheClient { connection: client.connection.with_policy(policy), ..client.clone() })
+        Ok(RemoteCas { connection: client.connection.with_policy(policy), ..client.clone() })
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The blobs of one instance. As a [`Cas`], it reads whole blobs and verifies them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RemoteCas {
     pub(crate) connection: Connection,
     pub(crate) instance: InstanceName,

@@ -14,7 +14,9 @@ use bbb_store::MAX_MESSAGE_BYTES;
 
 use super::{INVALID_ENTRY, RestoreConflict, Saved, attributes, scan::TreeScan};
 use crate::{
-    blobs::CacheClient, destination::ModeAndMtime, progress::Progress, remote_cas::LocalBlob,
+    destination::ModeAndMtime,
+    progress::Progress,
+    remote_cas::{LocalBlob, RemoteCas},
 };
 
 /// Bounds the expanded tree. A few `Directory` messages that name the same child many times can
@@ -43,7 +45,7 @@ pub(super) enum SavedItemKind {
 /// Each of `saves` replaces what the earlier ones have at its paths. Directories that `local` has
 /// are not downloaded.
 pub(super) async fn read(
-    blobs: &CacheClient,
+    blobs: &RemoteCas,
     saves: &[Saved],
     local: &TreeScan,
     progress: &Progress,
@@ -88,7 +90,7 @@ impl SavedItem {
 }
 
 struct TreeReader<'a> {
-    blobs: &'a CacheClient,
+    blobs: &'a RemoteCas,
     local: &'a TreeScan,
     progress: &'a Progress,
 }

@@ -17,7 +17,7 @@ use object_store::{
     ObjectMeta, ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, path::Path,
 };
 
-use crate::{blobs::CacheClient, progress::Progress, warn};
+use crate::{progress::Progress, remote_cas::RemoteCas, warn};
 
 const CONCURRENT_COPIES: usize = 64;
 const MAX_WARNINGS: u64 = 10;
@@ -47,7 +47,7 @@ enum CopyOutcome {
     Skipped(String),
 }
 
-pub(super) async fn run(source: &str, node: &CacheClient) -> anyhow::Result<String> {
+pub(super) async fn run(source: &str, node: &RemoteCas) -> anyhow::Result<String> {
     let (store, prefix) = open(source).with_context(|| format!("cannot open {source}"))?;
     let progress = Progress::new("Importing");
     let mut totals = Totals::default();
@@ -113,7 +113,7 @@ async fn copy(
     object: &ObjectMeta,
     folder: &str,
     kind: &str,
-    node: &CacheClient,
+    node: &RemoteCas,
 ) -> anyhow::Result<CopyOutcome> {
     // On a local disk, bazel-remote appends a size and a random suffix to the hash, so only the
     // start of the name is used.
@@ -157,7 +157,7 @@ async fn put(
     store: &dyn ObjectStore,
     object: &ObjectMeta,
     is_compressed: bool,
-    node: &CacheClient,
+    node: &RemoteCas,
     path: &str,
 ) -> anyhow::Result<CopyOutcome> {
     let mut pieces = match store.get(&object.location).await {

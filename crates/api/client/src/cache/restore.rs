@@ -34,9 +34,9 @@ use super::{
     scan::TreeScan,
 };
 use crate::{
-    blobs::CacheClient,
     destination::{Destination, ModeAndMtime, cannot_write},
     progress::Progress,
+    remote_cas::RemoteCas,
 };
 
 /// The time of files that were saved without one: 2 January 1980. Every source is newer, so make
@@ -80,7 +80,7 @@ struct RestorePlan<'a> {
 /// A [`RestoreConflict`] if a folder with files is in the place of a file or link.
 /// [`PartlyWritten`] if a file was replaced.
 pub(super) async fn write(
-    blobs: &CacheClient,
+    blobs: &RemoteCas,
     contents: &Contents,
     locations: &RestoreLocations,
     local: &TreeScan,
