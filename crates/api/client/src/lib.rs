@@ -122,11 +122,7 @@ impl ClientCommand {
     /// If the node cannot be reached or refuses, or `status --check` finds a problem.
     pub async fn run(self, image_runner: Option<ImageRunner>) -> anyhow::Result<()> {
         match self {
-            Self::Status(args) => {
-                let status = status::run(args).await?;
-                print(&status.text);
-                anyhow::ensure!(!status.fails_check, "the cluster is not ok; see its health above");
-            }
+            Self::Status(args) => status::run(args).await?,
             Self::Log(args) => log::run(args, &mut io::stdout()).await?,
             Self::Why(args) => print(&why::run(*args).await?),
             Self::Report(args) => print(&report::run(args).await?),

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use http::Method;
 use serde_json::Value;
 
-use crate::server::ServerArgs;
+use crate::{print, server::ServerArgs};
 
 /// The command line of `status`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -20,20 +20,11 @@ pub struct Args {
     server: ServerArgs,
 }
 
-/// A node's answer.
-#[derive(Debug)]
-pub(crate) struct StatusPage {
-    /// The answer, for people or as JSON.
-    pub(crate) text: String,
-    /// Whether `--check` is given and the cluster is not ok.
-    pub(crate) fails_check: bool,
-}
-
-/// Fetches the node's status.
+/// Prints the node's status.
 ///
 /// # Errors
-/// If the node cannot be reached or refuses.
-pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<StatusPage> {
+/// If the node cannot be reached or refuses, or `--check` is given and the cluster is not ok.
+pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<()> {
     let connection = server.or_inferred(None)?.connect().await?;
     let text = connection.text(Method::GET, if json { "/status.json" } else { "/status" }).await?;
     let fails_check = if !check {
@@ -44,7 +35,9 @@ pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<St
         // The text for people is not parsed. Nodes of every release serve `/cluster` as JSON.
         !is_ok(&connection.text(Method::GET, "/cluster").await?)?
     };
-    Ok(StatusPage { text, fails_check })
+    print(&text);
+    anyhow::ensure!(!fails_check, "the cluster is not ok; see its health above");
+    Ok(())
 }
 
 /// Reads the keys that `/status.json` and `/cluster` have in common.

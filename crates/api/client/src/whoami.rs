@@ -10,7 +10,7 @@ use http::HeaderMap;
 use crate::{
     server::ServerArgs,
     stored_credentials::bearer,
-    workspace::{BazelHeaders, Workspace},
+    workspace::{ExtraHeaders, Workspace},
 };
 
 /// The route that explains the credential of a request.
@@ -21,14 +21,6 @@ pub(crate) const PATH: &str = "/access/whoami";
 pub struct Args {
     #[command(flatten)]
     server: ServerArgs,
-}
-
-/// Headers that a client may send beside the stored credentials.
-#[derive(Debug)]
-struct ExtraHeaders {
-    /// Who sends them, as the start of a sentence.
-    source: String,
-    headers: HeaderMap,
 }
 
 /// Returns the node's explanation, followed by each different explanation that it gives for Bazel's
@@ -42,12 +34,11 @@ pub(crate) async fn run(Args { server }: Args) -> anyhow::Result<String> {
     let mut text = connection.get_text(PATH).await?;
     let stored_headers = headers_of_stored_credentials(&server).await.unwrap_or_default();
     let (workspace, address) = (Workspace::here(), server.address()?);
-    let of_bazel = if server.is_inferred() {
+    let mut extra_headers = if server.is_inferred() {
         workspace.headers_for_inferred(&address)
     } else {
         workspace.headers_for_explicit(&address)
     };
-    let mut extra_headers: Vec<_> = of_bazel.into_iter().map(ExtraHeaders::from).collect();
     if !stored_headers.is_empty() && !connection.headers.contains_key(http::header::AUTHORIZATION) {
         let source = "A client that sends your --header".to_owned();
         extra_headers.insert(0, ExtraHeaders { source, headers: connection.headers.clone() });
@@ -77,11 +68,4 @@ pub(crate) async fn run(Args { server }: Args) -> anyhow::Result<String> {
 /// command that was given `--header`.
 async fn headers_of_stored_credentials(server: &ServerArgs) -> Option<HeaderMap> {
     bearer(&server.stored_credentials().ok()??.source.token().await.ok()?).ok()
-}
-
-impl From<BazelHeaders> for ExtraHeaders {
-    fn from(BazelHeaders { config, flag, headers }: BazelHeaders) -> Self {
-        let with = config.map(|it| format!(" with --config={it}")).unwrap_or_default();
-        Self { source: format!("A build{with} that sends the --{flag} of .bazelrc"), headers }
-    }
 }

@@ -41,11 +41,11 @@ pub(crate) struct Workspace {
     pub(crate) problem: Option<String>,
 }
 
-/// The headers that one of [`HEADER_FLAGS`] sets, in builds with `config` or (for `None`) without
-/// any.
-pub(crate) struct BazelHeaders {
-    pub(crate) config: Option<String>,
-    pub(crate) flag: &'static str,
+/// Headers that a client may send beside the stored credentials.
+#[derive(Debug)]
+pub(crate) struct ExtraHeaders {
+    /// Who sends them, as the start of a sentence.
+    pub(crate) source: String,
     pub(crate) headers: HeaderMap,
 }
 
@@ -99,7 +99,7 @@ impl Workspace {
     }
 
     /// The headers for a server that the user has not named.
-    pub(crate) fn headers_for_inferred(&self, server: &Address) -> Vec<BazelHeaders> {
+    pub(crate) fn headers_for_inferred(&self, server: &Address) -> Vec<ExtraHeaders> {
         let is_meant = |targets: &[Address]| targets.iter().any(|it| it.is_same(server));
         let groups = [&self.user_lines, &self.workspace_lines];
         let variants = groups.iter().flat_map(|lines| BazelOptions::of_each_config(lines));
@@ -109,7 +109,7 @@ impl Workspace {
     /// The headers for a server that the user has named: those for any port of its host, or all if
     /// no file names a server. Headers meant for a TLS server are never returned for a server
     /// without TLS.
-    pub(crate) fn headers_for_explicit(&self, server: &Address) -> Vec<BazelHeaders> {
+    pub(crate) fn headers_for_explicit(&self, server: &Address) -> Vec<ExtraHeaders> {
         let variants = BazelOptions::of_each_config(&self.lines);
         let names_none =
             variants.iter().all(|it| SERVER_FLAGS.iter().all(|flag| it.last(flag).is_none()));
@@ -137,8 +137,8 @@ fn servers(options: &BazelOptions) -> impl Iterator<Item = Address> {
 
 /// The distinct header sets in `variants`. A flag counts only if `is_meant` accepts the servers to
 /// which Bazel would send its headers.
-fn headers(variants: &[BazelOptions], is_meant: impl Fn(&[Address]) -> bool) -> Vec<BazelHeaders> {
-    let mut all = Vec::<BazelHeaders>::new();
+fn headers(variants: &[BazelOptions], is_meant: impl Fn(&[Address]) -> bool) -> Vec<ExtraHeaders> {
+    let mut all = Vec::<ExtraHeaders>::new();
     for options in variants {
         let [cache, executor] = ["remote_cache", "remote_executor"].map(|it| options.last(it));
         for flag in HEADER_FLAGS {
@@ -153,8 +153,10 @@ fn headers(variants: &[BazelOptions], is_meant: impl Fn(&[Address]) -> bool) -> 
             let headers: HeaderMap = options.all(flag).iter().filter_map(|it| parse(it)).collect();
             let is_new = !headers.is_empty() && all.iter().all(|it| it.headers != headers);
             if is_new && is_meant(&targets) {
-                let config = options.config().map(str::to_owned);
-                all.push(BazelHeaders { config, flag, headers });
+                let with =
+                    options.config().map(|it| format!(" with --config={it}")).unwrap_or_default();
+                let source = format!("A build{with} that sends the --{flag} of .bazelrc");
+                all.push(ExtraHeaders { source, headers });
             }
         }
     }
@@ -186,7 +188,7 @@ impl Workspace {
 mod tests {
     use super::*;
 
-    fn values(all: &[BazelHeaders]) -> String {
+    fn values(all: &[ExtraHeaders]) -> String {
         all.iter().flat_map(|it| it.headers.values()).map(|it| it.to_str().unwrap()).collect()
     }
 

@@ -10,7 +10,6 @@
 
 use std::{
     collections::{HashMap, HashSet, hash_map::Entry},
-    fmt,
     fs::{self, DirBuilder, File, Permissions},
     io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, symlink},
@@ -45,7 +44,8 @@ const UNKNOWN_TIME: Duration = Duration::from_hours(3653 * 24);
 const OWNER_RWX: u32 = 0o700;
 
 /// The context of an error after which some files are those of the entry, and others are not.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("the entry is restored only in part")]
 pub(super) struct PartlyWritten;
 
 /// Downloaded files that wait in temporary folders, each on the file system of its destination.
@@ -162,12 +162,6 @@ impl StagedDownloads {
         let path = std::mem::replace(&mut destination.path, file.clone());
         self.files.push((file, path));
         Ok(())
-    }
-}
-
-impl fmt::Display for PartlyWritten {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the entry is restored only in part")
     }
 }
 
