@@ -107,7 +107,7 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
     match subcommand {
         Subcommand::Init(args) => print(&init::run(&args, flags, &machine()?)?),
         Subcommand::Doctor(args) => {
-            block_on(async { doctor::run(&args, flags, &machine()?).await })?
+            block_on(async { doctor::run(&args, flags, &machine()?).await })?;
         }
         Subcommand::Worker(server) => run_worker(flags, *server)?,
         Subcommand::Bucket(args) => {
