@@ -98,7 +98,7 @@ impl MemorySplit {
         self.results_bytes / 4
     }
 
-    /// Each row has two numbers of shares: for a node with only its disk, and for one with a bucket.
+    /// Each row has the shares of a node with only its disk, and of one with a bucket.
     const fn new(memory_bytes: u64, has_bucket: bool) -> Self {
         let share = memory_bytes / TOTAL_SHARES;
         let column = has_bucket as usize;
