@@ -143,6 +143,11 @@ pub(super) fn number(bytes: &[u8]) -> Option<u64> {
     u64::from_str_radix(text, 8).ok().filter(|_| are_digits)
 }
 
+/// Parses decimal digits without a sign, as pax records have them.
+pub(super) fn decimal(value: &[u8]) -> Option<u64> {
+    str::from_utf8(value).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
+}
+
 /// Like [`number`], but also parses GNU's negative numbers, in two's complement after a 0xff byte.
 fn signed_number(bytes: &[u8]) -> Option<i64> {
     match bytes {

@@ -1,7 +1,10 @@
 //! Parses the pax extended headers of a tar archive, which override an entry's path, link target,
 //! size or mtime (POSIX.1-2017, pax, "pax Extended Header").
 
-use super::{header::Mtime, sparse::SparseMap};
+use super::{
+    header::{Mtime, decimal},
+    sparse::SparseMap,
+};
 
 /// The pax records that matter for unpacking. Others are ignored.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -51,11 +54,6 @@ impl Records {
         self.sparse = sparse.or(self.sparse.take());
         Ok(())
     }
-}
-
-/// Parses digits without a sign.
-pub(super) fn decimal(value: &[u8]) -> Option<u64> {
-    str::from_utf8(value).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
 /// Parses seconds with an optional sign and fraction. Returns `None` for an invalid time, so that

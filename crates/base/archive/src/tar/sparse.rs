@@ -11,8 +11,7 @@ use std::io::{self, BufRead, Read};
 
 use super::{
     BLOCK_BYTES,
-    header::{gnu_fields, number},
-    pax::decimal,
+    header::{decimal, gnu_fields, number},
 };
 use crate::error::UnpackError;
 
