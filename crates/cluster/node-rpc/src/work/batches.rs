@@ -208,7 +208,9 @@ impl StreamItem for ToWorker {
 
     fn bytes(&self) -> usize {
         match self {
-            Self::Run(_, task) | Self::Probe(_, task) => submission_bytes(&task.submission),
+            Self::Run(_, task) | Self::Probe(_, task) | Self::Warm(task) => {
+                submission_bytes(&task.submission)
+            }
             _ => SMALL_ITEM_BYTES,
         }
     }
@@ -227,7 +229,7 @@ mod tests {
     use std::{sync::Arc, time::SystemTime};
 
     use bbb_digest::{Digest, Function};
-    use bbb_scheduler::{ActionKey, KnownOperation, OperationId};
+    use bbb_scheduler::{ActionKey, AttemptId, KnownOperation, OperationId, Task};
     use futures::StreamExt as _;
     use prost::Message as _;
 
@@ -284,7 +286,17 @@ mod tests {
             };
             FromScheduler::State(OperationId(1), Arc::new(state))
         };
-        for sizes in [sizes(submit, 5).await, sizes(refused, 5).await] {
+        let warm = || {
+            let requirement = [("a".to_owned(), large.clone())].into_iter().collect();
+            ToWorker::Warm(Box::new(Task {
+                operation: OperationId(1),
+                submission: Submission { requirement, ..Submission::of(key.clone()) },
+                queued_at: SystemTime::UNIX_EPOCH,
+                attempt: 1,
+                attempt_id: AttemptId(1),
+            }))
+        };
+        for sizes in [sizes(submit, 5).await, sizes(refused, 5).await, sizes(warm, 5).await] {
             assert!(sizes.iter().all(|bytes| *bytes <= 2 * MAX_BYTES + ITEM_BYTES), "{sizes:?}");
         }
         assert_eq!(sizes(|| ToScheduler::Watch(OperationId(1)), 2 * MAX_ITEMS).await.len(), 2);
