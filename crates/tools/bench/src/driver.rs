@@ -223,7 +223,7 @@ async fn run_caller(
         }
         let start = Instant::now();
         let reply = tokio::time::timeout(limits.timeout, calls.call(&target, index)).await;
-        match reply.unwrap_or(Err(Failure::Timeout(limits.timeout.as_secs()))) {
+        match reply.unwrap_or(Err(Failure::Timeout(limits.timeout.as_secs_f64()))) {
             Ok(bytes) => {
                 totals.latency.add(start.elapsed());
                 totals.bytes += bytes;

@@ -18,7 +18,7 @@ pub(crate) enum Failure {
     BadResponse(String),
     /// No answer within the deadline of a call.
     #[error("no answer within {0} s")]
-    Timeout(u64),
+    Timeout(f64),
 }
 
 impl Failure {
