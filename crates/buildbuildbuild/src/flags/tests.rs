@@ -268,7 +268,7 @@ fn invalid_flags_give_one_line_errors() {
         ("--action_timeout=0", "use a duration more than 0, like 300s"),
         (
             "--action_timeout=300",
-            "--action_timeout=300: use a duration more than 0, like 300s, 5min, 1h30m or 2w",
+            "--action_timeout=300: use a duration more than 0, like 300s, 5min, 1h30m, 2w or 6months",
         ),
         ("--drain_timeout=5x", "--drain_timeout=5x: use a duration, like"),
         ("--expire_after=9999999d", "use a duration more than 0"),

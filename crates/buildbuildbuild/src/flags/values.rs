@@ -58,7 +58,7 @@ pub(crate) fn parse_timeout(
     let is_valid = |duration: &Duration| *duration <= MAX && (allows_zero || !duration.is_zero());
     let parsed = decimal::duration(text).filter(is_valid);
     let lower_bound = if allows_zero { "" } else { " more than 0" };
-    let advice = format!("use a duration{lower_bound}, like 300s, 5min, 1h30m or 2w");
+    let advice = format!("use a duration{lower_bound}, like 300s, 5min, 1h30m, 2w or 6months");
     parsed.ok_or_else(|| FlagError::value(flag, text, advice))
 }
 

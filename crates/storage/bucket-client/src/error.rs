@@ -31,7 +31,7 @@ pub enum BucketError {
     },
     /// The profile cannot be read, has wrong settings or has no keys.
     #[error(
-        "AWS profile '{name}' cannot be used: {what}; check AWS_PROFILE and ~/.aws/credentials"
+        "AWS profile '{name}' cannot be used: {what}; check AWS_PROFILE and the profile's files (docs/reference/aws.md)"
     )]
     Profile {
         /// The profile's name in the AWS configuration files.

@@ -57,7 +57,9 @@ impl Identities {
         let lifetime = lifetime.map(str::trim).filter(|text| !text.is_empty()).map(|text| {
             let parsed = bbb_reapi::decimal::duration(text).filter(|it| it.as_secs() > 0);
             parsed.ok_or_else(|| {
-                Error::Invalid(format!("{text:?} is no duration such as 12h or 90d"))
+                Error::Invalid(format!(
+                    "{text:?} is no duration of at least a second, such as 12h or 90d"
+                ))
             })
         });
         let expires = lifetime.transpose()?.map(expiry_after);

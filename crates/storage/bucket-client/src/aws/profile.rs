@@ -48,8 +48,8 @@ impl Profile {
     }
 
     /// The `endpoint_url` of `service` in the `[services]` section that the profile names. An
-    /// unreadable profile names none. A missing section is an error, because the requests would go
-    /// to Amazon instead.
+    /// unreadable profile names none. A missing or malformed section is an error, because the
+    /// requests would go to Amazon instead.
     pub(super) fn service_endpoint(&self, service: &str) -> Result<Option<String>, String> {
         let settings = self.read().unwrap_or_default();
         let ignore = settings.get("ignore_configured_endpoint_urls");
@@ -59,7 +59,11 @@ impl Profile {
         if services.sections.is_empty() {
             return Err(format!("there is no [services {name}] in the config file"));
         }
-        Ok(services.get(&format!("{service}.endpoint_url")))
+        let endpoint = services.get(&format!("{service}.endpoint_url"));
+        if endpoint.is_none() && services.has("endpoint_url") {
+            return Err(format!("in [services {name}], indent endpoint_url below its service"));
+        }
+        Ok(endpoint)
     }
 
     fn read_sections(

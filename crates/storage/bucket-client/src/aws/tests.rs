@@ -156,6 +156,15 @@ fn missing_services_section_is_refused_unless_a_variable_names_the_endpoint() {
 }
 
 #[test]
+fn endpoint_that_belongs_to_no_service_is_refused() {
+    let home = home();
+    let config = "[default]\nservices = local\n[services local]\ns3 =\nendpoint_url = https://s3\n";
+    fs::write(home.path().join(".aws/config"), config).unwrap();
+    let error = environment(&home, &[]).endpoint().unwrap_err().to_string();
+    assert!(error.contains("indent endpoint_url"), "{error}");
+}
+
+#[test]
 fn unusable_profile_is_refused_with_the_cause() {
     let home = home();
     for (variable, cause) in [
