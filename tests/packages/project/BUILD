@@ -8,7 +8,7 @@ run(
         ":many",
     ],
     out = "view.txt",
-    program = "view-cc",
+    program = "view-linux-cc",
 )
 
 genrule(
