@@ -56,7 +56,7 @@ pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> 
             specs.push(
                 WorkloadSpec::new(
                     format!("read-zstd-text-{size}"),
-                    format!("ByteStream read of {size} of text as zstd"),
+                    format!("ByteStream read of {size} of text as zstd, read before"),
                     Read(transfer(Encoding::Zstd, Compressibility::Text)),
                 )
                 .needs(Requirement::Zstd)
@@ -168,6 +168,12 @@ impl Workload for Read {
         let count = (WORKING_SET_BYTES / self.0.bytes).clamp(1, WORKING_SET_BLOBS);
         let blobs: Vec<Blob> = (0..count).map(|_| template.blob()).collect();
         target.upload(&blobs).await?;
+        if self.0.data == Compressibility::Text {
+            // Compressing text is so slow that a short run would measure little but first reads.
+            for blob in &blobs {
+                read_zstd(target, blob, false).await?;
+            }
+        }
         Ok(Arc::new(ReadCalls { blobs, encoding: self.0.encoding }))
     }
 }
