@@ -57,7 +57,7 @@ pub enum OverlayEffect {
 }
 
 /// The resource usage of all processes of an action.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// From the command's start to its end.
     pub wall: Duration,

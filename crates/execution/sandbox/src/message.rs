@@ -15,7 +15,7 @@ use crate::trial::Trial;
 use crate::wire;
 use crate::{
     CacheMount, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot, Limits, Network, OverlayEffect, Request,
-    SkippedMounts, User,
+    SkippedMounts, Usage, User,
 };
 
 /// The first message to a launcher: settings for all actions.
@@ -202,17 +202,7 @@ pub(crate) struct ExitReport {
     pub(crate) has_lost_bridge: bool,
     /// Since 1970-01-01T00:00:00Z.
     pub(crate) started: Duration,
-    pub(crate) wall: Duration,
-    pub(crate) user: Duration,
-    pub(crate) system: Duration,
-    pub(crate) max_rss_bytes: u64,
-    pub(crate) peak_memory_bytes: Option<u64>,
-    pub(crate) read_bytes: u64,
-    pub(crate) written_bytes: u64,
-    pub(crate) minor_faults: u64,
-    pub(crate) major_faults: u64,
-    pub(crate) voluntary_switches: u64,
-    pub(crate) involuntary_switches: u64,
+    pub(crate) usage: Usage,
 }
 
 /// The features that a launcher detected at startup.

@@ -18,7 +18,7 @@ use crate::Process;
 use crate::connection::{ExecutionOutcome, LauncherConnection};
 use crate::control::ControlSocket;
 use crate::message::{ExitReport, OomKill, Pipes};
-use crate::{Exit, Status, Usage};
+use crate::{Exit, Status};
 
 /// A command that has been sent to a launcher. Dropping the handle kills the command and its
 /// descendants.
@@ -130,18 +130,6 @@ fn to_exit(exit_report: &ExitReport) -> Exit {
         out_of_memory: exit_report.oom_kill == Some(OomKill::OwnLimit),
         overlay_effect: exit_report.overlay_effect,
         started: SystemTime::UNIX_EPOCH + exit_report.started,
-        usage: Usage {
-            wall: exit_report.wall,
-            user: exit_report.user,
-            system: exit_report.system,
-            max_rss_bytes: exit_report.max_rss_bytes,
-            peak_memory_bytes: exit_report.peak_memory_bytes,
-            read_bytes: exit_report.read_bytes,
-            written_bytes: exit_report.written_bytes,
-            minor_faults: exit_report.minor_faults,
-            major_faults: exit_report.major_faults,
-            voluntary_switches: exit_report.voluntary_switches,
-            involuntary_switches: exit_report.involuntary_switches,
-        },
+        usage: exit_report.usage.clone(),
     }
 }

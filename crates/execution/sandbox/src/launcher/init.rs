@@ -34,7 +34,7 @@ use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::streams::{Stdio, Streams, Truncation};
 use crate::sys;
 use crate::wire;
-use crate::{ExecRoot, Network, OverlayEffect};
+use crate::{ExecRoot, Network, OverlayEffect, Usage};
 
 /// Host name inside of a sandbox.
 const HOST_NAME: &[u8] = b"localhost";
@@ -331,8 +331,8 @@ fn supervise(
         top_layer_error: prepared.top_layer.as_ref().and_then(MountedLayer::error),
         has_lost_bridge: prepared.bridge.as_ref().is_some_and(bridge::Connection::is_lost),
         started,
-        wall,
-        ..resource_usage(cgroup)
+        usage: resource_usage(wall, cgroup),
+        stream_error: None,
     };
     match streams.truncation() {
         Some(Truncation::TooLarge) => exit_report.wait_status = Signal::XFSZ.as_raw(),
@@ -355,14 +355,15 @@ fn terminate_gracefully(
     tree.wait(streams, /* control */ None, Instant::now().checked_add(grace), ends_early)
 }
 
-/// An [`ExitReport`] that holds only the resource usage of all reaped processes.
-fn resource_usage(cgroup: Option<&Cgroup>) -> ExitReport {
+/// The resource usage of all reaped processes.
+fn resource_usage(wall: Duration, cgroup: Option<&Cgroup>) -> Usage {
     let usage = sys::children_usage();
     let time = |time: libc::timeval| {
         Duration::from_secs(non_negative(time.tv_sec))
             + Duration::from_micros(non_negative(time.tv_usec))
     };
-    ExitReport {
+    Usage {
+        wall,
         user: time(usage.ru_utime),
         system: time(usage.ru_stime),
         // The kernel counts in KiB.
@@ -375,7 +376,6 @@ fn resource_usage(cgroup: Option<&Cgroup>) -> ExitReport {
         major_faults: non_negative(usage.ru_majflt),
         voluntary_switches: non_negative(usage.ru_nvcsw),
         involuntary_switches: non_negative(usage.ru_nivcsw),
-        ..ExitReport::default()
     }
 }
 
@@ -398,17 +398,19 @@ mod tests {
             overlay_effect: Some(OverlayEffect::WideInodes),
             top_layer_error: Some(i32::MIN),
             started: Duration::MAX,
-            wall: Duration::MAX,
-            user: Duration::MAX,
-            system: Duration::MAX,
-            max_rss_bytes: u64::MAX,
-            peak_memory_bytes: Some(u64::MAX),
-            read_bytes: u64::MAX,
-            written_bytes: u64::MAX,
-            minor_faults: u64::MAX,
-            major_faults: u64::MAX,
-            voluntary_switches: u64::MAX,
-            involuntary_switches: u64::MAX,
+            usage: Usage {
+                wall: Duration::MAX,
+                user: Duration::MAX,
+                system: Duration::MAX,
+                max_rss_bytes: u64::MAX,
+                peak_memory_bytes: Some(u64::MAX),
+                read_bytes: u64::MAX,
+                written_bytes: u64::MAX,
+                minor_faults: u64::MAX,
+                major_faults: u64::MAX,
+                voluntary_switches: u64::MAX,
+                involuntary_switches: u64::MAX,
+            },
         };
         let ended = Report::Ended { id: u64::MAX, exit_report: Box::new(exit_report) };
         let error = SetupError::last(SetupStep::OpenOutput).about("é".repeat(libc::PIPE_BUF));
