@@ -197,10 +197,14 @@ impl RootTemplate {
 /// Mount sources, opened in advance because the new root may hide their paths.
 struct MountSources {
     system: Vec<(PathBuf, SystemEntry)>,
-    folders: Vec<Folder>,
-    /// One for each of `folders`. `None` for a `Folder::Mapped`, which is already open.
-    opened_folders: Vec<Option<OwnedFd>>,
+    folders: Vec<OpenFolder>,
     devices: Vec<PathBuf>,
+}
+
+/// A [`Folder`] that no longer depends on its path.
+enum OpenFolder {
+    Plain(OwnedFd),
+    Mapped(OwnedFd),
 }
 
 /// A system folder as the host has it. A `Link` holds its target.
@@ -229,14 +233,12 @@ impl MountSources {
             };
             system.push((path.clone(), source));
         }
-        let opened_folders = folders
-            .iter()
-            .map(|folder| match folder {
-                Folder::Path(path) => open_path(path, SetupStep::OpenFolder).map(Some),
-                Folder::Mapped(_) => Ok(None),
-            })
-            .collect::<Result<_, _>>()?;
-        Ok(MountSources { system, folders, opened_folders, devices: settings.devices.clone() })
+        let open = |folder: Folder| match folder {
+            Folder::Path(path) => open_path(&path, SetupStep::OpenFolder).map(OpenFolder::Plain),
+            Folder::Mapped(tree) => Ok(OpenFolder::Mapped(tree)),
+        };
+        let folders = folders.into_iter().map(open).collect::<Result<_, _>>()?;
+        Ok(MountSources { system, folders, devices: settings.devices.clone() })
     }
 }
 
@@ -265,11 +267,10 @@ fn populate_root(
     if is_host_root {
         cover_secrets(base)?;
     }
-    for (index, (folder, opened)) in sources.folders.iter().zip(&sources.opened_folders).enumerate()
-    {
+    for (index, folder) in sources.folders.iter().enumerate() {
         let target = inside(base, Path::new(FOLDERS)).join(index.to_string());
         make_folder(&target)?;
-        mount_folder(folder, opened.as_ref(), &target)?;
+        mount_folder(folder, &target)?;
     }
     Ok(())
 }
@@ -301,29 +302,15 @@ fn mount_system(target: &Path, source: &SystemEntry) -> Result<(), SetupError> {
     set_attributes_recursively(target, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)
 }
 
-fn mount_folder(
-    folder: &Folder,
-    opened: Option<&OwnedFd>,
-    target: &Path,
-) -> Result<(), SetupError> {
-    match (folder, opened) {
-        (Folder::Mapped(tree), _) => rustix::mount::move_mount(
-            tree,
-            "",
-            rustix::fs::CWD,
-            target,
-            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
-        )
-        .during(SetupStep::BindFolder)?,
-        (Folder::Path(_), Some(fd)) => {
-            rustix::mount::mount_bind_recursive(descriptor_path(fd), target)
-                .during(SetupStep::BindFolder)?;
+fn mount_folder(folder: &OpenFolder, target: &Path) -> Result<(), SetupError> {
+    let mounted = match folder {
+        OpenFolder::Plain(fd) => rustix::mount::mount_bind_recursive(descriptor_path(fd), target),
+        OpenFolder::Mapped(tree) => {
+            let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+            rustix::mount::move_mount(tree, "", rustix::fs::CWD, target, flags)
         }
-        (Folder::Path(path), None) => {
-            return Err(SetupError::new(SetupStep::BindFolder, io::ErrorKind::NotFound.into())
-                .about(path.display()));
-        }
-    }
+    };
+    mounted.during(SetupStep::BindFolder)?;
     set_attributes_recursively(target, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)
 }
 
