@@ -16,7 +16,7 @@ use crate::setup_error::{SetupError, SetupStep, StepContext};
 /// The host's files that resolve names for an action on the host's network.
 const RESOLVER_FILES: [&str; 2] = [RESOLV_CONF, "/etc/hosts"];
 
-/// Creates the absolute path `point` below `root` where it is missing.
+/// Creates the folder `point` below `root` where it is missing. Follows no symlink.
 pub(super) fn make_mount_point(root: &Path, point: &Path) -> Result<(), SetupError> {
     let mut path = root.to_owned();
     for name in point.components().filter(|part| matches!(part, Component::Normal(_))) {

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
-use rustix::mount::MountFlags;
+use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::remount;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
@@ -54,6 +54,14 @@ pub(super) fn descriptor_path(fd: &OwnedFd) -> String {
 pub(super) fn mount_tmpfs(folder: &Path) -> io::Result<()> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     Ok(rustix::mount::mount("tmpfs", folder, "tmpfs", flags, c"mode=0755")?)
+}
+
+/// Makes the mount at `root` this process's `/`, and detaches the old one.
+pub(super) fn change_root(root: &Path) -> Result<(), SetupError> {
+    rustix::process::chdir(root).during(SetupStep::PivotRoot)?;
+    rustix::process::pivot_root(".", ".").during(SetupStep::PivotRoot)?;
+    rustix::mount::unmount(".", UnmountFlags::DETACH).during(SetupStep::PivotRoot)?;
+    rustix::process::chdir("/").during(SetupStep::PivotRoot)
 }
 
 /// Whether `point` is in the action's private `/tmp`. `/var/tmp` is a symlink to it.

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::extra_mounts::ExtraMounts;
-use super::mount_paths::{inside, is_temporary, set_attributes};
+use super::mount_paths::{change_root, inside, is_temporary, set_attributes};
 use super::template::RootTemplate;
 use super::{bridge, containers, devices, image, pid_limit, top_layer};
 use crate::message::LaunchRequest;
@@ -230,21 +230,8 @@ fn mount_overlay(
 /// mounts `/sys`. Returns whether it has mounted `/sys`.
 fn prepare_as_root(root: &Path, skipped_mounts: SkippedMounts) -> Result<bool, SetupError> {
     for name in ["proc", "dev", "tmp"] {
-        let folder = root.join(name);
-        match fs::symlink_metadata(&folder) {
-            // Never mount through a symlink of the inputs or the image: it could point anywhere.
-            Ok(found) if found.is_dir() => {}
-            Ok(_) => {
-                return Err(SetupError::new(
-                    SetupStep::MountPoint,
-                    io::ErrorKind::NotADirectory.into(),
-                )
-                .about(name));
-            }
-            Err(_) => fs::create_dir(&folder)
-                .during(SetupStep::MountPoint)
-                .map_err(|error| error.about(name))?,
-        }
+        // This refuses a symlink of the inputs or the image: it could point anywhere.
+        image::make_mount_point(root, Path::new(name))?;
     }
     // Not created if missing: it would appear in the outputs of actions that capture their root.
     let sys = root.join("sys");
@@ -254,13 +241,6 @@ fn prepare_as_root(root: &Path, skipped_mounts: SkippedMounts) -> Result<bool, S
         rustix::mount::mount_bind_recursive("/sys", sys).during(SetupStep::SystemFolder)?;
     }
     Ok(has_sys)
-}
-
-fn change_root(root: &Path) -> Result<(), SetupError> {
-    rustix::process::chdir(root).during(SetupStep::PivotRoot)?;
-    rustix::process::pivot_root(".", ".").during(SetupStep::PivotRoot)?;
-    rustix::mount::unmount(".", UnmountFlags::DETACH).during(SetupStep::PivotRoot)?;
-    rustix::process::chdir("/").during(SetupStep::PivotRoot)
 }
 
 fn protect_proc(proc: &Path) -> Result<(), SetupError> {

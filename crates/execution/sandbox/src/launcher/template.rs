@@ -12,14 +12,13 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::mount::{
-    MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
-};
+use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::cgroupfs::CGROUP_ROOT;
 use super::identity::{self, Folder};
 use super::mount_paths::{
-    descriptor_path, inside, is_temporary, open_path, set_attributes, set_attributes_recursively,
+    change_root, descriptor_path, inside, is_temporary, open_path, set_attributes,
+    set_attributes_recursively,
 };
 use super::top_layer::{self, FuseDevice, MountedLayer};
 use super::{containers, devices, hiding};
@@ -127,10 +126,7 @@ impl RootTemplate {
         if fuse.is_some() {
             make_folder(&inside(base, Path::new(top_layer::MOUNT_POINT)))?;
         }
-        rustix::process::chdir(base).during(SetupStep::PivotRoot)?;
-        rustix::process::pivot_root(".", ".").during(SetupStep::PivotRoot)?;
-        rustix::mount::unmount(".", UnmountFlags::DETACH).during(SetupStep::PivotRoot)?;
-        rustix::process::chdir("/").during(SetupStep::PivotRoot)?;
+        change_root(base)?;
         // A later mount may have hidden a required folder.
         settings.required_folders.iter().try_for_each(|path| hiding::check_shown(path))?;
         for point in settings.cache_points.iter().filter(|point| !is_temporary(point)) {
