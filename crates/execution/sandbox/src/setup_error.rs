@@ -190,24 +190,12 @@ impl From<OpenStreamError> for SetupError {
     }
 }
 
-impl fmt::Display for SetupError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.what(), self.source)
-    }
-}
-
 /// Names the step in which a call failed.
 pub(crate) trait StepContext<T> {
     fn during(self, step: SetupStep) -> Result<T, SetupError>;
 }
 
-impl<T> StepContext<T> for io::Result<T> {
-    fn during(self, step: SetupStep) -> Result<T, SetupError> {
-        self.map_err(|source| SetupError::new(step, source))
-    }
-}
-
-impl<T> StepContext<T> for rustix::io::Result<T> {
+impl<T, E: Into<io::Error>> StepContext<T> for Result<T, E> {
     fn during(self, step: SetupStep) -> Result<T, SetupError> {
         self.map_err(|source| SetupError::new(step, source.into()))
     }

@@ -1,9 +1,7 @@
 //! Validates a [`Request`] before it goes to the launcher: its paths must lie in the configured
 //! folders, and the sandbox must offer the features that it asks for.
 
-use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use crate::{Config, Error, ExecRoot, Mode, Network, Request, SandboxFeatures, Staging, User};
@@ -12,7 +10,6 @@ use crate::{is_normal_path, is_valid_mount_point};
 /// Rejects malformed requests and paths outside the configured folders.
 pub(crate) fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Result<(), Error> {
     let invalid = |reason: String| Err(Error::Invalid(reason));
-    let has_nul = |text: &OsStr| text.as_bytes().contains(&0);
     request.check_command()?;
     if !is_valid_mount_point(&request.mount_point) {
         return invalid(format!("exec root cannot be at {}", request.mount_point.display()));
@@ -35,7 +32,6 @@ pub(crate) fn validate(request: &Request, mode: Mode, folders: &[PathBuf]) -> Re
     }
     for path in paths {
         if !is_normal_path(path, /* is_absolute */ true)
-            || has_nul(path.as_os_str())
             || !folders.iter().any(|folder| path.starts_with(folder))
         {
             return invalid(format!("{} is not in a folder of the sandbox", path.display()));

@@ -150,11 +150,7 @@ impl CgroupParents {
                 folders.push((parent_cgroup, files.to_vec()));
             }
         }
-        if folders.is_empty() {
-            None
-        } else {
-            Some(CgroupParents { folders, is_v2: false, delegating: None })
-        }
+        (!folders.is_empty()).then_some(CgroupParents { folders, is_v2: false, delegating: None })
     }
 
     /// The cgroup helper's main loop: creates and removes cgroups on request, and removes all when

@@ -4,7 +4,6 @@
 
 use std::fs;
 use std::io::Write;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,41 +17,31 @@ use crate::{sys, wire};
 const TICK: Duration = Duration::from_millis(10);
 const INIT_PID: u32 = 1;
 
-/// Serves the node's [`ControlCall`]s.
-pub(super) struct ControlServer {
-    pub(super) socket: UnixStream,
-}
-
-impl ControlServer {
-    /// Answers one call. Returns false if the node has closed the socket. `has_lost_process` tells
-    /// whether the OOM killer may have hit the command.
-    pub(super) fn handle_call(&mut self, has_lost_process: impl FnOnce() -> bool) -> bool {
-        let Ok(Some(body)) = wire::read_body(&mut self.socket) else { return false };
-        let Ok(call) = wire::from_body(&body) else { return false };
-        let reply = match call {
-            ControlCall::Suspend => {
-                sys::signal_all_processes(libc::SIGSTOP);
-                let mut open = OpenFolders::default();
-                command_processes().for_each(|process| open_folders::add(&mut open, &process));
-                wire::to_frame(&open)
-            }
-            ControlCall::Resume => {
-                sys::signal_all_processes(libc::SIGCONT);
-                wire::to_frame(&())
-            }
-            ControlCall::Measure => {
-                wire::to_frame(&UsageSample { has_lost_process: has_lost_process(), ..measure() })
-            }
-            ControlCall::IdleContextSwitches => wire::to_frame(&idle_context_switches()),
-        };
-        reply.is_ok_and(|frame| self.socket.write_all(&frame).is_ok())
-    }
-}
-
-impl AsFd for ControlServer {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
-    }
+/// Answers one call. Returns false if the node has closed the socket. `has_lost_process` tells
+/// whether the OOM killer may have hit the command.
+pub(super) fn handle_call(
+    socket: &mut UnixStream,
+    has_lost_process: impl FnOnce() -> bool,
+) -> bool {
+    let Ok(Some(body)) = wire::read_body(socket) else { return false };
+    let Ok(call) = wire::from_body(&body) else { return false };
+    let reply = match call {
+        ControlCall::Suspend => {
+            sys::signal_all_processes(libc::SIGSTOP);
+            let mut open = OpenFolders::default();
+            command_processes().for_each(|process| open_folders::add(&mut open, &process));
+            wire::to_frame(&open)
+        }
+        ControlCall::Resume => {
+            sys::signal_all_processes(libc::SIGCONT);
+            wire::to_frame(&())
+        }
+        ControlCall::Measure => {
+            wire::to_frame(&UsageSample { has_lost_process: has_lost_process(), ..measure() })
+        }
+        ControlCall::IdleContextSwitches => wire::to_frame(&idle_context_switches()),
+    };
+    reply.is_ok_and(|frame| socket.write_all(&frame).is_ok())
 }
 
 /// Sums up the processes of this pid namespace, without the init. One that exits meanwhile is left

@@ -11,6 +11,7 @@
 
 use std::io::{PipeWriter, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -21,14 +22,13 @@ use super::calls::PassedDescriptors;
 use super::cgroups::Cgroup;
 use super::command::{Command, SandboxPolicy};
 use super::containers::InnerNamespaces;
-use super::control::ControlServer;
 use super::mount_paths::open_path;
 use super::oom::NodeOomKillCounter;
 use super::overlay_watch::OverlayWatch;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
 use super::top_layer::MountedLayer;
-use super::{SharedState, bridge, mounts, network};
+use super::{SharedState, bridge, control, mounts, network};
 use crate::message::{ExitReport, LaunchRequest, OomKill, Pipes, Report};
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::streams::{Stdio, Streams, Truncation};
@@ -66,13 +66,11 @@ pub(crate) fn run(
     reports: &PipeWriter,
 ) -> ! {
     let id = launch.id;
-    let report = match prepare(launch, shared, resources) {
-        Ok(prepared) => match supervise(prepared, shared) {
-            Ok(Some(exit_report)) => Report::Ended { id, exit_report: Box::new(exit_report) },
-            // The execution was cancelled. The launcher reports `Gone` when it reaps this init.
-            Ok(None) => sys::exit(0),
-            Err(error) => failure_report(id, &error),
-        },
+    let outcome = prepare(launch, shared, resources).and_then(|it| supervise(it, shared));
+    let report = match outcome {
+        Ok(Some(exit_report)) => Report::Ended { id, exit_report: Box::new(exit_report) },
+        // The execution was cancelled. The launcher reports `Gone` when it reaps this init.
+        Ok(None) => sys::exit(0),
         Err(error) => failure_report(id, &error),
     };
     send(&report, reports);
@@ -97,7 +95,7 @@ pub(crate) fn send(report: &Report, mut reports: &PipeWriter) {
 struct PreparedSandbox {
     command: Command,
     /// Lets the node suspend and measure a long-running command, such as a persistent worker.
-    control: Option<ControlServer>,
+    control: Option<UnixStream>,
     streams: Streams,
     network: Option<OwnedFd>,
     /// The connection to `slirp4netns`, which gives the action outbound network access.
@@ -157,9 +155,8 @@ fn prepare(
     // `launch.trial` is a self-test of the sandbox, which runs instead of a program.
     let command =
         Command::new(launch.trial, launch.arguments, launch.environment, folder, stdio, policy)?;
-    // The control server signals every process that it can see, so it needs a pid namespace.
-    let socket = socket.filter(|_| shared.template.is_some());
-    let control = socket.map(|socket| ControlServer { socket: socket.into() });
+    // A control call signals every process that it can see, so it needs a pid namespace.
+    let control = socket.filter(|_| shared.template.is_some()).map(UnixStream::from);
     Ok(PreparedSandbox {
         command,
         control,
@@ -300,8 +297,8 @@ fn supervise(
         let socket = control.as_ref().map(AsFd::as_fd);
         match tree.wait(&mut streams, socket, deadline, ProcessTree::is_decided) {
             WaitOutcome::ControlCall => {
-                // Answers the call, and drops the server if the node has closed the socket.
-                control.take_if(|it| !it.handle_call(|| oom_kill().is_some()))
+                // Answers the call, and drops the socket if the node has closed it.
+                control.take_if(|it| !control::handle_call(it, || oom_kill().is_some()))
             }
             outcome => break outcome,
         };
