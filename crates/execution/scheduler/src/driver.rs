@@ -4,7 +4,7 @@
 //! The driver supplies the clock, operation ids, channels, watches and heartbeats. All decisions
 //! are made by the core.
 
-use std::{collections::BTreeMap, fmt, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, ops::Bound, pin::Pin, sync::Arc, time::Duration};
 
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::{Stop, TaskGroup};
@@ -344,11 +344,8 @@ impl Driver {
     fn list(&self, filter: &OperationFilter, page: Page) -> Listing {
         let mut listing = Listing::default();
         let size = page.size.clamp(1, MAX_PAGE);
-        let from = match page.after {
-            Some(after) => (std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded),
-            None => (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded),
-        };
-        for (scanned, (id, states)) in self.states.range(from).enumerate() {
+        let from = page.after.map_or(Bound::Unbounded, Bound::Excluded);
+        for (scanned, (id, states)) in self.states.range((from, Bound::Unbounded)).enumerate() {
             let state = Arc::clone(&states.borrow());
             let wanted =
                 filter.instance.as_ref().is_none_or(|instance| *instance == state.key.instance)

@@ -21,7 +21,7 @@ use super::{
         NON_PREEMPTIBLE_WAIT, QUEUED_ELSEWHERE, STARTUP_GRACE, UNSATISFIABLE_GRACE,
     },
     prefetched::Prefetched,
-    timers::{Deadline, TimerOwner},
+    timers::{Deadline, TimerOwner, Timers},
     worker::{Load, Need, Vacancy, Worker},
 };
 use crate::{Demand, End, Failure, Lease, Platform, WorkerOffer};
@@ -113,6 +113,12 @@ pub(crate) struct Reservation {
 impl ActionQueue {
     pub(crate) fn new(key: QueueKey) -> Self {
         Self { key, ..Self::default() }
+    }
+
+    /// Sets `refuses_at` together with its timer.
+    pub(super) fn set_refusal(&mut self, id: QueueId, at: Option<Duration>, timers: &mut Timers) {
+        self.refuses_at = at;
+        timers.set(TimerOwner::ActionQueue(id), &mut self.due, at);
     }
 
     /// The resources that each operation takes, before they are capped at a worker's capacity.
@@ -212,9 +218,7 @@ impl Core {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let from = operation.queue;
         let flow = (*operation.flow).clone();
-        let Some(mut key) = self.queues.get(&from).map(|queue| queue.key.clone()).or_bug() else {
-            return;
-        };
+        let Some(mut key) = self.queue_key_of(seq).cloned().or_bug() else { return };
         change(&mut key);
         key.requirement = self.requirement(key.requirement, key.demand);
         let Ok(to) = self.find_or_create_queue(key) else { return };
@@ -257,12 +261,8 @@ impl Core {
         let grace = if from_elsewhere { LAST_WORKER_GRACE } else { UNSATISFIABLE_GRACE };
         let at = (now.since_start + grace.max(self.limits.worker_wait)).max(STARTUP_GRACE);
         if queue.refuses_at.is_none() || from_elsewhere {
-            queue.refuses_at = queue.refuses_at.max(Some(at));
-            self.timers.set(
-                TimerOwner::ActionQueue(operation.queue),
-                &mut queue.due,
-                queue.refuses_at,
-            );
+            let at = queue.refuses_at.max(Some(at));
+            queue.set_refusal(operation.queue, at, &mut self.timers);
         }
     }
 
@@ -270,8 +270,8 @@ impl Core {
     /// is restarting or about to be started.
     pub(super) fn on_queue_timer(&mut self, now: Now, id: QueueId) {
         let Some(queue) = self.queues.get_mut(&id).or_bug() else { return };
-        let refuses_at = queue.refuses_at.take();
-        self.timers.set(TimerOwner::ActionQueue(id), &mut queue.due, None);
+        let refuses_at = queue.refuses_at;
+        queue.set_refusal(id, None, &mut self.timers);
         if refuses_at.is_none() || queue.worker_count > 0 {
             return;
         }
@@ -290,8 +290,7 @@ impl Core {
         if let Some(until) = restarting.or(returning).or_else(|| self.asleep_until(now, queue))
             && let Some(queue) = self.queues.get_mut(&id)
         {
-            queue.refuses_at = Some(until);
-            return self.timers.set(TimerOwner::ActionQueue(id), &mut queue.due, queue.refuses_at);
+            return queue.set_refusal(id, Some(until), &mut self.timers);
         }
         self.lower_retry_memory(now, id);
         // An action queue that was emptied may have been dropped for a new one.

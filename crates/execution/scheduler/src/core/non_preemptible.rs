@@ -38,12 +38,8 @@ impl Core {
     /// Moves an operation that is about to be queued again to the non-preemptible workers, if that
     /// makes a difference.
     pub(super) fn retry_on_non_preemptible(&mut self, seq: OperationSeq) {
-        let Some(queue) =
-            self.operations.get(&seq).and_then(|it| self.queues.get(&it.queue)).or_bug()
-        else {
-            return;
-        };
-        if self.avoids_preemptible(&queue.key, /* estimate */ None, /* is_retry */ true) {
+        let Some(key) = self.queue_key_of(seq).or_bug() else { return };
+        if self.avoids_preemptible(key, /* estimate */ None, /* is_retry */ true) {
             self.move_to_queue(seq, |key| key.avoids_preemptible = true);
         }
     }

@@ -73,8 +73,7 @@ impl Core {
             if takes_tasks && queue.key.suits(&offer) {
                 queue.worker_count += 1;
                 queue.slots += slots;
-                queue.refuses_at = None;
-                self.timers.set(TimerOwner::ActionQueue(*queue_id), &mut queue.due, None);
+                queue.set_refusal(*queue_id, None, &mut self.timers);
                 queues.push(*queue_id);
             }
         }
@@ -351,13 +350,8 @@ impl Core {
             queue.worker_count -= 1;
             queue.slots -= u64::from(worker.offer.slots);
             if queue.worker_count == 0 {
-                queue.refuses_at =
-                    Some(now.since_start + LAST_WORKER_GRACE.max(self.limits.worker_wait));
-                self.timers.set(
-                    TimerOwner::ActionQueue(queue_id),
-                    &mut queue.due,
-                    queue.refuses_at,
-                );
+                let at = now.since_start + LAST_WORKER_GRACE.max(self.limits.worker_wait);
+                queue.set_refusal(queue_id, Some(at), &mut self.timers);
             }
         }
     }
