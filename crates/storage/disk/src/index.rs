@@ -15,7 +15,6 @@ mod external;
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, HashSet, binary_heap::PeekMut},
-    fmt,
     hash::BuildHasher as _,
 };
 
@@ -51,7 +50,7 @@ pub(super) struct SlotEntry {
 }
 
 /// All entries of the store, and its space accounting.
-#[derive(Debug)]
+#[derive(Default)]
 pub(super) struct Index {
     /// The entries by slot number, in chunks of [`CHUNK_LEN`].
     entries: Vec<Box<[IndexEntry]>>,
@@ -83,7 +82,6 @@ pub(super) struct Index {
 }
 
 /// An item chosen for eviction. Its bytes stay reserved until [`Index::release`].
-#[derive(Debug)]
 pub(super) struct Victim {
     pub(super) what: VictimKind,
     pub(super) bytes: u64,
@@ -113,25 +111,7 @@ const CHUNK_LEN: usize = 4096;
 impl Index {
     /// Creates an empty index with a size limit.
     pub(super) fn new(limit_bytes: u64) -> Self {
-        Self {
-            entries: Vec::new(),
-            free_slots: Vec::new(),
-            table: HashTable::new(),
-            order: BinaryHeap::new(),
-            hasher: DefaultHashBuilder::default(),
-            clock: 0,
-            limit_bytes,
-            ceiling_bytes: limit_bytes,
-            used_bytes: 0,
-            reserved_bytes: 0,
-            unloaded_bytes: 0,
-            loaded_entries: 0,
-            counts: [0; FileKind::ALL.len()],
-            instance_counts: Vec::new(),
-            evictions: EvictionLog::default(),
-            evicting: HashSet::new(),
-            externals: ExternalEntries::default(),
-        }
+        Self { limit_bytes, ceiling_bytes: limit_bytes, ..Self::default() }
     }
 
     pub(super) const fn limit_bytes(&self) -> u64 {
@@ -471,15 +451,6 @@ impl Index {
 
     fn entry_mut(&mut self, slot: u32) -> &mut IndexEntry {
         &mut self.entries[slot as usize / CHUNK_LEN][slot as usize % CHUNK_LEN]
-    }
-}
-
-impl fmt::Debug for VictimKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(key) => f.debug_tuple("File").field(key).finish(),
-            Self::ExternalEntry(_) => f.write_str("ExternalEntry"),
-        }
     }
 }
 

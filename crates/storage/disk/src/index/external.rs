@@ -3,10 +3,7 @@
 //!
 //! There are few of them, so the records need not be compact.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    fmt,
-};
+use std::collections::{BTreeMap, HashMap};
 
 use super::Index;
 
@@ -18,7 +15,7 @@ pub(crate) type RemoveCallback = Box<dyn FnOnce() + Send>;
 pub(crate) type ExternalId = u64;
 
 /// All external entries.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct ExternalEntries {
     all: HashMap<ExternalId, ExternalEntry>,
     /// The unpinned entries, by the stamp of their last use.
@@ -37,15 +34,6 @@ struct ExternalEntry {
 }
 
 impl ExternalEntries {
-    pub(super) fn count(&self) -> u64 {
-        self.all.len() as u64
-    }
-
-    /// The total size of all external entries.
-    pub(super) const fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// The stamp of the least recently used unpinned entry.
     pub(super) fn oldest(&self) -> Option<u64> {
         self.idle.first_key_value().map(|(stamp, _)| *stamp)
@@ -165,24 +153,12 @@ impl Index {
 
     /// The count and total size of the external entries.
     pub(crate) fn externals(&self) -> (u64, u64) {
-        (self.externals.count(), self.externals.bytes())
+        (self.externals.all.len() as u64, self.externals.bytes)
     }
 
     fn forget_external(&mut self, id: ExternalId) -> Option<RemoveCallback> {
         let ExternalEntry { bytes, on_evict, .. } = self.externals.remove(id)?;
         self.used_bytes -= bytes;
         Some(on_evict)
-    }
-}
-
-impl fmt::Debug for ExternalEntry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { bytes, stamp, pins, is_gone, on_evict: _ } = self;
-        f.debug_struct("ExternalEntry")
-            .field("bytes", bytes)
-            .field("stamp", stamp)
-            .field("pins", pins)
-            .field("is_gone", is_gone)
-            .finish_non_exhaustive()
     }
 }
