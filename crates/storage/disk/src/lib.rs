@@ -339,7 +339,7 @@ impl Disk {
 
     /// The blobs of an instance, for placing them in folders on this file system.
     pub fn local_files(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn LocalFiles> {
-        Arc::new(links::DiskLocalFiles { instance: DiskInstance::new(self, instance) })
+        Arc::new(DiskInstance::new(self, instance))
     }
 
     /// The interface through which other components account for their files in the store's folder.

@@ -5,7 +5,6 @@
 //! copy, and existing links keep the old inode.
 
 use std::{
-    fmt,
     fs::{self, File, OpenOptions},
     io,
     os::unix::fs::MetadataExt as _,
@@ -38,13 +37,8 @@ const MAX_ATTEMPTS: usize = 4;
 /// it.
 const FEW_LINKS: u64 = 1000;
 
-#[derive(Debug)]
-pub(super) struct DiskLocalFiles {
-    pub(super) instance: DiskInstance,
-}
-
 #[dyn_async]
-impl LocalFiles for DiskLocalFiles {
+impl LocalFiles for DiskInstance {
     async fn pin(&self, digest: Digest, executable: bool) -> Result<Arc<dyn PinnedBlob>> {
         let kind = if executable { FileKind::Executable } else { FileKind::Blob };
         if digest.is_empty() {
@@ -54,12 +48,12 @@ impl LocalFiles for DiskLocalFiles {
     }
 }
 
-impl DiskLocalFiles {
+impl DiskInstance {
     /// Pins the file of a blob that is not empty.
     pub(super) async fn pin_file(&self, digest: Digest, kind: FileKind) -> Result<Linkable> {
-        let disk = &self.instance.disk;
+        let disk = &self.disk;
         for _ in 0..MAX_ATTEMPTS {
-            let Some(blob) = self.instance.find_to_read(FileKind::Blob, digest).await? else {
+            let Some(blob) = self.find_to_read(FileKind::Blob, digest).await? else {
                 break;
             };
             let key = Key { kind, ..blob };
@@ -79,7 +73,7 @@ impl DiskLocalFiles {
     /// Verifies a file that no `syncfs` has confirmed yet, because reads through a link bypass the
     /// store.
     async fn is_intact(&self, key: Key, checksums: Option<Arc<Checksums>>) -> Result<bool> {
-        let disk = &self.instance.disk;
+        let disk = &self.disk;
         let file = match disk.open_entry(key, checksums.clone()).await? {
             Opened::Bytes(_) => return Ok(true),
             Opened::File(file) => Arc::new(file),
@@ -99,10 +93,10 @@ impl DiskLocalFiles {
     /// Creates the executable copy of a blob if it is missing. Hard links share their mode, so one
     /// file cannot serve as both. If the blob's file has changed, marks it as unverified instead.
     async fn ensure_executable_copy(&self, blob: Key, key: Key) -> Result<()> {
-        if self.instance.find(FileKind::Executable, key.digest).await?.is_some() {
+        if self.find(FileKind::Executable, key.digest).await?.is_some() {
             return Ok(());
         }
-        let disk = &self.instance.disk;
+        let disk = &self.disk;
         let _guard = disk.check_locks[stripe_of(key.digest)].lock().await;
         if disk.index().use_entry(&key).is_some_and(|known| known.is_verified) {
             return Ok(());
@@ -176,6 +170,7 @@ impl Disk {
 
 /// A pinned file of the store. It holds only the pin, because staging keeps one for every file of a
 /// tree.
+#[derive(Debug)]
 pub(super) struct Linkable {
     pin: Pin,
 }
@@ -239,12 +234,6 @@ impl Linkable {
     }
 }
 
-impl fmt::Debug for Linkable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Linkable").field(&self.pin).finish()
-    }
-}
-
 /// The empty blob, which has no stored file.
 #[derive(Debug)]
 struct EmptyFile {
@@ -256,11 +245,5 @@ impl PinnedBlob for EmptyFile {
         let file: io::Result<File> = OpenOptions::new().write(true).create_new(true).open(to);
         file.and_then(|file| set_input_metadata(&file, self.kind))
             .map_err(|error| Error::unavailable(format!("creating {}", to.display()), error))
-    }
-}
-
-impl fmt::Display for DiskLocalFiles {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.instance.fmt(f)
     }
 }

@@ -20,12 +20,7 @@ use bbb_sync::lock;
 use futures::future::BoxFuture;
 
 use self::folder::QueueFolder;
-use crate::{
-    Disk,
-    instance::DiskInstance,
-    layout::FileKind,
-    links::{DiskLocalFiles, Linkable},
-};
+use crate::{Disk, instance::DiskInstance, layout::FileKind, links::Linkable};
 
 pub(super) struct DiskQueue {
     disk: Arc<Disk>,
@@ -46,9 +41,7 @@ impl DiskQueue {
     }
 
     async fn pin(&self, instance: &InstanceName, digest: Digest) -> Result<Linkable> {
-        DiskLocalFiles { instance: DiskInstance::new(&self.disk, instance) }
-            .pin_file(digest, FileKind::Blob)
-            .await
+        DiskInstance::new(&self.disk, instance).pin_file(digest, FileKind::Blob).await
     }
 
     /// Retains the space of an entry from the previous process. Restores a blob that was evicted

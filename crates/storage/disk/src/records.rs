@@ -39,21 +39,18 @@ const NO_WAIT: Option<Duration> = Some(Duration::ZERO);
 
 /// The sections of one instance, in the order of [`Section::ALL`].
 #[derive(Debug)]
-pub(super) struct DiskRecords([SectionFolder; Section::ALL.len()]);
+pub(super) struct DiskRecords([DiskInstance; Section::ALL.len()]);
 
 impl DiskRecords {
     pub(super) fn new(disk: &Arc<Disk>, instance: &InstanceName) -> Self {
-        Self(Section::ALL.map(|section| {
-            let instance = match section {
-                Section::Results => DiskInstance::new(disk, instance),
-                Section::LogPages => DiskInstance::internal(disk, instance, "log"),
-                Section::Records => DiskInstance::internal(disk, instance, "asset"),
-            };
-            SectionFolder { instance }
+        Self(Section::ALL.map(|section| match section {
+            Section::Results => DiskInstance::new(disk, instance),
+            Section::LogPages => DiskInstance::internal(disk, instance, "log"),
+            Section::Records => DiskInstance::internal(disk, instance, "asset"),
         }))
     }
 
-    fn folder(&self, section: Section) -> &SectionFolder {
+    fn folder(&self, section: Section) -> &DiskInstance {
         &self.0[section as usize]
     }
 }
@@ -64,36 +61,12 @@ impl Records for DiskRecords {
     async fn get_message(
         &self,
         section: Section,
-        key: Digest,
+        action: Digest,
     ) -> Result<Option<Arc<ActionResult>>> {
-        self.folder(section).get(key).await
-    }
-
-    async fn put_message(
-        &self,
-        section: Section,
-        key: Digest,
-        message: ActionResult,
-    ) -> Result<()> {
-        self.folder(section).put(key, Arc::new(message)).await
-    }
-
-    async fn delete_message(&self, section: Section, key: Digest) -> Result<()> {
-        self.folder(section).delete(key).await
-    }
-}
-
-/// The records of one section, by their keys.
-#[derive(Debug)]
-struct SectionFolder {
-    instance: DiskInstance,
-}
-
-impl SectionFolder {
-    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        let disk = &self.instance.disk;
+        let instance = self.folder(section);
+        let disk = &instance.disk;
         for _ in 0..MAX_ATTEMPTS {
-            let Some(key) = self.instance.find_to_read(FileKind::Result, action).await? else {
+            let Some(key) = instance.find_to_read(FileKind::Result, action).await? else {
                 break;
             };
             let hit = |result| {
@@ -109,7 +82,7 @@ impl SectionFolder {
                     GuardResult::Timeout => None,
                 };
             match disk.open_entry(key, /* checksums */ None).await? {
-                Opened::Bytes(bytes) => match decode(self.instance.segment(), action, &bytes) {
+                Opened::Bytes(bytes) => match decode(instance.segment(), action, &bytes) {
                     Some(result) => {
                         let result = Arc::new(result);
                         if let Some(placeholder) = placeholder {
@@ -118,7 +91,7 @@ impl SectionFolder {
                         }
                         return hit(result);
                     }
-                    None => self.drop_unreadable(key).await?,
+                    None => instance.drop_unreadable(key).await?,
                 },
                 Opened::File(_) | Opened::Changed => disk.mark_unverified(&key),
             }
@@ -127,21 +100,29 @@ impl SectionFolder {
         Ok(None)
     }
 
-    async fn put(&self, action: Digest, result: Arc<ActionResult>) -> Result<()> {
-        let disk = &self.instance.disk;
+    async fn put_message(
+        &self,
+        section: Section,
+        action: Digest,
+        result: ActionResult,
+    ) -> Result<()> {
+        let instance = self.folder(section);
+        let result = Arc::new(result);
+        let disk = &instance.disk;
         disk.refuse_when_closed()?;
-        let key = self.instance.key_to_write(FileKind::Result, action);
-        let bytes = encode(self.instance.segment(), action, &result);
+        let key = instance.key_to_write(FileKind::Result, action);
+        let bytes = encode(instance.segment(), action, &result);
         disk.write_file(action, bytes.len() as u64, move |disk, reservation| {
             Ok(disk.write_result(&key, &bytes, Arc::clone(&result), reservation))
         })
         .await
     }
 
-    async fn delete(&self, digest: Digest) -> Result<()> {
-        let disk = Arc::clone(&self.instance.disk);
+    async fn delete_message(&self, section: Section, digest: Digest) -> Result<()> {
+        let instance = self.folder(section);
+        let disk = Arc::clone(&instance.disk);
         disk.refuse_when_closed()?;
-        let Some(key) = self.instance.find(FileKind::Result, digest).await? else { return Ok(()) };
+        let Some(key) = instance.find(FileKind::Result, digest).await? else { return Ok(()) };
         blocking("deleting a record", move || {
             let path = disk.path(&key);
             let _path_lock = disk.path_lock(digest);
@@ -157,11 +138,13 @@ impl SectionFolder {
         })
         .await
     }
+}
 
+impl DiskInstance {
     /// Drops a result that cannot be decoded, unless it was replaced meanwhile.
     async fn drop_unreadable(&self, key: Key) -> Result<()> {
-        let disk = Arc::clone(&self.instance.disk);
-        let segment = self.instance.segment().to_owned();
+        let disk = Arc::clone(&self.disk);
+        let segment = self.segment().to_owned();
         blocking("dropping a result", move || {
             let path = disk.path(&key);
             let read = || {
@@ -240,7 +223,7 @@ fn checksum(segment: &str, action: Digest, payload: &[u8]) -> blake3::Hash {
 
 impl fmt::Display for DiskRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.folder(Section::Results).instance.fmt(f)
+        fmt::Display::fmt(self.folder(Section::Results), f)
     }
 }
 
