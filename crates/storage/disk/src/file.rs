@@ -38,9 +38,8 @@ const MKDIR_ATTEMPTS: usize = 8;
 #[derive(Debug)]
 pub(super) struct TempFile {
     path: PathBuf,
-    /// False for a caller's file, which is never removed.
-    is_ours: bool,
-    is_placed: AtomicBool,
+    /// Whether the file stays on drop: it is in place, or it is a caller's.
+    is_kept: AtomicBool,
     /// The open file, if it was created with `O_TMPFILE` instead of under `path`.
     unnamed: Option<File>,
 }
@@ -52,7 +51,7 @@ impl TempFile {
         let file = disk.create_with_parents(&path, || {
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)
         })?;
-        Ok((file, Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: None }))
+        Ok((file, Self { path, is_kept: AtomicBool::new(false), unnamed: None }))
     }
 
     /// Writes and seals a whole blob. If possible it gets no temporary name, which saves two
@@ -69,7 +68,7 @@ impl TempFile {
         let path = disk.layout.temporary();
         let file = disk.create_with_parents(&path, || create_unnamed(&path))?;
         write(&file)?;
-        Ok(Self { path, is_ours: true, is_placed: AtomicBool::new(false), unnamed: Some(file) })
+        Ok(Self { path, is_kept: AtomicBool::new(false), unnamed: Some(file) })
     }
 
     /// The temporary path.
@@ -79,12 +78,7 @@ impl TempFile {
 
     /// Wraps a caller's file, which is not removed on drop.
     pub(super) fn adopt(path: &Path) -> Self {
-        Self {
-            path: path.to_owned(),
-            is_ours: false,
-            is_placed: AtomicBool::new(false),
-            unnamed: None,
-        }
+        Self { path: path.to_owned(), is_kept: AtomicBool::new(true), unnamed: None }
     }
 
     /// Moves the file to `target`, replacing any existing file and creating folders as needed.
@@ -96,12 +90,12 @@ impl TempFile {
                     link(file, &self.path)?;
                 }
                 linked => {
-                    return linked.inspect(|()| self.is_placed.store(true, Ordering::Relaxed));
+                    return linked.inspect(|()| self.is_kept.store(true, Ordering::Relaxed));
                 }
             }
         }
         with_folders(target, || fs::rename(&self.path, target))?;
-        self.is_placed.store(true, Ordering::Relaxed);
+        self.is_kept.store(true, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -154,7 +148,7 @@ fn with_folders<T>(target: &Path, create: impl Fn() -> io::Result<T>) -> io::Res
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        if self.is_ours && !*self.is_placed.get_mut() {
+        if !*self.is_kept.get_mut() {
             // The folder of temporary files is emptied at the next start in any case.
             let _ = fs::remove_file(&self.path);
         }

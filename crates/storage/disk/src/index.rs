@@ -305,7 +305,7 @@ impl Index {
         self.entry(slot.0).flags & SEEN != 0
     }
 
-    /// Forgets an entry, pinned or not.
+    /// Forgets an entry, pinned or not. Returns whether it was known.
     pub(super) fn remove(&mut self, key: &Key) -> bool {
         let Some(IndexHit { slot: Slot(slot), .. }) = self.find(key) else { return false };
         self.unlink(slot, key);

@@ -231,10 +231,7 @@ impl Disk {
         // Until the startup scan has ended, the index may list entries that were evicted before a
         // crash. A missing file is then no sign of another program.
         let is_complete = self.is_index_complete();
-        let mut index = self.index();
-        let was_known = index.find(key).is_some();
-        index.remove(key);
-        drop(index);
+        let was_known = self.index().remove(key);
         self.forget_in_memory(key);
         if was_known && is_complete {
             self.repair.record_lost_file();

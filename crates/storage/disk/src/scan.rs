@@ -101,17 +101,14 @@ impl Disk {
     async fn list(self: &Arc<Self>, folder: &Path) -> Result<Vec<String>> {
         let folder: PathBuf = folder.to_owned();
         blocking("listing a folder", move || {
+            let failed = |error| Error::unavailable(format!("listing {}", folder.display()), error);
             let entries = match fs::read_dir(&folder) {
                 Ok(entries) => entries,
                 Err(error) if is_absent(&error) => return Ok(Vec::new()),
-                Err(error) => {
-                    return Err(Error::unavailable(format!("listing {}", folder.display()), error));
-                }
+                Err(error) => return Err(failed(error)),
             };
             let names: io::Result<Vec<_>> = entries.map(|entry| Ok(entry?.file_name())).collect();
-            let names = names.map_err(|error| {
-                Error::unavailable(format!("listing {}", folder.display()), error)
-            })?;
+            let names = names.map_err(failed)?;
             if names.is_empty() {
                 // A later writer creates the folder again.
                 let _ = fs::remove_dir(&folder);

@@ -50,10 +50,7 @@ impl HashedFile {
     /// # Errors
     /// If the file cannot be read or is not a regular file.
     pub fn hash(function: Function, path: &Path) -> io::Result<Self> {
-        Self::hash_open(function, open_regular(path)?, path)
-    }
-
-    fn hash_open(function: Function, mut file: File, path: &Path) -> io::Result<Self> {
+        let mut file = open_regular(path)?;
         let metadata = file.metadata()?;
         if !metadata.is_file() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "is not a regular file"));

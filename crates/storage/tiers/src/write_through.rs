@@ -11,7 +11,7 @@
 //! otherwise exhaust it.
 //!
 //! # Why an acknowledged blob is whole and stored
-//! 1. `write` returns `Ok` only as the result of the backing store's `put`. Uncompressed input is
+//! 1. `put` returns `Ok` only as the result of the backing store's `put`. Uncompressed input is
 //!    hashed here, once for both tiers, and its last piece enters the pipes only if it matches.
 //!    Each tier checks the size, and hashes compressed input, so a pipe that closes early stores
 //!    nothing.
@@ -63,12 +63,22 @@ impl Cas for WriteThrough {
         self.inner.get(digest, options).await
     }
 
+    /// Writes a blob to both tiers. Errors of the local cache matter only if the upload has to read
+    /// from it.
     async fn put(&self, digest: Digest, source: Source) -> Result<()> {
-        self.write(digest, source).await
+        let Source { encoding, content } = source;
+        match content {
+            SourceContent::Bytes(bytes) => self.write_bytes(digest, encoding, bytes).await,
+            SourceContent::Stream(stream) if encoding == Encoding::Identity => {
+                self.verify_and_write(digest, stream).await
+            }
+            SourceContent::Stream(frames) => self.write_stream(digest, encoding, frames).await,
+            SourceContent::File(file) => self.write_file(digest, file).await,
+        }
     }
 
     async fn put_verified(&self, digest: Digest, stream: SourceStream) -> Result<()> {
-        self.write(digest, stream.into()).await
+        self.verify_and_write(digest, stream).await
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
@@ -87,20 +97,6 @@ impl fmt::Display for WriteThrough {
 }
 
 impl WriteThrough {
-    /// Writes a blob to both tiers. Errors of the local cache matter only if the upload has to read
-    /// from it.
-    async fn write(&self, digest: Digest, source: Source) -> Result<()> {
-        let Source { encoding, content } = source;
-        match content {
-            SourceContent::Bytes(bytes) => self.write_bytes(digest, encoding, bytes).await,
-            SourceContent::Stream(stream) if encoding == Encoding::Identity => {
-                self.verify_and_write(digest, stream).await
-            }
-            SourceContent::Stream(frames) => self.write_stream(digest, encoding, frames).await,
-            SourceContent::File(file) => self.write_file(digest, file).await,
-        }
-    }
-
     async fn write_bytes(&self, digest: Digest, encoding: Encoding, bytes: Bytes) -> Result<()> {
         if encoding == Encoding::Identity {
             VerifiedBlob::new(digest, bytes.clone()).await?;

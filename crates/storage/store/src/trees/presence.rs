@@ -20,7 +20,7 @@ use std::{
 use bbb_digest::Digest;
 use tokio::{task, time::Instant};
 
-use super::{Subtree, TreeError, Trees, Walk, reading::post_order};
+use super::{Subtree, TreeError, Trees, reading::post_order};
 use crate::{Error, Result};
 
 /// How long a positive existence check is reused. Long enough that widely shared subtrees are
@@ -138,12 +138,10 @@ impl Trees {
     /// # Errors
     /// If a directory is invalid, the tree is too large or too deep, or the store fails.
     pub async fn missing(&self, root: Digest) -> Result<Vec<Digest>, TreeError> {
-        let Walk { directories, missing, .. } = &self.walk(root).await?;
-        let blobs = directories.iter().flat_map(|(digest, directory)| {
-            std::iter::once(*digest).chain(directory.files.iter().map(|file| file.digest))
-        });
+        let walk = self.walk(root).await?;
+        let blobs = walk.digests();
         let mut absent = self.absent(Box::new(blobs)).await?;
-        absent.extend(missing);
+        absent.extend(&walk.missing);
         if !absent.is_empty() {
             self.cache.presence_clock.invalidate();
         }
