@@ -13,9 +13,9 @@ use std::{
 };
 
 use bbb_lifecycle::Stop;
-use bbb_store::{Error, Result};
+use bbb_store::{Error, Result, blocking_io};
 
-use super::{Disk, blocking, snapshot::Snapshot};
+use super::{Disk, snapshot::Snapshot};
 
 /// How many entries are loaded per acquisition of the index lock, which takes about 0.1 ms.
 const ENTRIES_AT_ONCE: usize = 128;
@@ -69,9 +69,8 @@ impl Disk {
     ) -> Loading {
         let disk = Arc::clone(self);
         let stop = stop.clone();
-        let loaded = blocking("reading the snapshot", move || {
+        let loaded = blocking_io("reading the snapshot", move || {
             disk.load_snapshot_blocking(snapshot, &stop)
-                .map_err(|error| Error::unavailable("reading the snapshot", error))
         });
         match loaded.await {
             Ok(true) => {

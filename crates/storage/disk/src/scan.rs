@@ -6,7 +6,7 @@ use std::{fs, io, path::Path, path::PathBuf, sync::Arc};
 
 use bbb_digest::Function;
 use bbb_lifecycle::Stop;
-use bbb_store::{Error, Result};
+use bbb_store::{Error, Result, blocking_io};
 
 use super::{
     Disk, blocking,
@@ -29,10 +29,7 @@ impl Disk {
             return;
         }
         let disk = Arc::clone(&self);
-        let emptied = blocking("emptying the trash", move || {
-            state::empty_trash(&disk.layout)
-                .map_err(|error| Error::unavailable("emptying the trash", error))
-        });
+        let emptied = blocking_io("emptying the trash", move || state::empty_trash(&disk.layout));
         if let Err(error) = emptied.await {
             tracing::warn!(%error, "Failed to delete temporary files of the previous run; they still take space in --cache_dir. Correct their owner, and restart the node");
         }

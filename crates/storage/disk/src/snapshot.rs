@@ -18,10 +18,11 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_lifecycle::Stop;
+use bbb_store::blocking_io;
 use tokio::time;
 
 use super::{
-    Disk, blocking,
+    Disk,
     index::{InstanceId, Key},
     instance::InstanceFolders,
     layout::FileKind,
@@ -217,10 +218,7 @@ impl Disk {
                 continue;
             }
             let disk = Arc::clone(&self);
-            let written = blocking("writing the snapshot", move || {
-                disk.write_snapshot()
-                    .map_err(|error| bbb_store::Error::unavailable("writing the snapshot", error))
-            });
+            let written = blocking_io("writing the snapshot", move || disk.write_snapshot());
             match written.await {
                 Ok(()) => written_at = now,
                 Err(error) => {

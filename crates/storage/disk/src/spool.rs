@@ -10,7 +10,7 @@ use std::{
 };
 
 use bbb_dyn_async::dyn_async;
-use bbb_store::{Error, FileGuard, PinnedFile, Result, Spool};
+use bbb_store::{Error, FileGuard, PinnedFile, Result, Spool, blocking_io};
 use bbb_sync::lock;
 use bytes::Bytes;
 
@@ -48,8 +48,7 @@ impl SpoolWriter {
             let reader = PinnedFile::new(read_only, 0..0, Arc::clone(&file) as _);
             Ok(Self { disk, writable: Arc::new(writable), file, reader })
         };
-        let what = "creating a file";
-        blocking(what, move || create().map_err(|error| Error::unavailable(what, error))).await
+        blocking_io("creating a file", create).await
     }
 }
 

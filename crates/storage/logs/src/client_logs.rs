@@ -7,13 +7,11 @@ use std::{io, path::Path, sync::Arc, time::SystemTime};
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{Channel, LogId, LogResource, LogWriteResource};
-use bbb_store::{
-    Cas, Encoding, Error, HashedFile, ReadOptions, Result, Source, SourceContent, blocking,
-};
+use bbb_store::{Cas, Error, HashedFile, ReadOptions, Result, SourceStream, blocking, blocking_io};
 use futures::TryStreamExt as _;
 
 use super::{
-    LocalLogs, LogError, LogPiece, LogWriteStatus, blocking_io,
+    LocalLogs, LogError, LogPiece, LogWriteStatus,
     live_log::LiveLog,
     writer::{ClientLogWriter, LogFile, QuotaShare},
 };
@@ -190,6 +188,6 @@ fn is_gone(path: &Path) -> bool {
 /// Retries a `put` from the CAS's own copy, after one tier took the file and another tier failed.
 async fn store_again(cas: &dyn Cas, digest: Digest) -> Result<()> {
     let blob = cas.get(digest, ReadOptions::ALL).await?;
-    let content = SourceContent::Stream(Box::pin(blob.into_stream().map_err(io::Error::other)));
-    cas.put(digest, Source { encoding: Encoding::Identity, content }).await
+    let stream: SourceStream = Box::pin(blob.into_stream().map_err(io::Error::other));
+    cas.put(digest, stream.into()).await
 }

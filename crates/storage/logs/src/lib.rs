@@ -124,13 +124,5 @@ pub trait Logs: Send + Sync + 'static {
     async fn write_status(&self, log: &LogWriteResource) -> Result<LogWriteStatus, LogError>;
 }
 
-/// Runs file operations on a blocking thread. An error says that `what` has failed.
-async fn blocking_io<T: Send + 'static>(
-    what: &'static str,
-    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> Result<T, Error> {
-    bbb_store::blocking(what, move || work().map_err(|error| Error::unavailable(what, error))).await
-}
-
 #[cfg(test)]
 mod tests;

@@ -14,10 +14,10 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::ExternalPin;
 use bbb_reapi::LogHost;
-use bbb_store::Error;
+use bbb_store::{Error, blocking_io};
 use bytes::Bytes;
 
-use super::{ActionLogs, LocalLogs, blocking_io, client_logs::RESERVATION_BYTES};
+use super::{ActionLogs, LocalLogs, client_logs::RESERVATION_BYTES};
 
 /// The stdout and stderr of one attempt. Dropping this without calling `end` marks them as
 /// interrupted.

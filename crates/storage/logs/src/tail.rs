@@ -3,13 +3,13 @@
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path, sync::Arc, time::Duration};
 
 use bbb_lifecycle::Stop;
-use bbb_store::{Cas, ReadOptions};
+use bbb_store::{Cas, ReadOptions, blocking_io};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{sync::watch, time};
 
 use super::{
-    LogBytes, LogError, blocking_io,
+    LogBytes, LogError,
     live_log::{LiveLog, LogStatus},
 };
 

@@ -16,3 +16,14 @@ pub async fn blocking<T: Send + 'static>(
     let done = bbb_sync::spawn_blocking(work).await;
     done.map_err(|error| Error::unavailable(what, io::Error::other(error)))?
 }
+
+/// Runs file operations on a blocking thread.
+///
+/// # Errors
+/// [`Error::Unavailable`], which says that `what` has failed.
+pub async fn blocking_io<T: Send + 'static>(
+    what: &'static str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T> {
+    blocking(what, move || work().map_err(|error| Error::unavailable(what, error))).await
+}

@@ -47,7 +47,7 @@ pub mod zstd;
 pub use action_cache::{ActionCache, ActionResult, ResultRecords};
 pub use backing::{BackingStore, BackingStores, BucketIndex, Existence, SharedStore};
 pub use blob::{Blob, Content, Encoding, FileGuard, PinnedFile, ReadOptions};
-pub use blocking::blocking;
+pub use blocking::{blocking, blocking_io};
 pub use buffer::READ_CHUNK_BYTES;
 pub use cas::{Cas, CasExt};
 pub use closed::DenyAll;

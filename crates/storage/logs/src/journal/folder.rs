@@ -12,11 +12,10 @@ use bbb_disk::{ExternalEntries, ExternalEntry};
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::LogHost;
-use bbb_store::{Error, Result, blocking};
+use bbb_store::{Error, Result, blocking, blocking_io};
 use bytes::Bytes;
 
 use super::{EntryName, JournalStore};
-use crate::blocking_io;
 
 /// The maximum number of entries listed per node.
 const MAX_LISTED: usize = 64 << 10;
