@@ -47,6 +47,13 @@ struct PendingLogs {
     count: usize,
 }
 
+impl PendingLogs {
+    fn add(&mut self, group: PageGroup, logs: &[(LogId, Digest)]) {
+        self.count += logs.len();
+        self.groups.entry(group).or_default().extend_from_slice(logs);
+    }
+}
+
 impl LogIndex {
     pub(super) fn new(instances: Arc<Instances>) -> Self {
         Self { instances, pending: Mutex::default() }
@@ -59,8 +66,7 @@ impl LogIndex {
             tracing::warn!(%log, "Log index queue is full; this log will only be readable for a short time. Check the bucket, or the disk without one");
             return false;
         }
-        pending.count += 1;
-        pending.groups.entry(group(log)).or_default().push((log.id, digest));
+        pending.add(group(log), &[(log.id, digest)]);
         true
     }
 
@@ -77,13 +83,7 @@ impl LogIndex {
                     }
                     Err(error) => {
                         tracing::warn!(%error, "Failed to write the index of finished logs; will retry. Check the bucket, or the disk without one");
-                        let mut pending = self.pending();
-                        pending.count += page_logs.len();
-                        pending
-                            .groups
-                            .entry(group.clone())
-                            .or_default()
-                            .extend_from_slice(page_logs);
+                        self.pending().add(group.clone(), page_logs);
                     }
                 }
             }

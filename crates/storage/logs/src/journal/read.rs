@@ -7,38 +7,24 @@ use bbb_reapi::LogResource;
 use bbb_store::{Error, blocking};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::sync::Semaphore;
 
-use super::{EntryName, JournalStore, entry};
+use super::{EntryName, entry, write::Journal};
 use crate::{LogBytes, LogError};
 
 /// The tolerated clock skew in seconds. One node timestamps a log's ID and another its entries. A
 /// larger skew is unlikely, because S3 would reject the node's requests.
 const MAX_CLOCK_SKEW_SECONDS: u32 = 15 * 60;
 
-/// The maximum number of concurrent entry reads across all readers.
-const MAX_CONCURRENT_READS: usize = 8;
-
-/// Reads the journal of any node.
-#[derive(Debug)]
-pub(super) struct JournalReader {
-    store: Arc<dyn JournalStore>,
-    permits: Semaphore,
-}
-
 /// The offset and bytes of a log's segment in one entry, if there is one.
 type SegmentAtOffset = Option<(u64, Bytes)>;
 
-impl JournalReader {
-    pub(super) fn new(store: Arc<dyn JournalStore>) -> Self {
-        Self { store, permits: Semaphore::new(MAX_CONCURRENT_READS) }
-    }
-
+impl Journal {
     /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Truncated`].
+    /// Used when no node hosts the log any more.
     ///
     /// # Errors
     /// [`LogError::Unknown`] if no entry contains the log, [`LogError::Storage`] on any fault.
-    pub(super) async fn read(
+    pub(crate) async fn read(
         self: &Arc<Self>,
         log: &LogResource,
         offset: u64,
@@ -47,9 +33,9 @@ impl JournalReader {
         let mut names = self.store.list(log.id.host, u64::from(since) * 1000).await?;
         // Each entry's name has a Bloom filter of the logs in it.
         names.retain(|name| name.filter.may_have(log.id));
-        let reader = Arc::clone(self);
+        let journal = Arc::clone(self);
         let log = log.clone();
-        let fetch = move |name| Arc::clone(&reader).fetch(name, log.clone());
+        let fetch = move |name| Arc::clone(&journal).fetch(name, log.clone());
         // No read-ahead: a prefetch would hold its permit for as long as the reader stalls.
         let mut found = stream::iter(names).then(fetch).boxed();
         let first = loop {
@@ -85,7 +71,7 @@ impl JournalReader {
         log: LogResource,
     ) -> Result<SegmentAtOffset, Error> {
         // The semaphore is never closed.
-        let _permit = self.permits.acquire().await;
+        let _permit = self.read_permits.acquire().await;
         let Some(bytes) = self.store.read(&name).await? else { return Ok(None) };
         let decoded = blocking("reading a journal", move || Ok(entry::decode(&name, &bytes)));
         match decoded.await? {

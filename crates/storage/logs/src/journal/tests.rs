@@ -184,7 +184,7 @@ async fn slow_readers_do_not_block_others() {
         let part = entry::LogSegment { log: log.clone(), offset: 3 * at, bytes };
         journals.write(&name, entry::encode(&name, &[part]).unwrap()).await.unwrap();
     }
-    let journal = Journal::new(LogHost(7), journals);
+    let journal = Arc::new(Journal::new(LogHost(7), journals));
     let reading = async {
         let mut slow = Vec::new();
         for _ in 0..READERS {

@@ -16,13 +16,13 @@ use std::{
 use bbb_reapi::{LogHost, LogResource};
 use bbb_store::{Result, blocking};
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 
 use super::{
     EntryName, JournalStore, LogBloomFilter,
     entry::{self, LogSegment},
-    read::JournalReader,
 };
-use crate::{LogBytes, LogError, live_log::LiveLog, tail};
+use crate::{live_log::LiveLog, tail};
 
 /// The maximum log data in one entry. Any excess goes into the next entry, without delay.
 const MAX_ENTRY_LOG_BYTES: usize = 4 << 20;
@@ -46,6 +46,9 @@ const MAX_INTERRUPTED_BYTES: usize = 16 << 20;
 /// The batch size for deleting entries.
 const MAX_REMOVED: usize = 1000;
 
+/// The maximum number of concurrent entry reads across all readers.
+const MAX_CONCURRENT_READS: usize = 8;
+
 /// Younger logs are skipped, so that most short actions never reach the journal.
 pub(crate) const MIN_LOG_AGE: Duration = Duration::from_millis(100);
 
@@ -55,8 +58,8 @@ pub(crate) struct Journal {
     host: LogHost,
     /// The random ID of this process in the names of its entries.
     incarnation: u32,
-    store: Arc<dyn JournalStore>,
-    reader: Arc<JournalReader>,
+    pub(super) store: Arc<dyn JournalStore>,
+    pub(super) read_permits: Semaphore,
     state: Mutex<JournalState>,
 }
 
@@ -111,17 +114,8 @@ struct Candidate {
 impl Journal {
     pub(crate) fn new(host: LogHost, store: Arc<dyn JournalStore>) -> Self {
         let incarnation = uuid::Uuid::new_v4().as_u128() as u32;
-        let reader = Arc::new(JournalReader::new(Arc::clone(&store)));
-        Self { host, incarnation, store, reader, state: Mutex::default() }
-    }
-
-    /// Streams the journaled bytes of a log from `offset`, then yields [`LogError::Truncated`].
-    /// Used when no node hosts the log any more.
-    ///
-    /// # Errors
-    /// [`LogError::Unknown`] if the log is not in the journal, [`LogError::Storage`] on any fault.
-    pub(crate) async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
-        self.reader.read(log, offset).await
+        let read_permits = Semaphore::new(MAX_CONCURRENT_READS);
+        Self { host, incarnation, store, read_permits, state: Mutex::default() }
     }
 
     /// Writes one entry with the new data of these logs. Returns whether more data remains. Must
