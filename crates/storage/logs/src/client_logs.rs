@@ -13,6 +13,7 @@ use futures::TryStreamExt as _;
 use super::{
     LocalLogs, LogError, LogPiece, LogWriteStatus,
     live_log::LiveLog,
+    lock,
     writer::{ClientLogWriter, LogFile, QuotaShare},
 };
 
@@ -39,7 +40,7 @@ impl LocalLogs {
         let file = blocking_io("creating a log", move || LogFile::make(file_path)).await?;
         let writer = ClientLogWriter::new(file, share);
         let token = writer.token;
-        self.table().live.insert(log.clone(), LiveLog::new(path, Some(writer)));
+        lock(&self.table).live.insert(log.clone(), LiveLog::new(path, Some(writer)));
         Ok(LogWriteResource { log, token })
     }
 
@@ -53,7 +54,7 @@ impl LocalLogs {
             Err(error) => {
                 // A finished log's token is not kept. No check is needed: any reader can see that
                 // it ended.
-                let has_ended = self.table().ended.contains_key(&log.log);
+                let has_ended = lock(&self.table).ended.contains_key(&log.log);
                 return Err(if has_ended { LogError::Ended } else { error });
             }
         };
@@ -83,7 +84,7 @@ impl LocalLogs {
                     live.writer.as_ref().map(ClientLogWriter::state).ok_or(LogError::Unknown)?;
                 Ok(LogWriteStatus { committed: state.len, has_ended: state.has_ended })
             }
-            Err(error) => match self.table().ended.get(&log.log) {
+            Err(error) => match lock(&self.table).ended.get(&log.log) {
                 Some(digest) => {
                     Ok(LogWriteStatus { committed: digest.size_bytes(), has_ended: true })
                 }
@@ -128,7 +129,7 @@ impl LocalLogs {
 
     /// Looks up a live client-written log and checks the token.
     fn find_writable(&self, log: &LogWriteResource) -> Result<Arc<LiveLog>, LogError> {
-        let live = self.table().live.get(&log.log).cloned().ok_or(LogError::Unknown)?;
+        let live = lock(&self.table).live.get(&log.log).cloned().ok_or(LogError::Unknown)?;
         match &live.writer {
             Some(writer) if writer.token == log.token => Ok(live),
             _ => Err(LogError::Unknown),

@@ -8,7 +8,7 @@ use std::{
     collections::{HashMap, VecDeque},
     fs, io,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -25,6 +25,7 @@ use super::{
     LogBytes, LogError, LogPiece, LogWriteStatus, Logs,
     journal::{Journal, MIN_LOG_AGE},
     live_log::{LiveLog, LogStatus},
+    lock,
     pages::LogIndex,
     tail,
     writer::{ClientLogWriter, Quota},
@@ -66,7 +67,7 @@ pub struct LocalLogs {
     journal: Arc<Journal>,
     /// Requested when the node begins to shut down.
     leaving: Stop,
-    table: Mutex<LogTable>,
+    pub(super) table: Mutex<LogTable>,
 }
 
 #[derive(Default)]
@@ -154,7 +155,7 @@ impl LocalLogs {
             let id = LogId { host, number, channel };
             let log = LogResource { instance: instance.clone(), id };
             let live = LiveLog::new(path, None);
-            self.table().live.insert(log.clone(), Arc::clone(&live));
+            lock(&self.table).live.insert(log.clone(), Arc::clone(&live));
             (log, live)
         };
         let both = [begin(Channel::Stdout, stdout), begin(Channel::Stderr, stderr)];
@@ -167,7 +168,7 @@ impl LocalLogs {
     /// # Errors
     /// As [`Logs::read`].
     pub async fn read_stored(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
-        let known = self.table().ended.get(log).copied();
+        let known = lock(&self.table).ended.get(log).copied();
         let found = match known {
             Some(digest) => Some(digest),
             None => self.index.find(log).await?,
@@ -191,7 +192,7 @@ impl LocalLogs {
         needs_page: bool,
     ) {
         // Record the digest first, so that readers woken by the status change find the blob.
-        self.table().remember(log, digest);
+        lock(&self.table).remember(log, digest);
         live.digest.get_or_init(|| digest);
         // End the log before queueing its page, so that no journal entry registers it after
         // `forget`.
@@ -200,7 +201,7 @@ impl LocalLogs {
         if !(needs_page && self.index.enqueue(log, digest)) {
             self.journal.forget([log]);
         }
-        self.table().live.remove(log);
+        lock(&self.table).live.remove(log);
     }
 
     /// Ends a log that will not become a blob. If it is this node's own, the journal keeps its
@@ -208,7 +209,7 @@ impl LocalLogs {
     pub(super) fn interrupt(&self, log: &LogResource, live: &LiveLog) {
         let len = fs::symlink_metadata(&live.path).map_or(0, |metadata| metadata.len());
         live.status.send_replace(LogStatus::Interrupted(len));
-        let mut table = self.table();
+        let mut table = lock(&self.table);
         // An external worker may have come back to this node, and registered the log again.
         if table.live.get(log).is_some_and(|known| std::ptr::eq(&**known, live)) {
             table.live.remove(log);
@@ -247,7 +248,7 @@ impl LocalLogs {
         let mut is_failing = false;
         while stop.until_requested(time::sleep(pause)).await.is_some() {
             let begun = Instant::now();
-            let live = self.table().live.clone();
+            let live = lock(&self.table).live.clone();
             let own = live.into_iter().filter(|(log, _)| log.id.host == self.host);
             let outcome = self.journal.write_entry(own.collect()).await;
             let outcome = self.journal.write_interrupted().await.and(outcome);
@@ -289,14 +290,10 @@ impl LocalLogs {
         &self,
         condition: impl Fn(&ClientLogWriter) -> bool,
     ) -> Vec<(LogResource, Arc<LiveLog>)> {
-        let table = self.table();
+        let table = lock(&self.table);
         let wanted = |live: &LiveLog| live.writer.as_ref().is_some_and(&condition);
         let wanted = table.live.iter().filter(|(_, live)| wanted(live));
         wanted.map(|(log, live)| (log.clone(), Arc::clone(live))).collect()
-    }
-
-    pub(super) fn table(&self) -> MutexGuard<'_, LogTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -317,7 +314,7 @@ impl LogTable {
 #[deny(clippy::missing_trait_methods)]
 impl Logs for LocalLogs {
     async fn read(&self, log: &LogResource, offset: u64) -> Result<LogBytes, LogError> {
-        let live = self.table().live.get(log).cloned();
+        let live = lock(&self.table).live.get(log).cloned();
         if let Some(live) = live {
             let mut status = live.status.subscribe();
             let opened = tail::open(&live.path).await;

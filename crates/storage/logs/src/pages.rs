@@ -11,12 +11,14 @@
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{LogHost, LogId, LogResource};
 use bbb_store::{Instances, Namespace::LogPages, Record, RecordName, Result};
+
+use super::lock;
 
 /// The maximum number of logs queued for a page. Further logs can be found only while the node has
 /// their digests in memory.
@@ -61,7 +63,7 @@ impl LogIndex {
 
     /// Queues a log for the next flush. Returns false if the queue is full.
     pub(super) fn enqueue(&self, log: &LogResource, digest: Digest) -> bool {
-        let mut pending = self.pending();
+        let mut pending = lock(&self.pending);
         if pending.count >= MAX_PENDING {
             tracing::warn!(%log, "Log index queue is full; this log will only be readable for a short time. Check the bucket, or the disk without one");
             return false;
@@ -72,7 +74,7 @@ impl LogIndex {
 
     /// Writes pages for the queued logs and returns the logs written. Failed ones are queued again.
     pub(super) async fn flush(&self) -> Vec<LogResource> {
-        let groups = mem::take(&mut *self.pending()).groups;
+        let groups = mem::take(&mut *lock(&self.pending)).groups;
         let mut flushed = Vec::new();
         for (group, logs) in groups {
             for page_logs in logs.chunks(MAX_IN_PAGE) {
@@ -83,7 +85,7 @@ impl LogIndex {
                     }
                     Err(error) => {
                         tracing::warn!(%error, "Failed to write the index of finished logs; will retry. Check the bucket, or the disk without one");
-                        self.pending().add(group.clone(), page_logs);
+                        lock(&self.pending).add(group.clone(), page_logs);
                     }
                 }
             }
@@ -107,7 +109,7 @@ impl LogIndex {
     /// Looks up the digest of a finished log in the queue and the stored pages.
     pub(super) async fn find(&self, log: &LogResource) -> Result<Option<Digest>> {
         let group = group(log);
-        if let Some(pending) = self.pending().groups.get(&group)
+        if let Some(pending) = lock(&self.pending).groups.get(&group)
             && let Some((_, digest)) = pending.iter().find(|(id, _)| *id == log.id)
         {
             return Ok(Some(*digest));
@@ -125,10 +127,6 @@ impl LogIndex {
             }
         }
         Ok(None)
-    }
-
-    fn pending(&self) -> MutexGuard<'_, PendingLogs> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     io,
     os::unix::fs::FileExt as _,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -14,7 +14,7 @@ use bbb_disk::ExternalPin;
 use bbb_store::{Error, HashedFile};
 use tokio::time::Instant;
 
-use super::{LogError, LogPiece};
+use super::{LogError, LogPiece, lock};
 
 /// The maximum number of open client-written logs.
 const MAX_OPEN_LOGS: usize = 1024;
@@ -115,13 +115,13 @@ impl ClientLogWriter {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, WriterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 
 impl Quota {
     pub(super) fn take_log(self: &Arc<Self>) -> Result<QuotaShare, LogError> {
-        let mut counts = self.counts();
+        let mut counts = lock(&self.0);
         if counts.logs >= MAX_OPEN_LOGS {
             return Err(LogError::Full(format!(
                 "the limit of {MAX_OPEN_LOGS} open logs is reached"
@@ -132,7 +132,7 @@ impl Quota {
     }
 
     pub(super) fn take_bytes(self: &Arc<Self>, bytes: u64) -> Result<QuotaShare, LogError> {
-        let mut counts = self.counts();
+        let mut counts = lock(&self.0);
         if counts.bytes + bytes > MAX_WRITTEN_BYTES {
             return Err(LogError::Full(format!(
                 "open logs have reached their total limit of {MAX_WRITTEN_BYTES} bytes"
@@ -142,14 +142,10 @@ impl Quota {
         Ok(QuotaShare { quota: Arc::clone(self), logs: 0, bytes })
     }
 
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How many logs there are, and how many bytes they have.
     #[cfg(test)]
     pub(super) fn taken(&self) -> (usize, u64) {
-        let counts = self.counts();
+        let counts = lock(&self.0);
         (counts.logs, counts.bytes)
     }
 }
@@ -163,7 +159,7 @@ impl QuotaShare {
 
 impl Drop for QuotaShare {
     fn drop(&mut self) {
-        let mut counts = self.quota.counts();
+        let mut counts = lock(&self.quota.0);
         counts.logs -= self.logs;
         counts.bytes -= self.bytes;
     }

@@ -5,7 +5,7 @@ use std::{
     collections::HashMap,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_disk::{ExternalEntries, ExternalEntry};
@@ -16,6 +16,7 @@ use bbb_store::{Error, Result, blocking, blocking_io};
 use bytes::Bytes;
 
 use super::{EntryName, JournalStore};
+use crate::lock;
 
 /// The maximum number of entries listed per node.
 const MAX_LISTED: usize = 64 << 10;
@@ -75,16 +76,12 @@ impl JournalFolder {
             let _ = fs::remove_file(path);
         });
         let cache_entry = self.external_entries.add(bytes, on_evict).await?;
-        self.cache_entries().insert(*entry, cache_entry);
+        lock(&self.cache_entries).insert(*entry, cache_entry);
         Ok(())
     }
 
     fn path(&self, entry: &EntryName) -> PathBuf {
         self.folder.join(EntryName::folder(entry.host)).join(entry.file())
-    }
-
-    fn cache_entries(&self) -> MutexGuard<'_, HashMap<EntryName, ExternalEntry>> {
-        self.cache_entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -132,7 +129,7 @@ impl JournalStore for JournalFolder {
             Ok(())
         };
         blocking("removing log journal entries", remove).await?;
-        let mut cache_entries = self.cache_entries();
+        let mut cache_entries = lock(&self.cache_entries);
         let removed: Vec<_> =
             entries.iter().filter_map(|entry| cache_entries.remove(entry)).collect();
         drop(cache_entries);

@@ -9,7 +9,7 @@ use std::{
     io,
     os::unix::fs::FileExt as _,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
@@ -22,7 +22,7 @@ use super::{
     EntryName, JournalStore, LogBloomFilter,
     entry::{self, LogSegment},
 };
-use crate::{live_log::LiveLog, tail};
+use crate::{live_log::LiveLog, lock, tail};
 
 /// The maximum log data in one entry. Any excess goes into the next entry, without delay.
 const MAX_ENTRY_LOG_BYTES: usize = 4 << 20;
@@ -145,9 +145,9 @@ impl Journal {
             Ok(Some((name, bytes, ends.collect::<Vec<_>>(), has_more)))
         });
         let Some((name, bytes, ends, has_more)) = made.await? else { return Ok(false) };
-        let number = self.state().begin_write(name, &ends);
+        let number = lock(&self.state).begin_write(name, &ends);
         let wrote = self.store.write(&name, bytes).await;
-        self.state().end_write(number, if wrote.is_ok() { &ends } else { &[] });
+        lock(&self.state).end_write(number, if wrote.is_ok() { &ends } else { &[] });
         wrote.map(|()| has_more)
     }
 
@@ -158,7 +158,7 @@ impl Journal {
         let mut bytes = vec![0; len.min(MAX_SEGMENT_BYTES as u64) as usize];
         let is_read = len > 0
             && tail::open_blocking(path).and_then(|file| file.read_exact_at(&mut bytes, 0)).is_ok();
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let queued: usize = state.interrupted.iter().map(|segment| segment.bytes.len()).sum();
         if is_read && queued < MAX_INTERRUPTED_BYTES && state.interrupted.len() < MAX_SEGMENTS {
             state.interrupted.push(LogSegment { log: log.clone(), offset: 0, bytes: bytes.into() });
@@ -174,7 +174,7 @@ impl Journal {
     /// As [`JournalStore::write`]. The next call tries again.
     pub(crate) async fn write_interrupted(&self) -> Result<()> {
         loop {
-            let segments = self.state().next_interrupted();
+            let segments = lock(&self.state).next_interrupted();
             let count = segments.len();
             if count == 0 {
                 return Ok(());
@@ -183,14 +183,14 @@ impl Journal {
             let bytes =
                 blocking("compressing logs", move || entry::encode(&name, &segments)).await?;
             self.store.write(&name, bytes).await?;
-            let written: Vec<_> = self.state().interrupted.drain(..count).collect();
+            let written: Vec<_> = lock(&self.state).interrupted.drain(..count).collect();
             self.forget(written.iter().map(|segment| &segment.log));
         }
     }
 
     /// Releases the entries of logs that are now readable elsewhere or were discarded.
     pub(crate) fn forget<'a>(&self, logs: impl IntoIterator<Item = &'a LogResource>) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         logs.into_iter().for_each(|log| state.forget(log));
     }
 
@@ -198,7 +198,7 @@ impl Journal {
     pub(crate) async fn delete_unneeded_entries(&self) {
         loop {
             let pending_deletion: Vec<_> = {
-                let mut state = self.state();
+                let mut state = lock(&self.state);
                 let left = state.pending_deletion.len().saturating_sub(MAX_REMOVED);
                 state.pending_deletion.split_off(left)
             };
@@ -207,7 +207,7 @@ impl Journal {
             }
             if let Err(error) = self.store.remove(&pending_deletion).await {
                 tracing::debug!(%error, "Failed to delete log journal entries; will retry");
-                self.state().pending_deletion.extend(pending_deletion);
+                lock(&self.state).pending_deletion.extend(pending_deletion);
                 return;
             }
         }
@@ -216,7 +216,7 @@ impl Journal {
     /// Selects the logs to check, least recently journaled first. Returns `None` while there are
     /// too many entries.
     fn select_logs(&self, live: Vec<(LogResource, Arc<LiveLog>)>) -> Option<Vec<Candidate>> {
-        let state = self.state();
+        let state = lock(&self.state);
         if state.entries.len() + state.pending_deletion.len() >= MAX_ENTRIES {
             return None;
         }
@@ -238,7 +238,7 @@ impl Journal {
         let mut filter = LogBloomFilter::default();
         segments.iter().for_each(|segment| filter.add(segment.log.id));
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         // Keep entry names increasing even if the clock goes backwards.
         state.last_at_ms = u64::try_from(now).unwrap_or(0).max(state.last_at_ms + 1);
         EntryName {
@@ -247,10 +247,6 @@ impl Journal {
             incarnation: self.incarnation,
             filter,
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, JournalState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
