@@ -4,12 +4,9 @@
 //! succeeds and returns zeros or stale blocks. A CRC per page detects that for any range, at a
 //! fraction of the cost of the blob's hash.
 
-use std::{
-    fs::File,
-    io,
-    os::unix::fs::FileExt as _,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Mutex};
+
+use bbb_sync::lock;
 
 /// Bytes per checksum. No larger than a page, so the rest of a partly read block is in the page
 /// cache too.
@@ -44,7 +41,7 @@ impl Checksums {
 
     /// Records bytes that were appended to the file.
     pub(super) fn append(&self, bytes: &[u8]) {
-        let mut blocks = self.blocks();
+        let mut blocks = lock(&self.0);
         let gap = blocks.len.next_multiple_of(BLOCK_LEN) - blocks.len;
         let (head, rest) = bytes.split_at(gap.min(bytes.len()));
         if let Some(last) = blocks.crcs.last_mut() {
@@ -63,7 +60,7 @@ impl Checksums {
     pub(super) fn verify(&self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let read = offset as usize..offset as usize + bytes.len();
         let numbers = read.start / BLOCK_LEN..read.end.div_ceil(BLOCK_LEN);
-        let blocks = self.blocks();
+        let blocks = lock(&self.0);
         let len = blocks.len;
         let crcs = blocks.crcs.get(numbers.clone()).ok_or_else(mismatch)?.to_vec();
         drop(blocks);
@@ -87,11 +84,7 @@ impl Checksums {
 
     /// Compares these checksums with `found`, which come from reading the whole file back.
     pub(super) fn verify_all(&self, found: &Self) -> io::Result<()> {
-        if self.blocks().crcs == found.blocks().crcs { Ok(()) } else { Err(mismatch()) }
-    }
-
-    fn blocks(&self) -> MutexGuard<'_, Blocks> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        if lock(&self.0).crcs == lock(&found.0).crcs { Ok(()) } else { Err(mismatch()) }
     }
 }
 

@@ -1,16 +1,10 @@
 //! Tracks whether the store's file system is full, failing or hanging. `problems.rs` turns the
 //! first two into health findings.
 
-use std::{
-    fs::File,
-    io,
-    os::unix::fs::FileExt as _,
-    sync::{MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fs::File, io, os::unix::fs::FileExt as _, time::Duration};
 
 use bbb_store::Error;
-use bbb_sync::HANGS_AFTER;
+use bbb_sync::{HANGS_AFTER, lock};
 use tokio::time::Instant;
 
 use super::{Disk, free_space::free_bytes};
@@ -54,7 +48,7 @@ pub(super) struct RecentFailures {
 impl Disk {
     /// The condition of the file system. Makes no system call unless it was full.
     pub fn health(&self) -> DiskHealth {
-        let RecentFailures { needed_bytes, last_error } = self.recent_failures().clone();
+        let RecentFailures { needed_bytes, last_error } = lock(&self.recent_failures).clone();
         if let Some((_, error)) = last_error.filter(|(at, _)| at.elapsed() < FAILING_FOR) {
             let dir = self.dir().display();
             return DiskHealth::Failing(format!(
@@ -65,7 +59,7 @@ impl Disk {
             if free_bytes(self.dir()) < needed_bytes {
                 return DiskHealth::Full(self.describe_full());
             }
-            self.recent_failures().needed_bytes = None;
+            lock(&self.recent_failures).needed_bytes = None;
         }
         DiskHealth::Healthy
     }
@@ -90,13 +84,13 @@ impl Disk {
     /// Records that `size_bytes` did not fit despite eviction, and returns the error for the
     /// caller.
     pub(super) fn report_full(&self, size_bytes: u64) -> Error {
-        self.recent_failures().needed_bytes = Some(size_bytes.clamp(1, USABLE_BYTES));
+        lock(&self.recent_failures).needed_bytes = Some(size_bytes.clamp(1, USABLE_BYTES));
         Error::Full { size_bytes, what: self.describe_full() }
     }
 
     /// Records a write error of the file system.
     pub(super) fn report_failing(&self, error: &io::Error) {
-        self.recent_failures().last_error = Some((Instant::now(), error.to_string()));
+        lock(&self.recent_failures).last_error = Some((Instant::now(), error.to_string()));
     }
 
     fn describe_full(&self) -> String {
@@ -106,9 +100,5 @@ impl Disk {
             self.dir().display(),
             free_bytes(self.dir())
         )
-    }
-
-    fn recent_failures(&self) -> MutexGuard<'_, RecentFailures> {
-        self.recent_failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -16,13 +16,14 @@ use std::{
     io::{self, Write as _},
     path::PathBuf,
     sync::{
-        Mutex, PoisonError,
+        Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_store::{ActionResult, EntryKind, Error, QueueEntry, Result};
+use bbb_sync::lock;
 
 use crate::{links::Linkable, records, write_durably};
 
@@ -163,7 +164,7 @@ impl QueueFolder {
     fn ensure_instance_file(&self, instance: &InstanceName) -> Result<()> {
         // The lock is held during the write, which happens once per instance unless the file is
         // deleted.
-        let mut named = self.named.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut named = lock(&self.named);
         let path = self.dir.join(format!("{}{INSTANCE_SUFFIX}", id_of(instance)));
         if named.contains(instance) && path.exists() {
             return Ok(());

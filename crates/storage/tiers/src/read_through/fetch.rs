@@ -10,7 +10,7 @@ use std::{
     collections::HashMap,
     io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -22,7 +22,7 @@ use bbb_store::{
     checked::{Hashing, VerifiedBlob},
     zstd,
 };
-use bbb_sync::{Budget, Reservation};
+use bbb_sync::{Budget, Reservation, lock};
 use bytes::{Bytes, BytesMut};
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
@@ -100,7 +100,7 @@ impl Fetches {
 
     /// Joins the blob's fetch, if one is running.
     pub(super) fn join(&self, instance: &InstanceName, digest: Digest) -> Option<Subscription> {
-        let running = self.running();
+        let running = lock(&self.running);
         let fetch = running.get(&(instance.clone(), digest))?;
         Some(Subscription { progress: fetch.subscribe(), has_joined: true })
     }
@@ -115,7 +115,7 @@ impl Fetches {
         completed: Option<u64>,
     ) -> Option<Subscription> {
         let id = (instance.clone(), digest);
-        let mut running = self.running();
+        let mut running = lock(&self.running);
         if let Some(fetch) = running.get(&id) {
             return Some(Subscription { progress: fetch.subscribe(), has_joined: true });
         }
@@ -134,11 +134,7 @@ impl Fetches {
     /// The number of running fetches.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.running().len()
-    }
-
-    fn running(&self) -> MutexGuard<'_, HashMap<FetchKey, Arc<watch::Sender<FetchProgress>>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.running).len()
     }
 }
 
@@ -351,7 +347,7 @@ impl Fetch {
 
     /// Removes the fetch from the table, so that the next reader starts a new one.
     fn unregister(&self) {
-        let mut running = self.fetches.running();
+        let mut running = lock(&self.fetches.running);
         if running.get(&self.id).is_some_and(|ours| Arc::ptr_eq(ours, &self.progress)) {
             running.remove(&self.id);
         }
@@ -359,7 +355,7 @@ impl Fetch {
 
     /// Removes the fetch from the table if it has no readers. Returns whether it did.
     fn unregister_if_unread(&self) -> bool {
-        let mut running = self.fetches.running();
+        let mut running = lock(&self.fetches.running);
         let is_unread = self.progress.receiver_count() == 0;
         if is_unread {
             running.remove(&self.id);
