@@ -5,7 +5,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bbb_bucket_client::{
-    BucketSettings, BucketStats, budget::BufferBudget, retry::Failure, store::BucketClient,
+    BucketSettings, budget::BufferBudget, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_layout::{
     expiry_policies::ExpiryPolicies,
@@ -84,13 +84,6 @@ impl Format1 {
     pub async fn ready(&self) -> Result<(), Failure> {
         let Some(lifetime) = self.lifetime.get() else { return Ok(()) };
         lifetime.ready().await
-    }
-
-    /// Adds the count of renewals.
-    pub fn add_to(&self, stats: &mut BucketStats) {
-        if let Some(lifetime) = self.lifetime.get() {
-            lifetime.add_to(stats);
-        }
     }
 
     /// Expiry and renewal, while the bucket has format 1.

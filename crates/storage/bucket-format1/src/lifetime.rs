@@ -51,9 +51,7 @@ mod window;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use bbb_bucket_client::{
-    budget::BufferBudget, retry::Failure, stats::BucketStats, store::BucketClient,
-};
+use bbb_bucket_client::{budget::BufferBudget, retry::Failure, store::BucketClient};
 use bbb_bucket_layout::{
     expiry_policies::ExpiryPolicies,
     format::FormatWatch,
@@ -141,11 +139,6 @@ impl Lifetime {
         clock.check().await?;
         let loaded = time::timeout(store.deadline, deletions.loaded()).await;
         loaded.map_err(|_| Failure::unknown("cannot list the pending deletions"))
-    }
-
-    /// Adds the count of renewals.
-    pub(crate) fn add_to(&self, stats: &mut BucketStats) {
-        stats.renewed += self.renewer.renewed();
     }
 
     /// Whether an object is young enough to report as present without renewal.

@@ -49,9 +49,7 @@ pub struct Bucket {
 impl Bucket {
     /// The counters since startup.
     pub fn stats(&self) -> BucketStats {
-        let mut stats = self.store.counters.stats();
-        self.format1.add_to(&mut stats);
-        stats
+        self.store.counters.stats()
     }
 
     /// The outcomes of the latest requests, for health checks.

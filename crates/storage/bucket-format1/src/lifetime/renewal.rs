@@ -10,10 +10,7 @@
 //! servers a self-copy succeeds and does nothing.
 
 use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex},
     time::SystemTime,
 };
 
@@ -21,7 +18,7 @@ use bbb_bucket_client::{
     budget::BufferBudget,
     parts::Upload,
     retry::Failure,
-    stats::Request,
+    stats::{Request, add},
     store::{Backend, BucketClient, ReadRange},
 };
 use bbb_bucket_layout::keys::{ObjectKeys, TEMPORARY_COPIES};
@@ -93,7 +90,6 @@ pub(crate) struct Renewer {
     current: Mutex<CurrentMethod>,
     in_flight: SingleFlight<Path, Result<SystemTime, Failure>>,
     permits: Semaphore,
-    renewed: AtomicU64,
 }
 
 impl Renewer {
@@ -115,13 +111,7 @@ impl Renewer {
             current: Mutex::new(CurrentMethod { method, proven: false }),
             in_flight: SingleFlight::default(),
             permits: Semaphore::new(CONCURRENCY),
-            renewed: AtomicU64::new(0),
         }
-    }
-
-    /// How many objects were renewed.
-    pub(crate) fn renewed(&self) -> u64 {
-        self.renewed.load(Relaxed)
     }
 
     /// Renews the object that `meta` describes. `now` is the server's time. Returns a lower bound
@@ -163,7 +153,7 @@ impl Renewer {
                         // Another method worked, so the earlier refusals were not caused by this
                         // object.
                         refused.into_iter().for_each(|method| self.abandon_method(method));
-                        self.renewed.fetch_add(1, Relaxed);
+                        add(&self.store.counters.renewed, 1);
                         return Ok(last_modified);
                     }
                     None => Failure::Refused(

@@ -98,9 +98,7 @@ async fn start(
 }
 
 fn stats(life: &Lifetime) -> BucketStats {
-    let mut stats = life.context.store.counters.stats();
-    life.add_to(&mut stats);
-    stats
+    life.context.store.counters.stats()
 }
 
 #[tokio::test(start_paused = true)]
@@ -116,7 +114,8 @@ async fn selects_the_cheapest_working_renewal_method() {
     ] {
         let store = simulated(Quirks { copies: kind, ..Quirks::default() });
         let tasks = TaskGroup::new("test");
-        let renewer = renewer(objects(&store), &tasks);
+        let client = bucket(objects(&store));
+        let renewer = Arc::new(Renewer::new(Arc::clone(&client), &keys(), budget(), &tasks));
         for number in 0..10 {
             let key = key(ObjectKind::Blob, number);
             store.put(&key, "hello".into()).await.unwrap();
@@ -128,7 +127,7 @@ async fn selects_the_cheapest_working_renewal_method() {
             assert!(store.now().duration_since(renewed).unwrap() <= Duration::from_secs(1));
             assert_eq!(store.get(&key).await.unwrap().bytes().await.unwrap(), "hello");
         }
-        assert_eq!(renewer.renewed(), 10);
+        assert_eq!(client.counters.stats().renewed, 10);
         assert_eq!(store.succeeded(Op::Copy), copies, "{kind:?}");
         // The test itself made 10 puts.
         assert_eq!(store.succeeded(Op::Put) - 10, puts, "{kind:?}");
