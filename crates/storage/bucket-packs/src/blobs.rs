@@ -6,7 +6,7 @@ use std::{collections::HashSet, sync::Arc};
 
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::keys::ObjectKind;
-use bbb_digest::{Digest, Function, InstanceName};
+use bbb_digest::{Digest, Function};
 use bbb_store::{Blob, Content, Encoding, Error, ReadOptions, Result};
 use bbb_sync::{Reservation, SingleFlight};
 use bytes::Bytes;
@@ -26,28 +26,14 @@ pub(super) type WritesInFlight = SingleFlight<Key, Result<(), Failure>>;
 
 /// The blobs of one instance.
 #[derive(Clone, Debug)]
-pub(super) struct InstanceBlobs {
+pub struct InstanceBlobs {
     pub(super) items: Arc<ItemStore>,
     pub(super) space: KeySpace,
-    uses: Arc<UseRecorder>,
-    writes: Arc<WritesInFlight>,
+    pub(super) uses: Arc<UseRecorder>,
+    pub(super) writes: Arc<WritesInFlight>,
 }
 
 impl InstanceBlobs {
-    pub(super) fn new(
-        items: &Arc<ItemStore>,
-        uses: &Arc<UseRecorder>,
-        writes: &Arc<WritesInFlight>,
-        instance: &InstanceName,
-    ) -> Self {
-        Self {
-            items: Arc::clone(items),
-            space: KeySpace::new(ObjectKind::Blob, instance),
-            uses: Arc::clone(uses),
-            writes: Arc::clone(writes),
-        }
-    }
-
     /// Looks up index entries. Only if a blob is missing or expired, syncs the index to `on_miss`
     /// and looks again.
     pub(super) async fn look_up(
@@ -75,7 +61,8 @@ impl InstanceBlobs {
     }
 
     /// Returns the blobs that are not stored, without duplicates, and records a use of the others.
-    pub(super) async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, Failure> {
+    /// Those stay readable for the guaranteed lifetime.
+    pub async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, Failure> {
         let mut seen = HashSet::with_capacity(digests.len());
         let digests: Vec<_> =
             digests.iter().copied().filter(|it| !it.is_empty() && seen.insert(*it)).collect();
@@ -103,7 +90,7 @@ impl InstanceBlobs {
     }
 
     /// The digest of the stored blob that has a hash. Records no use.
-    pub(super) async fn find_by_hash(
+    pub async fn find_by_hash(
         &self,
         function: Function,
         hash: &[u8],
@@ -113,6 +100,27 @@ impl InstanceBlobs {
         let expiry = self.items.index.expiry().await?;
         let entry = entry.filter(|entry| entry.exists() && expiry.stage(entry) < ExpiryStage::Dead);
         Ok(entry.and_then(|entry| Digest::from_raw(function, hash, entry.size_bytes).ok()))
+    }
+
+    /// The chunks of a blob, if it is stored as chunks.
+    pub async fn chunks(&self, digest: Digest) -> Result<Option<Vec<Digest>>, Failure> {
+        let chunks = async {
+            let entry = self.locate(digest, Freshness::Presence).await?;
+            let Value::Chunked(_) = entry.value else { return Ok(None) };
+            Ok(Some(self.items.read_chunks(entry).await?.digests))
+        };
+        match chunks.await {
+            Err(Failure::Missing) => Ok(None),
+            chunks => chunks,
+        }
+    }
+
+    /// The positions in `digests`, sorted by where the blobs are stored.
+    pub async fn read_order(&self, digests: &[Digest]) -> Result<Vec<usize>, Failure> {
+        let (found, _) = self.look_up(digests, Freshness::Presence).await?;
+        let mut order: Vec<_> = (0..digests.len()).collect();
+        order.sort_by_key(|at| found[*at].and_then(|entry| entry.value.location()));
+        Ok(order)
     }
 
     /// The entry of a blob that is about to be read. Counts as a use.

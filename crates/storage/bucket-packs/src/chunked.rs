@@ -1,5 +1,6 @@
-//! Streams a large blob from its chunks, with read-ahead. Adjacent chunks in a pack share one range
-//! request, and each chunk is verified against its own digest.
+//! The read path of a blob in format 2. A large blob is streamed from its chunks, with read-ahead.
+//! Adjacent chunks in a pack share one range request, and each chunk is verified against its own
+//! digest.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -13,9 +14,9 @@ use tokio::sync::oneshot;
 
 use super::{
     blobs::{InstanceBlobs, read_error},
-    entry::{Entry, Location},
+    entry::{Entry, Location, Value},
     item::decode_blob,
-    items::run_cpu_bound,
+    items::{LooseEntry, ReadOutcome, run_cpu_bound},
     local_index::Freshness,
     pack::slice,
 };
@@ -89,13 +90,21 @@ struct ChunkedReader {
 }
 
 impl InstanceBlobs {
+    /// Reads a blob or a part of it.
+    pub async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<ReadOutcome<Blob>> {
+        let entry = self.locate(digest, Freshness::Complete).await;
+        let entry = entry.map_err(|failure| read_error(failure, digest))?;
+        match entry.value {
+            Value::Loose => Ok(ReadOutcome::Loose(LooseEntry(entry))),
+            Value::Chunked(_) => {
+                self.read_large(digest, entry, wanted).await.map(ReadOutcome::Packed)
+            }
+            _ => self.read_small(digest, entry, wanted).await.map(ReadOutcome::Packed),
+        }
+    }
+
     /// Streams a large blob or a part of it.
-    pub(super) async fn read_large(
-        &self,
-        digest: Digest,
-        entry: Entry,
-        wanted: ReadOptions,
-    ) -> Result<Blob> {
+    async fn read_large(&self, digest: Digest, entry: Entry, wanted: ReadOptions) -> Result<Blob> {
         let size_bytes = digest.size_bytes();
         let groups = self.plan_read(entry, wanted.within(size_bytes)).await;
         let reader = ChunkedReader {

@@ -33,6 +33,19 @@ const MAX_INLINE_BYTES: u64 = 64 << 10;
 /// How many packs of a large blob are checked at once.
 const CONCURRENT_CHECKS: usize = 32;
 
+/// The result of a read: the content, or a referral to format 1.
+#[derive(Debug)]
+pub enum ReadOutcome<T> {
+    /// The content of an item.
+    Packed(T),
+    /// An object of format 1, which the caller reads.
+    Loose(LooseEntry),
+}
+
+/// The index entry of an object that remains from format 1.
+#[derive(Debug)]
+pub struct LooseEntry(pub(super) Entry);
+
 /// The items of a bucket, with its index and this node's writer.
 #[derive(Debug)]
 pub(super) struct ItemStore {

@@ -1,6 +1,6 @@
 //! Bucket format 2: many blobs and records share one object, which saves requests, and an index in
 //! the style of an LSM tree locates them. `docs/internals/packs.md` explains the design. [`Packs`]
-//! is the whole interface, and `bbb-bucket` its only caller. The crate knows the keys of format 1,
+//! is the entry point, and `bbb-bucket` its only caller. The crate knows the keys of format 1,
 //! but reads none of its objects.
 //!
 //! | term | meaning |
@@ -96,42 +96,31 @@ use bbb_bucket_layout::{
     policy::ExpiryPolicy,
     report::{CheckReport, MaintenanceProgress},
 };
-use bbb_digest::{Digest, Function, InstanceName};
+use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{ActionResult, Blob, ReadOptions, Records, Result, Source, checked::Hashing};
+use bbb_store::Records;
 use futures::{FutureExt as _, TryStreamExt as _};
 
 use self::{
     ages::ExpiryStage,
-    blobs::{InstanceBlobs, WritesInFlight, read_error},
+    blobs::WritesInFlight,
     check::Check,
     context::Context,
-    entry::{Entry, KeySpace, Value},
+    entry::{KeySpace, Value},
     items::ItemStore,
     local_index::Freshness,
     manifest::Manifest,
     names::{Ballot, ObjectNames, StateObject},
-    records::InstanceRecords,
     uses::UseRecorder,
 };
 pub use self::{
     ages::GUARANTEED_LIFETIME_WITH_LIMIT,
     announcement::{Announcement, Announcer, SeriesPosition},
+    blobs::InstanceBlobs,
     findings::BucketFindings,
+    items::{LooseEntry, ReadOutcome},
+    records::InstanceRecords,
 };
-
-/// The result of a read: the content, or a referral to format 1.
-#[derive(Debug)]
-pub enum ReadOutcome<T> {
-    /// The content of an item.
-    Packed(T),
-    /// An object of format 1, which the caller reads.
-    Loose(LooseEntry),
-}
-
-/// The index entry of an object that remains from format 1.
-#[derive(Debug)]
-pub struct LooseEntry(Entry);
 
 /// One node's handle on a bucket of format 2.
 #[derive(Debug)]
@@ -151,13 +140,8 @@ impl Packs {
         budget: &Arc<BufferBudget>,
         group: &TaskGroup,
     ) -> Self {
-        let items = ItemStore::new(&Arc::new(Context::new(
-            store,
-            settings,
-            expiry_policies,
-            budget,
-            group,
-        )));
+        let context = Context::new(store, settings, expiry_policies, budget, group);
+        let items = ItemStore::new(&Arc::new(context));
         Self { uses: UseRecorder::new(&items), items, writes: Arc::default(), started: Once::new() }
     }
 
@@ -249,52 +233,20 @@ impl Packs {
         self.items.index.catch_up(Freshness::Presence).await
     }
 
-    fn blobs(&self, instance: &InstanceName) -> InstanceBlobs {
-        InstanceBlobs::new(&self.items, &self.uses, &self.writes, instance)
-    }
-
-    fn records(&self, kind: ObjectKind, instance: &InstanceName) -> InstanceRecords {
-        let space = KeySpace::new(kind, instance);
-        InstanceRecords { items: Arc::clone(&self.items), uses: Arc::clone(&self.uses), space }
-    }
-
-    /// Reads a blob or a part of it.
-    pub async fn get(
-        &self,
-        instance: &InstanceName,
-        digest: Digest,
-        wanted: ReadOptions,
-    ) -> Result<ReadOutcome<Blob>> {
-        let blobs = self.blobs(instance);
-        let entry = blobs.locate(digest, Freshness::Complete).await;
-        let entry = entry.map_err(|failure| read_error(failure, digest))?;
-        match entry.value {
-            Value::Loose => Ok(ReadOutcome::Loose(LooseEntry(entry))),
-            Value::Chunked(_) => {
-                blobs.read_large(digest, entry, wanted).await.map(ReadOutcome::Packed)
-            }
-            _ => blobs.read_small(digest, entry, wanted).await.map(ReadOutcome::Packed),
+    /// The blobs of an instance.
+    pub fn blobs(&self, instance: &InstanceName) -> InstanceBlobs {
+        InstanceBlobs {
+            items: Arc::clone(&self.items),
+            space: KeySpace::new(ObjectKind::Blob, instance),
+            uses: Arc::clone(&self.uses),
+            writes: Arc::clone(&self.writes),
         }
     }
 
-    /// Stores a blob.
-    pub async fn put(
-        &self,
-        instance: &InstanceName,
-        digest: Digest,
-        source: Source,
-        hashing: Hashing,
-    ) -> Result<()> {
-        self.blobs(instance).put(digest, source, hashing).await
-    }
-
-    /// The blobs that are absent. The others stay readable for the guaranteed lifetime.
-    pub async fn find_missing(
-        &self,
-        instance: &InstanceName,
-        digests: &[Digest],
-    ) -> Result<Vec<Digest>, Failure> {
-        self.blobs(instance).find_missing(digests).await
+    /// The records of one kind in an instance.
+    pub fn records(&self, kind: ObjectKind, instance: &InstanceName) -> InstanceRecords {
+        let space = KeySpace::new(kind, instance);
+        InstanceRecords { items: Arc::clone(&self.items), uses: Arc::clone(&self.uses), space }
     }
 
     /// The blobs whose presence cannot be confirmed from memory. Sends no request.
@@ -310,84 +262,9 @@ impl Packs {
         unknown.map(|(digest, _)| *digest).collect()
     }
 
-    /// The digest of the blob with this hash.
-    pub async fn find_by_hash(
-        &self,
-        instance: &InstanceName,
-        function: Function,
-        hash: &[u8],
-    ) -> Result<Option<Digest>, Failure> {
-        self.blobs(instance).find_by_hash(function, hash).await
-    }
-
-    /// The chunks of a blob, if it is stored as chunks.
-    pub async fn chunks(
-        &self,
-        instance: &InstanceName,
-        digest: Digest,
-    ) -> Result<Option<Vec<Digest>>, Failure> {
-        let chunks = async {
-            let entry = self.blobs(instance).locate(digest, Freshness::Presence).await?;
-            let Value::Chunked(_) = entry.value else { return Ok(None) };
-            Ok(Some(self.items.read_chunks(entry).await?.digests))
-        };
-        match chunks.await {
-            Err(Failure::Missing) => Ok(None),
-            chunks => chunks,
-        }
-    }
-
-    /// The positions in `digests`, sorted by where the blobs are stored.
-    pub async fn read_order(
-        &self,
-        instance: &InstanceName,
-        digests: &[Digest],
-    ) -> Result<Vec<usize>, Failure> {
-        let (found, _) = self.blobs(instance).look_up(digests, Freshness::Presence).await?;
-        let mut order: Vec<_> = (0..digests.len()).collect();
-        order.sort_by_key(|at| found[*at].and_then(|entry| entry.value.location()));
-        Ok(order)
-    }
-
     /// Syncs the index with every write that was acknowledged before this call.
     pub async fn catch_up(&self) -> Result<(), Failure> {
         self.items.index.catch_up(Freshness::Complete).await
-    }
-
-    /// Reads a record.
-    pub async fn get_record(
-        &self,
-        kind: ObjectKind,
-        instance: &InstanceName,
-        name: Digest,
-    ) -> Result<Option<ReadOutcome<Arc<ActionResult>>>, Failure> {
-        let records = self.records(kind, instance);
-        let Some(entry) = records.locate(name).await? else { return Ok(None) };
-        if entry.value == Value::Loose {
-            return Ok(Some(ReadOutcome::Loose(LooseEntry(entry))));
-        }
-        Ok(records.message(entry).await?.map(ReadOutcome::Packed))
-    }
-
-    /// Writes a record.
-    pub async fn put_record(
-        &self,
-        kind: ObjectKind,
-        instance: &InstanceName,
-        name: Digest,
-        message: ActionResult,
-    ) -> Result<()> {
-        self.records(kind, instance).put(name, message).await
-    }
-
-    /// Deletes a record.
-    pub async fn delete_record(
-        &self,
-        kind: ObjectKind,
-        instance: &InstanceName,
-        name: Digest,
-    ) -> Result<(), Failure> {
-        self.records(kind, instance).delete(name).await
     }
 
     /// Adds an object of format 1 that this node has just written or deleted to the index.

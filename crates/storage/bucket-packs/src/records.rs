@@ -17,7 +17,7 @@ use super::{
     ages::ExpiryStage,
     entry::{Entry, KeySpace, Location, Value},
     item::{self, MAX_MESSAGE_BYTES, StoredRecord},
-    items::{ItemStore, run_cpu_bound},
+    items::{ItemStore, LooseEntry, ReadOutcome, run_cpu_bound},
     local_index::Freshness,
     pack::PackInput,
     uses::UseRecorder,
@@ -29,7 +29,7 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 
 /// The records of one kind and instance.
 #[derive(Clone, Debug)]
-pub(super) struct InstanceRecords {
+pub struct InstanceRecords {
     pub(super) items: Arc<ItemStore>,
     pub(super) uses: Arc<UseRecorder>,
     pub(super) space: KeySpace,
@@ -40,8 +40,20 @@ impl InstanceRecords {
         self.items.index.get(self.space.key(name), Freshness::Announced).await
     }
 
+    /// Reads a record.
+    pub async fn get(
+        &self,
+        name: Digest,
+    ) -> Result<Option<ReadOutcome<Arc<ActionResult>>>, Failure> {
+        let Some(entry) = self.locate(name).await? else { return Ok(None) };
+        if entry.value == Value::Loose {
+            return Ok(Some(ReadOutcome::Loose(LooseEntry(entry))));
+        }
+        Ok(self.message(entry).await?.map(ReadOutcome::Packed))
+    }
+
     /// The entry of a record that has not expired. Counts as a use.
-    pub(super) async fn locate(&self, name: Digest) -> Result<Option<Entry>, Failure> {
+    async fn locate(&self, name: Digest) -> Result<Option<Entry>, Failure> {
         let Some(entry) = self.current(name).await?.filter(Entry::exists) else { return Ok(None) };
         let age = self.items.index.expiry().await?.stage(&entry);
         self.uses.enqueue(entry, age);
@@ -49,7 +61,7 @@ impl InstanceRecords {
     }
 
     /// The record of an entry, unless it is gone.
-    pub(super) async fn message(&self, entry: Entry) -> Result<Option<Arc<ActionResult>>, Failure> {
+    async fn message(&self, entry: Entry) -> Result<Option<Arc<ActionResult>>, Failure> {
         let cache = &self.items.context.records;
         let Some(location) = entry.value.location() else { return Ok(None) };
         if let Some(message) = cache.get(&location) {
@@ -72,9 +84,9 @@ impl InstanceRecords {
         }
     }
 
-    /// A result's version is its write time, so one that was accepted earlier loses even if it
-    /// arrives later.
-    pub(super) async fn put(&self, name: Digest, message: ActionResult) -> Result<()> {
+    /// Writes a record. A result's version is its write time, so one that was accepted earlier
+    /// loses even if it arrives later.
+    pub async fn put(&self, name: Digest, message: ActionResult) -> Result<()> {
         let failed = |failure: Failure| failure.into_error("writing the result of", name);
         let known = self.current(name).await.map_err(failed)?;
         let accepted = write_time::of(&message).map(|time| self.version_at(time));
@@ -126,7 +138,8 @@ impl InstanceRecords {
         Ok(PackInput::new(entry, memory.holding(item)))
     }
 
-    pub(super) async fn delete(&self, name: Digest) -> Result<(), Failure> {
+    /// Deletes a record.
+    pub async fn delete(&self, name: Digest) -> Result<(), Failure> {
         let key = self.space.key(name);
         let Some(known) =
             self.items.index.get(key, Freshness::Complete).await?.filter(Entry::exists)

@@ -39,7 +39,7 @@ type Pieces = BoxStream<'static, Result<Bytes>>;
 
 impl InstanceBlobs {
     /// Stores a blob that is not empty.
-    pub(super) async fn put(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
+    pub async fn put(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
         let failed = |failure: Failure| failure.into_error("writing", digest);
         if let SourceContent::File(file) = &source.content
             && file.digest() != digest

@@ -42,7 +42,7 @@ impl BucketCas {
             return Err(Error::Mismatch { expected: digest, found });
         }
         if let Some(packs) = self.bucket.packs() {
-            return packs.put(&self.instance, digest, source, hashing).await;
+            return packs.blobs(&self.instance).put(digest, source, hashing).await;
         }
         self.object(digest).write(source, hashing).await?;
         self.bucket
@@ -75,7 +75,7 @@ impl Cas for BucketCas {
             }
         }
         let packs = self.bucket.packs().ok_or(Error::Missing(digest))?;
-        let entry = match packs.get(&self.instance, digest, wanted).await? {
+        let entry = match packs.blobs(&self.instance).get(digest, wanted).await? {
             ReadOutcome::Packed(blob) => return Ok(blob),
             // The blob predates the upgrade, and is still an object of format 1.
             ReadOutcome::Loose(entry) => entry,
@@ -118,7 +118,7 @@ impl Existence for BucketCas {
                 packs
             }
         };
-        let missing = packs.find_missing(&self.instance, digests).await;
+        let missing = packs.blobs(&self.instance).find_missing(digests).await;
         missing.map_err(|failure| Error::unavailable("looking up blobs", io::Error::other(failure)))
     }
 

@@ -147,12 +147,12 @@ impl BucketIndex for Bucket {
 
     async fn chunks(&self, instance: &InstanceName, digest: Digest) -> Result<Option<Vec<Digest>>> {
         let Some(packs) = self.packs() else { return Ok(None) };
-        packs.chunks(instance, digest).await.map_err(unavailable)
+        packs.blobs(instance).chunks(digest).await.map_err(unavailable)
     }
 
     async fn read_order(&self, instance: &InstanceName, digests: &[Digest]) -> Result<Vec<usize>> {
         let Some(packs) = self.packs() else { return Ok((0..digests.len()).collect()) };
-        packs.read_order(instance, digests).await.map_err(unavailable)
+        packs.blobs(instance).read_order(digests).await.map_err(unavailable)
     }
 
     async fn find_by_hash(
@@ -162,7 +162,7 @@ impl BucketIndex for Bucket {
         hash: &[u8],
     ) -> Result<Option<Digest>> {
         let Some(packs) = self.packs() else { return Ok(None) };
-        packs.find_by_hash(instance, function, hash).await.map_err(unavailable)
+        packs.blobs(instance).find_by_hash(function, hash).await.map_err(unavailable)
     }
 }
 

@@ -51,7 +51,7 @@ impl Records for BucketRecords {
                 packs
             }
         };
-        let found = packs.get_record(kind, &self.instance, key).await;
+        let found = packs.records(kind, &self.instance).get(key).await;
         let message =
             match found.map_err(|failure| failure.into_error("reading the result of", key))? {
                 None => None,
@@ -78,7 +78,7 @@ impl Records for BucketRecords {
     ) -> Result<()> {
         let kind = section.into();
         if let Some(packs) = self.bucket.packs() {
-            return packs.put_record(kind, &self.instance, key, message).await;
+            return packs.records(kind, &self.instance).put(key, message).await;
         }
         self.objects.put(kind, key, &message).await?;
         self.bucket.index_loose_object(kind, &self.instance, key, /* exists */ true).await
@@ -87,7 +87,7 @@ impl Records for BucketRecords {
     async fn delete_message(&self, section: Section, key: Digest) -> Result<()> {
         let kind = section.into();
         if let Some(packs) = self.bucket.packs() {
-            let deleted = packs.delete_record(kind, &self.instance, key).await;
+            let deleted = packs.records(kind, &self.instance).delete(key).await;
             return deleted.map_err(|failure| failure.into_error("deleting the record", key));
         }
         self.objects.delete(kind, key).await?;

@@ -65,9 +65,9 @@ impl Rig {
     async fn put(&self, blobs: Range<u8>) {
         let instance = &InstanceName::default();
         self.on_node(async |packs| {
-            let put = |(digest, bytes): (_, Vec<u8>)| {
-                packs.put(instance, digest, bytes.into(), Hashing::Needed)
-            };
+            let cas = packs.blobs(instance);
+            let put =
+                |(digest, bytes): (_, Vec<u8>)| cas.put(digest, bytes.into(), Hashing::Needed);
             try_join_all(blobs.map(blob).map(put)).await.unwrap();
         })
         .await;
@@ -76,8 +76,9 @@ impl Rig {
     /// Counts as a use of the others.
     async fn missing(&self, blobs: Range<u8>) -> usize {
         let digests: Vec<_> = blobs.map(|number| blob(number).0).collect();
-        let find =
-            async |packs: &Packs| packs.find_missing(&InstanceName::default(), &digests).await;
+        let find = async |packs: &Packs| {
+            packs.blobs(&InstanceName::default()).find_missing(&digests).await
+        };
         self.on_node(find).await.unwrap().len()
     }
 
