@@ -7,8 +7,7 @@ use std::{collections::HashSet, sync::Arc};
 use bbb_bucket_client::retry::Failure;
 use bbb_bucket_layout::keys::ObjectKind;
 use bbb_digest::{Digest, InstanceName};
-use bbb_dyn_async::dyn_async;
-use bbb_store::{Error, Existence, Result};
+use bbb_store::{Error, Result};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectMeta, path::Path};
 
@@ -18,64 +17,55 @@ use super::{existence_cache::ObjectId, format1::Format1, lifetime::ReadVerdict};
 /// transfers.
 const HEADS_PER_TRANSFER: usize = 8;
 
-/// The existence of one instance's blobs.
-#[derive(Clone, Debug)]
-pub struct HeadExistence {
-    bucket: Arc<Format1>,
-    instance: InstanceName,
-}
-
-impl HeadExistence {
-    /// Creates the handle for one instance. Sends no request.
-    pub fn new(bucket: &Arc<Format1>, instance: &InstanceName) -> Self {
-        Self { bucket: Arc::clone(bucket), instance: instance.clone() }
-    }
-
-    fn key(&self, digest: Digest) -> Path {
-        self.bucket.keys.entry(ObjectKind::Blob, &self.instance, digest)
-    }
-}
-
-#[dyn_async]
-#[deny(clippy::missing_trait_methods)]
-impl Existence for HeadExistence {
-    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        let mut unknown = self.unknown(digests);
+impl Format1 {
+    /// Returns the blobs that are not stored, without duplicates. The others stay readable for the
+    /// guaranteed lifetime.
+    pub async fn find_missing(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        digests: &[Digest],
+    ) -> Result<Vec<Digest>> {
+        let mut unknown = self.unknown(instance, digests);
         let mut seen = HashSet::with_capacity(unknown.len());
         unknown.retain(|digest| seen.insert(*digest));
         let lookups = stream::iter(unknown).map(|digest| async move {
-            let key = self.key(digest);
+            let key = self.keys.entry(ObjectKind::Blob, instance, digest);
             let id = ObjectId::of(&key);
             // A digest of size 0 with any hash but the empty blob's cannot exist.
-            let exists = digest.size_bytes() > 0 && self.bucket.exists(key, id).await?;
+            let exists = digest.size_bytes() > 0 && self.exists(key, id).await?;
             Ok((!exists).then_some(digest))
         });
         lookups
-            .buffer_unordered(self.bucket.settings.concurrency.max(1) * HEADS_PER_TRANSFER)
+            .buffer_unordered(self.settings.concurrency.max(1) * HEADS_PER_TRANSFER)
             .try_filter_map(|missing| async move { Ok(missing) })
             .try_collect()
             .await
     }
 
-    fn unknown(&self, digests: &[Digest]) -> Vec<Digest> {
+    /// The blobs whose presence cannot be confirmed from memory. Sends no request.
+    pub fn unknown(&self, instance: &InstanceName, digests: &[Digest]) -> Vec<Digest> {
         let is_known = |digest: Digest| {
-            digest.is_empty() || self.bucket.existence.is_known(ObjectId::of(&self.key(digest)))
+            digest.is_empty() || self.existence.is_known(self.blob_id(instance, digest))
         };
         digests.iter().copied().filter(|digest| !is_known(*digest)).collect()
     }
 
-    fn record_written(&self, digests: &[Digest]) {
+    /// Adds blobs that were just written to the existence cache.
+    pub fn record_written(&self, instance: &InstanceName, digests: &[Digest]) {
         for digest in digests {
-            self.bucket.existence.record_seen(ObjectId::of(&self.key(*digest)));
+            self.existence.record_seen(self.blob_id(instance, *digest));
         }
     }
 
-    fn record_missing(&self, digest: Digest) {
-        self.bucket.existence.record_missing(ObjectId::of(&self.key(digest)));
+    /// Removes a blob from the existence cache.
+    pub fn record_missing(&self, instance: &InstanceName, digest: Digest) {
+        self.existence.record_missing(self.blob_id(instance, digest));
     }
-}
 
-impl Format1 {
+    fn blob_id(&self, instance: &InstanceName, digest: Digest) -> ObjectId {
+        ObjectId::of(&self.keys.entry(ObjectKind::Blob, instance, digest))
+    }
+
     /// Makes an object safe to report as present, renewing it if needed. Returns `false` if it
     /// counts as missing.
     pub(super) async fn ensure_alive(&self, kind: ObjectKind, meta: &ObjectMeta) -> Result<bool> {

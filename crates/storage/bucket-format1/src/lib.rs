@@ -25,7 +25,5 @@ mod record_objects;
 mod same_key;
 mod write;
 
-pub use existence::HeadExistence;
 pub use format1::Format1;
 pub use read::BlobObject;
-pub use record_objects::RecordObjects;

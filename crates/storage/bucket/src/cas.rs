@@ -3,12 +3,10 @@
 //! A node may not have noticed an upgrade yet. So it checks the format after a miss and after a
 //! write in format 1.
 
-use std::{fmt, io, sync::Arc};
-
-use bbb_bucket_format1::{BlobObject, HeadExistence};
+use bbb_bucket_format1::BlobObject;
 use bbb_bucket_layout::keys::ObjectKind;
 use bbb_bucket_packs::ReadOutcome;
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
 use bbb_store::{
     Blob, Cas, Content, Encoding, Error, Existence, ReadOptions, Result, Source, SourceStream,
@@ -16,23 +14,9 @@ use bbb_store::{
 };
 use bytes::Bytes;
 
-use super::Bucket;
+use super::{bucket::unavailable, stores::InstanceStore};
 
-/// The blobs of one instance.
-#[derive(Clone, Debug)]
-pub(super) struct BucketCas {
-    bucket: Arc<Bucket>,
-    instance: InstanceName,
-    /// The existence checks of format 1.
-    objects: HeadExistence,
-}
-
-impl BucketCas {
-    pub(super) fn new(bucket: &Arc<Bucket>, instance: &InstanceName) -> Self {
-        let objects = HeadExistence::new(&bucket.format1, instance);
-        Self { bucket: Arc::clone(bucket), instance: instance.clone(), objects }
-    }
-
+impl InstanceStore {
     async fn store(&self, digest: Digest, source: Source, hashing: Hashing) -> Result<()> {
         if digest.is_empty() {
             return Ok(());
@@ -57,7 +41,7 @@ impl BucketCas {
 
 #[dyn_async]
 #[deny(clippy::missing_trait_methods)]
-impl Cas for BucketCas {
+impl Cas for InstanceStore {
     async fn get(&self, digest: Digest, wanted: ReadOptions) -> Result<Blob> {
         if digest.is_empty() {
             let content = Content::Bytes(Bytes::new());
@@ -107,41 +91,36 @@ impl Cas for BucketCas {
 
 #[dyn_async]
 #[deny(clippy::missing_trait_methods)]
-impl Existence for BucketCas {
+impl Existence for InstanceStore {
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let packs = match self.bucket.packs() {
             Some(packs) => packs,
             None => {
-                let missing = self.objects.find_missing(digests).await?;
+                let missing =
+                    Box::pin(self.bucket.format1.find_missing(&self.instance, digests)).await?;
                 // The lookup may have revealed an upgrade. The index then decides.
                 let Some(packs) = self.bucket.packs() else { return Ok(missing) };
                 packs
             }
         };
         let missing = packs.blobs(&self.instance).find_missing(digests).await;
-        missing.map_err(|failure| Error::unavailable("looking up blobs", io::Error::other(failure)))
+        missing.map_err(|failure| unavailable("looking up blobs", failure))
     }
 
     fn unknown(&self, digests: &[Digest]) -> Vec<Digest> {
         match self.bucket.packs() {
             Some(packs) => packs.unknown(&self.instance, digests),
-            None => self.objects.unknown(digests),
+            None => self.bucket.format1.unknown(&self.instance, digests),
         }
     }
 
     fn record_written(&self, digests: &[Digest]) {
         if self.bucket.packs().is_none() {
-            self.objects.record_written(digests);
+            self.bucket.format1.record_written(&self.instance, digests);
         }
     }
 
     fn record_missing(&self, digest: Digest) {
-        self.objects.record_missing(digest);
-    }
-}
-
-impl fmt::Display for BucketCas {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}[{}]", self.bucket, self.instance)
+        self.bucket.format1.record_missing(&self.instance, digest);
     }
 }

@@ -1,7 +1,7 @@
 //! Exposes a [`Bucket`] through the storage traits of `bbb-store` (CAS, action cache, records, log
 //! journals), so that callers need not know its format.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use bbb_digest::InstanceName;
 use bbb_store::{
@@ -9,22 +9,41 @@ use bbb_store::{
     SharedStore, journal::JournalStore,
 };
 
-use super::{Bucket, cas, journal, records};
+use super::{Bucket, journal};
+
+/// The blobs (`cas.rs`) and records (`records.rs`) of one instance.
+#[derive(Clone, Debug)]
+pub(super) struct InstanceStore {
+    pub(super) bucket: Arc<Bucket>,
+    pub(super) instance: InstanceName,
+}
+
+impl InstanceStore {
+    fn new(bucket: &Arc<Bucket>, instance: &InstanceName) -> Self {
+        Self { bucket: Arc::clone(bucket), instance: instance.clone() }
+    }
+}
+
+impl fmt::Display for InstanceStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}[{}]", self.bucket, self.instance)
+    }
+}
 
 impl Bucket {
     /// The blobs of an instance.
     pub fn cas(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn Cas> {
-        Arc::new(cas::BucketCas::new(self, instance))
+        Arc::new(InstanceStore::new(self, instance))
     }
 
     /// The results of an instance. This store does not check that their output blobs exist.
     pub fn action_cache(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        Arc::new(ResultRecords(records::BucketRecords::new(self, instance)))
+        Arc::new(ResultRecords(InstanceStore::new(self, instance)))
     }
 
     /// The named records of an instance.
     pub fn records(self: &Arc<Self>, instance: &InstanceName) -> Arc<dyn Records> {
-        Arc::new(records::BucketRecords::new(self, instance))
+        Arc::new(InstanceStore::new(self, instance))
     }
 
     /// The store for log journals.
@@ -45,6 +64,6 @@ impl BackingStores for Bucket {
 
 impl SharedStore for Bucket {
     fn existence(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn Existence> {
-        Arc::new(cas::BucketCas::new(&self, instance))
+        Arc::new(InstanceStore::new(&self, instance))
     }
 }
