@@ -8,8 +8,6 @@
 //! A node writes at most one entry a second and deletes it when it is no longer needed. Garbage
 //! collection deletes the entries of nodes that are gone.
 
-use std::sync::Arc;
-
 use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::keys::JOURNAL;
 use bbb_dyn_async::dyn_async;
@@ -27,32 +25,25 @@ use super::{Bucket, bucket::unavailable};
 /// The most entries listed: about a day's worth from a node that logs continuously.
 const MAX_LISTED: usize = 100_000;
 
-#[derive(Debug)]
-pub(super) struct Journals {
-    pub(super) bucket: Arc<Bucket>,
-}
-
-impl Journals {
-    fn key(&self, entry: &EntryName) -> Path {
-        self.bucket.keys.meta(&format!("{JOURNAL}/{entry}"))
+impl Bucket {
+    fn journal_key(&self, entry: &EntryName) -> Path {
+        self.keys.meta(&format!("{JOURNAL}/{entry}"))
     }
 }
 
 #[dyn_async]
 #[deny(clippy::missing_trait_methods)]
-impl JournalStore for Journals {
+impl JournalStore for Bucket {
     async fn write(&self, entry: &EntryName, bytes: Bytes) -> Result<()> {
-        let bucket = &self.bucket;
-        let _memory = bucket.budget.writes.take(bytes.len() as u64).await?;
-        let put = bucket.store.put(&self.key(entry), bytes.into()).await;
+        let _memory = self.budget.writes.take(bytes.len() as u64).await?;
+        let put = self.store.put(&self.journal_key(entry), bytes.into()).await;
         put.map_err(|failure| unavailable("writing a log journal entry", failure))
     }
 
     async fn list(&self, host: LogHost, since_ms: u64) -> Result<Vec<EntryName>> {
-        let bucket = &self.bucket;
         let folder = format!("{JOURNAL}/{}", EntryName::folder(host));
-        let after = bucket.keys.meta(&format!("{folder}/{}", EntryName::since(since_ms)));
-        let listed = bucket.store.list_after(bucket.keys.meta(&folder), Some(after));
+        let after = self.keys.meta(&format!("{folder}/{}", EntryName::since(since_ms)));
+        let listed = self.store.list_after(self.keys.meta(&folder), Some(after));
         let names = listed.try_filter_map(|meta| {
             let name = meta.location.filename().and_then(|file| EntryName::parse(host, file));
             std::future::ready(Ok(name))
@@ -66,18 +57,18 @@ impl JournalStore for Journals {
     }
 
     async fn read(&self, entry: &EntryName) -> Result<Option<Bytes>> {
-        let bucket = &self.bucket;
-        let _memory = bucket.budget.reads.take(MAX_ENTRY_BYTES).await?;
-        match bucket.store.get(&self.key(entry), ReadRange::All, MAX_ENTRY_BYTES, None).await {
+        let _memory = self.budget.reads.take(MAX_ENTRY_BYTES).await?;
+        match self.store.get(&self.journal_key(entry), ReadRange::All, MAX_ENTRY_BYTES, None).await
+        {
             Ok(fetched) => Ok(Some(fetched.bytes)),
-            Err(Failure::Missing) => bucket.confirm_miss().await.map(|()| None),
+            Err(Failure::Missing) => self.confirm_miss().await.map(|()| None),
             Err(failure) => Err(unavailable("reading a log journal entry", failure)),
         }
     }
 
     async fn remove(&self, entries: &[EntryName]) -> Result<()> {
-        let keys: Vec<_> = entries.iter().map(|entry| self.key(entry)).collect();
-        let failure = self.bucket.store.delete_all(&keys).await.failure;
+        let keys: Vec<_> = entries.iter().map(|entry| self.journal_key(entry)).collect();
+        let failure = self.store.delete_all(&keys).await.failure;
         failure.map_or(Ok(()), |failure| Err(unavailable("deleting log journal entries", failure)))
     }
 }

@@ -9,7 +9,7 @@ use bbb_store::{
     SharedStore, journal::JournalStore,
 };
 
-use super::{Bucket, journal};
+use super::Bucket;
 
 /// The blobs (`cas.rs`) and records (`records.rs`) of one instance.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ impl Bucket {
 
     /// The store for log journals.
     pub fn log_journals(self: &Arc<Self>) -> Arc<dyn JournalStore> {
-        Arc::new(journal::Journals { bucket: Arc::clone(self) })
+        Arc::<Self>::clone(self)
     }
 }
 
