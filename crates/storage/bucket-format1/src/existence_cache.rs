@@ -46,7 +46,7 @@ const SHARDS: usize = 16;
 
 /// Identifies an object by the hash of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct ObjectId([u8; 16]);
+pub(super) struct ObjectId(pub(super) [u8; 16]);
 
 impl ObjectId {
     pub(super) fn of(key: &Path) -> Self {
@@ -58,14 +58,6 @@ impl ObjectId {
 
     /// How long an id is in bytes.
     pub(super) const LEN: usize = 16;
-
-    pub(super) const fn from_bytes(bytes: [u8; Self::LEN]) -> Self {
-        Self(bytes)
-    }
-
-    pub(super) const fn bytes(self) -> [u8; Self::LEN] {
-        self.0
-    }
 
     fn shard(self) -> usize {
         usize::from(self.0[0]) % SHARDS

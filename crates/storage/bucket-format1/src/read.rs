@@ -8,7 +8,7 @@
 use std::{
     io,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use bbb_bucket_client::{
@@ -22,6 +22,7 @@ use bbb_bucket_layout::{
 };
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{Blob, Content, Encoding, Error, ReadOptions, Result, blocking, zstd};
+use bbb_sync::lock;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use object_store::{ObjectMeta, path::Path};
@@ -137,15 +138,13 @@ impl BlobObject {
         loop {
             let _memory = self.bucket.budget.reads.take(guess).await?;
             let Fetched { bytes, meta } = self.fetch(ReadRange::End(guess), guess).await?;
-            let parsed = match ObjectIndex::len_by_end(&bytes) {
-                Ok(len) if len > bytes.len() as u64 && guess < MAX_INDEX_BYTES => {
-                    guess = MAX_INDEX_BYTES;
-                    continue;
-                }
-                Ok(_) => ObjectIndex::parse(self.digest, &bytes, meta.size),
-                Err(damage) => Err(damage),
-            };
-            match parsed {
+            let is_longer =
+                ObjectIndex::len_by_end(&bytes).is_ok_and(|len| len > bytes.len() as u64);
+            if is_longer && guess < MAX_INDEX_BYTES {
+                guess = MAX_INDEX_BYTES;
+                continue;
+            }
+            match ObjectIndex::parse(self.digest, &bytes, meta.size) {
                 Ok(index) => return Ok((Arc::new(index), meta)),
                 Err(damage) => {
                     let damage = damage.of_bytes(&bytes);
@@ -254,20 +253,16 @@ impl BigBlobReader {
         output_encoding: Encoding,
     ) -> Result<Self> {
         let (ranges, decoder) = plan(&blob_object, index, &meta, &wanted, output_encoding)?;
-        let decoder = Arc::new(Mutex::new(decoder));
-        let damage_history = DamageHistory::default();
-        let damaged_at = 0;
-        let changes = 0;
         Ok(Self {
             blob_object,
             meta,
             wanted,
             output_encoding,
             ranges,
-            decoder,
-            damage_history,
-            damaged_at,
-            changes,
+            decoder: Arc::new(Mutex::new(decoder)),
+            damage_history: DamageHistory::default(),
+            damaged_at: 0,
+            changes: 0,
         })
     }
 
@@ -325,9 +320,7 @@ impl BigBlobReader {
     /// Decodes and verifies on a blocking thread while the download continues.
     async fn pull(&mut self) -> Result<Result<DecoderOutput, Damage>> {
         let decoder = Arc::clone(&self.decoder);
-        let work = blocking("checking a blob", move || {
-            Ok(decoder.lock().unwrap_or_else(PoisonError::into_inner).pull())
-        });
+        let work = blocking("checking a blob", move || Ok(lock(&decoder).pull()));
         self.ranges.while_reading(work).await
     }
 
@@ -409,7 +402,7 @@ impl BigBlobReader {
     }
 
     fn decoder(&self) -> MutexGuard<'_, ObjectDecoder> {
-        self.decoder.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.decoder)
     }
 }
 

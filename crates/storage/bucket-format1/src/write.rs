@@ -7,7 +7,7 @@ use std::{
     io,
     os::unix::fs::FileExt as _,
     pin::pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bbb_bucket_client::{parts::Upload, retry::Failure};
@@ -15,7 +15,7 @@ use bbb_bucket_layout::{compression::max_encoded_bytes, keys::ObjectKind};
 use bbb_store::{
     Encoding, Error, HashedFile, Result, Source, SourceContent, blocking, checked::Hashing,
 };
-use bbb_sync::Reservation;
+use bbb_sync::{Reservation, lock};
 use bytes::Bytes;
 use futures::{
     FutureExt as _, StreamExt as _,
@@ -207,10 +207,7 @@ impl EncodingInput {
     {
         let encoder = Arc::clone(&self.encoder);
         let runs_inline = self.blob.digest.size_bytes() <= MAX_INLINE_BYTES;
-        let work = move || {
-            let mut encoder = encoder.lock().unwrap_or_else(PoisonError::into_inner);
-            work(&mut encoder, &mut object).map(|()| object)
-        };
+        let work = move || work(&mut lock(&encoder), &mut object).map(|()| object);
         async move { if runs_inline { work() } else { blocking("packing a blob", work).await } }
     }
 }
@@ -326,25 +323,19 @@ impl PartUploader {
         }
         self.sent.sort_by_key(|(at, _)| *at);
         let parts = self.sent.drain(..).map(|(_, id)| id).collect();
-        match self.upload.take() {
-            Some(upload) => {
-                let BlobObject { bucket, key, .. } = &self.blob;
-                let complete = upload.complete(parts, self.object_bytes, |meta| {
-                    bucket.is_fresh(ObjectKind::Blob, meta)
-                });
-                let confirmed =
-                    match bucket.write_and_confirm(ObjectKind::Blob, key, complete).await {
-                        Ok(true) => Ok(()),
-                        // The source is consumed, so the caller has to upload the blob again.
-                        Ok(false) => Err(Failure::unknown(
-                            "the object was deleted as expired during the upload; upload it again",
-                        )),
-                        Err(failure) => Err(failure),
-                    };
-                confirmed.map_err(|failure| self.blob.write_error(failure))
-            }
-            None => Ok(()),
-        }
+        let Some(upload) = self.upload.take() else { return Ok(()) };
+        let BlobObject { bucket, key, .. } = &self.blob;
+        let complete = upload
+            .complete(parts, self.object_bytes, |meta| bucket.is_fresh(ObjectKind::Blob, meta));
+        let confirmed = match bucket.write_and_confirm(ObjectKind::Blob, key, complete).await {
+            Ok(true) => Ok(()),
+            // The source is consumed, so the caller has to upload the blob again.
+            Ok(false) => Err(Failure::unknown(
+                "the object was deleted as expired during the upload; upload it again",
+            )),
+            Err(failure) => Err(failure),
+        };
+        confirmed.map_err(|failure| self.blob.write_error(failure))
     }
 }
 

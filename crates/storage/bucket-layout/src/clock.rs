@@ -4,7 +4,7 @@
 //! not expose it, so the node periodically writes a small object and reads its timestamp.
 
 use std::{
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::{Duration, SystemTime},
 };
 
@@ -15,6 +15,7 @@ use bbb_bucket_client::{
     store::BucketClient,
 };
 use bbb_lifecycle::Stop;
+use bbb_sync::lock;
 use object_store::{ObjectStoreExt as _, path::Path};
 use tokio::{
     sync::Semaphore,
@@ -120,7 +121,7 @@ impl ServerClock {
         let is_precise = begun.elapsed() <= MAX_ROUND_TRIP;
         if is_precise {
             let reading = Reading { server, taken: Instant::now(), local };
-            *self.reading.lock().unwrap_or_else(PoisonError::into_inner) = Some(reading);
+            *lock(&self.reading) = Some(reading);
         }
         Ok(is_precise)
     }
@@ -161,6 +162,6 @@ impl ServerClock {
     }
 
     fn reading(&self) -> Option<Reading> {
-        *self.reading.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.reading)
     }
 }

@@ -8,7 +8,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::SeqCst},
     },
     time::{Duration, SystemTime},
@@ -19,6 +19,7 @@ use bbb_bucket_client::{
     store::BucketClient,
 };
 use bbb_lifecycle::Stop;
+use bbb_sync::lock;
 use futures::TryStreamExt as _;
 use object_store::path::Path;
 use tokio::{sync::Semaphore, time};
@@ -68,7 +69,7 @@ impl ExpiryPolicies {
 
     /// The policy in force at the last [`Self::refresh`].
     pub fn in_force(&self) -> ExpiryPolicy {
-        *self.policy.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.policy)
     }
 
     /// Registers this node's value. Returns whether nodes with another value may have deletes in
@@ -108,7 +109,7 @@ impl ExpiryPolicies {
             .iter()
             .filter(|other| other.silent_for < HEARTBEAT_TTL + before.guaranteed_lifetime());
         let policy = before.among(still_in_force.map(|other| other.expire_after));
-        *self.policy.lock().unwrap_or_else(PoisonError::into_inner) = policy;
+        *lock(&self.policy) = policy;
         self.last_succeeded.store(number, SeqCst);
         if policy != before {
             tracing::info!(

@@ -175,12 +175,8 @@ impl Collector {
     }
 
     async fn progress(&self) -> Result<Option<RoundProgress>, Failure> {
-        match self
-            .context
-            .store
-            .get(&self.progress_key, ReadRange::All, MAX_PROGRESS_BYTES, None)
-            .await
-        {
+        let store = &self.context.store;
+        match store.get(&self.progress_key, ReadRange::All, MAX_PROGRESS_BYTES, None).await {
             Ok(found) => Ok(RoundProgress::decode(&found.bytes)),
             Err(Failure::Missing) => Ok(None),
             Err(failure) => Err(failure),
@@ -274,16 +270,10 @@ impl Collector {
 
     /// Deletes leftover objects below `meta` and logs the collector's counters.
     async fn end_round(&self) {
-        let context = &self.context;
-        delete_leftovers(
-            &context.store,
-            &context.keys,
-            &context.clock,
-            context.expiry_policies.in_force(),
-        )
-        .await;
-        add(&context.store.counters.rounds, 1);
-        let BucketStats { listed, expired, spared, left, .. } = context.store.counters.stats();
+        let Context { store, keys, clock, expiry_policies, .. } = &*self.context;
+        delete_leftovers(store, keys, clock, expiry_policies.in_force()).await;
+        add(&store.counters.rounds, 1);
+        let BucketStats { listed, expired, spared, left, .. } = store.counters.stats();
         tracing::info!(
             listed,
             expired,

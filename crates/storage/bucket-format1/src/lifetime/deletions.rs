@@ -16,7 +16,7 @@
 
 use std::{
     collections::{HashSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, SystemTime},
 };
 
@@ -27,6 +27,7 @@ use bbb_bucket_layout::{
     policy::{CLOCK_ERROR, MAX_DELETE_DELAY},
 };
 use bbb_lifecycle::Stop;
+use bbb_sync::lock;
 use futures::TryStreamExt as _;
 use object_store::{ObjectMeta, path::Path};
 use tokio::{
@@ -188,7 +189,7 @@ impl Deletions {
 
     /// Writes a list.
     pub(super) async fn publish(&self, list: &Path, keys: &[Path]) -> Result<(), Failure> {
-        let ids: Vec<u8> = keys.iter().flat_map(|key| ObjectId::of(key).bytes()).collect();
+        let ids: Vec<u8> = keys.iter().flat_map(|key| ObjectId::of(key).0).collect();
         self.store.put(list, ids.into()).await
     }
 
@@ -220,14 +221,14 @@ impl Deletions {
         for list in lists {
             if let Some(bytes) = self.store.get_confirmed(&list.location, limit_bytes, None).await?
             {
-                ids.extend(bytes.as_chunks().0.iter().copied().map(ObjectId::from_bytes));
+                ids.extend(bytes.as_chunks().0.iter().copied().map(ObjectId));
             }
         }
         Ok(ids)
     }
 
     fn replaced(&self) -> MutexGuard<'_, VecDeque<(Arc<DeletionSchedule>, SystemTime)>> {
-        let mut replaced = self.replaced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replaced = lock(&self.replaced);
         replaced.retain(|(_, until)| self.clock.age(*until) < RETAINED_FOR);
         replaced
     }
