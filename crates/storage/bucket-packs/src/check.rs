@@ -19,6 +19,7 @@ use bbb_bucket_layout::{
     policy::ExpiryPolicy,
     report::{CheckReport, MaintenanceProgress},
 };
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tokio::sync::OnceCell;
 
@@ -224,16 +225,14 @@ impl<'a> Check<'a> {
         let Value::Chunked(location) = entry.value else { return Ok(false) };
         let key = self.context.names.pack(location.pack);
         let read = || self.context.get(&key, location.range());
-        let keys =
-            match read_verified(read, |item| Chunks::decode(entry.key, item, entry.size_bytes))
-                .await
-            {
-                Ok(Ok(chunks)) => chunks.keys(),
-                Ok(Err(_)) => return Ok(true),
-                // A sweep has moved the chunk list to another pack.
-                Err(Failure::Missing) => return Ok(false),
-                Err(failure) => return Err(failure),
-            };
+        let decode = |item: &Bytes| Chunks::decode(entry.key, item, entry.size_bytes);
+        let keys = match read_verified(read, decode).await {
+            Ok(Ok(chunks)) => chunks.keys(),
+            Ok(Err(_)) => return Ok(true),
+            // A sweep has moved the chunk list to another pack.
+            Err(Failure::Missing) => return Ok(false),
+            Err(failure) => return Err(failure),
+        };
         let found = self.index.look_up(&keys, Freshness::Presence).await?;
         // After packs were lost or deleted, nodes verify the chunks of each large blob that has not
         // been used since. They would find the gap and report a miss, so it is harmless.

@@ -322,13 +322,8 @@ impl Index {
     async fn read_marker(&self) -> Result<ChangeMarker, Failure> {
         let Context { store, names, read_hedger, .. } = &*self.context;
         let key = names.changed();
-        match read_hedger
-            .run(
-                /* body_bytes */ 0,
-                || store.get(&key, ReadRange::All, MAX_MARKER_BYTES, None),
-            )
-            .await
-        {
+        let get = || store.get(&key, ReadRange::All, MAX_MARKER_BYTES, None);
+        match read_hedger.run(/* body_bytes */ 0, get).await {
             Ok(found) => Ok(Some((found.bytes, found.meta.last_modified.into()))),
             Err(Failure::Missing) => Ok(None),
             Err(failure) => Err(failure),

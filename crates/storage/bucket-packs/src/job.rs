@@ -110,16 +110,8 @@ impl<'a> SavedProgress<'a> {
                 Err(Failure::Missing) => None,
                 progress => Some(progress?),
             };
-        Ok((
-            Self {
-                context,
-                job,
-                key,
-                due: Instant::now() + SAVE_EVERY,
-                exists: progress.is_some(),
-            },
-            progress,
-        ))
+        let due = Instant::now() + SAVE_EVERY;
+        Ok((Self { context, job, key, due, exists: progress.is_some() }, progress))
     }
 
     pub(super) async fn save_if_due(&mut self, progress: &impl Message) {

@@ -39,18 +39,10 @@ pub(super) fn list(
         // version, despite clock error.
         let version = written.unwrap_or_default().as_secs();
         let size_bytes = digest.size_bytes();
-        Some((
-            Entry {
-                key,
-                kind,
-                version,
-                moves: 0,
-                value: Value::Loose,
-                size_bytes,
-                last_used: version as u32,
-            },
-            meta,
-        ))
+        let last_used = version as u32;
+        let entry =
+            Entry { key, kind, version, moves: 0, value: Value::Loose, size_bytes, last_used };
+        Some((entry, meta))
     };
     let listed = context.store.list(context.keys.folder());
     let batches = listed.try_filter_map(move |meta| ready(Ok(entry_of(meta)))).try_chunks(BATCH);

@@ -88,18 +88,12 @@ async fn copy(
     let current = items.index.look_up_stored(&keys).await?;
     let mut copies = Vec::new();
     for ((stored, item), current) in stored.into_iter().zip(current) {
-        match (
-            current.filter(|current| current.value == stored.value && expiry.keeps(current)),
-            item,
-        ) {
-            (Some(current), Some(item)) => {
-                copies.push(PackInput::new(current.moved_to(current.value), item));
-            }
-            (Some(current), None) => {
-                copies.push(items.tombstone_for_damaged(current, "has a wrong checksum").into());
-            }
-            (None, _) => {}
-        }
+        let is_live = |current: &Entry| current.value == stored.value && expiry.keeps(current);
+        let Some(current) = current.filter(is_live) else { continue };
+        copies.push(match item {
+            Some(item) => PackInput::new(current.moved_to(current.value), item),
+            None => items.tombstone_for_damaged(current, "has a wrong checksum").into(),
+        });
     }
     items.writer.append(copies).await.map(|()| ids)
 }

@@ -25,15 +25,8 @@ impl Bucket {
         let key = self.keys.meta(VERSION_NAME);
         // This bypasses the limit on concurrent requests: a busy bucket is not a failing one.
         let head = || self.store.objects.store.head(&key);
-        match retry::run(
-            deadline,
-            &self.store.counters,
-            Request::Head,
-            /* body_bytes */ 0,
-            head,
-        )
-        .await
-        {
+        let counters = &self.store.counters;
+        match retry::run(deadline, counters, Request::Head, /* body_bytes */ 0, head).await {
             Ok(_) => None,
             Err(Failure::Missing) => match self.packs() {
                 Some(packs) => packs.restore_version().await.err().map(|it| it.to_string()),

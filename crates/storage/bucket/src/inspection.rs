@@ -87,12 +87,8 @@ pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketErro
     inspected.await.map_err(|error: BucketError| error.explained_by(settings))?;
     let deleted = inspector.store.delete(&key).await.and(inspector.store.delete(&copy).await);
     inspector.record_refusal("s3:DeleteObject", deleted)?;
-    let retention = retention::check(
-        &inspector.store.objects,
-        settings,
-        inspector.inspection.format.unwrap_or(Format::Two),
-    )
-    .await;
+    let format = inspector.inspection.format.unwrap_or(Format::Two);
+    let retention = retention::check(&inspector.store.objects, settings, format).await;
     Ok(Inspection { retention: retention.map(|checked| checked.findings), ..inspector.inspection })
 }
 

@@ -113,14 +113,9 @@ pub(super) fn judge(
         }
     };
     let entries = || {
-        let roots = [&root, &data_root].into_iter();
-        roots
-            .flat_map(|root| {
-                rules
-                    .iter()
-                    .filter_map(move |rule| rule.removes_entries(root, expire_entries_after))
-            })
-            .next()
+        [&root, &data_root].into_iter().find_map(|root| {
+            rules.iter().find_map(|rule| rule.removes_entries(root, expire_entries_after))
+        })
     };
     let mut findings = Vec::from_iter(version_object.or_else(entries));
     let is_versioned = versioning.as_ref().is_ok_and(|it| it.status.as_deref() == Some("Enabled"));
