@@ -138,12 +138,11 @@ impl<'a> Arguments<'a> {
 }
 
 fn first_ip(entries: &[InterfaceAddress]) -> Value {
-    let first = entries.first().and_then(|entry| entry.address.ip());
-    Value::text(first.map(ip_text).unwrap_or_default())
+    Value::text(entries.first().map(|entry| ip_text(entry.address.ip())).unwrap_or_default())
 }
 
 fn ips(entries: &[InterfaceAddress]) -> Value {
-    let ips: Vec<_> = entries.iter().filter_map(|entry| entry.address.ip()).map(ip_text).collect();
+    let ips: Vec<_> = entries.iter().map(|entry| ip_text(entry.address.ip())).collect();
     Value::text(ips.join(" "))
 }
 

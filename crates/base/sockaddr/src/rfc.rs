@@ -118,6 +118,11 @@ pub(crate) fn contains(rfc: u64, address: &SockAddr) -> Option<bool> {
     Some(blocks.iter().any(|block| block.contains(address)))
 }
 
+/// Whether [`contains`] has blocks for the number.
+pub(crate) fn is_known(rfc: u64) -> bool {
+    RFCS.iter().any(|(number, _)| *number == rfc)
+}
+
 /// The numbers of all known RFCs, for messages.
 pub(crate) fn known() -> impl Iterator<Item = u64> {
     RFCS.iter().map(|(number, _)| *number).filter(|number| *number != NOT_FORWARDABLE)

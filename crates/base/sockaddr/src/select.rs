@@ -71,8 +71,8 @@ fn sorted_ips(
     orders: &[SortOrder],
     wanted: impl Fn(&InterfaceAddress) -> bool,
 ) -> Addresses {
-    let ips = host.addresses().iter().filter(|entry| entry.address.ip().is_some());
-    let mut found: Addresses = ips.filter(|entry| wanted(entry)).cloned().collect();
+    let mut found: Addresses =
+        host.addresses().iter().filter(|entry| wanted(entry)).cloned().collect();
     sort_by(&mut found, orders, host);
     found
 }
@@ -156,10 +156,7 @@ fn parse_predicates(selector: &str, value: &str) -> Result<Vec<Predicate>, Strin
 }
 
 fn rfc_predicate(number: &str) -> Result<Predicate, String> {
-    // `contains` gives `None` only for an unknown RFC, so any address will do.
-    let known =
-        |number: &u64| rfc::contains(*number, &SockAddr::Unix { path: String::new() }).is_some();
-    match number.parse::<u64>().ok().filter(known) {
+    match number.parse::<u64>().ok().filter(|number| rfc::is_known(*number)) {
         Some(number) => Ok(Predicate::Rfc(number)),
         None => {
             let known: Vec<_> = rfc::known().map(|number| number.to_string()).collect();
@@ -199,17 +196,14 @@ impl Predicate {
         match self {
             Self::Address(regex) => regex.is_match(address.to_string().as_bytes()),
             Self::Name(regex) => regex.is_match(interface.name.as_bytes()),
-            Self::Port(regex) => {
-                address.ip().is_some() && regex.is_match(address.port().to_string().as_bytes())
-            }
+            Self::Port(regex) => regex.is_match(address.port().to_string().as_bytes()),
             Self::Flags(flags) => has_flags(entry, flags),
             Self::Network(network) => network.contains(address),
             Self::Rfc(number) => rfc::contains(*number, address).unwrap_or(false),
-            Self::Size(bits) => address.prefix() == Some(*bits),
-            Self::Types(types) => types.iter().any(|kind| match kind.as_str() {
-                "ip" => address.ip().is_some(),
-                kind => address.kind().eq_ignore_ascii_case(kind),
-            }),
+            Self::Size(bits) => address.prefix() == *bits,
+            Self::Types(types) => {
+                types.iter().any(|kind| kind == "ip" || address.kind().eq_ignore_ascii_case(kind))
+            }
         }
     }
 }
@@ -249,7 +243,7 @@ fn has_flags(entry: &InterfaceAddress, flags: &[String]) -> bool {
     {
         return true;
     }
-    let Some(ip) = entry.address.ip() else { return false };
+    let ip = entry.address.ip();
     flags.iter().any(|flag| match flag.as_str() {
         "forwardable" => is_forwardable(&entry.address),
         "global unicast" => scope::is_global_unicast(ip),
@@ -343,7 +337,7 @@ impl SortOrder {
 /// `a` is within them.
 pub(crate) fn cmp_rfc(rfc: u64, a: &SockAddr, b: &SockAddr) -> Ordering {
     let within = |address| rfc::contains(rfc, address).unwrap_or(false);
-    if a.ip().is_none() || (a.kind() != b.kind() && !within(a)) {
+    if a.kind() != b.kind() && !within(a) {
         Ordering::Equal
     } else if a.kind() != b.kind() {
         Ordering::Less

@@ -221,9 +221,7 @@ fn attributes() {
     for (name, expected) in of_v6 {
         check(&[(&format!("{{{{ GetDefaultInterfaces | attr {name:?} }}}}"), expected)]);
     }
-    let unix = SockAddr::Unix { path: "/run/x".to_owned() };
-    assert_eq!(unix.attribute("path").as_deref(), Some("/run/x"));
-    assert_eq!(unix.attribute("address"), None);
+    assert_eq!("10.0.0.1".parse::<SockAddr>().unwrap().attribute("path"), None);
     assert_eq!("10.0.0.1:80".parse::<SockAddr>().unwrap().attribute("port").as_deref(), Some("80"));
 }
 

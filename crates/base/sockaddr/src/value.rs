@@ -220,34 +220,30 @@ fn address_member(
             }
             _ => return Err(".CmpRFC takes the number of an RFC and a socket address".to_owned()),
         },
-        "Path" => address.attribute("path").map(Value::text),
         _ => ip_address_member(address, name),
     };
     Ok(found)
 }
 
-/// Members that only addresses with an IP have.
+/// The members that describe the IP address and its network.
 fn ip_address_member(address: &SockAddr, name: &str) -> Option<Value> {
-    let ip = address.ip()?;
     // `of_ip` clamps the prefix, so `u8::MAX` gives the address of a single host.
     let whole = |ip: IpAddr| Value::Address(SockAddr::of_ip(ip, u8::MAX));
     let text = |attribute: &str| address.attribute(attribute).map(Value::text);
     match name {
-        "NetIP" => Some(Value::Ip(ip)),
-        "NetIPMask" => address.netmask().map(|mask| {
-            Value::text(SockAddr::of_ip(mask, u8::MAX).attribute("hex").unwrap_or_default())
-        }),
-        "NetIPNet" => {
-            let network = address.network();
-            let prefix = address.prefix().unwrap_or_default();
-            Some(Value::text(format!("{}/{prefix}", network.ip().map(ip_text).unwrap_or_default())))
+        "NetIP" => Some(Value::Ip(address.ip())),
+        "NetIPMask" => {
+            SockAddr::of_ip(address.netmask(), u8::MAX).attribute("hex").map(Value::text)
         }
-        "Maskbits" => address.prefix().map(|bits| Value::Int(bits.into())),
+        "NetIPNet" => {
+            Some(Value::text(format!("{}/{}", ip_text(address.network().ip()), address.prefix())))
+        }
+        "Maskbits" => Some(Value::Int(address.prefix().into())),
         "IPPort" | "Port" => Some(Value::Int(address.port().into())),
         "Network" => Some(Value::Address(address.network())),
         "Host" => Some(Value::Address(address.host())),
-        "FirstUsable" => address.first_usable().map(whole),
-        "LastUsable" => address.last_usable().map(whole),
+        "FirstUsable" => Some(whole(address.first_usable())),
+        "LastUsable" => Some(whole(address.last_usable())),
         "Broadcast" => address.broadcast().map(|ip| whole(ip.into())),
         "Octets" => Some(Value::Octets(address.octets().into())),
         "AddressBinString" => text("binary"),
