@@ -95,44 +95,36 @@ fn check(shape: &Shape, message: &[u8], limit: usize) -> Result<(), Invalid> {
     let limit = limit.min(BASE_ALLOWANCE + message.len() / MIN_PART_BYTES);
     let mut remaining = limit;
     match count(shape, message, &mut remaining) {
-        CountResult::TooMany => {
+        Err(CountError::TooMany) => {
             Err(Invalid::new("message", format!("has more than {limit} parts, many of them empty")))
         }
-        CountResult::All | CountResult::Malformed => Ok(()),
+        Ok(()) | Err(CountError::Malformed) => Ok(()),
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CountResult {
-    All,
+enum CountError {
     TooMany,
     /// The decoder will stop at the same position and report the error.
     Malformed,
 }
 
-fn count(shape: &Shape, mut rest: &[u8], remaining: &mut usize) -> CountResult {
+fn count(shape: &Shape, mut rest: &[u8], remaining: &mut usize) -> Result<(), CountError> {
     while !rest.is_empty() {
-        let Ok((number, wire_type)) = decode_key(&mut rest) else { return CountResult::Malformed };
+        let (number, wire_type) = decode_key(&mut rest).map_err(|_| CountError::Malformed)?;
         let nested = shape.0.iter().find(|(field, _)| *field == number);
         let Some((_, nested)) = nested.filter(|_| wire_type == WireType::LengthDelimited) else {
-            match skip_field(wire_type, number, &mut rest, DecodeContext::default()) {
-                Ok(()) => continue,
-                Err(_) => return CountResult::Malformed,
-            }
+            skip_field(wire_type, number, &mut rest, DecodeContext::default())
+                .map_err(|_| CountError::Malformed)?;
+            continue;
         };
         let len = decode_varint(&mut rest).ok().and_then(|len| usize::try_from(len).ok());
-        let Some((part, after)) = len.and_then(|len| rest.split_at_checked(len)) else {
-            return CountResult::Malformed;
-        };
+        let (part, after) =
+            len.and_then(|len| rest.split_at_checked(len)).ok_or(CountError::Malformed)?;
         rest = after;
-        let Some(fewer) = remaining.checked_sub(1) else { return CountResult::TooMany };
-        *remaining = fewer;
-        match count(nested, part, remaining) {
-            CountResult::All => {}
-            ended => return ended,
-        }
+        *remaining = remaining.checked_sub(1).ok_or(CountError::TooMany)?;
+        count(nested, part, remaining)?;
     }
-    CountResult::All
+    Ok(())
 }
 
 #[cfg(test)]
