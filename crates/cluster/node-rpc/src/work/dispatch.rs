@@ -149,13 +149,8 @@ impl ClusterDispatch {
                 None => self.terms.unary(work_request).await,
             }
         };
-        match time::timeout(REQUEST_TIMEOUT, calling).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(WorkError::Full(what))) => Err(DispatchError::Full(what)),
-            Ok(Err(WorkError::NotScheduler | WorkError::Unreachable(_))) | Err(_) => {
-                Err(DispatchError::Stopped)
-            }
-        }
+        let answer = time::timeout(REQUEST_TIMEOUT, calling).await;
+        answer.map_err(|_| DispatchError::Stopped)?.map_err(dispatch_error)
     }
 
     /// Sends a cancel or forget request to the operation's accepting node, falling back to the
@@ -235,13 +230,7 @@ impl Dispatch for ClusterDispatch {
             () = scheduler_changed => return Err(DispatchError::Stopped),
             opened = time::timeout(OPEN_TIMEOUT, opening) => opened,
         };
-        let remote_end = match opened {
-            Ok(Ok(remote_end)) => remote_end,
-            Ok(Err(WorkError::Full(what))) => return Err(DispatchError::Full(what)),
-            Ok(Err(WorkError::NotScheduler | WorkError::Unreachable(_))) | Err(_) => {
-                return Err(DispatchError::Stopped);
-            }
-        };
+        let remote_end = opened.map_err(|_| DispatchError::Stopped)?.map_err(dispatch_error)?;
         let (connection, local_end) = WorkerConnection::pair(max_leases);
         let scheduler_changed = relay::scheduler_changed(self.view.clone(), scheduler);
         let stop = self.tasks.stop();
@@ -317,5 +306,12 @@ impl Work for ClusterDispatch {
 impl fmt::Debug for ClusterDispatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClusterDispatch").finish_non_exhaustive()
+    }
+}
+
+fn dispatch_error(error: WorkError) -> DispatchError {
+    match error {
+        WorkError::Full(what) => DispatchError::Full(what),
+        WorkError::NotScheduler | WorkError::Unreachable(_) => DispatchError::Stopped,
     }
 }
