@@ -1,15 +1,13 @@
 //! Finds the other attempts of a build, to which its page links: invocations that were given the
 //! same id, and Bazel's automatic retries after a cache eviction.
 
-use bbb_row_archive::LookupKey;
-use bbb_rows::{AnyRow, InvocationAttemptId, MAX_INVOCATION_ATTEMPTS, RowTable};
+use bbb_rows::{ActionRow, InvocationAttemptId, MAX_INVOCATION_ATTEMPTS};
 use rusqlite::Connection;
 
 use crate::{
-    batches,
     build::{self, ActionTotals, Build, read_summary, retries, with_status},
     error::Result,
-    index::{RowIndex, Snapshot},
+    index::RowIndex,
 };
 
 /// The most attempts that are returned.
@@ -39,8 +37,8 @@ impl RowIndex {
 
     /// The sums of the action rows of one attempt. This reads the rows.
     pub async fn action_totals(&self, id: &str) -> Result<ActionTotals> {
-        self.with_snapshot(|snapshot| action_totals(snapshot, LookupKey::Invocation(id.to_owned())))
-            .await
+        let add = |totals: &mut ActionTotals, row: ActionRow| totals.add(ActionTotals::of(&row));
+        self.fold_actions_of(id, add).await
     }
 }
 
@@ -63,18 +61,4 @@ fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
     }
     builds.sort_by_key(|build| build.row.ts);
     Ok(Attempts { builds, shared_totals })
-}
-
-async fn action_totals(snapshot: Snapshot, key: LookupKey) -> Result<ActionTotals> {
-    let wanted = key.clone();
-    let find = move |db: &mut Connection| batches::find(db, RowTable::Actions, Some(&wanted), None);
-    let mut totals = ActionTotals::default();
-    for batch in snapshot.session.run(find).await? {
-        for row in snapshot.rows(batch, Some(key.clone())).await? {
-            if let AnyRow::Action(row) = row {
-                totals.add(ActionTotals::of(&row));
-            }
-        }
-    }
-    Ok(totals)
 }
