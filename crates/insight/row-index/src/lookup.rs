@@ -10,7 +10,7 @@ use std::{
 use bbb_row_archive::{LookupKey, blocking};
 use bbb_rows::{
     ActionRow, AnyRow, ConflictRow, DiscardedRunRow, EvictionRow, MissRow, RecheckRow, RowTable,
-    TargetRow, TestRow, Timestamp, TransferRow,
+    StoredRow, TargetRow, TestRow, Timestamp, TransferRow,
 };
 use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -26,35 +26,6 @@ use crate::{
 pub const MAX_ROWS_OF_BUILD: usize = 250_000;
 
 const CONCURRENT_BATCHES: usize = 8;
-
-/// A row type that can be looked up.
-trait StoredRow: Sized + Send {
-    const TABLE: RowTable;
-    fn of(row: AnyRow) -> Option<Self>;
-}
-
-macro_rules! stored {
-    ($($table:ident: $variant:ident($row:ident),)+) => {$(
-        impl StoredRow for $row {
-            const TABLE: RowTable = RowTable::$table;
-            fn of(row: AnyRow) -> Option<Self> {
-                if let AnyRow::$variant(row) = row { Some(row) } else { None }
-            }
-        }
-    )+};
-}
-
-stored! {
-    Actions: Action(ActionRow),
-    Conflicts: Conflict(ConflictRow),
-    DiscardedRuns: DiscardedRun(DiscardedRunRow),
-    Evictions: Eviction(EvictionRow),
-    Misses: Miss(MissRow),
-    Rechecks: Recheck(RecheckRow),
-    Targets: Target(TargetRow),
-    Tests: Test(TestRow),
-    Transfers: Transfer(TransferRow),
-}
 
 impl RowIndex {
     /// The action rows of an invocation, earliest first.

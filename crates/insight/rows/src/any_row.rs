@@ -13,6 +13,15 @@ use crate::node::{EvictionRow, NodeRow, PoolRow, TransferRow};
 use crate::recheck::RecheckRow;
 use crate::tool_cache::ToolCacheRow;
 
+/// The row type of one table, for code that reads rows of a type that its caller chooses.
+pub trait StoredRow: Sized + Send {
+    /// The table that has rows of this type.
+    const TABLE: RowTable;
+
+    /// The row, if it is of this type.
+    fn of(row: AnyRow) -> Option<Self>;
+}
+
 macro_rules! tables {
     ($($table:ident = $name:literal: $variant:ident($row:ident),)+) => {
         /// One of the tables.
@@ -97,6 +106,14 @@ macro_rules! tables {
         $(impl From<$row> for AnyRow {
             fn from(row: $row) -> Self {
                 Self::$variant(row)
+            }
+        })+
+
+        $(impl StoredRow for $row {
+            const TABLE: RowTable = RowTable::$table;
+
+            fn of(row: AnyRow) -> Option<Self> {
+                if let AnyRow::$variant(row) = row { Some(row) } else { None }
             }
         })+
     };

@@ -32,7 +32,7 @@ mod tool_cache;
 pub use action::{
     ActionRow, ConflictRow, MissReason, NotReused, Outcome, QueueCause, Reuse, misses,
 };
-pub use any_row::{AnyRow, RowTable};
+pub use any_row::{AnyRow, RowTable, StoredRow};
 pub use audit::{AuditEvent, AuditRow};
 pub use build::{BuildStatus, InvocationRow, TargetRow, TargetStatus, TestRow, TestStatus};
 pub use column::{Cell, Column, ColumnType, Row, Timestamp, Value};
