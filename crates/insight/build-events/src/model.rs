@@ -141,17 +141,10 @@ impl Build {
         &'a self,
         groups: impl IntoIterator<Item = &'a OutputGroup>,
     ) -> impl Iterator<Item = &'a File> {
-        self.sets(groups).flat_map(|set| &set.files)
-    }
-
-    pub(crate) fn sets<'a>(
-        &'a self,
-        groups: impl IntoIterator<Item = &'a OutputGroup>,
-    ) -> impl Iterator<Item = &'a FileSet> {
         let mut roots = groups.into_iter().flat_map(|group| &group.file_sets);
         let mut pending = Vec::new();
         let mut seen = HashSet::new();
-        std::iter::from_fn(move || {
+        let sets = std::iter::from_fn(move || {
             loop {
                 let id: &String = pending.pop().or_else(|| roots.next())?;
                 if let Some(set) = self.file_sets.get(id).filter(|_| seen.insert(id)) {
@@ -159,7 +152,8 @@ impl Build {
                     return Some(set);
                 }
             }
-        })
+        });
+        sets.flat_map(|set| &set.files)
     }
 
     /// The files that explain the build: failed actions' output, tool logs and test outputs.

@@ -138,16 +138,13 @@ impl DayFile {
         blocking(move || Footer::decode(self, &tail[end.saturating_sub(length)..end])).await
     }
 
-    /// The files of one table and day, the first one first.
+    /// The files of one table and day.
     pub(crate) async fn list_day(
         archive: &RowArchive,
         table: RowTable,
         day: Day,
     ) -> Result<Vec<Self>> {
-        let mut files =
-            archive.list(&format!("{FOLDER}/{}/dt={day}", table.name()), None, Self::parse).await?;
-        files.sort_by_key(|file| file.sealed);
-        Ok(files)
+        archive.list(&format!("{FOLDER}/{}/dt={day}", table.name()), None, Self::parse).await
     }
 
     pub(crate) async fn find(archive: &RowArchive, key: &Path) -> Result<Option<Self>> {
