@@ -15,7 +15,7 @@ use std::{
 };
 
 use super::{
-    supervisor::{ChildGuard, Rlimits, Supervisor},
+    supervisor::{ChildGuard, Supervisor},
     trust::write_trusted,
 };
 
@@ -59,16 +59,14 @@ const INHERITED_ENV: [&str; 1] = ["PATH"];
 /// How much of git's stderr an error includes.
 const MAX_STDERR_BYTES: u64 = 1 << 10;
 
-/// How much address space each process may have.
-const MEMORY_BYTES: u64 = 2 << 30;
-
 /// A temporary bare repository, deleted on drop.
 pub(super) struct Git {
     folder: PathBuf,
     object_format: &'static str,
     settings: Vec<(String, String)>,
     supervisor: Supervisor,
-    rlimits: Rlimits,
+    /// The limit of each file.
+    limit_bytes: u64,
 }
 
 /// Why a git command failed.
@@ -103,11 +101,10 @@ impl Git {
     ) -> Result<Self, GitError> {
         fs::create_dir(&folder)?;
         let trusted = folder.join("trusted");
-        let rlimits = Rlimits { file_bytes: limit_bytes, memory_bytes: MEMORY_BYTES };
         if write_trusted(&trusted)? {
             settings.push(("http.sslCAInfo".to_owned(), trusted.to_string_lossy().into_owned()));
         }
-        let git = Self { folder, object_format, settings, supervisor, rlimits };
+        let git = Self { folder, object_format, settings, supervisor, limit_bytes };
         let format = format!("--object-format={object_format}");
         git.run("init", &["--quiet", "--bare", "--template=", &format, "."])?;
         fs::create_dir_all(git.folder.join("info"))?;
@@ -117,10 +114,10 @@ impl Git {
 
     /// Creates a second repository with the same settings in a subdirectory.
     pub(super) fn nested(&self, name: &str) -> Result<Self, GitError> {
-        let Self { folder, object_format, settings, supervisor, rlimits } = self;
+        let Self { folder, object_format, settings, supervisor, limit_bytes } = self;
         let folder = folder.join(name);
         let settings = settings.clone();
-        Self::init(folder, object_format, settings, rlimits.file_bytes, supervisor.clone())
+        Self::init(folder, object_format, settings, *limit_bytes, supervisor.clone())
     }
 
     /// Runs a command to its end.
@@ -165,7 +162,7 @@ impl Git {
         }
         let stderr = File::create(self.stderr_path())?;
         git.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
-        self.supervisor.start(&mut git, self.rlimits).map_err(|error| match error.kind() {
+        self.supervisor.start(&mut git, self.limit_bytes).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => GitError::NotInstalled,
             _ => GitError::Io(error),
         })
@@ -177,8 +174,8 @@ impl Git {
         if status.success() {
             return Ok(());
         }
-        if bytes_in(&self.folder) >= self.rlimits.file_bytes {
-            return Err(GitError::TooLarge(self.rlimits.file_bytes));
+        if bytes_in(&self.folder) >= self.limit_bytes {
+            return Err(GitError::TooLarge(self.limit_bytes));
         }
         let stderr = self.stderr_tail().unwrap_or_default();
         // stderr includes text from the server, so strip terminal control characters.

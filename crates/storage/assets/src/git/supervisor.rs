@@ -5,12 +5,15 @@ use std::{
     io,
     os::unix::process::CommandExt as _,
     process::{Child, Command, ExitStatus},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_process_group, prlimit, waitid,
 };
+
+/// How much address space each process may have.
+const MEMORY_BYTES: u64 = 2 << 30;
 
 /// Runs children one at a time, each in its own process group. Clones share the state.
 #[derive(Clone, Default)]
@@ -28,15 +31,6 @@ enum ChildState {
 /// On drop, kills the running child and prevents new ones.
 pub(super) struct CancelGuard(Supervisor);
 
-/// Resource limits of a child, inherited by its descendants.
-#[derive(Clone, Copy)]
-pub(super) struct Rlimits {
-    /// `RLIMIT_FSIZE`.
-    pub(super) file_bytes: u64,
-    /// `RLIMIT_AS`.
-    pub(super) memory_bytes: u64,
-}
-
 /// A running child. Dropping it kills its process group.
 pub(super) struct ChildGuard {
     pub(super) child: Child,
@@ -50,7 +44,9 @@ impl Supervisor {
         CancelGuard(self.clone())
     }
 
-    pub(super) fn start(&self, command: &mut Command, rlimits: Rlimits) -> io::Result<ChildGuard> {
+    /// Starts a child that may write files of up to `file_bytes`. Its descendants inherit the
+    /// limits.
+    pub(super) fn start(&self, command: &mut Command, file_bytes: u64) -> io::Result<ChildGuard> {
         let mut state = self.lock();
         if matches!(*state, ChildState::Cancelled) {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "the fetch was cancelled"));
@@ -60,16 +56,14 @@ impl Supervisor {
         *state = ChildState::Running(pid);
         drop(state);
         let guard = ChildGuard { child, pid, supervisor: self.clone(), is_reaped: false };
-        for (resource, limit) in
-            [(Resource::Fsize, rlimits.file_bytes), (Resource::As, rlimits.memory_bytes)]
-        {
+        for (resource, limit) in [(Resource::Fsize, file_bytes), (Resource::As, MEMORY_BYTES)] {
             prlimit(Some(pid), resource, Rlimit { current: Some(limit), maximum: Some(limit) })?;
         }
         Ok(guard)
     }
 
     fn lock(&self) -> MutexGuard<'_, ChildState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        bbb_sync::lock(&self.0)
     }
 }
 
