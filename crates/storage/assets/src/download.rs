@@ -201,10 +201,7 @@ impl Download<'_> {
             HeaderMap::new()
         };
         if let Some(resume) = self.resume.as_ref().filter(|_| is_resuming) {
-            headers.insert(
-                header::RANGE,
-                range_header(&format!("bytes={}-", self.scratch.size_bytes())),
-            );
+            headers.insert(header::RANGE, range_from(self.scratch.size_bytes()));
             headers.insert(header::IF_RANGE, resume.etag.clone());
         } else if let Some(known) = self.request.known {
             let conditions = [
@@ -238,22 +235,16 @@ impl Download<'_> {
             return Err(too_large());
         }
         loop {
-            match response.next_chunk().await {
-                Ok(Some(chunk)) => {
-                    if self.scratch.size_bytes() + chunk.len() as u64 > limit_bytes {
-                        return Err(too_large());
-                    }
-                    self.scratch.write(chunk).await?;
-                    (self.request.on_progress)(self.scratch.size_bytes());
-                }
-                Ok(None) => return Ok(()),
-                Err(error) => {
-                    let mut attempt_error = AttemptError::from(error);
-                    let progress = format!("after {} bytes", self.scratch.size_bytes());
-                    attempt_error.failure = attempt_error.failure.with_context(&progress);
-                    return Err(attempt_error);
-                }
+            let chunk = response.next_chunk().await.map_err(|error| {
+                let progress = format!("after {} bytes", self.scratch.size_bytes());
+                AttemptError::from(error).with_context(&progress)
+            })?;
+            let Some(chunk) = chunk else { return Ok(()) };
+            if self.scratch.size_bytes() + chunk.len() as u64 > limit_bytes {
+                return Err(too_large());
             }
+            self.scratch.write(chunk).await?;
+            (self.request.on_progress)(self.scratch.size_bytes());
         }
     }
 
@@ -271,8 +262,9 @@ impl Download<'_> {
     }
 }
 
-fn range_header(text: &str) -> HeaderValue {
-    HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("bytes=0-"))
+fn range_from(start: u64) -> HeaderValue {
+    HeaderValue::from_str(&format!("bytes={start}-"))
+        .unwrap_or(HeaderValue::from_static("bytes=0-"))
 }
 
 /// Returns the resume state if the response has a strong `ETag` (RFC 9110, section 13.1.5).

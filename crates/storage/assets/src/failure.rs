@@ -52,17 +52,6 @@ impl UriFetchError {
     pub(crate) fn new(status: FetchStatus, what: impl Into<String>) -> Self {
         Self::Upstream { status, what: what.into() }
     }
-
-    /// Prefixes the message of an `Upstream` failure with context.
-    #[must_use]
-    pub(crate) fn with_context(self, context: &str) -> Self {
-        match self {
-            Self::Upstream { status, what } => {
-                Self::Upstream { status, what: format!("{context}: {what}") }
-            }
-            Self::Invalid(_) | Self::NoGit | Self::Storage(_) => self,
-        }
-    }
 }
 
 /// Why a fetch request failed.

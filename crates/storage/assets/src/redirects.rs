@@ -49,13 +49,11 @@ async fn follow_redirects(
     let mut url = from.clone();
     for _ in 0..=MAX_REDIRECTS {
         let response = origins.send(method, &url, headers(&url)).await.map_err(|error| {
-            let mut attempt_error = AttemptError::from(error);
-            if url != *from {
-                attempt_error.failure = attempt_error
-                    .failure
-                    .with_context(&format!("redirected to {}", redacted(&url)));
+            let error = AttemptError::from(error);
+            if url == *from {
+                return error;
             }
-            attempt_error
+            error.with_context(&format!("redirected to {}", redacted(&url)))
         })?;
         if !is_redirect(response.status()) {
             return Ok((url, response));

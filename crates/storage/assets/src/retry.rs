@@ -64,11 +64,16 @@ impl AttemptError {
 
     /// A transient failure, which may be retried.
     pub(crate) fn transient(failed: FetchStatus, what: impl Into<String>) -> Self {
-        Self {
-            failure: UriFetchError::new(failed, what),
-            retry: Retry::AfterBackoff,
-            rejection: None,
+        Self { retry: Retry::AfterBackoff, ..Self::permanent(failed, what) }
+    }
+
+    /// Prefixes the message of an `Upstream` failure with context.
+    #[must_use]
+    pub(crate) fn with_context(mut self, context: &str) -> Self {
+        if let UriFetchError::Upstream { what, .. } = &mut self.failure {
+            *what = format!("{context}: {what}");
         }
+        self
     }
 
     /// The delay that the origin has asked for; zero if none.
