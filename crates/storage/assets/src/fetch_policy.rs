@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::host_pattern::{HostPattern, canonical, is_within, normalized_name, strip_brackets};
+use crate::host_pattern::{HostPattern, is_within, normalized_name, strip_brackets};
 
 /// Why the policy refuses a destination.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +51,7 @@ impl FetchPolicy {
     /// # Errors
     /// If the policy forbids the connection.
     pub fn check_address(&self, host: &str, port: u16, address: IpAddr) -> Result<(), Refused> {
-        let address = canonical(address);
+        let address = address.to_canonical();
         if self.check_lists(host, port, Some(address))? {
             return Ok(());
         }
@@ -145,7 +145,7 @@ const SPECIAL_V6: [(Ipv6Addr, u8); 3] = [
 
 /// Whether an address is on the public internet.
 fn is_public(address: IpAddr) -> bool {
-    match canonical(address) {
+    match address.to_canonical() {
         IpAddr::V4(v4) => !SPECIAL_V4
             .iter()
             .any(|(network, prefix)| is_within(v4.into(), (*network).into(), *prefix)),

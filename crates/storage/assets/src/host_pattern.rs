@@ -30,7 +30,8 @@ impl FromStr for HostPattern {
 
     fn from_str(text: &str) -> Result<Self, HostPatternError> {
         if let Some((address, prefix)) = text.split_once('/') {
-            let address = canonical(strip_brackets(address).parse().map_err(|_| HostPatternError)?);
+            let address = strip_brackets(address).parse::<IpAddr>();
+            let address = address.map_err(|_| HostPatternError)?.to_canonical();
             let longest = if address.is_ipv4() { 32 } else { 128 };
             let prefix = prefix.parse().ok().filter(|prefix| *prefix <= longest);
             return Ok(Self {
@@ -70,7 +71,7 @@ impl fmt::Display for HostPattern {
 
 impl Host {
     fn of(address: IpAddr) -> Self {
-        let address = canonical(address);
+        let address = address.to_canonical();
         Self::Network { address, prefix: if address.is_ipv4() { 32 } else { 128 } }
     }
 }
@@ -86,7 +87,7 @@ impl HostPattern {
             Host::Name(name) => **name == *normalized_name(host),
             Host::Network { address: network, prefix } => {
                 let address = address.or_else(|| strip_brackets(host).parse().ok());
-                address.is_some_and(|address| is_within(canonical(address), *network, *prefix))
+                address.is_some_and(|address| is_within(address.to_canonical(), *network, *prefix))
             }
         }
     }
@@ -100,11 +101,6 @@ pub(crate) fn strip_brackets(text: &str) -> &str {
 /// Normalises a host name for comparison.
 pub(crate) fn normalized_name(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
-}
-
-/// Converts an IPv4-mapped IPv6 address to IPv4.
-pub(crate) fn canonical(address: IpAddr) -> IpAddr {
-    address.to_canonical()
 }
 
 /// Whether `address` is in `network/prefix`.
