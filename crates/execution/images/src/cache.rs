@@ -16,7 +16,7 @@ mod unpacking;
 
 use std::{
     collections::HashMap,
-    fmt, io,
+    io,
     path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
@@ -316,10 +316,4 @@ fn stopping() -> ImageError {
 /// Runs file system work on a blocking thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     bbb_sync::spawn_blocking(work).await.map_err(io::Error::other)
-}
-
-impl fmt::Debug for UnpackedImages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UnpackedImages").field("folder", &self.folder).finish_non_exhaustive()
-    }
 }

@@ -4,7 +4,6 @@
 //! but are not cached as assets.
 
 use std::{
-    fmt,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -187,11 +186,5 @@ impl TransferError {
             },
             (failure, None) => Self::Misconfigured(failure.to_string()),
         }
-    }
-}
-
-impl fmt::Debug for Transfer<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transfer").finish_non_exhaustive()
     }
 }

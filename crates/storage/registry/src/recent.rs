@@ -2,7 +2,6 @@
 //! one. It also caches failures briefly, and lets concurrent requests share one lookup.
 
 use std::{
-    fmt,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -88,12 +87,6 @@ impl RecentImages {
             outcome
         });
         shared.await
-    }
-}
-
-impl fmt::Debug for RecentImages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RecentImages").finish_non_exhaustive()
     }
 }
 
