@@ -145,31 +145,21 @@ impl Assets {
     /// [`Error::Incomplete`] if its content or references are missing from the CAS. Otherwise as
     /// [`Records::put`].
     pub async fn push(&self, push: AssetPush, now: SystemTime) -> Result<(), Error> {
-        let AssetPush {
-            instance,
-            uris,
-            qualifiers,
-            kind,
-            content,
-            blobs,
-            directories,
-            expires,
-            writer,
-        } = push;
+        let AssetPush { kind, content, .. } = push;
         let record = AssetRecord {
             kind,
             content,
-            blobs,
-            directories,
+            blobs: push.blobs,
+            directories: push.directories,
             since: now,
-            expires,
+            expires: push.expires,
             origin: AssetSource::Pushed,
-            writer,
+            writer: push.writer,
         };
-        let records = &self.0.records(&instance);
+        let records = &self.0.records(&push.instance);
         let stored = &record.encode();
-        let name = |uri| RecordName::from(key(kind, content.function(), uri, &qualifiers));
-        let names: Vec<RecordName> = uris.iter().map(name).collect();
+        let name = |uri| RecordName::from(key(kind, content.function(), uri, &push.qualifiers));
+        let names: Vec<RecordName> = push.uris.iter().map(name).collect();
         let writes = names
             .iter()
             .map(|name| records.put(Namespace::Assets, name, stored.clone()))
@@ -304,7 +294,16 @@ impl AssetsState {
                 self.download(fetch, (index, url), known, retry_deadline, now).await?
             }
         };
-        let record = fetched_record(fetch, content, validators, now);
+        let record = AssetRecord {
+            kind: fetch.kind,
+            content,
+            blobs: Vec::new(),
+            directories: Vec::new(),
+            since: now,
+            expires: None,
+            origin: AssetSource::Fetched(validators),
+            writer: fetch.writer.clone(),
+        };
         self.store_record(fetch, uri, &record, now).await?;
         Ok(found(index, &record))
     }
@@ -431,26 +430,4 @@ fn usability(record: &AssetRecord, fetch: &AssetFetch, now: SystemTime) -> Usabi
 
 fn found(uri_index: usize, record: &AssetRecord) -> FoundAsset {
     FoundAsset { uri_index, content: record.content, expires: record.expires }
-}
-
-fn fetched_record(
-    fetch: &AssetFetch,
-    content: Digest,
-    validators: Validators,
-    since: SystemTime,
-) -> AssetRecord {
-    let blobs = Vec::new();
-    let directories = Vec::new();
-    let origin = AssetSource::Fetched(validators);
-    let writer = fetch.writer.clone();
-    AssetRecord {
-        kind: fetch.kind,
-        content,
-        blobs,
-        directories,
-        since,
-        expires: None,
-        origin,
-        writer,
-    }
 }
