@@ -11,6 +11,7 @@ use crate::flags::{Flags, Machine, RawSetting, Settings};
 const TEMPORARY_PREFIXES: [&str; 3] =
     ["AWS_SESSION_TOKEN", "AWS_CREDENTIAL_EXPIRATION", "AWS_CONTAINER_"];
 const AWS_KEYS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
+const S3_ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 const PROFILE_FILES: [&str; 2] = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"];
 
 /// The variables that the env files get besides the flags.
@@ -42,17 +43,18 @@ impl InheritedVariables {
         let mut this = Self { cloud, ..Self::default() };
         // Copy the endpoint and the region in force, which may come from the user's AWS profile.
         // The endpoint stays an AWS variable, because unlike `--endpoint` it may contain a path or
-        // the bucket's name.
-        for (name, flag, value) in [
-            ("AWS_ENDPOINT_URL", &flags.endpoint, &machine.aws_endpoint),
-            ("BBB_REGION", &flags.region, &machine.aws_region),
+        // the bucket's name. It is S3's own variable, because the general one would redirect STS.
+        let has_endpoint = flags.endpoint.is_some() || S3_ENDPOINTS.into_iter().any(has);
+        for (name, is_set, value) in [
+            (S3_ENDPOINTS[0], has_endpoint, &machine.aws_endpoint),
+            ("BBB_REGION", flags.region.is_some(), &machine.aws_region),
         ] {
-            let value = value.clone().filter(|_| is_s3 && flag.is_none());
+            let value = value.clone().filter(|_| is_s3 && !is_set);
             this.variables.extend(value.map(|value| (name.to_owned(), value)));
         }
         for setting @ RawSetting { name, value, .. } in all {
-            // The loop above has dealt with the endpoint and the region.
-            let is_written = name.starts_with("AWS_ENDPOINT") || name.ends_with("_REGION");
+            // The loop above has dealt with the region.
+            let is_written = name.ends_with("_REGION");
             if name == "XDG_CACHE_HOME" || name.starts_with("AWS_") && (!is_s3 || is_written) {
                 continue;
             }

@@ -180,6 +180,25 @@ fn the_service_gets_the_settings_with_which_init_ran() {
 }
 
 #[test]
+fn the_service_sends_only_s3_to_the_endpoint_of_s3() {
+    let folder = tempfile::tempdir().unwrap();
+    let profile =
+        "[default]\nservices = own\n[services own]\ns3 =\n  endpoint_url = http://s3.test\n";
+    fs::create_dir(folder.path().join(".aws")).unwrap();
+    fs::write(folder.path().join(".aws/config"), profile).unwrap();
+    let variables = [("AWS_ENDPOINT_URL_STS", "https://sts.test")];
+    run_with(
+        folder.path(),
+        &variables,
+        &["init", "--dir=i", "--bucket=s3://b", "--listen=127.0.0.1"],
+    );
+    let service = service_settings(&folder.path().join("i/this-machine.env"));
+    assert!(service.contains("\nendpoint=http://s3.test\n"), "{service}");
+    assert!(service.contains("\nAWS_ENDPOINT_URL_STS=https://sts.test\n"), "{service}");
+    assert!(!service.contains("\nAWS_ENDPOINT_URL="), "{service}");
+}
+
+#[test]
 fn the_service_gets_only_the_lasting_variables_of_its_cloud() {
     let folder = tempfile::tempdir().unwrap();
     let variables = [
