@@ -41,15 +41,15 @@ pub(crate) fn parse_share(text: &str, whole: u64) -> Option<Option<u64>> {
     Some(share.and_then(|share| u64::try_from(share).ok()).filter(|share| *share <= whole))
 }
 
-/// A duration as it is written on a command line: `30d`, `1h30m`, `0s`; what is below a second is
-/// left out.
+/// A duration as it is written on a command line: `30d`, `1h30m`, `1s500ms`, `0s`.
 pub fn format_duration(duration: Duration) -> String {
-    let mut rest = duration.as_secs();
+    let mut rest = duration.as_millis();
     let mut text = String::new();
-    for (unit, seconds) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
-        if rest >= seconds {
-            text += &format!("{}{unit}", rest / seconds);
-            rest %= seconds;
+    for (unit, ms) in [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]
+    {
+        if rest >= ms {
+            text += &format!("{}{unit}", rest / ms);
+            rest %= ms;
         }
     }
     if text.is_empty() { "0s".to_owned() } else { text }

@@ -91,7 +91,8 @@ fn the_printed_settings_show_origins_and_hide_secrets() {
     let line = ["--listen=127.0.0.1", "--bucket=/b", "--otlp_endpoint=https://u:hunter2@c"];
     let key = [("BBB_SECRET_KEY", "hunter2-K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei")];
     let file = "required_header=a=hunter2\nread_only_header=a=hunter22\notlp_header=b=hunter2\n\
-                platform=token=hunter2\nredact=hunter2\nAWS_SECRET_ACCESS_KEY=hunter2";
+                platform=token=hunter2\nredact=hunter2\nAWS_SECRET_ACCESS_KEY=hunter2\n\
+                max_action_timeout=1.5s";
     let flags = parse(&line, &key, file.as_bytes()).unwrap();
     let text = flags::describe(&flags, &resolve(&flags).unwrap(), &Machine::default());
     assert!(!text.contains("hunter"), "{text}");
@@ -102,6 +103,7 @@ fn the_printed_settings_show_origins_and_hide_secrets() {
         "line 6:\nAWS_SECRET_ACCESS_KEY=<hidden>\n",
         "# memory: 1 GiB\n",
         "# drain_timeout: 25s\n",
+        "# action_timeout: 1s500ms\n",
     ] {
         assert!(text.contains(expected), "{expected} in {text}");
     }
