@@ -146,14 +146,14 @@ impl Probe<'_> {
         if has_data.map_err(|failure| self.error("list (s3:ListBucket)", failure))? {
             return Ok(Format::Two);
         }
-        tracing::info!(
-            bucket = %self.location,
-            "Starting a new bucket; if it should hold data, check --bucket and that its share is mounted"
-        );
         let is_old = self.has_format_1().await;
         let is_old = is_old.map_err(|failure| self.error("list (s3:ListBucket)", failure))?;
         let format = if is_old { Format::One } else { Format::Two };
         if format == Format::Two {
+            tracing::info!(
+                bucket = %self.location,
+                "Starting a new bucket; if it should hold data, check --bucket and that its share is mounted"
+            );
             if let Some((name, value)) = self.settings.initial_setting {
                 self.write(&self.keys.meta(name), value.into()).await?;
             }
