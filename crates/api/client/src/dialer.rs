@@ -2,12 +2,7 @@
 //! with or without TLS. The socket counts its bytes, so that `retry` can tell a slow call from a
 //! stalled one.
 
-use std::{
-    io,
-    pin::Pin,
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use bbb_outbound::Proxy;
 use http::Uri;
@@ -16,11 +11,9 @@ use hyper_util::{
     rt::TokioIo,
 };
 use rustls::pki_types::ServerName;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
+use tokio_util::io::{InspectReader, InspectWriter};
 use tower::{BoxError, ServiceExt as _};
 
 use crate::retry::{ByteCounter, CannotConnect, root_cause};
@@ -50,11 +43,8 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
-/// A socket that counts its bytes.
-struct MeteredSocket {
-    stream: TcpStream,
-    traffic: ByteCounter,
-}
+/// Sees the bytes that a socket reads or writes.
+type Inspector = Box<dyn FnMut(&[u8]) + Send>;
 
 impl Dialer {
     pub(crate) async fn dial(self) -> Result<TokioIo<Box<dyn Socket>>, CannotConnect> {
@@ -94,55 +84,14 @@ impl Dialer {
         #[cfg(target_os = "linux")]
         let _is_supported =
             socket2::SockRef::from(socket.inner()).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
-        let socket = MeteredSocket { stream: socket.into_inner(), traffic: self.traffic.clone() };
+        let count = || -> Inspector {
+            let traffic = self.traffic.clone();
+            Box::new(move |bytes| traffic.add(bytes.len()))
+        };
+        let socket = InspectReader::new(InspectWriter::new(socket.into_inner(), count()), count());
         Ok(match &self.tls {
             Some((tls, name)) => Box::new(tls.connect(name.clone(), socket).await?),
             None => Box::new(socket),
         })
-    }
-}
-
-impl AsyncRead for MeteredSocket {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.traffic.add(buffer.filled().len() - before);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for MeteredSocket {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices))?;
-        self.traffic.add(written);
-        Poll::Ready(Ok(written))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
