@@ -15,14 +15,19 @@ use serde::{Deserialize, Serialize};
 
 const MAX_LINE_BYTES: u64 = 4096;
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Request {
+    #[serde(rename = "ID")]
     pub(super) id: i64,
+    #[serde(rename = "Command")]
     pub(super) command: Command,
-    /// Go's action id, in hex.
+    /// Go's action id, in hex. Go sends it in base64, which [`Request::read`] converts.
+    #[serde(rename = "ActionID", default)]
     pub(super) action: String,
     /// In base64, as Go wants it back.
+    #[serde(rename = "OutputID", default)]
     pub(super) output_id: String,
+    #[serde(rename = "BodySize", default)]
     pub(super) body_bytes: u64,
 }
 
@@ -32,20 +37,6 @@ pub(super) enum Command {
     Get,
     Put,
     Close,
-}
-
-#[derive(Deserialize)]
-struct WireRequest {
-    #[serde(rename = "ID")]
-    id: i64,
-    #[serde(rename = "Command")]
-    command: Command,
-    #[serde(rename = "ActionID", default)]
-    action: String,
-    #[serde(rename = "OutputID", default)]
-    output_id: String,
-    #[serde(rename = "BodySize", default)]
-    body_bytes: u64,
 }
 
 #[derive(Default, Serialize)]
@@ -74,11 +65,10 @@ impl Request {
                 return Ok(None);
             }
         }
-        let WireRequest { id, command, action, output_id, body_bytes } =
-            serde_json::from_str(&line)
-                .context("stdin has no request of Go; name this command in GOCACHEPROG")?;
-        let action = const_hex::encode(STANDARD.decode(action).context("ActionID is not base64")?);
-        Ok(Some(Self { id, command, action, output_id, body_bytes }))
+        let request: Self = serde_json::from_str(&line)
+            .context("stdin has no request of Go; name this command in GOCACHEPROG")?;
+        let action = STANDARD.decode(&request.action).context("ActionID is not base64")?;
+        Ok(Some(Self { action: const_hex::encode(action), ..request }))
     }
 }
 
