@@ -13,7 +13,7 @@ use axum::{
     extract::Request,
     response::{IntoResponse as _, Response},
 };
-use bbb_access::{Caller, Credential, Operation, OutageGuard, Rights};
+use bbb_access::{Caller, Credential, Operation, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_metrics::Scrape;
@@ -55,7 +55,6 @@ pub struct ToolCaches {
     settings: Settings,
     misses: Cache<Digest, Instant>,
     store_buffers: Budget,
-    outage: OutageGuard,
     usage: Usage,
     metrics: Metrics,
     log: Throttle,
@@ -68,7 +67,6 @@ impl ToolCaches {
         let misses = Cache::new(MAX_MISSES);
         let store_buffers = Budget::new(settings.memory.total_bytes());
         let caches = Arc::new(Self {
-            outage: settings.outage.clone(),
             settings,
             misses,
             store_buffers,
@@ -195,13 +193,13 @@ impl ToolCaches {
             )
         })?;
         if is_health_check(target, head) {
-            self.outage.check().await?;
+            self.settings.outage.check().await?;
             return Ok(StatusCode::OK.into_response());
         }
         let tool = target.tool;
         let mut context = RequestContext {
             settings: &self.settings,
-            outage: &self.outage,
+            outage: &self.settings.outage,
             misses: &self.misses,
             store_buffers: &self.store_buffers,
             tool: tool.name,
@@ -230,7 +228,7 @@ impl ToolCaches {
         // outage.
         let mut caller = match poll_immediate(&mut sent).await {
             Some(caller) => caller,
-            None => self.outage.run(Operation::Authentication, sent).await?,
+            None => self.settings.outage.run(Operation::Authentication, sent).await?,
         };
         // A CI job without a token sends a placeholder. Retry without it, as an anonymous caller.
         let rest =
