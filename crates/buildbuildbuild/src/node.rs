@@ -72,7 +72,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let fitness = fitness::start(&stores, &components.scheduler, &health, &groups.services);
     let dependencies = components.dependencies(&settings, &stores, &health, fitness.as_ref());
     let gate = dependencies.gate()?;
-    let NodeStores { bucket, membership, disk, storage, .. } = &stores;
+    let NodeStores { bucket, membership, disk, tiers, .. } = &stores;
     let scheduler = &components.scheduler;
     let load = membership.as_ref().map(Membership::load).unwrap_or_default();
     let web_ui_router = web_ui::start(
@@ -91,7 +91,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let shutdown = Shutdown {
         groups: &groups,
         membership: membership.as_ref(),
-        tiers: storage.tiers(),
+        tiers: tiers.as_ref(),
         scheduler,
         health: port.health(),
         port: port.serve(listener, &groups.services),

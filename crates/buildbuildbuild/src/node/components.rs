@@ -120,7 +120,7 @@ impl Components {
             memory: stores.memory,
             disk: &stores.disk,
             bucket: stores.bucket.as_ref(),
-            tiers: stores.storage.tiers(),
+            tiers: stores.tiers.as_ref(),
             instances: &self.instances,
             coordinator: &self.coordinator,
             scheduler: &self.scheduler,
@@ -139,7 +139,7 @@ impl Components {
             audit: &stores.audit,
             identities: stores.identities.as_ref(),
             insight: &stores.insight,
-            cluster: stores.membership.as_ref().zip(stores.storage.tiers()),
+            cluster: stores.membership.as_ref().zip(stores.tiers.as_ref()),
         }
     }
 }

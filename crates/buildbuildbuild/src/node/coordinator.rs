@@ -22,15 +22,19 @@ pub(super) fn coordinator(
     rechecks: &Arc<Rechecks>,
     tasks: &TaskGroup,
 ) -> NodeCoordinator {
-    let has_write_back = stores.storage.tiers().is_some_and(|it| it.pending_entries().is_some());
-    let storage = stores.storage.clone();
+    let has_write_back = stores.tiers.as_ref().is_some_and(|it| it.pending_entries().is_some());
+    let disk = Arc::clone(&stores.disk);
+    let tiers = stores.tiers.clone();
     let shortcut_bans = Arc::clone(&stores.distrust.shortcut_bans);
     NodeCoordinator {
         name: name.to_owned(),
         instances: Arc::clone(instances),
         // Without write-back, results go straight to the bucket.
         direct_results: direct_results(stores, instances),
-        files: Some(Box::new(move |instance| storage.local_files(instance))),
+        files: Some(Box::new(move |instance| match &tiers {
+            Some(tiers) => tiers.local_files(instance, disk.local_files(instance)),
+            None => disk.local_files(instance),
+        })),
         logs: Some(Arc::clone(&logs.local)),
         tool_checks: Some(Arc::new(PersistentWorkerChecks {
             rechecks: Arc::clone(rechecks),

@@ -16,8 +16,7 @@ use bbb_grpc::execution::ReuseMode;
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::PeerTier;
 use bbb_store::{
-    ActionCache, BackingStores, Cas, Complete, Instances, LocalFiles, Stores, TreeCache, Trees,
-    TrustCutoff, Trusted,
+    BackingStores, Complete, Instances, Stores, TreeCache, Trees, TrustCutoff, Trusted,
 };
 use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bbb_tracker::Tracker;
@@ -37,20 +36,12 @@ pub(super) struct NodeStores {
     pub(super) membership: Option<Membership>,
     pub(super) disk: Arc<Disk>,
     pub(super) insight: Insight,
-    pub(super) storage: Storage,
+    /// The disk in front of the bucket. `None` without a bucket.
+    pub(super) tiers: Option<Arc<Tiers>>,
     pub(super) distrust: Arc<Distrust>,
     pub(super) audit: Audit,
     /// `None` without `--policy`.
     pub(super) identities: Option<Arc<Identities>>,
-}
-
-/// The implementation behind the storage traits.
-#[derive(Clone)]
-pub(super) enum Storage {
-    /// The disk of this machine alone.
-    DiskOnly(Arc<Disk>),
-    /// The disk in front of a bucket.
-    Tiered(Arc<Disk>, Arc<Tiers>),
 }
 
 impl NodeStores {
@@ -80,17 +71,14 @@ impl NodeStores {
             memory.insight_bytes,
             &groups.insight,
         )?;
-        let storage = match &bucket {
+        let tiers = match &bucket {
             Some(bucket) => {
                 bucket.cache_index_in(disk.records(&InstanceName::default()));
                 let tier = membership.as_ref().map(|membership| Arc::clone(membership.tier()));
                 let bucket = Arc::clone(bucket);
-                Storage::Tiered(
-                    Arc::clone(&disk),
-                    tiers(&disk, bucket, tier, settings, memory, &groups.tiers).await?,
-                )
+                Some(tiers(&disk, bucket, tier, settings, memory, &groups.tiers).await?)
             }
-            None => Storage::DiskOnly(Arc::clone(&disk)),
+            None => None,
         };
         let audit =
             Audit::new(&settings.node_name, insight.recorder.clone(), insight.row_writer.clone());
@@ -117,7 +105,7 @@ impl NodeStores {
             &groups.bucket,
         )
         .await?;
-        Ok(Self { memory, bucket, membership, disk, insight, storage, distrust, audit, identities })
+        Ok(Self { memory, bucket, membership, disk, insight, tiers, distrust, audit, identities })
     }
 }
 
@@ -219,36 +207,6 @@ async fn tiers(
     Ok(Arc::new(tiers))
 }
 
-impl Storage {
-    pub(super) fn tiers(&self) -> Option<&Arc<Tiers>> {
-        match self {
-            Self::DiskOnly(_) => None,
-            Self::Tiered(_, tiers) => Some(tiers),
-        }
-    }
-
-    fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
-        match self {
-            Self::DiskOnly(disk) => disk.cas(instance),
-            Self::Tiered(_, tiers) => tiers.cas(instance),
-        }
-    }
-
-    fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        match self {
-            Self::DiskOnly(disk) => disk.action_cache(instance),
-            Self::Tiered(_, tiers) => tiers.action_cache(instance),
-        }
-    }
-
-    pub(super) fn local_files(&self, instance: &InstanceName) -> Arc<dyn LocalFiles> {
-        match self {
-            Self::DiskOnly(disk) => disk.local_files(instance),
-            Self::Tiered(disk, tiers) => tiers.local_files(instance, disk.local_files(instance)),
-        }
-    }
-}
-
 /// Opens the disk tier.
 pub(super) async fn open_disk(
     settings: &Settings,
@@ -280,7 +238,7 @@ pub(super) fn instances(
     stores: &NodeStores,
     tracker: Tracker,
 ) -> Arc<Instances> {
-    let storage = stores.storage.clone();
+    let tiers = stores.tiers.clone();
     let disk = Arc::clone(&stores.disk);
     let bucket = stores.bucket.clone();
     let peers = stores.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
@@ -288,8 +246,10 @@ pub(super) fn instances(
     let distrust = Arc::clone(&stores.distrust) as Arc<dyn TrustCutoff>;
     let cache = Arc::new(TreeCache::new(stores.memory.trees_bytes));
     Arc::new(Instances::new(move |name| {
-        let mut cas = storage.cas(name);
-        let mut results = storage.action_cache(name);
+        let (mut cas, mut results) = match &tiers {
+            Some(tiers) => (tiers.cas(name), tiers.action_cache(name)),
+            None => (disk.cas(name), disk.action_cache(name)),
+        };
         if let Some(peers) = &peers {
             results = peers.with_pending_results(name, results);
         }
@@ -315,7 +275,7 @@ pub(super) fn direct_results(
     stores: &NodeStores,
     instances: &Arc<Instances>,
 ) -> Option<Arc<Instances>> {
-    let has_queue = stores.storage.tiers()?.pending_entries().is_some();
+    let has_queue = stores.tiers.as_ref()?.pending_entries().is_some();
     let bucket = stores.bucket.clone().filter(|_| !has_queue)?;
     let distrust = Arc::clone(&stores.distrust) as Arc<dyn TrustCutoff>;
     let instances = Arc::clone(instances);

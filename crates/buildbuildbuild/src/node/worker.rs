@@ -54,18 +54,18 @@ pub(super) struct StartedWorker<E> {
 /// Starts the worker of a node, which attaches to the scheduler. Returns the probed capabilities.
 pub(super) async fn start(
     settings: &Settings,
-    NodeStores { disk, storage, memory, membership, .. }: &NodeStores,
+    NodeStores { disk, tiers, memory, membership, .. }: &NodeStores,
     Components { coordinator, scheduler, offer, images, .. }: &Components,
     groups: &TaskGroups,
 ) -> anyhow::Result<WorkerCapabilities> {
     let make_coordinator = |worker: &mut bbb_worker::Settings| {
         // Despite its name, `--download_concurrency` bounds the transfers to a bucket in both
         // directions.
-        worker.upload_concurrency = match storage.tiers() {
+        worker.upload_concurrency = match tiers {
             Some(_) => settings.download_concurrency,
             None => settings.download_concurrency.max(MIN_LOCAL_UPLOAD_CONCURRENCY),
         };
-        worker.can_refetch = storage.tiers().is_some();
+        worker.can_refetch = tiers.is_some();
         Arc::clone(coordinator) as Arc<dyn Coordinator>
     };
     let source = Arc::clone(&images.shared);
