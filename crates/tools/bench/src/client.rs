@@ -3,9 +3,10 @@
 //! It spreads calls round-robin over several HTTP/2 connections with large windows, reopens broken
 //! ones, and passes bodies through without copying. It is independent of any service.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use bbb_sync::lock;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Uri, Version, header};
 use http_body_util::BodyExt;
@@ -123,27 +124,27 @@ impl Client {
         } else if response.status() != http::StatusCode::OK {
             return Err(Failure::bad_response(format!("HTTP status {}", response.status())));
         }
-        Ok(ResponseBody { body: response.into_body() })
+        Ok(ResponseBody { body: response.into_body(), messages: MessageBuffer::default() })
     }
 
     /// The next connection in round-robin order, reopened if it is closed.
     async fn connection(&self) -> Result<SendRequest<RequestBody>, Failure> {
         let connection =
             &self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()];
-        let current = connection.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let current = lock(connection).clone();
         if !current.is_closed() {
             return Ok(current);
         }
         let mut fresh_drivers = JoinSet::new();
         let fresh = open(&self.authority, &self.settings, &mut fresh_drivers).await?;
-        *connection.lock().unwrap_or_else(PoisonError::into_inner) = fresh.clone();
+        *lock(connection) = fresh.clone();
         self.adopt(fresh_drivers);
         Ok(fresh)
     }
 
     /// Takes ownership of a new connection's driver and reaps finished drivers.
     fn adopt(&self, mut fresh: JoinSet<()>) {
-        let mut drivers = self.drivers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drivers = lock(&self.drivers);
         while drivers.try_join_next().is_some() {}
         drivers.spawn(async move { while fresh.join_next().await.is_some() {} });
     }
@@ -186,6 +187,7 @@ async fn handshake(
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
     body: Incoming,
+    messages: MessageBuffer,
 }
 
 impl ResponseBody {
@@ -213,17 +215,14 @@ impl ResponseBody {
     ///
     /// # Errors
     /// As [`ResponseBody::piece`], and [`Failure::BadResponse`] for bad framing.
-    pub(crate) async fn message(
-        &mut self,
-        messages: &mut MessageBuffer,
-    ) -> Result<Option<Bytes>, Failure> {
+    pub(crate) async fn message(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
-            if let Some(message) = messages.pop()? {
+            if let Some(message) = self.messages.pop()? {
                 return Ok(Some(message));
             }
             match self.piece().await? {
-                Some(piece) => messages.push(&piece),
-                None if messages.is_empty() => return Ok(None),
+                Some(piece) => self.messages.push(&piece),
+                None if self.messages.is_empty() => return Ok(None),
                 None => return Err(Failure::bad_response("the response ended within a message")),
             }
         }
@@ -234,10 +233,9 @@ impl ResponseBody {
     /// # Errors
     /// As [`ResponseBody::message`], and [`Failure::BadResponse`] when there is not exactly one.
     pub(crate) async fn only_message(mut self) -> Result<Bytes, Failure> {
-        let mut messages = MessageBuffer::default();
-        let first = self.message(&mut messages).await?;
+        let first = self.message().await?;
         let message = first.ok_or_else(|| Failure::bad_response("the response has no message"))?;
-        match self.message(&mut messages).await? {
+        match self.message().await? {
             None => Ok(message),
             Some(_) => Err(Failure::bad_response("the unary response has several messages")),
         }

@@ -16,7 +16,7 @@ use crate::driver::{MeasurementLimits, Preparation, PreparedWorkload, Workload};
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
-use crate::wire::{MessageBuffer, RequestBody};
+use crate::wire::RequestBody;
 
 const DIRECTORIES: usize = 2_000;
 const FILES_EACH: usize = 10;
@@ -96,9 +96,8 @@ impl PreparedWorkload for GetTree {
         let mut found = Vec::with_capacity(DIRECTORIES);
         loop {
             let mut reply = target.client.call(GET_TREE, RequestBody::message(&request)?).await?;
-            let mut messages = MessageBuffer::default();
             let mut token = String::new();
-            while let Some(message) = reply.message(&mut messages).await? {
+            while let Some(message) = reply.message().await? {
                 let page: EncodedTree = decode(message)?;
                 found.extend(page.directories);
                 token = page.next_page_token;

@@ -14,7 +14,7 @@ use crate::digest::FunctionExt as _;
 use crate::failure::Failure;
 use crate::payload::{Blob, BlobSource};
 use crate::target::Target;
-use crate::wire::{MessageBuffer, RequestBody};
+use crate::wire::RequestBody;
 
 const EXECUTE: &str = "/build.bazel.remote.execution.v2.Execution/Execute";
 
@@ -87,9 +87,8 @@ pub(super) async fn execute(target: &Target, action: &Digest) -> Result<ExecuteR
         ..reapi::ExecuteRequest::default()
     };
     let mut reply = target.client.call(EXECUTE, RequestBody::message(&request)?).await?;
-    let mut messages = MessageBuffer::default();
     let mut last = None;
-    while let Some(message) = reply.message(&mut messages).await? {
+    while let Some(message) = reply.message().await? {
         last = Some(message);
     }
     let last = last.ok_or_else(|| Failure::bad_response("no operation"))?;
