@@ -232,16 +232,10 @@ impl DataScanner {
                 }
                 piece = rest;
                 self.consume(count)?;
-                let left = left - count;
-                self.state = ScanState::Bytes { left, payload };
-                if left == 0 {
-                    self.next_field();
-                }
+                self.start_field_bytes(left - count, payload);
             } else {
-                let byte = piece[0];
-                let rest = &piece[1..];
-                piece = rest;
-                self.scan_byte(byte)?;
+                self.scan_byte(piece[0])?;
+                piece = &piece[1..];
             }
         }
         Ok(())

@@ -25,71 +25,32 @@ const WORKING_SET_BYTES: usize = 64 << 20;
 const WORKING_SET_BLOBS: usize = 256;
 
 pub(super) fn specs(args: &Args, source: &Arc<BlobSource>) -> Vec<WorkloadSpec> {
-    let writes = |bytes: usize| (args.write_bytes.0 / bytes).clamp(1, 1_000_000) as u64;
+    let transfer =
+        |bytes, encoding, data| Transfer { source: Arc::clone(source), bytes, encoding, data };
+    let write = |name: String, about: String, transfer: Transfer| {
+        let calls = (args.write_bytes.0 / transfer.bytes).clamp(1, 1_000_000) as u64;
+        transfer.spec(name, about, Write).calls(calls)
+    };
     let mut specs = Vec::new();
-    for &Size(bytes) in &args.sizes {
-        let size = Size(bytes);
-        let concurrency = default_concurrency(bytes);
-        let bytes = bytes.max(TAIL_BYTES);
-        let transfer =
-            |encoding, data| Transfer { source: Arc::clone(source), bytes, encoding, data };
-        specs.push(
-            WorkloadSpec::new(
-                format!("write-{size}"),
-                format!("ByteStream write of {size}, new bytes"),
-                Write(transfer(Encoding::Identity, Compressibility::Random)),
-            )
-            .needs(Requirement::GrpcOnly)
-            .default_concurrency(concurrency)
-            .calls(writes(bytes)),
-        );
-        specs.push(
-            WorkloadSpec::new(
-                format!("read-{size}"),
-                format!("ByteStream read of {size}"),
-                Read(transfer(Encoding::Identity, Compressibility::Random)),
-            )
-            .needs(Requirement::GrpcOnly)
-            .default_concurrency(concurrency),
-        );
+    for &size in &args.sizes {
+        let bytes = size.0.max(TAIL_BYTES);
+        let random = transfer(bytes, Encoding::Identity, Compressibility::Random);
+        let about = format!("ByteStream write of {size}, new bytes");
+        specs.push(write(format!("write-{size}"), about, random.clone()));
+        let about = format!("ByteStream read of {size}");
+        specs.push(random.spec(format!("read-{size}"), about, Read));
         if bytes >= ZSTD_BYTES {
-            specs.push(
-                WorkloadSpec::new(
-                    format!("read-zstd-text-{size}"),
-                    format!("ByteStream read of {size} of text as zstd, read before"),
-                    Read(transfer(Encoding::Zstd, Compressibility::Text)),
-                )
-                .needs(Requirement::Zstd)
-                .default_concurrency(concurrency),
-            );
+            let text = transfer(bytes, Encoding::Zstd, Compressibility::Text);
+            let about = format!("ByteStream read of {size} of text as zstd, read before");
+            specs.push(text.spec(format!("read-zstd-text-{size}"), about, Read));
         }
     }
     let size = Size(ZSTD_BYTES);
-    let transfer = || Transfer {
-        source: Arc::clone(source),
-        bytes: ZSTD_BYTES,
-        encoding: Encoding::Zstd,
-        data: Compressibility::Half,
-    };
-    specs.push(
-        WorkloadSpec::new(
-            format!("write-zstd-{size}"),
-            format!("ByteStream write of {size} as zstd, half of it compressible"),
-            Write(transfer()),
-        )
-        .needs(Requirement::Zstd)
-        .default_concurrency(default_concurrency(ZSTD_BYTES))
-        .calls(writes(ZSTD_BYTES)),
-    );
-    specs.push(
-        WorkloadSpec::new(
-            format!("read-zstd-{size}"),
-            format!("ByteStream read of the same {size} as zstd"),
-            Read(transfer()),
-        )
-        .needs(Requirement::Zstd)
-        .default_concurrency(default_concurrency(ZSTD_BYTES)),
-    );
+    let half = transfer(ZSTD_BYTES, Encoding::Zstd, Compressibility::Half);
+    let about = format!("ByteStream write of {size} as zstd, half of it compressible");
+    specs.push(write(format!("write-zstd-{size}"), about, half.clone()));
+    let about = format!("ByteStream read of the same {size} as zstd");
+    specs.push(half.spec(format!("read-zstd-{size}"), about, Read));
     specs
 }
 
@@ -117,6 +78,23 @@ struct Transfer {
 }
 
 impl Transfer {
+    /// `direction` is [`Read`] or [`Write`].
+    fn spec<W: Workload + 'static>(
+        self,
+        name: String,
+        about: String,
+        direction: fn(Self) -> W,
+    ) -> WorkloadSpec {
+        let needs = match self.encoding {
+            Encoding::Identity => Requirement::GrpcOnly,
+            Encoding::Zstd => Requirement::Zstd,
+        };
+        let concurrency = default_concurrency(self.bytes);
+        WorkloadSpec::new(name, about, direction(self))
+            .needs(needs)
+            .default_concurrency(concurrency)
+    }
+
     fn template(&self) -> BlobTemplate {
         self.source.template(self.data, self.bytes)
     }

@@ -151,19 +151,18 @@ fn compare_missing(
     }
 }
 
+#[derive(Clone)]
 struct BatchUpdate(Arc<BlobSource>);
-
-struct BatchUpdateCalls(Arc<BlobSource>);
 
 #[dyn_async]
 impl Workload for BatchUpdate {
     async fn prepare(&self, _: &Target, _: &MeasurementLimits) -> Preparation {
-        Ok(Arc::new(BatchUpdateCalls(Arc::clone(&self.0))))
+        Ok(Arc::new(self.clone()))
     }
 }
 
 #[dyn_async]
-impl PreparedWorkload for BatchUpdateCalls {
+impl PreparedWorkload for BatchUpdate {
     async fn call(&self, target: &Target, _: u64) -> Result<u64, Failure> {
         let template = self.0.template(Compressibility::Random, BATCH_BLOB_BYTES);
         let blobs: Vec<Blob> = (0..BATCH).map(|_| template.blob()).collect();
