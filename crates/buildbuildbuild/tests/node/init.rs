@@ -190,7 +190,7 @@ fn the_service_sends_only_s3_to_the_endpoint_of_s3() {
     run_with(
         folder.path(),
         &variables,
-        &["init", "--dir=i", "--bucket=s3://b", "--listen=127.0.0.1"],
+        &["init", "--dir=i", "--bucket=s3://builds", "--listen=127.0.0.1"],
     );
     let service = service_settings(&folder.path().join("i/this-machine.env"));
     assert!(service.contains("\nendpoint=http://s3.test\n"), "{service}");
