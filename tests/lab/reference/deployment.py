@@ -159,7 +159,10 @@ class Deployment:
         workers = sum(node.slots != 0 for node in self.nodes) + 1
         until("all nodes know each other", lambda: self.metric("bbb_members ") == len(self.nodes) ** 2)
         until("all workers take actions", lambda: sum(not it["draining"] for it in self.work().get("workers", [])) == workers)
-        until("status --check passes", lambda: not self.complaint())
+        try:
+            until("status --check passes", lambda: not self.complaint())
+        except TimeoutError as error:
+            raise TimeoutError(f"{error}; it says: {self.complaint()}") from None
         until("all nodes are scraped", lambda: len(self.prometheus.values("instance", "up == 1")) == len(self.nodes))
 
     def bazel_flags(self, port: int = PORT, use: str = "executor") -> list[str]:
