@@ -10,7 +10,10 @@ use bbb_digest::{Digest, InstanceName};
 use bbb_store::{Blob, Content, Encoding, Error, Result, blocking, zstd};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quick_cache::{Weighter, sync::Cache};
+use quick_cache::{
+    DefaultHashBuilder, OptionsBuilder, Weighter,
+    sync::{Cache, DefaultLifecycle},
+};
 
 use crate::{Budget, Reservation};
 
@@ -20,8 +23,12 @@ const MAX_BLOB_BYTES: u64 = 4 << 20;
 /// Smaller blobs are compressed on the async thread, in a fraction of a millisecond.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
-/// The cache gives each shard at least 32 of these, so it has one shard, which fits large frames.
-const EXPECTED_ENTRIES: usize = 60;
+/// The part of the cache that protects its frames from newer ones. No frame may be larger.
+const HOT_SHARE: f64 = 0.5;
+
+/// A low guess of a frame's size. The cache remembers evicted keys in proportion to the entries
+/// that it expects, and a blob whose key it remembers may enter the protected part.
+const EXPECTED_FRAME_BYTES: u64 = 32 << 10;
 
 /// The memory of an entry besides its bytes, without the instance's name.
 const ENTRY_BYTES: usize = 256;
@@ -47,7 +54,15 @@ impl Weighter<BlobKey, Bytes> for EntryWeight {
 
 impl CompressedBlobs {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        Self(Arc::new(Cache::with_weighter(EXPECTED_ENTRIES, limit_bytes, EntryWeight)))
+        let entries = (limit_bytes / EXPECTED_FRAME_BYTES) as usize;
+        let mut options = OptionsBuilder::new();
+        // A frame must fit into one shard.
+        options.shards(1).estimated_items_capacity(entries).weight_capacity(limit_bytes);
+        options.hot_allocation(HOT_SHARE);
+        #[expect(clippy::expect_used, reason = "both required options are set")]
+        let options = options.build().expect("the options are complete");
+        let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
+        Self(Arc::new(Cache::with_options(options, EntryWeight, hasher, lifecycle)))
     }
 
     /// Whether this is a whole, uncompressed blob that the node has at hand. No other is cached.
@@ -167,6 +182,26 @@ mod tests {
         let cache = CompressedBlobs::new(0);
         assert_eq!(read(&cache, "a", b"one").await, "one");
         assert_eq!(read(&cache, "a", b"two").await, "two");
+    }
+
+    #[test]
+    fn a_full_cache_takes_in_the_outputs_of_the_next_build() {
+        let CompressedBlobs(cache) = CompressedBlobs::new(64 << 20);
+        let frame = Bytes::from(vec![0; 512 << 10]);
+        let count_misses = |blobs: std::ops::Range<u32>| {
+            let digests = blobs.map(|number| Digest::of(Function::Sha1, &number.to_le_bytes()));
+            let keys = digests.map(|digest| (InstanceName::default(), digest));
+            let missed = keys.filter(|key| cache.get(key).is_none());
+            missed.map(|key| cache.insert(key, frame.clone())).count()
+        };
+        for small in [0..50, 50..100, 100..150, 150..200] {
+            assert_eq!([(); 2].map(|()| count_misses(small.clone())), [50, 0], "{small:?}");
+        }
+        // Outputs that need over half of the cache displace the older ones in a few rounds.
+        for large in [200..300, 300..400] {
+            let misses = [(); 8].map(|()| count_misses(large.clone()));
+            assert_eq!(misses.last(), Some(&0), "{large:?}: {misses:?}");
+        }
     }
 
     /// Streams `pieces` through a cache of 1 MiB, stops after `count` of them, and returns what the
