@@ -8,12 +8,12 @@ use std::{io, path::Path, sync::Arc, time::SystemTime};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{Channel, LogId, LogResource, LogWriteResource};
 use bbb_store::{Cas, Error, HashedFile, ReadOptions, Result, SourceStream, blocking, blocking_io};
+use bbb_sync::lock;
 use futures::TryStreamExt as _;
 
 use super::{
     LocalLogs, LogError, LogPiece, LogWriteStatus,
     live_log::LiveLog,
-    lock,
     writer::{ClientLogWriter, LogFile, QuotaShare},
 };
 

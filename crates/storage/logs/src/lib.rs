@@ -20,8 +20,6 @@ mod relayed;
 mod tail;
 mod writer;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bbb_digest::InstanceName;
 use bbb_dyn_async::dyn_async;
 use bbb_reapi::{LogResource, LogWriteResource};
@@ -124,12 +122,6 @@ pub trait Logs: Send + Sync + 'static {
     /// # Errors
     /// [`LogError::Unknown`], or [`LogError::Storage`] on any fault.
     async fn write_status(&self, log: &LogWriteResource) -> Result<LogWriteStatus, LogError>;
-}
-
-/// Locks `mutex` even if a holder has panicked, so that one failed request does not fail all
-/// others.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

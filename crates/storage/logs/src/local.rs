@@ -18,6 +18,7 @@ use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_reapi::{Channel, LogHost, LogId, LogResource, LogWriteResource};
 use bbb_store::{Instances, ReadOptions, journal::JournalStore};
+use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::{self, Instant};
 
@@ -25,7 +26,6 @@ use super::{
     LogBytes, LogError, LogPiece, LogWriteStatus, Logs,
     journal::{Journal, MIN_LOG_AGE},
     live_log::{LiveLog, LogStatus},
-    lock,
     pages::LogIndex,
     tail,
     writer::{ClientLogWriter, Quota},

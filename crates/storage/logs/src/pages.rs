@@ -17,8 +17,7 @@ use std::{
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{LogHost, LogId, LogResource};
 use bbb_store::{Instances, Namespace::LogPages, Record, RecordName, Result};
-
-use super::lock;
+use bbb_sync::lock;
 
 /// The maximum number of logs queued for a page. Further logs can be found only while the node has
 /// their digests in memory.

@@ -12,9 +12,10 @@ use std::{
 
 use bbb_disk::ExternalPin;
 use bbb_store::{Error, HashedFile};
+use bbb_sync::lock;
 use tokio::time::Instant;
 
-use super::{LogError, LogPiece, lock};
+use super::{LogError, LogPiece};
 
 /// The maximum number of open client-written logs.
 const MAX_OPEN_LOGS: usize = 1024;

@@ -13,10 +13,10 @@ use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::LogHost;
 use bbb_store::{Error, Result, blocking, blocking_io};
+use bbb_sync::lock;
 use bytes::Bytes;
 
 use super::{EntryName, JournalStore};
-use crate::lock;
 
 /// The maximum number of entries listed per node.
 const MAX_LISTED: usize = 64 << 10;

@@ -15,6 +15,7 @@ use std::{
 
 use bbb_reapi::{LogHost, LogResource};
 use bbb_store::{Result, blocking};
+use bbb_sync::lock;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
@@ -22,7 +23,7 @@ use super::{
     EntryName, JournalStore, LogBloomFilter,
     entry::{self, LogSegment},
 };
-use crate::{live_log::LiveLog, lock, tail};
+use crate::{live_log::LiveLog, tail};
 
 /// The maximum log data in one entry. Any excess goes into the next entry, without delay.
 const MAX_ENTRY_LOG_BYTES: usize = 4 << 20;
