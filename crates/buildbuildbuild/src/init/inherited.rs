@@ -2,7 +2,7 @@
 //! into its env files. The systemd service has neither the user's environment nor the user's cloud
 //! credentials.
 
-use bbb_bucket::{BucketLocation, Cloud, CloudVariable};
+use bbb_bucket::{BucketLocation, Cloud, CloudVariable, S3_ENDPOINT_VARIABLES};
 
 use super::absolute;
 use crate::flags::{Flags, Machine, RawSetting, Settings};
@@ -11,7 +11,6 @@ use crate::flags::{Flags, Machine, RawSetting, Settings};
 const TEMPORARY_PREFIXES: [&str; 3] =
     ["AWS_SESSION_TOKEN", "AWS_CREDENTIAL_EXPIRATION", "AWS_CONTAINER_"];
 const AWS_KEYS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
-const S3_ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 const PROFILE_FILES: [&str; 2] = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"];
 
 /// The variables that the env files get besides the flags.
@@ -44,9 +43,9 @@ impl InheritedVariables {
         // Copy the endpoint and the region in force, which may come from the user's AWS profile.
         // The endpoint stays an AWS variable, because unlike `--endpoint` it may contain a path or
         // the bucket's name. It is S3's own variable, because the general one would redirect STS.
-        let has_endpoint = flags.endpoint.is_some() || S3_ENDPOINTS.into_iter().any(has);
+        let has_endpoint = flags.endpoint.is_some() || S3_ENDPOINT_VARIABLES.into_iter().any(has);
         for (name, is_set, value) in [
-            (S3_ENDPOINTS[0], has_endpoint, &machine.aws_endpoint),
+            ("AWS_ENDPOINT_URL_S3", has_endpoint, &machine.aws_endpoint),
             ("BBB_REGION", flags.region.is_some(), &machine.aws_region),
         ] {
             let value = value.clone().filter(|_| is_s3 && !is_set);

@@ -39,6 +39,10 @@ use ini::ProfileFile;
 use profile::{Profile, ProfileProvider};
 use services::{AwsService, AwsServices};
 
+/// The variables that name the S3 server, in order of precedence.
+pub const S3_ENDPOINT_VARIABLES: [&str; 3] =
+    ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
 /// The region that `AWS_REGION`, `AWS_DEFAULT_REGION` or the AWS profile names. Reads the profile's
 /// files.
 pub fn aws_region() -> Option<String> {
@@ -210,8 +214,7 @@ impl AwsEnvironment {
 
     /// The server to use without `--endpoint`; none means Amazon S3.
     pub(crate) fn endpoint(&self) -> Result<Option<String>, BucketError> {
-        let variables = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-        Ok(self.service_endpoint("s3", &variables)?.or_else(|| self.profile_endpoint()))
+        Ok(self.service_endpoint("s3", &S3_ENDPOINT_VARIABLES)?.or_else(|| self.profile_endpoint()))
     }
 
     /// Whether a variable or a profile says where the credentials come from.

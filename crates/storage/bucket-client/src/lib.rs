@@ -35,7 +35,7 @@ mod transport;
 mod wire;
 
 pub use attempts::RecentAttempts;
-pub use aws::{AwsEnvironment, aws_endpoint, aws_region};
+pub use aws::{AwsEnvironment, S3_ENDPOINT_VARIABLES, aws_endpoint, aws_region};
 pub use bbb_bucket_errors as answers;
 pub use cloud::{CloudEnvironment, CloudVariable};
 pub use error::BucketError;

@@ -33,7 +33,8 @@ mod tests;
 
 pub use bbb_bucket_client::{
     BucketError, BucketLocation, BucketSettings, BucketStats, Cloud, CloudVariable, LocationError,
-    ObjectClients, RecentAttempts, aws_endpoint, aws_region, folder::remove_leftovers,
+    ObjectClients, RecentAttempts, S3_ENDPOINT_VARIABLES, aws_endpoint, aws_region,
+    folder::remove_leftovers,
 };
 pub use bbb_bucket_layout::{
     format::Format,
