@@ -95,7 +95,7 @@ impl CompressedBlobs {
     }
 
     /// Passes on the pieces of a blob's frame, and caches a copy once they have ended without an
-    /// error. It gives up a copy that outgrows half of the cache, or what `budget` can spare.
+    /// error. It gives up a copy that outgrows [`HOT_SHARE`], or what `budget` can spare.
     pub(super) fn record(&self, key: BlobKey, frame: Pieces, budget: &Budget) -> Pieces {
         let copy = FrameCopy {
             cache: self.clone(),
@@ -129,7 +129,7 @@ struct FrameCopy {
 
 impl FrameCopy {
     fn extended(mut self, piece: &[u8]) -> Option<Self> {
-        if (self.bytes.len() + piece.len()) as u64 > self.cache.0.capacity() / 2 {
+        if (self.bytes.len() + piece.len()) as f64 > self.cache.0.capacity() as f64 * HOT_SHARE {
             return None;
         }
         self.memory.merge(self.budget.try_reserve_spare(piece.len() as u64)?);
