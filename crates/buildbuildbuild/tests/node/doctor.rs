@@ -33,6 +33,10 @@ impl DoctorFolder {
     /// Each finding as `LEVEL CHECK: TEXT`, with its fix on a second line. `DIR` in a flag stands
     /// for the folder.
     fn findings(&self, flags: &str) -> Vec<String> {
+        self.findings_with(&[("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")], flags)
+    }
+
+    fn findings_with(&self, credentials: &[(&str, &str)], flags: &str) -> Vec<String> {
         let folder = self.0.path().to_str().unwrap();
         let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
             .args(["doctor", "--json"])
@@ -44,12 +48,9 @@ impl DoctorFolder {
                 ("BBB_LISTEN", "127.0.0.1"),
                 ("BBB_PORT", "0"),
                 ("BBB_BIND_PORT", "0"),
-            ])
-            .envs([
                 ("BBB_AUTOJOIN_UDP", "false"),
-                ("AWS_ACCESS_KEY_ID", "a"),
-                ("AWS_SECRET_ACCESS_KEY", "b"),
             ])
+            .envs(credentials.iter().copied())
             .output()
             .unwrap();
         let report: Value =
@@ -183,6 +184,7 @@ fn serve_strict_bucket(listener: &TcpListener) {
         let status = match &head[0] {
             line if line.contains("/version ") => "404 Not Found",
             line if line.contains('?') || line.starts_with("DELETE") => "403 Forbidden",
+            line if line.starts_with("POST / ") => "403 Forbidden", // A call to STS.
             _ => "200 OK",
         };
         let headers =
@@ -227,6 +229,31 @@ fn names_each_problem_of_a_bucket() {
             .iter()
             .any(|it| it.starts_with("warning clock") && it.contains("ahead of the bucket"))
     );
+}
+
+#[test]
+fn does_not_blame_the_bucket_for_refused_credentials() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let server = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || serve_strict_bucket(&listener));
+    let folder = DoctorFolder::new();
+    folder.write(
+        ".aws/config",
+        "[profile keys]\naws_access_key_id = a\naws_secret_access_key = b\n\
+         [profile role]\nrole_arn = arn:aws:iam::1:role/builds\nsource_profile = keys\n\
+         [profile program]\ncredential_process = /no/such/program\n",
+    );
+    for (profile, cause) in [("role", "STS answers 403"), ("program", "credential_process")] {
+        let variables = [
+            ("AWS_PROFILE", profile),
+            ("AWS_ENDPOINT_URL", &server),
+            ("AWS_EC2_METADATA_DISABLED", "true"),
+        ];
+        let mut errors = folder.findings_with(&variables, "--bucket=s3://builds");
+        errors.retain(|finding| finding.starts_with("error bucket"));
+        let [error] = &errors[..] else { panic!("{errors:#?}") };
+        assert!(error.contains("cannot get credentials") && error.contains(cause), "{error}");
+    }
 }
 
 #[tokio::test]

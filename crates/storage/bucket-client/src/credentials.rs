@@ -14,6 +14,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bbb_bucket_errors::cause;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_sync::{SharedCall, SingleFlight, lock, with_causes};
@@ -43,6 +44,11 @@ pub(crate) type CredentialsError = Box<dyn Error + Send + Sync>;
 /// A failure that lasts until the operator acts. `retry.rs` does not retry this kind of error.
 pub(crate) fn permanent(message: impl Into<String>) -> CredentialsError {
     io::Error::new(io::ErrorKind::PermissionDenied, message.into()).into()
+}
+
+/// Why a request got no credentials, if it failed for that and so never reached the bucket.
+pub fn credentials_failure(error: &object_store::Error) -> Option<String> {
+    cause::<SharedError>(error).map(|error| with_causes(&*error.0))
 }
 
 /// Credentials and the time at which they expire.

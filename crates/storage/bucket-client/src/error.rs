@@ -29,6 +29,12 @@ pub enum BucketError {
         /// The underlying error.
         what: String,
     },
+    /// The service or program that issues the credentials has refused.
+    #[error("cannot get credentials for the bucket: {what}")]
+    Credentials {
+        /// Its answer.
+        what: String,
+    },
     /// The profile cannot be read, has wrong settings or has no keys.
     #[error(
         "AWS profile '{name}' cannot be used: {what}; check AWS_PROFILE and the profile's files (docs/reference/aws.md)"

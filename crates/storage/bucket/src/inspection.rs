@@ -10,7 +10,7 @@ use std::{
 };
 
 use bbb_bucket_client::{
-    BucketError, BucketSettings, connect,
+    BucketError, BucketSettings, connect, credentials_failure,
     retry::Failure,
     stats::Request,
     store::{BucketClient, ReadRange},
@@ -22,7 +22,7 @@ use bbb_bucket_layout::{
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::{ObjectStoreExt as _, path::Path};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{RetentionFinding, retention};
 
@@ -61,7 +61,8 @@ pub struct Inspection {
 /// Inspects the bucket of `settings`.
 ///
 /// # Errors
-/// If the bucket cannot be reached, does not exist, is full, or has an unknown layout.
+/// If there are no credentials, or the bucket cannot be reached, does not exist, is full, or has an
+/// unknown layout.
 pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketError> {
     let objects = connect::connect(settings)?;
     let keys = ObjectKeys::new(&settings.location.prefix());
@@ -106,8 +107,15 @@ impl Inspector {
                 return Err(BucketError::Version { location: self.location.clone(), found });
             }
             Ok(Version::Absent) => self.inspection.is_new = true,
-            // The permission to read or the one to list may be missing. Later requests tell which.
-            Err(Failure::Refused(_)) => {}
+            // The issuer of the credentials may have refused. Otherwise the permission to read or
+            // the one to list is missing, and later requests tell which.
+            Err(Failure::Refused(_)) => {
+                if let Ok(Err(error)) = timeout(DEADLINE, self.store.objects.store.head(key)).await
+                    && let Some(what) = credentials_failure(&error)
+                {
+                    return Err(BucketError::Credentials { what });
+                }
+            }
             Err(failure) => return Err(BucketError::of(&self.location, "read", failure)),
         }
         Ok(())
