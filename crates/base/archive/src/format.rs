@@ -20,6 +20,9 @@ const READ_BYTES: usize = 128 << 10;
 const ZSTD_WINDOW_LOG: u32 = 27;
 const XZ_MEMORY_KIB: u32 = 128 << 10;
 
+/// The magic numbers of ar, cpio (ASCII and binary) and RAR, which can store a file uncompressed.
+const OTHER_ARCHIVES: [&[u8]; 4] = [b"!<arch>\n", b"07070", b"\xc7\x71", b"Rar!\x1a\x07"];
+
 /// Returns the tar stream inside `packed`, which is plain or compressed with gzip, bzip2, zstd or
 /// xz. No bytes at all count as a plain archive. The size of the output is not limited.
 ///
@@ -80,6 +83,14 @@ impl Format {
             [b'7', b'z', 0xbc, 0xaf, ..] => Err(UnpackError::Format("7z is not supported")),
             [b'P', b'K', 7, 8, ..] => {
                 Err(UnpackError::Format("split zip archives are not supported"))
+            }
+            [b'P', b'K', 3, 4, ..] => Ok(Self::Zip),
+            // These may end in a zip file, and would then pass for its prefix.
+            start if tar::header::has_magic(start) => {
+                Err(UnpackError::damaged("its first tar header is invalid"))
+            }
+            start if OTHER_ARCHIVES.iter().any(|magic| start.starts_with(magic)) => {
+                Err(UnpackError::Format("ar, cpio and RAR are not supported"))
             }
             _ => Ok(Self::Zip),
         }

@@ -110,6 +110,11 @@ pub(super) fn gnu_fields(block: &[u8; BLOCK_BYTES]) -> Option<(&[u8], &[u8])> {
     (&block[MAGIC] == b"ustar ").then(|| (&block[GNU_SPARSE_MAP], &block[GNU_SPARSE_SIZE]))
 }
 
+/// Whether `start` has the magic number of a POSIX or GNU header, which may still be invalid.
+pub(crate) fn has_magic(start: &[u8]) -> bool {
+    matches!(start.get(MAGIC), Some(b"ustar\0" | b"ustar "))
+}
+
 /// Text, up to the end or a NUL.
 pub(super) fn field(bytes: &[u8]) -> &[u8] {
     bytes.split(|byte| *byte == 0).next().unwrap_or_default()

@@ -124,6 +124,25 @@ fn an_inner_archive_does_not_pass_for_a_truncated_outer_one() {
 }
 
 #[test]
+fn an_inner_archive_does_not_pass_for_an_outer_one_of_another_format() {
+    let inner = zip(&[stored("inner", b"x")]);
+    let outer = make::tar(&[make::file("README", b"y"), make::file("lib.jar", &inner)]);
+    let damaged = [b"X", &outer[1..]].concat();
+    assert!(refused(&damaged).contains("first tar header"), "{}", refused(&damaged));
+    for magic in [b"!<arch>\n".as_slice(), b"070701", b"\xc7\x71", b"Rar!\x1a\x07\0"] {
+        assert!(refused(&[magic, &inner].concat()).contains("not supported"), "{magic:?}");
+    }
+}
+
+#[test]
+fn a_name_may_have_the_magic_number_of_tar() {
+    let name = format!("{}ustar b", "a".repeat(227));
+    let archive = zip(&[stored(&name, &[b'x'; 512])]);
+    assert_eq!(&archive[257..263], b"ustar ");
+    assert_eq!(unpacked(&archive).unwrap().len(), 1);
+}
+
+#[test]
 fn archives_in_a_row_are_ambiguous() {
     let second = zip(&[stored("second", b"y")]);
     for first in [zip(&[stored("a", b"x")]), zip(&[])] {
