@@ -96,7 +96,7 @@ pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
     let flags =
         settings.bucket.as_ref().filter(|it| matches!(it.location, BucketLocation::S3 { .. }))?;
     Some(S3Server {
-        endpoint: flags.endpoint.clone().or_else(bbb_bucket::aws_endpoint),
+        endpoint: flags.endpoint.clone().or_else(|| bbb_bucket::aws_endpoint().ok()?),
         region: flags.region.clone(),
         virtual_hosted_style: flags.virtual_hosted_style,
     })

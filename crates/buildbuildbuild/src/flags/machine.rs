@@ -54,7 +54,7 @@ impl Machine {
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             cache_dir: cache_dir(variable("XDG_CACHE_HOME"), variable("HOME")),
             aws_region: bbb_bucket::aws_region(),
-            aws_endpoint: bbb_bucket::aws_endpoint(),
+            aws_endpoint: bbb_bucket::aws_endpoint().ok().flatten(),
         })
     }
 

@@ -28,7 +28,7 @@ pub(super) struct InheritedVariables {
 
 impl InheritedVariables {
     /// # Errors
-    /// If the path in a variable cannot be made absolute.
+    /// If the path in a variable cannot be made absolute, or the AWS profile's endpoint is unknown.
     pub(super) fn of(
         flags: &Flags,
         settings: &Settings,
@@ -44,15 +44,20 @@ impl InheritedVariables {
         // The endpoint stays an AWS variable, because unlike `--endpoint` it may contain a path or
         // the bucket's name. It is S3's own variable, because the general one would redirect STS.
         let has_endpoint = flags.endpoint.is_some() || S3_ENDPOINT_VARIABLES.into_iter().any(has);
-        for (name, is_set, value) in [
-            ("AWS_ENDPOINT_URL_S3", has_endpoint, &machine.aws_endpoint),
-            ("BBB_REGION", flags.region.is_some(), &machine.aws_region),
-        ] {
-            let value = value.clone().filter(|_| is_s3 && !is_set);
-            this.variables.extend(value.map(|value| (name.to_owned(), value)));
+        if is_s3
+            && !has_endpoint
+            && let Some(endpoint) = bbb_bucket::aws_endpoint()?
+        {
+            this.variables.push(("AWS_ENDPOINT_URL_S3".to_owned(), endpoint));
+        }
+        if is_s3
+            && flags.region.is_none()
+            && let Some(region) = &machine.aws_region
+        {
+            this.variables.push(("BBB_REGION".to_owned(), region.clone()));
         }
         for setting @ RawSetting { name, value, .. } in all {
-            // The loop above has dealt with the region.
+            // The region is written above.
             let is_written = name.ends_with("_REGION");
             if name == "XDG_CACHE_HOME" || name.starts_with("AWS_") && (!is_s3 || is_written) {
                 continue;

@@ -232,7 +232,7 @@ fn names_each_problem_of_a_bucket() {
 }
 
 #[test]
-fn does_not_blame_the_bucket_for_refused_credentials() {
+fn no_command_blames_the_bucket_for_refused_credentials() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || serve_strict_bucket(&listener));
@@ -253,6 +253,19 @@ fn does_not_blame_the_bucket_for_refused_credentials() {
         errors.retain(|finding| finding.starts_with("error bucket"));
         let [error] = &errors[..] else { panic!("{errors:#?}") };
         assert!(error.contains("cannot get credentials") && error.contains(cause), "{error}");
+
+        let node = "--listen=127.0.0.1 --port=0 --bind_host=127.0.0.1 --autojoin_udp=false";
+        for command in [node, "bucket check"] {
+            let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
+                .args(command.split(' ').chain(["--bucket=s3://builds"]))
+                .env_clear()
+                .env("HOME", folder.0.path())
+                .envs(variables)
+                .output()
+                .unwrap();
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(error.contains("cannot get credentials") && error.contains(cause), "{error}");
+        }
     }
 }
 

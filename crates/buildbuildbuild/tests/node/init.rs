@@ -199,6 +199,20 @@ fn the_service_sends_only_s3_to_the_endpoint_of_s3() {
 }
 
 #[test]
+fn a_broken_profile_does_not_send_the_service_to_amazon() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::create_dir(folder.path().join(".aws")).unwrap();
+    fs::write(folder.path().join(".aws/config"), "[default]\nservices = typo\n").unwrap();
+    let line = ["init", "--dir=i", "--bucket=s3://builds", "--listen=127.0.0.1"];
+    let (code, output) = run(folder.path(), &line);
+    assert!(code != Some(0) && output.contains("there is no [services typo]"), "{output}");
+    assert!(!folder.path().join("i").exists());
+
+    let (code, output) = run(folder.path(), &[&line[..], &["--endpoint=http://s3.test"]].concat());
+    assert_eq!(code, Some(0), "{output}");
+}
+
+#[test]
 fn the_service_gets_only_the_lasting_variables_of_its_cloud() {
     let folder = tempfile::tempdir().unwrap();
     let variables = [

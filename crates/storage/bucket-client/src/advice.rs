@@ -1,10 +1,18 @@
 //! Turns a request that failed while opening a bucket into a [`BucketError`] that tells the
 //! operator which flag, variable or permission to check.
 
+use std::time::Duration;
+
+use object_store::{ObjectStoreExt as _, path::Path};
+use tokio::time::timeout;
+
 use crate::{
     BucketError, BucketLocation, BucketSettings, aws::AwsEnvironment, cloud::CloudEnvironment,
-    retry::Failure,
+    credentials::credentials_failure, retry::Failure, store::ObjectClients,
 };
+
+/// The limit for repeating a refused request. A failure to get credentials comes from a cache.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl BucketError {
     /// The error for a request that failed during `step`.
@@ -17,6 +25,18 @@ impl BucketError {
             Failure::Full(what) => Self::Full { location, step, what },
             other => Self::Unreachable { location, step, what: other.to_string() },
         }
+    }
+
+    /// Tells whether the bucket has refused a read of `key`, or the issuer of the credentials has.
+    /// It repeats the request, because a [`Failure`] keeps only the text of its cause.
+    pub async fn attributed(self, objects: &ObjectClients, key: &Path) -> Self {
+        if let Self::Refused { location, .. } = &self
+            && let Ok(Err(error)) = timeout(REPEAT_TIMEOUT, objects.store.head(key)).await
+            && let Some(what) = credentials_failure(&error)
+        {
+            return Self::Credentials { location: location.clone(), what };
+        }
+        self
     }
 
     /// Adapts the advice for Google or Azure, and for an S3 bucket without configured credentials.
@@ -34,7 +54,9 @@ impl BucketError {
     fn without_configured_keys(self) -> Self {
         match self {
             Self::Refused { location, step, what } => Self::RoleRefused { location, step, what },
-            Self::Unreachable { what, .. } => Self::NoKeys { what },
+            Self::Unreachable { what, .. } | Self::Credentials { what, .. } => {
+                Self::NoKeys { what }
+            }
             other => other,
         }
     }

@@ -51,8 +51,11 @@ pub fn aws_region() -> Option<String> {
 
 /// The S3 server that `AWS_ENDPOINT_URL`, a similar variable or the AWS profile names. Reads the
 /// profile's files.
-pub fn aws_endpoint() -> Option<String> {
-    AwsEnvironment::of_process().endpoint().ok()?
+///
+/// # Errors
+/// If the profile's `services` cannot be used.
+pub fn aws_endpoint() -> Result<Option<String>, BucketError> {
+    AwsEnvironment::of_process().endpoint()
 }
 
 /// Environment variables, trimmed and without the empty ones.

@@ -89,6 +89,9 @@ impl Cloud {
                 let (verb, role) = (verb(step), self.role());
                 (location, format!("may not {verb}; check {credentials} and grant '{role}'"), what)
             }
+            BucketError::Credentials { location, what } => {
+                (location, format!("cannot get credentials; check {credentials}"), what)
+            }
             BucketError::Unreachable { location, step, what } => {
                 let verb = verb(step);
                 (

@@ -47,7 +47,7 @@ pub(crate) fn permanent(message: impl Into<String>) -> CredentialsError {
 }
 
 /// Why a request got no credentials, if it failed for that and so never reached the bucket.
-pub fn credentials_failure(error: &object_store::Error) -> Option<String> {
+pub(crate) fn credentials_failure(error: &object_store::Error) -> Option<String> {
     cause::<SharedError>(error).map(|error| with_causes(&*error.0))
 }
 

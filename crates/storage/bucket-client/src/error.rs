@@ -30,9 +30,11 @@ pub enum BucketError {
         what: String,
     },
     /// The service or program that issues the credentials has refused.
-    #[error("cannot get credentials for the bucket: {what}")]
+    #[error("--bucket={location}: cannot get credentials (docs/reference/aws.md): {what}")]
     Credentials {
-        /// Its answer.
+        /// Which bucket.
+        location: String,
+        /// The answer of the service or program.
         what: String,
     },
     /// The profile cannot be read, has wrong settings or has no keys.
@@ -61,8 +63,8 @@ pub enum BucketError {
         /// Which variable is wrong, and how.
         what: String,
     },
-    /// A request to Google or Azure failed: [`Self::NoBucket`], [`Self::Refused`] or
-    /// [`Self::Unreachable`] in their terms.
+    /// A request to Google or Azure failed: [`Self::NoBucket`], [`Self::Refused`],
+    /// [`Self::Credentials`] or [`Self::Unreachable`] in their terms.
     #[error("--bucket={location}: {problem}: {what}")]
     CloudRequest {
         /// Which bucket.

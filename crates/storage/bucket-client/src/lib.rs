@@ -38,7 +38,6 @@ pub use attempts::RecentAttempts;
 pub use aws::{AwsEnvironment, S3_ENDPOINT_VARIABLES, aws_endpoint, aws_region};
 pub use bbb_bucket_errors as answers;
 pub use cloud::{CloudEnvironment, CloudVariable};
-pub use credentials::credentials_failure;
 pub use error::BucketError;
 pub use location::{BucketLocation, LocationError};
 pub use provider::Cloud;

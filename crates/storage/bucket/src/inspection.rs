@@ -10,7 +10,7 @@ use std::{
 };
 
 use bbb_bucket_client::{
-    BucketError, BucketSettings, connect, credentials_failure,
+    BucketError, BucketSettings, connect,
     retry::Failure,
     stats::Request,
     store::{BucketClient, ReadRange},
@@ -22,7 +22,7 @@ use bbb_bucket_layout::{
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::{ObjectStoreExt as _, path::Path};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{RetentionFinding, retention};
 
@@ -107,16 +107,14 @@ impl Inspector {
                 return Err(BucketError::Version { location: self.location.clone(), found });
             }
             Ok(Version::Absent) => self.inspection.is_new = true,
-            // The issuer of the credentials may have refused. Otherwise the permission to read or
-            // the one to list is missing, and later requests tell which.
-            Err(Failure::Refused(_)) => {
-                if let Ok(Err(error)) = timeout(DEADLINE, self.store.objects.store.head(key)).await
-                    && let Some(what) = credentials_failure(&error)
-                {
-                    return Err(BucketError::Credentials { what });
+            Err(failure) => {
+                let error = BucketError::of(&self.location, "read", failure);
+                match error.attributed(&self.store.objects, key).await {
+                    // Later requests tell whether the permission to read or to list is missing.
+                    BucketError::Refused { .. } => {}
+                    error => return Err(error),
                 }
             }
-            Err(failure) => return Err(BucketError::of(&self.location, "read", failure)),
         }
         Ok(())
     }

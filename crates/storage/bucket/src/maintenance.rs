@@ -72,11 +72,14 @@ impl Maintenance {
         let location = settings.location.to_string();
         let key = ObjectKeys::new(&settings.location.prefix()).meta(VERSION_NAME);
         let store = Arc::new(BucketClient::new(objects.clone(), settings.deadline));
-        let version = Version::read(&store, &key).await;
-        let unreadable = |failure| {
-            BucketError::of(&location, "read (s3:GetObject)", failure).explained_by(&settings)
+        let version = match Version::read(&store, &key).await {
+            Ok(version) => version,
+            Err(failure) => {
+                let error = BucketError::of(&location, "read (s3:GetObject)", failure);
+                return Err(error.attributed(&objects, &key).await.explained_by(&settings).into());
+            }
         };
-        let format = match version.map_err(unreadable)? {
+        let format = match version {
             Version::Known(format) => format,
             Version::Unknown(found) => return Err(BucketError::Version { location, found }.into()),
             Version::Absent if Packs::has_data(&store, &settings).await? => Format::Two,

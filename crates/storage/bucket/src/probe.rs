@@ -73,7 +73,10 @@ impl Probe<'_> {
             Ok(_) => {
                 return Err(BucketError::ReadBackMismatch { location: self.location.to_string() });
             }
-            Err(failure) => return Err(self.error("look for an object (s3:ListBucket)", failure)),
+            Err(failure) => {
+                let error = self.error("look for an object (s3:ListBucket)", failure);
+                return Err(error.attributed(&self.store.objects, &key).await);
+            }
         }
         match self.try_writes(&key, &token).await {
             Ok(honours_conditions) => {

@@ -119,8 +119,8 @@ fn named_source(environment: &AwsEnvironment, name: &str) -> Result<MachineSourc
         "EcsContainer" => {
             environment.container_source().ok_or("no AWS_CONTAINER_CREDENTIALS_ variable is set")
         }
-        // With that variable, no profile is asked for keys.
-        "Environment" => Err("AWS_ACCESS_KEY_ID is not set"),
+        "Environment" => Err("AWS_ACCESS_KEY_ID is not set, and would override the profile and \
+             its role; put the keys into a source_profile"),
         _ => Err("must be Ec2InstanceMetadata, EcsContainer or Environment"),
     };
     source.map_err(|problem| format!("its credential_source is {name}, but {problem}"))
