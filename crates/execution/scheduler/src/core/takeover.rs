@@ -219,6 +219,8 @@ impl Core {
             _ => false,
         };
         match outcome {
+            // The client has another outcome, so this execution stays discarded.
+            Outcome::Decided(_) if operation.has_ended() => {}
             // A final result ends the operation, whichever worker has the lease now.
             Outcome::Decided(result) => {
                 let worker = Arc::clone(worker);
