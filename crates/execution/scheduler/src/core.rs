@@ -50,6 +50,7 @@ mod non_preemptible;
 mod operation;
 mod operation_ids;
 mod out_of_memory;
+mod overtaken;
 mod placement;
 mod prefetched;
 mod reservation;

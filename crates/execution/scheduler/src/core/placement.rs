@@ -71,10 +71,12 @@ impl Core {
     /// cached there, the worker has evicted inputs, so `locality` forgets what else it was thought
     /// to cache.
     pub(super) fn handle_staged(&mut self, id: WorkerId, lease: Lease, staged: Staged) {
-        let grant = self.workers.get(&id).and_then(|worker| worker.grants.get(&lease));
+        let grant = self.workers.get_mut(&id).and_then(|worker| worker.grants.get_mut(&lease));
         let Some(grant) = grant else { return };
         let GrantState::For(seq) = grant.state else { return };
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+        grant.is_ready =
+            matches!(operation.phase, Phase::Leased(it) if it.progress == Progress::Fetching);
         let cached_bytes = staged.needed_bytes.saturating_sub(staged.fetched_bytes);
         if cached_bytes < grant.expected_cached_bytes / 2 {
             self.locality.forget(id);
@@ -102,8 +104,7 @@ impl Core {
         self.recall_for_idle_slots(id);
     }
 
-    /// Records a grant at its worker. The fetch deadline is suspended while the task waits for a
-    /// slot.
+    /// Records a grant at its worker.
     pub(super) fn add_grant(
         &mut self,
         now: Now,
@@ -113,7 +114,7 @@ impl Core {
         progress: Progress,
     ) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
-        let Some(queue) = self.queues.get_mut(&operation.queue).or_bug() else { return };
+        let Some(queue) = self.queues.get(&operation.queue).or_bug() else { return };
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let staged = operation.spec.inputs.iter().filter(|part| part.is_staged());
         let grant = Grant {
@@ -127,13 +128,24 @@ impl Core {
         worker.claims.add(lease, &queue.key.requirement);
         worker.add_grant(lease, grant, progress > Progress::Fetching);
         if worker.is_prefetched(lease) {
-            queue.prefetched.insert(lease, operation.priority, id);
-            if operation.attempts.recalls < MAX_RECALLS {
-                queue.recallable.insert(lease, id);
-            }
-            if let Phase::Leased(leased) = &mut operation.phase {
-                leased.deadline = now.since_start + MAX_QUEUED_FOR;
-            }
+            self.record_prefetched(now, id, lease);
+        } else {
+            self.update_timer(seq);
+        }
+    }
+
+    /// Records that a lease waits for a slot. Its fetch deadline is suspended meanwhile.
+    pub(super) fn record_prefetched(&mut self, now: Now, id: WorkerId, lease: Lease) {
+        let seq = self.workers.get(&id).and_then(|worker| worker.operation_of(lease));
+        let Some(seq) = seq.or_bug() else { return };
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        let Some(queue) = self.queues.get_mut(&operation.queue).or_bug() else { return };
+        queue.prefetched.insert(lease, operation.priority, id);
+        if operation.attempts.recalls < MAX_RECALLS {
+            queue.recallable.insert(lease, id);
+        }
+        if let Phase::Leased(leased) = &mut operation.phase {
+            leased.deadline = now.since_start + MAX_QUEUED_FOR;
         }
         self.update_timer(seq);
     }
@@ -290,7 +302,7 @@ impl Core {
     }
 
     /// Recalls prefetched tasks from busy workers to fill this worker's idle slots.
-    fn recall_for_idle_slots(&mut self, id: WorkerId) {
+    pub(super) fn recall_for_idle_slots(&mut self, id: WorkerId) {
         while let Some(worker) = self.workers.get(&id)
             && worker.recalls < worker.free_slots()
         {

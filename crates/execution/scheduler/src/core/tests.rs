@@ -85,6 +85,8 @@ enum Step {
         prefetch: u32,
     },
     AnswerRecall(u8),
+    /// A worker's first prefetched task starts in the place of the task before it.
+    Overtake(u8),
     /// A task begins or ceases to wait for its image.
     Image(u8),
     /// A worker disconnects and keeps its tasks.
@@ -132,6 +134,7 @@ fn step() -> impl Strategy<Value = Step> {
             |(slots, offers, cpus, prefetch)| Step::Join { slots, offers, cpus, prefetch }
         ),
         2 => any::<u8>().prop_map(Step::AnswerRecall),
+        4 => any::<u8>().prop_map(Step::Overtake),
         4 => any::<u8>().prop_map(Step::Image),
         1 => any::<u8>().prop_map(Step::Leave),
         1 => any::<u8>().prop_map(Step::Kill),
@@ -292,6 +295,7 @@ fn play_worker(world: &mut World, step: Step) {
             }
         }
         Step::AnswerRecall(which) => answer_recall(world, which),
+        Step::Overtake(which) => overtake(world, which),
         other => unreachable!("{other:?} is no worker's"),
     }
 }
@@ -305,6 +309,31 @@ fn run_command(world: &mut World, which: u8, has_passed: bool, seconds: u8) {
         world.on_report(worker, FromWorker::Ran(lease, measured));
         world.done(worker, lease, decided());
     }
+}
+
+fn overtake(world: &mut World, which: u8) {
+    let Some(id) = world.nth_worker(which) else { return };
+    let fake = world.connected.get_mut(&id).unwrap();
+    let slots = fake.offer.slots as usize;
+    let is_plain = fake.tasks.iter().all(|it| !it.awaits_image && !it.revoked && !it.recalled);
+    let Some([running @ .., first, second]) = fake.tasks.get_mut(..=slots) else { return };
+    if !is_plain || first.progress.max(second.progress) > Progress::Fetching {
+        return;
+    }
+    if running.iter().any(|it| it.progress > Progress::Running) {
+        return;
+    }
+    let overtaken = first.lease;
+    std::mem::swap(first, second);
+    let started = Vec::from_iter(fake.tasks[..slots].iter().map(|it| it.lease));
+    // The real worker keeps its tasks within its capacity, in whatever order they start.
+    fake.has_holdings = true;
+    world.on_report(id, FromWorker::Staged(overtaken, Staged::default()));
+    for lease in started {
+        world.held_task(id, lease).progress = Progress::Running;
+        world.on_report(id, FromWorker::Progress(lease, Progress::Running));
+    }
+    assert!(world.core.workers[&id].is_prefetched(overtaken));
 }
 
 fn answer_recall(world: &mut World, which: u8) {
@@ -344,6 +373,25 @@ proptest! {
         prop_assert!(world.core.mergeable.is_empty() && world.core.decided.is_empty());
         prop_assert!(world.core.by_id.is_empty() && world.core.awaited.is_empty());
         prop_assert!(world.core.shares.is_empty() && world.core.health_checks.is_empty());
+    }
+
+    /// Begins with workers that have prefetched tasks, which random steps seldom give.
+    #[test]
+    fn invariants_hold_while_tasks_overtake(
+        steps in vec(prop_oneof![1 => any::<u8>().prop_map(Step::Overtake), 3 => step()], 1..40),
+    ) {
+        let mut world = World::new(LIMITS);
+        for slots in [1, 2] {
+            play(&mut world, Step::Join { slots, offers: 3, cpus: 4, prefetch: 2 });
+        }
+        for key in 0..7 {
+            world.submit(submission(key, 0, 0));
+        }
+        for step in steps {
+            play(&mut world, step);
+        }
+        world.finish();
+        prop_assert!(world.accepted.values().all(world::Accepted::has_ended));
     }
 
     /// Uses one worker, so that the next grant can be predicted from the queue alone.

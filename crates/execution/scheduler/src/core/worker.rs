@@ -88,6 +88,8 @@ pub(super) struct Grant {
     pub(super) need: Need,
     /// How many bytes of its inputs the worker was believed to have.
     pub(super) expected_cached_bytes: u64,
+    /// Whether its inputs are staged, and its command has not started.
+    pub(super) is_ready: bool,
     /// Whether the task was prefetched for its age although more urgent work was waiting.
     pub(super) is_out_of_order: bool,
     /// A recall is pending, on behalf of this worker: one with a free slot, or the assigned worker
@@ -106,6 +108,7 @@ impl Grant {
             queue,
             need,
             expected_cached_bytes: 0,
+            is_ready: false,
             is_out_of_order: false,
             recalled_for: None,
             since: now.since_start,
@@ -347,6 +350,15 @@ impl Worker {
             && self.waiting.remove(&lease)
         {
             self.used = self.used.plus(grant.need.demand);
+        }
+    }
+
+    /// Takes the slot back from a task that has not started, which is then prefetched.
+    pub(super) fn demote(&mut self, lease: Lease) {
+        if let Some(grant) = self.grants.get(&lease)
+            && self.waiting.insert(lease)
+        {
+            self.used = self.used.minus(grant.need.demand);
         }
     }
 

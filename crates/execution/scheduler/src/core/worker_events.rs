@@ -111,9 +111,13 @@ impl Core {
             FromWorker::Activity(lease, text) => self.handle_activity(id, lease, text),
             FromWorker::AwaitsImage(lease, true) => self.await_image(now, id, lease),
             FromWorker::AwaitsImage(lease, false) => self.stop_awaiting_image(now, id, lease),
-            FromWorker::Staged(lease, staged) => self.handle_staged(id, lease, staged),
+            FromWorker::Staged(lease, staged) => {
+                self.handle_staged(id, lease, staged);
+                self.demote_overtaken(now, id);
+            }
             FromWorker::Progress(lease, progress) => {
                 self.handle_progress(now, id, lease, progress);
+                self.demote_overtaken(now, id);
             }
             FromWorker::Ran(lease, measured) => self.handle_ran(now, id, lease, measured),
             FromWorker::Probed(lease, result) => self.handle_probe_result(now, lease, result),
@@ -158,9 +162,8 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let Some(grant) = worker.grants.get(&lease).copied() else { return };
         if progress > Progress::Fetching {
-            if worker.is_prefetched(lease) {
-                worker.grants.insert(lease, Grant { since: now.since_start, ..grant });
-            }
+            let since = if worker.is_prefetched(lease) { now.since_start } else { grant.since };
+            worker.grants.insert(lease, Grant { since, is_ready: false, ..grant });
             worker.begin(lease);
             self.clear_prefetched(grant.queue, lease);
             self.reindex_worker(id);

@@ -92,6 +92,42 @@ fn prefetched_task_is_recalled_for_a_free_slot() {
 }
 
 #[test]
+fn overtaken_task_is_recalled_for_a_free_slot_once_it_is_staged() {
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        let mut world = World::new(Limits::default());
+        let busy = join_prefetching(&mut world, 1, 1);
+        let overtaken = world.submit(submission(0, 0, 0)).unwrap();
+        world.submit(submission(1, 0, 0));
+        let [first, second] = [0, 1].map(|index| world.connected[&busy].tasks[index].lease);
+        let mut idle = None;
+        for event in order {
+            assert!(!world.held_task(busy, first).recalled, "{order:?}");
+            match event {
+                0 => world.on_report(busy, FromWorker::Staged(first, Staged::default())),
+                1 => world.on_report(busy, FromWorker::Progress(second, Progress::Running)),
+                _ => idle = Some(join_prefetching(&mut world, 1, 1)),
+            }
+        }
+        assert!(world.held_task(busy, first).recalled, "{order:?}");
+        world.return_task(busy, first);
+        assert_eq!(world.granted.last(), Some(&(idle.unwrap(), overtaken)), "{order:?}");
+    }
+}
+
+#[test]
+fn staged_task_keeps_the_slot_of_one_that_uploads() {
+    let mut world = World::new(Limits::default());
+    let busy = join_prefetching(&mut world, 1, 1);
+    world.submit(submission(0, 0, 0));
+    world.submit(submission(1, 0, 0));
+    let [first, second] = [0, 1].map(|index| world.connected[&busy].tasks[index].lease);
+    world.on_report(busy, FromWorker::Progress(second, Progress::Uploading));
+    world.on_report(busy, FromWorker::Staged(first, Staged::default()));
+    join_prefetching(&mut world, 1, 1);
+    assert!(!world.held_task(busy, first).recalled);
+}
+
+#[test]
 fn returning_a_recalled_task_causes_no_backoff() {
     let (mut world, one, two) = prefetched_task_and_free_slot();
     world.kill(two);

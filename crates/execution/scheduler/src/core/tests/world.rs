@@ -75,8 +75,8 @@ pub(super) struct FakeWorker {
     left_at: Duration,
     /// Until when its tasks are not given to others.
     awaited_until: Duration,
-    /// The worker attached with tasks or resumed one, which may exceed its capacity.
-    has_holdings: bool,
+    /// The worker attached with tasks, or resumed or reordered some, which may exceed its capacity.
+    pub(super) has_holdings: bool,
 }
 
 /// The client's view of a submitted operation.
@@ -110,6 +110,8 @@ pub(super) struct World {
     pub(super) accepted: BTreeMap<OperationId, Accepted>,
     /// All priorities that were submitted.
     priorities: BTreeSet<i32>,
+    /// The queue of each operation before the current event.
+    queues_before: BTreeMap<OperationId, QueueId>,
     greatest_lease: Lease,
     /// All grants, in order.
     pub(super) granted: Vec<(WorkerId, OperationId)>,
@@ -133,6 +135,7 @@ impl World {
             ended: BTreeSet::new(),
             accepted: BTreeMap::new(),
             priorities: BTreeSet::new(),
+            queues_before: BTreeMap::new(),
             greatest_lease: Lease(0),
             granted: Vec::new(),
             warmed: Vec::new(),
@@ -422,6 +425,8 @@ impl World {
             self.check(effect);
         }
         self.check_core();
+        let Core { by_id, operations, .. } = &self.core;
+        self.queues_before = by_id.iter().map(|(id, seq)| (*id, operations[seq].queue)).collect();
     }
 
     fn check(&mut self, effect: Effect) {
@@ -573,11 +578,15 @@ impl World {
             let Some((other_seq, _)) = queue(other).filter(|(_, queue)| *queue == own) else {
                 continue;
             };
+            // If two exclusions end in one tick, the second operation arrives after the grant.
+            let has_moved = self.queues_before.get(&other.id).is_some_and(|before| *before != own);
             match &other.stage {
                 Stage::Executing { .. } => {
                     running.entry(&other.invocation).or_default().insert(other_seq);
                 }
-                Stage::Queued(_) if other_seq != seq => waiting.push((other_seq, other)),
+                Stage::Queued(_) if other_seq != seq && !has_moved => {
+                    waiting.push((other_seq, other));
+                }
                 Stage::Queued(_) | Stage::Completed { .. } => {}
             }
         }
