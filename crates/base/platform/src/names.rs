@@ -17,6 +17,12 @@ pub const AUTO: &str = "auto";
 /// Stage without an overlay, on which `rename(2)` of an input directory fails with EXDEV.
 pub const PLAIN: &str = "plain";
 
+/// Which times the inputs of a test have: [`AUTO`] or [`UNIFORM`].
+pub const INPUT_TIMES: &str = "input-times";
+
+/// A test's inputs have the times of a script's, so that make finds nothing out of date.
+pub const UNIFORM: &str = "uniform";
+
 /// With `off`, the action is never answered with the result of another action. The default is
 /// [`AUTO`].
 pub const REUSE: &str = "reuse";
@@ -73,7 +79,7 @@ pub const ISA: &str = "ISA";
 
 /// Whether `name` is one of the properties that this server defines.
 pub fn is_own_property(name: &str) -> bool {
-    matches!(name, NETWORK | INPUT_ROOT | STAGING | REUSE | CPUS | MEMORY | PRIORITY)
+    matches!(name, NETWORK | INPUT_ROOT | STAGING | INPUT_TIMES | REUSE | CPUS | MEMORY | PRIORITY)
 }
 
 /// Bazel's digest of a tool that can run as a persistent worker.

@@ -9,7 +9,7 @@ use crate::{
     counted,
     decimal::{self, Scaled},
     docker,
-    names::{AUTO, PLAIN, is_own_property},
+    names::{AUTO, PLAIN, UNIFORM, is_own_property},
     network,
     redact::redacted,
     secrets,
@@ -44,6 +44,8 @@ pub struct ActionOptions {
     pub input_root: Option<String>,
     /// Whether inputs must be staged without an overlay.
     pub plain_staging: bool,
+    /// Whether the inputs of a test get the times of a script's.
+    pub uniform_times: bool,
     /// Whether the action must run even if nothing that it reads has changed.
     pub forbids_reuse: bool,
     /// The most that the action may use.
@@ -178,6 +180,10 @@ impl ActionOptions {
             Setting::InputRoot => self.input_root = Some(value.to_owned()),
             Setting::Staging if !is_one_of(value, &[AUTO, PLAIN]) => return Err("auto or plain"),
             Setting::Staging => self.plain_staging = is_one_of(value, &[PLAIN]),
+            Setting::InputTimes if !is_one_of(value, &[AUTO, UNIFORM]) => {
+                return Err("auto or uniform");
+            }
+            Setting::InputTimes => self.uniform_times = is_one_of(value, &[UNIFORM]),
             Setting::Reuse if is_one_of(value, &["off"]) => self.forbids_reuse = true,
             Setting::Reuse if is_one_of(value, &[AUTO]) => self.forbids_reuse = false,
             Setting::Reuse => return Err("auto or off"),

@@ -2,9 +2,10 @@
 //! A test keeps `docs/reference/properties.md` in step with it.
 
 use crate::names::{
-    CPUS, DEVICE, EXCLUSIVE_DEVICE, IMAGE, INPUT_ROOT, ISOLATION_TYPE, MEMORY, NETWORK, PRIORITY,
-    PRIVILEGED, REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, RUNTIME, SECRET_NAMES, SECRET_VALUES,
-    SECRET_VALUES_BASE64, STAGING, USE_ENTRYPOINT, WORKER, is_own_property,
+    CPUS, DEVICE, EXCLUSIVE_DEVICE, IMAGE, INPUT_ROOT, INPUT_TIMES, ISOLATION_TYPE, MEMORY,
+    NETWORK, PRIORITY, PRIVILEGED, REGISTRY_PASSWORD, REGISTRY_USERNAME, REUSE, RUNTIME,
+    SECRET_NAMES, SECRET_VALUES, SECRET_VALUES_BASE64, STAGING, USE_ENTRYPOINT, WORKER,
+    is_own_property,
 };
 
 /// How a property is handled. Lists of values are compared without case.
@@ -43,6 +44,7 @@ pub(crate) enum Setting {
     BlockNetwork,
     InputRoot,
     Staging,
+    InputTimes,
     Reuse,
     /// This and `Memory` are both reserved and a limit.
     Cpus,
@@ -101,6 +103,7 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["dockerNetwork", NETWORK], Rule::Obey(Setting::Network)),
     (&["execroot-path", INPUT_ROOT], Rule::Obey(Setting::InputRoot)),
     (&[STAGING], Rule::Obey(Setting::Staging)),
+    (&[INPUT_TIMES], Rule::Obey(Setting::InputTimes)),
     (&[REUSE], Rule::Obey(Setting::Reuse)),
     (&["EstimatedComputeUnits"], Rule::Reserve(Estimate::ComputeUnits)),
     (&["resource:cpu", "resources:cpu"], Rule::Reserve(Estimate::Cpus)),

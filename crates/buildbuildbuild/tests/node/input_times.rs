@@ -1,6 +1,8 @@
 //! Tools that compare the times of inputs give the answers of a local build, however a node stages
 //! them.
 
+use bbb_reapi::proto::reapi;
+
 use crate::rig::{Files, Node, TEST, files, with_compiler};
 
 const COMPARE: &str =
@@ -64,6 +66,24 @@ async fn a_stale_file_of_equal_length_is_noticed() {
 async fn recording_changes_no_time() {
     bbb_testing::needs!(Sandbox, Fuse, Program("rsync"));
     assert_eq!(check(&["--reuse=on"]).await, check(&[]).await);
+}
+
+#[tokio::test]
+async fn a_test_can_ask_for_the_times_of_a_script() {
+    bbb_testing::needs!(Sandbox);
+    let tree = tree("1.4.3", "src");
+    for flags in [&[][..], &["--sandbox_cache=/tmp/kept"]] {
+        let node = Node::start(flags).await;
+        for (value, is_uniform) in [("uniform", true), ("auto", false)] {
+            let property =
+                reapi::platform::Property { name: "input-times".into(), value: value.into() };
+            let platform = Some(reapi::Platform { properties: vec![property] });
+            let action = reapi::Action { platform, ..Default::default() };
+            let request = node.upload(&tree, &format!("{TEST}{COUNT_TIMES}"), action).await;
+            let seen = node.execute(request).await;
+            assert_eq!((seen.code, &*seen.stdout) == (0, "1\n1\n"), is_uniform, "{seen:?}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -22,7 +22,8 @@ impl StagingPolicy {
     pub(crate) fn times(&self, loaded: &LoadedAction) -> InputTimes {
         let submission = &loaded.task.submission;
         let has_generated_later = submission.has_distinct_times && !loaded.compiles();
-        let is_test = submission.has_distinct_times && loaded.is_test();
+        let is_test =
+            submission.has_distinct_times && loaded.is_test() && !loaded.options.uniform_times;
         let has_header = loaded.names_precompiled_header();
         if self.keeps_files() {
             // A tool's cache must see another time for each version of a file.
