@@ -52,7 +52,10 @@ const MAX_CANDIDATES: usize = 256;
 /// and the next regular introduction makes up for it.
 const MAX_EVENTS: usize = 4_096;
 
-/// How long leaving may take.
+/// How long a leaving node waits until its members know that it is leaving.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the farewell may take.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Seals (encrypts and authenticates) gossip packets, and opens those of other nodes.
@@ -75,6 +78,7 @@ pub struct MembershipHandle {
     candidates: mpsc::Sender<SocketAddr>,
     introduction_events: mpsc::Sender<IntroductionEvent>,
     is_leaving: Arc<watch::Sender<bool>>,
+    has_announced_leaving: watch::Receiver<bool>,
     leave: mpsc::Sender<oneshot::Sender<()>>,
     rejoin: Arc<Notify>,
 }
@@ -121,6 +125,7 @@ impl MembershipHandle {
         let (live_sender, live) =
             watch::channel(Arc::new(LiveNodes { me: me.clone(), others: Vec::new() }));
         let (is_leaving_sender, is_leaving) = watch::channel(false);
+        let (has_announced_sender, has_announced_leaving) = watch::channel(false);
         let (view_sender, view) = watch::channel(Arc::new(ClusterView::new(
             Member { id: me, properties: own_properties() },
             [],
@@ -141,6 +146,7 @@ impl MembershipHandle {
             live,
             introduction_events,
             is_leaving,
+            has_announced_leaving: has_announced_sender,
             introduce,
             own_properties,
             view: view_sender,
@@ -153,6 +159,7 @@ impl MembershipHandle {
             candidates: candidates_sender,
             introduction_events: events_sender,
             is_leaving: Arc::new(is_leaving_sender),
+            has_announced_leaving,
             leave: leave_sender,
             rejoin,
         })
@@ -209,9 +216,14 @@ impl MembershipHandle {
         self.rejoin.notify_one();
     }
 
-    /// Leaves the cluster and stops gossip, within 2 s. Nodes that miss the announcement rely on
+    /// Leaves the cluster and stops gossip, within 3 s. Nodes that miss the announcement rely on
     /// failure detection.
     pub async fn leave(&self) {
+        if *self.is_leaving.borrow() {
+            // A member that gets the farewell first would report this node as lost.
+            let mut has_announced = self.has_announced_leaving.clone();
+            let _ = time::timeout(ANNOUNCE_TIMEOUT, has_announced.wait_for(|it| *it)).await;
+        }
         let (done, is_done) = oneshot::channel();
         // Both fail only if gossip has ended already.
         let _ = self.leave.try_send(done);

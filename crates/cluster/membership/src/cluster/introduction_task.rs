@@ -53,6 +53,8 @@ pub(super) struct IntroductionTask {
     pub(super) live: watch::Receiver<Arc<LiveNodes>>,
     pub(super) introduction_events: mpsc::Receiver<IntroductionEvent>,
     pub(super) is_leaving: watch::Receiver<bool>,
+    /// Set once the introductions that say so have ended.
+    pub(super) has_announced_leaving: watch::Sender<bool>,
     pub(super) introduce: Arc<dyn Introduce>,
     pub(super) own_properties: OwnProperties,
     pub(super) view: watch::Sender<Arc<ClusterView>>,
@@ -67,6 +69,7 @@ impl IntroductionTask {
         let mut load = time::interval(LOAD_INTERVAL);
         load.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut announced = self.urgent_state(&self.me());
+        let mut is_leaving = false;
         loop {
             let due = admission.next_due().map(|due| self.start + due);
             let mut is_load_due = false;
@@ -83,7 +86,10 @@ impl IntroductionTask {
                     admission.introduced(&id, outcome, self.start.elapsed(), rand::random());
                 }
                 Some(event) = self.introduction_events.recv() => apply(event, &mut admission, self.start.elapsed()),
-                Ok(()) = self.is_leaving.changed() => admission.make_all_due(self.start.elapsed()),
+                Ok(()) = self.is_leaving.changed() => {
+                    is_leaving = true;
+                    admission.make_all_due(self.start.elapsed());
+                }
                 _ = load.tick() => is_load_due = true,
                 () = until(due) => {}
             }
@@ -94,6 +100,9 @@ impl IntroductionTask {
             }
             for id in admission.take_due(self.start.elapsed()) {
                 running.push(self.introduction(me.clone(), id, admission.longest_pause()));
+            }
+            if is_leaving && running.is_empty() {
+                self.has_announced_leaving.send_replace(true);
             }
             let view = ClusterView::new(me, admission.members());
             self.publish(view.with_unreachable(admission.unreachable()), is_load_due);
