@@ -4,7 +4,8 @@
 //! The exit code in Bazel's event for an action is Bazel's own, such as 34 for any remote error.
 //! The command's exit code is only in the cluster's record and in Bazel's console output.
 
-use bbb_html::format;
+use bbb_html::{KeyValues, format};
+use maud::html;
 
 use crate::listings::first_non_empty;
 
@@ -50,6 +51,14 @@ pub(crate) fn with_details(start: String, details: &str) -> String {
         }
     }
     if lines.is_empty() { start } else { format!("{start}: {}", lines.join("; ")) }
+}
+
+/// Adds the `circumstances` of a failed execution to the `facts` of its card or page.
+pub(crate) fn with_circumstances<'a>(
+    facts: KeyValues,
+    circumstances: impl IntoIterator<Item = &'a str>,
+) -> KeyValues {
+    facts.row("Circumstances", html! { @for line in circumstances { span.line { (line) } } })
 }
 
 /// Bazel's description of a failure, or nothing if it only says that the command failed.

@@ -322,7 +322,9 @@ impl Session {
                 self.findings.receive(&reported);
                 return Ok(());
             }
-            FromWorker::Draining | FromWorker::Slots(_) => return self.report(report),
+            FromWorker::Draining | FromWorker::CannotStore | FromWorker::Slots(_) => {
+                return self.report(report);
+            }
             FromWorker::Progress(lease, _)
             | FromWorker::Activity(lease, _)
             | FromWorker::AwaitsImage(lease, _)

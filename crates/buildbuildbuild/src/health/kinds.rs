@@ -231,7 +231,7 @@ pub(crate) const WORKER_FAILING: FindingKind = FindingKind {
     state: HealthState::Degraded("worker failing"),
     severity: Severity::Warning,
     title: "Actions keep ending with faults on {nodes}",
-    remedy: "Other workers take them over, if there are any. The worker's log has each fault.",
+    remedy: "Other workers take them over, if there are any. The worker's log has each fault. If it lacks memory or space, look for other programs on its machine.",
 };
 
 pub(crate) const DEFAULT_IMAGE_DIFFERS: FindingKind = FindingKind {

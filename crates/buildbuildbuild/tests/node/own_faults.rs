@@ -1,6 +1,12 @@
-//! An action that is itself the cause of its end gets an answer that Bazel does not retry.
+//! An action that is itself the cause of its end gets an answer that Bazel does not retry, and no
+//! other action does.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    path::PathBuf,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use bbb_reapi::{proto::reapi, to_duration};
 use tonic::Code;
@@ -37,7 +43,6 @@ const IGNORED_LEAK: &str = "dd if=/dev/zero of=/dev/null bs=900M count=1; true";
 /// The machine, the script of a test, its platform property, and words of the cause and the remedy.
 #[rustfmt::skip]
 const FAULTS: &[(Machine, &str, &str, &str, &str)] = &[
-    (Ordinary, "false", "", "ran without the network", "network=bridge"),
     (Ordinary, "sleep 1000", "", "longer than its timeout", "raise its timeout"),
     (Ordinary, "yes", "", "printed more than", "print less"),
     (Ordinary, "head -c 40M /dev/zero >rig.out", "", "writing too much", "raise --cache_size"),
@@ -57,6 +62,7 @@ const FAULTS: &[(Machine, &str, &str, &str, &str)] = &[
     (SmallMemory, "true", "max-mem=4096", "limit of 4096 bytes", "max-mem"),
     (SmallMemory, LEAK, "memory=16MiB", "memory limit killed", "property memory"),
     (SmallMemory, LEAK, "", "ran out of memory", "property memory"),
+    (SmallMemory, LEAK, "network=on", "ran out of memory", "property memory"),
     (SmallMemory, IGNORED_LEAK, "", "ran out of memory", "property memory"),
     (SmallMemory, IGNORED_LEAK, "network=on", "ran out of memory", "property memory"),
 ];
@@ -70,8 +76,7 @@ fn inputs(script: &str) -> Files {
     (0..count).map(|number| (format!("{number:0200}"), (content.clone(), false))).collect()
 }
 
-/// Returns all that the client is told.
-async fn final_failure(node: &Node, script: &str, property: &str) -> String {
+async fn upload(node: &Node, script: &str, property: &str) -> reapi::ExecuteRequest {
     let property = (property.split_once('='))
         .map(|(name, value)| reapi::platform::Property { name: name.into(), value: value.into() });
     let action = reapi::Action {
@@ -79,12 +84,22 @@ async fn final_failure(node: &Node, script: &str, property: &str) -> String {
         timeout: script.starts_with("sleep").then(|| to_duration(Duration::from_millis(100))),
         ..reapi::Action::default()
     };
-    let request = node.upload(&inputs(script), &format!("{TEST}{script}"), action).await;
+    node.upload(&inputs(script), &format!("{TEST}{script}"), action).await
+}
+
+async fn assert_uncached(node: &Node, request: reapi::ExecuteRequest) {
     let lookup = reapi::GetActionResultRequest {
-        action_digest: request.action_digest.clone(),
+        action_digest: request.action_digest,
         ..Default::default()
     };
-    let (code, answer) = match node.response(request).await {
+    let mut cache = reapi::action_cache_client::ActionCacheClient::new(node.channel());
+    assert_eq!(cache.get_action_result(lookup).await.unwrap_err().code(), Code::NotFound);
+}
+
+/// Returns all that the client is told.
+async fn final_failure(node: &Node, script: &str, property: &str) -> String {
+    let request = upload(node, script, property).await;
+    let (code, answer) = match node.response(request.clone()).await {
         Err(status) => (status.code(), format!("{status:?}")),
         Ok(reapi::ExecuteResponse { status, result, message, .. }) => {
             let status = status.unwrap_or_default();
@@ -95,8 +110,7 @@ async fn final_failure(node: &Node, script: &str, property: &str) -> String {
     };
     assert!(!RETRIED.contains(&code), "{script}: {answer}");
     assert!(!RETRIED_DETAILS.iter().any(|it| answer.contains(it)), "{script}: {answer}");
-    let mut cache = reapi::action_cache_client::ActionCacheClient::new(node.channel());
-    assert_eq!(cache.get_action_result(lookup).await.unwrap_err().code(), Code::NotFound);
+    assert_uncached(node, request).await;
     answer
 }
 
@@ -113,7 +127,7 @@ async fn check(machine: Machine, mut node: Node) {
     let passed = node.run(&Files::new(), TEST).await;
     assert_eq!((passed.code, &*passed.message), (0, ""));
     // The worker logs this for exactly the outcomes after which it backs off.
-    assert_eq!(node.log().contains("fault on this worker"), machine == SmallDisk, "{}", node.log());
+    assert!(!node.log().contains("fault on this worker"), "{}", node.log());
     node.terminate();
 }
 
@@ -135,13 +149,15 @@ async fn on_an_ordinary_worker() {
 }
 
 #[tokio::test]
-async fn pages_do_not_blame_the_network_for_a_failed_test() {
+async fn a_circumstance_is_recorded_but_given_as_no_cause() {
     bbb_testing::needs!(Sandbox);
     let node = Node::start(&[]).await;
-    assert!(final_failure(&node, "exit 42", "").await.contains("ran without the network"));
-    let rows = "/data.json?q=SELECT+exit_code,message+FROM+actions";
+    let answer = final_failure(&node, "exit 42", "recycle-runner=true").await;
+    assert!(!answer.contains("network") && !answer.contains("recycle"), "{answer}");
+    let rows = "/data.json?q=SELECT+exit_code,message,circumstances+FROM+actions";
     let rows = node.await_text(rows, "[42,").await;
-    assert!(rows.contains(r#"[42,""]"#), "{rows}");
+    let row = r#"[42,"","ran without the network\nignored platform properties: recycle-runner"]"#;
+    assert!(rows.contains(row), "{rows}");
 }
 
 #[tokio::test]
@@ -159,18 +175,55 @@ async fn on_a_small_disk() {
 #[tokio::test]
 async fn with_little_memory() {
     bbb_testing::needs!(Root, Sandbox);
-    let Some(cgroup) = create_memory_cgroup() else {
+    let Some((cgroup, enter)) = small_machine("300M") else {
         return bbb_testing::skip(bbb_testing::NO_CGROUP_V1);
     };
-    fs::write(cgroup.join("memory.limit_in_bytes"), "300M").unwrap();
-    fs::write(cgroup.join("memory.swappiness"), "0").unwrap();
-    let enter = format!("echo $$ >'{}/cgroup.procs'", cgroup.display());
     check(SmallMemory, start_after(&enter).await).await;
     assert!(until(|| fs::remove_dir(&cgroup).is_ok()).await);
 }
 
-fn create_memory_cgroup() -> Option<PathBuf> {
+#[tokio::test]
+async fn another_program_that_takes_the_memory_fails_no_command() {
+    bbb_testing::needs!(Root, Sandbox);
+    let Some((cgroup, enter)) = small_machine("1G") else {
+        return bbb_testing::skip(bbb_testing::NO_CGROUP_V1);
+    };
+    let mut node = start_after(&enter).await;
+    // Each holds its buffer until its output is read. The kernel prefers actions as victims.
+    let mut others = [(); 4].map(|()| {
+        let hold = format!("{enter}; exec dd if=/dev/zero bs=180M count=1");
+        let mut other =
+            Command::new("sh").args(["-c", &hold]).stdout(Stdio::piped()).spawn().unwrap();
+        std::io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        other
+    });
+    let sound = "dd if=/dev/zero of=/dev/null bs=350M count=1";
+
+    let request = upload(&node, &format!("{sound}; true"), "network=on").await;
+    let passed = node.execute(request.clone()).await;
+    assert!(passed.code == 0 && passed.message.starts_with("not cached"), "{passed:?}");
+    assert_uncached(&node, request).await;
+
+    let request = upload(&node, &format!("{sound} || exit 1"), "network=on").await;
+    let status = node.response(request).await.unwrap().status.unwrap();
+    assert!(RETRIED.contains(&Code::from(status.code)), "{status:?}");
+    assert_eq!(status.message.matches("ran out of memory").count(), 4, "{status:?}");
+    node.await_text("/status.json", "worker_failing").await;
+
+    for other in &mut others {
+        other.kill().and_then(|()| other.wait()).unwrap();
+    }
+    node.terminate();
+    assert!(until(|| fs::remove_dir(&cgroup).is_ok()).await);
+}
+
+/// A cgroup with this much memory, and a line by which a shell enters it.
+fn small_machine(limit: &str) -> Option<(PathBuf, String)> {
     let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
     let (_, own) = membership.lines().find_map(|line| line.split_once(":memory:"))?;
-    Some(tempfile::tempdir_in(format!("/sys/fs/cgroup/memory{own}")).ok()?.keep())
+    let cgroup = tempfile::tempdir_in(format!("/sys/fs/cgroup/memory{own}")).ok()?.keep();
+    fs::write(cgroup.join("memory.limit_in_bytes"), limit).unwrap();
+    fs::write(cgroup.join("memory.swappiness"), "0").unwrap();
+    let enter = format!("echo $$ >'{}/cgroup.procs'", cgroup.display());
+    Some((cgroup, enter))
 }

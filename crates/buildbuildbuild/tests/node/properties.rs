@@ -173,10 +173,9 @@ async fn a_bridged_action_has_its_own_ports_or_is_told_that_it_has_not() {
 
     let done = node.execute(request.clone()).await;
     assert!(done.stderr.contains("Address already in use"), "{done:?}");
-    assert!(
-        done.message.starts_with("had the host's ports") && done.message.contains("PATH"),
-        "{done:?}"
-    );
+    let rows = "/data.json?q=SELECT+circumstances+FROM+actions";
+    let rows = node.await_text(rows, "had the host's ports").await;
+    assert!(rows.contains("PATH"), "{rows}");
     node.await_text("/healthz", "shared ports").await;
 
     let installed = std::env::split_paths(&std::env::var_os("PATH").unwrap())

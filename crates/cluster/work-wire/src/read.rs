@@ -343,7 +343,8 @@ impl Read<proto::Report> for FromWorker {
             }
             Report::Done(outcome) => Self::Done(lease, read(outcome)?),
             Report::Returned(proto::Returned {}) => Self::Returned(lease),
-            Report::Draining(proto::Draining {}) => Self::Draining,
+            Report::Draining(proto::Draining { cannot_store: false }) => Self::Draining,
+            Report::Draining(proto::Draining { cannot_store: true }) => Self::CannotStore,
             Report::Probed(result) => Self::Probed(lease, result.into()),
         })
     }

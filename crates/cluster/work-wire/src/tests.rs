@@ -180,6 +180,7 @@ fn worker_messages_round_trip() {
         FromWorker::Done(lease, Outcome::Failed("why".into())),
         FromWorker::Returned(lease),
         FromWorker::Draining,
+        FromWorker::CannotStore,
         FromWorker::Activity(Lease(5), "pulling".into()),
         FromWorker::Activity(Lease(5), "".into()),
         FromWorker::AwaitsImage(Lease(5), true),

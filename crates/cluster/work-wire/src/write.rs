@@ -355,7 +355,10 @@ impl Write<proto::Report> for FromWorker {
             Self::Done(lease, outcome) => (lease.0, Report::Done(outcome.into())),
             Self::Returned(lease) => (lease.0, Report::Returned(proto::Returned {})),
             Self::Probed(lease, result) => (lease.0, Report::Probed(result.into())),
-            Self::Draining => (NO_LEASE, Report::Draining(proto::Draining {})),
+            Self::Draining => (NO_LEASE, Report::Draining(proto::Draining { cannot_store: false })),
+            Self::CannotStore => {
+                (NO_LEASE, Report::Draining(proto::Draining { cannot_store: true }))
+            }
         };
         Some(proto::Report { lease, report: Some(report), ..message })
     }

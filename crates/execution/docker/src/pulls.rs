@@ -13,7 +13,7 @@ use bbb_registry::{
 };
 use bbb_store::ReadOptions;
 use bbb_sync::{lock, with_causes};
-use bbb_worker::LoadedAction;
+use bbb_worker::{LoadedAction, Note};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use tokio::sync::{Semaphore, SetOnce, watch};
@@ -148,15 +148,17 @@ impl Pulls {
         !state.refusals.is_empty() || state.unanswered > 0
     }
 
-    /// The pulled, absent and refused images, for the response's message, because tests often hide
+    /// The pulled, absent and refused images. A failed pull is a cause, because tests often hide
     /// Docker's errors.
-    pub(crate) fn notes(&self) -> BTreeSet<String> {
+    pub(crate) fn notes(&self) -> Vec<Note> {
         let state = lock(&self.state);
         let images = state.images.iter().filter(|(_, it)| it.architecture != ANY_ARCHITECTURE);
         let pulled = images.map(|(reference, it)| pull_note(reference, &it.image));
         let unanswered = (state.unanswered > 0)
             .then(|| "Docker did not get an image: it stopped waiting for a pull".into());
-        pulled.chain(state.refusals.union(&state.absences).cloned()).chain(unanswered).collect()
+        let failed = state.refusals.union(&state.absences).cloned().chain(unanswered);
+        let pulled = BTreeSet::from_iter(pulled).into_iter().map(Note::Circumstance);
+        failed.map(Note::Cause).chain(pulled).collect()
     }
 
     async fn call<T>(&self, call: impl Future<Output = T>) -> T {

@@ -8,7 +8,7 @@ use bbb_dyn_async::dyn_async;
 use bbb_images::SourceOf;
 use bbb_sandbox_api::Sandbox;
 use bbb_worker::{
-    Error, FinishedCommand, LoadedAction, PreparedAction, Runner, Stager, TaskReporter,
+    Error, FinishedCommand, LoadedAction, Note, PreparedAction, Runner, Stager, TaskReporter,
 };
 use tokio::sync::mpsc;
 
@@ -80,7 +80,7 @@ impl Docker {
             }
             finished = runner.run(prepared) => finished?,
         };
-        finished.lacked_dependency = pulls.has_failures();
+        finished.lacked_dependency |= pulls.has_failures();
         finished.add_notes(pulls.notes());
         Ok(finished)
     }
@@ -123,7 +123,8 @@ impl<S: Stager> Stager for WithDocker<S> {
         }
         if requested_user.is_some_and(|user| !user.split(':').all(|id| matches!(id, "0" | "root")))
         {
-            prepared.notes.push("ignored dockerUser: an action with Docker runs as root".into());
+            let note = "ignored dockerUser: an action with Docker runs as root";
+            prepared.notes.push(Note::Circumstance(note.into()));
         }
         Ok(prepared)
     }

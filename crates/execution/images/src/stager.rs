@@ -22,7 +22,7 @@ use bbb_registry::{Image, ImageRequest, ImageSource, PullCredentials, PullError,
 use bbb_sandbox::User;
 use bbb_scheduler::{IMAGE_PART_BYTES, Submission, Task};
 use bbb_sync::lock;
-use bbb_worker::{Error, LoadedAction, PreparedAction, StagedImage, Stager, TaskReporter};
+use bbb_worker::{Error, LoadedAction, Note, PreparedAction, StagedImage, Stager, TaskReporter};
 use tokio::time::{self, Instant};
 
 use crate::{ImageError, ImageProgress, PinnedImage, UnpackedImages, accounts::Accounts};
@@ -226,10 +226,12 @@ impl ReadyImage {
             prepared.staged.needed_bytes += IMAGE_PART_BYTES;
             prepared.staged.fetched_bytes += if was_awaited { IMAGE_PART_BYTES } else { 0 };
         }
-        prepared.notes.push(format!("ran in {}", image.digest_reference));
+        prepared.notes.push(Note::Circumstance(format!("ran in {}", image.digest_reference)));
         let stale_tag_note =
             |why| format!("{} may have moved to another image: {why}", pull.reference);
-        prepared.notes.extend(image.unconfirmed.as_ref().map(stale_tag_note));
+        prepared
+            .notes
+            .extend(image.unconfirmed.as_ref().map(stale_tag_note).map(Note::Circumstance));
         let staged = StagedImage {
             manifest: image.manifest,
             digest_reference: image.digest_reference.clone(),

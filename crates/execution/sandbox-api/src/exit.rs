@@ -43,6 +43,14 @@ pub struct Exit {
     pub usage: Usage,
 }
 
+impl Exit {
+    /// Whether the command has exited with 0 within its timeout.
+    #[must_use]
+    pub fn has_passed(&self) -> bool {
+        self.status.code() == 0 && !self.timed_out
+    }
+}
+
 /// What a command has done that works differently in an overlay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OverlayEffect {

@@ -46,8 +46,7 @@ pub use inline::InlineBlobs;
 pub use operation::{AttemptHistory, End, Failure, OperationState, QueuePosition, Stage};
 pub use protocol::{
     FromWorker, HeldTask, HeldTaskState, Lease, MAX_AWAITING_IMAGE, MAX_SLOTS, MAX_WARM_TASKS,
-    NO_NETWORK_NOTE, Outcome, ProbeResult, Progress, Staged, Task, ToWorker, WorkerOffer,
-    is_external,
+    Outcome, ProbeResult, Progress, Staged, Taken, Task, ToWorker, WorkerOffer, is_external,
 };
 pub use secrets::Secrets;
 pub use types::{

@@ -140,6 +140,9 @@ pub enum FromWorker {
     Returned(Lease),
     /// The worker takes no further tasks but continues its current ones.
     Draining,
+    /// Like [`Self::Draining`], and the worker has been unable to store outputs for a while. It
+    /// repeats this while that lasts and commands run.
+    CannotStore,
     /// The worker now has this many slots, at most [`WorkerOffer::max_slots`].
     Slots(u32),
     /// The answer to [`ToWorker::Probe`].
@@ -216,9 +219,20 @@ pub enum Progress {
     Uploading,
 }
 
-/// The start of a line in the message of a response. Each test that fails without the network gets
-/// that line, whatever the cause. Its rest differs between releases.
-pub const NO_NETWORK_NOTE: &str = "ran without the network;";
+/// How much of its worker an action had taken when memory or disk space ran out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Taken {
+    /// Memory ran out.
+    Memory {
+        /// The action's peak.
+        bytes: u64,
+    },
+    /// Disk space ran out.
+    Space {
+        /// The action's share of the space that the worker offers.
+        percent: u64,
+    },
+}
 
 /// The outcome of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use bbb_reapi::{
     proto::{reapi, rpc},
     status,
 };
-use bbb_scheduler::Outcome;
+use bbb_scheduler::{Outcome, Taken};
 use bbb_store::TreeError;
 use bbb_sync::with_causes;
 use prost::Message as _;
@@ -46,16 +46,17 @@ pub enum Error {
     /// The state of this worker has spoiled the attempt. A retry may succeed.
     #[error("{0}")]
     Unable(String),
-    /// The disk filled up while the command ran, so its result cannot be trusted.
-    #[error("{0}")]
-    RanOutOfSpace(String),
-    /// The machine ran out of memory while the command ran. The retry gets memory reserved.
-    #[error("cannot run the command: {reason}")]
-    OutOfMemory {
-        /// The sandbox's description of the kill.
-        reason: String,
-        /// The most memory that the action had.
-        peak_bytes: u64,
+    /// The command has met a lack of memory or disk space. The retry gets fewer neighbours.
+    #[error("{cause}")]
+    Shortage {
+        /// What has happened.
+        cause: String,
+        /// How much the action had taken.
+        taken: Taken,
+        /// Whether the worker is at fault.
+        is_lost: bool,
+        /// Whether the file system was full.
+        is_full: bool,
     },
     /// The disk stays full in spite of eviction, so no action can start here.
     #[error("{0}")]
@@ -102,7 +103,7 @@ impl Error {
     pub(crate) fn is_out_of_space(&self) -> bool {
         let causes = iter::successors(error::Error::source(self), |cause| cause.source());
         let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
-        matches!(self, Self::RanOutOfSpace(_))
+        matches!(self, Self::Shortage { is_full: true, .. })
             || io_errors.any(|error| error.kind() == io::ErrorKind::StorageFull)
     }
 
@@ -120,10 +121,12 @@ impl Error {
             Self::Unsuitable(why) => Outcome::unsuitable(why),
             Self::Repeat(why) => Outcome::repeat(why),
             Self::DiskFull(details) => Outcome::disk_full(details),
-            Self::OutOfMemory { peak_bytes, .. } => {
-                Outcome::out_of_memory(&self.to_string(), *peak_bytes)
+            Self::Shortage { cause, taken, is_lost: true, .. } => {
+                let why = format!("{cause}; the action had at most half of what the worker offers");
+                Outcome::Failed(why).having_taken(*taken)
             }
-            Self::Fault { .. } | Self::Unable(_) | Self::RanOutOfSpace(_) | Self::Late { .. } => {
+            Self::Shortage { cause, taken, .. } => Outcome::repeat(cause).having_taken(*taken),
+            Self::Fault { .. } | Self::Unable(_) | Self::Late { .. } => {
                 Outcome::Failed(with_causes(&self))
             }
         }

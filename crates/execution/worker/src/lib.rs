@@ -26,6 +26,7 @@ mod folder;
 mod load;
 mod local;
 mod member;
+mod note;
 mod os;
 mod outcome;
 mod run;
@@ -43,6 +44,7 @@ pub use folder::inheritance::stop_inheritance;
 pub use load::LoadedAction;
 pub use local::LocalExecutor;
 pub use member::{BackgroundHistory, NodeCoordinator, ResultWriter, ToolChecks};
+pub use note::Note;
 pub use run::host_tools::host_tools;
 pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,

@@ -23,10 +23,10 @@ use crate::{
     folder::{
         block_groups::spread_over_block_groups,
         cleanup::{KEPT_ROOTS_FOLDER, STAGED_TREES_FOLDER},
-        free_space::DiskSample,
         reclaim::Reclaimer,
     },
     load::LoadedAction,
+    note::Note,
     outcome::{
         FinishContext,
         kept_roots::KeptRoots,
@@ -254,7 +254,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         loaded.options.plain_staging = true;
         let mut prepared = self.stager.stage(loaded, &report.muted()).await?;
         (prepared.network, prepared.devices) = (network, devices);
-        prepared.notes.push(note);
+        prepared.notes.push(Note::Circumstance(note));
         self.run_command(prepared).await
     }
 
@@ -288,8 +288,6 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         finished.note_staging_of_failure();
         // The next task need not wait for the upload.
         finished.release_grants();
-        self.check_space_after_failure(&finished)
-            .inspect_err(|_| finished.report_ended_without_result())?;
         let times = Times { fetched, ran: clock.now() };
         report.ran(usage::measurement(&finished.exit));
         let context = FinishContext {
@@ -326,7 +324,8 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
             && let Some(why) = self.sandbox.bridge_refusal().await
         {
             prepared.network = Network::Host;
-            prepared.notes.push(format!("had the host's ports instead of its own: {why}"));
+            let note = format!("had the host's ports instead of its own: {why}");
+            prepared.notes.push(Note::Circumstance(note));
             report.activity("waiting for the host's ports, because the worker has no bridge");
             port_use = PortUse::Exclusive;
         }
@@ -367,25 +366,13 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         };
         // A write that failed for lack of space may have left a truncated file in the cache folder,
         // so no later action may get that folder.
-        let lacked_space =
-            finished.as_ref().map_or_else(Error::is_out_of_space, FinishedCommand::wrote_too_much);
+        let lacked_space = finished
+            .as_ref()
+            .map_or_else(Error::is_out_of_space, |it| it.wrote_too_much || it.met_full_disk);
         if let Some((caches, cache)) = caches.zip(cache).filter(|_| lacked_space) {
             caches.discard(&cache);
         }
         finished
-    }
-
-    /// Turns a command's failure into a fault of the worker if the disk is almost full, so that the
-    /// action is retried. A command that has itself written too much keeps its failure.
-    fn check_space_after_failure(&self, finished: &FinishedCommand) -> Result<(), Error> {
-        if finished.exit.status.code() != 0
-            && !finished.wrote_too_much()
-            && DiskSample::of(&self.settings.folder)?.is_below_reserve()
-        {
-            let reason = "the command failed while the worker's disk was almost full";
-            return Err(Error::RanOutOfSpace(reason.to_owned()));
-        }
-        Ok(())
     }
 }
 

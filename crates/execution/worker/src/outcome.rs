@@ -31,7 +31,7 @@ use bbb_reapi::{
     to_duration, to_timestamp,
 };
 use bbb_sandbox_api::{Capabilities, ExecRoot, ExecRootView, removal};
-use bbb_scheduler::{NO_NETWORK_NOTE, Outcome};
+use bbb_scheduler::Outcome;
 use prost::Message as _;
 use rustix::fs::OFlags;
 
@@ -45,7 +45,8 @@ use crate::{
     coordinator::{Coordinator, ExecutionFacts, FinishedExecution, LiveLogs, UploadState},
     error::{Error, blocking, refusal},
     folder::{cleanup::ActionFolder, parts::FolderPart, scratch::DiskExcess},
-    run::{FinishedCommand, killed},
+    note::{Note, Notes, add_line},
+    run::{FinishedCommand, shortage::Shortage},
     settings::Settings,
 };
 
@@ -85,7 +86,11 @@ impl FinishedCommand {
             self.collect_outputs(settings, sandbox, store_bytes).await?;
         let status = finished.status(&scan);
         let facts = &finished.facts(&status, settings, sandbox);
-        let describe = || Some(metadata(&finished, settings, clock, times, uploads_from));
+        let has_failed = status.code != Code::Ok as i32 || result.exit_code != 0;
+        let notes = finished.notes(scan, facts, has_failed);
+        let of_failure = has_failed.then_some(&notes);
+        let describe =
+            || Some(metadata(&finished, of_failure, settings, clock, times, uploads_from));
         let loaded = &finished.prepared.loaded;
         let task = &loaded.task;
         // See step 1 at the top. Only a bucket with packs, and thus with an index, can take blobs
@@ -129,7 +134,7 @@ impl FinishedCommand {
         let kept_path =
             if keeps_exec_root { finished.keep_and_log(kept_roots).await? } else { None };
         finished.prepared.inputs.set_in_use(keeps_exec_root);
-        Ok(encode_response(result, status, finished.message(scan, facts, kept_path)))
+        Ok(encode_response(result, status, message(notes, has_failed, kept_path)))
     }
 
     /// Finds the outputs on a blocking thread, which takes `self` along, and hashes them.
@@ -235,15 +240,14 @@ impl FinishedCommand {
         sandbox: Capabilities,
         store_bytes: Option<u64>,
     ) -> Result<Option<OutputScan>, Error> {
-        if self.wrote_too_much() {
+        if self.wrote_too_much {
             return Ok(None);
         }
         let scan = self.scan(sandbox)?;
         // Inputs may be outputs too.
         let bytes = scan.written_bytes.saturating_sub(self.prepared.inputs.own_bytes());
-        self.disk_excess = DiskExcess::of_outputs(bytes, scan.files.len() as u64, store_bytes);
-        if self.wrote_too_much() {
-            self.exit.status = killed(self.exit.started).status;
+        if let Some(excess) = DiskExcess::of_outputs(bytes, scan.files.len() as u64, store_bytes) {
+            self.fail(&Shortage::Disk(excess));
             return Ok(None);
         }
         Ok(Some(scan))
@@ -274,49 +278,42 @@ impl FinishedCommand {
         }
     }
 
-    /// Whether it is a test that has failed or timed out, for no reason that the worker knows.
-    fn may_have_missed_network(&self) -> bool {
-        // A shell exits with 126 or 127 if it cannot start a program.
-        let has_failed = !matches!(self.exit.status.code(), 0 | 126 | 127) || self.exit.timed_out;
-        has_failed && self.prepared.loaded.is_test() && !self.exceeded_resources()
-    }
-
-    /// The response's human-readable message, one note per line.
-    fn message(
-        &self,
-        scan: OutputScan,
-        facts: &ExecutionFacts,
-        kept_path: Option<PathBuf>,
-    ) -> String {
-        let mut notes = scan.notes;
+    /// All that the worker has to say about this execution.
+    fn notes(&self, scan: OutputScan, facts: &ExecutionFacts, has_failed: bool) -> Notes {
+        let mut causes = scan.notes;
         if scan.further_notes > 0 {
-            notes.push(format!("and {} more", scan.further_notes));
+            causes.push(format!("and {} more", scan.further_notes));
         }
         if self.exit.timed_out {
             let limit = self.prepared.timeout();
-            notes.push(format!("command took longer than its timeout of {limit:?}; if it needs more, raise its timeout"));
+            causes.push(format!("command took longer than its timeout of {limit:?}; if it needs more, raise its timeout"));
         }
         if self.exit.out_of_memory {
-            notes.push("the memory limit killed a process of the action; if it needs more, raise the platform property memory".into());
+            causes.push("the memory limit killed a process of the action; if it needs more, raise the platform property memory".into());
         }
-        notes.extend(self.memory_fault.clone());
-        notes.extend(
-            self.disk_excess.map(|excess| {
-                format!("killed for writing too much: {excess}; {}", excess.remedy())
-            }),
-        );
-        if facts.was_denied_network {
-            notes
-                .push("ran without the network, because the client lacks the right network".into());
-        } else if !facts.had_network && self.may_have_missed_network() {
-            notes.push(format!(
-                "{NO_NETWORK_NOTE} if it needs one, set the platform property network=bridge"
-            ));
-        }
-        notes.extend(self.prepared.notes.iter().cloned());
-        notes.extend(kept_path.map(|path| format!("exec root kept at {}", path.display())));
-        self.prepared.mask(&notes.join("\n"))
+        let network = if facts.was_denied_network {
+            Some("ran without the network, because the client lacks the right network")
+        } else {
+            let may_matter = has_failed && !self.prepared.loaded.is_compiler();
+            (may_matter && !facts.had_network).then_some("ran without the network")
+        };
+        let notes = (causes.into_iter().map(Note::Cause))
+            .chain(network.map(|note| Note::Circumstance(note.into())))
+            .chain(self.prepared.notes.iter().cloned());
+        Notes::of(notes, |text| self.prepared.mask(text))
     }
+}
+
+/// The response's message. It always names a kept exec root, which the operator has asked for.
+fn message(notes: Notes, has_failed: bool, kept_path: Option<PathBuf>) -> String {
+    let mut message = notes.causes;
+    if !has_failed {
+        add_line(&mut message, &notes.circumstances);
+    }
+    if let Some(path) = kept_path {
+        add_line(&mut message, &format!("exec root kept at {}", path.display()));
+    }
+    message
 }
 
 /// The result size limit: the message limit between nodes, minus space for the envelope. A larger
@@ -376,6 +373,7 @@ fn truncate_streams(folder: &ActionFolder, sandbox: Capabilities) -> Result<bool
 
 fn metadata(
     finished: &FinishedCommand,
+    notes: Option<&Notes>,
     settings: &Settings,
     clock: Clock,
     times: Times,
@@ -399,6 +397,8 @@ fn metadata(
             finished.prepared.task().submission.has_distinct_times.then_some("distinct"),
         ),
         ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
+        ("causes", notes.map(|it| &*it.causes)),
+        ("circumstances", notes.map(|it| &*it.circumstances)),
     ];
     let ran_from = finished.exit.started.clamp(times.fetched, times.ran);
     reapi::ExecutedActionMetadata {

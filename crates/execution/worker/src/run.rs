@@ -8,6 +8,7 @@ pub(crate) mod persistent;
 mod root_mount;
 pub(crate) mod sandbox_cache;
 pub(crate) mod sandbox_config;
+pub(crate) mod shortage;
 mod staging_limits;
 
 use std::{
@@ -19,7 +20,6 @@ use std::{
 
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
-use bbb_platform::decimal::format_bytes;
 use bbb_reads::Recording;
 use bbb_reapi::Invalid;
 use bbb_sandbox_api::{
@@ -32,17 +32,17 @@ use tokio::sync::oneshot;
 
 use self::{
     devices::DeviceGrant, host_ports::PortGrant, sandbox_cache::CacheGuard,
-    sandbox_config::SandboxConfig,
+    sandbox_config::SandboxConfig, shortage::Shortage,
 };
 use crate::{
     coordinator::PersistentExecution,
     error::Error,
     folder::{
-        free_space::DiskSample,
         parts::FolderPart,
         reclaim::Reclaimer,
-        scratch::{DiskExcess, DiskMonitor, MonitoredAction},
+        scratch::{DiskExcess, DiskMonitor},
     },
+    note::Note,
     settings::Settings,
     stage::prepared::PreparedAction,
 };
@@ -74,16 +74,15 @@ pub struct FinishedCommand {
     /// The path at which the command saw the exec root.
     pub(crate) mount_point: PathBuf,
     pub(crate) exit: Exit,
-    /// Set if the command wrote more than the available space.
-    pub(crate) disk_excess: Option<DiskExcess>,
-    /// Set if the machine ran out of memory, and no further attempt follows. The command has then
-    /// failed, whatever its own exit code.
-    pub(crate) memory_fault: Option<String>,
+    /// Whether the command has failed because it wrote more than the available space.
+    pub(crate) wrote_too_much: bool,
+    /// Whether one of its writes may have failed for lack of space.
+    pub(crate) met_full_disk: bool,
     /// Set if a persistent worker ran the command.
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
-    /// Set if the command did not get what it needs, such as an image or ports of its own.
+    /// Set if the command did not get what it needs, such as memory, an image or ports of its own.
     /// It may have passed only for that reason, so its result is not cached.
     pub lacked_dependency: bool,
 }
@@ -96,64 +95,23 @@ impl FinishedCommand {
             prepared,
             mount_point,
             exit,
-            disk_excess: None,
-            memory_fault: None,
+            wrote_too_much: false,
+            met_full_disk: false,
             warm: None,
             recording: None,
             lacked_dependency: false,
         }
     }
 
-    /// Adds lines to the message of the response.
-    pub fn add_notes(&mut self, notes: impl IntoIterator<Item = String>) {
+    /// Adds to what the worker says about this execution.
+    pub fn add_notes(&mut self, notes: impl IntoIterator<Item = Note>) {
         self.prepared.notes.extend(notes);
     }
 
     /// Whether its exec root is to be kept. That of an action that was killed for writing too much
     /// is not.
     pub(crate) fn is_kept(&self, settings: &Settings) -> bool {
-        let has_succeeded = self.exit.status.code() == 0 && !self.exit.timed_out;
-        settings.keep.keeps(has_succeeded) && self.disk_excess.is_none()
-    }
-
-    /// Whether the command wrote more than the available disk space.
-    pub(crate) const fn wrote_too_much(&self) -> bool {
-        self.disk_excess.is_some()
-    }
-
-    /// Whether it has lacked memory or disk space, which explains a failure.
-    pub(crate) const fn exceeded_resources(&self) -> bool {
-        self.exit.out_of_memory || self.memory_fault.is_some() || self.wrote_too_much()
-    }
-
-    /// Makes a command fail that has ignored the loss of a process, or a failed write.
-    fn fail_as_killed(&mut self) {
-        if self.exit.status.code() == 0 {
-            self.exit.status = killed(self.exit.started).status;
-        }
-    }
-
-    /// Fails the attempt, so that the next one gets memory reserved. If none can follow, the
-    /// command fails.
-    fn with_memory_fault(mut self, fault: &bbb_sandbox_api::Error) -> Result<Self, Error> {
-        let runs_once = self.prepared.task().submission.runs_once;
-        // A command that has survived the kill of some process may have had all its effects.
-        let has_ended = matches!(self.exit.status, Status::Exited(code) if code == 0 || runs_once);
-        let Usage { max_rss_bytes, peak_memory_bytes, .. } = self.exit.usage;
-        let peak_bytes = max_rss_bytes.max(peak_memory_bytes.unwrap_or(0));
-        if self.prepared.loaded.is_last_attempt() || has_ended && runs_once {
-            self.memory_fault = Some(format!(
-                "{fault}; the action had reached {}. If it needs that much, state its need in the \
-                 platform property memory, and add a worker that offers it",
-                format_bytes(peak_bytes)
-            ));
-            self.fail_as_killed();
-            return Ok(self);
-        }
-        if has_ended {
-            self.report_ended_without_result();
-        }
-        Err(Error::OutOfMemory { reason: fault.to_string(), peak_bytes })
+        settings.keep.keeps(self.exit.has_passed()) && !self.wrote_too_much
     }
 
     /// Lets the next task have the devices and the host's ports.
@@ -161,15 +119,9 @@ impl FinishedCommand {
         self.prepared.devices = None;
         if self.prepared.ports.take().is_some_and(|ports| ports.was_disturbed()) {
             self.lacked_dependency = true;
-            self.add_notes(
-                ["not cached, because it shared those ports with another action".into()],
-            );
+            let note = "not cached, because it shared those ports with another action";
+            self.add_notes([Note::Circumstance(note.into())]);
         }
-    }
-
-    /// Tells the scheduler that the command has run to its end, although a fault voids its result.
-    pub(crate) fn report_ended_without_result(&self) {
-        self.prepared.folder.report_command_ended();
     }
 }
 
@@ -219,11 +171,6 @@ impl Runner for SandboxRunner {
         let timeout = prepared.timeout();
         let limit = timeout.saturating_add(request.grace).saturating_add(SANDBOX_GRACE);
         let mut monitored = self.disk_monitor.begin(&prepared.folder, Some(&prepared.inputs));
-        let last_space = prepared
-            .loaded
-            .is_last_attempt()
-            .then(|| DiskSample::of(&self.settings.folder))
-            .transpose()?;
         let started = SystemTime::now();
         // If the launcher dies, the processes of the action can briefly outlive this call.
         prepared.folder.set_reusable(false);
@@ -232,27 +179,25 @@ impl Runner for SandboxRunner {
             ended = tokio::time::timeout(limit, sandbox.run(request)) => ended,
             // Dropping the sandbox's future kills the command.
             excess = monitored.exceeded() => {
-                let excess = excess.on_last_attempt(last_space);
-                return prepared.await_kill(excess, all_exited, started, mount_point).await;
+                let killed = prepared.await_kill(excess, all_exited, started, mount_point).await?;
+                return killed.after(Shortage::Disk(excess), &self.settings);
             }
         };
         match ended {
             Err(_) => Err(Error::Late { phase: "running the command", limit }),
             Ok(Ok(exit)) => {
                 prepared.folder.set_reusable(may_reuse_folder);
-                let excess = check_disk_usage(&monitored, last_space).await;
+                // The exit code proves nothing, because scripts often ignore a failed write.
+                let excess = monitored.excess_if_disk_was_full(exit.has_passed()).await;
                 let excess = excess.inspect_err(|_| prepared.folder.report_command_ended())?;
-                let excess = excess.or_else(|| prepared.log_excess(&exit, self.settings.limits));
-                let mut finished = FinishedCommand::new(prepared, mount_point, exit);
-                finished.disk_excess = excess;
-                if finished.wrote_too_much() {
-                    finished.fail_as_killed();
-                }
-                Ok(finished)
+                let excess = prepared.log_excess(&exit, self.settings.limits).or(excess);
+                let finished = FinishedCommand::new(prepared, mount_point, exit);
+                let Some(excess) = excess else { return Ok(finished) };
+                finished.after(Shortage::Disk(excess), &self.settings)
             }
             Ok(Err(ref fault @ (OutOfMemory(ref exit) | PossiblyOutOfMemory(ref exit)))) => {
                 FinishedCommand::new(prepared, mount_point, Exit::clone(exit))
-                    .with_memory_fault(fault)
+                    .after(Shortage::Memory(fault.to_string()), &self.settings)
             }
             Ok(Err(bbb_sandbox_api::Error::Invalid(reason))) => {
                 Err(Invalid::new("command", reason).into())
@@ -260,9 +205,11 @@ impl Runner for SandboxRunner {
             Ok(Err(error)) => {
                 // A command that fills the disk leaves no room for its own complaint.
                 if matches!(error, Stream(_))
-                    && let Some(excess) = check_disk_usage(&monitored, last_space).await?
+                    && let Some(excess) = monitored.excess_if_disk_was_full(false).await?
                 {
-                    return prepared.await_kill(excess, all_exited, started, mount_point).await;
+                    let killed =
+                        prepared.await_kill(excess, all_exited, started, mount_point).await?;
+                    return killed.after(Shortage::Disk(excess), &self.settings);
                 }
                 Err(Error::fault("run the command", error))
             }
@@ -337,20 +284,11 @@ impl PreparedAction {
     ) -> Result<FinishedCommand, Error> {
         let action = self.action_digest();
         tracing::warn!(%action, %excess, "Killing an action that writes too much; unless it writes without end, raise --cache_size or free the disk");
-        if !excess.is_actions_fault() {
-            return Err(match excess.full {
-                Some(_) => Error::RanOutOfSpace(excess.to_string()),
-                None => Error::Unable(excess.to_string()),
-            });
-        }
         // The sender is dropped once all processes of the action have exited.
         if tokio::time::timeout(SANDBOX_GRACE, all_exited).await.is_err() {
             return Err(Error::Late { phase: "killing the command", limit: SANDBOX_GRACE });
         }
-        Ok(FinishedCommand {
-            disk_excess: Some(excess),
-            ..FinishedCommand::new(self, mount_point, killed(started))
-        })
+        Ok(FinishedCommand::new(self, mount_point, killed(started)))
     }
 }
 
@@ -375,19 +313,4 @@ struct ExecutionGuard {
     _ports: Option<Arc<PortGrant>>,
     _cache: Option<Arc<CacheGuard>>,
     _alive: oneshot::Sender<()>,
-}
-
-/// Returns what a command wrote if it has itself filled the disk.
-///
-/// # Errors
-/// If the disk was full for another reason. The exit code does not matter: scripts often ignore a
-/// failed write.
-async fn check_disk_usage(
-    monitored: &MonitoredAction,
-    last_space: Option<DiskSample>,
-) -> Result<Option<DiskExcess>, Error> {
-    match monitored.excess_if_disk_was_full().await?.map(|it| it.on_last_attempt(last_space)) {
-        Some(excess) if !excess.is_actions_fault() => Err(Error::RanOutOfSpace(excess.to_string())),
-        own => Ok(own),
-    }
 }

@@ -96,7 +96,7 @@ table! {
         /// The one source file that the command compiles, if the action ran on this cluster and its
         /// arguments name the file.
         source: String,
-        /// For a failed execution, what the cluster told the client about it, such as that no
+        /// For a failed execution, the cause that the cluster told the client, such as that no
         /// worker matches; secrets are removed.
         message: String,
         /// The verified identity of the client; empty without `--policy`.
@@ -132,6 +132,9 @@ table! {
         unread_versions: String,
         /// With `--reuse`, why no earlier run suited the action.
         not_reused: NotReused,
+        /// For a failed execution, how its command ran, such as in which image; one fact on each
+        /// line.
+        circumstances: String,
     }
 }
 

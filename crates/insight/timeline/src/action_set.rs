@@ -54,6 +54,9 @@ pub struct Action {
     /// redact it.
     #[serde(skip)]
     pub message: Box<str>,
+    /// Not redacted either.
+    #[serde(skip)]
+    pub circumstances: Arc<str>,
 }
 
 /// How far an unfinished action is.
@@ -183,6 +186,7 @@ impl ActionConverter {
             source: row.source.into(),
             progress: None,
             message: row.message.into(),
+            circumstances: self.intern(&row.circumstances),
         })
     }
 

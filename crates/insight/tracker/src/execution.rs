@@ -371,10 +371,13 @@ impl Executions {
         if ending.is_cached {
             row.outcome = Outcome::Merged;
         }
-        let outputs =
-            ending.result.map(|result| result::fill(&mut row, key.action.function(), &result));
+        let result = ending.result.as_ref();
+        let outputs = result.map(|result| result::fill(&mut row, key.action.function(), result));
         if row.failed() {
-            row.message = bounded(&self.redaction.text(&ending.message).unwrap_or(ending.message));
+            let redacted = |text: String| bounded(&self.redaction.text(&text).unwrap_or(text));
+            row.message = redacted(ending.message);
+            row.circumstances =
+                redacted(result::text_of(result, "circumstances").unwrap_or_default());
         }
         if row.outcome == Outcome::Merged {
             row.attempts = 0;

@@ -5,7 +5,7 @@ use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Function;
 use bbb_reapi::proto::{protobuf, reapi};
 use bbb_rows::{ActionRow, MissReason, Outcome};
-use bbb_scheduler::{Estimate, EstimateBasis, NO_NETWORK_NOTE};
+use bbb_scheduler::{Estimate, EstimateBasis};
 use bbb_store::ActionResult;
 use prost::Message as _;
 use prost_types::{Struct, value::Kind};
@@ -60,12 +60,9 @@ pub fn is_test(mnemonic: &str) -> bool {
     mnemonic == "TestRunner"
 }
 
-/// Joins the message of a response's status with the response's notes, which may repeat it.
-pub(crate) fn explanation(status: &str, notes: &str) -> String {
-    // Pages would show this note as the cause of a failure.
-    let notes = notes.lines().filter(|note| !note.starts_with(NO_NETWORK_NOTE));
-    let notes = Vec::from_iter(notes).join("\n");
-    if notes.contains(status) { notes } else { format!("{status}\n{notes}").trim_end().into() }
+/// Joins the message of a response's status with the worker's causes, which may repeat it.
+pub(crate) fn explanation(status: &str, causes: String) -> String {
+    if causes.contains(status) { causes } else { format!("{status}\n{causes}").trim_end().into() }
 }
 
 fn fill_outputs(row: &mut ActionRow, outputs: &[TreeEntry]) {
@@ -136,11 +133,20 @@ fn fill_source(row: &mut ActionRow, entries: &[protobuf::Any]) {
     }
 }
 
+/// Like [`worker_text`], at its full length and of a result if there is one.
+pub(crate) fn text_of(result: Option<&ActionResult>, name: &str) -> Option<String> {
+    whole_text(&result?.execution_metadata.as_ref()?.auxiliary_metadata, name)
+}
+
 /// The text called `name` that `bbb-worker` has attached to a result's `auxiliary_metadata`, cut to
 /// the length of a column.
 pub fn worker_text(entries: &[protobuf::Any], name: &str) -> Option<String> {
+    whole_text(entries, name).map(|text| bounded(&text))
+}
+
+fn whole_text(entries: &[protobuf::Any], name: &str) -> Option<String> {
     match worker_fields(entries)?.fields.remove(name)?.kind? {
-        Kind::StringValue(text) => Some(bounded(&text)),
+        Kind::StringValue(text) => Some(text),
         _ => None,
     }
 }

@@ -34,10 +34,7 @@ impl ResultSummary {
         if !has_passed || is_test(mnemonic) {
             outputs.clear();
         }
-        let metadata = result.execution_metadata.as_ref();
-        let has_text = |name| {
-            metadata.is_some_and(|it| result::worker_text(&it.auxiliary_metadata, name).is_some())
-        };
+        let has_text = |name| result::text_of(Some(result), name).is_some();
         Self {
             worker: row.worker,
             had_sandbox_cache: has_text("sandbox_cache"),

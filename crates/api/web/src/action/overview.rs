@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::output::OutputTail;
 use super::viewed::ViewedAction;
 use super::{discarded, reuse};
-use crate::action_failure::ActionFailure;
+use crate::action_failure::{ActionFailure, with_circumstances};
 use crate::addressed_blob::digest_text;
 use crate::error::Result;
 use crate::listings::{AllColumns, first_non_empty};
@@ -257,6 +257,7 @@ fn details(viewed: &ViewedAction, made_with: &ResultProvenance) -> KeyValues {
             .optional("Expected", scheduler_estimate(row))
             .optional("Queued because", (row.queue_cause != QueueCause::Unknown).then(|| row.queue_cause.doc()))
             .row("Inputs", html! { a href=(viewed.url.join("inputs")) { (inputs) } });
+        pairs = with_circumstances(pairs, row.circumstances.lines());
     }
     if let Some(action) = &viewed.action {
         let timeout = action.timeout_seconds.map(std::time::Duration::from_secs);

@@ -47,6 +47,8 @@ pub(super) struct Failure {
     pub(super) label: String,
     /// The reason, in one line.
     pub(super) message: String,
+    /// How the command ran, such as in which image. None of these is known to be the reason.
+    pub(super) circumstances: Vec<String>,
     /// The failing command.
     pub(super) command: Option<String>,
     pub(super) output: Vec<Excerpt>,
@@ -179,6 +181,7 @@ impl<'a> FailureContext<'a> {
             kind: "action",
             label: action.label.clone(),
             message: secrets.text(&action_event_message(action, row, console_error, &self.errors)),
+            circumstances: circumstances(row, &secrets),
             command: (!action.command.is_empty()).then(|| shell_line(&action.command)),
             output,
             url: row.map(|row| labels::action_url(self.build.id(), row)),
@@ -232,6 +235,7 @@ impl<'a> FailureContext<'a> {
                 test_result(test, attempt),
                 &details.join("\n"),
             )),
+            circumstances: circumstances(rows.iter().copied(), &secrets),
             output: log.into_iter().collect(),
             url: Some(test_list::url(build, test)),
             repeat: self.repeat(&build.events.command, &test.label),
@@ -258,6 +262,7 @@ impl<'a> FailureContext<'a> {
             kind: "action",
             label: row.name(),
             message: secrets.text(&failure.sentence()),
+            circumstances: circumstances([row], &secrets),
             command,
             output: self.excerpts(&attachment::logs_of(row).collect::<Vec<_>>(), &secrets).await,
             url: Some(labels::action_url(self.build.id(), row)),
@@ -338,6 +343,17 @@ struct ConsoleCopy {
     excerpt: Excerpt,
     /// Whether a secret is masked in it.
     has_redaction: bool,
+}
+
+/// The circumstances that all of these executions share.
+fn circumstances<'a>(rows: impl IntoIterator<Item = &'a Action>, secrets: &Secrets) -> Vec<String> {
+    let mut rows = rows.into_iter();
+    let mut shared =
+        Vec::from_iter(rows.next().into_iter().flat_map(|it| it.circumstances.lines()));
+    for row in rows {
+        shared.retain(|line| row.circumstances.lines().any(|other| other == *line));
+    }
+    shared.into_iter().map(|line| secrets.text(line)).collect()
 }
 
 /// The cluster's row for an action that Bazel reports, unless the match is ambiguous.

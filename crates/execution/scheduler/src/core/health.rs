@@ -185,17 +185,12 @@ impl Core {
         let leased: Vec<_> = worker.grants.values().filter_map(|grant| grant.operation()).collect();
         let reason = format!("worker {name} was taken out, because {trouble}");
         for seq in self.held_failures(&name).into_iter().chain(leased) {
-            let Some(operation) = self.operations.get_mut(&seq).or_bug() else { continue };
+            let Some(operation) = self.operations.get(&seq).or_bug() else { continue };
             // An action is no evidence for its own retry: it may simply be flaky.
             if operation.spec.may_repeat
                 && evidence.iter().any(|action| *action != operation.spec.key.action)
             {
-                operation.discard_execution(now, &reason);
-                operation.attempts.is_retry = true;
-                if let Some(leased) = self.leave_phase(now, seq) {
-                    self.revoke(now, leased);
-                }
-                self.enqueue(now, seq);
+                self.take_back(now, seq, &reason);
             }
         }
         self.report_held_failures(now, &name);
@@ -261,7 +256,8 @@ impl Core {
             .all(|queue| self.has_other_worker(&queue.key, id))
     }
 
-    fn has_other_worker(&self, queue: &QueueKey, id: WorkerId) -> bool {
+    /// Whether a worker besides `id` takes the operations of `queue`.
+    pub(super) fn has_other_worker(&self, queue: &QueueKey, id: WorkerId) -> bool {
         let queue = queue.for_any_worker();
         let mut others = self.workers.iter().filter(|(other, it)| **other != id && !it.draining);
         others.any(|(_, worker)| !worker.health.is_suspended() && queue.suits(&worker.offer))

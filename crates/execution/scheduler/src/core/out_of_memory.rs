@@ -1,56 +1,83 @@
-//! Reserves memory for the retry of an action that was killed because its machine ran out of
-//! memory.
+//! Gives the retry of an action fewer neighbours after its machine ran out of memory or disk space.
 //!
-//! The retry moves to an action queue whose operations need that much. Most actions declare no
+//! The retry moves to an action queue whose operations reserve memory. Most actions declare no
 //! memory, so a reservation alone would protect it from nothing: beside such a retry, each of them
-//! counts as needing as much (see `worker.rs`). The last attempt gets a whole worker.
+//! counts as needing as much (see `worker.rs`). The last attempt gets a whole worker. A share of
+//! the disk stands for the same share of the memory.
 
 use bbb_sync::OrBug as _;
 
 use super::{
     Core, Now, QueueId, action_queue::can_run, fair_queue::OperationSeq, limits::MAX_ATTEMPTS,
 };
-use crate::Outcome;
+use crate::{Outcome, Taken};
 
-/// These strings surround the memory peak in the reason of a failed attempt. They are part of the
-/// protocol between nodes: a scheduler that does not know them sees an ordinary failure.
-const BEFORE_PEAK: &str = "; the action's memory had reached ";
-const AFTER_PEAK: &str = " MiB";
+/// These strings surround what an action had taken, at the end of the reason of a failed attempt.
+/// They are part of the protocol between nodes: a scheduler that does not know them sees an
+/// ordinary failure.
+const MEMORY: (&str, &str) = ("; the action's memory had reached ", " MiB");
+const SPACE: (&str, &str) = ("; the action's files had reached ", " % of the worker's space");
 
 /// Reservations have this many significant bits, which bounds the number of queues.
 const SIGNIFICANT_BITS: u32 = 3;
 
 impl Outcome {
-    /// The machine ran out of memory and killed the action, which had used up to `peak_bytes`.
-    pub fn out_of_memory(reason: &str, peak_bytes: u64) -> Self {
-        Self::Failed(format!("{reason}{BEFORE_PEAK}{}{AFTER_PEAK}", peak_bytes.div_ceil(1 << 20)))
+    /// Adds to a failure that memory or disk space ran out.
+    #[must_use]
+    pub fn having_taken(self, taken: Taken) -> Self {
+        let Self::Failed(reason) = self else { return self };
+        let ((before, after), number) = match taken {
+            Taken::Memory { bytes } => (MEMORY, bytes.div_ceil(1 << 20)),
+            Taken::Space { percent } => (SPACE, percent),
+        };
+        Self::Failed(format!("{reason}{before}{number}{after}"))
     }
 }
 
-/// The peak in a reason that [`Outcome::out_of_memory`] made.
-pub(super) fn peak_bytes_in(reason: &str) -> Option<u64> {
-    let (_, mebibytes) = reason.strip_suffix(AFTER_PEAK)?.rsplit_once(BEFORE_PEAK)?;
-    Some(mebibytes.parse::<u64>().ok()?.saturating_mul(1 << 20))
+/// Splits off what [`Outcome::having_taken`] has added to a reason.
+pub(super) fn split_taken(reason: &str) -> (&str, Option<Taken>) {
+    let split = |(before, after): (&str, &str), taken: fn(u64) -> Taken| {
+        let (rest, number) = reason.strip_suffix(after)?.rsplit_once(before)?;
+        Some((rest, Some(taken(number.parse().ok()?))))
+    };
+    split(MEMORY, |mebibytes| Taken::Memory { bytes: mebibytes.saturating_mul(1 << 20) })
+        .or_else(|| split(SPACE, |percent| Taken::Space { percent }))
+        .unwrap_or((reason, None))
 }
 
 impl Core {
-    /// Raises the reservation of an operation after a failed attempt, if any attempt ran
-    /// out of memory.
-    pub(super) fn reserve_memory_for_retry(&mut self, seq: OperationSeq, peak_bytes: Option<u64>) {
+    /// Raises the reservation of an operation after a failed attempt on `worker`, if any attempt
+    /// has met a shortage.
+    pub(super) fn reserve_memory_for_retry(
+        &mut self,
+        seq: OperationSeq,
+        worker: &str,
+        taken: Option<Taken>,
+    ) {
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let Some(queue) = self.queues.get(&operation.queue).or_bug() else { return };
         let before = queue.key.retry_memory_bytes;
         let is_last = operation.attempts.failures.len() + 1 >= MAX_ATTEMPTS;
-        let wanted = match peak_bytes {
-            // This failure was not for lack of memory. The reservation then grows only for the last
-            // attempt, and only if an earlier one ran out of memory.
+        let peak = match taken {
+            Some(Taken::Memory { bytes }) => bytes,
+            Some(Taken::Space { percent }) => {
+                let worker = self.worker_names.get(worker).and_then(|id| self.workers.get(id));
+                worker.map_or(0, |it| it.offer.capacity.memory_bytes / 100).saturating_mul(percent)
+            }
+            // After another fault, the reservation grows only for the last attempt, and only if an
+            // earlier one has met a shortage.
             None if before == 0 || !is_last => return,
-            // The action was still growing when it was killed, so it needs more than its peak.
-            Some(peak) if !is_last => peak.saturating_add(peak / 2).max(before.saturating_mul(2)),
-            // The last attempt gets all the memory of the largest suitable worker.
-            _ => u64::MAX,
+            None => 0,
         };
-        let Some(most) = self.max_retry_memory(operation.queue) else { return };
+        // The action was still growing, so it needs more than its peak.
+        let needed = peak.saturating_add(peak / 2).max(before);
+        let wanted = if is_last { u64::MAX } else { needed.max(before.saturating_mul(2)) };
+        // The failed worker may be crowded, so it must not be the only one that has the reservation.
+        let elsewhere = self.max_retry_memory(operation.queue, Some(worker));
+        let most = elsewhere.filter(|bytes| *bytes >= needed);
+        let Some(most) = most.or_else(|| self.max_retry_memory(operation.queue, None)) else {
+            return;
+        };
         self.set_retry_memory(seq, round_up(wanted.max(1)).min(most));
     }
 
@@ -61,7 +88,7 @@ impl Core {
         else {
             return;
         };
-        let Some(most) = self.max_retry_memory(id) else { return };
+        let Some(most) = self.max_retry_memory(id, None) else { return };
         for seq in queue.ready.iter().collect::<Vec<_>>() {
             self.leave_phase(now, seq);
             self.set_retry_memory(seq, most);
@@ -69,12 +96,14 @@ impl Core {
         }
     }
 
-    /// The memory of the largest worker that offers what the queue's operations declare. It is
-    /// rounded down, so that machines of nearly equal size all have it.
-    fn max_retry_memory(&self, id: QueueId) -> Option<u64> {
+    /// The memory of the largest worker, `besides` one, that offers what the queue's operations
+    /// declare. It is rounded down, so that machines of nearly equal size all have it.
+    fn max_retry_memory(&self, id: QueueId, besides: Option<&str>) -> Option<u64> {
         let queue = self.queues.get(&id).or_bug()?;
         let suitable = self.workers.values().filter(|worker| {
-            !worker.draining && can_run(&worker.offer, &queue.key.requirement, queue.key.demand)
+            !worker.draining
+                && besides != Some(&worker.name)
+                && can_run(&worker.offer, &queue.key.requirement, queue.key.demand)
         });
         suitable.map(|worker| round_down(worker.offer.capacity.memory_bytes)).max()
     }
@@ -106,10 +135,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_peak_is_read_back_from_any_reason(reason in ".*", peak in 0..1u64 << 50) {
-            let Outcome::Failed(text) = Outcome::out_of_memory(&reason, peak) else { unreachable!() };
-            prop_assert_eq!(peak_bytes_in(&text), Some(peak.next_multiple_of(1 << 20)));
-            prop_assert_eq!(peak_bytes_in(&reason), None);
+        fn what_was_taken_is_read_back_from_any_reason(reason in ".*", number in 0..1u64 << 30) {
+            for taken in [Taken::Memory { bytes: number << 20 }, Taken::Space { percent: number }] {
+                let outcome = Outcome::Failed(reason.clone()).having_taken(taken);
+                let Outcome::Failed(text) = outcome else { unreachable!() };
+                prop_assert_eq!(split_taken(&text), (&*reason, Some(taken)));
+            }
+            prop_assert_eq!(split_taken(&reason).1, None);
         }
 
         #[test]

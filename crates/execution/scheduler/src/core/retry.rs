@@ -15,10 +15,10 @@ use super::{
     fair_queue::OperationSeq,
     limits::{MAX_ATTEMPTS, MAX_REASON_LEN, MAX_REFUSALS},
     operation::{Operation, Phase},
-    out_of_memory::peak_bytes_in,
+    out_of_memory::split_taken,
     worker::Load,
 };
-use crate::{AttemptHistory, End, ExecutionState, Failure, Outcome, Progress};
+use crate::{AttemptHistory, End, ExecutionState, Failure, Outcome, Progress, Taken};
 
 /// The reason of [`Outcome::terminated`]. It is part of the protocol between nodes.
 const TERMINATED: &str = "the action got SIGTERM while its node was stopping";
@@ -43,9 +43,8 @@ impl Outcome {
     /// The reason of a failure that the worker is to blame for, and after which it backs off.
     pub fn fault(&self) -> Option<&str> {
         let Self::Failed(reason) = self else { return None };
-        let is_of_action = reason.starts_with(UNSUITABLE)
-            || reason.ends_with(REPEAT)
-            || peak_bytes_in(reason).is_some();
+        let is_of_action =
+            reason.starts_with(UNSUITABLE) || split_taken(reason).0.ends_with(REPEAT);
         (!is_of_action).then(|| &reason[..reason.floor_char_boundary(MAX_REASON_LEN)])
     }
 
@@ -76,20 +75,20 @@ impl Core {
             Outcome::Decided(result) => self.deliver(now, seq, result, worker),
             Outcome::Failed(_) if self.is_draining(worker) => self.requeue_drained(now, seq),
             Outcome::Failed(mut reason) => {
-                let peak_bytes = peak_bytes_in(&reason);
-                if peak_bytes.is_some() {
+                let (_, taken) = split_taken(&reason);
+                if let Some(Taken::Memory { .. }) = taken {
                     self.record_out_of_memory(seq);
                 }
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_LEN));
                 self.retries.worker_failed += 1;
-                if peak_bytes.is_none() && self.requeue_refused(now, seq, worker) {
+                if taken.is_none() && self.requeue_refused(now, seq, worker) {
                     return;
                 }
                 if let Some(why) = reason.strip_prefix(UNSUITABLE) {
                     return self.end(now, seq, End::Failed(Failure::Unsatisfiable(why.into())));
                 }
                 let description = format!("worker {worker}: {reason}");
-                self.attempt_failed(now, seq, worker, description, peak_bytes);
+                self.attempt_failed(now, seq, worker, description, taken);
             }
         }
     }
@@ -163,6 +162,33 @@ impl Core {
         self.enqueue(now, seq);
     }
 
+    /// Moves the running commands of a worker that cannot store their outputs, as far as other
+    /// workers suit them. One with the network could not run again once it has ended.
+    pub(super) fn move_running_commands(&mut self, now: Now, id: WorkerId) {
+        let Some(worker) = self.workers.get(&id).or_bug() else { return };
+        let can_move = |seq: &OperationSeq| {
+            let phase = self.operations.get(seq).map(|operation| &operation.phase);
+            matches!(phase, Some(Phase::Leased(leased)) if leased.progress == Progress::Running)
+                && self.queue_key_of(*seq).is_some_and(|key| self.has_other_worker(key, id))
+        };
+        let leased = worker.grants.values().filter_map(|grant| grant.operation());
+        for seq in Vec::from_iter(leased.filter(can_move)) {
+            self.take_back(now, seq, "its worker could not store outputs");
+        }
+    }
+
+    /// Discards an operation's execution, stops its task and queues it again. This uses up no
+    /// attempt.
+    pub(super) fn take_back(&mut self, now: Now, seq: OperationSeq, reason: &str) {
+        let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
+        operation.discard_execution(now, reason);
+        operation.attempts.is_retry = true;
+        if let Some(leased) = self.leave_phase(now, seq) {
+            self.revoke(now, leased);
+        }
+        self.enqueue(now, seq);
+    }
+
     /// Whether an attached worker of this name is draining.
     pub(super) fn is_draining(&self, name: &str) -> bool {
         let worker = self.worker_names.get(name).and_then(|id| self.workers.get(id));
@@ -186,14 +212,14 @@ impl Core {
     }
 
     /// Records a failed attempt. Requeues the operation, or fails it after [`MAX_ATTEMPTS`].
-    /// `peak_bytes` is set if the machine ran out of memory.
+    /// `taken` is set if the machine ran out of memory or disk space.
     fn attempt_failed(
         &mut self,
         now: Now,
         seq: OperationSeq,
         worker: &Arc<str>,
         description: String,
-        peak_bytes: Option<u64>,
+        taken: Option<Taken>,
     ) {
         if !self.discard_for_retry(now, seq, &description) {
             return;
@@ -207,10 +233,8 @@ impl Core {
         operation.attempts.is_retry = true;
         operation.attempts.failed_on = Some(Arc::clone(worker));
         self.leave_phase(now, seq);
-        self.reserve_memory_for_retry(seq, peak_bytes);
-        if peak_bytes.is_none() {
-            self.exclude(now, seq, worker);
-        }
+        self.reserve_memory_for_retry(seq, worker, taken);
+        self.exclude(now, seq, worker);
         self.retry_on_non_preemptible(seq);
         self.enqueue(now, seq);
     }

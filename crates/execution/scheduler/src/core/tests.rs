@@ -251,7 +251,8 @@ fn play_worker(world: &mut World, step: Step) {
                 Step::Leave(_) => world.leave(id),
                 Step::Kill(_) => world.kill(id),
                 Step::Alive(_) => world.on_report(id, FromWorker::Alive),
-                _ => world.on_report(id, FromWorker::Draining),
+                _ if which % 2 == 0 => world.on_report(id, FromWorker::Draining),
+                _ => world.on_report(id, FromWorker::CannotStore),
             }
         }
         Step::Progress(which, progress) => {
@@ -281,7 +282,13 @@ fn play_worker(world: &mut World, step: Step) {
         Step::Slots(which, slots) => world.resize(which, slots),
         Step::OutOfMemory(which, peak_mib) => {
             if let Some((worker, lease)) = world.nth_held(which) {
-                world.done(worker, lease, Outcome::out_of_memory("bad", u64::from(peak_mib) << 20));
+                let taken = crate::Taken::Memory { bytes: u64::from(peak_mib) << 20 };
+                let outcome = if peak_mib % 2 == 0 {
+                    Outcome::repeat("bad")
+                } else {
+                    Outcome::Failed("bad".into())
+                };
+                world.done(worker, lease, outcome.having_taken(taken));
             }
         }
         Step::ReturnTask(which) => {

@@ -6,8 +6,8 @@
 //!
 //! A task that waits for its image neither has a slot nor counts as prefetched; see `images.rs`.
 //!
-//! While the retry of an action that ran out of memory has a slot, each task that declares no
-//! memory counts as needing as much as that retry, and nothing is prefetched.
+//! While the retry of an action that ran out of memory or disk space has a slot, each task that
+//! declares no memory counts as needing as much as that retry, and nothing is prefetched.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -76,7 +76,7 @@ pub(super) struct ReservedFor {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
     pub(super) demand: Demand,
-    /// Whether an earlier attempt ran out of memory.
+    /// Whether an earlier attempt ran out of memory or disk space.
     pub(super) ran_out_of_memory: bool,
 }
 

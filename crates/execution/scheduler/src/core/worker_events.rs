@@ -125,6 +125,10 @@ impl Core {
             FromWorker::Done(lease, outcome) => self.handle_done(now, id, lease, outcome),
             FromWorker::Returned(lease) => self.handle_returned(now, id, lease),
             FromWorker::Draining => self.drain(now, id),
+            FromWorker::CannotStore => {
+                self.drain(now, id);
+                self.move_running_commands(now, id);
+            }
         }
     }
 

@@ -17,7 +17,7 @@ const STRUCT: &str = "type.googleapis.com/google.protobuf.Struct";
 pub(crate) fn measurement(exit: &Exit) -> Measurement {
     let Usage { wall, user, system, max_rss_bytes, .. } = exit.usage;
     Measurement {
-        has_passed: exit.status.code() == 0 && !exit.timed_out,
+        has_passed: exit.has_passed(),
         run_time: wall,
         cpu: user + system,
         memory_bytes: max_rss_bytes,
@@ -38,6 +38,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 /// - `input_times` is `distinct` unless the inputs had the times of 0.4.0.
 /// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck, a probe or
 ///   a last attempt there.
+/// - `causes` and `circumstances` are the [notes](crate::Note) of an action that has failed.
 pub(crate) fn to_any(usage: &Usage, texts: &[(&str, Option<&str>)]) -> Any {
     let number = |name: &str, number: f64| {
         (name.to_owned(), Value { kind: Some(Kind::NumberValue(number)) })

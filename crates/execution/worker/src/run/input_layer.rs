@@ -9,6 +9,7 @@ use bbb_sandbox_api::ExecRoot;
 use crate::{
     error::{Error, blocking, within},
     load::LoadedAction,
+    note::Note,
     run::{FinishedCommand, Runner},
     settings::Settings,
     stage::{input_layer::ObservedReads, prepared::PreparedAction},
@@ -63,7 +64,7 @@ pub(crate) async fn run(
     if finished.exit.overlay_effect.is_some() {
         return Ok(finished);
     }
-    if (finished.exit.timed_out || finished.exit.status.code() != 0) && waited > NEGLIGIBLE_WAIT {
+    if !finished.exit.has_passed() && waited > NEGLIGIBLE_WAIT {
         let how = if finished.exit.timed_out { "timed out" } else { "failed" };
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
         finished.retry_without_layer(why, settings)?;
@@ -82,12 +83,13 @@ pub(crate) async fn run(
 
 impl FinishedCommand {
     /// Turns a failed execution into a retryable error, so that the next attempt has no layer. A
-    /// command that had the network must not run twice, and only gets `why` in its message.
+    /// command that had the network must not run twice, and only gets `why` as a note.
     fn retry_without_layer(&mut self, why: String, settings: &Settings) -> Result<(), Error> {
         if !self.prepared.loaded.gets_network(settings.network) {
             return Err(Error::Repeat(why));
         }
-        self.prepared.notes.push(format!("{why}; the platform property staging=plain avoids that"));
+        let note = format!("{why}; the platform property staging=plain avoids that");
+        self.add_notes([Note::Circumstance(note)]);
         Ok(())
     }
 
@@ -101,7 +103,7 @@ impl FinishedCommand {
             return Ok((false, None));
         };
         let loaded = Arc::clone(&self.prepared.loaded);
-        let has_passed = self.exit.status.code() == 0 && !self.exit.timed_out;
+        let has_passed = self.exit.has_passed();
         let tools = self.tools_identity(settings).filter(|_| !loaded.options.forbids_reuse);
         blocking("record the reads", move || {
             let has_linked_output = loaded.has_linked_output(&upper);

@@ -36,6 +36,7 @@ use crate::{
     coordinator::{Coordinator, PersistentExecution},
     error::{Error, blocking_io},
     folder::cleanup::Cleaner,
+    note::Note,
     run::{FinishedCommand, Runner, SandboxRunner, killed},
     settings::Settings,
     stage::prepared::PreparedAction,
@@ -77,7 +78,7 @@ fn decline<T>(reason: impl Into<String>) -> Result<T, Declined> {
 /// timeout.
 struct Served {
     exit: Exit,
-    /// A note for the response's message.
+    /// How the tool has served it.
     note: String,
     warm: PersistentExecution,
 }
@@ -231,7 +232,8 @@ impl PersistentRunner {
         let started = SystemTime::now();
         let timeout = prepared.timeout();
         let reply = time::timeout(timeout, process.call(&action.request, is_protocol_trial)).await;
-        if let Some(excess) = monitored.excess_if_disk_was_full().await? {
+        let has_passed = matches!(&reply, Ok(Ok(it)) if it.response.exit_code == 0);
+        if let Some(excess) = monitored.excess_if_disk_was_full(has_passed).await? {
             return decline(excess.to_string());
         }
         let Ok(reply) = reply else {
@@ -263,7 +265,7 @@ impl PersistentRunner {
 
 impl PreparedAction {
     fn set_persistent_worker_note(&mut self, text: String) {
-        self.notes.push(format!("persistent worker {text}"));
+        self.notes.push(Note::Circumstance(format!("persistent worker {text}")));
         self.persistent_worker = Some(text);
     }
 }

@@ -8,7 +8,7 @@ use bbb_reapi::CommandKind;
 use bbb_sandbox_api::{ExecRoot, OverlayEffect, Status};
 use rustix::process::Signal;
 
-use crate::{error::Error, run::FinishedCommand};
+use crate::{error::Error, note::Note, run::FinishedCommand};
 
 const OVERLAY_HINT: &str =
     "inputs were in an overlay; the platform property staging=plain avoids that";
@@ -38,7 +38,7 @@ impl FinishedCommand {
         Ok(Some(format!("ran again in a plain folder: {why}")))
     }
 
-    /// Names the remedy in the message of a command that has failed without a plain folder.
+    /// Notes that a command has failed without a plain folder.
     pub(crate) fn note_staging_of_failure(&mut self) {
         let code = self.exit.status.code();
         let inputs = &self.prepared.inputs;
@@ -46,14 +46,10 @@ impl FinishedCommand {
             // The staged files may be damaged, so later actions must not get them.
             inputs.retire();
         }
-        // Above a compiler's ordinary error, the hint would read as its cause.
         let is_compiler = self.prepared.loaded.command.kind() == CommandKind::Compiler;
         let hint = (matches!(inputs.exec_root(), ExecRoot::Overlay { .. }) && !is_compiler)
             .then_some(OVERLAY_HINT)
             .or(inputs.are_hard_links().then_some(LINK_HINT));
-        self.add_notes(
-            hint.filter(|_| code != 0 && !self.exit.timed_out && !self.exceeded_resources())
-                .map(str::to_owned),
-        );
+        self.add_notes(hint.filter(|_| code != 0).map(|it| Note::Circumstance(it.into())));
     }
 }

@@ -19,6 +19,7 @@ use crate::{
         parts::FolderPart,
     },
     load::LoadedAction,
+    note::Note,
     run::{devices::DeviceGrant, host_ports::PortGrant, sandbox_cache::CacheGuard},
     stage::{damage_check::DiskDamageCheck, image::StagedImage, input_layer::InputLayer},
 };
@@ -33,8 +34,8 @@ pub struct PreparedAction {
     pub staged: Staged,
     /// The ids that the command sees as its own.
     pub user: User,
-    /// Lines for the message of the response.
-    pub notes: Vec<String>,
+    /// What the worker has to say about this execution.
+    pub notes: Vec<Note>,
     pub(crate) image: Option<StagedImage>,
     /// The FUSE layer that records the command's reads or serves lazy inputs, if it has one.
     pub input_layer: Option<Arc<dyn InputLayer>>,
@@ -166,8 +167,9 @@ impl PreparedAction {
     }
 }
 
-/// The line that tells the client which properties had no effect.
-fn ignored_note(loaded: &LoadedAction) -> Option<String> {
+/// Says which properties had no effect.
+fn ignored_note(loaded: &LoadedAction) -> Option<Note> {
     let names = &loaded.ignored_properties;
-    (!names.is_empty()).then(|| format!("ignored platform properties: {}", names.join(", ")))
+    let note = || format!("ignored platform properties: {}", names.join(", "));
+    (!names.is_empty()).then(note).map(Note::Circumstance)
 }

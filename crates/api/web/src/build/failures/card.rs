@@ -1,10 +1,11 @@
 //! Draws each failure of a build as a card on its overview: the reason, what earlier builds say
-//! about it, then its output and command.
+//! about it, then its output, command and circumstances.
 
-use bbb_html::{Tone, command, copy_button, format, status_icon};
+use bbb_html::{KeyValues, Tone, command, copy_button, format, status_icon};
 use maud::{Markup, html};
 
 use super::Failure;
+use crate::action_failure::with_circumstances;
 use crate::build::paging::Paged;
 use crate::headline;
 use crate::request::PageRequest;
@@ -51,6 +52,9 @@ fn card(request: &PageRequest, failure: &Failure) -> Markup {
                 @else { pre { (format::clip(line, MAX_COMMAND_CHARS)) } }
             },
             None => {}
+        }
+        @if !failure.circumstances.is_empty() {
+            (with_circumstances(KeyValues::new(), failure.circumstances.iter().map(String::as_str)))
         }
         (buttons(request, failure))
     } }

@@ -1,4 +1,4 @@
-//! Retries of actions that were killed because their machine ran out of memory.
+//! Retries of actions that were killed because their machine ran out of memory or disk space.
 //!
 //! `submission(key, priority, build)` makes an action: equal keys are the same action, and a lower
 //! priority is more urgent. `world.leases()` lists the tasks at all workers as (worker, lease).
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use super::super::{limits::LAST_WORKER_GRACE, *};
 use super::world::{World, decided, submission};
-use crate::{Demand, End, Outcome, WorkerOffer};
+use crate::{Demand, End, Outcome, Submission, Taken, WorkerOffer, findings::WORKER_FAILING};
 
 const MIB: u64 = 1 << 20;
 
@@ -19,16 +19,25 @@ fn with_memory(world: &mut World, slots: u32, mib: u64) -> WorkerId {
     world.join_as(WorkerOffer { capacity, prefetch: slots / 2, ..world.worker(slots) })
 }
 
+const fn memory(mib: u64) -> Taken {
+    Taken::Memory { bytes: mib * MIB }
+}
+
+fn lost(taken: Taken) -> Outcome {
+    Outcome::Failed("killed".into()).having_taken(taken)
+}
+
 /// Reports the first task as killed at this peak.
 fn kill_first(world: &mut World, peak_mib: u64) {
     let (worker, lease) = world.nth_held(0).unwrap();
-    world.done(worker, lease, Outcome::out_of_memory("killed", peak_mib * MIB));
+    world.done(worker, lease, Outcome::repeat("killed").having_taken(memory(peak_mib)));
 }
 
 #[test]
 fn a_worker_backs_off_only_for_a_fault_of_its_own() {
     for (outcome, backs_off) in [
-        (Outcome::out_of_memory("killed", MIB), false),
+        (Outcome::repeat("killed").having_taken(memory(1)), false),
+        (lost(memory(1)), true),
         (Outcome::repeat("it linked an input"), false),
         (Outcome::unsuitable("it has no sandbox"), false),
         (Outcome::Failed("its disk fails".into()), true),
@@ -82,6 +91,52 @@ fn a_retry_shares_its_worker_with_as_many_as_fit() {
     assert_eq!(world.leases().len(), 3);
     world.done(worker, world.leases()[0].1, decided());
     assert_eq!(world.leases().len(), 8, "the others are not held back after it");
+}
+
+#[test]
+fn actions_that_fill_a_disk_together_are_retried_apart() {
+    let mut world = World::new(Limits::default());
+    with_memory(&mut world, 4, 1000);
+    for key in 0..4 {
+        world.submit(submission(key, 0, 0));
+    }
+    for (worker, lease) in world.leases() {
+        world.begin(worker, lease);
+        world.done(worker, lease, lost(Taken::Space { percent: 25 }));
+    }
+    world.wait_alive(limits::BACKOFF.max);
+    assert_eq!(world.leases().len(), 2);
+}
+
+#[test]
+fn a_crowded_worker_leaves_the_action_to_a_busy_one_and_gets_a_finding() {
+    for crowded_mib in [1000, 8000] {
+        let mut world = World::new(Limits::default());
+        let sound = with_memory(&mut world, 1, 1000);
+        world.submit(Submission { timeout: Duration::from_hours(1), ..submission(0, 0, 0) });
+        let (_, long) = world.nth_held(0).unwrap();
+        world.begin(sound, long);
+        let crowded = with_memory(&mut world, 2, crowded_mib);
+        let ids = [1, 2].map(|key| {
+            let networked =
+                Submission { may_repeat: false, runs_once: true, ..submission(key, 0, 0) };
+            world.submit(networked).unwrap()
+        });
+        for _ in 0..200 {
+            for (_, lease) in world.leases().into_iter().filter(|(id, _)| *id == crowded) {
+                world.begin(crowded, lease);
+                world.done(crowded, lease, lost(memory(400)));
+            }
+            world.wait_alive(Duration::from_secs(1));
+        }
+        let workers = world.core.snapshot(world.now()).workers;
+        let blamed = workers.iter().filter(|it| it.findings.contains_key(WORKER_FAILING));
+        assert_eq!(Vec::from_iter(blamed.map(|it| &*it.offer.name)), ["w2"]);
+        world.finish();
+        for id in ids {
+            assert!(matches!(world.end(id), Some(End::Decided(_))), "{:?}", world.end(id));
+        }
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! What becomes of a run whose worker fails, and what its client is told.
 
 use super::super::*;
-use super::world::{World, decided, submission};
+use super::world::{World, decided, platform, submission};
 use crate::{
     AttemptId, End, Execution, ExecutionState, Failure, FromWorker, KnownOperation, Measurement,
     Outcome, Submission, WorkerOffer,
@@ -68,6 +68,32 @@ fn a_command_with_the_network_that_has_ended_is_not_repeated() {
         let (by_default, _) = lose(loss, true, true, true);
         assert!(matches!(by_default, End::Failed(Failure::Attempts(_))), "{by_default:?}");
     }
+}
+
+#[test]
+fn a_command_leaves_a_worker_that_cannot_store_once_another_suits_it() {
+    let mut world = World::new(Limits::default());
+    let sick = world.join(2, 1);
+    let [movable, tied] = [0, 1].map(|bits| {
+        let requirement = platform(bits);
+        let networked = Submission {
+            requirement,
+            may_repeat: false,
+            runs_once: true,
+            ..submission(bits, 0, 0)
+        };
+        world.submit(networked).unwrap()
+    });
+    for (_, lease) in world.leases() {
+        world.begin(sick, lease);
+    }
+    world.on_report(sick, FromWorker::CannotStore);
+    assert_eq!(discarded(&world, movable), []);
+    let sound = world.join(2, 0);
+    world.on_report(sick, FromWorker::CannotStore);
+    assert_eq!(discarded(&world, movable), [ExecutionState::Running]);
+    assert_eq!(discarded(&world, tied), []);
+    assert_eq!(world.connected[&sound].tasks[0].task.attempt, 1);
 }
 
 #[test]

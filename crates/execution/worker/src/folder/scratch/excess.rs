@@ -1,20 +1,21 @@
-//! Describes why an action was killed for its disk usage, and decides whether that is the action's
-//! own failure or a fault of the worker.
+//! Describes how much an action had written when space ran out, and whether that makes it the
+//! cause.
 
 use std::fmt;
 
 use bbb_platform::decimal::format_bytes;
+use bbb_scheduler::Taken;
 
-use crate::folder::free_space::DiskSample;
+use crate::{
+    folder::free_space::DiskSample,
+    run::shortage::{Evidence, is_most},
+};
 
 use super::measure::FolderUsage;
 
-/// An action may use 1/N of the capacity. With more, it is assumed to fail on any worker.
-const OWN_SHARE: u64 = 2;
-
 /// How much one action may write beside a store of `limit_bytes`.
 pub(super) fn allowed_bytes(limit_bytes: Option<u64>) -> u64 {
-    limit_bytes.map_or(u64::MAX, |bytes| bytes / OWN_SHARE)
+    limit_bytes.map_or(u64::MAX, |bytes| bytes / 2)
 }
 
 /// An action used more disk space or inodes than were available.
@@ -28,8 +29,6 @@ pub(crate) struct DiskExcess {
     pub(crate) full: Option<DiskSample>,
     /// Whether `usage` is that of stdout or stderr, which have a lower limit.
     is_log: bool,
-    /// The free space of a disk that became full, before the action's last attempt.
-    last_free_bytes: Option<u64>,
 }
 
 impl DiskExcess {
@@ -38,7 +37,7 @@ impl DiskExcess {
         limit_bytes: Option<u64>,
         full: Option<DiskSample>,
     ) -> Self {
-        Self { usage, limit_bytes, full, is_log: false, last_free_bytes: None }
+        Self { usage, limit_bytes, full, is_log: false }
     }
 
     /// A stream has reached its limit of `bytes`.
@@ -52,13 +51,7 @@ impl DiskExcess {
     /// Set if outputs of this length are too much for a store of `limit_bytes`.
     pub(crate) fn of_outputs(bytes: u64, files: u64, limit_bytes: Option<u64>) -> Option<Self> {
         Some(Self::new(FolderUsage { bytes, files, is_incomplete: false }, limit_bytes, None))
-            .filter(Self::is_actions_fault)
-    }
-
-    /// Adds the state of the disk `before` the command, if no other worker will try the action. It
-    /// is then at fault if it has taken most of the free space.
-    pub(crate) fn on_last_attempt(self, before: Option<DiskSample>) -> Self {
-        Self { last_free_bytes: self.full.and(before).map(|disk| disk.free_bytes), ..self }
+            .filter(|it| it.evidence() == Evidence::OwnLimit)
     }
 
     /// What helps an action that is at fault.
@@ -70,14 +63,31 @@ impl DiskExcess {
         }
     }
 
-    /// Whether the action would also fail elsewhere, as opposed to this worker being short of
-    /// space.
-    pub(crate) fn is_actions_fault(&self) -> bool {
-        let is_most = |part: u64, all: Option<u64>| all.is_some_and(|all| part > all / OWN_SHARE);
+    /// What shows that the action is the cause, as opposed to this worker being short of space.
+    pub(crate) fn evidence(&self) -> Evidence {
+        let FolderUsage { bytes, files, .. } = self.usage;
         let all_files = self.full.and_then(|disk| disk.all_files);
-        is_most(self.usage.bytes, self.limit_bytes)
-            || is_most(self.usage.files, all_files)
-            || is_most(self.usage.bytes, self.last_free_bytes)
+        if self.is_log
+            || bytes > allowed_bytes(self.limit_bytes)
+            || all_files.is_some_and(|all| is_most(files, all))
+        {
+            Evidence::OwnLimit
+        } else if is_most(bytes, self.offered_bytes()) {
+            Evidence::MostOfWorker
+        } else {
+            Evidence::None
+        }
+    }
+
+    /// The action's share of the worker's space.
+    pub(crate) fn taken(&self) -> Taken {
+        let percent = self.usage.bytes.saturating_mul(100).div_ceil(self.offered_bytes().max(1));
+        Taken::Space { percent }
+    }
+
+    fn offered_bytes(&self) -> u64 {
+        let disk_bytes = self.full.map(|disk| disk.all_bytes);
+        self.limit_bytes.into_iter().chain(disk_bytes).min().unwrap_or(u64::MAX)
     }
 }
 
@@ -104,7 +114,7 @@ impl fmt::Display for DiskExcess {
                     write!(f, ", and {} files", disk.free_files)?;
                 }
             }
-            None if self.is_actions_fault() => {
+            None if self.evidence() == Evidence::OwnLimit => {
                 f.write_str("more than half of the worker's space")?;
             }
             None => f.write_str("and the worker had no more space")?,
@@ -121,8 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn action_is_at_fault_above_half_of_capacity() {
-        let usage = |bytes, files| FolderUsage { bytes, files, is_incomplete: false };
+    fn over_half_of_the_space_or_the_inodes_is_evidence() {
         let full = DiskSample {
             all_bytes: 100,
             free_bytes: 1,
@@ -130,18 +139,18 @@ mod tests {
             all_files: Some(1000),
             free_files: 7,
         };
-        let excess = DiskExcess::new(usage(60, 9), Some(100), None);
-        assert!(excess.is_actions_fault());
-        assert!(!DiskExcess { usage: usage(50, 9), ..excess }.is_actions_fault());
-        assert!(
-            !DiskExcess { usage: usage(50, 501), ..excess }.is_actions_fault(),
-            "files are no matter"
-        );
-        let excess = DiskExcess { usage: usage(50, 501), full: Some(full), ..excess };
-        assert!(excess.is_actions_fault());
-        assert!(
-            !DiskExcess { usage: usage(90, 9), limit_bytes: None, ..excess }.is_actions_fault()
-        );
+        for (bytes, files, limit_bytes, full, evidence, percent) in [
+            (51, 9, Some(100), None, Evidence::OwnLimit, 51),
+            (50, 501, Some(100), None, Evidence::None, 50),
+            (50, 501, Some(100), Some(full), Evidence::OwnLimit, 50),
+            (20, 9, Some(50), Some(full), Evidence::None, 40),
+            (51, 9, Some(1000), Some(full), Evidence::MostOfWorker, 51),
+            (50, 9, None, Some(full), Evidence::None, 50),
+        ] {
+            let usage = FolderUsage { bytes, files, is_incomplete: false };
+            let excess = DiskExcess::new(usage, limit_bytes, full);
+            assert_eq!((excess.evidence(), excess.taken()), (evidence, Taken::Space { percent }));
+        }
     }
 
     #[test]

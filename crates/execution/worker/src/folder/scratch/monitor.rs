@@ -183,14 +183,19 @@ impl MonitoredAction {
         }
     }
 
-    /// Returns a finished command's usage if the file system is full or was full while it ran.
+    /// Returns a finished command's usage if the file system is full or was full while it ran. For
+    /// a command that has failed, a disk that is almost full counts too.
     ///
     /// # Errors
     /// If the folder cannot be read.
-    pub(crate) async fn excess_if_disk_was_full(&self) -> Result<Option<DiskExcess>, Error> {
+    pub(crate) async fn excess_if_disk_was_full(
+        &self,
+        has_passed: bool,
+    ) -> Result<Option<DiskExcess>, Error> {
         let disk = DiskSample::of(&self.shared.folder)?;
         let earlier = lock(&self.shared.running).all.get(&self.id).and_then(|it| it.full);
-        let full = Some(disk).filter(DiskSample::is_full).or(earlier);
+        let is_full = disk.is_full() || !has_passed && disk.is_below_reserve();
+        let full = is_full.then_some(disk).or(earlier);
         if full.is_none() {
             return Ok(None);
         }

@@ -212,6 +212,7 @@ impl World {
                         }
                         FromWorker::Alive
                         | FromWorker::Draining
+                        | FromWorker::CannotStore
                         | FromWorker::Slots(_)
                         | FromWorker::Findings(_)
                         | FromWorker::Probed(..) => {}
