@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_disk::{Disk, DiskProblem};
-use bbb_scheduler::findings::{DISK_HANGS, Unfitness, WorkerFindings};
+use bbb_scheduler::findings::{DISK_HANGS, RunningCommands, Unfitness, WorkerFindings};
 use bbb_sync::Probation;
 use tokio::{
     sync::watch,
@@ -54,7 +54,12 @@ impl Findings {
         let (hang, mut hangs) = watch::channel(None);
         let publish = |cause: Option<String>| {
             self.report(DISK_HANGS, cause.as_ref());
-            unfit.send_replace(cause.map(|cause| Unfitness { cause, has_hung_disk: true }));
+            let commands = RunningCommands::AreStuck;
+            unfit.send_replace(cause.map(|cause| Unfitness {
+                cause,
+                commands,
+                keeps_clients: false,
+            }));
         };
         let stepping_aside = async {
             let mut probation = Probation::default();

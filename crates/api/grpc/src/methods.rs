@@ -116,6 +116,11 @@ impl Method {
         LEASE_TICKET_METHODS.contains(&self.name)
     }
 
+    /// Whether only build tools call it, and no external worker, health check or operator.
+    pub(crate) fn is_of_builds(self) -> bool {
+        matches!(self.service, "ActionCache" | "Execution")
+    }
+
     /// The method with this request path, if clients can call it.
     pub(crate) fn at(path: &str) -> Option<Self> {
         let (service, name) = path.strip_prefix('/')?.split_once('/')?;

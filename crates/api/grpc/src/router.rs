@@ -13,6 +13,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bbb_access::{Caller, Gate};
+use bbb_port::Health;
 use bbb_port::status::is_grpc;
 use futures::{FutureExt as _, future::BoxFuture};
 use http::StatusCode;
@@ -21,6 +22,7 @@ use tower::ServiceExt as _;
 use crate::{
     Budget,
     early_refusal::{AuthCheck, RouteRule},
+    methods::Method,
     outage::OutageRules,
     status,
     wire::{inflated, refuse},
@@ -58,6 +60,7 @@ pub(crate) struct RequestRouter {
     /// Serves the remaining requests: the API routes with [`ApiMiddleware`], and the web UI as the
     /// fallback.
     routes: Router,
+    health: Health,
 }
 
 /// Authenticates a request and decodes gzip before an API handler runs.
@@ -78,6 +81,7 @@ impl RequestRouter {
         gzip: Budget,
         other_protocol: Option<Arc<dyn OtherProtocol>>,
         web_ui: Option<Router>,
+        health: Health,
     ) -> Self {
         let is_from_node = matches!(callers, Callers::Nodes);
         let auth_check = match callers {
@@ -96,7 +100,7 @@ impl RequestRouter {
         if let Some(web_ui) = web_ui {
             routes = routes.fallback_service(web_ui.with_state(()));
         }
-        Self { api_middleware, services, other_protocol, routes }
+        Self { api_middleware, services, other_protocol, routes, health }
     }
 
     pub(crate) fn answer(&self, mut request: Request) -> BoxFuture<'static, Response> {
@@ -105,13 +109,21 @@ impl RequestRouter {
             |request| router.oneshot(request).map(|Ok(response)| response)
         };
         if is_grpc(request.headers()) {
+            if !self.health.has_had_clients()
+                && Method::at(request.uri().path()).is_some_and(Method::is_of_builds)
+            {
+                self.health.record_client();
+            }
             return Arc::clone(&self.api_middleware)
                 .admit(request, handler_of(&self.services))
                 .boxed();
         }
         if let Some(protocol) = &self.other_protocol {
             match Arc::clone(protocol).answer(request) {
-                Ok(response) => return response,
+                Ok(response) => {
+                    self.health.record_client();
+                    return response;
+                }
                 Err(other) => request = *other,
             }
         }

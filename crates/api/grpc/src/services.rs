@@ -268,7 +268,7 @@ impl Services {
     }
 
     fn into_request_router(self, stop: Stop) -> RequestRouter {
-        let health = self.health;
+        let health = self.health.clone();
         let page = async move |uri: Uri| health.page(&uri, stop.is_requested());
         let router = match self.grpc_health {
             Some(_) => self.router.route(health::PATH, get(page)),
@@ -281,6 +281,7 @@ impl Services {
             self.gzip,
             self.other_protocol,
             self.web_ui,
+            self.health,
         )
     }
 }

@@ -4,7 +4,7 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -92,6 +92,7 @@ impl fmt::Display for HealthState {
 pub struct Health {
     state: watch::Sender<HealthState>,
     last_queried: Arc<Mutex<Option<Instant>>>,
+    first_client: Arc<OnceLock<()>>,
 }
 
 impl Health {
@@ -110,6 +111,16 @@ impl Health {
     /// When [`Health::query`] was last called. Checks that cost money can pause while nobody asks.
     pub fn last_queried(&self) -> Option<Instant> {
         *lock(&self.last_queried)
+    }
+
+    /// Records that a build tool has called this node.
+    pub fn record_client(&self) {
+        self.first_client.get_or_init(|| ());
+    }
+
+    /// Whether any build tool has, which shows that it or a load balancer knows this node.
+    pub fn has_had_clients(&self) -> bool {
+        self.first_client.get().is_some()
     }
 
     /// Changes the state, unless the node is already stopping.

@@ -46,9 +46,9 @@ impl PeerCheck {
         }
     }
 
-    /// Why this node has stepped aside.
+    /// Why this node sends its clients away.
     pub(super) fn unfit(&self) -> Option<String> {
-        self.sources.unfit.borrow().clone().map(|it| it.cause)
+        self.sources.unfit.borrow().clone().filter(Unfitness::sends_clients_away).map(|it| it.cause)
     }
 
     /// The nodes that gossip with this one, but fail its introductions.

@@ -45,6 +45,10 @@ impl LocalNode for ThisNode {
         self.health.cause(&kinds::DISK_HANGS)
     }
 
+    fn has_had_clients(&self) -> bool {
+        self.health.healthz.has_had_clients()
+    }
+
     async fn catch_up(&self) -> bool {
         self.distrust.catch_up().await
     }

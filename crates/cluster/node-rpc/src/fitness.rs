@@ -1,8 +1,9 @@
 //! Decides when a node that still answers is *unfit*, and steps aside (ADR 122).
 //!
 //! A node has a fault if its disk hangs, if it cannot use the bucket, or if it shares a scheduler
-//! with no other node. It steps aside only while it has a *substitute*: a node without a fault that
-//! can take its clients. So a fault of all nodes behind a load balancer takes none out of service.
+//! with no other node. It steps aside only while it has a *substitute*, which is a node without a
+//! fault. It sends its clients away only if the substitute has had clients too, and otherwise just
+//! gives up its actions and its leadership. So a fault of all nodes that clients know takes none out of service.
 //!
 //! This module only publishes the cause. The port, the worker and the membership act on it.
 
@@ -19,19 +20,22 @@ use std::{
 
 use bbb_dyn_async::dyn_async;
 use bbb_membership::ClusterView;
-use bbb_scheduler::findings::Unfitness;
+use bbb_scheduler::findings::{RunningCommands, Unfitness};
 use bbb_sync::Probation;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 
+use self::peers::Takes;
 use crate::{Introductions, work::ClusterDispatch};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a node must have a substitute before it steps aside, or lack one before it returns.
 /// Nodes notice a common fault within half of this.
 const CONFIRM_FOR: Duration = Duration::from_secs(10);
+/// How much longer the bucket must stay lost before running commands move to other workers.
+const MOVE_COMMANDS_AFTER: Duration = Duration::from_secs(20);
 /// A bucket that answers no request in this time is lost, and not merely slow.
 const BUCKET_DEADLINE: Duration = Duration::from_secs(10);
 /// Longer than members take to replace a leader that none of them can reach.
@@ -44,6 +48,8 @@ const SUSPECT_SILENCE: Duration = Duration::from_secs(5);
 pub trait LocalNode: Send + Sync + 'static {
     /// The cause, while the disk hangs.
     fn disk_hang(&self) -> Option<String>;
+    /// Whether a build tool has called this node since its start.
+    fn has_had_clients(&self) -> bool;
     /// Reads the tokens and the distrusted results from the bucket. Returns whether that worked.
     async fn catch_up(&self) -> bool;
     /// Makes this node the youngest member.
@@ -88,21 +94,23 @@ impl Fitness {
     pub async fn run(self: Arc<Self>) {
         let mut probation = Probation::default();
         loop {
-            let cause = self.until_alone_with_fault().await;
-            self.sources.unfit.send_replace(Some(cause));
-            self.until_recovered_or_needed(probation.after_fault()).await;
+            let unfitness = self.until_alone_with_fault().await;
+            self.until_recovered_or_needed(unfitness, probation.after_fault()).await;
             self.sources.unfit.send_replace(None);
         }
     }
 
     async fn until_alone_with_fault(&self) -> Unfitness {
+        let has_slots = self.view().own().properties.slots > 0;
+        let takes = if has_slots { Takes::Actions } else { Takes::Clients };
         let mut since = None;
         loop {
             sleep(CHECK_EVERY).await;
             match self.fault().await {
-                Some(cause) if self.has_substitute().await => {
+                Some(fault) if self.has_substitute(takes, /* probes */ true).await => {
                     if since.get_or_insert_with(Instant::now).elapsed() >= CONFIRM_FOR {
-                        return cause;
+                        let keeps_clients = has_slots && !self.can_send_clients_away().await;
+                        return Unfitness { keeps_clients, ..fault };
                     }
                 }
                 _ => since = None,
@@ -110,39 +118,52 @@ impl Fitness {
         }
     }
 
-    /// Waits until the node has had no fault for `probation` and knows what was revoked meanwhile,
-    /// or until its clients have nowhere else to go.
-    async fn until_recovered_or_needed(&self, probation: Duration) {
+    /// Publishes `unfitness` and keeps it current, until the node has had no fault for `probation`
+    /// and knows what was revoked meanwhile, or until it has no substitute.
+    async fn until_recovered_or_needed(&self, mut unfitness: Unfitness, probation: Duration) {
         let mut last_fault = Instant::now();
+        let mut had_bucket_at = Instant::now();
         let mut alone_since = None;
         loop {
+            self.sources.unfit.send_if_modified(|old| old.replace(unfitness.clone()) != *old);
             sleep(CHECK_EVERY).await;
-            let (fault, has_substitute) = tokio::join!(self.fault(), self.has_substitute());
+            let takes = if unfitness.keeps_clients { Takes::Actions } else { Takes::Clients };
+            // A peer whose bucket is merely slow fails the probe, and is no reason to return.
+            let substitute = self.has_substitute(takes, /* probes */ false);
+            let (fault, has_substitute) = tokio::join!(self.fault(), substitute);
             alone_since = (!has_substitute).then(|| alone_since.unwrap_or_else(Instant::now));
             let is_needed = alone_since.is_some_and(|at: Instant| at.elapsed() >= CONFIRM_FOR);
-            if let Some(fault) = fault {
-                last_fault = Instant::now();
-                if fault.has_hung_disk {
-                    self.publish_hung_disk(fault);
-                } else if is_needed {
-                    return self.give_up_seniority();
+            if !self.has_lost_bucket.load(Relaxed) {
+                had_bucket_at = Instant::now();
+            }
+            if unfitness.commands != RunningCommands::AreStuck {
+                let lasts = had_bucket_at.elapsed() >= MOVE_COMMANDS_AFTER;
+                unfitness.commands =
+                    if lasts { RunningCommands::Move } else { RunningCommands::GoOn };
+            }
+            let Some(fault) = fault else {
+                self.give_up_seniority();
+                if (is_needed || self.are_others_leaving() || last_fault.elapsed() >= probation)
+                    && self.sources.node.catch_up().await
+                {
+                    return;
                 }
                 continue;
+            };
+            last_fault = Instant::now();
+            if fault.commands == RunningCommands::AreStuck {
+                unfitness = Unfitness { keeps_clients: unfitness.keeps_clients, ..fault };
+            } else if is_needed {
+                return self.give_up_seniority();
             }
-            self.give_up_seniority();
-            if (is_needed || self.are_others_leaving() || last_fault.elapsed() >= probation)
-                && self.sources.node.catch_up().await
-            {
-                return;
+            if unfitness.keeps_clients && has_substitute {
+                unfitness.keeps_clients = !self.can_send_clients_away().await;
             }
         }
     }
 
-    /// Replaces another cause, under which commands went on.
-    fn publish_hung_disk(&self, fault: Unfitness) {
-        if self.sources.unfit.borrow().as_ref().is_some_and(|it| !it.has_hung_disk) {
-            self.sources.unfit.send_replace(Some(fault));
-        }
+    async fn can_send_clients_away(&self) -> bool {
+        self.has_substitute(Takes::Clients, /* probes */ true).await
     }
 
     /// Taking the leadership back would cost a failover, and can bring the fault back.
@@ -162,8 +183,10 @@ impl Fitness {
         let bucket_fault = self.bucket_fault().await;
         self.has_lost_bucket.store(bucket_fault.is_some(), Relaxed);
         let disk_hang = self.sources.node.disk_hang();
-        let has_hung_disk = disk_hang.is_some();
-        Some(Unfitness { cause: disk_hang.or(bucket_fault).or(link_fault)?, has_hung_disk })
+        let commands =
+            if disk_hang.is_some() { RunningCommands::AreStuck } else { RunningCommands::GoOn };
+        let cause = disk_hang.or(bucket_fault).or(link_fault)?;
+        Some(Unfitness { cause, commands, keeps_clients: false })
     }
 
     /// Sends requests only after one has failed.

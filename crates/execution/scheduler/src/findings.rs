@@ -13,8 +13,28 @@ pub type WorkerFindings = BTreeMap<String, String>;
 pub struct Unfitness {
     /// As for a finding.
     pub cause: String,
-    /// Whether running commands are stuck. With any other fault they go on.
-    pub has_hung_disk: bool,
+    /// What becomes of the commands that run there.
+    pub commands: RunningCommands,
+    /// Whether the node still serves its clients, because they may know no other one.
+    pub keeps_clients: bool,
+}
+
+impl Unfitness {
+    /// Whether the node answers 503 at `/healthz`, and refuses its clients.
+    pub const fn sends_clients_away(&self) -> bool {
+        !self.keeps_clients
+    }
+}
+
+/// What becomes of the running commands of a worker that has stepped aside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunningCommands {
+    /// They go on, because they may outlast the fault.
+    GoOn,
+    /// Their outputs could not be stored, so those that suit another worker move there.
+    Move,
+    /// The disk hangs, so the worker gives up all of them.
+    AreStuck,
 }
 
 /// The worker's last tasks have all ended with a fault.

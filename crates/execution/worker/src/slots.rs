@@ -15,7 +15,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_scheduler::{
-    Dispatch, FromWorker, Outcome, Task, ToWorker, WorkerOffer, findings::Unfitness,
+    Dispatch, FromWorker, Outcome, Task, ToWorker, WorkerOffer,
+    findings::{RunningCommands, Unfitness},
 };
 use futures::future::OptionFuture;
 use tokio::{
@@ -193,7 +194,7 @@ impl WorkerLoop {
                 Some(()) = OptionFuture::from(self.auto.as_mut().map(|it| it.due(self.table.usage()))) => self.adjust_slots(),
                 () = self.warming.ended() => {}
                 result = self.probing.next_result() => self.report(result),
-                _ = ticks.tick() => self.table.tick(Instant::now()),
+                _ = ticks.tick() => self.on_tick(),
                 () = shutdown.deadline() => match shutdown {
                     ShutdownPhase::Killing(_) => break,
                     ShutdownPhase::Serving | ShutdownPhase::Draining(_) => {
@@ -237,10 +238,18 @@ impl WorkerLoop {
         }
     }
 
+    fn on_tick(&mut self) {
+        self.table.tick(Instant::now());
+        // Repeated, because a suitable worker may attach at any time.
+        if self.unfit.borrow().as_ref().is_some_and(|it| it.commands == RunningCommands::Move) {
+            self.table.report_unable_to_store();
+        }
+    }
+
     fn on_fitness_changed(&mut self) {
         if let Some(unfitness) = &*self.unfit.borrow_and_update() {
             self.table.step_aside();
-            if unfitness.has_hung_disk {
+            if unfitness.commands == RunningCommands::AreStuck {
                 self.table.give_up_leases(Instant::now());
             }
             return;

@@ -19,7 +19,7 @@ struct Flags {
     /// Runs a single seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Breaks one part in each seed. 180 seeds in a row cover the matrix of outages.
+    /// Breaks one part in each seed. 200 seeds in a row cover the matrix of outages.
     #[arg(long)]
     outages: bool,
     /// Prints every event.

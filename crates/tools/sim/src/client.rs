@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -38,6 +38,8 @@ pub(crate) struct Clients {
     open: Mutex<BTreeSet<String>>,
     /// Output blobs reported to clients. They must stay readable.
     pub(crate) promised: Mutex<BTreeSet<Digest>>,
+    /// Set if clients know only this node.
+    pub(crate) only_host: OnceLock<Host>,
 }
 
 /// One action of one client.
@@ -84,7 +86,12 @@ enum Outcome {
 impl Clients {
     pub(crate) fn new(cluster: &Arc<Cluster>) -> Arc<Self> {
         let cluster = Arc::clone(cluster);
-        Arc::new(Self { cluster, open: Mutex::default(), promised: Mutex::default() })
+        Arc::new(Self {
+            cluster,
+            open: Mutex::default(),
+            promised: Mutex::default(),
+            only_host: OnceLock::new(),
+        })
     }
 
     pub(crate) fn open(&self) -> Vec<String> {
@@ -325,6 +332,9 @@ impl Clients {
 
     /// Clients use only the nodes without slots, if there are any. Those come first.
     fn random_host(&self) -> Host {
+        if let Some(host) = self.only_host.get() {
+            return *host;
+        }
         let machines = &self.cluster.machines;
         let without_slots = machines.iter().filter(|it| it.offer.slots == 0).count();
         self.cluster.world.below(if without_slots > 0 { without_slots } else { machines.len() })

@@ -1,6 +1,6 @@
 //! Simulated machines and nodes, and the calls that clients make to them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, atomic::Ordering::Relaxed};
 
 use bbb_digest::{Digest, Function};
 use bbb_lifecycle::TaskGroup;
@@ -195,6 +195,7 @@ impl Node {
 
     /// Serves one call, as long as its client listens.
     async fn serve(&self, cluster: &Cluster, request: Request, client: StreamEnds<Response, ()>) {
+        self.vitals.has_had_clients.store(true, Relaxed);
         let answer = async {
             let last = match request {
                 Request::Write(blobs) => self.write(blobs).await,

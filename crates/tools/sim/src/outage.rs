@@ -4,8 +4,8 @@
 //! - Unless no node can work, each action of a client that retries ends within [`ACTION_WITHIN`].
 //! - Within [`TAKES_EFFECT_WITHIN`], each node knows of a revocation or refuses its clients. A node
 //!   that has confirmed it knows at once.
-//! - Nobody steps aside for a fault that is short, that only slows, or that all nodes with
-//!   clients have.
+//! - Nobody sends its clients away for a fault that is short, that only slows, or that all nodes
+//!   with clients have.
 //! - Only the node with the fault steps aside, at most once, and it returns after the repair.
 
 use std::{
@@ -66,6 +66,8 @@ pub struct Outage {
     pub lasts: bool,
     /// How many of the oldest nodes have no slots. If there are any, clients use only them.
     pub without_slots: usize,
+    /// Whether clients know only the leader, as without a load balancer.
+    pub has_one_address: bool,
 }
 
 impl Outage {
@@ -82,6 +84,7 @@ impl Outage {
                         node,
                         lasts,
                         without_slots: 0,
+                        has_one_address: false,
                     }));
                 }
             }
@@ -90,7 +93,10 @@ impl Outage {
         let fronted =
             cells.iter().filter(|it| matches!(it.part, Disk | Bucket) && it.node != Some(2));
         let fronted = Vec::from_iter(fronted.map(|&cell| Self { without_slots: 2, ..cell }));
-        [cells, fronted].concat()
+        let direct = cells.iter().filter(|it| it.lasts && it.mode != Mode::Slow);
+        let direct = direct.filter(|it| it.part != Clock && matches!(it.node, Some(0 | 2)));
+        let direct = Vec::from_iter(direct.map(|&cell| Self { has_one_address: true, ..cell }));
+        [cells, fronted, direct].concat()
     }
 
     fn hits(self, host: Host) -> bool {
@@ -100,6 +106,9 @@ impl Outage {
     /// Returns some time after the repair.
     pub(crate) async fn run(self, cluster: &Arc<Cluster>, clients: &Arc<Clients>) {
         let length = if self.lasts { FOR_GOOD } else { MOMENT };
+        if self.has_one_address {
+            clients.only_host.get_or_init(|| LEADER);
+        }
         self.start_actions(cluster, clients, length);
         sleep(BEGINS_AT).await;
         note!(cluster.world, "{self:?} begins");
@@ -114,7 +123,10 @@ impl Outage {
         tokio::join!(self.check_revocation(cluster), repair);
         HOSTS.into_iter().for_each(|host| cluster.judge.fault_ended(host));
         for (host, node) in nodes(cluster) {
-            let may_step_aside = self.lasts && self.mode != Mode::Slow && self.node == Some(host);
+            let may_step_aside = self.lasts
+                && self.mode != Mode::Slow
+                && self.node == Some(host)
+                && !self.hits_all_addresses();
             let steps = node.vitals.steps_aside.load(Relaxed);
             if steps > may_step_aside.into() {
                 cluster.world.report_violation(format!("node {host} stepped aside {steps} times"));
@@ -148,9 +160,14 @@ impl Outage {
         }
     }
 
-    /// Whether no node can work until the repair.
+    /// Whether each node that clients know has the fault.
+    fn hits_all_addresses(self) -> bool {
+        self.node.is_none_or(|host| self.has_one_address && host == LEADER)
+    }
+
+    /// Whether no node that clients know can work until the repair.
     fn stops_all(self) -> bool {
-        self.node.is_none()
+        self.hits_all_addresses()
             && matches!(self.part, Part::Disk | Part::Bucket)
             && self.mode != Mode::Slow
     }
@@ -194,6 +211,10 @@ impl Outage {
             unaware().filter(|(_, node)| confirmed.contains(&node.view.borrow().me().name))
         {
             cluster.world.report_violation(format!("node {host} confirmed what it does not know"));
+        }
+        // The only node that clients know keeps them, also if it cannot read the revocation.
+        if self.has_one_address && self.stops_all() {
+            return;
         }
         sleep(TAKES_EFFECT_WITHIN).await;
         for (host, _) in unaware().filter(|(_, node)| !*node.vitals.is_refusing.borrow()) {

@@ -32,7 +32,9 @@ pub(crate) struct Vitals {
     pub(crate) unfit: watch::Sender<Option<Unfitness>>,
     /// Whether the port sends its clients away.
     pub(crate) is_refusing: watch::Sender<bool>,
+    /// How often it has begun to.
     pub(crate) steps_aside: AtomicU32,
+    pub(crate) has_had_clients: AtomicBool,
     /// Set once the node serves its peers. It refers back to this, so it is weak.
     pub(crate) fitness: OnceLock<Weak<Fitness>>,
     pub(crate) knows_revocation: AtomicBool,
@@ -62,6 +64,7 @@ impl Vitals {
             unfit: watch::Sender::default(),
             is_refusing: watch::Sender::default(),
             steps_aside: AtomicU32::new(0),
+            has_had_clients: AtomicBool::new(false),
             fitness: OnceLock::new(),
             knows_revocation: AtomicBool::new(false),
             revocations: SyncedList::new(Revocations, folder, None).into(),
@@ -114,12 +117,13 @@ impl Vitals {
 
     async fn refuse_while_unfit(&self) {
         let mut unfit = self.unfit.subscribe();
-        while unfit.changed().await.is_ok() {
-            if self.is_unfit() {
-                self.steps_aside.fetch_add(1, Relaxed);
-                time::sleep(BALANCER_LAG).await;
-            }
-            self.is_refusing.send_replace(self.is_unfit());
+        let sends_away = |it: &Option<_>| it.as_ref().is_some_and(Unfitness::sends_clients_away);
+        while unfit.wait_for(sends_away).await.is_ok() {
+            self.steps_aside.fetch_add(1, Relaxed);
+            time::sleep(BALANCER_LAG).await;
+            self.is_refusing.send_replace(true);
+            let _never_closed = unfit.wait_for(|it| !sends_away(it)).await.is_ok();
+            self.is_refusing.send_replace(false);
         }
     }
 }
@@ -128,6 +132,10 @@ impl Vitals {
 impl LocalNode for Vitals {
     fn disk_hang(&self) -> Option<String> {
         self.disk_hangs.load(Relaxed).then(|| "the disk hangs".to_owned())
+    }
+
+    fn has_had_clients(&self) -> bool {
+        self.has_had_clients.load(Relaxed)
     }
 
     async fn catch_up(&self) -> bool {

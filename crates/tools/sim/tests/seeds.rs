@@ -102,7 +102,14 @@ fn finds_half_dead_nodes_that_stay_in_service() {
         (Part::Bucket, Mode::Fails, "still takes a revoked token"),
         (Part::Links, Mode::Hangs, "has not ended"),
     ] {
-        let outage = Some(Outage { part, mode, node: Some(2), lasts: true, without_slots: 0 });
+        let outage = Some(Outage {
+            part,
+            mode,
+            node: Some(2),
+            lasts: true,
+            without_slots: 0,
+            has_one_address: false,
+        });
         let violations = run_with(1, outage, Some(Sabotage::NeverStepAside)).violations;
         assert!(violations.iter().any(|it| it.contains(expected)), "{part:?}: {violations:?}");
         assert_eq!(run_with(1, outage, None).violations, [""; 0], "{part:?}");
@@ -112,8 +119,29 @@ fn finds_half_dead_nodes_that_stay_in_service() {
 #[test]
 fn nodes_without_slots_step_aside_for_each_other_but_not_for_a_worker() {
     for node in [Some(0), None] {
-        let outage =
-            Outage { part: Part::Bucket, mode: Mode::Fails, node, lasts: true, without_slots: 2 };
+        let outage = Outage {
+            part: Part::Bucket,
+            mode: Mode::Fails,
+            node,
+            lasts: true,
+            without_slots: 2,
+            has_one_address: false,
+        };
+        assert_eq!(run_with(1, Some(outage), None).violations, [""; 0], "{outage:?}");
+    }
+}
+
+#[test]
+fn the_only_node_that_clients_know_keeps_them() {
+    for part in [Part::Bucket, Part::LinksIn] {
+        let outage = Outage {
+            part,
+            mode: Mode::Hangs,
+            node: Some(0),
+            lasts: true,
+            without_slots: 0,
+            has_one_address: true,
+        };
         assert_eq!(run_with(1, Some(outage), None).violations, [""; 0], "{outage:?}");
     }
 }

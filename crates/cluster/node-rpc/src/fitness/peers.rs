@@ -9,7 +9,7 @@ use std::{
 
 use bbb_membership::{ClusterView, Member, MemberId};
 use bbb_sync::lock;
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::join_all, stream};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
@@ -31,6 +31,13 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a probe answers further questions. Some servers take one write a second to a key.
 const PROBE_VALID_FOR: Duration = Duration::from_secs(2);
 
+/// What a substitute takes over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Takes {
+    Actions,
+    Clients,
+}
+
 impl Fitness {
     /// The service for peers.
     pub fn service(self: &Arc<Self>) -> ConditionServer<Self> {
@@ -49,27 +56,30 @@ impl Fitness {
         join_all(peers(&view, |_| true).into_iter().map(ask)).await
     }
 
-    /// Whether a node without a fault can take this node's clients.
+    /// Whether there is a node without a fault that `takes` over. If this node has lost the bucket
+    /// and `probes` is set, that node must show that it has not.
     ///
-    /// A load balancer in front of nodes without slots knows no workers. So a worker stands in only
-    /// for the last of those nodes, and only while it has clients of its own. A node that is cut
-    /// off from the scheduler can execute nothing, and takes any peer's word.
-    pub(super) async fn has_substitute(&self) -> bool {
+    /// A load balancer in front of nodes without slots knows no workers. So a worker takes the
+    /// clients only of the last of those nodes. A node that is cut off from the scheduler may be
+    /// cut off from its substitute too, so it has any peer ask on its behalf.
+    pub(super) async fn has_substitute(&self, takes: Takes, probes: bool) -> bool {
         let view = self.view();
         let has_slots = |member: &Member| member.properties.slots > 0;
         let is_cut_off = self.sources.dispatch.contact().silence() > MAX_SILENCE;
-        let needs_clients = !has_slots(view.own()) && !is_cut_off;
-        let skips_workers = needs_clients && !view.others().all(has_slots);
+        let skips_workers = !is_cut_off && !has_slots(view.own()) && !view.others().all(has_slots);
         let mut asked = peers(&view, |member| !(skips_workers && has_slots(member)));
         asked.sort_by_cached_key(|_| bbb_sync::random());
-        asked.truncate(MAX_ASKED);
-        // A peer whose bucket is merely slow fails the probe, and is no reason to return.
-        let probes_bucket = self.has_lost_bucket.load(Relaxed) && !self.has_stepped_aside();
-        let request = CheckRequest { probes_bucket, needs_clients };
+        // Few nodes of a large cluster may have had clients, so a sample would miss them.
+        let needs_clients = takes == Takes::Clients;
+        if !needs_clients || is_cut_off {
+            asked.truncate(MAX_ASKED);
+        }
+        let probes_bucket = probes && self.has_lost_bucket.load(Relaxed);
+        let request = CheckRequest { probes_bucket, needs_clients, asks_others: is_cut_off };
         let ask = |node| async move {
             self.confirms(&node, "/bbb.peer.v1.Condition/Check", request).await
         };
-        FuturesUnordered::from_iter(asked.into_iter().map(ask)).any(ready).await
+        stream::iter(asked).map(ask).buffer_unordered(MAX_ASKED).any(ready).await
     }
 
     async fn confirms(
@@ -89,11 +99,6 @@ impl Fitness {
             && !self.has_lost_bucket.load(Relaxed)
             && self.sources.node.disk_hang().is_none()
             && self.sources.dispatch.contact().silence() < SUSPECT_SILENCE
-    }
-
-    async fn serves_clients(&self) -> bool {
-        self.view().own().properties.slots == 0
-            || self.sources.dispatch.counts().await.unwrap_or_default().unfinished > 0
     }
 
     async fn can_use_bucket(&self) -> bool {
@@ -117,10 +122,13 @@ impl Condition for Fitness {
         &self,
         request: Request<CheckRequest>,
     ) -> Result<Response<Confirmation>, Status> {
-        let CheckRequest { probes_bucket, needs_clients } = request.into_inner();
+        let CheckRequest { probes_bucket, needs_clients, asks_others } = request.into_inner();
         confirm_if(
             self.seems_fit()
-                && (!needs_clients || self.serves_clients().await)
+                && (!needs_clients
+                    || self.sources.node.has_had_clients()
+                    // A fit node is not cut off, so its question goes no further.
+                    || asks_others && self.has_substitute(Takes::Clients, /* probes */ false).await)
                 && (!probes_bucket || self.can_use_bucket().await),
         )
     }

@@ -249,6 +249,13 @@ impl TaskTable {
         self.return_tasks(|entry| !entry.has_begun());
     }
 
+    /// Lets the scheduler move the running commands to other workers.
+    pub(super) fn report_unable_to_store(&mut self) {
+        if self.is_attached && !self.leases.is_empty() {
+            self.report(FromWorker::CannotStore);
+        }
+    }
+
     /// Stops all tasks and returns their leases at once, because a task on a hung disk cannot stop.
     pub(super) fn give_up_leases(&mut self, now: Instant) {
         self.return_tasks(|_| true);
