@@ -21,12 +21,12 @@ SIZES = {"--cache_size": "2GiB", "--memory": "256MiB"}
 
 
 class Node:
-    def __init__(self, binary: Path, folder: Path, slots: int | str, flags: Sequence[str], prelude: str) -> None:
+    def __init__(self, binary: Path, folder: Path, slots: int | str, flags: Sequence[str], prelude: str, port: int = 0) -> None:
         """`prelude` is a shell command that the node's process runs first."""
         self.name = folder.name
         self.folder = folder
         self.slots = slots
-        self.port = loopback.free_port()
+        self.port = port or loopback.free_port()
         self.gossip_port = loopback.free_port()
         self._process: subprocess.Popen[bytes] | None = None
         self._command = [

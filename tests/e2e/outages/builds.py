@@ -20,7 +20,8 @@ RAN_AGAIN = "ran again"
 class Build:
     """A package that no other build shares an action with. Builds that run at the same time need different Bazel servers."""
 
-    def __init__(self, name: str, server: str = "first") -> None:
+    def __init__(self, name: str, server: str = "first", step: str = "sleep 1") -> None:
+        """Each command but those at the gate begins with `step`."""
         self.gate = Path(os.environ["GATES"], name)
         self._name = name
         self._server = server
@@ -30,7 +31,7 @@ class Build:
         at_gate = f"[ ! -e {self.gate}.reached ] || echo {RAN_AGAIN}; until [ -e {self.gate} ]; do sleep 0.5; done"
         rules = []
         for level in range(LEVELS):
-            wait = at_gate if level == 1 else "sleep 1"
+            wait = at_gate if level == 1 else step
             for chain in range(CHAINS):
                 out, source = f"{chain}-{level}", f"{chain}-{level - 1}" if level else "source"
                 rules.append(f'genrule(name="make{out}", srcs=["{source}"], outs=["{out}"], cmd="{wait}; (cat $<; echo {out}) >$@")')

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from builds import Build
-from faults import dropped, frozen
+from faults import crowded, dropped, frozen
 from lab.loopback import HOST
 from lab.node import Node
 from lab.reference.deployment import SLOTS, Deployment
@@ -21,6 +21,8 @@ from lab.reference.servers import until
 
 # The empty blob, which a node serves without its bucket.
 BLOB = "/cas/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
+# Under half of what the small machine offers, and more than other programs leave of it.
+LARGE_STEP = "dd if=/dev/zero of=/dev/null bs=300M count=1 status=none; sleep 3"
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,8 @@ class Drill:
     # The alerts that fire if the event lasts. If the build waits or fails, the drill lasts until they have.
     alerts: tuple[str, ...] = ()
     flags: tuple[str, ...] = ()
+    balancers: tuple[str, ...] = ("haproxy", "nginx")
+    step: str = "sleep 1"
 
 
 def wait_until_aside(site: Deployment, node: Node) -> None:
@@ -150,6 +154,21 @@ def scale_in_with_pending_writes(site: Deployment, build: Build) -> Iterator[Non
     until("all is uploaded", lambda: site.metric("buildbuildbuild_write_back_pending ") == 0)
 
 
+@contextmanager
+def other_programs_crowd_a_worker(site: Deployment, _: Build) -> Iterator[None]:
+    with crowded():
+        yield
+    Build(f"{site.name}-afterwards", step=LARGE_STEP).run(site.bazel_flags())
+
+
+@contextmanager
+def bucket_hangs_for_the_only_address(site: Deployment, _: Build) -> Iterator[None]:
+    (first,) = site.fronts
+    with dropped(f"tcp dport {site.buckets[first].port}"):
+        yield
+        assert site.health(first) == 200 and 'finding="unfit"' not in first.log()
+
+
 DRILLS = [
     Drill(ordinary_day, "passes"),
     Drill(bucket_refuses_a_worker_briefly, "passes"),
@@ -161,4 +180,6 @@ DRILLS = [
     Drill(link_to_the_leader_is_cut, "repeats commands", "node-2", ("BbbFinding",)),
     Drill(all_restart_and_workers_later, "repeats commands"),
     Drill(scale_in_with_pending_writes, "passes", "takes no writes", ("BbbBucketFailing",), flags=("--write_back",)),
+    Drill(other_programs_crowd_a_worker, "passes", "(?s)node-3.*ran out of memory", ("BbbWorkerFinding",), balancers=("haproxy",), step=LARGE_STEP),
+    Drill(bucket_hangs_for_the_only_address, "waits", "The bucket fails for node-1", ("BbbBucketFailing",), balancers=("none",)),
 ]

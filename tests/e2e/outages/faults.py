@@ -1,9 +1,17 @@
-"""Faults of disks and links. Each lasts for a `with` block."""
+"""Faults of disks, memory and links. Each lasts for a `with` block."""
 
+import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from lab.reference.servers import until
+
+CGROUPS = Path("/sys/fs/cgroup")
+HAS_V1 = (CGROUPS / "memory").is_dir()
+# The cgroup that stands for the machine of one worker. The worker and other programs each have a cgroup below it.
+MACHINE = CGROUPS / ("memory" if HAS_V1 else "") / f"bbb-drill-{os.getpid()}"
 
 
 @contextmanager
@@ -25,6 +33,40 @@ def frozen(disk: Path) -> Iterator[None]:
     script = 'trap "" PIPE TERM; fsfreeze --freeze "$0" || exit; echo frozen; read -r _; fsfreeze --unfreeze "$0"'
     with subprocess.Popen(["sh", "-c", script, disk], stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True) as shell:
         assert shell.stdout and shell.stdout.readline()
+        yield
+
+
+@contextmanager
+def small_machine() -> Iterator[str]:
+    """Makes a machine of 1 GiB. Gives a shell command that moves its shell there."""
+
+    def remove() -> bool:
+        with suppress(OSError):
+            for folder, _, _ in os.walk(MACHINE, topdown=False):
+                Path(folder).rmdir()
+        return not MACHINE.exists()
+
+    MACHINE.mkdir()
+    try:
+        (MACHINE / ("memory.limit_in_bytes" if HAS_V1 else "memory.max")).write_text("1G")
+        (MACHINE / ("memory.swappiness" if HAS_V1 else "memory.swap.max")).write_text("0")
+        if not HAS_V1:
+            (MACHINE / "cgroup.subtree_control").write_text("+memory")
+        for name in ("worker", "others"):
+            (MACHINE / name).mkdir()
+        yield f"echo $$ >{MACHINE}/worker/cgroup.procs"
+    finally:
+        until("the machine's processes have ended", remove)
+
+
+@contextmanager
+def crowded() -> Iterator[None]:
+    """Other programs take 720 MiB of the small machine. Each holds its buffer until its output is read."""
+    script = f"echo $$ >{MACHINE}/others/cgroup.procs; exec dd if=/dev/zero bs=120M count=1"
+    with ExitStack() as stack:
+        for _ in range(6):
+            program = stack.enter_context(subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE))
+            assert program.stdout and program.stdout.read(1)
         yield
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from builds import CHAINS, LEVELS, RAN_AGAIN, Build
-from drills import DRILLS, Drill, link_to_the_leader_is_cut
-from faults import dropped, own_disk
+from drills import DRILLS, Drill, link_to_the_leader_is_cut, other_programs_crowd_a_worker
+from faults import dropped, own_disk, small_machine
 from lab.loopback import free_port
 from lab.reference.deployment import Deployment, Variant
 from lab.reference.servers import until
@@ -33,12 +33,14 @@ def deploy(name: str, cleanup: ExitStack, variant: Variant) -> Deployment:
     return Deployment(Path(os.environ["BBB_WORK"], "faulty", name), cleanup, int(os.environ["S3_PORT"]), variant)
 
 
-@pytest.fixture(params=["haproxy", "nginx"])
-def site(request: pytest.FixtureRequest, drill: Drill, cleanup: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Deployment:
+@pytest.fixture
+def site(balancer: str, drill: Drill, cleanup: ExitStack, monkeypatch: pytest.MonkeyPatch) -> Deployment:
     if has_groups := drill.event is link_to_the_leader_is_cut:
         # The sandbox does not start as root with another group.
         monkeypatch.setenv("BBB_SANDBOX", "none")
-    return deploy(f"{request.param}-{drill.event.__name__}", cleanup, Variant(request.param, drill.flags, has_groups=has_groups))
+    prelude = cleanup.enter_context(small_machine()) if drill.event is other_programs_crowd_a_worker else "true"
+    variant = Variant(balancer, drill.flags, has_groups=has_groups, worker_prelude=prelude)
+    return deploy(f"{balancer}-{drill.event.__name__}", cleanup, variant)
 
 
 def check_nothing_is_lost(site: Deployment, acknowledged_levels: dict[Build, int]) -> None:
@@ -51,9 +53,12 @@ def check_nothing_is_lost(site: Deployment, acknowledged_levels: dict[Build, int
     site.command("bucket", "check", f"--config={site.folder}/this-machine.env")
 
 
-@pytest.mark.parametrize("drill", DRILLS, ids=lambda drill: drill.event.__name__)
+@pytest.mark.parametrize(
+    ("balancer", "drill"),
+    [pytest.param(balancer, drill, id=f"{balancer}-{drill.event.__name__}") for drill in DRILLS for balancer in drill.balancers],
+)
 def test_drill(site: Deployment, drill: Drill) -> None:
-    build = Build(site.name)
+    build = Build(site.name, step=drill.step)
     with build.running(site.bazel_flags()):
         build.wait_at_gate()
         with drill.event(site, build):

@@ -32,6 +32,7 @@ class TlsNode(Node):
 
 @dataclass(frozen=True)
 class Variant:
+    # With "none", this is the cluster of docs/start/cluster.md: clients know only the first of three nodes with slots.
     balancer: str = "haproxy"
     # For `init`, and for that and the external worker.
     flags: Sequence[str] = ()
@@ -40,6 +41,8 @@ class Variant:
     disk: Callable[[Path], AbstractContextManager[object]] = nullcontext
     # Makes a node's port to the bucket its group id too, by which nft knows its packets.
     has_groups: bool = False
+    # A shell command that the first of `workers` runs first.
+    worker_prelude: str = "true"
 
 
 class Deployment:
@@ -61,9 +64,12 @@ class Deployment:
             (folder / name).write_text((folder / name).read_text().replace(":1234", f":{PORT}"))
         self.admin = dict(word.split("=", 1) for word in shlex.split((self.folder / "admin.env").read_text()) if word != "export")
         self._tls = ssl.create_default_context(cafile=self.admin["BBB_TLS_CERTIFICATE"])
-        self.fronts = [self.add_node(slots=0) for _ in range(2)]
-        self.workers = [self.add_node(SLOTS) for _ in range(2)]
-        self.servers.balancer(variant.balancer, PORT, [node.port for node in self.fronts])
+        if variant.balancer == "none":
+            self.fronts = [self.add_node(SLOTS, port=PORT)]
+        else:
+            self.fronts = [self.add_node(slots=0) for _ in range(2)]
+            self.servers.balancer(variant.balancer, PORT, [node.port for node in self.fronts])
+        self.workers = [self.add_node(SLOTS, prelude=variant.worker_prelude), self.add_node(SLOTS)]
         self.prometheus = Prometheus(self.servers, self.new_token("metrics/prometheus"))
         self.update_targets()
         worker_flags = [*variant.sandbox_flags, f"--tls_certificate={self.folder}/ca.pem"]
@@ -80,13 +86,13 @@ class Deployment:
     def nodes(self) -> list[Node]:
         return [node for node in self.buckets if node.is_running]
 
-    def add_node(self, slots: int, *own_flags: str) -> Node:
+    def add_node(self, slots: int, *own_flags: str, port: int = 0, prelude: str = "true") -> Node:
         bucket = BucketProxy(self.servers, self._minio_port)
         flags = [f"--config={self.folder}/other-machines.env", f"--endpoint=http://{HOST}:{bucket.port}", *own_flags]
-        prelude = "unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY"
+        prelude += " && unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY"
         if self._variant.has_groups:
             prelude += f' && set -- setpriv --regid={bucket.port} --clear-groups "$@"'
-        node = TlsNode(BINARY, self.folder / f"node-{len(self.buckets) + 1}", slots, flags, prelude)
+        node = TlsNode(BINARY, self.folder / f"node-{len(self.buckets) + 1}", slots, flags, prelude, port)
         self.buckets[node] = bucket
         self._equip(node)
         self.start(node)
