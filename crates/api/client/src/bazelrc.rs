@@ -86,17 +86,19 @@ pub struct BazelOptions {
 }
 
 impl BazelOptions {
-    /// The options without `--config` if they name a server, or else those of the first config that
-    /// does.
-    pub fn of(lines: &[BazelrcLine]) -> Self {
+    /// The options that name a server: those without `--config`, and then those of each config in
+    /// the order of the lines.
+    pub fn with_servers(lines: &[BazelrcLine]) -> impl Iterator<Item = Self> {
         let has_server = |options: &Self| {
             options.last("remote_executor").or(options.last("remote_cache")).is_some()
         };
         let names_server =
             |line: &&BazelrcLine| line.words.iter().any(|word| word.starts_with("--remote_"));
         let configs = lines.iter().filter(names_server).filter_map(|line| line.config.clone());
-        let candidates = std::iter::once(None).chain(configs.map(Some).take(MAX_CONFIGS));
-        candidates.map(|config| Self::with(lines, config)).find(has_server).unwrap_or_default()
+        let mut seen = BTreeSet::new();
+        let configs = configs.filter(move |it| seen.insert(it.clone())).take(MAX_CONFIGS);
+        let candidates = std::iter::once(None).chain(configs.map(Some));
+        candidates.map(move |config| Self::with(lines, config)).filter(has_server)
     }
 
     /// The options without `--config`, and those with each config that the lines define.
@@ -192,7 +194,7 @@ mod tests {
     fn the_server_is_found_after_many_other_remote_options() {
         let text = "build:slow --remote_timeout=600\n".repeat(500)
             + "build:ci --remote_cache=grpc://cache";
-        let options = BazelOptions::of(&bazelrc_lines(&text));
+        let options = BazelOptions::with_servers(&bazelrc_lines(&text)).next().unwrap();
         assert_eq!(options.config(), Some("ci"));
         assert_eq!(options.last("remote_cache"), Some("grpc://cache"));
     }

@@ -1,6 +1,6 @@
 //! The checks of `doctor` for a client's `.bazelrc` against the settings of this node.
 
-use std::path::Path;
+use std::{cmp::Reverse, path::Path};
 
 use bbb_client::{BazelOptions, read_bazelrc};
 use bbb_textfile::BazelrcLine;
@@ -18,9 +18,8 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
         Ok(lines) => lines,
         Err(what) => return check.error(what, "Nothing of it is checked.", "Correct the path."),
     };
-    let options = BazelOptions::of(&lines);
-    let Some(server) = options.last("remote_executor").or_else(|| options.last("remote_cache"))
-    else {
+    let options = options_for_this_cluster(&lines, settings);
+    let Some(server) = server_of(&options) else {
         return check.error(
             format!("{} sets neither --remote_executor nor --remote_cache", path.display()),
             "Bazel does not use the node.",
@@ -61,6 +60,33 @@ pub(super) fn check(mut check: Check<'_>, path: &Path, settings: &Settings) {
     }
 }
 
+/// A file may also have configs for other servers. The clearest sign of this cluster decides: its
+/// address, then the lines of `setup bazel --image`, then its port. Among equals, the first counts.
+fn options_for_this_cluster(lines: &[BazelrcLine], settings: &Settings) -> BazelOptions {
+    let own = Url::parse(&settings.grpc_url(settings.listen)).ok();
+    let public = settings.web_ui.public_url.as_deref().and_then(parse_url);
+    let generated = Vec::from_iter(lines.iter().filter_map(|it| image_platform(it, lines)));
+    let signs = |options: &BazelOptions| {
+        let url = server_of(options).and_then(parse_url)?;
+        let is_at =
+            |it: &Option<Url>| it.as_ref().is_some_and(|it| it.host_str() == url.host_str());
+        let has_port = url.port_or_known_default() == Some(settings.listen.port());
+        let is_generated = generated.iter().any(|&(name, _)| options.config() == Some(name));
+        Some((is_at(&own) && has_port, is_at(&public), is_generated, has_port))
+    };
+    BazelOptions::with_servers(lines).min_by_key(|it| Reverse(signs(it))).unwrap_or_default()
+}
+
+fn server_of(options: &BazelOptions) -> Option<&str> {
+    options.last("remote_executor").or_else(|| options.last("remote_cache"))
+}
+
+/// Without a scheme, Bazel uses TLS.
+fn parse_url(text: &str) -> Option<Url> {
+    let scheme = if text.contains("://") { "" } else { "grpcs://" };
+    Url::parse(&format!("{scheme}{text}")).ok()
+}
+
 /// A password must not be printed.
 fn without_login(url: &str) -> String {
     let Some((login, host)) = url.rsplit_once('@') else { return url.into() };
@@ -71,13 +97,11 @@ fn without_login(url: &str) -> String {
 /// check, because it may belong to a load balancer that terminates TLS.
 fn check_url(check: &mut Check<'_>, flag: &str, text: &str, settings: &Settings) {
     let fix = format!("Use --{flag}={}", settings.grpc_url(settings.listen));
-    // Without a scheme, Bazel uses TLS.
-    let full = if text.contains("://") { text.to_owned() } else { format!("grpcs://{text}") };
     let is_served = |url: &Url| match url.scheme() {
         "http" | "https" => flag == "remote_cache",
         scheme => ["grpc", "grpcs"].contains(&scheme),
     };
-    let Some(url) = Url::parse(&full).ok().filter(is_served) else {
+    let Some(url) = parse_url(text).filter(is_served) else {
         return check.error(
             format!("--{flag}={text} is no gRPC address"),
             "Bazel does not reach the node.",
@@ -285,7 +309,8 @@ mod tests {
             std::fs::write(folder.path().join(".bazelversion"), version).unwrap();
             let path = folder.path().join(".bazelrc");
             std::fs::write(&path, format!("build --remote_cache=grpc://node {flags}")).unwrap();
-            let found = truncating_version(&BazelOptions::of(&read_bazelrc(&path).unwrap()), &path);
+            let options = BazelOptions::with(&read_bazelrc(&path).unwrap(), None);
+            let found = truncating_version(&options, &path);
             assert_eq!(found, expected, "{flags} {version}");
         }
     }

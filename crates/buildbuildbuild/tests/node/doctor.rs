@@ -333,6 +333,24 @@ fn names_wrong_lines_of_a_bazelrc() {
 }
 
 #[test]
+fn judges_the_config_for_this_cluster_beside_an_older_one() {
+    let folder = DoctorFolder::new();
+    let generated = "build:remote --host_platform=//a:linux --extra_execution_platforms=//a:linux
+build:remote --noremote_upload_local_results --disk_cache=";
+    for (older, server, rest) in [
+        ("build:old --remote_executor=old.example", "grpc://node:0", ""),
+        ("build --remote_cache=grpc://127.0.0.1:9092", "grpc://node:0", ""),
+        ("build:old --remote_cache=grpc://old:0", "grpc://127.0.0.1:0", ""),
+        ("build:old --remote_cache=grpc://old:0", "grpcs://builds.example", ""),
+        ("build:old --remote_cache=grpc://old:0", "grpcs://balancer:443", generated),
+    ] {
+        folder.write("rc", &format!("{older}\r\nbuild:remote --remote_cache={server}\r\n{rest}"));
+        let text = format!("Bazel with --config=remote uses {server}");
+        folder.expect("--bazelrc=rc --public_url=https://builds.example", "ok bazelrc", &text);
+    }
+}
+
+#[test]
 fn names_a_config_that_caches_local_results_for_an_image() {
     let folder = DoctorFolder::new();
     let platform = "--host_platform=//a:linux --extra_execution_platforms=//a:linux";

@@ -273,7 +273,9 @@ fn a_lookup_in_a_lost_cache_is_retried_only_twice() {
     let folder = tempfile::tempdir().unwrap();
     run(folder.path(), &["init", "--dir=made", "--listen=127.0.0.1", "--worker_slots=0"]);
     let lines = bbb_client::read_bazelrc(&folder.path().join("made/bazelrc")).unwrap();
-    assert_eq!(bbb_client::BazelOptions::of(&lines).last("remote_retries"), Some("2"));
+    let options = bbb_client::BazelOptions::with(&lines, None);
+    assert_eq!(options.last("remote_retries"), Some("2"));
+    assert_eq!(options.last("experimental_build_event_upload_max_retries"), None);
 }
 
 #[test]

@@ -55,7 +55,8 @@ fn set_up_named(root: &TempDir, facts: &str, name: &str) -> anyhow::Result<Strin
 }
 
 fn remote_options(root: &TempDir) -> BazelOptions {
-    BazelOptions::of(&read_bazelrc(&root.path().join(".bazelrc")).unwrap())
+    let lines = read_bazelrc(&root.path().join(".bazelrc")).unwrap();
+    BazelOptions::with_servers(&lines).next().unwrap()
 }
 
 pub(super) fn read(root: &TempDir, name: &str) -> String {
