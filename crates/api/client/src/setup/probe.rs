@@ -63,7 +63,6 @@ impl ImageTools {
                 _ => messages.push(Printable(line).to_string()),
             }
         }
-        anyhow::ensure!(exit_code == 0, "{} (exit code {exit_code})", messages.join("\n"));
         let all = |key| {
             facts
                 .iter()
@@ -71,6 +70,16 @@ impl ImageTools {
                 .map(|&(_, value)| value)
         };
         let one = |key| all(key).next().map(str::to_owned);
+        // The toolchain is declared for the image's own architecture, and also builds the tools
+        // that run there.
+        if let (Some(compiler), Some(machine)) = (one("foreign"), one("machine")) {
+            anyhow::bail!(
+                "{compiler} compiles for another architecture than the image's {machine}; name \
+                 a compiler for {machine} with --compiler, or give --compiler=none and register \
+                 your own toolchain"
+            );
+        }
+        anyhow::ensure!(exit_code == 0, "{} (exit code {exit_code})", messages.join("\n"));
         let cpu = match all("machine").next() {
             Some("x86_64") => Cpu { constraint: "x86_64", flag: "k8", property: "amd64" },
             Some("aarch64" | "arm64") => {

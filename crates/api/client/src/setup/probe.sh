@@ -29,7 +29,8 @@ newest() {
 compile() { PATH=/bin:/usr/bin:/usr/local/bin "$cc" "$@"; }
 builds() { errors=$(compile -o probe.out "$@" 2>&1); }
 
-echo "machine=$(uname -m)"
+machine=$(uname -m)
+echo "machine=$machine"
 [ -x /bin/bash ] || echo "warning=the image has no /bin/bash, which Bazel needs for tests, genrules and Clang"
 for program in python3 ld.gold ld.lld ld.mold; do
   (PATH=/bin:/usr/bin:/usr/local/bin && first_of $program >/dev/null) || echo "lacks=$program"
@@ -47,10 +48,15 @@ case ${cc##*/} in *++*) fail "$cc would compile C as C++; name the C compiler wi
 
 echo 'int main(void) { return 0; }' >probe.c
 printf '#include <string>\nint main(int, char **words) { return std::string(*words).empty(); }\n' >probe.cc
-case $(compile -E -dM probe.c) in
+macros=$(compile -E -dM probe.c)
+case $macros in
   *__clang__*) kind=clang ;;
   *__GNUC__*) kind=gcc ;;
   *) fail "$cc is neither GCC nor Clang; name one with --compiler" ;;
+esac
+case $machine:$macros in
+  x86_64:*__x86_64__* | aarch64:*__aarch64__* | arm64:*__aarch64__*) ;;
+  x86_64:* | aarch64:* | arm64:*) echo "foreign=$cc" ;;
 esac
 version=$(compile -dumpversion)
 folder=${cc%/*} major=${version%%.*}

@@ -290,8 +290,8 @@ fn names_each_choice_that_it_overrides() {
     }
 }
 
-/// Runs the script with a PATH that has only `uname`, and this machine's C compiler under each of
-/// `names`.
+/// Runs the script with a PATH that has only `uname`, `cross-gcc`, and this machine's C compiler
+/// under each of `names`.
 fn probe(names: &[&str], variable: &str, flag: &str) -> anyhow::Result<Option<PathBuf>> {
     let folder = workspace(&[]);
     let path = env::var_os("PATH").unwrap();
@@ -301,6 +301,11 @@ fn probe(names: &[&str], variable: &str, flag: &str) -> anyhow::Result<Option<Pa
     for name in names {
         symlink(find("cc"), folder.path().join(name))?;
     }
+    // Stands in for a cross compiler.
+    let cross = folder.path().join("cross-gcc");
+    let flags = "-U__x86_64__ -U__aarch64__ -D__riscv";
+    fs::write(&cross, format!("#!/bin/sh\nexec '{}' {flags} \"$@\"\n", find("cc").display()))?;
+    fs::set_permissions(cross, fs::Permissions::from_mode(0o755))?;
     let output = Command::new("/bin/sh")
         .args(["-c", SCRIPT, "probe", flag])
         .current_dir(&folder)
@@ -323,9 +328,12 @@ fn the_script_takes_the_flag_or_else_the_variable_or_else_a_usual_name() {
     ] {
         assert_eq!(probe(names, variable, flag).unwrap(), expected.map(PathBuf::from));
     }
-    for (flag, expected) in
-        [("clang", "no program clang"), ("g++", "C as C++"), ("uname", "neither GCC")]
-    {
+    for (flag, expected) in [
+        ("clang", "no program clang"),
+        ("g++", "C as C++"),
+        ("uname", "neither GCC"),
+        ("cross-gcc", "another architecture"),
+    ] {
         let error = probe(&["gcc", "g++"], "", flag).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }

@@ -3,11 +3,14 @@
 Bazel's detection of a local compiler runs unchanged, but its commands are remote actions.
 """
 
-load("@%{repository}_detection//:defs.bzl", "RULES_CC", "VARIABLES", "detect")
-load(":detection.bzl", "reproducible")
+load("@%{repository}_detection//:defs.bzl", "IS_ON_CLIENT", "RULES_CC", "VARIABLES", "detect")
+load(":detection.bzl", "PLACE", "reproducible")
 
-# The config sets this variable to `image`.
-_PLACE = "BBB_DETECT_CC_IN"
+# With the value 1, a variable that names no usable program of the image counts as unset.
+_IGNORE_CLIENT_TOOLS = "BBB_IGNORE_CLIENT_TOOLS"
+
+# The variables that name a program which only coverage needs.
+_COVERAGE_TOOLS = ["GCOV", "BAZEL_LLVM_COV", "BAZEL_LLVM_PROFDATA"]
 
 # These describe the client. With the second, all variables would be copied into the toolchain.
 _IGNORED = ["PATH", "HOMEBREW_RUBY_PATH"]
@@ -19,6 +22,10 @@ _ACTION_PATH = "/usr/local/bin:/usr/bin:/bin"
 def _warn(text):
     # buildifier: disable=print
     print("WARNING: " + text)
+
+def _unsupported(reason):
+    fail("this workspace's rules_cc does not fit the files that `setup bazel` wrote, because %s. " % reason +
+         "Update buildbuildbuild and run `setup bazel --image` again with your earlier flags, or use an earlier rules_cc")
 
 def _quoted(text):
     return "'%s'" % text.replace("'", "'\\''")
@@ -32,23 +39,71 @@ def _shell(ctx, script, environment = {}):
     stdout, _, code = result.stdout.rpartition("\n")
     return struct(stdout = stdout, stderr = result.stderr, return_code = int(code))
 
-def _probe(ctx):
-    """Returns the lines of probe.sh as a dict."""
-    variable = ctx.os.environ.get("CC", "").strip()
+def _which(ctx, name):
+    return _shell(ctx, 'path=$(command -v %s) && [ -f "$path" ] && echo "$path"' % _quoted(name)).stdout.strip()
+
+def _reject(ctx, variable, problem, report = fail):
+    """Reports a variable whose program is unusable. A shell's variable looks like one of --repo_env, so only the user can waive it."""
+    setting = "%s=%s" % (variable, ctx.os.environ[variable])
+    if ctx.os.environ.get(_IGNORE_CLIENT_TOOLS) == "1":
+        _warn("%s is ignored, because of %s" % (setting, _IGNORE_CLIENT_TOOLS))
+        return
+    report("\n".join([
+        "the image cannot use %s: %s" % (setting, problem),
+        "%s comes from --repo_env, or from the environment of your shell." % variable,
+        "To have your remote builds ignore all variables whose programs the image cannot use, add this line to ~/.bazelrc:",
+        "    build:%{config} --repo_env=" + _IGNORE_CLIENT_TOOLS + "=1",
+    ]))
+
+def _probe(ctx, compiler):
+    """Returns the facts that probe.sh prints, and its error if it fails."""
     script = ctx.read(Label(":probe.sh")).replace("\r", "")
-    result = _shell(ctx, "set -- %s\n%s" % (_quoted(ctx.attr.compiler or variable), script))
-    facts = dict([it.split("=", 1) for it in result.stdout.splitlines() if "=" in it])
-    if result.return_code != 0 or "compiler" not in facts:
-        fail("cannot use the image's compiler:\n" + result.stdout)
+    result = _shell(ctx, "set -- %s\n%s" % (_quoted(compiler), script))
+    lines = result.stdout.splitlines()
+    facts = [it for it in lines if "=" in it.partition(" ")[0]]
+    messages = "\n".join([it for it in lines if it not in facts])
+    facts = dict([it.split("=", 1) for it in facts])
+    return facts, None if result.return_code == 0 and "compiler" in facts else messages or result.stdout
+
+def _find_compiler(ctx):
+    """Returns the facts of the compiler that --compiler, CC or the image chooses."""
+    variable = ctx.os.environ.get("CC", "").strip()
+    facts, error = _probe(ctx, ctx.attr.compiler or variable)
+    if error and variable and not ctx.attr.compiler:
+        _reject(ctx, "CC", error)
+        facts, error = _probe(ctx, "")
+    if error:
+        fail("cannot use the image's compiler:\n" + error)
     if ctx.attr.compiler and variable not in ["", ctx.attr.compiler, facts["found"], facts["compiler"]]:
         _warn("CC=%s is ignored, because `setup bazel` got --compiler=%s" % (variable, ctx.attr.compiler))
     return facts
 
-def _image_context(ctx, facts, labels):
-    """Returns a repository_ctx whose programs are the image's. `labels` gets each resolved label, by its path."""
+def _image_variables(ctx, facts):
+    """Returns the client's variables, without the programs and include folders that only the client has."""
     environ = {it: facts["default." + it] for it in _VARIABLES if "default." + it in facts}
     environ.update({it: ctx.os.environ[it] for it in _VARIABLES if it in ctx.os.environ})
     environ["CC"] = facts["compiler"]
+    for variable in ["AR"] + _COVERAGE_TOOLS:
+        program = environ.get(variable, "").strip()
+        if not program or facts.get("tool." + program) or _which(ctx, program):
+            continue
+        if variable in _COVERAGE_TOOLS:
+            _reject(ctx, variable, "it has no such program, so coverage can be empty", _warn)
+        else:
+            _reject(ctx, variable, "it has no such program")
+        if ctx.os.environ.get(_IGNORE_CLIENT_TOOLS) == "1":
+            environ.pop(variable)
+
+    # Each folder would be in the command of each action. A relative one would become a path on the client.
+    folders = environ.pop("CPLUS_INCLUDE_PATH", "").split(":")
+    folders = [it for it in folders if it.startswith("/") and _shell(ctx, "[ -d %s ]" % _quoted(it)).return_code == 0]
+    if folders:
+        environ["CPLUS_INCLUDE_PATH"] = ":".join(folders)
+    return environ
+
+def _image_context(ctx, facts, labels):
+    """Returns a repository_ctx whose programs are the image's. `labels` gets each resolved label, by its path."""
+    environ = _image_variables(ctx, facts)
 
     def path(name):
         if type(name) == "Label":
@@ -58,10 +113,12 @@ def _image_context(ctx, facts, labels):
     def which(name):
         found = facts.get("tool." + name)
         if found == None:
-            found = _shell(ctx, 'path=$(command -v %s) && [ -f "$path" ] && echo "$path"' % _quoted(name)).stdout.strip()
+            found = _which(ctx, name)
         return ctx.path(found) if found else None
 
-    def execute(arguments, environment = {}):
+    def execute(arguments, environment = {}, **others):
+        if others:
+            _unsupported("it runs a command with " + ", ".join(others))
         lines = []
         words = []
         for word in [str(it) for it in arguments]:
@@ -77,7 +134,11 @@ def _image_context(ctx, facts, labels):
             lines.append("export PATH=" + _ACTION_PATH)
         return _shell(ctx, "\n".join(lines + [" ".join([_quoted(it) for it in words])]), environment)
 
-    return struct(
+    def missing(name):
+        return lambda *_arguments, **_named: _unsupported("it calls repository_ctx." + name)
+
+    return struct(**dict(
+        {it: missing(it) for it in dir(ctx)},
         execute = execute,
         file = ctx.file,
         getenv = environ.get,
@@ -86,7 +147,7 @@ def _image_context(ctx, facts, labels):
         symlink = ctx.symlink,
         template = ctx.template,
         which = which,
-    )
+    ))
 
 def _resolve_loads(ctx, labels):
     """This repository cannot see the dependencies of rules_cc, so it loads the originals of linked files."""
@@ -103,30 +164,32 @@ def _toolchain_impl(ctx):
         'package(default_deprecation = "it needs --config=%{config}", default_visibility = ["//visibility:public"])',
         'filegroup(name = "cc-compiler-%{cpu}")',
     ]))
-    place = ctx.os.environ.get(_PLACE)
-    if not place:
+    if not ctx.os.environ.get(PLACE):
         return
-    if place != "client" and _shell(ctx, "[ -e BUILD ]").return_code == 0:
+    if not detect:
+        _unsupported("its function that detects a compiler has moved or changed")
+    if not IS_ON_CLIENT and _shell(ctx, "[ -e BUILD ]").return_code == 0:
         fail("Bazel needs --remote_executor to examine the image's compiler. Build without --config=%{config}, " +
-             "or add --repo_env=%s=client to use this machine's compiler" % _PLACE)
+             "or add --repo_env=%s=client to use this machine's compiler" % PLACE)
     labels = {}
-    image = _image_context(ctx, _probe(ctx), labels)
-    for variable in ["GCOV", "BAZEL_LLVM_COV", "BAZEL_LLVM_PROFDATA"]:
-        program = image.getenv(variable)
-        if program and not image.which(program):
-            _warn("the image lacks %s=%s, so coverage can be empty" % (variable, program))
-    detect(image, "%{cpu}", {})
+    image = _image_context(ctx, _find_compiler(ctx), labels)
+
+    # Bazel prints the next line with any error that the checks above cannot foresee.
+    detect(image, "%{cpu}", {})  # If a new rules_cc fails here, update buildbuildbuild and run `setup bazel --image` again.
     _resolve_loads(ctx, labels)
 
 _toolchain = repository_rule(
     _toolchain_impl,
     attrs = {"compiler": attr.string()},
-    environ = _VARIABLES + [_PLACE],
-    remotable = True,
+    # This keeps the repository out of `bazel vendor`.
+    configure = True,
+    environ = _VARIABLES + [PLACE, _IGNORE_CLIENT_TOOLS],
+    # The commands of a remotable rule need the executor whenever one is set, even with --remote_local_fallback.
+    remotable = not IS_ON_CLIENT,
 )
 
 def repository(name = "%{repository}"):
-    _toolchain(name = name, **_ATTRIBUTES)
+    _toolchain(name = name, **({"compiler": _ATTRIBUTES["compiler"]} if IS_ON_CLIENT else _ATTRIBUTES))
 
 def _extension_impl(module_ctx):
     repository()
