@@ -4,17 +4,21 @@
 
 import os
 import subprocess
+import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
 import pytest
-from lab.bazel import Bazel
+from lab.bazel import TIMEOUT_S, Bazel
 
 BINARY = os.environ["BBB_BINARY"]
 WORK = Path(os.environ["BBB_WORK"])
 CERTIFICATE = WORK / "certificate.pem"
 TOKEN = "token-of-this-suite"
+# Twice as long as Bazel retries its build events by default.
+OUTAGE_S = 20
 # The third action runs a command of the test. The last one needs the output of the first.
 BUILD = """
 genrule(name = "first", outs = ["1"], cmd = "echo cached >$@")
@@ -34,12 +38,16 @@ def bazel(request: pytest.FixtureRequest) -> Iterator[Bazel]:
         yield bazel
 
 
-@contextmanager
-def node_of_init(folder: Path, slots: int) -> Iterator[subprocess.Popen[bytes]]:
+def node_of_init(folder: Path, slots: int) -> AbstractContextManager[subprocess.Popen[bytes]]:
     flags = ["--listen=127.0.0.1", "--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--autojoin_udp=false"]
     flags += [f"--tls_cert={CERTIFICATE}", f"--tls_key={WORK}/key.pem", f"--required_header=x-build-key={TOKEN}"]
     flags += [f"--cache_dir={folder}/cache", "--cache_size=1GiB", f"--worker_slots={slots}"]
     subprocess.run([BINARY, "init", f"--dir={folder}", *flags], cwd=folder, check=True)
+    return running_node(folder)
+
+
+@contextmanager
+def running_node(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([BINARY, f"--config={folder}/this-machine.env"]) as node:
         try:
             patience = ["--retry", "120", "--retry-delay", "1", "--retry-connrefused"]
@@ -68,6 +76,17 @@ def test_a_build_passes_when_its_cache_goes_away(bazel: Bazel, command: str, tmp
         assert "2 remote cache hit" in build(bazel, fault=f"kill -9 {node.pid}")
     assert "4 local" in build(bazel)
     assert "Remote Cache" not in build(bazel, "--config=no-cluster")
+
+
+def test_build_events_outlast_a_restart(bazel: Bazel, tmp_path: Path) -> None:
+    with node_of_init(tmp_path, 1) as node, ThreadPoolExecutor() as pool:
+        configure(bazel, (tmp_path / "bazelrc").read_text())
+        # Only a local action can kill the node.
+        result = pool.submit(build, bazel, "--remote_executor=", fault=f"kill -9 {node.pid}")
+        node.wait(timeout=TIMEOUT_S)
+        time.sleep(OUTAGE_S)
+        with running_node(tmp_path):
+            assert "4 local" in result.result()
 
 
 def test_one_config_turns_remote_execution_off(bazel: Bazel, tmp_path: Path) -> None:

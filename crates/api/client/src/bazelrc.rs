@@ -161,6 +161,12 @@ impl BazelOptions {
         self.all(name).last().map(String::as_str).filter(|value| !value.is_empty())
     }
 
+    /// Whether an option has a value, under its `name` or under the name without `experimental_`
+    /// that later versions of Bazel give it.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.last(name).or_else(|| self.last(name.strip_prefix("experimental_")?)).is_some()
+    }
+
     /// Whether a boolean option is set to true.
     pub fn is_on(&self, name: &str) -> bool {
         self.last(name).is_some_and(|value| ["true", "yes", "1"].contains(&value))

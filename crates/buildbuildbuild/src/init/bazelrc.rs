@@ -17,6 +17,10 @@ build --bes_upload_mode=fully_async  # Remove this in CI, where the machine may 
 startup --invocation_policy='flag_policies { flag_name: "incompatible_remote_local_fallback_for_remote_cache" set_value { flag_value: "true" behavior: ALLOW_OVERRIDES } }'
 "#;
 
+/// Bazel's default ends a build with exit code 38 if the node is away for 9 seconds. Bazel
+/// 9 calls this name deprecated, but Bazel 7 knows no other.
+const EVENT_RETRIES: &str = "experimental_build_event_upload_max_retries";
+
 const NO_CLUSTER: &str = "
 # With --config=no-cluster, Bazel works alone.
 build:no-cluster --remote_executor= --remote_cache= --experimental_remote_downloader= --bes_backend= --bes_results_url=
@@ -41,8 +45,13 @@ pub(super) fn lines(clients: &Clients<'_>, token: Option<&str>) -> String {
         format!("--bes_results_url={}/i/", clients.web_ui()),
     ];
     let workspace = bbb_client::read_bazelrc(Path::new(".bazelrc")).unwrap_or_default();
-    if bbb_client::BazelOptions::with(&workspace, None).last("remote_retries").is_none() {
+    let own = bbb_client::BazelOptions::with(&workspace, None);
+    if !own.is_set("remote_retries") {
         options.push(format!("--remote_retries={retries}"));
+    }
+    // With only a cache, no build fails with its events, and the next command would wait for them.
+    if settings.accepts_actions() && !own.is_set(EVENT_RETRIES) {
+        options.push(format!("--{EVENT_RETRIES}=8  # Before Bazel 6, remove this line."));
     }
     if token.is_some() {
         options.push("--noremote_upload_local_results".to_owned());

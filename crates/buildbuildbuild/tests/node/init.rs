@@ -280,11 +280,13 @@ fn a_lookup_in_a_lost_cache_is_retried_only_twice() {
 
 #[test]
 fn raises_bazels_retries_unless_the_workspace_sets_them() {
-    for (own, is_written) in [("", true), ("common --remote_retries=30\r\n", false)] {
+    let chosen = "common --remote_retries=30 --experimental_build_event_upload_max_retries=2\r\n";
+    for (own, is_written) in [("", true), (chosen, false)] {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join(".bazelrc"), own).unwrap();
         assert_eq!(run(folder.path(), &["init", "--dir=made", "--listen=127.0.0.1"]).0, Some(0));
         let written = fs::read_to_string(folder.path().join("made/bazelrc")).unwrap();
         assert_eq!(written.contains("build --remote_retries=15\n"), is_written, "{written}");
+        assert_eq!(written.contains("event_upload_max_retries=8"), is_written, "{written}");
     }
 }

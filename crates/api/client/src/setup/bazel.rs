@@ -2,7 +2,7 @@
 //! container image (docs/adr/0103-setup-asks-the-image-for-its-compiler.md). No file changes until
 //! all checks have passed.
 
-use std::{env, path::Path};
+use std::{env, fs, path::Path};
 
 use anyhow::Context as _;
 use bbb_action_diff::Printable;
@@ -13,18 +13,21 @@ use bbb_textfile::{BazelrcLine, bazelrc_lines};
 use super::{
     args::RemoteArgs,
     conflicts::{self, KEEP_TOOLCHAIN},
-    files::{DEFAULT_CONFIG, FileEdit, UserFile, read_package},
+    files::{BAZELRC, DEFAULT_CONFIG, FileEdit, UserFile, read_package},
     generate::{RemoteBuildConfig, TOOLCHAIN_FILES},
     modules::BazelModules,
     probe,
 };
 use crate::{
-    bazelrc::{BazelOptions, read_bazelrc},
+    bazelrc::{BazelOptions, options_in, read_bazelrc},
     image,
     server::ServerArgs,
     warn,
     workspace::root_around,
 };
+
+/// Bazel records this flag with each repository, and fetches the repository again if it differs.
+const REMOTE_REPOSITORY_RULES: &str = "experimental_repo_remote_exec";
 
 /// The files of a workspace that the command edits.
 pub(super) struct WorkspaceFiles {
@@ -34,6 +37,7 @@ pub(super) struct WorkspaceFiles {
     bazelrc: UserFile,
     /// The lines of `.bazelrc` and its imports without the blocks, or why they cannot be read.
     own_lines: Result<Vec<BazelrcLine>, String>,
+    has_vendored_repositories: bool,
 }
 
 /// Returns the lines, or with `--write` a report of the changes.
@@ -101,11 +105,12 @@ impl WorkspaceFiles {
         let name = ["BUILD.bazel", "BUILD"].into_iter().find(|it| folder.join(it).is_file());
         let (build, toolchain) =
             read_package(root, package, config, name.unwrap_or("BUILD.bazel"), &TOOLCHAIN_FILES)?;
-        let bazelrc = UserFile::read(root, ".bazelrc", config)?;
-        let own_lines = lines_outside(&bazelrc.generated_text(), &root.join(".bazelrc"));
+        let bazelrc = UserFile::read(root, BAZELRC, config)?;
+        let own_lines = lines_outside(&bazelrc.generated_text(), &root.join(BAZELRC));
         let options = BazelOptions::with(own_lines.as_deref().unwrap_or_default(), None);
         let modules = BazelModules::read(root, config, &options)?;
-        Ok(Self { build, toolchain, modules, bazelrc, own_lines })
+        let has_vendored_repositories = is_vendored(root, own_lines.as_deref().unwrap_or_default());
+        Ok(Self { build, toolchain, modules, bazelrc, own_lines, has_vendored_repositories })
     }
 
     /// The compiler to look for, if the `flag` or the workspace names one.
@@ -146,6 +151,18 @@ impl WorkspaceFiles {
                 "your own --config={name} becomes remote; to keep it apart, choose another --config_name"
             ));
         }
+        if self.bazelrc.has_block_after_imports() {
+            all.push(format!(
+                "the block in .bazelrc overrides the `build:{name}` lines of the try-import before \
+                 it; if they should win, move that import to the end"
+            ));
+        }
+        if self.has_vendored_repositories && self.switches_remote_repository_rules(build) {
+            all.push(format!(
+                "the change of --{REMOTE_REPOSITORY_RULES} makes all vendored repositories out of \
+                 date, also for local builds; run `bazel vendor` again with the new lines"
+            ));
+        }
         let toolchains = self.modules.toolchains.join(", ");
         if !toolchains.is_empty() && build.tools.compiler.is_some() {
             all.push(format!(
@@ -175,6 +192,18 @@ impl WorkspaceFiles {
         all
     }
 
+    /// Whether the new block turns [`REMOTE_REPOSITORY_RULES`] on or off.
+    fn switches_remote_repository_rules(&self, build: &RemoteBuildConfig<'_>) -> bool {
+        let own = self.own_lines.as_deref().unwrap_or_default();
+        let is_on = |text: &str| {
+            let lines = [own, &bazelrc_lines(text)].concat();
+            BazelOptions::with(&lines, None).is_on(REMOTE_REPOSITORY_RULES)
+        };
+        // The block of another config may have the flag too.
+        let [before, after] = self.bazelrc.text_around_block();
+        is_on(&self.bazelrc.text()) != is_on(&format!("{before}\n{}{after}", build.bazelrc(own)))
+    }
+
     /// `.bazelrc` is last, so that it never names a target that a failed write has left out.
     pub(super) fn changes(&self, build: &RemoteBuildConfig<'_>) -> Vec<FileEdit<'_>> {
         let if_compiler = |text| build.tools.compiler.is_some().then_some(text);
@@ -188,6 +217,14 @@ impl WorkspaceFiles {
         all.retain(|it| !it.is_empty());
         all
     }
+}
+
+/// `--vendor_dir` may be only on the command line, but Bazel marks that folder with a file.
+fn is_vendored(root: &Path, own: &[BazelrcLine]) -> bool {
+    let mut options = own.iter().flat_map(|it| options_in(&it.words));
+    let mut entries = fs::read_dir(root).into_iter().flatten().flatten();
+    options.any(|(flag, folder)| flag == "vendor_dir" && !folder.is_empty())
+        || entries.any(|it| it.path().join("VENDOR.bazel").is_file())
 }
 
 fn lines_outside(block: &str, bazelrc: &Path) -> Result<Vec<BazelrcLine>, String> {

@@ -1,5 +1,6 @@
-//! Edits the user's files for `setup --write`. Generated lines are appended, or replace the
-//! block between the marker comments of one config. Every other byte stays as it is.
+//! Edits the user's files for `setup --write`. Generated lines replace the block between the
+//! marker comments of one config. A new block goes to the end, but before the `try-import` lines
+//! that end a `.bazelrc`. Every other byte stays as it is.
 
 use std::{
     fs::{self, Permissions},
@@ -16,6 +17,7 @@ const BEGIN: &str = "# BEGIN buildbuildbuild setup";
 const END: &str = "# END buildbuildbuild setup";
 /// The markers of any other config end with its name.
 pub(super) const DEFAULT_CONFIG: &str = "remote";
+pub(super) const BAZELRC: &str = ".bazelrc";
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
@@ -74,6 +76,14 @@ impl UserFile {
         self.block.is_some()
     }
 
+    /// Whether the block comes after the `try-import` that would otherwise end the file.
+    pub(super) fn has_block_after_imports(&self) -> bool {
+        self.block.as_ref().is_some_and(|block| {
+            trailing_imports(&self.bytes[..block.start]).is_some()
+                && trailing_imports(&self.bytes).is_none()
+        })
+    }
+
     /// The lines in the blocks of all configs.
     pub(super) fn generated_text(&self) -> String {
         let text = self.text();
@@ -126,6 +136,13 @@ impl FileEdit<'_> {
         let lines = self.block.replace('\n', newline);
         if let Some(block) = &self.file.block {
             return [&old[..block.start], lines.as_bytes(), &old[block.end..]].concat();
+        }
+        if let Some(start) = trailing_imports(old).filter(|_| self.file.name == BAZELRC) {
+            let (before, imports) = old.split_at(start);
+            let text = bbb_textfile::decode(before);
+            let is_apart = text.lines().next_back().is_none_or(|it| it.trim().is_empty());
+            let gap = if is_apart { "" } else { newline };
+            return [before, format!("{gap}{lines}{newline}").as_bytes(), imports].concat();
         }
         // The blank line also ends a last line that a backslash continues.
         let gap = newline.repeat(match old.last() {
@@ -181,6 +198,34 @@ fn find_block(bytes: &[u8], [begin, end]: &[String; 2]) -> anyhow::Result<Option
         [(0, first), (1, last)] => Ok(Some(first.start..last.end)),
         _ => anyhow::bail!("it must have one line {begin:?} and then one line {end:?}, or neither"),
     }
+}
+
+/// The offset of the `try-import` lines that end a `.bazelrc`, with the comment right above them.
+/// Such lines are last so that a developer's own file overrides the workspace's flags.
+fn trailing_imports(bytes: &[u8]) -> Option<usize> {
+    let text = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let mut offset = bytes.len() - text.len();
+    let mut imports = None;
+    let mut comment = None;
+    let mut is_continued = false;
+    for line in text.split_inclusive(|&it| it == b'\n') {
+        let words = line.trim_ascii();
+        if is_continued {
+            // The first line has decided.
+        } else if words.starts_with(b"try-import") {
+            imports = imports.or(comment).or(Some(offset));
+        } else if words.is_empty() {
+            comment = None;
+        } else if words.starts_with(b"#") && !words.starts_with(END.as_bytes()) {
+            comment = comment.or(Some(offset));
+        } else {
+            imports = None;
+            comment = None;
+        }
+        is_continued = line.ends_with(b"\\\n") || line.ends_with(b"\\\r\n");
+        offset += line.len();
+    }
+    imports
 }
 
 /// Replaces the file by a rename, so that a full disk leaves the old content. The mode stays,

@@ -58,9 +58,13 @@ impl RemoteBuildConfig<'_> {
             format!("--host_cpu={}", self.tools.cpu.flag),
         ];
         let own = BazelOptions::with(own, Some(self.name.to_owned()));
-        // Bazel's default of five retries does not outlast a short fault of the bucket.
-        for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "15")] {
-            if own.last(flag).is_none() {
+        // Bazel's default retries outlast neither a short fault of the bucket nor a node's restart.
+        for (flag, default) in [
+            ("cpu", self.tools.cpu.flag),
+            ("remote_retries", "15"),
+            ("experimental_build_event_upload_max_retries", "8"),
+        ] {
+            if !own.is_set(flag) {
                 lines.push(format!("--{flag}={default}"));
             }
         }
@@ -70,16 +74,21 @@ impl RemoteBuildConfig<'_> {
                 quoted(self.instance.as_str())
             ));
         }
-        let mut common = "";
+        // Bazel refuses a config that has no line for the command. Only `build` lines override the
+        // workspace's earlier ones, so this line repeats a flag that all commands accept.
+        let mut common = format!(
+            "common:{name} --noremote_upload_local_results  # So that query, mod and shutdown \
+             accept the config.\n"
+        );
         if self.tools.compiler.is_some() {
             lines.push(format!("--extra_toolchains=//{package}:cc  # Takes precedence over registered C++ toolchains."));
             lines.push("--repo_env=BBB_DETECT_CC_IN=image".to_owned());
             // Within the config, the flag would make Bazel fetch all repositories again whenever
             // a build switches between local and remote.
-            common = "common --experimental_repo_remote_exec  # For toolchain.bzl.\n";
+            common += "common --experimental_repo_remote_exec  # For toolchain.bzl.\n";
         }
         Vec::from_iter(lines.iter().map(|flags| format!("build:{name} {flags}\n"))).concat()
-            + common
+            + &common
     }
 
     pub(super) fn all_properties(&self) -> BTreeMap<&str, &str> {

@@ -82,6 +82,67 @@ fn keeps_the_users_lines_however_they_are_saved() {
 }
 
 #[test]
+fn a_new_block_goes_before_the_imports_that_end_the_file() {
+    let import = "try-import %workspace%/user.bazelrc";
+    for (before, after) in [
+        ("", format!("{import}\n")),
+        ("\u{feff}", import.to_owned()),
+        ("build -c opt\n", format!("# Keep this last.\n  {import} # mine\n\n# The end")),
+        ("\u{feff}# Flags\r\n\r\n", format!("{import}\r\n\r\ntry-import \\\r\n absent")),
+        ("try-import absent\nbuild -c \\\n opt\n", format!("{import}\n")),
+    ] {
+        let own = format!("{before}{after}");
+        let personal = "build:remote --jobs=7";
+        let root = workspace(&[(MODULE, ""), (".bazelrc", &own), ("user.bazelrc", personal)]);
+        for name in ["remote", "other"] {
+            set_up_named(&root, GCC, name).unwrap();
+        }
+        let text = read(&root, ".bazelrc");
+        assert!(text.starts_with(before) && text.ends_with(&after), "{text:?}");
+        assert!(!own.contains('\r') || !text.replace("\r\n", "").contains('\n'), "{text:?}");
+        assert_eq!(remote_options(&root).last("jobs"), Some("7"), "{text}");
+        let report = set_up(&root, GCC).unwrap();
+        assert!(!report.contains("Wrote") && !report.contains("try-import"), "{report}");
+    }
+}
+
+#[test]
+fn an_import_that_does_not_end_the_file_stays_before_the_block() {
+    for own in
+        ["try-import a\nbuild -c opt\n", "build --define \\\ntry-import=a\n", "# try-import a"]
+    {
+        let root = workspace(&[(MODULE, ""), (".bazelrc", own)]);
+        set_up(&root, GCC).unwrap();
+        assert!(read(&root, ".bazelrc").starts_with(own), "{own}");
+    }
+}
+
+#[test]
+fn a_block_after_the_last_import_stays_there_with_a_warning() {
+    let own = "try-import a\n\n# BEGIN buildbuildbuild setup\n# END buildbuildbuild setup\n";
+    let root = workspace(&[(MODULE, ""), (".bazelrc", own)]);
+    assert!(set_up(&root, GCC).unwrap().contains("move that import to the end"));
+    assert!(read(&root, ".bazelrc").starts_with("try-import a\n"));
+}
+
+#[test]
+fn says_when_vendored_repositories_become_out_of_date() {
+    let asks = |root: &TempDir, facts, name| {
+        set_up_named(root, facts, name).unwrap().contains("run `bazel vendor` again")
+    };
+    let no_compiler = "machine=x86_64";
+    for sign in [(".bazelrc", "common:offline --vendor_dir third/party"), ("v/VENDOR.bazel", "")] {
+        let root = workspace(&[(MODULE, ""), sign]);
+        let answers = [no_compiler, GCC, GCC, no_compiler, GCC].map(|it| asks(&root, it, "remote"));
+        assert_eq!(answers, [false, true, false, true, true], "{sign:?}");
+        assert!(!asks(&root, GCC, "other"));
+    }
+    for own in ["", "common --vendor_dir=v --experimental_repo_remote_exec"] {
+        assert!(!asks(&workspace(&[(MODULE, ""), (".bazelrc", own)]), GCC, "remote"), "{own}");
+    }
+}
+
+#[test]
 fn a_later_run_replaces_only_its_block() {
     let root = workspace(&[(MODULE, "")]);
     let fresh = workspace(&[(MODULE, "")]);
@@ -247,18 +308,29 @@ fn local_results_reach_no_cache() {
 
 #[test]
 fn keeps_the_workspaces_target_and_retries() {
-    let chosen = "\u{feff}build --platforms=//:board --cpu arm\r\ncommon --remote_retries=3\r\n";
-    for (own, expected) in
-        [("", [None, Some("k8"), Some("15")]), (chosen, [Some("//:board"), Some("arm"), Some("3")])]
-    {
+    let flags =
+        ["platforms", "cpu", "remote_retries", "experimental_build_event_upload_max_retries"];
+    let chosen = "\u{feff}build --platforms=//:board --cpu arm\r\n\
+                  common --remote_retries=3 --experimental_build_event_upload_max_retries=2\r\n";
+    for (own, expected) in [
+        ("", [None, Some("k8"), Some("15"), Some("8")]),
+        (chosen, [Some("//:board"), Some("arm"), Some("3"), Some("2")]),
+    ] {
         let root = workspace(&[(".bazelrc", "import %workspace%/own"), ("own", own)]);
         // The second run must not take the block for the workspace's choice.
         for _ in 0..2 {
             assert_eq!(set_up(&root, GCC).unwrap().lines().count(), 1);
             let options = remote_options(&root);
-            assert_eq!(["platforms", "cpu", "remote_retries"].map(|it| options.last(it)), expected);
+            assert_eq!(flags.map(|it| options.last(it)), expected);
         }
     }
+}
+
+#[test]
+fn keeps_the_retries_of_events_under_their_name_in_bazel_9() {
+    let root = workspace(&[(".bazelrc", "build --build_event_upload_max_retries=8")]);
+    set_up(&root, GCC).unwrap();
+    assert_eq!(read(&root, ".bazelrc").matches("upload_max_retries").count(), 1);
 }
 
 #[test]
