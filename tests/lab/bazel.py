@@ -21,9 +21,9 @@ class Bazel:
             *([f"--bazelrc={clients}/bazelrc-{version}"] if has_modules else []),
         ]
 
-    def run(self, *arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
-        """Bazel must exit with `code`."""
-        environment = {"PATH": "/usr/bin:/bin", "HOME": str(self.workspace.parent), "USER": "test"}
+    def run(self, *arguments: str, code: int = 0, exported: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+        """Bazel must exit with `code`. `exported` are further variables of its shell."""
+        environment = {"PATH": "/usr/bin:/bin", "HOME": str(self.workspace.parent), "USER": "test", **(exported or {})}
         command = [*self._command, *arguments]
         result = subprocess.run(command, cwd=self.workspace, env=environment, input="", capture_output=True, text=True, timeout=TIMEOUT_S)
         assert result.returncode == code, result.stderr
