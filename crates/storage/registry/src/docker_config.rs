@@ -54,12 +54,13 @@ pub struct DockerAuths {
     warnings: Vec<String>,
 }
 
+/// A login in `auths`.
 #[derive(Debug, PartialEq, Eq)]
-struct AuthEntry {
+pub(crate) struct AuthEntry {
     registry: RegistryHost,
     /// The repository prefix that the credentials apply to; empty for all.
-    prefix: String,
-    credentials: PullCredentials,
+    pub(crate) prefix: String,
+    pub(crate) credentials: PullCredentials,
 }
 
 /// Why a `config.json` is unusable. No message quotes a value.
@@ -167,19 +168,13 @@ impl DockerAuths {
         Ok(parsed)
     }
 
-    /// The most specific credentials for a repository.
-    pub(crate) fn find(
-        &self,
-        registry: &RegistryHost,
-        repository: &str,
-    ) -> Option<&PullCredentials> {
+    /// The most specific login for a repository.
+    pub(crate) fn find(&self, registry: &RegistryHost, repository: &str) -> Option<&AuthEntry> {
         let matching = self
             .entries
             .iter()
             .filter(|entry| entry.registry == *registry && is_within(repository, &entry.prefix));
-        matching
-            .min_by_key(|entry| std::cmp::Reverse(entry.prefix.len()))
-            .map(|entry| &entry.credentials)
+        matching.min_by_key(|entry| std::cmp::Reverse(entry.prefix.len()))
     }
 
     /// What to ask which helper for the credentials of `registry`.
@@ -283,7 +278,8 @@ mod tests {
     use super::*;
 
     fn found(auths: &DockerAuths, registry: &str, repository: &str) -> Option<String> {
-        let credentials = auths.find(&RegistryHost::parse(registry).unwrap(), repository)?;
+        let credentials =
+            &auths.find(&RegistryHost::parse(registry).unwrap(), repository)?.credentials;
         Some(format!("{} {}", credentials.username, credentials.password))
     }
 

@@ -100,17 +100,24 @@ impl RegistryClient {
         Servers { mirrors, registry }
     }
 
-    /// A login in the file wins over a helper, so it works even if the helper is not installed.
+    /// As in Docker, a helper comes before the registry's login in the file, which may be an old
+    /// one. That login still works if the helper gives none, as when it is not installed.
     async fn operator_credentials(
         &self,
         auths: &DockerAuths,
         host: &RegistryHost,
         repository: &str,
     ) -> CredentialsSource {
-        match (auths.find(host, repository), auths.helper(host)) {
-            (Some(credentials), _) => CredentialsSource::Operator(credentials.clone()),
-            (None, Some(query)) => self.helpers.get(query).await,
-            (None, None) => CredentialsSource::Anonymous,
+        let login = auths.find(host, repository);
+        // Docker never writes a login for only some repositories, so that is the operator's choice.
+        let is_for_repository = login.is_some_and(|login| !login.prefix.is_empty());
+        let answer = match auths.helper(host).filter(|_| !is_for_repository) {
+            Some(query) => self.helpers.get(query).await,
+            None => CredentialsSource::Anonymous,
+        };
+        match (answer, login) {
+            (answer @ CredentialsSource::Operator(_), _) | (answer, None) => answer,
+            (_, Some(login)) => CredentialsSource::Operator(login.credentials.clone()),
         }
     }
 

@@ -99,17 +99,34 @@ async fn one_run_of_a_helper_serves_many_pulls() {
 }
 
 #[tokio::test]
-async fn a_login_in_the_file_or_from_the_client_needs_no_helper() {
+async fn a_login_from_the_client_or_for_one_repository_needs_no_helper() {
     let Some(it) = Fixture::in_child_process().await else { return };
     it.install(&print_login("me", "wrong"));
-    let auths = json!({&it.server.host: {"username": "me", "password": "secret"}});
-    for mut config in [it.cred_helpers(), json!({"credsStore": "absent"})] {
+    let repository = it.server.reference("").replace("docker://", "");
+    for mut config in [it.cred_helpers(), json!({"credsStore": "test"})] {
         let clients = with_password(&it.tag, "secret");
         it.start(&config, asking_always()).resolve(&clients).await.unwrap();
-        config["auths"] = auths.clone();
+        config["auths"] = json!({&repository: {"username": "me", "password": "secret"}});
         it.start(&config, asking_always()).resolve(&it.tag).await.unwrap();
     }
     assert_eq!(it.read("asked"), "");
+}
+
+#[tokio::test]
+async fn the_login_in_the_file_counts_only_if_the_helper_gives_none() {
+    let Some(it) = Fixture::in_child_process().await else { return };
+    for mut config in [it.cred_helpers(), json!({"credsStore": "test"})] {
+        for (script, in_file) in [
+            (&*print_login("me", "secret"), "expired"),
+            (NOT_FOUND, "secret"),
+            ("exit 1", "secret"),
+        ] {
+            it.install(script);
+            config["auths"] = json!({&it.server.host: {"username": "me", "password": in_file}});
+            let image = it.start(&config, asking_always()).resolve(&it.tag).await.unwrap();
+            assert_eq!(image.unconfirmed, None);
+        }
+    }
 }
 
 #[tokio::test]
