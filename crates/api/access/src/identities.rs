@@ -78,6 +78,8 @@ pub struct Identities {
     /// The identities of clients without a token, by certificate name. `None` is the anonymous
     /// client.
     by_certificate: Cache<Option<Arc<str>>, CachedIdentity>,
+    /// When each expired named token was last presented to this node. Has only stored tokens.
+    presented_expired: Mutex<HashMap<TokenHash, u64>>,
     audit: Audit,
 }
 
@@ -113,6 +115,7 @@ impl Identities {
             issuers: Mutex::default(),
             by_header: Cache::new(MAX_CACHED_IDENTITIES),
             by_certificate: Cache::new(MAX_CACHED_IDENTITIES),
+            presented_expired: Mutex::default(),
             audit,
         });
         let this = Arc::clone(&identities);
@@ -237,7 +240,8 @@ impl Identities {
         };
         let token = token_headers::token(header).ok_or_else(malformed)?;
         if token.starts_with(TOKEN_PREFIX) {
-            return self.identify_token(TokenHash::of(&token)).await;
+            let hash = TokenHash::of(&token);
+            return self.identify_token(hash).await.inspect_err(|_| self.note_if_expired(hash));
         }
         let claimed = bbb_oidc::unverified_claims(&token).ok_or_else(malformed)?;
         let url = claimed.get("iss").and_then(Value::as_str).unwrap_or_default();

@@ -22,13 +22,14 @@ pub(super) async fn watch(tls: Option<Arc<ClientTls>>, health: NodeHealth) {
     loop {
         let certificate = tls.as_ref().and_then(|tls| tls.expiry_warning(SystemTime::now()));
         health.report(&kinds::CERTIFICATE_EXPIRING, certificate);
-        let tokens = health.identities.as_ref().map(|it| it.expiring_tokens()).unwrap_or_default();
-        let describe =
-            |(left, token)| format!("the token {token} expires in {}", format::duration(left));
-        health.report(
-            &kinds::TOKEN_EXPIRING,
-            joined(tokens.into_iter().take(MAX_NAMED).map(describe)),
-        );
+        let expired = health.identities.iter().flat_map(|it| it.expired_tokens_in_use());
+        let expired =
+            expired.map(|token| format!("the token {token} has expired, and is still presented"));
+        let expiring = health.identities.iter().flat_map(|it| it.expiring_tokens());
+        let expiring = expiring.map(|(left, token)| {
+            format!("the token {token} expires in {}", format::duration(left))
+        });
+        health.report(&kinds::TOKEN_EXPIRING, joined(expired.chain(expiring).take(MAX_NAMED)));
         sleep(CHECK_EVERY).await;
     }
 }

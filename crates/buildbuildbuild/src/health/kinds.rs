@@ -257,7 +257,7 @@ pub(crate) const TOKEN_EXPIRING: FindingKind = FindingKind {
     id: findings::TOKEN_EXPIRING,
     state: HealthState::Degraded("token expiring"),
     severity: Severity::Warning,
-    title: "A token will soon expire on {nodes}",
+    title: "A token has expired or will soon expire on {nodes}",
     remedy: "Create another token with the same name, give it to the old one's users, and revoke the old one by its id.",
 };
 

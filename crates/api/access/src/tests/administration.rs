@@ -87,6 +87,20 @@ async fn a_token_is_announced_to_expire_in_its_last_quarter_but_for_at_most_two_
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_expired_token_is_reported_while_it_is_presented_and_not_revoked() {
+    let rig = with_old_token(now() - 90 * DAY, now() - DAY).await;
+    let in_use_after = |days| rig.identities.expired_tokens_in_use_at(now() + days * DAY);
+    rig.name_of("bbb_unknown").await.unwrap_err();
+    assert!(in_use_after(0).is_empty());
+    rig.name_of("bbb_old").await.unwrap_err();
+    assert_eq!(in_use_after(1), [format!("old with the id {}", TokenHash::of("bbb_old").id())]);
+    assert!(in_use_after(2).is_empty());
+    rig.name_of("bbb_old").await.unwrap_err();
+    rig.identities.revoke(&Caller::ANONYMOUS, "old").await.unwrap();
+    assert!(in_use_after(0).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_token_gets_its_lifetime() {
     let (rig, began) = (Rig::new(POLICY).await, now());
     rig.identities.create_token(&Caller::ANONYMOUS, "ci", Some("1d")).await.unwrap();
