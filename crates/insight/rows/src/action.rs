@@ -7,9 +7,13 @@
 use crate::column::Timestamp;
 use crate::declare::{table, text_enum};
 
+/// The `status` of a cancelled execution.
+pub const CANCELLED: u64 = 1;
+
 table! {
     /// One cache lookup, uploaded result or execution. An action that is looked up in vain and then
-    /// runs has two rows: `miss`, and `executed`, `merged` or `uploaded`.
+    /// runs has two rows: `miss`, and `executed`, `merged` or `uploaded`. A cache hit for a
+    /// command of a Bazel repository rule has no row.
     ActionRow = "actions" {
         /// When the request ended. It began `total_us` earlier.
         ts,

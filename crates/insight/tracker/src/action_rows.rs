@@ -100,6 +100,9 @@ impl ActionRows {
         result: &ActionResult,
         reusable: Option<&ReusableResult>,
     ) {
+        // A repository rule repeats its commands, even within a first build. They are no actions of
+        // the build, so Bazel does not count their hits either.
+        let is_counted = !request.is_of_repository_rule();
         let (key, mut row, client) = request.into_row(Outcome::Hit);
         if let Some(reusable) = reusable {
             reusable.fill(&mut row, Reuse::Served);
@@ -111,9 +114,11 @@ impl ActionRows {
             row.writer_invocation = writer.invocation;
         }
         let outputs = fill(&key, &mut row, result);
-        self.telemetry.report(&row, &client);
         self.remember(&key, &row, None, outputs);
-        self.recorder.record(row);
+        if is_counted {
+            self.telemetry.report(&row, &client);
+            self.recorder.record(row);
+        }
     }
 
     pub(crate) fn miss(&self, request: ActionRequest) {

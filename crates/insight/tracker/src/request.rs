@@ -46,6 +46,12 @@ impl ActionRequest {
         &self.metadata
     }
 
+    /// Whether Bazel asks for a command of a repository rule, such as the questions that the
+    /// toolchain of `setup bazel` puts to the image's compiler. Its other ids are hashes.
+    pub(crate) fn is_of_repository_rule(&self) -> bool {
+        self.metadata.action_id == "repository_rule"
+    }
+
     /// The row of the request if it ends now.
     pub(crate) fn into_row(self, outcome: Outcome) -> (ActionKey, ActionRow, Client) {
         let Self { key, metadata, client, arrived, identity } = self;
