@@ -26,6 +26,9 @@ pub use self::{
 /// fingerprint that shows whether an environment variable differs between builds.
 pub const REDACTED: &str = "<redacted";
 
+/// The limit of common file systems.
+const MAX_FILE_NAME_BYTES: usize = 255;
+
 /// Whether the words after the options of a Bazel command are stored. Those of other commands are
 /// target patterns, which an event of their own has, or the arguments of a program, which may be
 /// secret.
@@ -119,6 +122,12 @@ impl Build {
     /// The time from the start to the finish, or else to the latest event.
     pub fn duration_ms(&self) -> u64 {
         self.finish_ms.unwrap_or(self.updated_ms).saturating_sub(self.start_ms)
+    }
+
+    /// The last part of [`Self::workspace`], which checkouts of one project usually share.
+    pub fn workspace_folder(&self) -> &str {
+        let name = self.workspace.rsplit(['/', '\\']).find(|name| !name.is_empty()).unwrap_or("");
+        &name[..name.floor_char_boundary(MAX_FILE_NAME_BYTES)]
     }
 
     /// The last value of the option `name`, given without dashes.

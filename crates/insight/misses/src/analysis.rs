@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use bbb_row_index::Build;
-use bbb_rows::{ActionRow, InvocationRow, MissReason, MissRow, Outcome};
+use bbb_rows::{ActionRow, Baseline, InvocationRow, MissReason, MissRow, Outcome};
 use futures::future::try_join_all;
 
 use crate::comparer::{Comparer, VersionDiff};
@@ -123,10 +123,12 @@ async fn explain(
         let same = earlier.same(miss);
         match reason_if_unchanged(miss, same) {
             Some(reason) => rows.push(miss_row(earlier, miss, reason, same)),
-            None if earlier.versions(miss).is_empty() => {
-                rows.push(miss.miss_row(reason_without_history(miss, earlier.is_partial)));
+            None if !earlier.versions(miss).is_empty() => changed.push(miss),
+            // The recording node knows no projects, so its reason refers to the other one's action.
+            None if earlier.has_passed_over(miss) => {
+                rows.push(MissRow { baseline: Baseline::Other, ..miss.miss_row(MissReason::New) });
             }
-            None => changed.push(miss),
+            None => rows.push(miss.miss_row(reason_without_history(miss, earlier.is_partial))),
         }
     }
     rows.extend(compare(&Comparer::new(sources), earlier, all, &changed).await?);

@@ -9,6 +9,7 @@ use bbb_rows::{ActionRow, MissReason, MissRow, Outcome, Timestamp};
 use crate::comparer::Comparer;
 use crate::explainer::Explainer;
 use crate::request::{Interner, Request};
+use crate::sentences::{OTHER_WORKSPACE, REPOSITORY_FLAG};
 use crate::{Result, Sources, analysis};
 
 /// How long a request waits for the analysis of its build, before it is explained on its own.
@@ -112,6 +113,9 @@ fn sentence(row: &ActionRow, miss: &MissRow) -> String {
         | MissReason::Env
         | MissReason::Platform
         | MissReason::Config => format!("{} {NO_DETAILS}", miss.reason.doc()),
+        _ if miss.is_new_in_workspace() => {
+            format!("No earlier run was found for this workspace. {OTHER_WORKSPACE}{REPOSITORY_FLAG}.")
+        }
         reason => reason.doc().into(),
     }
 }

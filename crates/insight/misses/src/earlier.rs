@@ -4,8 +4,14 @@
 //! Builds of the same user and branch are preferred, so that a diff shows the user's own edits and
 //! not someone else's. If there are such builds, only the latest rows of all others are searched,
 //! so that an explanation costs the same in a large company.
+//!
+//! Projects can have equal labels and output paths. So two builds that name no repository are
+//! compared only if their workspace folders have the same name, or one name is not known.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use bbb_row_index::{ActionSearch, BuildFilter, LookupKey, RowIndex, SearchedBuilds};
 use bbb_rows::{
@@ -29,6 +35,8 @@ pub(crate) struct EarlierRequests {
     same: HashMap<MatchKey, Request>,
     /// By [`ActionIdentity::exact`], in order of preference.
     versions: HashMap<MatchKey, Vec<Request>>,
+    /// The identities ([`ActionIdentity::exact`]) with versions that may be another project's.
+    passed_over: HashSet<MatchKey>,
     /// The requests of the build itself, by [`digest_key`] and by [`ActionIdentity::exact`].
     own: HashMap<MatchKey, Vec<Request>>,
     /// The builds that share the user or the branch, or are of the main branch.
@@ -60,7 +68,7 @@ impl EarlierRequests {
         let Some(until) = misses.iter().map(|miss| miss.ts).max() else { return Ok(earlier) };
         earlier.has_origin = !build.user_name.is_empty() || !build.branch.is_empty();
         earlier.related = related_builds(index, build, until).await?;
-        let search = SearchScope { index, own_id: build.invocation.as_str().into(), until };
+        let search = SearchScope { index, build, until };
         let related = earlier.related_ids(|_| true);
         let others =
             if earlier.related.is_empty() { SearchedBuilds::All } else { SearchedBuilds::Latest };
@@ -133,6 +141,11 @@ impl EarlierRequests {
             }
         }
         versions
+    }
+
+    /// Whether a version of the action was left out, because it may be another project's.
+    pub(crate) fn has_passed_over(&self, miss: &Request) -> bool {
+        miss.identity.is_some_and(|identity| self.passed_over.contains(&identity.exact))
     }
 
     /// How the build of `request` is related to that of `miss`.
@@ -228,16 +241,20 @@ impl EarlierRequests {
         let per_group =
             if matching == ConfigurationMatch::Exact { 1 } else { MAX_FALLBACK_VERSIONS };
         let found = self.search(search, keys, group_of, builds, per_group).await?;
+        let foreign = search.other_projects(found.values().flatten()).await?;
         let distinct: HashMap<_, _> =
             identities().map(|(_, identity)| (identity.exact, identity)).collect();
         for identity in distinct.into_values() {
             let Some(found) = found.get(&matching.group(identity)) else { continue };
+            let (left_out, found): (Vec<_>, Vec<_>) =
+                found.iter().partition(|it| foreign.contains(&it.invocation));
+            self.passed_over.extend(left_out.first().map(|_| identity.exact));
             let is_exact =
                 |it: &&Request| it.identity.is_some_and(|other| other.exact == identity.exact);
             // Versions of another configuration count only if none of the same configuration was
             // found.
-            let has_exact = found.iter().any(|it| is_exact(&it));
-            let best = found.iter().filter(|it| !has_exact || is_exact(it)).cloned();
+            let has_exact = found.iter().any(is_exact);
+            let best = found.into_iter().filter(|it| !has_exact || is_exact(it)).cloned();
             self.versions.entry(identity.exact).or_default().extend(best);
         }
         Ok(())
@@ -252,9 +269,9 @@ impl EarlierRequests {
         builds: SearchedBuilds,
         per_group: usize,
     ) -> Result<HashMap<MatchKey, Vec<Request>>> {
-        let own_id = Arc::clone(&search.own_id);
+        let own_id = search.build.invocation.clone();
         let group_of = Arc::new(move |row: &ActionRow| {
-            let is_own = !own_id.is_empty() && row.invocation == *own_id;
+            let is_own = !own_id.is_empty() && row.invocation == own_id;
             // A merged request shares its execution with another row.
             let counts = !is_own && row.exit_code.is_some() && row.outcome != Outcome::Merged;
             group_of(row).filter(|_| counts).map(MatchKey::group_id)
@@ -275,8 +292,29 @@ impl EarlierRequests {
 /// What all searches for one build have in common.
 struct SearchScope<'a> {
     index: &'a RowIndex,
-    own_id: Arc<str>,
+    build: &'a InvocationRow,
     until: Timestamp,
+}
+
+impl SearchScope<'_> {
+    /// The builds of `requests` that may belong to another project.
+    async fn other_projects(
+        &self,
+        requests: impl Iterator<Item = &Request>,
+    ) -> Result<HashSet<Arc<str>>> {
+        let folder = &self.build.workspace_folder;
+        let mut foreign = HashSet::new();
+        if self.build.repo.is_empty() && !folder.is_empty() {
+            let ids: HashSet<_> = requests.map(|request| Arc::clone(&request.invocation)).collect();
+            for id in ids {
+                let other = self.index.build(&id).await?;
+                if other.is_some_and(|other| other.row.may_be_another_project(folder)) {
+                    foreign.insert(id);
+                }
+            }
+        }
+        Ok(foreign)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -312,6 +350,10 @@ async fn related_builds(
         let filter =
             BuildFilter { user, branch, repo, until: Some(until), ..BuildFilter::default() };
         for other in index.builds(&filter, None, MAX_BUILDS).await?.builds {
+            // Without a repository, the filter matches the builds of all projects.
+            if build.repo.is_empty() && other.row.is_outside_of(&build.workspace_folder) {
+                continue;
+            }
             let baseline = relation(build, &other.row);
             let origin = OriginHash(hash((&other.row.user_name, &other.row.branch)));
             related.insert(other.row.invocation, RelatedBuild { baseline, origin });

@@ -17,6 +17,12 @@ const MAX_SENTENCES: usize = 3;
 /// How many causes one sentence names.
 const MAX_NAMED_CAUSES: usize = 3;
 
+/// Explains [`MissRow::is_new_in_workspace`](bbb_rows::MissRow::is_new_in_workspace), and ends with
+/// [`REPOSITORY_FLAG`].
+pub(crate) const OTHER_WORKSPACE: &str = "Builds in a folder of another name may be another project's, \
+    so they are compared only if they name their repository, as with ";
+pub(crate) const REPOSITORY_FLAG: &str = "--build_metadata=REPO_URL=URL";
+
 /// One sentence about a group. `Display` gives its plain text.
 #[derive(Clone, Debug)]
 pub struct MissSentence<'a> {
@@ -85,6 +91,10 @@ fn sentence(group: &MissGroup, compared_with: ComparedWith) -> Option<Sentence> 
     let start = format!("{bound}{} {verb} because ", format::plural(group.actions, "action"));
     if group.causes.is_empty() {
         let reason_clause = reason_clause(group.reason, group.actions == 1)?;
+        if group.reason == MissReason::New && group.baselines.contains(&Baseline::Other) {
+            let text = format!("{start}{reason_clause} for this workspace. {OTHER_WORKSPACE}");
+            return Some(Sentence::new(text).name(REPOSITORY_FLAG).words("."));
+        }
         return Some(Sentence::new(format!("{start}{reason_clause}.")));
     }
     let end = format!("{}.{}", baseline_clause(group), other_causes_remark(group));

@@ -78,6 +78,45 @@ async fn says_that_a_first_build_has_no_earlier_run_and_that_a_lost_result_was_l
 }
 
 #[tokio::test]
+async fn does_not_compare_two_workspaces_that_name_no_repository() {
+    let (mut cluster, [mut app]) = with_users([("dev1", "")]).await;
+    let mut tool = Checkout::new("dev1", "");
+    tool.folder = "tool";
+    tool.set_variable("TZ", "CET");
+    let first = cluster.build(&mut tool).await;
+    let sentences = cluster.sentences(&first).await.concat();
+    let start = "10 actions ran because no earlier run of them is recorded for this workspace.";
+    assert!(sentences.starts_with(start) && sentences.contains("REPO_URL"), "{sentences}");
+    let run = cluster.first_run(&first).await;
+    let explanation = cluster.node().await.explain(&run).await.unwrap();
+    assert!(explanation.earlier.is_none() && explanation.sentence.contains("REPO_URL"));
+
+    // The other workspace has the latest versions now.
+    app.edit(HEADER, Edit::Comment);
+    let second = cluster.build(&mut app).await;
+    assert_eq!(cluster.sentences(&second).await, ["2 actions ran because lib/h0.h changed."]);
+}
+
+#[tokio::test]
+async fn compares_other_workspaces_by_their_repository_or_if_a_folder_is_not_known() {
+    for (earlier_repo, repo, folder, end) in [
+        ("https://git.example/app", "https://git.example/app", "clone", "."),
+        ("https://git.example/app", "", "clone", ", compared with an unrelated build."),
+        ("", "", "", "."),
+    ] {
+        let mut cluster = Cluster::new();
+        let mut checkout = Checkout::new("dev1", "main");
+        checkout.repo = earlier_repo;
+        cluster.build(&mut checkout).await;
+        (checkout.repo, checkout.folder) = (repo, folder);
+        checkout.edit(HEADER, Edit::Comment);
+        let id = cluster.build(&mut checkout).await;
+        let expected = format!("2 actions ran because lib/h0.h changed{end}");
+        assert_eq!(cluster.sentences(&id).await, [expected]);
+    }
+}
+
+#[tokio::test]
 async fn a_comparison_names_all_that_differs_from_the_chosen_build() {
     let (mut cluster, [mut checkout]) = with_users([("dev1", "main")]).await;
     checkout.clean();

@@ -86,6 +86,23 @@ table! {
         identity: String,
         /// The scope that the client's credential set; empty for none.
         scope: String,
+        /// The name of the client's workspace folder, without its path. It tells projects apart
+        /// that name no repository.
+        workspace_folder: String,
+    }
+}
+
+impl InvocationRow {
+    /// Whether both this build's workspace folder and `folder` are known, and differ.
+    pub fn is_outside_of(&self, folder: &str) -> bool {
+        let own = &self.workspace_folder;
+        !own.is_empty() && !folder.is_empty() && own != folder
+    }
+
+    /// Whether this build names no repository, and has another workspace folder than `folder`.
+    /// Nothing then relates it to a build in `folder` that names no repository either.
+    pub fn may_be_another_project(&self, folder: &str) -> bool {
+        self.repo.is_empty() && self.is_outside_of(folder)
     }
 }
 

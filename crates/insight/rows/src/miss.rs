@@ -39,12 +39,18 @@ table! {
         previous: String,
         /// The `ts` of the earlier action's row.
         previous_ts: Timestamp,
-        /// Whose build the earlier action belongs to.
+        /// Whose build the earlier action belongs to. With the reason `new`, `other` says that only
+        /// another workspace folder had an earlier action, which was not compared.
         baseline: Baseline,
     }
 }
 
 impl MissRow {
+    /// Whether the only earlier versions that were found may belong to another project.
+    pub fn is_new_in_workspace(&self) -> bool {
+        (self.reason, self.baseline) == (MissReason::New, Baseline::Other)
+    }
+
     /// The parsed lines of `causes`.
     pub fn causes(&self) -> impl Iterator<Item = Cause> {
         self.causes.lines().filter_map(Cause::parse)
@@ -63,7 +69,7 @@ text_enum! {
         Main = "main",
         /// The same user built another branch.
         User = "user",
-        /// User and branch differ.
+        /// User and branch differ, or the projects may.
         Other = "other",
     }
 }

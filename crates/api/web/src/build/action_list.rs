@@ -17,7 +17,7 @@ use super::invocation::Invocation;
 use super::labels::{self, or_dash, reason_key};
 use super::paging::{PageWindow, Paged, TextFilter, choice};
 use super::progress;
-use super::why_ran::{ExplainedActions, MAX_ANALYSIS_WAIT};
+use super::why_ran::{self, ExplainedActions, MAX_ANALYSIS_WAIT};
 use crate::error::{Error, Result};
 use crate::headline::{self, Headline, Sentence};
 use crate::listings::{miss_label, quiet_link};
@@ -58,13 +58,10 @@ struct ActionListView {
 }
 
 pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
-    let needs_reasons =
-        request.wants_json || ["reason", "cause"].iter().any(|it| request.url.get(it).is_some());
-    let explained = if needs_reasons {
-        ExplainedActions::load(&request.site, &build, MAX_ANALYSIS_WAIT).await?
-    } else {
-        ExplainedActions { actions: build.actions(&request.site).await?, misses: None }
-    };
+    let needs_reasons = ["reason", "cause"].iter().any(|it| request.url.get(it).is_some());
+    let max_wait =
+        if needs_reasons { MAX_ANALYSIS_WAIT } else { why_ran::max_wait(&request, &build) };
+    let explained = ExplainedActions::load(&request.site, &build, max_wait).await?;
     let unfinished = unfinished(&request, &build).await;
     blocking(move || show(&request, &build, &explained, &unfinished)).await?
 }

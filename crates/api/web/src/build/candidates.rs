@@ -36,7 +36,8 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
         until: Some(Timestamp(this.start_ms.saturating_mul(1000))),
         ..BuildFilter::default()
     };
-    let earlier = request.site.index.builds(&filter, None, MAX_EXAMINED_BUILDS).await?.builds;
+    let mut earlier = request.site.index.builds(&filter, None, MAX_EXAMINED_BUILDS).await?.builds;
+    earlier.retain(|other| !other.row.may_be_another_project(build.events.workspace_folder()));
     let mut candidates: Vec<_> = earlier.into_iter().map(BuildSummary::of_index).collect();
     candidates.retain(|other| other.id != this.id);
     candidates.sort_by_key(|other| {

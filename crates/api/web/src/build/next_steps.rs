@@ -109,6 +109,7 @@ async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBu
         // An empty filter matches every value, but a build without a repository or branch should be
         // compared only with another such build.
         let rows = rows.filter(|row| row.repo.is_empty() == origin.repo.is_empty());
+        let rows = rows.filter(|row| !row.may_be_another_project(build.events.workspace_folder()));
         let rows = rows.filter(|row| row.branch.is_empty() == branch.is_empty());
         // The latest build of the same targets, or else the latest of any.
         if let Some(row) = rows.min_by_key(|row| row.pattern != this.pattern) {

@@ -36,7 +36,9 @@ pub(super) async fn headline(request: &PageRequest, build: &Invocation) -> Optio
     };
     let found = timeout(live::MAX_WAIT, request.site.index.builds(&filter, None, MAX_READ));
     let found = found.await.ok()?.ok()?;
-    let (tone, text) = describe(summary, found.builds.iter().map(|build| &build.row))?;
+    let rows = found.builds.iter().map(|build| &build.row);
+    let rows = rows.filter(|row| !row.may_be_another_project(build.events.workspace_folder()));
+    let (tone, text) = describe(summary, rows)?;
     let url = urls::build_list().with("status", "passed").with("command", &summary.command);
     let url = url.with("pattern", &summary.pattern).with("repo", &summary.origin.repo);
     Some(Headline { kind: "similar_builds", tone, text, url: Some(url) })

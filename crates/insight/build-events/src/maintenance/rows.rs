@@ -104,6 +104,7 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         truncated: build.omitted.any(),
         identity: build.identity.clone(),
         scope: build.scope.clone(),
+        workspace_folder: build.workspace_folder().to_owned(),
         ..InvocationRow::default()
     };
 

@@ -48,6 +48,8 @@ pub(super) struct Spawn {
 pub(super) struct Checkout {
     pub(super) user: String,
     pub(super) branch: String,
+    pub(super) repo: &'static str,
+    pub(super) folder: &'static str,
     files: BTreeMap<String, String>,
     variables: BTreeMap<String, String>,
     /// The client does not request these again. By output.
@@ -82,6 +84,8 @@ impl Checkout {
         Self {
             user: user.into(),
             branch: branch.into(),
+            repo: "",
+            folder: "app",
             files: SOURCES.iter().map(|&path| (path.into(), format!("{path}\n"))).collect(),
             variables: BTreeMap::new(),
             up_to_date: HashMap::new(),

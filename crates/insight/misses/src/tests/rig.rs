@@ -124,6 +124,8 @@ impl Cluster {
             command: "build".into(),
             user_name: checkout.user.clone(),
             branch: checkout.branch.clone(),
+            repo: checkout.repo.into(),
+            workspace_folder: checkout.folder.into(),
             status: BuildStatus::Passed,
             ..InvocationRow::default()
         }));
