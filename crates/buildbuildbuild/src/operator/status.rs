@@ -222,8 +222,9 @@ fn live_action(action: &LiveAction, builds: &[Build]) -> String {
 }
 
 fn phases(builds: &[Build]) -> Vec<String> {
-    let executed = sum(builds, |totals| totals.executed);
-    if executed == 0 {
+    // The sums of the phases include the time of cancelled actions.
+    let actions = sum(builds, |totals| totals.executed + totals.cancelled);
+    if actions == 0 {
         return vec!["no action was executed in the last hour".to_owned()];
     }
     let phases = [
@@ -240,11 +241,11 @@ fn phases(builds: &[Build]) -> Vec<String> {
             "look at the bucket and the network, or use --write_back",
         ),
     ];
-    let means = phases.map(|(name, us, _)| format!("{name} {}", micros(us / executed)));
+    let means = phases.map(|(name, us, _)| format!("{name} {}", micros(us / actions)));
     let longest = phases.iter().max_by_key(|(_, us, _)| *us);
     let mut lines = vec![format!(
         "mean of {} in the last hour: {}",
-        plural(executed, "action"),
+        plural(actions, "action"),
         means.join(", ")
     )];
     lines.extend(longest.map(|(name, _, advice)| format!("the longest phase is {name}: {advice}")));

@@ -37,7 +37,7 @@ pub(crate) async fn stored_and_new(
     build: &Build,
 ) -> Result<(Vec<MissRow>, Vec<MissRow>)> {
     let stored = sources.index.misses_of(&build.row.invocation).await?;
-    if stored.len() as u64 >= miss_count(build).min(MAX_COMPARED as u64) {
+    if stored.len() as u64 >= build.totals.runs().min(MAX_COMPARED as u64) {
         return Ok((stored, Vec::new()));
     }
     let mut new = of_build(sources, build).await?;
@@ -86,9 +86,9 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     let requests = rows.iter().filter_map(|row| Request::of(row, &mut names));
     let all = Requests::new(requests.chain([request.clone()]).collect());
     let mut misses: Vec<_> = all.misses().collect();
-    // `Requests` keeps no lookup that missed the cache, so one that is to be explained is added as
-    // if its action had run.
-    misses.extend((!request.outcome.ran()).then_some(&request));
+    // A failed lookup or a cancelled execution that is to be explained is added as if its action
+    // had run.
+    misses.extend((!request.has_run).then_some(&request));
     let build = index.build(&row.invocation).await?.map(|build| build.row);
     let build =
         build.unwrap_or(InvocationRow { invocation: row.invocation.clone(), ..Default::default() });
@@ -97,15 +97,9 @@ pub(crate) async fn of_request(sources: &Sources, row: &ActionRow) -> Result<Opt
     Ok(explain(sources, &earlier, &all, &misses).await?.pop())
 }
 
-/// The number of rows of `build` that have a miss reason.
-pub(crate) fn miss_count(build: &Build) -> u64 {
-    build.totals.executed + build.totals.merged + build.totals.uploaded
-}
-
 /// The requests of a build; none if it has more than `MAX_ROWS` rows.
 async fn load(sources: &Sources, build: &Build) -> Result<Requests> {
-    let lookups = build.totals.hits + build.totals.miss_rows;
-    if miss_count(build) + lookups > MAX_ROWS {
+    if build.totals.rows() > MAX_ROWS {
         return Ok(Requests::default());
     }
     Requests::load(&sources.index, &build.row.invocation).await

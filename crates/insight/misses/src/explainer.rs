@@ -13,7 +13,7 @@ use futures::{StreamExt as _, stream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 
-use crate::analysis::{self, MAX_COMPARED, ROWS_ARRIVE_WITHIN, miss_count, stored_and_new};
+use crate::analysis::{self, MAX_COMPARED, ROWS_ARRIVE_WITHIN, stored_and_new};
 use crate::misses::Misses;
 use crate::request::hash;
 use crate::{Result, Sources, blocking};
@@ -112,7 +112,7 @@ impl Explainer {
     }
 
     async fn analyze(&self, request: AnalysisRequest) -> Option<Arc<Misses>> {
-        if miss_count(&request.build) == 0 {
+        if request.build.totals.runs() == 0 {
             return Some(Arc::default());
         }
         let version = request.version(self.sources.index.status().days_to_load);
@@ -184,7 +184,7 @@ impl AnalysisRequest {
                 stored.into_iter().chain(new).collect()
             }
         };
-        let is_partial = miss_count(&self.build) > MAX_COMPARED as u64;
+        let is_partial = self.build.totals.runs() > MAX_COMPARED as u64;
         blocking(move || Misses::new(rows, is_partial)).await
     }
 }

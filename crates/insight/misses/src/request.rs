@@ -21,6 +21,8 @@ pub(crate) struct Request {
     pub(crate) started: Timestamp,
     /// Whether this is a failed lookup, or followed one for the same action.
     pub(crate) was_looked_up: bool,
+    /// Whether the action was executed, merged or uploaded, and not cancelled.
+    pub(crate) has_run: bool,
     pub(crate) outcome: Outcome,
     pub(crate) miss_reason: MissReason,
     pub(crate) has_result: bool,
@@ -105,6 +107,7 @@ impl Request {
             ts: row.ts,
             started: row.started(),
             was_looked_up: row.outcome == Outcome::Miss,
+            has_run: row.outcome.ran() && !row.cancelled(),
             outcome: row.outcome,
             miss_reason: row.miss_reason,
             has_result: row.exit_code.is_some(),
@@ -209,9 +212,9 @@ impl Requests {
         Self(all)
     }
 
-    /// The requests whose action was executed, merged or uploaded.
+    /// The requests whose action has run.
     pub(crate) fn misses(&self) -> impl Iterator<Item = &Request> {
-        self.0.iter().filter(|request| request.outcome.ran())
+        self.0.iter().filter(|request| request.has_run)
     }
 }
 

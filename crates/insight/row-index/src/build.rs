@@ -19,7 +19,7 @@ pub(crate) use self::invocation_summary::InvocationSummary;
 use crate::sqlite::{insert, json_column, to_json, values_of};
 
 /// The columns of `builds` that sum up action rows, without their prefix `a_`.
-pub(crate) const TOTALS: [&str; 13] = [
+pub(crate) const TOTALS: [&str; 14] = [
     "hits",
     "miss_rows",
     "executed",
@@ -33,6 +33,7 @@ pub(crate) const TOTALS: [&str; 13] = [
     "saved_us",
     "cpu_us",
     "reused",
+    "cancelled",
 ];
 
 /// Lists the instances of each attempt (`run`) whose invocation id has rows in several instances,
@@ -41,9 +42,6 @@ pub(crate) const TOTALS: [&str; 13] = [
 const MULTI_INSTANCE_SCHEMA: &str = "
     CREATE TABLE mixed_builds (run TEXT, instance TEXT);
     CREATE INDEX mixed_builds_by_run ON mixed_builds (run);";
-
-/// The gRPC status of an execution that its client gave up.
-const CANCELLED: u64 = 1;
 
 /// One invocation attempt. Its `row.invocation` is an [`InvocationAttemptId`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,9 +63,9 @@ pub struct ActionTotals {
     pub hits: u64,
     /// Rows with the outcome `miss`; see [`ActionTotals::misses`].
     pub miss_rows: u64,
-    /// Rows with the outcome `executed`.
+    /// Rows with the outcome `executed`, unless they were cancelled.
     pub executed: u64,
-    /// Rows with the outcome `merged`.
+    /// Rows with the outcome `merged`, unless they were cancelled.
     pub merged: u64,
     /// Rows with the outcome `uploaded`.
     pub uploaded: u64,
@@ -88,26 +86,36 @@ pub struct ActionTotals {
     /// Those of `hits` that are the results of other actions.
     #[serde(default)]
     pub reused: u64,
+    /// Rows of executions that were cancelled.
+    #[serde(default)]
+    pub cancelled: u64,
 }
 
 impl ActionTotals {
+    /// The number of actions that ran to their end, here or on the client.
+    pub fn runs(&self) -> u64 {
+        self.executed + self.merged + self.uploaded
+    }
+
+    /// The number of rows.
+    pub fn rows(&self) -> u64 {
+        self.hits + self.miss_rows + self.runs() + self.cancelled
+    }
+
     /// The number of cache misses.
     pub fn misses(&self) -> u64 {
-        bbb_rows::misses(
-            self.miss_rows.saturating_sub(self.reused),
-            self.executed + self.merged + self.uploaded,
-        )
+        bbb_rows::misses(self.miss_rows.saturating_sub(self.reused), self.runs() + self.cancelled)
     }
 
     pub(crate) fn of(row: &ActionRow) -> Self {
-        let is = |outcome| u64::from(row.outcome == outcome);
+        let is = |outcome| u64::from(row.outcome == outcome && !row.cancelled());
         Self {
             hits: is(Outcome::Hit),
             miss_rows: is(Outcome::Miss),
             executed: is(Outcome::Executed),
             merged: is(Outcome::Merged),
             uploaded: is(Outcome::Uploaded),
-            failed: (row.failed() && row.status != CANCELLED).into(),
+            failed: (row.failed() && !row.cancelled()).into(),
             queue_us: row.queue_us,
             fetch_us: row.fetch_us,
             exec_us: row.exec_us,
@@ -115,6 +123,7 @@ impl ActionTotals {
             saved_us: row.saved_us,
             cpu_us: row.cpu_us,
             reused: (row.reuse == Reuse::Served).into(),
+            cancelled: row.cancelled().into(),
         }
     }
 
@@ -140,6 +149,7 @@ impl ActionTotals {
             &mut self.saved_us,
             &mut self.cpu_us,
             &mut self.reused,
+            &mut self.cancelled,
         ]
     }
 }

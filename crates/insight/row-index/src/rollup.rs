@@ -195,7 +195,7 @@ impl Rollup {
             sums.test_runs.add_action(row);
             self.pools.update(&row.pool, |load| load.add_action(row));
             self.arrivals.update(&Arrivals::name_of(row), |hour| hour.add(row));
-            if !row.worker.is_empty() {
+            if !row.worker.is_empty() && !row.cancelled() {
                 self.workers.add(&row.worker, &workers::times_of(row, usage.work_us()));
             }
         }

@@ -175,6 +175,11 @@ impl ActionRow {
         })
     }
 
+    /// Whether the execution was cancelled, in the queue or later. It does not count as a run.
+    pub fn cancelled(&self) -> bool {
+        self.status == CANCELLED
+    }
+
     /// Whether the execution or the command failed.
     pub fn failed(&self) -> bool {
         self.status != 0 || self.exit_code.is_some_and(|code| code != 0)
@@ -197,7 +202,7 @@ text_enum! {
         Hit = "hit",
         /// A lookup found no result.
         Miss = "miss",
-        /// The action was queued for a worker of this cluster.
+        /// The action was queued for a worker of this cluster. `status` says if it was cancelled.
         Executed = "executed",
         /// The request joined an equal action that was already queued or running.
         Merged = "merged",

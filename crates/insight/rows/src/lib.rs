@@ -30,7 +30,7 @@ mod tests;
 mod tool_cache;
 
 pub use action::{
-    ActionRow, ConflictRow, MissReason, NotReused, Outcome, QueueCause, Reuse, misses,
+    ActionRow, CANCELLED, ConflictRow, MissReason, NotReused, Outcome, QueueCause, Reuse, misses,
 };
 pub use any_row::{AnyRow, RowTable, StoredRow};
 pub use audit::{AuditEvent, AuditRow};

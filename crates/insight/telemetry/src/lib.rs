@@ -12,14 +12,13 @@ mod spans;
 
 use std::time::Duration;
 
-use bbb_rows::{ActionRow, Outcome};
+use bbb_rows::{ActionRow, CANCELLED, Outcome};
 pub use client::{Client, Connection, OpenConnection, TraceParent};
 pub use metrics::ActionMetrics;
 pub use otlp::{TraceExporter, TraceSettings};
 
 // The gRPC codes in `ActionRow::status`.
 const OK: u64 = 0;
-const CANCELLED: u64 = 1;
 const DEADLINE_EXCEEDED: u64 = 4;
 
 /// The receiver of finished requests. The default exports no traces.

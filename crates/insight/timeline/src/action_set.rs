@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};
-use bbb_rows::{ActionRow, MissReason, Outcome, QueueCause, Timestamp};
+use bbb_rows::{ActionRow, CANCELLED, MissReason, Outcome, QueueCause, Timestamp};
 use serde::{Serialize, Serializer};
 
 use crate::action_name::action_name;
@@ -57,6 +57,9 @@ pub struct Action {
     /// Not redacted either.
     #[serde(skip)]
     pub circumstances: Arc<str>,
+    /// Whether the request outlasted its build, and its times are cut at the build's end.
+    #[serde(skip)]
+    pub is_cut: bool,
 }
 
 /// How far an unfinished action is.
@@ -124,10 +127,33 @@ impl Action {
     pub fn cancelled(&self) -> bool {
         self.status == CANCELLED
     }
-}
 
-/// The gRPC status code of a cancelled execution.
-const CANCELLED: u64 = 1;
+    /// Whether the action did nothing but wait in the queue until it was cancelled.
+    pub fn only_waited(&self) -> bool {
+        let ran_before = matches!(self.queue_cause, QueueCause::Retry | QueueCause::Drain);
+        self.cancelled()
+            && self.queue_us > 0
+            && self.fetch_us == 0
+            && self.exec_us == 0
+            && !ran_before
+    }
+
+    /// The part of the request that lies before `end_us`.
+    fn until(&self, end_us: i64) -> Self {
+        let total_us = end_us.saturating_sub(self.start_us).try_into().unwrap_or(0);
+        if self.total_us <= total_us {
+            return self.clone();
+        }
+        let mut left_us = total_us;
+        let [queue_us, fetch_us, exec_us, upload_us] =
+            [self.queue_us, self.fetch_us, self.exec_us, self.upload_us].map(|phase_us| {
+                let part_us = phase_us.min(left_us);
+                left_us -= part_us;
+                part_us
+            });
+        Self { queue_us, fetch_us, exec_us, upload_us, total_us, is_cut: true, ..self.clone() }
+    }
+}
 
 /// Converts rows into [`Action`]s, which share one copy of each repeated name.
 pub struct ActionConverter {
@@ -166,7 +192,7 @@ impl ActionConverter {
             mnemonic: self.intern(&row.mnemonic),
             outcome: row.outcome,
             miss_reason: row.miss_reason,
-            failed: row.failed() && row.status != CANCELLED,
+            failed: row.failed() && !row.cancelled(),
             status: row.status,
             exit_code: row.exit_code,
             worker: self.intern(&row.worker),
@@ -187,6 +213,7 @@ impl ActionConverter {
             progress: None,
             message: row.message.into(),
             circumstances: self.intern(&row.circumstances),
+            is_cut: false,
         })
     }
 
@@ -239,6 +266,15 @@ impl ActionSet {
         let mut all: Vec<_> = self.and_unfinished(unfinished).cloned().collect();
         all.sort_by_key(|action| (action.end_us(), Reverse(action.start_us)));
         Self { all, rows: self.rows }
+    }
+
+    /// The requests as far as a client that left at `end_us` has waited for them. `None` if it has
+    /// waited for all.
+    pub(crate) fn until(&self, end_us: i64) -> Option<Self> {
+        self.all.last().filter(|last| last.end_us() > end_us)?;
+        let mut all: Vec<_> = self.all.iter().map(|action| action.until(end_us)).collect();
+        all.sort_by_cached_key(Action::end_us);
+        Some(Self { all, rows: self.rows })
     }
 
     /// A copy in which each execution has the miss reason that `reason` gives for its end and hash,

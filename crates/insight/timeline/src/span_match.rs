@@ -58,9 +58,11 @@ pub(crate) fn action_of_span<'a>(
     let distance = |action: &Action| {
         action.start_us.abs_diff(start_us).saturating_add(action.end_us().abs_diff(end_us))
     };
+    // A request that is cut at the end of its build also covers Bazel's last work after the span.
+    let fits_into_span = |action: &Action| action.total_us <= span.duration_us || action.is_cut;
     within_span
         .chain(long_requests)
-        .filter(|action| action.total_us <= span.duration_us && !contradicts(span, action))
+        .filter(|action| fits_into_span(action) && !contradicts(span, action))
         .filter_map(|action| Some((name_match(span, &words, action)?, action)))
         // A request that fills half of the span wins over a short one, even if that has a more
         // similar name.

@@ -101,6 +101,11 @@ impl BuildSummary {
         self.start_ms.saturating_add_unsigned(self.duration_ms)
     }
 
+    /// Whether the client may have left without waiting for all its actions.
+    pub(crate) fn has_ended_early(&self) -> bool {
+        matches!(self.status, BuildStatus::Cancelled | BuildStatus::Failed)
+    }
+
     /// The number of actions that the client asked the cluster for.
     pub fn action_count(&self) -> u64 {
         self.actions.hits + self.actions.misses()
@@ -108,8 +113,7 @@ impl BuildSummary {
 
     /// The number of its rows in the table `actions`.
     pub fn action_rows(&self) -> u64 {
-        let totals = &self.actions;
-        totals.hits + totals.miss_rows + totals.executed + totals.merged + totals.uploaded
+        self.actions.rows()
     }
 
     /// The share of its actions that were cached, as a percentage.

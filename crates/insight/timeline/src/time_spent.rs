@@ -227,6 +227,9 @@ impl<'a> FinishedBuild<'a> {
         if !matches!(action.outcome, Outcome::Executed | Outcome::Hit) {
             return None;
         }
+        if action.only_waited() {
+            return Some((Delay::Queue(action.queue_cause), action.queue_us.min(step.duration_us)));
+        }
         // A step can have several requests, such as the attempts of a test.
         let of_step =
             |other: &&Action| other.target == action.target && other.output == action.output;

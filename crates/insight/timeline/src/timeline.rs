@@ -59,9 +59,14 @@ impl Timeline {
         let clocks = Clocks::align(build, actions, profile);
         let phases: Vec<_> =
             profile.phases.iter().map(|span| TimelineStep::of_span(span, clocks)).collect();
-        let critical_path = CriticalPath::find(actions, profile, clocks);
+        // The cluster keeps an operation for a minute after its client has left. That time is not
+        // the build's.
+        let end_us = build.end_ms().saturating_mul(1000).saturating_add(clocks.skew_us);
+        let cut = build.has_ended_early().then(|| actions.until(end_us)).flatten();
+        let awaited = cut.as_ref().unwrap_or(actions);
+        let critical_path = CriticalPath::find(awaited, profile, clocks);
         let time_spent =
-            TimeSpent::find(build, actions, profile, analysis_ms, &critical_path, clocks);
+            TimeSpent::find(build, awaited, profile, analysis_ms, &critical_path, clocks);
 
         // The sections of the chart, from top to bottom.
         let mut drawing = ChartBuilder::new(actions, profile, clocks);

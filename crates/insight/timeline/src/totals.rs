@@ -13,9 +13,9 @@ use crate::action_set::{Action, ActionSet};
 pub struct ExecutionTotals {
     /// The name of the worker, or the mnemonic.
     pub name: String,
-    /// The number of actions that ran.
+    /// The number of actions that ran, and were not cancelled.
     pub actions: u64,
-    /// The sum of their run times, in microseconds.
+    /// The time that commands ran, in microseconds.
     pub exec_us: u64,
 }
 
@@ -32,7 +32,8 @@ pub struct WorkerTotals {
 impl ExecutionTotals {
     pub(crate) fn new(name: &str, executions: &[&Action]) -> Self {
         let exec_us = executions.iter().map(|action| action.busy_us()).fold(0, u64::saturating_add);
-        Self { name: name.to_owned(), actions: executions.len() as u64, exec_us }
+        let actions = executions.iter().filter(|action| !action.cancelled()).count() as u64;
+        Self { name: name.to_owned(), actions, exec_us }
     }
 
     /// The totals of each mnemonic, the longest run time first.

@@ -6,6 +6,7 @@
 //! `WaitExecution` therefore records nothing, on any node.
 
 mod outcome;
+mod phases;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -16,7 +17,7 @@ use bbb_reapi::{Action, Command, status::Code};
 use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Reuse, Timestamp};
 use bbb_scheduler::{
     ActionKey, Description, DiscardedExecution, Dispatch, OperationFilter, OperationId,
-    OperationState, Page, Progress, Stage, Submission,
+    OperationState, Page, Stage, Submission,
 };
 use bbb_store::Totals;
 use bbb_sync::lock;
@@ -24,6 +25,7 @@ use bbb_telemetry::Client;
 use tokio::time::Instant;
 
 use self::outcome::OperationOutcome;
+use self::phases::ObservedPhases;
 use crate::action_rows::ActionRows;
 use crate::comparison::ActionFieldHashes;
 use crate::discarded_run;
@@ -125,8 +127,7 @@ struct Execution {
     created_operation: bool,
     /// Whether the scheduler runs the action under the id of another node's operation.
     merged_by_scheduler: bool,
-    /// When the command was first seen running.
-    attempt_started: Option<Timestamp>,
+    phases: ObservedPhases,
     /// When the client left this node.
     detached_at: Option<Timestamp>,
     discarded_executions: Vec<DiscardedExecution>,
@@ -236,7 +237,7 @@ impl Executions {
             ended_before: ActionCounts::default(),
             created_operation: false,
             merged_by_scheduler: false,
-            attempt_started: None,
+            phases: ObservedPhases::default(),
             detached_at: None,
             discarded_executions: Vec::new(),
             reusable: reusable.ok().map(|(submission, reusable)| {
@@ -352,8 +353,7 @@ impl Executions {
     ) {
         execution.compare_with_reuse(&ending, &*self.observer);
         let overlapping = lock(&self.unfinished).remove(id, &execution);
-        let Execution { key, mut row, client, hashes, mut cause, queue, attempt_started, .. } =
-            execution;
+        let Execution { key, mut row, client, hashes, mut cause, queue, phases, .. } = execution;
         for discarded in
             execution.discarded_executions.iter().filter(|_| row.outcome == Outcome::Executed)
         {
@@ -384,11 +384,8 @@ impl Executions {
             return self.rows.record_uncached(key, row, &client, MissReason::Concurrent.into());
         }
         if outputs.is_none() {
-            // An action leaves the queue with its client, but is cancelled only a minute later.
-            let abandoned =
-                execution.detached_at.filter(|_| ending.status == Code::Cancelled as i32);
-            row.queue_us = attempt_started.or(abandoned).unwrap_or(at).micros_since(arrived);
-            row.exec_us = attempt_started.map_or(0, |started| at.micros_since(started));
+            let abandoned = execution.detached_at.filter(|_| row.cancelled());
+            phases.fill(&mut row, abandoned);
         }
         // A result proves one attempt, even if no executing state was seen.
         row.attempts = row.attempts.max(outputs.is_some().into());
@@ -470,19 +467,13 @@ impl Execution {
         if let Some(estimate) = state.estimate.filter(|_| self.row.estimate_basis.is_empty()) {
             result::fill_estimate(&mut self.row, estimate);
         }
-        match &state.stage {
-            Stage::Queued(_) => self.attempt_started = None,
-            Stage::Executing { worker, attempt, attempt_id, progress, .. } => {
-                if *progress >= Progress::Running {
-                    self.attempt_started.get_or_insert(now);
-                }
-                self.row.attempts = (*attempt).into();
-                (**worker).clone_into(&mut self.row.worker);
-                if let Some(attempt_id) = attempt_id {
-                    self.merged_by_scheduler = !attempt_id.belongs_to(state.id);
-                }
+        self.phases.observe(now, &state.stage, self.detached_at.is_none());
+        if let Stage::Executing { worker, attempt, attempt_id, .. } = &state.stage {
+            self.row.attempts = (*attempt).into();
+            (**worker).clone_into(&mut self.row.worker);
+            if let Some(attempt_id) = attempt_id {
+                self.merged_by_scheduler = !attempt_id.belongs_to(state.id);
             }
-            Stage::Completed { .. } => {}
         }
         let is_own = self.created_operation
             && !self.merged_by_scheduler

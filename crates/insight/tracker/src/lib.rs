@@ -28,7 +28,9 @@ pub use action_rows::PendingUpload;
 pub use bbb_rows::NotReused;
 pub use execution::{AdmittedAction, PendingExecution, TrackedExecution};
 pub use history::conflict_row;
-pub use live::{LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live};
+pub use live::{
+    LiveAction, LiveActions, LiveStage, describe, log_names, pools, search_live, search_unstarted,
+};
 pub use observer::CacheObserver;
 pub use request::{ActionRequest, digest_text};
 pub use result::{is_test, worker_text};

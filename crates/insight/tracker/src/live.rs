@@ -17,6 +17,9 @@ const MAX_POOL_BYTES: usize = 128;
 const PAGE_SIZE: usize = 1000;
 /// The most pages of each stage that are searched.
 const MAX_PAGES: usize = 20;
+/// The listings that have the live actions.
+pub(crate) const LIVE: &[Option<StageKind>] =
+    &[Some(StageKind::Executing), Some(StageKind::Queued)];
 
 /// An action that is queued or running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -126,21 +129,37 @@ pub async fn search_live(
     wanted: impl Fn(&OperationState) -> bool,
     limit: usize,
 ) -> LiveActions {
-    search(dispatch, None, wanted, limit).await
+    search(dispatch, LIVE, None, wanted, limit).await
+}
+
+/// Like [`search_live`], for the actions that no worker has ever started. These include those whose
+/// clients have left, which only the longer listing of all operations has.
+pub async fn search_unstarted(
+    dispatch: &dyn Dispatch,
+    wanted: impl Fn(&OperationState) -> bool,
+    limit: usize,
+) -> LiveActions {
+    let wanted = |state: &OperationState| {
+        matches!(state.stage, Stage::Queued(_))
+            && state.discarded_executions.is_empty()
+            && wanted(state)
+    };
+    search(dispatch, &[None], None, wanted, limit).await
 }
 
 pub(crate) async fn search(
     dispatch: &dyn Dispatch,
+    stages: &[Option<StageKind>],
     instance: Option<&InstanceName>,
     wanted: impl Fn(&OperationState) -> bool,
     limit: usize,
 ) -> LiveActions {
     let mut found = Vec::new();
     let mut complete = true;
-    for stage in [StageKind::Executing, StageKind::Queued] {
+    for &stage in stages {
         let mut after = None;
         for _ in 0..MAX_PAGES {
-            let filter = OperationFilter { instance: instance.cloned(), stage: Some(stage) };
+            let filter = OperationFilter { instance: instance.cloned(), stage };
             let listing = dispatch.list(filter, Page { after, size: PAGE_SIZE }).await;
             complete &= listing.is_ok();
             let listing = listing.unwrap_or_default();

@@ -193,7 +193,7 @@ impl Tracker {
     ) -> Vec<LiveAction> {
         let Some(recording) = &self.recording else { return Vec::new() };
         let wanted = |state: &OperationState| invocation.is_none_or(|id| *id == *state.invocation);
-        live::search(&*recording.dispatch, instance, wanted, limit).await.actions
+        live::search(&*recording.dispatch, live::LIVE, instance, wanted, limit).await.actions
     }
 }
 

@@ -98,7 +98,7 @@ fn headline(Pool { name, load }: &Pool, wait: AcceptableWait) -> Headline {
 fn queued_builds(condition: &str) -> Url {
     links::query(&format!(
         "SELECT invocation, started, user_name, pattern, a_executed, a_queue_us, a_exec_us\n\
-         FROM builds WHERE a_executed > 0 AND {condition}\nORDER BY a_queue_us DESC LIMIT 100"
+         FROM builds WHERE a_executed + a_cancelled > 0 AND {condition}\nORDER BY a_queue_us DESC LIMIT 100"
     ))
 }
 

@@ -312,7 +312,7 @@ fn groups(
         let details_url = match by {
             Grouping::Target => target_actions_url(name, report.period.to),
             Grouping::Mnemonic => links::query(&format!(
-                "SELECT target, count(*) AS runs, sum(exec_us) FROM actions\n\
+                "SELECT target, count(exit_code) AS runs, sum(exec_us) FROM actions\n\
                  WHERE outcome = 'executed' AND mnemonic = {}\nGROUP BY target ORDER BY 3 DESC LIMIT 100",
                 sql_literal(name)
             )),

@@ -20,7 +20,7 @@ pub(super) struct SqlSnippet<T> {
 pub(super) const EXAMPLES: &[SqlSnippet<&str>] = &[
     SqlSnippet {
         name: "Slot time by kind",
-        sql: "SELECT mnemonic, count(*) AS runs, round(sum(exec_us) / 1e6, 1) AS seconds\n\
+        sql: "SELECT mnemonic, count(exit_code) AS runs, round(sum(exec_us) / 1e6, 1) AS seconds\n\
               FROM actions WHERE outcome = 'executed'\n\
               GROUP BY mnemonic ORDER BY seconds DESC LIMIT 20",
     },

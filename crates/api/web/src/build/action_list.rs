@@ -27,7 +27,7 @@ use crate::request::{PageRequest, PageResult};
 /// The most mnemonics that the filter offers.
 const MAX_MNEMONICS: usize = 100;
 
-const OUTCOMES: [(&str, &str); 8] = [
+const OUTCOMES: [(&str, &str); 9] = [
     ("", "Any"),
     ("failed", "Failed"),
     ("unfinished", "In progress"),
@@ -36,6 +36,7 @@ const OUTCOMES: [(&str, &str); 8] = [
     ("executed", "Executed"),
     ("merged", "Merged"),
     ("uploaded", "Ran locally"),
+    ("cancelled", "Cancelled"),
 ];
 /// The values of the parameter `sort`, and the headings of their columns. `table` relies on this
 /// order.
@@ -133,7 +134,7 @@ fn show(
 /// Counts the outcomes of the `matching` actions, and names the longest. `total` is the count
 /// before filtering.
 fn outcome_headline(matching: &[&Action], total: usize) -> Option<Headline> {
-    let longest = matching.iter().max_by_key(|action| action.total_us)?;
+    let longest = matching.iter().max_by_key(|action| (!action.cancelled(), action.total_us))?;
     let mut counts = BTreeMap::new();
     for action in matching {
         let label = labels::action(action);
@@ -149,7 +150,7 @@ fn outcome_headline(matching: &[&Action], total: usize) -> Option<Headline> {
     } else {
         format!("The filters leave {} of {all}: {counts}", format::count(matching.len() as u64))
     });
-    if matching.len() > 1 && longest.outcome.ran() {
+    if matching.len() > 1 && longest.outcome.ran() && !longest.cancelled() {
         let verb = if longest.progress.is_some() { "has taken" } else { "took" };
         let took = format!(", {verb} {}", format::micros(longest.total_us));
         text = labels::name_action(text.words("; the longest, "), longest).words(took);
@@ -187,7 +188,10 @@ fn filter<'a>(request: &PageRequest, actions: &[&'a Action]) -> Result<Vec<&'a A
             "failed" => action.failed,
             "unfinished" => action.progress.is_some(),
             "miss" => missed,
-            other => action.outcome.as_str() == other && action.progress.is_none(),
+            "cancelled" => action.cancelled(),
+            other => {
+                action.outcome.as_str() == other && action.progress.is_none() && !action.cancelled()
+            }
         };
         has_outcome
             && (reason.is_empty() || missed && reason_key(action.miss_reason) == reason)
@@ -264,7 +268,10 @@ pub(super) fn table(
         [name, result, worker, start, queue, fetch, run, upload, memory, total],
     );
     for action in actions {
-        let worker = if action.outcome.ran() { &*action.worker } else { "" };
+        let worker =
+            if action.outcome.ran() && !action.only_waited() { &*action.worker } else { "" };
+        // Its operation is cancelled only a minute after the client has stopped waiting.
+        let total_us = if action.only_waited() { action.queue_us } else { action.total_us };
         table.row(&[
             &labels::action_cell(request, build.id(), action),
             &result_cell(request, build, action),
@@ -275,7 +282,7 @@ pub(super) fn table(
             &or_dash(action.exec_us, format::micros),
             &or_dash(action.upload_us, format::micros),
             &or_dash(action.max_rss_bytes, format::bytes),
-            &format::micros(action.total_us),
+            &format::micros(total_us),
         ]);
     }
     table

@@ -111,14 +111,17 @@ pub(super) fn actions<'a>(before: &'a ActionSet, after: &'a ActionSet) -> Action
     let mut by_output = HashMap::new();
     let mut by_shape = HashMap::new();
     let mut by_name = HashMap::new();
-    for action in &before.all {
+    for action in before.all.iter().filter(|action| !action.cancelled()) {
         by_digest.insert(&action.digest, action);
         by_output.insert((action.shape, &action.output), action);
         by_shape.insert(action.shape, action);
         by_name.insert((&action.target, &action.mnemonic), action);
     }
-    let mut misses: Vec<_> =
-        after.all.iter().filter(|action| action.outcome != Outcome::Hit).collect();
+    let mut misses: Vec<_> = after
+        .all
+        .iter()
+        .filter(|action| action.outcome != Outcome::Hit && !action.cancelled())
+        .collect();
     misses.sort_by_cached_key(|action| Reverse(action.exec_us));
     let mut changes = ActionChanges::default();
     for after in misses {

@@ -144,7 +144,7 @@ impl Invocation {
         let Some(all) = attempts.shared_totals.filter(|_| !self.indexed_id.is_empty()) else {
             return Ok(());
         };
-        let rows = BuildSummary { actions: all, ..BuildSummary::default() }.action_rows();
+        let rows = all.rows();
         let version = self.version(rows + attempts.builds.len() as u64);
         let count = async { Ok(site.index.action_totals(&self.indexed_id).await?) };
         self.summary.actions = *site.build_memos.totals.get(self.id(), version, count).await?;

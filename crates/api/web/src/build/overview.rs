@@ -178,6 +178,7 @@ fn figures(build: &Invocation, view: &BuildOverview) -> Figures {
         (totals.executed, "executed", "executed"),
         (totals.merged, "merged", "merged"),
         (totals.uploaded, "ran locally", "uploaded"),
+        (totals.cancelled, "cancelled", "cancelled"),
     ];
     let ran = html! { @for (index, (count, what, outcome)) in ran.iter().filter(|(count, ..)| *count > 0).enumerate() {
         @if index > 0 { ", " }

@@ -5,10 +5,12 @@ use std::sync::LazyLock;
 
 use bbb_build_events::Log;
 use bbb_html::{Column, Table, Tone, ansi, format};
-use bbb_rows::{ActionRow, Outcome, Timestamp};
+use bbb_rows::{ActionRow, BuildStatus, CANCELLED, Outcome, Timestamp};
+use bbb_scheduler::OperationState;
 use bbb_timeline::{Action, ActionConverter, Progress};
-use bbb_tracker::{LiveAction, LiveActions, LiveStage};
+use bbb_tracker::{LiveAction, LiveActions, LiveStage, search_unstarted};
 use regex::Regex;
+use tokio::time::timeout;
 
 use super::{invocation::Invocation, labels, similar};
 use crate::{
@@ -25,6 +27,8 @@ const LISTED_ACTIONS: usize = 8;
 const SEARCHED_LOG_BYTES: usize = 16 << 10;
 /// A client without events may wait for one action this long after its last recorded request.
 const MAX_SILENCE_MS: u64 = 6 * 3_600_000;
+/// This long after a build's end, the actions that its client has left behind have their rows.
+const ABANDONED_FOR_MS: u64 = 3 * 60_000;
 
 /// The build's queued and running actions. An action that another build asked for first is not
 /// among them.
@@ -37,15 +41,33 @@ pub(super) async fn first_actions(site: &Site, build: &Invocation) -> Vec<LiveAc
     search(site, build, LISTED_ACTIONS).await.actions
 }
 
-async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
+/// The actions that a cancelled build has left in the queue, as they will be recorded. That takes a
+/// minute, in which the cluster waits for their client.
+pub(super) async fn abandoned(site: &Site, build: &Invocation) -> Vec<Action> {
+    if build.summary.status != BuildStatus::Cancelled || !has_open_lookups(build, ABANDONED_FOR_MS)
+    {
+        return Vec::new();
+    }
+    let is_own = |state: &OperationState| *state.invocation == *build.id();
+    let found = search_unstarted(&*site.dispatch, is_own, live::MAX_SEARCHED_ACTIONS);
+    let queued = timeout(live::MAX_WAIT, found).await.unwrap_or_default().actions;
+    let cancel = |action| Action { progress: None, status: CANCELLED, ..action };
+    as_actions(&queued).into_iter().map(cancel).collect()
+}
+
+/// Whether the build has more cache misses than executions, so that some of those actions may still
+/// be queued or running, and was active within `recent_ms`.
+fn has_open_lookups(build: &Invocation, recent_ms: u64) -> bool {
     let totals = &build.summary.actions;
-    // More cache misses than executions: some of those actions may still be queued or running.
-    let has_open_lookups = totals.misses() > totals.executed + totals.merged + totals.uploaded
-        && (Timestamp::now().0 / 1000).abs_diff(build.summary.end_ms()) < MAX_SILENCE_MS;
+    totals.misses() > totals.runs() + totals.cancelled
+        && (Timestamp::now().0 / 1000).abs_diff(build.summary.end_ms()) < recent_ms
+}
+
+async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
     // A build without events never reports its end, so recent activity has to show that it may
     // still run.
-    let may_have_live_actions =
-        build.is_running() || !build.has_events() && (build.live || has_open_lookups);
+    let may_have_live_actions = build.is_running()
+        || !build.has_events() && (build.live || has_open_lookups(build, MAX_SILENCE_MS));
     if !may_have_live_actions {
         return LiveActions::default();
     }
@@ -152,7 +174,7 @@ fn count_by_stage(all: &[LiveAction]) -> String {
 
 fn progress_headline(build: &Invocation) -> Option<Headline> {
     let totals = &build.summary.actions;
-    let finished = totals.hits + totals.executed + totals.merged + totals.uploaded;
+    let finished = totals.hits + totals.runs();
     let mut text = match bazel_progress_counts(&build.events.log) {
         Some((done, known)) => {
             format!("Bazel last reported {done} of {known} known actions as done")

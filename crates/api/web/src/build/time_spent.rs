@@ -4,7 +4,7 @@
 
 use bbb_html::{Tone, Url, format};
 use bbb_rows::{Outcome, QueueCause};
-use bbb_timeline::{Delay, TimeCause, TimeSpent, Timeline, TimelineStep};
+use bbb_timeline::{Action, Delay, TimeCause, TimeSpent, Timeline, TimelineStep};
 use tokio::time::timeout;
 
 use super::invocation::Invocation;
@@ -104,8 +104,8 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
     let went_to = |what: &str| Sentence::new(format!("{share} went to {what}"));
     let during = |what: &str| Sentence::new(format!("For {share}, {what}"));
     let with_longest = |start: Sentence, step: &TimelineStep| {
-        let took = format!(", took {}.", format::micros(step.duration_us));
-        name_step(start.words("; the longest, "), step).words(took)
+        let time = format::micros(step.duration_us);
+        name_step(start.words("; the longest, "), step).words(format!(", {}.", took(step, &time)))
     };
     let scope = if spent.has_profile { "" } else { " in the cluster" };
     match &spent.cause {
@@ -154,17 +154,27 @@ fn describe(spent: &TimeSpent, duration_us: u64) -> (&'static str, Sentence) {
         TimeCause::Spread(longest) => {
             let start = Sentence::new(format!("No single action{scope} dominates; the longest, "));
             let end = if spent.part_us > duration_us / 2 {
-                format!(", took {share}, beside other actions.")
+                format!(", {}, beside other actions.", took(longest, &share))
             } else {
-                format!(
-                    ", took {} of {}.",
-                    format::micros(spent.part_us),
-                    format::micros(duration_us)
-                )
+                let [part, whole] = [spent.part_us, duration_us].map(format::micros);
+                format!(", {}.", took(longest, &format!("{part} of {whole}")))
             };
             ("time_spread", name_step(start, longest).words(end))
         }
     }
+}
+
+/// Says that a step lasted for `time`.
+fn took(step: &TimelineStep, time: &str) -> String {
+    if only_waited(step) {
+        format!("waited {time} in the queue until it was cancelled")
+    } else {
+        format!("took {time}")
+    }
+}
+
+fn only_waited(step: &TimelineStep) -> bool {
+    step.action.as_ref().is_some_and(Action::only_waited)
 }
 
 fn explain_step(step: &TimelineStep, delay: Option<(Delay, u64)>) -> String {
@@ -182,6 +192,9 @@ fn explain_step(step: &TimelineStep, delay: Option<(Delay, u64)>) -> String {
     match delay {
         Delay::Queue(QueueCause::Retry | QueueCause::Drain) => {
             format!(", which had to start again after {time}")
+        }
+        Delay::Queue(cause) if only_waited(step) => {
+            format!(", which waited {time} in the queue{}, and was then cancelled", because(cause))
         }
         Delay::Queue(cause) => format!(", which waited {time} for a worker{}", because(cause)),
         Delay::Fetch => format!(", whose worker fetched inputs for {time}"),
@@ -208,7 +221,7 @@ fn explain_delay(delay: Delay) -> (&'static str, String) {
 
 fn because(cause: QueueCause) -> &'static str {
     match cause {
-        QueueCause::NoWorker => " because none had the requested platform",
+        QueueCause::NoWorker => " because no worker had the requested platform",
         QueueCause::OwnActions => " because this build's own actions filled the slots",
         QueueCause::OtherActions => " because other builds filled most slots",
         QueueCause::SchedulerMoved => " because the cluster had no scheduler",
@@ -257,6 +270,22 @@ mod tests {
             sentence(TimeCause::Step(step("bin/link.exe", ""), delay), 9, true),
             "9 of 11 minutes went to //app:link, which waited 8 min 00 s for a worker because other builds filled most slots."
         );
+    }
+
+    #[test]
+    fn an_action_that_was_cancelled_in_the_queue_only_waited() {
+        let mut step = step("bin/link.exe", "");
+        let action = step.action.as_mut().unwrap();
+        (action.status, action.queue_us) = (bbb_rows::CANCELLED, MINUTE_US);
+        let delay = Some((Delay::Queue(QueueCause::OtherActions), MINUTE_US));
+        for cause in [
+            TimeCause::Step(step.clone(), delay),
+            TimeCause::Parallel(2, step.clone()),
+            TimeCause::Spread(step),
+        ] {
+            let text = sentence(cause, 1, true);
+            assert!(text.contains("waited 1 min 00 s") && text.contains("in the queue"), "{text}");
+        }
     }
 
     #[test]

@@ -38,7 +38,12 @@ pub(super) async fn load(
         build.events.complete,
     ];
     let mut version = build.version(actions.rows + milestones.map(u64::from).iter().sum::<u64>());
-    if !unfinished.is_empty() {
+    let mut unrecorded = progress::as_actions(unfinished);
+    if unrecorded.is_empty() {
+        unrecorded = progress::abandoned(site, build).await;
+        // The rotation keeps the bits of this count apart from those of the rows.
+        version.number ^= (unrecorded.len() as u64).rotate_left(48);
+    } else {
         // The bars of unfinished actions grow with time, so the time is the version. In
         // microseconds, it is too large to collide with a version from above.
         version = DataVersion { number: Timestamp::now().0.unsigned_abs(), growing: true };
@@ -57,13 +62,12 @@ pub(super) async fn load(
         }
         let summary = build.summary.clone();
         let redaction = Arc::clone(&site.redaction);
-        let unfinished = progress::as_actions(unfinished);
         let analysis_ms = build.events.metrics.as_ref().map_or(0, |metrics| metrics.analysis_ms);
         blocking(move || {
-            let actions = if unfinished.is_empty() {
+            let actions = if unrecorded.is_empty() {
                 actions
             } else {
-                Arc::new(actions.with_unfinished(&unfinished))
+                Arc::new(actions.with_unfinished(&unrecorded))
             };
             let mut profile = bytes.map(|bytes| Profile::read(&*bytes)).unwrap_or_default();
             redact(&mut profile, &redaction);

@@ -2,7 +2,7 @@
 //! the reason for a cache miss.
 
 use bbb_html::Tone;
-use bbb_rows::{ActionRow, BuildStatus, MissReason, Outcome};
+use bbb_rows::{ActionRow, BuildStatus, CANCELLED, MissReason, Outcome};
 
 pub(crate) fn build_status(status: BuildStatus) -> (Tone, &'static str) {
     match status {
@@ -17,7 +17,6 @@ pub(crate) fn build_status(status: BuildStatus) -> (Tone, &'static str) {
 }
 
 pub(crate) fn action_status(row: &ActionRow) -> (Tone, &'static str) {
-    const CANCELLED: u64 = 1;
     const DEADLINE_EXCEEDED: u64 = 4;
     match (row.status, row.outcome) {
         (CANCELLED, _) => (Tone::Neutral, "Cancelled"),

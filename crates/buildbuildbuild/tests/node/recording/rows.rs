@@ -84,6 +84,50 @@ async fn a_run_conflicts_with_a_result_from_before_the_start_of_its_node() {
 }
 
 #[tokio::test]
+async fn a_cancelled_action_has_not_run() {
+    let node = Node::start(&["--worker_slots=1"]).await;
+    BuildStep::new("finished").build(&node).await;
+    let mut blocker = BuildStep::new("blocker").in_build("other");
+    blocker.script("sleep 1000");
+    let _blocking = blocker.start(&node).await;
+    page_when(&node, "/queue", "", |page| page.to_string().contains(r#""stage":"running""#)).await;
+    let mut waiting = BuildStep::new("waiting").start(&node).await;
+    let name = waiting.message().await.unwrap().unwrap().name;
+    let mut operations = OperationsClient::new(node.channel());
+    operations.cancel_operation(CancelOperationRequest { name }).await.unwrap();
+    finish(waiting).await;
+
+    let sql = "select target from actions where outcome = 'executed' order by 1";
+    assert_rows(&node, sql, json!([["//:finished"], ["//:waiting"]])).await;
+    let page = page_when(&node, "/i/first", "", |_| true).await;
+    let totals = &page["build"]["actions"];
+    assert_eq!([&totals["executed"], &totals["cancelled"]], [1, 1], "{totals}");
+    let why = page_when(&node, "/why", "first", |_| true).await;
+    assert!(why["findings"][0].as_str().unwrap().starts_with("1 action ran because"), "{why}");
+    for (outcome, target) in [("executed", "//:finished"), ("cancelled", "//:waiting")] {
+        let list = node.get(&format!("/i/first/actions.json?outcome={outcome}")).await.1;
+        assert!(list.contains(target) && list.contains("leave 1 of 2 actions"), "{list}");
+    }
+}
+
+#[tokio::test]
+async fn the_hits_of_a_repository_rule_are_not_counted() {
+    let node = Node::start(&[]).await;
+    let mut question = BuildStep::new("question");
+    question.metadata.action_id = "repository_rule".into();
+    for step in [question, BuildStep::new("action")] {
+        step.build(&node).await;
+        assert!(step.is_cached(&node).await);
+    }
+    let sql = "select target, outcome from actions where outcome <> 'miss' order by 1, 2";
+    let expected =
+        json!([["//:action", "executed"], ["//:action", "hit"], ["//:question", "executed"]]);
+    page_when(&node, "/data", sql, |page| page.to_string().contains(r#"["//:action","hit"]"#))
+        .await;
+    assert_rows(&node, sql, expected).await;
+}
+
+#[tokio::test]
 async fn records_merged_and_resumed_executions_once_on_one_node() {
     let node = Node::start(&["--platform=Pool=main"]).await;
     merge_leave_and_resume(&node, &node).await;

@@ -15,7 +15,7 @@ mergeable! {
         pub hits: u64,
         /// Rows with the outcome `miss`.
         pub failed_lookups: u64,
-        /// Rows of actions that ran, here or on the client.
+        /// Rows of actions that ran, here or on the client, and were not cancelled.
         pub ran: u64,
         /// Run time on the cluster's workers.
         pub slot_us: u64,
@@ -100,12 +100,12 @@ impl From<&ActionRow> for Usage {
             usage.upload_us = row.upload_us.min(MAX_DURATION_US);
             usage.written_bytes = row.output_bytes;
             // The outputs, and the result itself.
-            usage.written_entries = row.output_files.saturating_add(1);
+            usage.written_entries = row.output_files.saturating_add((!row.cancelled()).into());
         }
         if row.outcome == Outcome::Executed {
             usage.slot_us = usage.exec_us;
         }
-        if row.outcome.ran() {
+        if row.outcome.ran() && !row.cancelled() {
             usage.ran = 1;
             usage.reasons.add(encode_reason(row.miss_reason), Tally::one(usage.exec_us));
         }

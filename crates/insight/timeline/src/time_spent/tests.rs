@@ -5,13 +5,15 @@
 //! simulated again without the named cause, is not a tenth shorter. `BBB_SEED` selects the builds,
 //! and `BBB_LONG=yes` makes more of them.
 
+use bbb_build_events::Profile;
+use bbb_rows::{ActionRow, BuildStatus, CANCELLED, QueueCause};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::simulation::{Job, SimulatedBuild};
 use super::{Delay, TimeCause, TimeSpent};
-use crate::TimelineStep;
-use crate::fixtures::SECOND;
+use crate::fixtures::{SECOND, action_set, ran, span};
+use crate::{BuildSummary, Timeline, TimelineStep};
 
 /// What is added to an ordinary build to make it slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -247,4 +249,33 @@ fn names_the_planted_cause_and_no_other() {
     }
     println!("seed {seed}: {builds} builds, {hits} hits, {false_conclusions} false");
     assert!(hits * 10 >= builds * 9 && false_conclusions * 100 <= builds);
+}
+
+#[test]
+fn names_the_queue_although_the_request_outlasts_its_cancelled_build() {
+    let build = BuildSummary {
+        status: BuildStatus::Cancelled,
+        duration_ms: 20_500,
+        ..BuildSummary::default()
+    };
+    let waited = ActionRow {
+        queue_us: 18_000_000,
+        queue_cause: QueueCause::OtherActions,
+        ..ran("link", 2 * SECOND, 80 * SECOND)
+    };
+    let never_started = ActionRow { status: CANCELLED, exec_us: 0, ..waited.clone() };
+    let just_started = ActionRow { exec_us: 60_000_000, ..waited };
+    let with_spans = Profile {
+        phases: vec![span("phase", "Build artifacts", 0, 20 * SECOND)],
+        spans: vec![span("action processing", "Linking //:link", 2 * SECOND, 20 * SECOND)],
+        ..Profile::default()
+    };
+    for row in [never_started, just_started] {
+        for profile in [&with_spans, &Profile::default()] {
+            let timeline = Timeline::new(&build, &action_set([row.clone()]), profile, 0).unwrap();
+            let TimeCause::Step(step, delay) = timeline.time_spent.unwrap().cause else { panic!() };
+            assert_eq!(delay, Some((Delay::Queue(QueueCause::OtherActions), 18_000_000)));
+            assert!(step.duration_us < 20_000_000);
+        }
+    }
 }
