@@ -102,10 +102,9 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
 }
 
 fn failure_reason(row: &ActionRow) -> Option<String> {
-    const CANCELLED: u64 = 1;
     let ActionRow { mnemonic, status, exit_code, message: details, .. } = row;
     let failure = ActionFailure { mnemonic, status: *status, exit_code: *exit_code, details };
-    (row.failed() && row.status != CANCELLED).then(|| failure.sentence())
+    (row.failed() && !row.cancelled()).then(|| failure.sentence())
 }
 
 async fn read_stdout_and_stderr(
