@@ -26,6 +26,7 @@ mod settings;
 mod sources;
 mod spec;
 mod subcommand;
+pub(crate) mod test_timers;
 #[cfg(test)]
 mod tests;
 mod tls;

@@ -12,6 +12,7 @@ mod findings;
 mod fleet;
 mod history;
 pub(crate) mod kinds;
+pub(crate) mod open_ports;
 mod peers;
 mod policy;
 mod records;
@@ -52,8 +53,9 @@ pub(crate) use self::{
     bucket::WatchedBucket, findings::Finding, fleet::WORKER_KINDS, peers::PeerSources,
 };
 use crate::{
-    flags::Settings, namespaces::NamespaceRefusal, scheduler_handle::SchedulerHandle,
-    summary::WorkerCapabilities,
+    flags::Settings,
+    node::{scheduler_handle::SchedulerHandle, summary::WorkerCapabilities},
+    sandbox::namespaces::NamespaceRefusal,
 };
 
 const UPDATE_EVERY: Duration = Duration::from_millis(250);

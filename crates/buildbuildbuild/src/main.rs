@@ -11,13 +11,12 @@ use std::{
 use anyhow::Context as _;
 use bbb_client::{ServerArgs, WorkerServer, print};
 use buildbuildbuild::{
-    bench, bucket_command, doctor,
+    commands::{bench, bucket, doctor, init, replay},
     flags::{
         self, CommandLine, Environment, FlagError, Flags, LogFormat, Machine, Settings, Subcommand,
     },
-    init, log_filter,
-    log_writer::LossyWriter,
-    node, process, replay,
+    node,
+    process::{self, log_filter, log_writer::LossyWriter},
 };
 use tokio::runtime;
 
@@ -111,7 +110,7 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
         }
         Subcommand::Worker(server) => run_worker(flags, *server)?,
         Subcommand::Bucket(args) => {
-            let outcome = block_on(async { bucket_command::run(&args, flags, &machine()?).await })?;
+            let outcome = block_on(async { bucket::run(&args, flags, &machine()?).await })?;
             print(&outcome.text);
             anyhow::ensure!(!outcome.is_damaged, "the bucket is damaged; see the problems above");
         }

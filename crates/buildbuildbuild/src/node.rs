@@ -3,11 +3,27 @@
 //! Components know each other only by their traits. This module picks the implementations and the
 //! owner of each task, in the order `data`, `components`, `worker`, port; `shutdown.rs` stops them.
 
+mod assets;
+pub(crate) mod build_events;
 mod components;
 mod coordinator;
 mod data;
+mod estimates;
 mod external;
 mod fitness;
+pub(crate) mod insight;
+pub(crate) mod listener;
+mod live_logs;
+mod load;
+pub(crate) mod membership;
+mod memory;
+mod sampling;
+pub(crate) mod scheduler_handle;
+pub(crate) mod services;
+mod shutdown;
+pub(crate) mod summary;
+mod task_groups;
+pub(crate) mod web_ui;
 mod worker;
 
 use std::{
@@ -24,22 +40,19 @@ pub use self::external::run_external;
 use self::{
     components::Components,
     data::{NodeStores, open_bucket},
+    listener::BoundPort,
+    load::LoadSources,
+    membership::Membership,
+    memory::MemorySplit,
+    scheduler_handle::SchedulerHandle,
+    shutdown::Shutdown,
+    summary::{BoundAddresses, Summary, summary},
+    task_groups::TaskGroups,
 };
 use crate::{
     flags::Settings,
     health::{self, NodeHealth, PeerSources},
-    listener::BoundPort,
-    load::LoadSources,
-    log_writer::LossyWriter,
-    membership::Membership,
-    memory::MemorySplit,
-    open_files, process,
-    scheduler_handle::SchedulerHandle,
-    service_manager, services,
-    shutdown::Shutdown,
-    summary::{BoundAddresses, Summary, summary},
-    task_groups::TaskGroups,
-    web_ui,
+    process::{self, log_writer::LossyWriter, open_files, systemd},
 };
 
 /// Runs a node until a signal ends it.
@@ -111,7 +124,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         membership.start_discovery(flags, bucket, &groups.discovery)?;
     }
     process::spawn_memory_release(&groups.services);
-    service_manager::notify_ready(Some(scheduler.clone()), &groups.services);
+    systemd::notify_ready(Some(scheduler.clone()), &groups.services);
     let outcome = shutdown.run(signals).await;
     disk.close().await.context("cannot close the store")?;
     outcome

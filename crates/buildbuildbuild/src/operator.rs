@@ -1,7 +1,14 @@
-//! The HTTP routes that describe a node and its cluster to operators and their tools.
+//! The HTTP routes for operators and their tools. Those of [`NodeState`] describe a node and its
+//! cluster, and the other modules serve a subcommand each.
 
 mod cluster;
+pub(crate) mod confirmation;
+pub(crate) mod distrust;
+pub(crate) mod forget;
+pub(crate) mod identities;
+pub(crate) mod images;
 mod metrics;
+pub(crate) mod route_rules;
 mod scale;
 mod status;
 
@@ -24,8 +31,8 @@ use tokio::time::timeout;
 
 pub(crate) use self::metrics::{WorkerMetrics, WorkerSources};
 use crate::{
-    build_events::BuildEvents, health::NodeHealth, insight::Insight,
-    scheduler_handle::SchedulerHandle,
+    health::NodeHealth,
+    node::{build_events::BuildEvents, insight::Insight, scheduler_handle::SchedulerHandle},
 };
 
 /// The parts of a node that these routes read.

@@ -81,7 +81,7 @@ pub enum Subcommand {
     },
     /// Benchmark the throughput and latency of any server of the Remote Execution API
     #[command(display_order = 250)]
-    Bench(Box<crate::bench::Args>),
+    Bench(Box<crate::commands::bench::Args>),
     /// Print the script with which a shell completes this program's commands and flags
     #[command(display_order = 400)]
     Completions(bbb_client::CompletionsArgs),

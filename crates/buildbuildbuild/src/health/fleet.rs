@@ -15,7 +15,7 @@ use super::{
     kinds::{self, FindingKind},
     tools,
 };
-use crate::scheduler_handle::SchedulerHandle;
+use crate::node::scheduler_handle::SchedulerHandle;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 

@@ -8,7 +8,7 @@ use bbb_rows::Timestamp;
 use tokio::time::sleep;
 
 use super::{NodeHealth, kinds::COMPACTION_BEHIND};
-use crate::speedup::COMPACTION;
+use crate::flags::test_timers::COMPACTION;
 
 const CHECK_EVERY: Duration = Duration::from_mins(30);
 /// A segment is usually compacted after one hour, and deleted before it is two hours old.

@@ -24,20 +24,20 @@ use super::{
     data::{NodeStores, instances},
 };
 use crate::{
-    assets::origins,
-    build_events::{BuildEvents, redaction},
-    estimates,
-    flags::Settings,
+    flags::{Settings, test_timers},
     health::NodeHealth,
-    images::NodeImages,
-    insight,
-    logs::NodeLogs,
-    membership::Membership,
-    sampling::Sampler,
-    scheduler_handle::SchedulerHandle,
-    services::{self, ServiceDependencies},
-    speedup,
-    task_groups::TaskGroups,
+    node::{
+        assets::origins,
+        build_events::{BuildEvents, redaction},
+        estimates, insight,
+        live_logs::NodeLogs,
+        membership::Membership,
+        sampling::Sampler,
+        scheduler_handle::SchedulerHandle,
+        services::{self, ServiceDependencies},
+        task_groups::TaskGroups,
+    },
+    operator::images::NodeImages,
 };
 
 /// The running components that the worker and the services use.
@@ -236,7 +236,7 @@ fn registry_settings(
 ) -> anyhow::Result<bbb_registry::Settings> {
     let mut registry = settings.images.registry_settings()?;
     registry.max_packed_bytes = registry.max_packed_bytes.min(max_bytes);
-    registry.tag_fresh_for = speedup::TAGS.shorten(registry.tag_fresh_for);
+    registry.tag_fresh_for = test_timers::TAGS.shorten(registry.tag_fresh_for);
     Ok(registry)
 }
 

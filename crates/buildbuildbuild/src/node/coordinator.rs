@@ -12,7 +12,7 @@ use bbb_store::{ActionResult, Instances};
 use bbb_worker::{BackgroundHistory, NodeCoordinator, PersistentExecution, ToolChecks};
 
 use super::data::{NodeStores, direct_results};
-use crate::logs::NodeLogs;
+use crate::node::live_logs::NodeLogs;
 
 pub(super) fn coordinator(
     name: &str,

@@ -23,10 +23,9 @@ use bbb_tracker::Tracker;
 
 use crate::{
     flags::{BucketFlags, Settings, remember_default_cache_size},
-    insight::Insight,
-    membership::Membership,
-    memory::MemorySplit,
-    task_groups::TaskGroups,
+    node::{
+        insight::Insight, membership::Membership, memory::MemorySplit, task_groups::TaskGroups,
+    },
 };
 
 /// The open stores of a node.
@@ -82,7 +81,7 @@ impl NodeStores {
         };
         let audit =
             Audit::new(&settings.node_name, insight.recorder.clone(), insight.row_writer.clone());
-        let (identities, writers) = crate::identities::start(
+        let (identities, writers) = crate::operator::identities::start(
             settings,
             bucket.as_ref(),
             &disk,
@@ -93,7 +92,11 @@ impl NodeStores {
         let cutoff_store = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
         let shortcut_bans = start_shortcut_bans(bucket.as_ref(), &disk, &groups.bucket)
             .context("cannot use the folder for cold tools (--cache_dir)")?;
-        let folders = [crate::identities::FOLDER, crate::estimates::FOLDER, ShortcutBans::FOLDER];
+        let folders = [
+            crate::operator::identities::FOLDER,
+            crate::node::estimates::FOLDER,
+            ShortcutBans::FOLDER,
+        ];
         bbb_bucket::remove_leftovers(disk.dir(), &folders, &groups.bucket);
         let distrust = Distrust::start(
             settings.distrust_results_before,
@@ -114,7 +117,7 @@ fn start_shortcut_bans(
     disk: &Disk,
     tasks: &TaskGroup,
 ) -> anyhow::Result<Arc<ShortcutBans>> {
-    let folder = |bucket| crate::insight::object_folder(bucket, disk, ShortcutBans::FOLDER);
+    let folder = |bucket| crate::node::insight::object_folder(bucket, disk, ShortcutBans::FOLDER);
     let store = folder(bucket)?;
     let copies_on_disk = bucket.map(|_| folder(None)).transpose()?;
     Ok(ShortcutBans::start(store, copies_on_disk, tasks))
@@ -143,7 +146,7 @@ pub(super) async fn open_bucket(
 ) -> anyhow::Result<Arc<Bucket>> {
     let defaults = flags.settings();
     let bucket = BucketSettings {
-        deadline: crate::speedup::TIMEOUTS.shorten(defaults.deadline),
+        deadline: crate::flags::test_timers::TIMEOUTS.shorten(defaults.deadline),
         concurrency: settings.download_concurrency,
         buffer_bytes: memory.bucket_bytes,
         index_bytes: memory.index_bytes,

@@ -21,9 +21,8 @@ use super::{
 use crate::{
     flags::Settings,
     health::{self, kinds::FindingKind},
-    memory::MemorySplit,
-    open_files, process, service_manager, summary,
-    task_groups::TaskGroups,
+    node::{memory::MemorySplit, summary, task_groups::TaskGroups},
+    process::{self, open_files, systemd},
 };
 
 /// Runs an external worker until a signal ends it.
@@ -55,13 +54,13 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     };
     health::watch_sandbox(&worker.capabilities, &groups.services, report);
     process::spawn_memory_release(&groups.services);
-    service_manager::notify_ready(None, &groups.services);
+    systemd::notify_ready(None, &groups.services);
     let outcome = tokio::select! {
         outcome = external.serve(worker.offer, worker.executor, settings.drain_timeout, &groups.worker) => outcome,
         failure = groups.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
     };
     for group in [&groups.services, &groups.cleaning, &groups.disk] {
-        group.shut_down(crate::shutdown::STOP_GRACE).await;
+        group.shut_down(crate::node::shutdown::STOP_GRACE).await;
     }
     disk.close().await.context("cannot close the store")?;
     outcome

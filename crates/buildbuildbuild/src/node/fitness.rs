@@ -11,7 +11,7 @@ use bbb_node_rpc::{Fitness, LocalNode};
 use super::data::NodeStores;
 use crate::{
     health::{NodeHealth, kinds},
-    scheduler_handle::SchedulerHandle,
+    node::scheduler_handle::SchedulerHandle,
 };
 
 /// `None` outside a cluster.

@@ -16,19 +16,19 @@ use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
-use bbb_worker::{Coordinator, Executor, LocalExecutor, Slots};
+use bbb_worker::{Coordinator, Executor, LocalExecutor, RetryTerminated, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{components::Components, data::NodeStores};
 use crate::{
-    containers,
     flags::Settings,
-    memory::MemorySplit,
-    namespaces::NamespaceRefusal,
+    node::{
+        memory::MemorySplit,
+        summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, WorkerCapabilities, sandbox_remedy},
+        task_groups::TaskGroups,
+    },
     operator::WorkerSources,
-    summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, WorkerCapabilities, sandbox_remedy},
-    task_groups::TaskGroups,
-    terminated::RetryTerminated,
+    sandbox::{containers, namespaces::NamespaceRefusal},
 };
 
 /// Without a bucket, an upload only moves the output into the disk store. The store does that in

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{NodeState, metrics::requirements};
 use crate::{
     health::{Finding, kinds},
-    scheduler_handle::LocalWork,
+    node::scheduler_handle::LocalWork,
 };
 
 /// How many action queues, the longest first, and how many workers are shown.

@@ -21,7 +21,7 @@ pub(crate) use worker::{WorkerMetrics, WorkerSources};
 use super::NodeState;
 use crate::{
     health::{WORKER_KINDS, kinds},
-    open_files, process,
+    process::{self, open_files},
 };
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {

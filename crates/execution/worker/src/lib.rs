@@ -31,6 +31,7 @@ mod os;
 mod outcome;
 mod run;
 mod settings;
+mod sigterm;
 mod slots;
 mod stage;
 
@@ -51,6 +52,7 @@ pub use run::persistent::{
 };
 pub use run::{FinishedCommand, Runner, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
+pub use sigterm::RetryTerminated;
 pub use slots::{Attach, MAX_SLOTS_PER_CORE, Slots, default_prefetch};
 pub use stage::image::StagedImage;
 pub use stage::input_layer::{InputLayer, ObservedReads};

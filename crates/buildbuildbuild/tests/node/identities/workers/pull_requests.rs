@@ -3,7 +3,7 @@
 use super::{super::ADMIN, PolicyFile, Running, Worker, asking_for, worker_of};
 use crate::rig::Node;
 
-const OF_INIT: &str = include_str!("../../../../src/init/policy.toml");
+const OF_INIT: &str = include_str!("../../../../src/commands/init/policy.toml");
 
 fn rules_of_the_manual() -> &'static str {
     let page = include_str!("../../../../../../docs/how-to/external-workers.md");

@@ -1,0 +1,193 @@
+//! The graceful shutdown of a node.
+//!
+//! Clients retry a refused connection for only a few seconds. So everything that can take long
+//! happens first, while the port still serves every call (the drain), and the port closes moments
+//! before the process exits.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bbb_lifecycle::Signals;
+use bbb_port::{Drain, Health, HealthState};
+use bbb_tiers::Tiers;
+use futures::FutureExt as _;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::{
+    node::{membership::Membership, scheduler_handle::SchedulerHandle, task_groups::TaskGroups},
+    process::systemd,
+};
+
+/// How long a group of tasks has to stop once nothing needs it any more.
+pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);
+
+/// The time that a group gets to stop when the drain has used up `--drain_timeout`.
+const MIN_GRACE: Duration = Duration::from_secs(1);
+
+/// How long open calls may delay the exit while actions are queued that no worker is left to run.
+/// The scheduler fails such actions after 30 s, so this node must exit and restart before then.
+const MAX_QUEUE_STALL: Duration = Duration::from_secs(20);
+
+/// How often conditions without a notification are checked.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+
+/// Longer than [`POLL_EVERY`], because each answer lists all workers.
+const POLL_SCHEDULER_EVERY: Duration = Duration::from_secs(1);
+
+/// The parts of a running node that take part in its stop.
+pub(crate) struct Shutdown<'a> {
+    pub(crate) groups: &'a TaskGroups,
+    pub(crate) membership: Option<&'a Membership>,
+    pub(crate) tiers: Option<&'a Arc<Tiers>>,
+    pub(crate) scheduler: &'a SchedulerHandle,
+    pub(crate) health: Health,
+    pub(crate) port: Drain,
+    pub(crate) drain_timeout: Duration,
+    /// Whether the cluster had external workers when the drain began. They can reconnect to any
+    /// other node, so a member without slots then counts as having workers.
+    pub(crate) has_external_workers: OnceLock<bool>,
+}
+
+impl Shutdown<'_> {
+    /// Waits for a signal or a failed task, then stops the node.
+    ///
+    /// # Errors
+    /// If a failed task caused the stop.
+    pub(crate) async fn run(self, mut signals: Signals) -> anyhow::Result<()> {
+        let outcome = tokio::select! {
+            signal = signals.next() => {
+                tracing::info!(signal, timeout = ?self.drain_timeout, "Draining; a second signal stops the node at once");
+                Ok(())
+            }
+            failure = self.groups.failed() => {
+                Err(anyhow::anyhow!("a background task of the node failed: {failure}"))
+            }
+        };
+        let deadline = Instant::now() + self.drain_timeout;
+        tokio::select! {
+            () = async { self.drain(deadline).await; self.close(deadline).await } => {}
+            signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
+        }
+        outcome
+    }
+
+    /// Announces the stop and finishes the work in progress. New actions go to other nodes or stay
+    /// queued.
+    async fn drain(&self, deadline: Instant) {
+        self.health.set(HealthState::Stopping);
+        systemd::notify_stopping();
+        if let Some(membership) = self.membership {
+            // Check this before the failover, because a new leader starts without workers.
+            let has_external = timeout(MIN_GRACE, self.scheduler.has_external_workers()).await;
+            self.has_external_workers.get_or_init(|| has_external.unwrap_or(false));
+            membership.set_leaving();
+        }
+        // The worker enforces the timeout itself, and needs a moment more to kill what still runs.
+        let worker_stopped =
+            self.groups.worker.shut_down(self.drain_timeout + STOP_GRACE).map(drop).shared();
+        tokio::join!(
+            self.groups.discovery.shut_down(STOP_GRACE),
+            worker_stopped.clone(),
+            self.finish_operations(deadline, worker_stopped),
+        );
+        self.groups.log_readers.shut_down(STOP_GRACE).await;
+        tokio::select! {
+            () = self.finish_transfers(deadline) => {}
+            () = self.queue_stalled() => {}
+        }
+        if let Some(pending) = self.tiers.and_then(|tiers| tiers.pending_entries()) {
+            let _ = timeout(time_left(deadline).max(STOP_GRACE), pending.hand_over()).await;
+        }
+    }
+
+    /// Waits for the operations that clients are watching here, as long as another node can run
+    /// them.
+    async fn finish_operations(&self, deadline: Instant, worker_stopped: impl Future) {
+        if !self.has_other_workers() {
+            return;
+        }
+        self.port.redirect_clients();
+        tokio::select! {
+            _ = timeout_at(deadline, self.port.finish_operations()) => {}
+            () = poll_until(|| !self.has_other_workers()) => {}
+            // Some operations may suit only this node's worker, and fail unless the node restarts
+            // soon, so stop waiting for them.
+            () = worker_stopped.then(|_| self.actions_stranded()) => {}
+        }
+    }
+
+    /// Resolves after `MAX_QUEUE_STALL` at the earliest, when no worker can run some queued action.
+    async fn actions_stranded(&self) {
+        sleep(MAX_QUEUE_STALL).await;
+        while !self.scheduler.has_stranded_actions().await {
+            sleep(POLL_SCHEDULER_EVERY).await;
+        }
+    }
+
+    /// Waits for open uploads and downloads, then for pending write-backs.
+    async fn finish_transfers(&self, deadline: Instant) {
+        let _ = timeout_at(deadline, self.port.finish_transfers()).await;
+        let Some(tiers) = self.tiers else { return };
+        if let Some(pending) = tiers.pending_entries() {
+            pending.prepare_stop();
+        }
+        // Clients may keep adding entries, so half of the time is left for after the port has
+        // closed.
+        let _ = timeout(time_left(deadline) / 2, poll_until(|| !tiers.is_writing_back())).await;
+    }
+
+    /// Resolves when the drain should be cut short, because queued actions need this node to
+    /// restart: `MAX_QUEUE_STALL` has passed, this node has unfinished operations, and no other
+    /// node has a worker.
+    async fn queue_stalled(&self) {
+        sleep(MAX_QUEUE_STALL).await;
+        while self.has_other_workers() || self.scheduler.local_work().await.accepted == 0 {
+            sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// Closes the port, leaves the cluster and stops all remaining tasks.
+    async fn close(&self, deadline: Instant) {
+        let groups = self.groups;
+        tracing::info!("Closing the port");
+        groups.services.shut_down(STOP_GRACE).await;
+        groups.recording.shut_down(STOP_GRACE).await;
+        for group in [
+            &groups.assets,
+            &groups.scheduler,
+            &groups.cleaning,
+            &groups.event_maintenance,
+            &groups.tiers,
+        ] {
+            group.shut_down(time_left(deadline).max(MIN_GRACE)).await;
+        }
+        if let Some(membership) = self.membership {
+            membership.leave().await;
+        }
+        for group in [&groups.insight, &groups.peers, &groups.gossip, &groups.bucket, &groups.disk]
+        {
+            group.shut_down(STOP_GRACE).await;
+        }
+    }
+
+    fn has_other_workers(&self) -> bool {
+        let Some(membership) = self.membership else { return false };
+        let view = Arc::clone(&membership.view().borrow());
+        let has_external = self.has_external_workers.get() == Some(&true);
+        view.others().any(|other| {
+            (other.properties.slots > 0 || has_external) && !other.properties.is_leaving
+        })
+    }
+}
+
+fn time_left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
+async fn poll_until(is_met: impl Fn() -> bool) {
+    while !is_met() {
+        sleep(POLL_EVERY).await;
+    }
+}

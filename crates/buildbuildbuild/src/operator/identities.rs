@@ -1,0 +1,164 @@
+//! Loads `--policy` and the stored tokens at startup, and serves the routes below `/access`, which
+//! the subcommands `token`, `whoami`, `login` and `logout` call.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use axum::{
+    Extension, Json, Router,
+    extract::{Query, State},
+    http::{Extensions, HeaderMap, StatusCode},
+    routing::get,
+};
+use bbb_access::{Audit, DistrustedWriters, Error, Gate, Identities};
+use bbb_bucket::Bucket;
+use bbb_disk::Disk;
+use bbb_lifecycle::TaskGroup;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    flags::{Settings, WebUiMode},
+    node::insight,
+    operator::{confirmation::Propagation, route_rules::caller},
+};
+
+/// The folder for tokens and distrusted writers, in the bucket or in `--cache_dir`. Garbage
+/// collection and eviction skip it.
+pub(crate) const FOLDER: &str = "access/v1";
+
+pub(crate) type HttpError = (StatusCode, String);
+
+/// The identities, which are `None` without `--policy`, and the distrusted writers, which every
+/// node obeys.
+pub(crate) async fn start(
+    settings: &Settings,
+    bucket: Option<&Arc<Bucket>>,
+    disk: &Disk,
+    audit: Audit,
+    tasks: &TaskGroup,
+) -> anyhow::Result<(Option<Arc<Identities>>, DistrustedWriters)> {
+    let folder = |bucket| {
+        insight::object_folder(bucket, disk, FOLDER)
+            .context("cannot use the folder for tokens (--cache_dir)")
+    };
+    let store = folder(bucket)?;
+    let on_disk = bucket.map(|_| folder(None)).transpose()?;
+    let Some(path) = settings.access.policy.clone() else {
+        let writers = DistrustedWriters::open(store, on_disk).await;
+        return Ok((
+            None,
+            writers.with_context(|| format!("cannot read the distrusted writers in {FOLDER}"))?,
+        ));
+    };
+    let identities = Identities::start(path, store, on_disk, audit, tasks).await;
+    let identities = identities.context("cannot use --policy")?;
+    let writers = identities.writers();
+    Ok((Some(identities), writers))
+}
+
+pub(crate) fn routes(gate: Gate, settings: &Settings) -> Router {
+    let pages = &settings.web_ui;
+    let has_own_address = pages.public_url.is_some() || pages.listen.is_some();
+    let web_ui_url = has_own_address.then(|| settings.web_ui_url(settings.listen));
+    let web_ui_url = (pages.mode != WebUiMode::Off).then(|| web_ui_url.unwrap_or_default());
+    let sign_in_pages = async move |State(gate): State<Gate>| {
+        let has_sign_in = identities(&gate)?.has_sign_in();
+        let missing = "this cluster has no single sign-on; give a token with --token_file\n";
+        web_ui_url.filter(|_| has_sign_in).ok_or((StatusCode::NOT_FOUND, missing.to_owned()))
+    };
+    Router::new()
+        .route("/access/whoami", get(whoami))
+        // GET returns the URL of the web UI, or an empty body if the web UI is on this port.
+        .route("/access/login", get(sign_in_pages).delete(log_out))
+        .route("/access/tokens", get(list).put(create).delete(revoke))
+        .with_state(gate)
+}
+
+pub(crate) fn identities(gate: &Gate) -> Result<&Identities, HttpError> {
+    let missing =
+        || (StatusCode::NOT_FOUND, "this node has no --policy, and so no identities\n".to_owned());
+    Ok(gate.authenticator().identities().ok_or_else(missing)?)
+}
+
+pub(crate) fn http_error(error: Error) -> HttpError {
+    match error {
+        Error::Invalid(why) => (StatusCode::BAD_REQUEST, why + "\n"),
+        Error::Unavailable(why) => {
+            (StatusCode::SERVICE_UNAVAILABLE, why + "; repeat the request\n")
+        }
+    }
+}
+
+/// Authenticates again, because the router lets a wrong credential pass where no right is needed.
+async fn whoami(
+    State(gate): State<Gate>,
+    headers: HeaderMap,
+    extensions: Extensions,
+) -> Result<String, HttpError> {
+    let client = bbb_port::client::of(&headers, &extensions);
+    let caller = match gate.authenticator().authenticate(&headers, &client).await {
+        Err(Error::Invalid(why)) => return Err((StatusCode::UNAUTHORIZED, why + "\n")),
+        outcome => outcome.map_err(http_error)?,
+    };
+    let Some(identity) = caller.identity() else {
+        let rights = gate.policy().rights_everywhere(&caller);
+        return Ok(format!("This node has no --policy. Its flags give you: {rights}.\n"));
+    };
+    let mut text = identity.to_string();
+    for unused in gate.authenticator().unused_credentials(&caller, &headers, &client).await {
+        text += &format!("The request also has {unused}, which does not count.\n");
+    }
+    Ok(text)
+}
+
+async fn log_out(
+    State(gate): State<Gate>,
+    headers: HeaderMap,
+    extensions: Extensions,
+) -> Result<(), HttpError> {
+    let identities = identities(&gate)?;
+    let client = bbb_port::client::of(&headers, &extensions);
+    match gate.authenticator().authenticate(&headers, &client).await {
+        Ok(caller) => identities.sign_out(&caller, &headers).await.map_err(http_error),
+        // The token is no longer valid, so there is nothing to revoke.
+        Err(Error::Invalid(_)) => Ok(()),
+        Err(fault) => Err(http_error(fault)),
+    }
+}
+
+#[derive(Deserialize)]
+struct TokenQuery {
+    name: String,
+    expires_in: Option<String>,
+}
+
+async fn list(State(gate): State<Gate>) -> Result<Json<Value>, HttpError> {
+    Ok(Json(json!({ "tokens": identities(&gate)?.tokens().await.map_err(http_error)? })))
+}
+
+async fn create(
+    State(gate): State<Gate>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Query(TokenQuery { name, expires_in }): Query<TokenQuery>,
+) -> Result<String, HttpError> {
+    let by = caller(&headers, &extensions);
+    let token = identities(&gate)?.create_token(&by, &name, expires_in.as_deref()).await;
+    Ok(token.map_err(http_error)? + "\n")
+}
+
+async fn revoke(
+    State(gate): State<Gate>,
+    Extension(propagation): Extension<Propagation>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Query(TokenQuery { name, .. }): Query<TokenQuery>,
+) -> Result<String, HttpError> {
+    let revoked = identities(&gate)?.revoke(&caller(&headers, &extensions), &name).await;
+    let lines = revoked
+        .map_err(http_error)?
+        .into_iter()
+        .map(|it| format!("Revoked {} of {}.\n", it.id, it.identity));
+    Ok(lines.collect::<String>() + &propagation.confirm().await)
+}
