@@ -60,10 +60,11 @@ pub(super) struct ExpiryRules {
     /// Unix seconds by the server's clock.
     pub(super) now: u32,
     policy: ExpiryPolicy,
-    /// The manifest's eviction: the last-use threshold, the share of the next [`USE_STEP_S`] that
-    /// goes too, and the time at which both expire.
+    /// The manifest's eviction takes the entries that were last used before this time.
     evicted_before: u32,
+    /// Of the next [`USE_STEP_S`], it takes those whose [`eviction_rank`] is below this.
     evicted_share: u32,
+    /// When these entries expire.
     evicted_at: u32,
     /// Recording the use of a large blob checks its chunks. A blob last used before this time may
     /// have lost a chunk, so it is checked before it is reported present.
@@ -98,13 +99,13 @@ impl ExpiryRules {
     }
 
     pub(super) fn stage(&self, entry: &Entry) -> ExpiryStage {
-        let age = self.by_expiry(entry).max(self.by_size(entry));
+        let stage = self.stage_by_age(entry).max(self.stage_by_size(entry));
         match entry.value {
             Value::Unknown(..) => ExpiryStage::Fresh,
             Value::Chunked(_) if entry.last_used < self.verify_chunks_before => {
-                age.max(ExpiryStage::RenewNow)
+                stage.max(ExpiryStage::RenewNow)
             }
-            _ => age,
+            _ => stage,
         }
     }
 
@@ -118,32 +119,25 @@ impl ExpiryRules {
         }
     }
 
-    /// Whether an entry is marked for eviction. A chunk list ranks first in its step, so that it
-    /// never outlives one of its chunks.
     pub(super) fn is_marked_for_eviction(&self, entry: &Entry) -> bool {
-        let rank = || {
-            if matches!(entry.value, Value::Chunked(_)) {
-                0
-            } else {
-                entry.key.page(EVICTED_SHARE_BITS)
-            }
+        let Some(after_threshold_s) = entry.last_used.checked_sub(self.evicted_before) else {
+            return true;
         };
-        let later_s = entry.last_used.checked_sub(self.evicted_before);
-        later_s.is_none_or(|later_s| later_s < USE_STEP_S && rank() < self.evicted_share)
+        after_threshold_s < USE_STEP_S && eviction_rank(entry) < self.evicted_share
     }
 
     pub(super) fn is_evicted(&self, entry: &Entry) -> bool {
-        self.by_size(entry) == ExpiryStage::Deletable
+        self.stage_by_size(entry) == ExpiryStage::Deletable
     }
 
     /// The floor that leaves each entry 5E/8 to live, and puts it above the eviction threshold.
     pub(super) fn floor(&self, expire_after: Duration) -> UseFloor {
-        let floor = |eighths: u32| {
-            let by_expiry =
-                u64::from(self.now).saturating_sub((expire_after * eighths / 8).as_secs());
-            (by_expiry as u32).max(self.evicted_before + USE_STEP_S)
+        let last_use_for = |lifetime: Duration| {
+            let age = lifetime.saturating_sub(expire_after * 5 / 8);
+            let last_use = u64::from(self.now).saturating_sub(age.as_secs()) as u32;
+            last_use.max(self.evicted_before + USE_STEP_S)
         };
-        UseFloor { blobs: floor(7), records: floor(3) }
+        UseFloor { blobs: last_use_for(expire_after * 3 / 2), records: last_use_for(expire_after) }
     }
 
     /// Whether an earlier eviction by size still has entries that cannot be dropped, because a use
@@ -159,19 +153,20 @@ impl ExpiryRules {
         self.now + (guaranteed_lifetime + 2 * SYNC_TTL).as_secs() as u32
     }
 
-    fn by_expiry(&self, entry: &Entry) -> ExpiryStage {
+    fn stage_by_age(&self, entry: &Entry) -> ExpiryStage {
         let age = Duration::from_secs(self.now.saturating_sub(entry.last_used).into());
-        let expire_after = self.policy.own();
+        let recorded_from = (self.policy.own() / 4).min(LAST_USE_PRECISION);
+        let awaited_from = self.policy.own() * 3 / 4;
         match self.policy.stage(entry.kind, age) {
             Stage::Deletable => ExpiryStage::Deletable,
             Stage::Dead => ExpiryStage::Dead,
-            _ if age < (expire_after / 4).min(LAST_USE_PRECISION) => ExpiryStage::Fresh,
-            _ if age < expire_after * 3 / 4 => ExpiryStage::RenewLater,
+            _ if age < recorded_from => ExpiryStage::Fresh,
+            _ if age < awaited_from => ExpiryStage::RenewLater,
             _ => ExpiryStage::RenewNow,
         }
     }
 
-    fn by_size(&self, entry: &Entry) -> ExpiryStage {
+    fn stage_by_size(&self, entry: &Entry) -> ExpiryStage {
         if !self.is_marked_for_eviction(entry) {
             ExpiryStage::Fresh
         } else if self.now < self.evicted_at {
@@ -182,6 +177,12 @@ impl ExpiryRules {
             ExpiryStage::Deletable
         }
     }
+}
+
+/// Orders the entries within one [`USE_STEP_S`]. A chunk list comes first, so that it never
+/// outlives one of its chunks.
+fn eviction_rank(entry: &Entry) -> u32 {
+    if matches!(entry.value, Value::Chunked(_)) { 0 } else { entry.key.page(EVICTED_SHARE_BITS) }
 }
 
 #[cfg(test)]

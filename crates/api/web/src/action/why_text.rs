@@ -88,42 +88,56 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
             format!("{USAGE}. New ones can take ten seconds to appear."),
         )
     })?;
-    let explainer = &request.site.explainer;
-    let analysis = explainer.of_build(&invocation, MAX_ANALYSIS_WAIT).await.unwrap_or_default();
-    let sentences =
-        analysis.sentences(ComparedWith::EarlierVersions).into_iter().filter(|_| is_whole_build);
-    let mut report = MissReport {
-        findings: sentences.map(|sentence| sentence.to_string()).collect(),
-        invocation,
-        hits: tally.hits,
-        misses: tally.misses().count(),
-        reasons: BTreeMap::new(),
-        explained: Vec::new(),
-        reused: tally.first_reused(),
-    };
-    let mut revised: HashMap<_, _> =
-        analysis.rows().iter().map(|it| (tally.id(it.ts, &it.action), it.reason)).collect();
-    let mut runs = tally.first_misses();
-    for run in &mut runs {
-        run.miss_reason =
-            revised.get(&tally.id(run.ts, &run.action)).copied().unwrap_or(run.miss_reason);
-        // The explainer reads the stores directly, so check the visitor's permission first.
-        request.stores(&run.instance)?;
-    }
-    let explanations = try_join_all(runs.iter().map(|run| explainer.explain(run))).await?;
-    for (run, explanation) in runs.into_iter().zip(explanations) {
-        revised.insert(tally.id(run.ts, &run.action), explanation.reason);
-        report.explained.push(ExplainedMiss { run, explanation });
-    }
-    for (id, recorded) in tally.misses() {
-        let reason = revised.get(&id).copied().unwrap_or(recorded);
-        let name = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
-        *report.reasons.entry(name).or_default() += 1;
-    }
+    let report = MissReport::of(&request, invocation, &tally, is_whole_build).await?;
     Ok(report.answer(&request))
 }
 
 impl MissReport {
+    /// Explains the first misses of `tally`, and counts the reasons of all.
+    async fn of(
+        request: &PageRequest,
+        invocation: String,
+        tally: &RequestTally,
+        is_whole_build: bool,
+    ) -> Result<Self> {
+        let explainer = &request.site.explainer;
+        let analysis = explainer.of_build(&invocation, MAX_ANALYSIS_WAIT).await.unwrap_or_default();
+        let sentences = analysis
+            .sentences(ComparedWith::EarlierVersions)
+            .into_iter()
+            .filter(|_| is_whole_build);
+        let mut report = Self {
+            findings: sentences.map(|sentence| sentence.to_string()).collect(),
+            invocation,
+            hits: tally.hits,
+            misses: tally.misses().count(),
+            reasons: BTreeMap::new(),
+            explained: Vec::new(),
+            reused: tally.first_reused(),
+        };
+        // A reason is first recorded, then revised by the analysis, and at last by the explanation.
+        let mut revised: HashMap<_, _> =
+            analysis.rows().iter().map(|it| (tally.id(it.ts, &it.action), it.reason)).collect();
+        let mut runs = tally.first_misses();
+        for run in &mut runs {
+            run.miss_reason =
+                revised.get(&tally.id(run.ts, &run.action)).copied().unwrap_or(run.miss_reason);
+            // The explainer reads the stores directly, so check the visitor's permission first.
+            request.stores(&run.instance)?;
+        }
+        let explanations = try_join_all(runs.iter().map(|run| explainer.explain(run))).await?;
+        for (run, explanation) in runs.into_iter().zip(explanations) {
+            revised.insert(tally.id(run.ts, &run.action), explanation.reason);
+            report.explained.push(ExplainedMiss { run, explanation });
+        }
+        for (id, recorded) in tally.misses() {
+            let reason = revised.get(&id).copied().unwrap_or(recorded);
+            let name = if reason == MissReason::Unknown { "unknown" } else { reason.as_str() };
+            *report.reasons.entry(name).or_default() += 1;
+        }
+        Ok(report)
+    }
+
     fn without_actions(invocation: String) -> Self {
         let finding = "No actions are recorded for this build. Bazel asks the cluster nothing about \
                        outputs that are up to date, and new actions can take ten seconds to appear.";
@@ -145,8 +159,9 @@ enum Match {
     Rows(Vec<ActionRow>),
 }
 
-async fn find(index: &RowIndex, typed: &str) -> Result<Match> {
-    let text = match SearchQuery::parse(typed) {
+/// The id, hash or label in what was typed, which may be the URL of a page.
+fn name_in(typed: &str) -> String {
+    match SearchQuery::parse(typed) {
         SearchQuery::Digest(digest, _) => digest.hex().to_string(),
         SearchQuery::Page(url) => match url.path().split('/').collect::<Vec<_>>()[..] {
             // `/a/FUNCTION/HASH/…`, or a path such as `/i/ID/…`.
@@ -154,7 +169,11 @@ async fn find(index: &RowIndex, typed: &str) -> Result<Match> {
             _ => url.get("label").unwrap_or_default().to_owned(),
         },
         SearchQuery::Operation(text) | SearchQuery::Text(text) => text,
-    };
+    }
+}
+
+async fn find(index: &RowIndex, typed: &str) -> Result<Match> {
+    let text = name_in(typed);
     let lower = text.to_ascii_lowercase();
     for id in [&text, &lower] {
         if index.build(id).await?.is_some() {
@@ -178,26 +197,28 @@ async fn find(index: &RowIndex, typed: &str) -> Result<Match> {
 
 /// The build whose id begins with `text`, or else the target with that name.
 async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<Match> {
-    let mut ids = Vec::new();
     if text.len() >= MIN_PREFIX_BYTES {
         let filter = build_list::filter(&urls::build_list().with("id", text))?;
         let builds = index.builds(&filter, None, MAX_AMBIGUOUS_MATCHES).await?.builds;
-        ids.extend(builds.into_iter().map(|build| build.row.invocation));
-    }
-    let is_whole_build = !ids.is_empty();
-    let names =
-        if is_whole_build { ids } else { Vec::from_iter(index.labels_matching(text).await?.named) };
-    let rows = match &names[..] {
-        [] => Vec::new(),
-        [id] if is_whole_build => return Ok(Match::Build(id.clone())),
-        [label] => index.target_actions(label, None, MAX_ROWS).await?,
-        several => {
-            let some = several[..several.len().min(MAX_AMBIGUOUS_MATCHES)].join(", ");
-            let message = format!("{text} is ambiguous; among its matches are {some}.");
-            return Err(Error::bad_request(Printable(&message).to_string()));
+        if let Some(id) = only_match(text, builds.into_iter().map(|build| build.row.invocation))? {
+            return Ok(Match::Build(id));
         }
+    }
+    let rows = match only_match(text, index.labels_matching(text).await?.named)? {
+        Some(label) => index.target_actions(&label, None, MAX_ROWS).await?,
+        None => Vec::new(),
     };
     Ok(Match::Rows(rows))
+}
+
+/// Fails if `text` has several matches.
+fn only_match(text: &str, matches: impl IntoIterator<Item = String>) -> Result<Option<String>> {
+    let mut first = Vec::from_iter(matches.into_iter().take(MAX_AMBIGUOUS_MATCHES));
+    if first.len() > 1 {
+        let message = format!("{text} is ambiguous; among its matches are {}.", first.join(", "));
+        return Err(Error::bad_request(Printable(&message).to_string()));
+    }
+    Ok(first.pop())
 }
 
 impl Display for MissReport {

@@ -70,44 +70,51 @@ impl OverlayWatch {
     }
 
     fn effect(&self, call: &seccomp_notif) -> io::Result<Option<OverlayEffect>> {
-        let abis = ABIS.into_iter().filter(|abi| abi.arch == call.data.arch);
-        let mut known = abis.flat_map(|abi| abi.watched());
-        let (_, watched) = known
-            .find(|(number, _)| *number == call.data.nr as u32)
-            .ok_or(io::ErrorKind::Unsupported)?;
         let [first, second, third, fourth, flags, _] = call.data.args;
-        let shared = |directory: u64, name, follows| {
-            let entry = open_argument(call.pid, directory as i32, name, follows)?;
-            entry.map_or(Ok(None), |entry| self.shared_type(&entry))
+        let path_at = |directory: u64, address| PathArgument {
+            thread: call.pid,
+            directory: directory as i32,
+            address,
+            follows_symlink: false,
         };
-        let rename = |directory, name| {
-            let is_refused = shared(directory, name, false)? == Some(FileType::Directory);
-            io::Result::Ok(is_refused.then_some(OverlayEffect::Rename))
-        };
-        let working_directory = libc::AT_FDCWD as u64;
-        Ok(match watched {
-            Watched::Start32Bit => Some(OverlayEffect::WideInodes),
-            Watched::Link => shared(working_directory, first, false)?.map(|_| OverlayEffect::Link),
+        let path = |address| path_at(libc::AT_FDCWD as u64, address);
+        match watched_kind(call)? {
+            Watched::Start32Bit => Ok(Some(OverlayEffect::WideInodes)),
+            Watched::Link => self.effect_of_link(path(first)),
             Watched::LinkAt => {
-                let follows = flags as i32 & libc::AT_SYMLINK_FOLLOW != 0;
-                shared(first, second, follows)?.map(|_| OverlayEffect::Link)
+                let follows_symlink = flags as i32 & libc::AT_SYMLINK_FOLLOW != 0;
+                self.effect_of_link(PathArgument { follows_symlink, ..path_at(first, second) })
             }
-            Watched::Rename => rename(working_directory, first)?,
+            Watched::Rename => self.effect_of_rename(path(first)),
             Watched::RenameAt2 if flags as u32 & libc::RENAME_EXCHANGE != 0 => {
-                rename(first, second)?.or(rename(third, fourth)?)
+                let of_source = self.effect_of_rename(path_at(first, second))?;
+                let of_target = self.effect_of_rename(path_at(third, fourth))?;
+                Ok(of_source.or(of_target))
             }
-            Watched::RenameAt | Watched::RenameAt2 => rename(first, second)?,
-        })
+            Watched::RenameAt | Watched::RenameAt2 => self.effect_of_rename(path_at(first, second)),
+        }
     }
 
-    /// The type of `entry`, if it comes from a lower layer. The overlay then shows it
-    /// with that layer's inode number, even if the upper layer has a copy.
-    fn shared_type(&self, entry: &OwnedFd) -> io::Result<Option<FileType>> {
-        let shown = rustix::fs::fstat(entry)?;
+    /// A link to a file of a lower layer gets another inode number.
+    fn effect_of_link(&self, source: PathArgument) -> io::Result<Option<OverlayEffect>> {
+        Ok(self.lower_type(source)?.map(|_| OverlayEffect::Link))
+    }
+
+    /// The kernel refuses to rename a directory of a lower layer.
+    fn effect_of_rename(&self, source: PathArgument) -> io::Result<Option<OverlayEffect>> {
+        let is_refused = self.lower_type(source)? == Some(FileType::Directory);
+        Ok(is_refused.then_some(OverlayEffect::Rename))
+    }
+
+    /// The type of what `argument` names, if that comes from a lower layer. The overlay then shows
+    /// it with that layer's inode number, even if the upper layer has a copy.
+    fn lower_type(&self, argument: PathArgument) -> io::Result<Option<FileType>> {
+        let Some(entry) = argument.open()? else { return Ok(None) };
+        let shown = rustix::fs::fstat(&entry)?;
         if shown.st_dev != self.device || shown.st_nlink == 0 {
             return Ok(None);
         }
-        let path = fs::read_link(descriptor_path(entry))?;
+        let path = fs::read_link(descriptor_path(&entry))?;
         let is_own = [&self.mount_point, Path::new(DEFAULT_MOUNT_POINT)]
             .into_iter()
             .filter_map(|root| path.strip_prefix(root).ok())
@@ -125,40 +132,70 @@ impl AsFd for OverlayWatch {
     }
 }
 
-/// Opens what `thread` names by the descriptor `directory` and the path at `address`. `None` if the
-/// thread's own call will fail too.
-fn open_argument(
+fn watched_kind(call: &seccomp_notif) -> io::Result<Watched> {
+    let abis = ABIS.into_iter().filter(|abi| abi.arch == call.data.arch);
+    let mut known = abis.flat_map(|abi| abi.watched());
+    let (_, kind) = known
+        .find(|(number, _)| *number == call.data.nr as u32)
+        .ok_or(io::ErrorKind::Unsupported)?;
+    Ok(kind)
+}
+
+/// A path that a paused call has as its argument.
+#[derive(Clone, Copy)]
+struct PathArgument {
     thread: u32,
+    /// The thread's descriptor from which a relative path starts, or `AT_FDCWD`.
     directory: i32,
+    /// Where the path is in the thread's memory.
     address: u64,
-    follows: bool,
-) -> io::Result<Option<OwnedFd>> {
-    let proc = PathBuf::from(format!("/proc/{thread}"));
-    let mut bytes = [0; libc::PATH_MAX as usize];
-    let length = File::open(proc.join("mem"))?.read_at(&mut bytes, address)?;
-    let name = CStr::from_bytes_until_nul(&bytes[..length]).map_err(io::Error::other)?;
-    let name = Path::new(OsStr::from_bytes(name.to_bytes()));
-    let open = |link: &Path| rustix::fs::open(proc.join(link), OFlags::PATH, Mode::empty());
-    // That is how a file of `O_TMPFILE` gets its name.
-    if let Some(number) =
-        name.file_name().filter(|_| name.parent() == Some("/proc/self/fd".as_ref()))
-    {
-        return Ok(Some(open(&Path::new("fd").join(number))?));
+    /// Whether the call follows a symlink at the path's end.
+    follows_symlink: bool,
+}
+
+impl PathArgument {
+    /// Opens what the path names. `None` if the thread's own call will fail too.
+    fn open(self) -> io::Result<Option<OwnedFd>> {
+        let proc = PathBuf::from(format!("/proc/{}", self.thread));
+        let mut bytes = [0; libc::PATH_MAX as usize];
+        let length = File::open(proc.join("mem"))?.read_at(&mut bytes, self.address)?;
+        let name = CStr::from_bytes_until_nul(&bytes[..length]).map_err(io::Error::other)?;
+        let name = Path::new(OsStr::from_bytes(name.to_bytes()));
+        let open_in_proc =
+            |link: &Path| rustix::fs::open(proc.join(link), OFlags::PATH, Mode::empty());
+        // That is how a file of `O_TMPFILE` gets its name.
+        if let Some(number) =
+            name.file_name().filter(|_| name.parent() == Some("/proc/self/fd".as_ref()))
+        {
+            return Ok(Some(open_in_proc(&Path::new("fd").join(number))?));
+        }
+        let (start, scope) = match self.directory {
+            _ if name.is_absolute() => ("root".into(), ResolveFlags::IN_ROOT),
+            libc::AT_FDCWD => ("cwd".into(), ResolveFlags::empty()),
+            directory => (format!("fd/{directory}"), ResolveFlags::empty()),
+        };
+        let start = open_in_proc(start.as_ref())?;
+        if name.as_os_str().is_empty() {
+            return Ok(Some(start));
+        }
+        self.resolve(&start, name, scope)
     }
-    let (start, scope) = match directory {
-        _ if name.is_absolute() => ("root".into(), ResolveFlags::IN_ROOT),
-        libc::AT_FDCWD => ("cwd".into(), ResolveFlags::empty()),
-        _ => (format!("fd/{directory}"), ResolveFlags::empty()),
-    };
-    let start = open(start.as_ref())?;
-    if name.as_os_str().is_empty() {
-        return Ok(Some(start));
-    }
-    let flags = OFlags::PATH | if follows { OFlags::empty() } else { OFlags::NOFOLLOW };
-    let resolve = |links| rustix::fs::openat2(&start, name, flags, Mode::empty(), scope | links);
-    match resolve(ResolveFlags::NO_SYMLINKS) {
-        Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
-        // A symlink may lead to `/proc/self`, which is another process here. That gives an error.
-        found => Ok(Some(found.or_else(|_| resolve(ResolveFlags::NO_MAGICLINKS))?)),
+
+    fn resolve(
+        self,
+        start: &OwnedFd,
+        name: &Path,
+        scope: ResolveFlags,
+    ) -> io::Result<Option<OwnedFd>> {
+        let at_end = if self.follows_symlink { OFlags::empty() } else { OFlags::NOFOLLOW };
+        let open = |links| {
+            rustix::fs::openat2(start, name, OFlags::PATH | at_end, Mode::empty(), scope | links)
+        };
+        match open(ResolveFlags::NO_SYMLINKS) {
+            Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+            // A symlink may lead to `/proc/self`, which is another process here. That gives an
+            // error.
+            found => Ok(Some(found.or_else(|_| open(ResolveFlags::NO_MAGICLINKS))?)),
+        }
     }
 }

@@ -29,20 +29,56 @@ impl LoadedAction {
         }
     }
 
+    /// Only a recording with a fingerprint can be reused. That takes known `tools`, and no linked
+    /// output.
+    fn recording(
+        &self,
+        reads: &ReadSet,
+        tools: Option<String>,
+        has_linked_output: bool,
+    ) -> Recording {
+        let command = self.command_key();
+        let fingerprint = (tools.as_deref().filter(|_| !has_linked_output))
+            .map(|tools| reads.fingerprint(&self.inputs, command, tools));
+        Recording {
+            command,
+            input_root: self.action.input_root,
+            reads: reads.encode().into(),
+            tools: tools.unwrap_or_default(),
+            saw_all_sources: reads.has_all_sources(&self.inputs),
+            fingerprint: fingerprint.unwrap_or_default(),
+        }
+    }
+
     /// Whether an output is a symlink, or lies below one, after an execution that has written to
     /// `upper`. Collecting it then looks at inputs that no declaration names. Blocks.
     fn has_linked_output(&self, upper: &Path) -> bool {
         let outputs = || self.command.outputs.iter().map(|output| &output.path);
+        let is_input_symlink =
+            |path| matches!(self.inputs.at(path), Some(SubtreeEntry::Symlink(_)));
         // Parents come first, so no symlink is followed.
-        let is_linked = |path: &str| match fs::symlink_metadata(upper.join(path)) {
-            Ok(found) => found.is_symlink(),
-            Err(error) => {
-                !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
-            }
-        };
-        outputs().any(|path| matches!(self.inputs.at(path), Some(SubtreeEntry::Symlink(_))))
-            || self.directories.iter().chain(outputs()).any(|path| is_linked(path.as_str()))
+        let mut parents_and_outputs = self.directories.iter().chain(outputs());
+        outputs().any(is_input_symlink)
+            || parents_and_outputs.any(|path| may_be_symlink(&upper.join(path.as_str())))
     }
+}
+
+fn may_be_symlink(path: &Path) -> bool {
+    match fs::symlink_metadata(path) {
+        Ok(found) => found.is_symlink(),
+        Err(error) => {
+            !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+        }
+    }
+}
+
+/// What the worker learns from the reads of a command that has ended.
+#[derive(Default)]
+struct RecordedRun {
+    /// See [`LoadedAction::has_linked_output`].
+    has_linked_output: bool,
+    /// Set if the command has passed, and all its reads are known.
+    recording: Option<Recording>,
 }
 
 /// Runs the command, and answers its reads meanwhile if it has a layer.
@@ -69,7 +105,7 @@ pub(crate) async fn run(
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
         finished.retry_without_layer(why, settings)?;
     }
-    let (has_linked_output, recording) = finished.record(reads, settings).await?;
+    let RecordedRun { has_linked_output, recording } = finished.record(reads, settings).await?;
     finished.recording = recording.map(Arc::new);
     // Collecting such outputs, or keeping the exec root, needs inputs that are not fetched yet.
     if has_linked_output || finished.is_kept(settings) {
@@ -93,14 +129,9 @@ impl FinishedCommand {
         Ok(())
     }
 
-    /// Returns [`LoadedAction::has_linked_output`], and the recording of a command that has passed.
-    async fn record(
-        &self,
-        mut reads: ReadSet,
-        settings: &Settings,
-    ) -> Result<(bool, Option<Recording>), Error> {
+    async fn record(&self, mut reads: ReadSet, settings: &Settings) -> Result<RecordedRun, Error> {
         let ExecRoot::Overlay { upper, .. } = self.prepared.root.clone() else {
-            return Ok((false, None));
+            return Ok(RecordedRun::default());
         };
         let loaded = Arc::clone(&self.prepared.loaded);
         let has_passed = self.exit.has_passed();
@@ -108,21 +139,9 @@ impl FinishedCommand {
         blocking("record the reads", move || {
             let has_linked_output = loaded.has_linked_output(&upper);
             loaded.add_own_reads(&mut reads);
-            if !has_passed || reads.has_overflowed() {
-                return Ok((has_linked_output, None));
-            }
-            let command = loaded.command_key();
-            let fingerprint = (tools.as_deref().filter(|_| !has_linked_output))
-                .map(|tools| reads.fingerprint(&loaded.inputs, command, tools));
-            let recording = Recording {
-                command,
-                input_root: loaded.action.input_root,
-                reads: reads.encode().into(),
-                tools: tools.unwrap_or_default(),
-                saw_all_sources: reads.has_all_sources(&loaded.inputs),
-                fingerprint: fingerprint.unwrap_or_default(),
-            };
-            Ok((has_linked_output, Some(recording)))
+            let recording = (has_passed && !reads.has_overflowed())
+                .then(|| loaded.recording(&reads, tools, has_linked_output));
+            Ok(RecordedRun { has_linked_output, recording })
         })
         .await
     }
@@ -132,10 +151,12 @@ impl FinishedCommand {
     /// tools are unknown, or the image is named by a tag, which may move.
     fn tools_identity(&self, settings: &Settings) -> Option<String> {
         let has_digest = |image: &&String| image.contains("@sha256:");
-        match (&self.prepared.image, &self.prepared.loaded.options.image) {
-            (None, _) => settings.host_tools.clone().filter(|tools| !tools.is_empty()),
-            (Some(_), None) => settings.default_image.as_ref().filter(has_digest).cloned(),
-            (Some(_), named) => named.as_ref().filter(has_digest).map(|_| String::new()),
+        if self.prepared.image.is_none() {
+            return settings.host_tools.clone().filter(|tools| !tools.is_empty());
+        }
+        match &self.prepared.loaded.options.image {
+            Some(own_image) => has_digest(&own_image).then(String::new),
+            None => settings.default_image.as_ref().filter(has_digest).cloned(),
         }
     }
 }

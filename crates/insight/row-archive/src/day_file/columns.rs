@@ -29,6 +29,9 @@ use crate::{
 /// The most rows in a row group. A lookup reads whole groups.
 pub(super) const GROUP_ROWS: usize = 8192;
 
+/// Parquet's definition level of a null.
+const NULL_LEVEL: i16 = 0;
+
 /// The last column of every file. With it, a query engine such as DuckDB can read the day files
 /// together with the journal's segments without counting a row twice.
 const SEGMENT: Column = Column {
@@ -84,34 +87,44 @@ impl GroupLayout {
 
     /// The numbers of the rows that pass `filter`, in ascending order.
     fn select(&self, bytes: &Bytes, filter: &RowFilter) -> Result<Vec<usize>> {
-        let keep = |among: &[usize], column, passes: &dyn Fn(Value<'_>) -> bool| {
-            let mut kept = Vec::new();
-            self.visit(bytes, column, among, &mut |at, value| {
-                kept.extend(passes(value).then_some(among[at]));
-            })?;
-            Result::<_>::Ok(kept)
-        };
         let mut selected: Vec<_> = (0..self.rows).collect();
         if !filter.invocations.is_empty() {
             let Some(column) = self.table.column("invocation") else { return Ok(Vec::new()) };
-            selected = keep(&selected, column, &|id| filter.has_invocation(text_of(id)))?;
+            selected =
+                self.rows_where(bytes, column, &selected, |id| filter.has_invocation(text_of(id)))?;
         }
         if filter.keys.is_empty() {
             return Ok(selected);
         }
-        let mut by_column = BTreeMap::<_, Vec<_>>::new();
-        for (column, key) in
-            filter.keys.iter().filter_map(|key| Some((key.column(self.table)?, key)))
-        {
-            by_column.entry(column).or_default().push(key);
+        let mut keys_by_column = BTreeMap::<_, Vec<_>>::new();
+        for key in &filter.keys {
+            if let Some(column) = key.column(self.table) {
+                keys_by_column.entry(column).or_default().push(key);
+            }
         }
-        let mut with_key = BTreeSet::new();
-        for (column, keys) in by_column {
-            with_key.extend(keep(&selected, column, &|value| {
-                keys.iter().any(|key| key.matches(value))
-            })?);
+        let mut with_any_key = BTreeSet::new();
+        for (column, keys) in keys_by_column {
+            let has_key = |value: Value<'_>| keys.iter().any(|key| key.matches(value));
+            with_any_key.extend(self.rows_where(bytes, column, &selected, has_key)?);
         }
-        Ok(Vec::from_iter(with_key))
+        Ok(Vec::from_iter(with_any_key))
+    }
+
+    /// Those of the rows `among` whose value in `column` passes.
+    fn rows_where(
+        &self,
+        bytes: &Bytes,
+        column: usize,
+        among: &[usize],
+        passes: impl Fn(Value<'_>) -> bool,
+    ) -> Result<Vec<usize>> {
+        let mut passed = Vec::new();
+        self.visit(bytes, column, among, &mut |position, value| {
+            if passes(value) {
+                passed.push(among[position]);
+            }
+        })?;
+        Ok(passed)
     }
 
     /// The column `segment`.
@@ -135,18 +148,16 @@ impl GroupLayout {
     ) -> Result<()> {
         let Some(&Some((offset, length))) = self.chunks.get(index) else { return Ok(()) };
         let column = self.table.columns().get(index).unwrap_or(&SEGMENT);
-        // The greatest definition level. The greatest repetition level is 0, because no column is a
-        // list.
-        let level = i16::from(column.nullable);
-        let descriptor =
-            Arc::new(ColumnDescriptor::new(field(column)?, level, 0, column.name.into()));
+        let descriptor = descriptor(column)?;
         let chunk = ColumnChunkMetaData::builder(Arc::clone(&descriptor))
             .set_compression(Compression::ZSTD(ZstdLevel::default()))
             .set_data_page_offset(offset as i64)
             .set_total_compressed_size(length as i64)
             .build()?;
+        let page_locations = None;
         let pages =
-            Box::new(SerializedPageReader::new(Arc::new(bytes.clone()), &chunk, self.rows, None)?);
+            SerializedPageReader::new(Arc::new(bytes.clone()), &chunk, self.rows, page_locations)?;
+        let pages = Box::new(pages);
         match column.kind {
             ColumnType::Bool => {
                 let reader = ColumnReaderImpl::<BoolType>::new(descriptor, pages);
@@ -180,13 +191,18 @@ fn read_column<T: DataType>(
         levels.clear();
         values.clear();
         reader.skip_records(consecutive[0] - next_row)?;
-        if reader.read_records(consecutive.len(), Some(&mut levels), None, &mut values)?.0
-            < consecutive.len()
-        {
+        let repetition_levels = None;
+        let (rows_read, ..) = reader.read_records(
+            consecutive.len(),
+            Some(&mut levels),
+            repetition_levels,
+            &mut values,
+        )?;
+        if rows_read < consecutive.len() {
             return Err(Error::damaged("a column is too short"));
         }
         // A column that cannot be null has no levels.
-        let present = (0..consecutive.len()).filter(|&row| levels.get(row) != Some(&0));
+        let present = (0..consecutive.len()).filter(|&row| levels.get(row) != Some(&NULL_LEVEL));
         present.zip(&values).for_each(|(row, value)| visit(position + row, value));
         next_row = consecutive[0] + consecutive.len();
         position += consecutive.len();
@@ -196,6 +212,20 @@ fn read_column<T: DataType>(
 
 pub(super) fn columns(table: RowTable) -> impl Iterator<Item = &'static Column> {
     table.columns().iter().chain([&SEGMENT])
+}
+
+/// What a reader would otherwise learn of a column from the footer.
+fn descriptor(column: &Column) -> Result<Arc<ColumnDescriptor>> {
+    let max_definition_level = i16::from(column.nullable);
+    // No column is a list.
+    let max_repetition_level = 0;
+    let path = column.name.into();
+    Ok(Arc::new(ColumnDescriptor::new(
+        field(column)?,
+        max_definition_level,
+        max_repetition_level,
+        path,
+    )))
 }
 
 pub(super) fn field(column: &Column) -> Result<Arc<Type>> {

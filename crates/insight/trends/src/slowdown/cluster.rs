@@ -26,6 +26,12 @@ const MIN_SHARE_PERCENT: u64 = 40;
 const MIN_OUTLIER_PERCENT: u64 = 25;
 /// A target stands out if it grew by this percentage of the factor by which the others grew.
 const MIN_RELATIVE_GROWTH_PERCENT: u64 = 150;
+/// A total must have grown by more than this percentage before any part accounts for it.
+const MIN_GROWTH_PERCENT: u64 = 5;
+/// Likewise for the run time of the selected builds, before all targets are searched.
+const MIN_RUN_TIME_GROWTH_PERCENT: u64 = 10;
+/// A pool has lost slots if it has less than this percentage of them left.
+const FEWER_SLOTS_PERCENT: u64 = 90;
 /// The fewest executions by which a target is judged.
 const MIN_TARGET_EXECUTIONS: u64 = 5;
 /// The standard deviations by which the executions of a target must exceed their expected number.
@@ -36,24 +42,8 @@ pub(super) fn causes(
     window: &ComparedDays,
     evidence: &ComparedBuilds,
 ) -> Result<Vec<Cause>> {
-    let mut causes = Vec::new();
     let wall_us = evidence.per_build(evidence.wall_us.each_ref().map(Histogram::sum));
-    // In the order of `WallTimeSplit::parts`.
-    let phases = {
-        use CauseKind::{Analysis, Client, Fetching, Queue, Running, Uploading};
-        [Queue, Fetching, Running, Uploading, Analysis, Client]
-    };
-    for (part, kind) in phases.into_iter().enumerate() {
-        let waited_us = evidence.per_build(evidence.waits.map(|waits| waits.parts()[part]));
-        if accounts_for(waited_us, wall_us, MIN_SHARE_PERCENT) {
-            let cause = kind.with_measurement("", "Wait per build", Unit::Us, waited_us);
-            causes.push(if kind == CauseKind::Queue {
-                attribute_to_pool(db, window, cause)?
-            } else {
-                cause
-            });
-        }
-    }
+    let mut causes = phases(db, window, evidence, wall_us)?;
     let all =
         [MNEMONICS.total(db, window[BEFORE].clone())?, MNEMONICS.total(db, window[AFTER].clone())?];
     causes.extend(workers(db, window, &all)?);
@@ -65,6 +55,28 @@ pub(super) fn causes(
         found => found,
     });
     causes.extend(misses(evidence));
+    Ok(causes)
+}
+
+/// The phases in which a build waits so much longer that they account for the slowdown.
+fn phases(
+    db: &Connection,
+    window: &ComparedDays,
+    evidence: &ComparedBuilds,
+    wall_us: [u64; 2],
+) -> Result<Vec<Cause>> {
+    use CauseKind::{Analysis, Client, Fetching, Queue, Running, Uploading};
+    let mut causes = Vec::new();
+    // In the order of `WallTimeSplit::parts`.
+    for (part, kind) in
+        [Queue, Fetching, Running, Uploading, Analysis, Client].into_iter().enumerate()
+    {
+        let waited_us = evidence.per_build(evidence.waits.map(|waits| waits.parts()[part]));
+        if accounts_for(waited_us, wall_us, MIN_SHARE_PERCENT) {
+            let cause = kind.with_measurement("", "Wait per build", Unit::Us, waited_us);
+            causes.push(if kind == Queue { attribute_to_pool(db, window, cause)? } else { cause });
+        }
+    }
     Ok(causes)
 }
 
@@ -97,15 +109,21 @@ fn workers(db: &Connection, window: &ComparedDays, all: &[Usage; 2]) -> Result<V
     Ok(slow.iter().map(cause).collect())
 }
 
+/// What the actions of a pool have met on one side, each as a sum over those actions.
+#[derive(Clone, Copy, Default)]
+struct PoolQueue {
+    waits_ms: Tally,
+    slots: Tally,
+}
+
 /// Completes a longer wait in the queue with the pool, or replaces it by that pool's loss of slots.
 fn attribute_to_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Result<Cause> {
-    // For each side, the waits of the actions and the slots that they found.
-    let add = |sides: &mut [[Tally; 2]; 2], day, load: PoolLoad| {
+    let add = |sides: &mut [PoolQueue; 2], day, load: PoolLoad| {
         let Some(side) = side_of(window, day) else { return };
-        let [waits, slots] = &mut sides[side];
+        let PoolQueue { waits_ms, slots } = &mut sides[side];
         for hour in load.hours.values() {
             let count = hour.queue_ms.count();
-            waits.merge(&Tally { count, sum: hour.queue_ms.sum() });
+            waits_ms.merge(&Tally { count, sum: hour.queue_ms.sum() });
             if hour.supply_us > 0 {
                 slots.merge(&Tally { count, sum: count * hour.slots.0 });
             }
@@ -113,13 +131,12 @@ fn attribute_to_pool(db: &Connection, window: &ComparedDays, cause: Cause) -> Re
     };
     let mut worst = TopN::new(1);
     POOLS.fold(db, window[BEFORE].start..window[AFTER].end, add, |name, sides| {
-        let waits = sides.map(|[waits, _]| waits);
+        let waits = sides.map(|side| side.waits_ms);
         let added_ms = growth(waits.map(Tally::mean)) * waits[AFTER].count;
-        worst.offer(added_ms, &name, || (name.clone(), sides.map(|[_, slots]| slots.mean())));
+        worst.offer(added_ms, &name, || (name.clone(), sides.map(|side| side.slots.mean())));
     })?;
     let Some((name, slots)) = worst.into_vec().pop() else { return Ok(cause) };
-    // The pool has lost more than a tenth of its slots.
-    if slots[AFTER] > 0 && slots[AFTER] * 10 < slots[BEFORE] * 9 {
+    if slots[AFTER] > 0 && slots[AFTER] * 100 < slots[BEFORE] * FEWER_SLOTS_PERCENT {
         let cause = CauseKind::Slots.with_measurement(&name, "Slots", Unit::Count, slots);
         return Ok(Cause { names_pool: true, ..cause });
     }
@@ -162,8 +179,7 @@ fn busiest_target(
     evidence: &ComparedBuilds,
 ) -> Result<Option<Cause>> {
     let selected_us = evidence.per_build(evidence.usage.each_ref().map(|usage| usage.exec_us));
-    // The run time of the selected builds must have grown by more than a tenth.
-    if growth(selected_us) * 10 <= selected_us[BEFORE] {
+    if !has_grown(selected_us, MIN_RUN_TIME_GROWTH_PERCENT) {
         return Ok(None);
     }
     let add = |sides: &mut [Usage; 2], day, usage: Usage| {
@@ -205,14 +221,17 @@ fn stands_out(own: &[Usage; 2], all: &[Usage; 2]) -> bool {
     let outgrows = |of: fn(Tally) -> u64| {
         of(own[AFTER]) >= scaled(expected(of), MIN_RELATIVE_GROWTH_PERCENT, 100)
     };
-    let expected_runs = expected(|runs| runs.count) as f64;
-    // The standard deviation of the difference, if the earlier and the later number of runs are
-    // Poisson counts.
-    let noise =
-        (expected_runs + expected_runs * expected_runs / own[BEFORE].count.max(1) as f64).sqrt();
     let runs_more = outgrows(|runs| runs.count)
-        && own[AFTER].count as f64 >= expected_runs + MIN_Z_SCORE * noise;
+        && is_beyond_noise(own.map(|runs| runs.count), expected(|runs| runs.count));
     own[AFTER].count >= MIN_TARGET_EXECUTIONS && (runs_more || outgrows(Tally::mean))
+}
+
+/// Whether the later number of `runs` is further above the `expected` one than chance explains.
+fn is_beyond_noise(runs: [u64; 2], expected: u64) -> bool {
+    let expected = expected as f64;
+    // The standard deviation of the difference, if both numbers of runs are Poisson counts.
+    let noise = (expected + expected * expected / runs[BEFORE].max(1) as f64).sqrt();
+    runs[AFTER] as f64 >= expected + MIN_Z_SCORE * noise
 }
 
 /// The reason for misses that grew most, if the miss rate rose enough to account for the slowdown.
@@ -251,7 +270,11 @@ fn growth([before, after]: [u64; 2]) -> u64 {
     after.saturating_sub(before)
 }
 
-/// Whether `whole` grew by more than a twentieth, and `part` by `percent` of that.
+fn has_grown(values: [u64; 2], percent: u64) -> bool {
+    growth(values) > scaled(values[BEFORE], percent, 100)
+}
+
+/// Whether `whole` has grown, and `part` by `percent` of that.
 fn accounts_for(part: [u64; 2], whole: [u64; 2], percent: u64) -> bool {
-    growth(whole) > whole[BEFORE] / 20 && growth(part) >= scaled(growth(whole), percent, 100)
+    has_grown(whole, MIN_GROWTH_PERCENT) && growth(part) >= scaled(growth(whole), percent, 100)
 }
