@@ -173,6 +173,22 @@ async fn on_a_small_disk() {
 }
 
 #[tokio::test]
+async fn actions_that_fill_the_only_store_together_all_pass() {
+    bbb_testing::needs!(Sandbox);
+    let node = Node::start(&["--cache_size=200MiB", "--worker_slots=3"]).await;
+    let mut requests = Vec::new();
+    for number in 0..3 {
+        let script = format!(
+            "for n in $(seq 16); do head -c 5M /dev/zero >>big; sleep 0.1; done; sleep 2; wc -c <big # {number}"
+        );
+        requests.push(upload(&node, &script, "network=on").await);
+    }
+    let all = futures::future::join_all(requests.into_iter().map(|it| node.execute(it))).await;
+    assert!(all.iter().all(|it| (it.code, &*it.stdout) == (0, "83886080\n")), "{all:?}");
+    assert!(all.iter().any(|it| it.message.contains("no more space")), "{all:?}");
+}
+
+#[tokio::test]
 async fn with_little_memory() {
     bbb_testing::needs!(Root, Sandbox);
     let Some((cgroup, enter)) = small_machine("300M") else {

@@ -49,6 +49,10 @@ const SAMPLES_AHEAD: u64 = 2;
 /// An action that wrote less is not killed for the store's limit, because that would not help.
 const MIN_VICTIM_BYTES: u64 = RESERVE_BYTES;
 
+/// The writes of all actions leave 1/N of the store to the latest blobs. These are the inputs of
+/// queued actions and retries, and may be the only copies.
+const SPARED_SHARE: u64 = 8;
+
 /// After a kill, the next one waits until the victim's folder is emptied or this time has passed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -295,8 +299,13 @@ impl MonitorState {
 struct Sampler {
     shared: Arc<MonitorState>,
     schedule: MeasurementSchedule,
-    /// The last killed action and the time of the kill.
-    last_kill: Option<(Weak<SpaceClaim>, Instant)>,
+    last_kill: Option<Kill>,
+}
+
+struct Kill {
+    claim: Weak<SpaceClaim>,
+    at: Instant,
+    written_bytes: u64,
 }
 
 impl Sampler {
@@ -362,7 +371,7 @@ impl Sampler {
         let Some(id) = victim else { return Ok(()) };
         let usage = measured.iter().find(|(of, _)| *of == id).map(|(_, usage)| *usage);
         let usage = usage.unwrap_or_default();
-        if !self.is_killing() {
+        if self.pending_kill().is_none() {
             self.signal_kill(id, DiskExcess::new(usage, limit_bytes, full));
         }
         Ok(())
@@ -382,6 +391,12 @@ impl Sampler {
     /// Reserves the measured usage in the store. Returns false if it does not all fit.
     async fn reserve(&self, measured: &[(MonitorId, FolderUsage)]) -> Result<bool, Error> {
         let Some(external_entries) = self.shared.reclaimer.store() else { return Ok(true) };
+        let limit_bytes = external_entries.limit_bytes();
+        let unfreed_bytes = self.pending_kill().map_or(0, |kill| kill.written_bytes);
+        let written_bytes: u64 = measured.iter().map(|(_, usage)| usage.bytes).sum();
+        if written_bytes + unfreed_bytes > limit_bytes - limit_bytes / SPARED_SHARE {
+            return Ok(false);
+        }
         let mut fits = true;
         // An action that is being killed for its share must not evict any more.
         let allowed_bytes = allowed_bytes(self.shared.limit_bytes());
@@ -398,11 +413,11 @@ impl Sampler {
         Ok(fits)
     }
 
-    /// Whether the last victim has yet to free its space.
-    fn is_killing(&self) -> bool {
-        self.last_kill.as_ref().is_some_and(|(claim, since)| {
-            claim.strong_count() > 0 && since.elapsed() < KILL_TIMEOUT
-        })
+    /// The last kill, if its victim has yet to free its space.
+    fn pending_kill(&self) -> Option<&Kill> {
+        let is_pending =
+            |kill: &&Kill| kill.claim.strong_count() > 0 && kill.at.elapsed() < KILL_TIMEOUT;
+        self.last_kill.as_ref().filter(is_pending)
     }
 
     /// Signals an action to stop. `None` if it has ended, or was signalled before.
@@ -410,7 +425,9 @@ impl Sampler {
         let mut running = lock(&self.shared.running);
         let entry = running.all.get_mut(&id)?;
         let end = entry.end.take()?;
-        self.last_kill = Some((Arc::downgrade(&entry.claim), Instant::now()));
+        let claim = Arc::downgrade(&entry.claim);
+        self.last_kill =
+            Some(Kill { claim, at: Instant::now(), written_bytes: excess.usage.bytes });
         end.send(excess).ok()
     }
 }
