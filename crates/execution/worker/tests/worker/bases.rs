@@ -350,12 +350,14 @@ async fn a_script_beside_a_shared_toolchain_gets_the_result_of_a_plain_folder() 
         ("perl -e '1 until rename q(/dev/fd/7/bulk), q(a)' 7<.".into(), "", again),
         ("ln -s deep a; >a/b; mv a/b c; mv absent d || echo no".into(), "no\n", ""),
         (UNDER_SIGNALS.into(), "done", again),
-        ("false".into(), "", "inputs were in an overlay"),
     ] {
         let done = rig.run(tree(), &command(&script, &[])).await;
         assert_eq!(rig.stdout(&done).await, stdout, "{script}");
         assert_eq!(done.response.message.split([':', ';']).next(), Some(message), "{script}");
     }
+    let failed = rig.run(tree(), &command("false", &[])).await;
+    assert!(failed.circumstances().contains("inputs were in an overlay"));
+    assert_eq!(failed.response.message, "");
 }
 
 #[tokio::test]

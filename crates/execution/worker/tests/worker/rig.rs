@@ -137,6 +137,16 @@ impl Done {
         self.response.status.as_ref().unwrap().code
     }
 
+    /// Those of a failed action.
+    pub(crate) fn circumstances(&self) -> String {
+        let metadata = &self.result().execution_metadata.as_ref().unwrap().auxiliary_metadata[0];
+        let mut texts = prost_types::Struct::decode(&*metadata.value).unwrap();
+        match texts.fields.remove("circumstances").and_then(|it| it.kind) {
+            Some(prost_types::value::Kind::StringValue(text)) => text,
+            other => panic!("{other:?}"),
+        }
+    }
+
     pub(crate) fn error(&self) -> &str {
         &self.response.status.as_ref().unwrap().message
     }

@@ -82,7 +82,8 @@ async fn child() {
     if !cgroup.is_empty() {
         faults.push(Fault::LowMemory { cgroup: cgroup.as_ref() });
     }
-    let rig = Rig::within(48 << 20, Mode::Namespaces, |_| {}).await;
+    let rig =
+        Rig::within(48 << 20, Mode::Namespaces, |it| it.memory_bytes = LEFT_MEMORY_BYTES).await;
     for seed in seeds(0..4) {
         let fault = faults[seed as usize % faults.len()];
         let mut rng = StdRng::seed_from_u64(seed);

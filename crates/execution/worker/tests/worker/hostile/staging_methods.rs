@@ -30,8 +30,8 @@ async fn over_inputs_without_overlays() {
         StagingMethod::HardLinks if is_root => {
             let tree = || Tree::default().file("in", b"x");
             let write = command("echo >>in", &[]);
-            let message = rig.run(tree(), &write).await.response.message;
-            assert!(message.contains("staging=plain"), "{message}");
+            let circumstances = rig.run(tree(), &write).await.circumstances();
+            assert!(circumstances.contains("staging=plain"), "{circumstances}");
             let plain = rig.action(tree(), &write, |it| it.platform = platform("staging", "plain"));
             assert_eq!(rig.execute(rig.task(plain.await)).await.result().exit_code, 0);
             try_inputs(rig, REFUSED_CHANGES).await;
