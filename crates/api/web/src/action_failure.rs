@@ -37,7 +37,19 @@ impl ActionFailure<'_> {
             }
             _ => format!("{subject} failed"),
         };
-        with_details(start, self.details)
+        let crash = self.exit_code.filter(|_| self.status == 0).map_or("", crash_name);
+        with_details(start, first_non_empty([self.details.trim(), crash]))
+    }
+}
+
+/// The crash that a shell reports by this exit code, in Bazel's words; empty for other codes.
+pub(crate) const fn crash_name(exit_code: i64) -> &'static str {
+    match exit_code {
+        132 => "Illegal instruction",
+        134 => "Aborted",
+        136 => "Floating point exception",
+        139 => "Segmentation fault",
+        _ => "",
     }
 }
 
@@ -81,6 +93,7 @@ mod tests {
             ActionFailure { mnemonic: "Link", status, exit_code, details }.sentence()
         };
         assert_eq!(sentence(0, Some(2), ""), "Link failed with exit code 2");
+        assert_eq!(sentence(0, Some(134), ""), "Link failed with exit code 134: Aborted");
         assert_eq!(sentence(0, Some(0), "no output"), "Link failed: no output");
         assert_eq!(sentence(4, Some(137), "after 2s"), "Link timed out: after 2s");
         assert_eq!(sentence(8, Some(137), "out of memory"), "Link failed: out of memory");

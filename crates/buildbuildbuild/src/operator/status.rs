@@ -152,7 +152,7 @@ fn slots(snapshot: &Snapshot) -> u64 {
 fn health(node: &NodeState, state: HealthState, findings: &[Finding]) -> Vec<String> {
     let is_elsewhere = state == HealthState::Ok && !findings.is_empty();
     let state =
-        if is_elsewhere { "ready, but other nodes or workers have findings" } else { state.name() };
+        if is_elsewhere { "ready, but workers or other nodes have findings" } else { state.name() };
     let mut lines = vec![format!("{}: {state}", node.offer.name)];
     for finding in findings {
         lines.push(format!("{}: {}", finding.kind.severity.name().to_uppercase(), finding.title()));

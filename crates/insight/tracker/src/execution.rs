@@ -130,6 +130,8 @@ struct Execution {
     phases: ObservedPhases,
     /// When the client left this node.
     detached_at: Option<Timestamp>,
+    /// The executions that had overlapped with it by then. Later ones did not make it wait.
+    overlapped_until_detached: ActionCounts,
     discarded_executions: Vec<DiscardedExecution>,
     reusable: Option<Box<(Submission, ReusableResult)>>,
 }
@@ -186,6 +188,8 @@ impl Drop for TrackedExecution {
     fn drop(&mut self) {
         if let Some(mut execution) = self.execution.take() {
             execution.detached_at = Some(Timestamp::now());
+            execution.overlapped_until_detached =
+                lock(&self.executions.unfinished).overlapping(self.id, &execution);
             self.executions.detach(self.id, execution);
         }
     }
@@ -239,6 +243,7 @@ impl Executions {
             merged_by_scheduler: false,
             phases: ObservedPhases::default(),
             detached_at: None,
+            overlapped_until_detached: ActionCounts::default(),
             discarded_executions: Vec::new(),
             reusable: reusable.ok().map(|(submission, reusable)| {
                 // A recheck loads the action anew, so this copy needs neither secrets nor blobs.
@@ -352,7 +357,7 @@ impl Executions {
         ending: OperationOutcome,
     ) {
         execution.compare_with_reuse(&ending, &*self.observer);
-        let overlapping = lock(&self.unfinished).remove(id, &execution);
+        let mut overlapping = lock(&self.unfinished).remove(id, &execution);
         let Execution { key, mut row, client, hashes, mut cause, queue, phases, .. } = execution;
         for discarded in
             execution.discarded_executions.iter().filter(|_| row.outcome == Outcome::Executed)
@@ -386,6 +391,9 @@ impl Executions {
         if outputs.is_none() {
             let abandoned = execution.detached_at.filter(|_| row.cancelled());
             phases.fill(&mut row, abandoned);
+            if abandoned.is_some() {
+                overlapping = execution.overlapped_until_detached;
+            }
         }
         // A result proves one attempt, even if no executing state was seen.
         row.attempts = row.attempts.max(outputs.is_some().into());
@@ -409,27 +417,28 @@ impl Executions {
 
 impl UnfinishedExecutions {
     /// Ends an execution, and counts the others that overlapped with it.
-    fn remove(
-        &mut self,
-        RequestId { operation, invocation_hash }: RequestId,
-        execution: &Execution,
-    ) -> ActionCounts {
+    fn remove(&mut self, id: RequestId, execution: &Execution) -> ActionCounts {
         if execution.created_operation {
-            self.created.remove(&operation);
+            self.created.remove(&id.operation);
         }
-        let own = self.by_invocation.entry(invocation_hash).or_default();
+        let overlapping = self.overlapping(id, execution);
+        let own = self.by_invocation.entry(id.invocation_hash).or_default();
         own.ended += 1;
         self.all.ended += 1;
-        let before = execution.ended_before;
-        // All that have started, less those that had ended before this one started, less this one.
-        let overlapping = ActionCounts {
-            own: own.started - before.own - 1,
-            all: self.all.started - before.all - 1,
-        };
         if own.ended == own.started {
-            self.by_invocation.remove(&invocation_hash);
+            self.by_invocation.remove(&id.invocation_hash);
         }
         overlapping
+    }
+
+    /// All that have started, less those that had ended before `execution` started, less itself.
+    fn overlapping(&self, id: RequestId, execution: &Execution) -> ActionCounts {
+        let before = execution.ended_before;
+        let own_started = self.by_invocation.get(&id.invocation_hash).map_or(0, |own| own.started);
+        ActionCounts {
+            own: own_started.saturating_sub(before.own + 1),
+            all: self.all.started - before.all - 1,
+        }
     }
 }
 
@@ -462,7 +471,10 @@ impl Execution {
 
     fn observe(&mut self, state: &OperationState) {
         let now = Timestamp::now();
-        self.queue.observe(now, &state.stage, state.drains);
+        // Without its client, an operation is not in the queue.
+        if self.detached_at.is_none() || !matches!(state.stage, Stage::Queued(_)) {
+            self.queue.observe(now, &state.stage, state.drains);
+        }
         self.discarded_executions.clone_from(&state.discarded_executions);
         if let Some(estimate) = state.estimate.filter(|_| self.row.estimate_basis.is_empty()) {
             result::fill_estimate(&mut self.row, estimate);

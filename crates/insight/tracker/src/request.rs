@@ -54,6 +54,7 @@ impl ActionRequest {
 
     /// The row of the request if it ends now.
     pub(crate) fn into_row(self, outcome: Outcome) -> (ActionKey, ActionRow, Client) {
+        let is_unnamed_rule = self.is_of_repository_rule() && self.metadata.mnemonic.is_empty();
         let Self { key, metadata, client, arrived, identity } = self;
         let (tool, version) = metadata.tool.split_once(' ').unwrap_or((&metadata.tool, ""));
         let ts = Timestamp::now();
@@ -65,7 +66,7 @@ impl ActionRequest {
             tool: tool.to_owned(),
             tool_version: version.to_owned(),
             target: metadata.target,
-            mnemonic: metadata.mnemonic,
+            mnemonic: if is_unnamed_rule { "RepositoryRule".into() } else { metadata.mnemonic },
             config: metadata.configuration,
             digest_function: key.action.function().name().to_owned(),
             action: digest_text(key.action),

@@ -211,11 +211,15 @@ impl<'a> FailureContext<'a> {
         // The attempt's own row is not known, so a message is used only if all rows agree.
         let agreed_row =
             rows.first().filter(|first| rows.iter().all(|row| row.message == first.message));
+        let exit_code = rows.first().and_then(|first| first.exit_code);
+        let exit_code =
+            exit_code.filter(|code| rows.iter().all(|row| row.exit_code == Some(*code)));
         // For a test that writes no `test.xml`, Bazel makes one with a single case, whose message
         // has the exit code.
         let placeholder = report.placeholder().filter(|_| test.status == TestStatus::Failed);
         let details = [
             agreed_row.map_or("", |row| &row.message),
+            exit_code.map_or("", action_failure::crash_name),
             attempt.map_or("", |attempt| &attempt.details),
             placeholder.map_or("", |case| &case.message),
         ];

@@ -115,6 +115,7 @@ async fn the_hits_of_a_repository_rule_are_not_counted() {
     let node = Node::start(&[]).await;
     let mut question = BuildStep::new("question");
     question.metadata.action_id = "repository_rule".into();
+    question.metadata.action_mnemonic.clear();
     for step in [question, BuildStep::new("action")] {
         step.build(&node).await;
         assert!(step.is_cached(&node).await);
@@ -125,6 +126,33 @@ async fn the_hits_of_a_repository_rule_are_not_counted() {
     page_when(&node, "/data", sql, |page| page.to_string().contains(r#"["//:action","hit"]"#))
         .await;
     assert_rows(&node, sql, expected).await;
+    let sql = "select distinct mnemonic from actions where target = '//:question'";
+    assert_rows(&node, sql, json!([["RepositoryRule"]])).await;
+}
+
+#[tokio::test]
+async fn builds_that_come_after_a_client_has_left_did_not_make_it_wait() {
+    let node = Node::start(&["--worker_slots=1"]).await;
+    let mut blocker = BuildStep::new("blocker");
+    blocker.script("sleep 1000");
+    let _blocking = blocker.start(&node).await;
+    page_when(&node, "/queue", "", |page| page.to_string().contains(r#""stage":"running""#)).await;
+    let mut waiting = BuildStep::new("waiting").start(&node).await;
+    let name = waiting.message().await.unwrap().unwrap().name;
+    // A shorter wait gets no cause.
+    tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    drop(waiting);
+    page_when(&node, "/queue", "", |page| !page.to_string().contains("//:waiting")).await;
+    let mut later = Vec::new();
+    for name in ["a", "b", "c"] {
+        let mut updates = BuildStep::new(name).in_build("later").start(&node).await;
+        updates.message().await.unwrap();
+        later.push(updates);
+    }
+    let mut operations = OperationsClient::new(node.channel());
+    operations.cancel_operation(CancelOperationRequest { name }).await.unwrap();
+    let sql = "select queue_cause from actions where outcome = 'executed'";
+    assert_rows(&node, sql, json!([["own_actions"]])).await;
 }
 
 #[tokio::test]
