@@ -180,6 +180,13 @@ DRILLS = [
     Drill(link_to_the_leader_is_cut, "repeats commands", "node-2", ("BbbFinding",)),
     Drill(all_restart_and_workers_later, "repeats commands"),
     Drill(scale_in_with_pending_writes, "passes", "takes no writes", ("BbbBucketFailing",), flags=("--write_back",)),
-    Drill(other_programs_crowd_a_worker, "passes", "(?s)node-3.*ran out of memory", ("BbbWorkerFinding",), balancers=("haproxy",), step=LARGE_STEP),
+    Drill(
+        other_programs_crowd_a_worker,
+        "passes",
+        "(?s)node-3.*ran out of memory",
+        ("BbbWorkerFinding",),
+        balancers=("haproxy",),
+        step=LARGE_STEP,
+    ),
     Drill(bucket_hangs_for_the_only_address, "waits", "The bucket fails for node-1", ("BbbBucketFailing",), balancers=("none",)),
 ]

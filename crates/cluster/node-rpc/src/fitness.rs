@@ -3,7 +3,8 @@
 //! A node has a fault if its disk hangs, if it cannot use the bucket, or if it shares a scheduler
 //! with no other node. It steps aside only while it has a *substitute*, which is a node without a
 //! fault. It sends its clients away only if the substitute has had clients too, and otherwise just
-//! gives up its actions and its leadership. So a fault of all nodes that clients know takes none out of service.
+//! gives up its actions and its leadership. So a fault of all nodes that clients know takes none
+//! out of service.
 //!
 //! This module only publishes the cause. The port, the worker and the membership act on it.
 

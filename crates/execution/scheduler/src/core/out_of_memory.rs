@@ -72,7 +72,7 @@ impl Core {
         // The action was still growing, so it needs more than its peak.
         let needed = peak.saturating_add(peak / 2).max(before);
         let wanted = if is_last { u64::MAX } else { needed.max(before.saturating_mul(2)) };
-        // The failed worker may be crowded, so it must not be the only one that has the reservation.
+        // The failed worker may be crowded, so the reservation should fit another one too.
         let elsewhere = self.max_retry_memory(operation.queue, Some(worker));
         let most = elsewhere.filter(|bytes| *bytes >= needed);
         let Some(most) = most.or_else(|| self.max_retry_memory(operation.queue, None)) else {
