@@ -73,7 +73,12 @@ impl Core {
         }
         match outcome {
             Outcome::Decided(result) => self.deliver(now, seq, result, worker),
-            Outcome::Failed(_) if self.is_draining(worker) => self.requeue_drained(now, seq),
+            Outcome::Failed(_) if self.is_draining(worker) => match outcome.fault() {
+                None | Some(TERMINATED) => self.requeue_drained(now, seq),
+                Some(fault) => {
+                    self.requeue_for_free(now, seq, &format!("worker {worker}: {fault}"));
+                }
+            },
             Outcome::Failed(mut reason) => {
                 let (_, taken) = split_taken(&reason);
                 if let Some(Taken::Memory { .. }) = taken {
@@ -138,7 +143,11 @@ impl Core {
 
     /// Requeues a task that a draining worker did not finish.
     pub(super) fn requeue_drained(&mut self, now: Now, seq: OperationSeq) {
-        if !self.discard_for_retry(now, seq, "its worker was drained") {
+        self.requeue_for_free(now, seq, "its worker was drained");
+    }
+
+    fn requeue_for_free(&mut self, now: Now, seq: OperationSeq, reason: &str) {
+        if !self.discard_for_retry(now, seq, reason) {
             return;
         }
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };

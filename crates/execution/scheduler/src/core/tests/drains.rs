@@ -100,3 +100,21 @@ fn a_client_that_skips_the_cache_keeps_a_shared_retry_from_using_it() {
     let tasks = world.connected[&worker].tasks.iter();
     assert!(tasks.map(|held_task| held_task.task.submission.accepts_cached).eq([true, false]));
 }
+
+#[test]
+fn a_fault_at_a_draining_worker_keeps_its_cause() {
+    for (outcome, reason) in [
+        (Outcome::terminated(), "its worker was drained"),
+        (Outcome::Failed("the bucket is away".into()), ": the bucket is away"),
+    ] {
+        let mut world = World::new(Limits::default());
+        let id = world.submit(submission(1, 0, 0)).unwrap();
+        world.join(1, 0);
+        let (worker, lease) = world.nth_held(0).unwrap();
+        world.begin(worker, lease);
+        world.on_report(worker, FromWorker::Draining);
+        world.done(worker, lease, outcome);
+        let [discarded] = &world.known[&id].discarded_executions[..] else { panic!("{reason}") };
+        assert!(discarded.reason.ends_with(reason), "{discarded:?}");
+    }
+}
