@@ -75,7 +75,8 @@ pub struct Usage {
     pub system: Duration,
     /// The largest resident set of any one process, in bytes.
     pub max_rss_bytes: u64,
-    /// The most memory that all processes had at one time (known with cgroups only), in bytes.
+    /// The most memory that all processes had at one time, in bytes. Without cgroups it is measured
+    /// only just after a kill for lack of memory.
     pub peak_memory_bytes: Option<u64>,
     /// Bytes read from block devices.
     pub read_bytes: u64,

@@ -122,7 +122,9 @@ impl Error {
             Self::Repeat(why) => Outcome::repeat(why),
             Self::DiskFull(details) => Outcome::disk_full(details),
             Self::Shortage { cause, taken, is_lost: true, .. } => {
-                let why = format!("{cause}; the action had at most half of what the worker offers");
+                let why = format!(
+                    "{cause}; the action was not seen to take over half of what the worker offers"
+                );
                 Outcome::Failed(why).having_taken(*taken)
             }
             Self::Shortage { cause, taken, .. } => Outcome::repeat(cause).having_taken(*taken),

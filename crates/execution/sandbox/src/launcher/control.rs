@@ -55,10 +55,16 @@ fn measure() -> UsageSample {
         if pid != INIT_PID {
             sum.user += user;
             sum.system += system;
-            sum.resident_bytes += resident_bytes(&read(&process, "status")).unwrap_or(0);
+            sum.resident_bytes += size_bytes(&read(&process, "status"), "VmRSS:").unwrap_or(0);
         }
     }
     sum
+}
+
+/// The anonymous memory of the command's processes. A page that several share counts once.
+pub(super) fn anonymous_bytes() -> u64 {
+    let of = |process: PathBuf| size_bytes(&read(&process, "smaps_rollup"), "Pss_Anon:");
+    command_processes().filter_map(of).sum()
 }
 
 /// The context switches of all the command's threads, or `None` if one is active. The node takes
@@ -98,8 +104,8 @@ fn cpu_times(stat: &str) -> [Duration; 4] {
     [(); 4].map(|()| TICK * fields.next().and_then(|ticks| ticks.parse().ok()).unwrap_or(0))
 }
 
-fn resident_bytes(status: &str) -> Option<u64> {
-    let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+fn size_bytes(fields: &str, name: &str) -> Option<u64> {
+    let size = fields.lines().find_map(|line| line.strip_prefix(name))?;
     Some(size.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
 }
 
@@ -112,7 +118,7 @@ mod tests {
         let stat = "7 (a) 1 (b) S 1 7 1 0 -1 4194304 90 0 0 0 11 12 13 14 20 0 1 0";
         assert_eq!(cpu_times(stat), [110, 120, 130, 140].map(Duration::from_millis));
         assert_eq!(cpu_times(""), [Duration::ZERO; 4]);
-        assert_eq!(resident_bytes("Name:\tVmRSS: 1 kB\nVmRSS:\t    12 kB\n"), Some(12 << 10));
+        assert_eq!(size_bytes("Name:\tVmRSS: 1 kB\nVmRSS:\t    12 kB\n", "VmRSS:"), Some(12 << 10));
     }
 
     #[test]

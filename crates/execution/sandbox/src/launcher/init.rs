@@ -23,7 +23,7 @@ use super::cgroups::Cgroup;
 use super::command::{Command, SandboxPolicy};
 use super::containers::InnerNamespaces;
 use super::mount_paths::open_path;
-use super::oom::NodeOomKillCounter;
+use super::oom::{MemoryAtKills, NodeOomKillCounter};
 use super::overlay_watch::OverlayWatch;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
@@ -278,6 +278,8 @@ fn supervise(
     let signals = sys::signal_descriptor()?;
     let node_oom_kills = || shared.node_oom_kills.as_ref().and_then(NodeOomKillCounter::read);
     let oom_kills_before = node_oom_kills();
+    let mut memory =
+        shared.node_oom_kills.as_ref().filter(|_| has_pid_namespace).map(MemoryAtKills::new);
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
     let main = prepared.command.spawn()?;
@@ -295,14 +297,20 @@ fn supervise(
     let mut control = prepared.control;
     let mut outcome = loop {
         let socket = control.as_ref().map(AsFd::as_fd);
-        match tree.wait(&mut streams, socket, deadline, ProcessTree::is_decided) {
+        let until = deadline.into_iter().chain(memory.as_mut().map(MemoryAtKills::look)).min();
+        match tree.wait(&mut streams, socket, until, ProcessTree::is_decided) {
+            WaitOutcome::TimedOut if until != deadline => {}
             WaitOutcome::ControlCall => {
                 // Answers the call, and drops the socket if the node has closed it.
-                control.take_if(|it| !control::handle_call(it, || oom_kill().is_some()))
+                control.take_if(|it| !control::handle_call(it, || oom_kill().is_some()));
             }
             outcome => break outcome,
-        };
+        }
     };
+    let memory_at_kills = memory.and_then(|mut memory| {
+        memory.look();
+        memory.most_bytes
+    });
     let timed_out = outcome == WaitOutcome::TimedOut;
     if timed_out {
         outcome = terminate_gracefully(&mut tree, &mut streams, prepared.grace);
@@ -328,7 +336,7 @@ fn supervise(
         top_layer_error: prepared.top_layer.as_ref().and_then(MountedLayer::error),
         has_lost_bridge: prepared.bridge.as_ref().is_some_and(bridge::Connection::is_lost),
         started,
-        usage: resource_usage(wall, cgroup),
+        usage: resource_usage(wall, cgroup.and_then(Cgroup::peak_bytes).or(memory_at_kills)),
         stream_error: None,
     };
     match streams.truncation() {
@@ -353,7 +361,7 @@ fn terminate_gracefully(
 }
 
 /// The resource usage of all reaped processes.
-fn resource_usage(wall: Duration, cgroup: Option<&Cgroup>) -> Usage {
+fn resource_usage(wall: Duration, peak_memory_bytes: Option<u64>) -> Usage {
     let usage = sys::children_usage();
     let time = |time: libc::timeval| {
         Duration::from_secs(non_negative(time.tv_sec))
@@ -365,7 +373,7 @@ fn resource_usage(wall: Duration, cgroup: Option<&Cgroup>) -> Usage {
         system: time(usage.ru_stime),
         // The kernel counts in KiB.
         max_rss_bytes: non_negative(usage.ru_maxrss) * 1024,
-        peak_memory_bytes: cgroup.and_then(Cgroup::peak_bytes),
+        peak_memory_bytes,
         // The kernel counts in units of 512 bytes.
         read_bytes: non_negative(usage.ru_inblock) * 512,
         written_bytes: non_negative(usage.ru_oublock) * 512,

@@ -8,8 +8,13 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use super::cgroupfs::{self, CGROUP_ROOT};
+use super::control;
+
+/// How soon after a kill a command's memory is measured.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The narrowest readable counter of kills that covers all actions: that of the node's cgroup, else
 /// the machine's.
@@ -47,6 +52,29 @@ impl NodeOomKillCounter {
 
     fn at(path: &Path) -> Option<Self> {
         File::open(path).ok().map(Self).filter(|counter| counter.read().is_some())
+    }
+}
+
+/// Measures all of a command's processes after each kill, since the kernel keeps only the peak of
+/// the largest. Needs a pid namespace.
+pub(super) struct MemoryAtKills<'a> {
+    counter: &'a NodeOomKillCounter,
+    kills: Option<u64>,
+    pub(super) most_bytes: Option<u64>,
+}
+
+impl<'a> MemoryAtKills<'a> {
+    pub(super) fn new(counter: &'a NodeOomKillCounter) -> Self {
+        Self { counter, kills: counter.read(), most_bytes: None }
+    }
+
+    /// Measures if there has been a kill since the last look. Returns when to look again.
+    pub(super) fn look(&mut self) -> Instant {
+        let kills = self.counter.read();
+        if std::mem::replace(&mut self.kills, kills) != kills {
+            self.most_bytes = self.most_bytes.max(Some(control::anonymous_bytes()));
+        }
+        Instant::now() + LOOK_INTERVAL
     }
 }
 

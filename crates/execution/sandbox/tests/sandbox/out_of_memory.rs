@@ -115,3 +115,21 @@ async fn a_kill_is_noticed_where_control_groups_are_not_mounted() {
     assert!(matches!(ended, Err(Error::PossiblyOutOfMemory(_))), "{ended:?}");
     machine.stop().await;
 }
+
+#[tokio::test]
+async fn a_leak_in_many_processes_is_measured_without_control_groups() {
+    let read_only = "mount -o remount,bind,ro /sys/fs/cgroup/memory";
+    let Some(machine) = SmallMachine::start(read_only).await else { return };
+    // Each `dd` holds its buffer while it waits for its reader. The first kill ends the script.
+    let script = "mkfifo /tmp/end; for _ in $(seq 10); do
+        { dd if=/dev/zero bs=8M count=1; echo >/tmp/end; } | sleep 600 &
+    done; read line </tmp/end";
+    let rig = &machine.rig;
+    let stage = rig.stage();
+    let ended = rig.sandbox.run(stage.script(&rig.sandbox, script)).await;
+    let Err(Error::PossiblyOutOfMemory(exit)) = ended else { panic!("{ended:?}") };
+    let usage = exit.usage;
+    assert!(usage.max_rss_bytes < 24 << 20, "{usage:?}");
+    assert!(usage.peak_memory_bytes > Some(24 << 20), "{usage:?}");
+    machine.stop().await;
+}

@@ -26,7 +26,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 
 /// The `auxiliary_metadata` of a result: a `google.protobuf.Struct` with the numbers `user_cpu_ms`,
 /// `system_cpu_ms`, `max_rss_bytes` (of the largest process), `peak_memory_bytes` (of all together,
-/// where cgroups measure it), `read_bytes` and `written_bytes` (block devices).
+/// where it was measured), `read_bytes` and `written_bytes` (block devices).
 ///
 /// The `texts` that have a value are added:
 /// - `source` is the file that the command compiled: a cache lookup reads no command, and has no
