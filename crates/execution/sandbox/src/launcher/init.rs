@@ -23,13 +23,13 @@ use super::cgroups::Cgroup;
 use super::command::{Command, SandboxPolicy};
 use super::containers::InnerNamespaces;
 use super::mount_paths::open_path;
-use super::oom::{MemoryAtKills, NodeOomKillCounter};
+use super::oom::KillWatch;
 use super::overlay_watch::OverlayWatch;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
 use super::top_layer::MountedLayer;
 use super::{SharedState, bridge, control, mounts, network};
-use crate::message::{ExitReport, LaunchRequest, OomKill, Pipes, Report};
+use crate::message::{ExitReport, LaunchRequest, Pipes, Report};
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::streams::{Stdio, Streams, Truncation};
 use crate::sys;
@@ -276,10 +276,7 @@ fn supervise(
     let has_pid_namespace = shared.template.is_some();
     let mut streams = prepared.streams;
     let signals = sys::signal_descriptor()?;
-    let node_oom_kills = || shared.node_oom_kills.as_ref().and_then(NodeOomKillCounter::read);
-    let oom_kills_before = node_oom_kills();
-    let mut memory =
-        shared.node_oom_kills.as_ref().filter(|_| has_pid_namespace).map(MemoryAtKills::new);
+    let mut kills = KillWatch::start(shared.node_oom_kills.as_ref(), has_pid_namespace);
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
     let main = prepared.command.spawn()?;
@@ -289,28 +286,22 @@ fn supervise(
         ProcessTree { has_pid_namespace, main, main_status: None, signals, overlay_watch };
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
     let cgroup = prepared.command.cgroup();
-    let oom_kill = || {
-        // Without a memory cgroup, any kill in the node's counter may have hit this action.
-        let unattributed = (node_oom_kills() != oom_kills_before).then_some(OomKill::Unattributed);
-        cgroup.and_then(Cgroup::oom_kill).or(unattributed)
-    };
     let mut control = prepared.control;
     let mut outcome = loop {
         let socket = control.as_ref().map(AsFd::as_fd);
-        let until = deadline.into_iter().chain(memory.as_mut().map(MemoryAtKills::look)).min();
+        let until = deadline.into_iter().chain(kills.look()).min();
         match tree.wait(&mut streams, socket, until, ProcessTree::is_decided) {
             WaitOutcome::TimedOut if until != deadline => {}
             WaitOutcome::ControlCall => {
                 // Answers the call, and drops the socket if the node has closed it.
-                control.take_if(|it| !control::handle_call(it, || oom_kill().is_some()));
+                control
+                    .take_if(|it| !control::handle_call(it, || kills.oom_kill(cgroup).is_some()));
             }
             outcome => break outcome,
         }
     };
-    let memory_at_kills = memory.and_then(|mut memory| {
-        memory.look();
-        memory.most_bytes
-    });
+    // The kill may have ended the command, whose other processes are still there.
+    kills.look();
     let timed_out = outcome == WaitOutcome::TimedOut;
     if timed_out {
         outcome = terminate_gracefully(&mut tree, &mut streams, prepared.grace);
@@ -331,12 +322,12 @@ fn supervise(
     let mut exit_report = ExitReport {
         wait_status: tree.main_status.unwrap_or(Signal::KILL.as_raw()),
         timed_out,
-        oom_kill: oom_kill(),
+        oom_kill: kills.oom_kill(cgroup),
         overlay_effect: tree.overlay_watch.map_or(unwatched, OverlayWatch::finish),
         top_layer_error: prepared.top_layer.as_ref().and_then(MountedLayer::error),
         has_lost_bridge: prepared.bridge.as_ref().is_some_and(bridge::Connection::is_lost),
         started,
-        usage: resource_usage(wall, cgroup.and_then(Cgroup::peak_bytes).or(memory_at_kills)),
+        usage: resource_usage(wall, cgroup.and_then(Cgroup::peak_bytes).or(kills.most_bytes)),
         stream_error: None,
     };
     match streams.truncation() {
@@ -391,6 +382,7 @@ fn non_negative(value: i64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::message::OomKill;
 
     #[test]
     fn the_longest_reports_fit_one_atomic_pipe_write() {

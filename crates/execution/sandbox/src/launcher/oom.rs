@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::cgroupfs::{self, CGROUP_ROOT};
+use super::cgroups::Cgroup;
 use super::control;
+use crate::message::OomKill;
 
 /// How soon after a kill a command's memory is measured.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,26 +57,37 @@ impl NodeOomKillCounter {
     }
 }
 
-/// Measures all of a command's processes after each kill, since the kernel keeps only the peak of
-/// the largest. Needs a pid namespace.
-pub(super) struct MemoryAtKills<'a> {
-    counter: &'a NodeOomKillCounter,
-    kills: Option<u64>,
+/// Follows the node's counter while one command runs. After each kill it measures all of the
+/// command's processes, since the kernel keeps only the peak of the largest.
+pub(super) struct KillWatch<'a> {
+    /// `None` where actions have memory cgroups.
+    counter: Option<&'a NodeOomKillCounter>,
+    /// Without one, the command's processes cannot be told from others.
+    has_pid_namespace: bool,
+    at_start: Option<u64>,
+    at_last_look: Option<u64>,
     pub(super) most_bytes: Option<u64>,
 }
 
-impl<'a> MemoryAtKills<'a> {
-    pub(super) fn new(counter: &'a NodeOomKillCounter) -> Self {
-        Self { counter, kills: counter.read(), most_bytes: None }
+impl<'a> KillWatch<'a> {
+    pub(super) fn start(counter: Option<&'a NodeOomKillCounter>, has_pid_namespace: bool) -> Self {
+        let at_start = counter.and_then(NodeOomKillCounter::read);
+        Self { counter, has_pid_namespace, at_start, at_last_look: at_start, most_bytes: None }
     }
 
-    /// Measures if there has been a kill since the last look. Returns when to look again.
-    pub(super) fn look(&mut self) -> Instant {
-        let kills = self.counter.read();
-        if std::mem::replace(&mut self.kills, kills) != kills {
+    /// Without a memory cgroup, any kill in the node's counter may have hit the command.
+    pub(super) fn oom_kill(&self, cgroup: Option<&Cgroup>) -> Option<OomKill> {
+        let has_changed = self.counter.and_then(NodeOomKillCounter::read) != self.at_start;
+        cgroup.and_then(Cgroup::oom_kill).or(has_changed.then_some(OomKill::Unattributed))
+    }
+
+    /// Measures if there has been a kill since the last look. Returns when to look again, if ever.
+    pub(super) fn look(&mut self) -> Option<Instant> {
+        let kills = self.counter.filter(|_| self.has_pid_namespace)?.read();
+        if std::mem::replace(&mut self.at_last_look, kills) != kills {
             self.most_bytes = self.most_bytes.max(Some(control::anonymous_bytes()));
         }
-        Instant::now() + LOOK_INTERVAL
+        Some(Instant::now() + LOOK_INTERVAL)
     }
 }
 
