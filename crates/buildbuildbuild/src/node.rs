@@ -140,6 +140,8 @@ async fn open_bucket_until_signal(
     let Some(flags) = &settings.bucket else { return Ok(None) };
     tokio::select! {
         opened = open_bucket(flags, settings, memory, &groups.bucket) => opened.map(Some),
+        // Each request has a deadline, but the upgrade of a bucket lists all of its objects.
+        never = systemd::extend_start() => match never {},
         signal = signals.next() => anyhow::bail!("received {signal} while probing the bucket"),
     }
 }

@@ -221,7 +221,7 @@ impl Site {
 /// The size of the cache in the bucket.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct BucketUsage {
-    /// `None` in format 1, and until this release has swept the bucket of an earlier one.
+    /// `None` until this release has swept the bucket of an earlier one.
     pub stored_bytes: Option<u64>,
     /// The value of `--bucket_size`.
     pub limit_bytes: Option<u64>,

@@ -321,8 +321,8 @@ pub struct Flags {
     /// For autoscaling: the queue time that desired_slots of /api/v1/scale aims at [default: 30s]
     #[arg(long, value_name = "DURATION", help_heading = ACTIONS)]
     pub slot_wait: Option<String>,
-    /// Parallel transfers of large files per action, both ways; with a bucket of format 1 or none,
-    /// of all files [default: 10]
+    /// Parallel transfers of large files per action, both ways; without a bucket, of all files
+    /// [default: 10]
     #[arg(long, value_name = "N", help_heading = ACTIONS)]
     pub download_concurrency: Option<String>,
     /// Where neither overlays nor reflinks work, stage inputs as read-only hard links instead of

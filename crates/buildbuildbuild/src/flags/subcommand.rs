@@ -140,6 +140,6 @@ pub struct BucketArgs {
 pub enum BucketAction {
     /// Read and verify everything, and say what is damaged
     Check,
-    /// Change a bucket of format 1 to format 2, for good
+    /// Change a bucket of format 1 to format 2, as a node does when it starts
     Upgrade,
 }

@@ -6,7 +6,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
 use bbb_access::{Audit, Identities};
-use bbb_bucket::{Bucket, BucketSettings, Format};
+use bbb_bucket::{Bucket, BucketSettings};
 use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
 use bbb_distrust::{
@@ -147,7 +147,6 @@ pub(super) async fn open_bucket(
     let defaults = flags.settings();
     let bucket = BucketSettings {
         deadline: crate::flags::test_timers::TIMEOUTS.shorten(defaults.deadline),
-        concurrency: settings.download_concurrency,
         buffer_bytes: memory.bucket_bytes,
         index_bytes: memory.index_bytes,
         records_bytes: memory.results_bytes - memory.chunk_origins_bytes(),
@@ -155,17 +154,7 @@ pub(super) async fn open_bucket(
             .then_some(EXEC_ROOT_SETTING),
         ..defaults
     };
-    let bucket = Bucket::open(bucket, tasks).await?;
-    if bucket.format() != Format::Two {
-        anyhow::ensure!(
-            flags.size_bytes.is_none(),
-            "--bucket_size needs bucket format 2: run `buildbuildbuild bucket upgrade` first"
-        );
-        tracing::info!(
-            "The bucket has format 1; `buildbuildbuild bucket upgrade` makes it faster and cheaper"
-        );
-    }
-    Ok(bucket)
+    Ok(Bucket::open(bucket, tasks).await?)
 }
 
 /// Puts the local cache in front of the bucket. In a cluster, a blob that another node owns is read
@@ -183,9 +172,7 @@ async fn tiers(
         buffer_bytes: memory.fetches_bytes,
         peer_buffer_bytes: memory.peer_fetches_bytes(),
         first_reads_bytes: memory.first_reads_bytes(),
-        results_bytes: memory.results_bytes,
         chunk_origins_bytes: memory.chunk_origins_bytes(),
-        ..TiersSettings::default()
     };
     let upstream = match peers.clone() {
         Some(peers) => Upstream::Cluster(peers),

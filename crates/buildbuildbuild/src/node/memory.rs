@@ -92,8 +92,7 @@ impl MemorySplit {
         self.peers_bytes - self.first_reads_bytes()
     }
 
-    /// The part of `results_bytes` that a bucket of format 2 leaves for the positions of chunks in
-    /// cached blobs.
+    /// The part of `results_bytes` for the positions of chunks in cached blobs.
     pub(crate) const fn chunk_origins_bytes(self) -> u64 {
         self.results_bytes / 4
     }

@@ -201,8 +201,9 @@ fn peer_traffic(stats: &PeerStats) -> Value {
         "resumed": stats.resumed,
         "fallbacks": stats.fallbacks,
         "stepped_over": stats.skipped_by_breaker,
-        "existence_calls": stats.existence_calls,
-        "results": stats.results,
+        // Released keys. They count calls to owners that a bucket with an index does not need.
+        "existence_calls": 0,
+        "results": 0,
         "locates": stats.locates,
         "hints_told": stats.hints_sent,
         "hints_dropped": stats.hints_dropped,

@@ -3,13 +3,24 @@
 //!
 //! Without `NOTIFY_SOCKET` all of this does nothing.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
 use crate::node::scheduler_handle::SchedulerHandle;
+
+/// How often a start that is still in progress asks for more time.
+const EXTEND_EVERY: Duration = Duration::from_secs(20);
+
+/// Keeps systemd from ending a start that takes long. Never returns.
+pub(crate) async fn extend_start() -> Infallible {
+    loop {
+        sleep(EXTEND_EVERY).await;
+        notify(NotifyState::ExtendTimeoutUsec(3 * EXTEND_EVERY.as_micros() as u32));
+    }
+}
 
 /// Reports that the start is over, and feeds the watchdog until `tasks` stops. An external worker
 /// has no `scheduler`.

@@ -23,10 +23,6 @@ pub struct PeerTimeouts {
     pub disk_batch: Duration,
     /// Between two chunks of a blob.
     pub idle: Duration,
-    /// For an existence check at an owner, which may have to look up every blob in the bucket.
-    pub existence: Duration,
-    /// For reading or writing an action result at its owner, which may have to wait for the bucket.
-    pub result: Duration,
     /// For asking an owner which nodes hold a blob.
     pub locate: Duration,
     /// For asking a node about its pending write-backs. It is long, because the bucket does not
@@ -62,8 +58,6 @@ impl Default for PeerTimeouts {
             peer_disk_first_byte: Duration::from_secs(1),
             disk_batch: Duration::from_secs(2),
             idle: Duration::from_secs(5),
-            existence: Duration::from_secs(10),
-            result: Duration::from_secs(5),
             locate: Duration::from_millis(500),
             pending: Duration::from_secs(5),
             through_bucket: Duration::from_secs(2),

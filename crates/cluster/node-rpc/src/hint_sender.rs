@@ -47,9 +47,6 @@ pub(crate) struct HintSender {
 pub(crate) struct LocationHint {
     pub(crate) instance: InstanceName,
     pub(crate) digest: Digest,
-    /// Whether the blob was just written to the bucket or seen there, rather than found in the
-    /// existence cache. Only such fresh knowledge may enter the owner's existence cache.
-    pub(crate) is_written: bool,
 }
 
 /// A queued hint, and the channel that wakes its writer after the delivery attempt.
@@ -165,13 +162,14 @@ impl HintSender {
 
     /// Encodes a batch for `Hold`, the call by which a node says which blobs it holds.
     fn message(&self, batch: &[PendingHint]) -> proto::HoldRequest {
-        let mut holdings: HashMap<(&InstanceName, bool), Vec<proto::Digest>> = HashMap::new();
+        let mut holdings: HashMap<&InstanceName, Vec<proto::Digest>> = HashMap::new();
         for PendingHint { hint, .. } in batch {
-            let digests = holdings.entry((&hint.instance, hint.is_written)).or_default();
+            let digests = holdings.entry(&hint.instance).or_default();
             digests.push(wire::digest(hint.digest));
         }
-        let holding = |((instance, is_written), digests): ((&InstanceName, bool), _)| {
-            proto::Holding { instance_name: instance.to_string(), digests, is_written }
+        let holding = |(instance, digests): (&InstanceName, _)| proto::Holding {
+            instance_name: instance.to_string(),
+            digests,
         };
         proto::HoldRequest {
             holder: self.name.to_string(),

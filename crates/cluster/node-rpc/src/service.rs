@@ -102,7 +102,7 @@ impl Node for NodeService {
             let instance = instance(&holding.instance_name)?;
             // Skip unparsable digests, which may come from a newer version.
             let digests: Vec<_> = holding.digests.iter().filter_map(wire::read_digest).collect();
-            self.tier.record_hints(&instance, &digests, &holder, holding.is_written);
+            self.tier.record_hints(&instance, &digests, &holder);
         }
         Ok(Response::new(HoldResponse {}))
     }

@@ -24,10 +24,6 @@ pub struct PeerStats {
     pub fallbacks: u64,
     /// Calls skipped because the peer's circuit breaker was open.
     pub skipped_by_breaker: u64,
-    /// `FindMissingBlobs` calls to owners.
-    pub existence_calls: u64,
-    /// Action result reads and writes forwarded to owners.
-    pub results: u64,
     /// `Locate` calls to owners.
     pub locates: u64,
     /// Pending write-backs that were copied to another node.
@@ -57,8 +53,6 @@ pub(crate) struct Counters {
     pub(crate) resumed: AtomicU64,
     pub(crate) fallbacks: AtomicU64,
     pub(crate) skipped_by_breaker: AtomicU64,
-    pub(crate) existence_calls: AtomicU64,
-    pub(crate) results: AtomicU64,
     pub(crate) locates: AtomicU64,
     pub(crate) copies: AtomicU64,
     pub(crate) hints_sent: AtomicU64,
@@ -79,8 +73,6 @@ impl Counters {
             resumed: read(&self.resumed),
             fallbacks: read(&self.fallbacks),
             skipped_by_breaker: read(&self.skipped_by_breaker),
-            existence_calls: read(&self.existence_calls),
-            results: read(&self.results),
             locates: read(&self.locates),
             copies: read(&self.copies),
             hints_sent: read(&self.hints_sent),

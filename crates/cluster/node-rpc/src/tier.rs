@@ -20,14 +20,12 @@
 
 mod batches;
 mod copies;
-mod existence;
 mod fetch;
 pub(crate) use fetch::{READ, ReadChunk};
 mod own;
 mod peer_read;
 mod pending;
 mod remote_owned;
-mod results;
 
 use std::{
     fmt,
@@ -37,9 +35,7 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
-use bbb_store::{
-    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Result, SharedStore,
-};
+use bbb_store::{ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Result, SharedStore};
 use bbb_sync::Throttle;
 use bbb_tiers::{Owners, PendingEntries};
 use tokio::sync::watch;
@@ -132,7 +128,7 @@ impl PeerTier {
     }
 
     /// Adds the results that are pending on other nodes to `results`, the action cache of this
-    /// node's clients. They take precedence over the copy that an owner has cached.
+    /// node's clients.
     pub fn with_pending_results(
         self: &Arc<Self>,
         instance: &InstanceName,
@@ -176,29 +172,12 @@ impl PeerTier {
         wire::other_member(&self.view.borrow(), &location).cloned()
     }
 
-    /// Records hints from a peer. `is_written` means that the peer has just written the blobs to
-    /// the bucket, or seen them there. Only then is the existence cache updated, because older
-    /// knowledge says nothing about the blobs' remaining lifetime in the bucket.
-    pub(crate) fn record_hints(
-        &self,
-        instance: &InstanceName,
-        digests: &[Digest],
-        location: &str,
-        is_written: bool,
-    ) {
+    /// Records hints from a peer.
+    pub(crate) fn record_hints(&self, instance: &InstanceName, digests: &[Digest], location: &str) {
         add(&self.counters.hints_received, digests.len() as u64);
         for digest in digests {
             self.hints.insert(instance, *digest, location);
         }
-        if is_written {
-            Arc::clone(&self.bucket).existence(instance).record_written(digests);
-        }
-    }
-
-    /// Whether the bucket has a pack index (format 2). Every node then checks existence and reads
-    /// results itself, without asking an owner.
-    fn has_pack_index(&self) -> bool {
-        Arc::clone(&self.bucket).index().is_some_and(|index| index.is_in_use())
     }
 
     /// The owners of a digest, best first.
@@ -214,21 +193,15 @@ impl PeerTier {
     }
 
     fn instance_tier(self: &Arc<Self>, instance: &InstanceName) -> InstanceTier {
-        let BackingStore { cas, results } = Arc::clone(&self.bucket).backing_store(instance);
-        InstanceTier {
-            tier: Arc::clone(self),
-            instance: instance.clone(),
-            bucket: cas,
-            bucket_results: results,
-            existence: Arc::clone(&self.bucket).existence(instance),
-        }
+        let bucket = Arc::clone(&self.bucket).backing_store(instance).cas;
+        InstanceTier { tier: Arc::clone(self), instance: instance.clone(), bucket }
     }
 }
 
 impl BackingStores for PeerTier {
     fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore {
         let instance_tier = self.instance_tier(instance);
-        let results = Arc::clone(&instance_tier.bucket_results);
+        let results = Arc::clone(&self.bucket).backing_store(instance).results;
         BackingStore { cas: Arc::new(own::OwnedCas { instance_tier }), results }
     }
 
@@ -243,15 +216,8 @@ impl Owners for PeerTier {
         view.owners(digest.hash())[0] == Some(view.me())
     }
 
-    fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore {
-        let instance_tier = self.instance_tier(instance);
-        BackingStore {
-            results: Arc::new(results::RemoteOwnedResults {
-                instance_tier: instance_tier.clone(),
-                own: own.results,
-            }),
-            cas: Arc::new(remote_owned::RemoteOwnedCas { instance_tier, own: own.cas }),
-        }
+    fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: Arc<dyn Cas>) -> Arc<dyn Cas> {
+        Arc::new(remote_owned::RemoteOwnedCas { instance_tier: self.instance_tier(instance), own })
     }
 }
 
@@ -277,9 +243,6 @@ struct InstanceTier {
     tier: Arc<PeerTier>,
     instance: InstanceName,
     bucket: Arc<dyn Cas>,
-    bucket_results: Arc<dyn ActionCache>,
-    /// Checks which blobs are in the bucket, and remembers the answers.
-    existence: Arc<dyn Existence>,
 }
 
 impl InstanceTier {
@@ -293,8 +256,6 @@ impl InstanceTier {
         digest: Digest,
         write: impl Future<Output = Result<()>>,
     ) -> Result<()> {
-        // The bucket tier skips the upload of a blob that it knows to exist.
-        let is_written = !self.existence.unknown(&[digest]).is_empty();
         write.await?;
         let mut owners = self.tier.owners(digest).peekable();
         // If this node is the first owner, no hint is needed: it finds the blob on its own disk,
@@ -303,7 +264,7 @@ impl InstanceTier {
             return Ok(());
         }
         let others: Vec<MemberId> = owners.filter_map(Owner::other).collect();
-        let hint = LocationHint { instance: self.instance.clone(), digest, is_written };
+        let hint = LocationHint { instance: self.instance.clone(), digest };
         self.tier.hint_sender.notify(&others, hint).await;
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The memory budget from which the bucket's reads and writes reserve their buffers.
 //!
-//! Small reads, ranges of big blobs, small writes and multipart parts get a quarter each, so that
+//! Small reads, ranges of big blobs, small writes and parts of big writes get a quarter each, so that
 //! no kind waits for another. This matters most for ranges, which a slow client can hold for long.
 //! A request for more than a share is granted the whole share, so no request is too large to ever
 //! run.
@@ -26,7 +26,7 @@ pub struct BufferBudget {
     pub ranges: BudgetShare,
     /// For blobs that are written in one piece.
     pub writes: BudgetShare,
-    /// For the parts of multipart uploads.
+    /// For the chunks of big blobs that are written, and for repacking.
     pub parts: BudgetShare,
 }
 

@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc};
 use bbb_sync::with_causes;
 use http::Uri;
 use object_store::{
-    ClientConfigKey, ClientOptions, HeaderMap, HeaderValue,
+    ClientConfigKey, ClientOptions,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     client::HttpConnector as _,
 };
@@ -13,7 +13,7 @@ use object_store::{
 use super::{
     BucketError, BucketLocation, BucketSettings, ObjectClients, aws::AwsEnvironment,
     cloud::CloudEnvironment, folder::Folder, http_options::with_base_options,
-    settings_client::SettingsClient, store::Backend,
+    settings_client::SettingsClient,
 };
 
 /// The HTTP client options that this module or the environment may have set.
@@ -71,7 +71,6 @@ pub fn s3(
     // much as the rest of the request.
     builder = builder.with_unsigned_payload(uses_tls);
     let failed = |error: object_store::Error| BucketError::Settings { what: with_causes(&error) };
-    let copier = copier(builder.clone()).build().map_err(failed)?;
     let bulk = builder.clone().build().map_err(failed)?;
     let http = connector.connect(&client_options(&builder)).map_err(failed)?;
     // The library would use a bulk delete even for one key, and some servers lack that request. So
@@ -81,19 +80,9 @@ pub fn s3(
     let region = settings.region.clone();
     Ok(ObjectClients {
         bulk: Some(Arc::new(bulk)),
-        backend: Backend::Server { copier: Arc::new(copier) },
         settings_client: Some(Arc::new(SettingsClient { http, credentials, region, bucket_url })),
-        ..ObjectClients::with_parts(Arc::new(store))
+        ..ObjectClients::basic(Arc::new(store))
     })
-}
-
-/// Configures a client whose copies replace the metadata. S3 copies an object onto itself only in
-/// that mode, which is how format 1 renews objects.
-fn copier(builder: AmazonS3Builder) -> AmazonS3Builder {
-    let mut headers = HeaderMap::new();
-    headers.insert("x-amz-metadata-directive", HeaderValue::from_static("REPLACE"));
-    let options = client_options(&builder).with_default_headers(headers);
-    builder.with_client_options(options)
 }
 
 /// The builder's HTTP client options, copied key by key.
@@ -156,8 +145,7 @@ mod tests {
             let error = connect(&settings(bad)).unwrap_err();
             assert!(matches!(error, BucketError::Endpoint { .. }), "{bad}: {error}");
         }
-        let good = connect(&settings("http://127.0.0.1:9000/")).unwrap();
-        assert!(good.parts.is_some());
+        connect(&settings("http://127.0.0.1:9000/")).unwrap();
         let mut hosted = settings("https://storage.example");
         hosted.virtual_hosted_style = true;
         connect(&hosted).unwrap();

@@ -162,6 +162,14 @@ pub enum BucketError {
         /// Which bucket.
         location: String,
     },
+    /// The bucket has format 1, and its upgrade was refused or has failed.
+    #[error("--bucket={location}: cannot upgrade it from format 1: {what}")]
+    Upgrade {
+        /// Which bucket.
+        location: String,
+        /// Why not, and what to do.
+        what: String,
+    },
     /// The bucket holds another version of the layout.
     #[error(
         "--bucket={location}: has the layout '{found}', but this node supports the formats 1 and 2; use a newer release, or choose another prefix"

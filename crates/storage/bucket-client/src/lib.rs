@@ -21,7 +21,6 @@ pub mod hostile;
 mod http_options;
 mod list;
 mod location;
-pub mod parts;
 mod provider;
 pub mod retry;
 mod settings;

@@ -49,7 +49,7 @@ impl BucketClient {
     ) -> impl Stream<Item = Result<ObjectMeta, Failure>> + Send + use<> {
         let page_len = match self.objects.backend {
             Backend::Files => usize::MAX,
-            Backend::Server { .. } => LIST_PAGE,
+            Backend::Server => LIST_PAGE,
         };
         let cursor = Cursor {
             store: Arc::clone(self),

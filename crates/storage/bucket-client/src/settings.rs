@@ -17,8 +17,6 @@ pub struct BucketSettings {
     pub virtual_hosted_style: bool,
     /// Whether to compress blobs that arrive uncompressed.
     pub compress: bool,
-    /// How many transfers one operation may have at once.
-    pub concurrency: usize,
     /// The memory for all buffers of the tier, in bytes. Values below 32 MiB are raised to that.
     pub buffer_bytes: u64,
     /// How long an operation may take, including retries.
@@ -45,7 +43,6 @@ impl BucketSettings {
             endpoint: None,
             virtual_hosted_style: false,
             compress: true,
-            concurrency: 10,
             buffer_bytes: 256 << 20,
             deadline: Duration::from_secs(50),
             expire_after: None,

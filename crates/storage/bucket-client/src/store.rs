@@ -1,4 +1,4 @@
-//! [`BucketClient`], through which both bucket formats send their requests. It wraps `object_store`
+//! [`BucketClient`], through which all requests for blobs and records go. It wraps `object_store`
 //! with retries, a deadline, counters and a concurrency limit, and does not interpret the contents
 //! of objects.
 
@@ -14,9 +14,8 @@ use bbb_sync::read_confirmed;
 use bytes::{Bytes, BytesMut};
 use futures::{TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 use object_store::{
-    CopyMode, CopyOptions, GetOptions, GetRange, GetResultPayload, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _, PutMode, PutOptions, PutPayload, UpdateVersion, multipart::MultipartStore,
-    path::Path,
+    GetOptions, GetRange, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt as _,
+    PutPayload, path::Path,
 };
 use tokio::sync::Semaphore;
 
@@ -35,17 +34,13 @@ const MAX_REQUESTS: usize = 256;
 /// How many objects S3 lists, or deletes, in one request.
 pub const LIST_PAGE: usize = 1000;
 
-/// The kind of bucket, which determines how objects are renewed and listed.
-#[derive(Clone, Debug)]
+/// The kind of bucket, which determines how objects are listed and deleted.
+#[derive(Clone, Copy, Debug)]
 pub enum Backend {
     /// A folder.
     Files,
     /// An object server.
-    Server {
-        /// A client whose copies replace the metadata. On S3 it sends `x-amz-metadata-directive:
-        /// REPLACE` with every request.
-        copier: Arc<dyn ObjectStore>,
-    },
+    Server,
 }
 
 /// The object store clients for one bucket.
@@ -53,8 +48,6 @@ pub enum Backend {
 pub struct ObjectClients {
     /// The main client, for every request that has no special client below. It does not retry.
     pub store: Arc<dyn ObjectStore>,
-    /// A client that can retry single parts of a multipart upload.
-    pub(super) parts: Option<Arc<dyn MultipartStore>>,
     /// A client that deletes many keys in one request; `store` then sends plain deletes.
     pub(super) bulk: Option<Arc<dyn ObjectStore>>,
     /// The kind of bucket.
@@ -64,23 +57,16 @@ pub struct ObjectClients {
 }
 
 impl ObjectClients {
-    /// Uses a store that can retry single parts of a multipart upload.
-    pub fn with_parts<S: ObjectStore + MultipartStore>(store: Arc<S>) -> Self {
-        let parts: Arc<dyn MultipartStore> = Arc::clone(&store) as _;
-        Self { parts: Some(parts), ..Self::basic(store) }
-    }
-
     /// Uses a store through the basic `ObjectStore` interface only.
     pub fn basic(store: Arc<dyn ObjectStore>) -> Self {
         let store: Arc<dyn ObjectStore> = Arc::new(ConfirmedHeads { inner: store });
-        let backend = Backend::Server { copier: Arc::clone(&store) };
-        Self { store, parts: None, bulk: None, backend, settings_client: None }
+        Self { store, bulk: None, backend: Backend::Server, settings_client: None }
     }
 
     /// A folder.
     pub fn folder(store: Folder) -> Self {
         let store = Arc::new(store);
-        Self { store, parts: None, bulk: None, backend: Backend::Files, settings_client: None }
+        Self { store, bulk: None, backend: Backend::Files, settings_client: None }
     }
 }
 
@@ -232,35 +218,8 @@ impl BucketClient {
 
     /// Writes an object, replacing any existing one.
     pub async fn put(&self, key: &Path, payload: PutPayload) -> Result<(), Failure> {
-        self.put_in_mode(key, payload, PutMode::Overwrite).await
-    }
-
-    /// Writes an object only if there is none; [`Failure::Conflict`] if there is.
-    pub async fn create(&self, key: &Path, payload: PutPayload) -> Result<(), Failure> {
-        self.put_in_mode(key, payload, PutMode::Create).await
-    }
-
-    /// Replaces the given version of an object; [`Failure::Conflict`] if the version differs.
-    pub async fn replace(
-        &self,
-        key: &Path,
-        payload: PutPayload,
-        version: UpdateVersion,
-    ) -> Result<(), Failure> {
-        self.put_in_mode(key, payload, PutMode::Update(version)).await
-    }
-
-    async fn put_in_mode(
-        &self,
-        key: &Path,
-        payload: PutPayload,
-        mode: PutMode,
-    ) -> Result<(), Failure> {
         let len = payload.content_length() as u64;
-        let put = || {
-            let options = PutOptions { mode: mode.clone(), ..PutOptions::default() };
-            self.objects.store.put_opts(key, payload.clone(), options)
-        };
+        let put = || self.objects.store.put(key, payload.clone());
         self.upload(Request::Put, len, put).await?;
         Ok(())
     }
@@ -304,16 +263,8 @@ impl BucketClient {
 
     /// Copies an object within the bucket.
     pub async fn copy(&self, from: &Path, to: &Path) -> Result<(), Failure> {
-        self.copy_sized(from, to, 0).await
-    }
-
-    /// Like [`Self::copy`], and allows each attempt the time for `size_bytes`.
-    pub async fn copy_sized(&self, from: &Path, to: &Path, size_bytes: u64) -> Result<(), Failure> {
-        let copy = || {
-            let options = CopyOptions { mode: CopyMode::Overwrite, ..CopyOptions::default() };
-            self.objects.store.copy_opts(from, to, options)
-        };
-        self.run(Request::Copy, size_bytes, copy).await
+        let copy = || self.objects.store.copy(from, to);
+        self.run(Request::Copy, /* body_bytes */ 0, copy).await
     }
 
     /// Runs a request with retries. Each attempt waits for a concurrency permit. `body_bytes` is

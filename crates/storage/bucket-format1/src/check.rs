@@ -1,5 +1,5 @@
 //! Format 1's part of two commands: `bucket check` reads and verifies every object, and
-//! `bucket upgrade` waits for the garbage collector's deletes in flight.
+//! an upgrade waits for the deletes that nodes of earlier releases have in flight.
 
 use std::{future::ready, sync::Arc};
 
@@ -18,7 +18,6 @@ use object_store::ObjectMeta;
 use tokio::time;
 
 use crate::{
-    existence_cache::ObjectId,
     format1::Format1,
     object::{MAX_RESULT_BYTES, decode_result},
     read::BlobObject,
@@ -69,12 +68,7 @@ impl Format1 {
                 verified => Ok(verified?.is_ok()),
             };
         };
-        let object = BlobObject {
-            bucket: Arc::clone(self),
-            digest,
-            key: key.clone(),
-            id: ObjectId::of(key),
-        };
+        let object = BlobObject { bucket: Arc::clone(self), digest, key: key.clone() };
         let read = async {
             object
                 .read(ReadOptions::ALL)

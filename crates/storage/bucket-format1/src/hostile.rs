@@ -71,11 +71,10 @@ pub fn any_index(size_bytes: u64, index: &[u8], body: &[u8], piece_len: usize) {
 
 #[cfg(test)]
 mod tests {
-    use bbb_store::checked::Hashing;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{compress::ObjectEncoder, object::head};
+    use crate::{object::head, samples::blob_object};
 
     proptest! {
         #[test]
@@ -86,10 +85,7 @@ mod tests {
             flip in 1_u8..,
         ) {
             let digest = Digest::of(Function::Sha256, &blob);
-            let mut object = Vec::new();
-            let mut encoder = ObjectEncoder::new(digest, Encoding::Identity, compress, Hashing::Needed).unwrap();
-            encoder.feed(&blob, &mut object).unwrap();
-            encoder.finish(&mut object).unwrap();
+            let mut object = blob_object(digest, &blob, compress.then_some(usize::MAX)).unwrap();
             prop_assert!(check_small(digest, &object.clone().into(), false).is_ok());
             any_object(&blob, &object);
             let at = at.index(object.len());

@@ -1,29 +1,22 @@
-//! Bucket format 1: each blob or record is one object, whose `Last-Modified` is the only record of
-//! its use. `docs/internals/bucket.md` explains the design.
+//! Reads the objects of bucket format 1, in which each blob or record is one object.
 //!
-//! [`Format1`] is one node's state. `object` has the byte layout, and `lifetime` *renews* the
-//! objects in use, by copying them, and deletes the rest. After an upgrade the objects stay in
-//! place, and only reads come here. The crate does not know packs.
+//! An upgrade to format 2 adds those objects to the index and leaves them in place, so their reads
+//! come here until they expire. [`Format1`] is the entry point, and `object` has the byte layout.
+//! The crate writes no blob or record, and knows neither packs nor expiry.
 
 mod check;
-mod compress;
 mod decompress;
-mod existence;
-mod existence_cache;
 mod fetch;
 mod format1;
 #[allow(clippy::panic, reason = "a check that fails panics")]
 pub mod hostile;
-mod identity_check;
-mod lifetime;
 mod lost_body;
 mod object;
-mod put;
 mod quarantine;
 mod read;
 mod record_objects;
-mod same_key;
-mod write;
+pub mod samples;
+#[cfg(test)]
+mod tests;
 
 pub use format1::Format1;
-pub use read::BlobObject;

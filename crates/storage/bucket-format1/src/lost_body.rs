@@ -1,25 +1,18 @@
 //! Finds blobs whose object answers HEAD but has lost its body, and moves them aside
 //! (`quarantine.rs`) so that clients upload them again.
 //!
-//! Ceph 19.2.1 leaves a large object in that state after a copy onto itself. Existence checks would
-//! report the blob present for ever, and uploads of it would be skipped.
-
-use std::time::Duration;
+//! Ceph 19.2.1 leaves a large object in that state after a copy onto itself. Each rebuild of the
+//! index would list the blob again.
 
 use bbb_bucket_client::{
-    retry::{self, Failure},
-    stats::Request,
+    retry::Failure,
     store::{Fetched, ReadRange},
 };
 use bbb_bucket_layout::damage::Damage;
 use bbb_store::Result;
-use object_store::{GetOptions, GetRange, ObjectMeta};
+use object_store::ObjectMeta;
 
 use super::read::BlobObject;
-
-/// How long an upload waits to learn whether the stored object is readable. After that it trusts
-/// the HEAD.
-const END_CHECK_DEADLINE: Duration = Duration::from_secs(1);
 
 impl BlobObject {
     /// Reads a part of the object. [`Failure::Missing`] includes a lost body.
@@ -51,23 +44,5 @@ impl BlobObject {
             let damage = Damage::new("HEAD finds the object, but GET does not");
             self.bucket.quarantine(&self.key, &damage, &now).await;
         }
-    }
-
-    /// Whether the server says that the last byte of the object is missing.
-    pub(super) async fn is_last_byte_missing(&self) -> bool {
-        let store = &self.bucket.store;
-        let get = || async {
-            let options = GetOptions { range: Some(GetRange::Suffix(1)), ..GetOptions::default() };
-            store.objects.store.get_opts(&self.key, options).await?.bytes().await
-        };
-        let end = retry::run(
-            END_CHECK_DEADLINE,
-            &store.counters,
-            Request::Get,
-            /* body_bytes */ 0,
-            get,
-        )
-        .await;
-        matches!(end, Err(Failure::Missing))
     }
 }

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use object_store::path::Path;
 use prost::Message as _;
 
-/// Blobs up to this size are read and written whole; larger ones are streamed and have an index.
+/// Blobs up to this size are read whole; larger ones are streamed and have an index.
 pub(super) const SMALL_BYTES: u64 = 4 << 20;
 
 /// The length of the head in bytes.
@@ -40,17 +40,14 @@ pub(super) const MAX_INDEX_BYTES: u64 = 8 << 20;
 pub(super) const MAX_RESULT_BYTES: u64 = 64 << 20;
 
 /// One of the magic numbers of a skippable zstd frame.
-const SKIPPABLE: u32 = 0x184D_2A5B;
+pub(super) const SKIPPABLE: u32 = 0x184D_2A5B;
 const HEAD_MAGIC: &[u8; 4] = b"bbb1";
-const INDEX_MAGIC: &[u8; 4] = b"bbbi";
-const TRAILER_LEN: usize = 48;
-const FRAME_HEADER_LEN: usize = 8;
+pub(super) const INDEX_MAGIC: &[u8; 4] = b"bbbi";
+pub(super) const TRAILER_LEN: usize = 48;
+pub(super) const FRAME_HEADER_LEN: usize = 8;
 
-const RESULT_MAGIC: &[u8] = b"bbb result 1\n";
+pub(super) const RESULT_MAGIC: &[u8] = b"bbb result 1\n";
 const CHECKSUM_LEN: usize = 32;
-
-/// Smaller results are not worth compressing.
-const MIN_COMPRESSED_RESULT_BYTES: usize = 512;
 
 /// The hash by which a chunk is checked.
 pub(super) type ChunkHash = [u8; 16];
@@ -60,14 +57,6 @@ pub(super) fn chunk_hash(chunk: &[u8]) -> ChunkHash {
     let mut short = [0; 16];
     short.copy_from_slice(&hash.as_bytes()[..16]);
     short
-}
-
-/// The log2 of a blob's chunk size: 1 MiB, or 16 MiB for blobs above 16 GiB to bound the index.
-pub(super) const fn chunk_log(size_bytes: u64) -> u32 {
-    match size_bytes {
-        0..=0x4_0000_0000 => 20,
-        _ => 24,
-    }
 }
 
 /// The head of an object with this encoding.
@@ -89,7 +78,7 @@ pub(super) fn parse_head(object: &[u8]) -> Result<Encoding, Damage> {
         .ok_or_else(|| Damage::new("has an unknown header"))
 }
 
-const fn letter(encoding: Encoding) -> u8 {
+pub(super) const fn letter(encoding: Encoding) -> u8 {
     match encoding {
         Encoding::Identity => b'i',
         Encoding::Zstd => b'z',
@@ -155,29 +144,6 @@ impl ObjectIndex {
                 self.segments.get(at).map_or(self.body_bytes(), |segment| segment.encoded_end)
             }
         }
-    }
-
-    /// Serializes the index frame that ends the object.
-    pub(super) fn encode(&self, digest: Digest) -> Vec<u8> {
-        let len =
-            FRAME_HEADER_LEN + self.chunks.len() * 16 + self.segments.len() * 16 + TRAILER_LEN;
-        let mut frame = Vec::with_capacity(len);
-        frame.extend_from_slice(&SKIPPABLE.to_le_bytes());
-        frame.extend_from_slice(&((len - FRAME_HEADER_LEN) as u32).to_le_bytes());
-        self.chunks.iter().for_each(|hash| frame.extend_from_slice(hash));
-        for segment in &self.segments {
-            frame.extend_from_slice(&segment.encoded_end.to_le_bytes());
-            frame.extend_from_slice(&segment.decoded_end.to_le_bytes());
-        }
-        let mut rest = Vec::with_capacity(TRAILER_LEN - CHECKSUM_LEN);
-        rest.extend_from_slice(&(self.segments.len() as u32).to_le_bytes());
-        rest.extend_from_slice(&[self.chunk_log as u8, letter(self.encoding), 0, 0]);
-        rest.extend_from_slice(&(len as u32).to_le_bytes());
-        rest.extend_from_slice(INDEX_MAGIC);
-        let checksum = index_checksum(digest, &frame[FRAME_HEADER_LEN..], &rest);
-        frame.extend_from_slice(checksum.as_bytes());
-        frame.extend_from_slice(&rest);
-        frame
     }
 
     /// Reads the length of the index frame from the last bytes of an object.
@@ -254,7 +220,7 @@ impl ObjectIndex {
     }
 }
 
-fn index_checksum(digest: Digest, payload: &[u8], rest: &[u8]) -> blake3::Hash {
+pub(super) fn index_checksum(digest: Digest, payload: &[u8], rest: &[u8]) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new_derive_key("buildbuildbuild index in a bucket 1");
     update_with_digest(&mut hasher, digest);
     hasher.update(payload);
@@ -273,24 +239,6 @@ fn update_with_digest(hasher: &mut blake3::Hasher, digest: Digest) {
 /// Decodes a little-endian `u32`.
 fn read_u32_le(bytes: &[u8]) -> u32 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
-}
-
-/// Encodes a result for storage under `key`.
-pub(super) fn encode_result(key: &Path, result: &ActionResult, compress: bool) -> Vec<u8> {
-    let plain = result.encode_to_vec();
-    let compressed = if compress && plain.len() >= MIN_COMPRESSED_RESULT_BYTES {
-        zstd::encode_bytes(&plain).ok().filter(|encoded| encoded.len() < plain.len())
-    } else {
-        None
-    };
-    let (encoding, payload) = match &compressed {
-        Some(encoded) => (Encoding::Zstd, &encoded[..]),
-        None => (Encoding::Identity, &plain[..]),
-    };
-    let mut rest = (plain.len() as u32).to_le_bytes().to_vec();
-    rest.extend_from_slice(payload);
-    let checksum = result_checksum(key, letter(encoding), &rest);
-    [RESULT_MAGIC, &[letter(encoding)], checksum.as_bytes(), &rest].concat()
 }
 
 /// Verifies and decodes the result stored under `key`.
@@ -315,7 +263,7 @@ pub(super) fn decode_result(key: &Path, object: &[u8]) -> Result<ActionResult, D
     ActionResult::decode(decoded).map_err(|error| bad(&error.to_string()))
 }
 
-fn result_checksum(key: &Path, letter: u8, rest: &[u8]) -> blake3::Hash {
+pub(super) fn result_checksum(key: &Path, letter: u8, rest: &[u8]) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new_derive_key("buildbuildbuild result in a bucket 1");
     // The key's prefix is left out, so that a bucket can be copied to another prefix.
     let key_suffix = key_suffix(key);
@@ -338,6 +286,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::samples::{index_frame, record_object};
 
     fn index() -> (Digest, ObjectIndex, u64) {
         let digest = Digest::from_raw(Function::Sha256, &[7; 32], (5 << 20) + 1).unwrap();
@@ -349,14 +298,14 @@ mod tests {
             chunks: (0..6).map(|at| [at; 16]).collect(),
             segments: vec![segment(1000, 3 << 20), segment(1500, (5 << 20) + 1)],
         };
-        let object_bytes = HEAD_LEN + 1500 + index.encode(digest).len() as u64;
+        let object_bytes = HEAD_LEN + 1500 + index_frame(&index, digest).len() as u64;
         (digest, index, object_bytes)
     }
 
     #[test]
     fn index_parses_only_if_intact_and_for_its_own_blob() {
         let (digest, index, object_bytes) = index();
-        let frame = index.encode(digest);
+        let frame = index_frame(&index, digest);
         let end = [&[1; 99][..], &frame].concat();
         assert_eq!(ObjectIndex::len_by_end(&end).unwrap(), frame.len() as u64);
         assert_eq!(ObjectIndex::parse(digest, &end, object_bytes).unwrap(), index);
@@ -402,11 +351,10 @@ mod tests {
     #[test]
     fn result_decodes_only_if_intact_and_under_its_own_key() {
         let key = Path::from("p/v1/2c/ac/!/sha256/2c-5");
-        for (compress, len) in [(true, 10), (true, 1000), (false, 1000)] {
-            let result = ActionResult { stdout_raw: vec![7; len], ..ActionResult::default() };
-            let object = encode_result(&key, &result, compress);
+        for encoding in [Encoding::Identity, Encoding::Zstd] {
+            let result = ActionResult { stdout_raw: vec![7; 1000], ..ActionResult::default() };
+            let object = record_object(&key, &result, encoding).unwrap();
             assert_eq!(decode_result(&key, &object).unwrap(), result);
-            assert_eq!(object.len() < 500, compress || len < 100);
             let moved = Path::from("elsewhere/v1/2c/ac/!/sha256/2c-5");
             assert_eq!(decode_result(&moved, &object).unwrap(), result);
             for other in ["p/v1/2c/ac/x/sha256/2c-5", "p/v1/2c/ac/!/sha256/2c-6"] {

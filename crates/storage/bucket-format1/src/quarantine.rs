@@ -1,8 +1,6 @@
 //! Moves a damaged object to `meta/quarantine` for inspection. Later reads report a miss, so that
 //! clients upload it again.
 
-use std::sync::Arc;
-
 use bbb_bucket_client::{
     retry::Failure,
     stats::{Request, add},
@@ -10,19 +8,13 @@ use bbb_bucket_client::{
 use bbb_bucket_layout::damage::Damage;
 use object_store::{ObjectMeta, ObjectStoreExt as _, path::Path};
 
-use super::{existence_cache::ObjectId, format1::Format1};
+use super::format1::Format1;
 
 impl Format1 {
     /// Quarantines a damaged object, unless it was rewritten meanwhile. If that fails, the object's
     /// next reader tries again.
-    pub(super) async fn quarantine(
-        self: &Arc<Self>,
-        key: &Path,
-        damage: &Damage,
-        meta: &ObjectMeta,
-    ) {
+    pub(super) async fn quarantine(&self, key: &Path, damage: &Damage, meta: &ObjectMeta) {
         add(&self.store.counters.damaged, 1);
-        self.existence.bar_damaged(ObjectId::of(key));
         tracing::warn!(%key, %damage, size_bytes = meta.size, "Bucket object is damaged; moving it to quarantine. If this repeats, look for a program that changes objects in the bucket");
         match self.move_to_quarantine(key, meta).await {
             Ok(()) | Err(Failure::Missing) => {}

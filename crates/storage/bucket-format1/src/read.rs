@@ -29,7 +29,6 @@ use object_store::{ObjectMeta, path::Path};
 
 use super::{
     decompress::{DecoderOutput, ObjectDecoder},
-    existence_cache::ObjectId,
     fetch::{RangeDownload, RangeError},
     format1::Format1,
     object::{self, HEAD_LEN, INDEX_GUESS_BYTES, MAX_INDEX_BYTES, ObjectIndex, SMALL_BYTES},
@@ -41,24 +40,29 @@ const MAX_INLINE_BYTES: u64 = 128 << 10;
 /// How often an object may be replaced during one read.
 const MAX_REWRITES_PER_READ: u32 = 8;
 
+impl Format1 {
+    /// Reads a blob or a part of it.
+    pub async fn get_blob(
+        self: &Arc<Self>,
+        instance: &InstanceName,
+        digest: Digest,
+        wanted: ReadOptions,
+    ) -> Result<Blob> {
+        let key = self.keys.entry(ObjectKind::Blob, instance, digest);
+        BlobObject { bucket: Arc::clone(self), digest, key }.read(wanted).await
+    }
+}
+
 /// A blob and its key in the bucket.
 #[derive(Clone, Debug)]
-pub struct BlobObject {
+pub(super) struct BlobObject {
     pub(super) bucket: Arc<Format1>,
     pub(super) digest: Digest,
     pub(super) key: Path,
-    pub(super) id: ObjectId,
 }
 
 impl BlobObject {
-    /// Derives the blob's key. Sends no request.
-    pub fn new(bucket: &Arc<Format1>, instance: &InstanceName, digest: Digest) -> Self {
-        let key = bucket.keys.entry(ObjectKind::Blob, instance, digest);
-        Self { bucket: Arc::clone(bucket), digest, id: ObjectId::of(&key), key }
-    }
-
-    /// Reads the blob or a part of it.
-    pub async fn read(self, wanted: ReadOptions) -> Result<Blob> {
+    pub(super) async fn read(self, wanted: ReadOptions) -> Result<Blob> {
         match self.digest.size_bytes() {
             0..=SMALL_BYTES => self.read_small(wanted).await,
             _ => self.read_big(wanted).await,
@@ -82,9 +86,6 @@ impl BlobObject {
             };
             match checked {
                 Ok((encoding, bytes)) => {
-                    if !self.bucket.record_read(ObjectKind::Blob, self.id, &fetched.meta).await {
-                        return Err(Error::Missing(self.digest));
-                    }
                     let within = wanted.within(size_bytes);
                     let bytes = match encoding {
                         Encoding::Identity => {
@@ -106,18 +107,7 @@ impl BlobObject {
     async fn read_big(self, wanted: ReadOptions) -> Result<Blob> {
         let size_bytes = self.digest.size_bytes();
         let within = wanted.within(size_bytes);
-        let (mut index, mut meta) = self.index().await?;
-        if self.bucket.is_aging(ObjectKind::Blob, &meta) {
-            // Renew before the long read, because a renewal during it could change the object's
-            // ETag.
-            if !self.bucket.ensure_alive(ObjectKind::Blob, &meta).await? {
-                return Err(Error::Missing(self.digest));
-            }
-            (index, meta) = self.index().await?;
-        }
-        if !self.bucket.record_read(ObjectKind::Blob, self.id, &meta).await {
-            return Err(Error::Missing(self.digest));
-        }
+        let (index, meta) = self.index().await?;
         let is_frames =
             wanted.is_all() && wanted.prefer == Encoding::Zstd && index.encoding == Encoding::Zstd;
         let output_encoding = if is_frames { Encoding::Zstd } else { Encoding::Identity };
@@ -155,21 +145,12 @@ impl BlobObject {
     }
 
     async fn fetch(&self, part: ReadRange, limit_bytes: u64) -> Result<Fetched> {
-        match self.get_part(part, limit_bytes).await {
-            Ok(fetched) => Ok(fetched),
-            Err(failure) => Err(self.error(failure).await),
-        }
+        self.get_part(part, limit_bytes).await.map_err(|failure| self.error(failure))
     }
 
-    async fn error(&self, failure: Failure) -> Error {
+    fn error(&self, failure: Failure) -> Error {
         match failure {
-            Failure::Missing => {
-                self.bucket.existence.record_missing(self.id);
-                match self.bucket.confirm_miss().await {
-                    Ok(()) => Error::Missing(self.digest),
-                    Err(error) => error,
-                }
-            }
+            Failure::Missing => Error::Missing(self.digest),
             other => other.into_error("reading", self.digest),
         }
     }
@@ -304,13 +285,13 @@ impl BigBlobReader {
         match self.ranges.next().await {
             Some(Ok(fetch)) => self.decoder().feed(fetch),
             None => self.decoder().end_input(),
-            // Another node rewrote the blob, perhaps in another encoding.
+            // A node of an earlier release rewrote the blob, perhaps in another encoding.
             Some(Err(RangeError::Bucket(Failure::Conflict))) => self.resume_after_rewrite().await?,
             Some(Err(RangeError::Bucket(failure))) => {
                 if matches!(failure, Failure::Missing) {
                     self.blob_object.quarantine_if_unchanged(&self.meta).await;
                 }
-                return Err(self.blob_object.error(failure).await);
+                return Err(self.blob_object.error(failure));
             }
             Some(Err(RangeError::Memory(error))) => return Err(error),
         }

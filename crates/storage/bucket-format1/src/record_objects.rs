@@ -1,5 +1,5 @@
-//! Reads, writes and deletes the records (action results, log pages, asset records) of format 1,
-//! where each is one checksummed object.
+//! Reads the records (action results, log pages, asset records) of format 1, where each is one
+//! checksummed object.
 
 use std::{io, sync::Arc};
 
@@ -10,47 +10,19 @@ use bbb_bucket_layout::{
 };
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{ActionResult, Error, Result};
-use object_store::{PutPayload, path::Path};
 
 use super::{
     format1::Format1,
-    object::{MAX_RESULT_BYTES, decode_result, encode_result},
+    object::{MAX_RESULT_BYTES, decode_result},
 };
 
 /// The memory reserved for reading a result. Few results are larger.
 const EXPECTED_BYTES: u64 = 64 << 10;
 
 impl Format1 {
-    /// Writes a record.
-    pub async fn put_record(
-        &self,
-        kind: ObjectKind,
-        instance: &InstanceName,
-        digest: Digest,
-        message: &ActionResult,
-    ) -> Result<()> {
-        let key = self.keys.entry(kind, instance, digest);
-        let object = self.encode_record(&key, message)?;
-        let _memory = self.budget.writes.take(object.content_length() as u64).await?;
-        let put = self.put(kind, &key, object).await;
-        put.map_err(|failure| failure.into_error("writing the result of", digest))
-    }
-
-    /// Deletes a record.
-    pub async fn delete_record(
-        &self,
-        kind: ObjectKind,
-        instance: &InstanceName,
-        digest: Digest,
-    ) -> Result<()> {
-        let deleted = self.store.delete(&self.keys.entry(kind, instance, digest)).await;
-        deleted.map_err(|failure| failure.into_error("deleting the record", digest))
-    }
-
-    /// Reads a record, and renews it if half of its lifetime has passed. An expired record is a
-    /// miss.
+    /// Reads a record. `None` if its object is missing.
     pub async fn get_record(
-        self: &Arc<Self>,
+        &self,
         kind: ObjectKind,
         instance: &InstanceName,
         action: Digest,
@@ -61,14 +33,11 @@ impl Format1 {
         loop {
             let fetched = match self.store.get(&key, ReadRange::All, MAX_RESULT_BYTES, None).await {
                 Ok(fetched) => fetched,
-                Err(Failure::Missing) => return self.confirm_miss().await.map(|()| None),
+                Err(Failure::Missing) => return Ok(None),
                 Err(failure) => return Err(failure.into_error("reading the result of", action)),
             };
             let damage = match decode_result(&key, &fetched.bytes) {
-                Ok(result) => {
-                    let is_alive = self.ensure_alive(kind, &fetched.meta).await?;
-                    return Ok(is_alive.then(|| Arc::new(result)));
-                }
+                Ok(result) => return Ok(Some(Arc::new(result))),
                 Err(damage) => damage.of_bytes(&fetched.bytes),
             };
             match damage_history.record(&damage) {
@@ -80,14 +49,5 @@ impl Format1 {
             let what = format!("the result of {action} in the bucket is damaged");
             return Err(Error::unavailable(what, source));
         }
-    }
-
-    fn encode_record(&self, key: &Path, message: &ActionResult) -> Result<PutPayload> {
-        let object = encode_result(key, message, self.settings.compress);
-        if object.len() as u64 > MAX_RESULT_BYTES {
-            let what = format!("results are limited to {MAX_RESULT_BYTES} bytes");
-            return Err(Error::Full { size_bytes: object.len() as u64, what });
-        }
-        Ok(object.into())
     }
 }

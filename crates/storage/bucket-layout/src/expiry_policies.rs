@@ -24,7 +24,7 @@ use futures::TryStreamExt as _;
 use object_store::path::Path;
 use tokio::{sync::Semaphore, time};
 
-use super::policy::{ExpiryPolicy, MAX_DELETE_DELAY, NEVER};
+use super::policy::{ExpiryPolicy, NEVER};
 use crate::keys::ObjectKeys;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2 * 60);
@@ -72,12 +72,9 @@ impl ExpiryPolicies {
         *lock(&self.policy)
     }
 
-    /// Registers this node's value. Returns whether nodes with another value may have deletes in
-    /// flight; all later deletes respect the registration.
-    pub async fn register(&self) -> Result<bool, Failure> {
-        unless_full(self.heartbeat().await)?;
-        let others = self.others().await?;
-        Ok(others.iter().any(|other| other.silent_for < HEARTBEAT_TTL + MAX_DELETE_DELAY))
+    /// Registers this node's value, which all later deletes respect.
+    pub async fn register(&self) -> Result<(), Failure> {
+        unless_full(self.heartbeat().await).map(drop)
     }
 
     /// Keeps this node's value registered.

@@ -1,12 +1,6 @@
-//! The format of a bucket, which the object `meta/version` states, and how running nodes notice an
-//! upgrade.
-//!
-//! A node reads the object before it reports a miss and after it writes, unless it has done so
-//! within [`VERSION_CACHE_TTL`]. During an upgrade it reads it every time, so that all nodes change
-//! to format 2 at once.
+//! The format of a bucket, which the object `meta/version` states.
 
 use std::{
-    io,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -15,7 +9,6 @@ use bbb_bucket_client::{
     retry::Failure,
     store::{BucketClient, ReadRange},
 };
-use bbb_store::Error;
 use bbb_sync::{SingleFlight, lock};
 use object_store::path::Path;
 
@@ -24,20 +17,21 @@ use crate::{clock_jump::ClockPair, keys::ObjectKeys};
 /// The name of the version object, below `meta`.
 pub const VERSION_NAME: &str = "version";
 
-/// How long a node relies on its last read of the version object.
+/// How long a node relies on its last read of the version object. An upgrade waits this long for
+/// the nodes of earlier releases to notice it.
 pub const VERSION_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The read limit for the version object.
 const MAX_VERSION_BYTES: u64 = 256;
-/// The most reads of the version object before unknown content is reported.
+/// The most reads of the version object, while each gives other unknown content.
 const MAX_READS: usize = 4;
 
 /// How a bucket stores blobs and records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// One object for each.
     One,
-    /// As format 1, and nodes also add their writes to an index.
+    /// As format 1, and nodes of earlier releases also add their writes to an index.
     Upgrading,
     /// In packs, with an index.
     Two,
@@ -79,85 +73,55 @@ impl Version {
                 return Ok(Self::Known(format));
             }
             // Two identical reads rule out corruption in transit.
-            if before.replace(found.clone()) == Some(found) {
-                break;
+            if before.replace(found.clone()).as_ref() == Some(&found) {
+                return Ok(Self::Unknown(String::from_utf8_lossy(&found).trim().to_owned()));
             }
         }
-        Ok(Self::Unknown(String::from_utf8_lossy(&before.unwrap_or_default()).trim().to_owned()))
+        Err(Failure::unknown(format!("each read of {key} gives other bytes")))
     }
 }
 
-/// A node's knowledge of its bucket's format.
+/// Notices when the version object is lost, or states a format of a later release.
 #[derive(Debug)]
-pub struct FormatWatch {
+pub struct VersionWatch {
     store: Arc<BucketClient>,
-    /// The key of the version object. `None` if the bucket was opened without the startup check
-    /// that writes it; it is then never read.
-    key: Option<Path>,
-    state: Mutex<KnownFormat>,
+    key: Path,
+    /// The start of the last read that found the object.
+    seen: Mutex<Option<ClockPair>>,
     reads: SingleFlight<(), Result<bool, Failure>>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct KnownFormat {
-    format: Format,
-    /// The start of the last read that found the version object.
-    seen: Option<ClockPair>,
-}
-
-impl FormatWatch {
-    /// Follows the version object below `keys`. With `None`, the format is fixed at `format`.
-    pub fn new(store: &Arc<BucketClient>, keys: Option<&ObjectKeys>, format: Format) -> Arc<Self> {
+impl VersionWatch {
+    /// Follows the version object below `keys`. Sends no request.
+    pub fn new(store: &Arc<BucketClient>, keys: &ObjectKeys) -> Arc<Self> {
         Arc::new(Self {
             store: Arc::clone(store),
-            key: keys.map(|keys| keys.meta(VERSION_NAME)),
-            state: Mutex::new(KnownFormat { format, seen: None }),
+            key: keys.meta(VERSION_NAME),
+            seen: Mutex::default(),
             reads: SingleFlight::default(),
         })
     }
 
-    /// The format at the last read.
-    pub fn known(&self) -> Format {
-        lock(&self.state).format
-    }
-
-    /// Reads the version object if the last read is older than [`VERSION_CACHE_TTL`], or an upgrade
-    /// is in progress. Returns whether the object exists.
-    pub async fn confirm(self: &Arc<Self>) -> Result<bool, Failure> {
-        let KnownFormat { format, seen } = *lock(&self.state);
-        if format == Format::Upgrading {
-            return self.read().await;
-        }
-        if seen.is_some_and(|seen| seen.elapsed() < VERSION_CACHE_TTL) {
+    /// Whether the object exists. Reads it unless that was done within [`VERSION_CACHE_TTL`].
+    pub async fn has_version(self: &Arc<Self>) -> Result<bool, Failure> {
+        if lock(&self.seen).is_some_and(|seen| seen.elapsed() < VERSION_CACHE_TTL) {
             return Ok(true);
         }
         let watch = Arc::clone(self);
         self.reads.join_or_start((), async move { watch.read().await }).0.await
     }
 
-    /// Like [`Self::confirm`], but returns a `bbb_store` error.
-    pub async fn has_version(self: &Arc<Self>) -> bbb_store::Result<bool> {
-        self.confirm().await.map_err(|failure| {
-            Error::unavailable(format!("reading meta/{VERSION_NAME}"), io::Error::other(failure))
-        })
-    }
-
-    /// Reads the version object. Returns whether it exists.
-    pub async fn read(&self) -> Result<bool, Failure> {
-        let Some(key) = &self.key else { return Ok(true) };
+    async fn read(&self) -> Result<bool, Failure> {
         let began = ClockPair::now();
-        let found = match Version::read(&self.store, key).await? {
-            Version::Known(format) => format,
-            Version::Absent => return Ok(false),
-            Version::Unknown(text) => {
-                return Err(Failure::Broken(format!("the bucket now has the layout '{text}'")));
+        match Version::read(&self.store, &self.key).await? {
+            Version::Known(_) => {
+                *lock(&self.seen) = Some(began);
+                Ok(true)
             }
-        };
-        let mut state = lock(&self.state);
-        if found > state.format {
-            tracing::info!(format = found.text().trim(), "The bucket's format has changed");
+            Version::Absent => Ok(false),
+            Version::Unknown(text) => {
+                Err(Failure::Broken(format!("the bucket now has the layout '{text}'")))
+            }
         }
-        *state = KnownFormat { format: found.max(state.format), seen: Some(began) };
-        Ok(true)
     }
 }

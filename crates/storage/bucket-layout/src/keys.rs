@@ -9,7 +9,7 @@
 //! ```
 //!
 //! `<hh>` is the first two hex digits of the hash. S3 serves a few thousand requests a second per
-//! prefix, so 256 prefixes spread the load. Each is also a shard that can be listed separately.
+//! prefix, so 256 prefixes spread the load.
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_store::{Section, segment};
@@ -118,11 +118,6 @@ impl ObjectKeys {
         raw(format!("{root}/{shard}/{folder}/{instance}/{function}/{hex}-{size_bytes}"))
     }
 
-    /// The prefix of all entries of one kind whose hash begins with the byte `shard`.
-    pub fn shard(&self, shard: u8, kind: ObjectKind) -> Path {
-        raw(format!("{}/{shard:02x}/{}", self.root, kind.folder()))
-    }
-
     /// The key of a metadata object. `name` consists of letters, digits, `-` and `/`.
     pub fn meta(&self, name: &str) -> Path {
         raw(format!("{}/meta/{name}", self.root))
@@ -189,7 +184,6 @@ mod tests {
             format!("team/cache/v1/2c/cas/main!2Fci/sha256/{hex}-5")
         );
         assert_eq!(key(ObjectKind::Result, ""), format!("team/cache/v1/2c/ac/!/sha256/{hex}-5"));
-        assert_eq!(keys.shard(0x0c, ObjectKind::Result).to_string(), "team/cache/v1/0c/ac");
         assert_eq!(keys.meta("lease").to_string(), "team/cache/v1/meta/lease");
         let entry = keys.entry(ObjectKind::Blob, &InstanceName::default(), digest());
         let quarantine_key = format!("team/cache/v1/meta/quarantine/2c/cas/!/sha256/{hex}-5");
@@ -208,8 +202,6 @@ mod tests {
                     let digest = Digest::of(function, b"hello");
                     let key = keys.entry(kind, &instance.parse().unwrap(), digest);
                     assert_eq!(keys.parse(&key), Some((kind, digest)), "{key}");
-                    let shard = keys.shard(digest.hash()[0], kind);
-                    assert!(key.prefix_matches(&shard), "{key} is not in {shard}");
                 }
             }
         }

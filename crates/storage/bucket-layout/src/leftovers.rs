@@ -1,6 +1,6 @@
 //! Deletes old temporary objects below `meta`: test objects from startup checks and clock readings
 //! (`probe`), format 1's lists of pending deletes, temporary copies, damaged objects (`quarantine`)
-//! and log journals. The garbage collection of both formats calls it.
+//! and log journals. Each sweep calls it.
 
 use std::{future::ready, sync::Arc, time::Duration};
 

@@ -1,8 +1,8 @@
-//! Derives from `--expire_after` the ages at which an object needs renewal, counts as missing, and
-//! may be deleted. Reads no clock and sends no request.
+//! Derives from `--expire_after` the ages at which an object counts as missing, and may be
+//! deleted. Reads no clock and sends no request.
 //!
-//! An object that is reported present must stay readable for a guaranteed lifetime. `lifetime.rs`
-//! in `bbb-bucket-format1` and `ages.rs` in `bbb-bucket-packs` show why these ages ensure that.
+//! An object that is reported present must stay readable for a guaranteed lifetime. `ages.rs` in
+//! `bbb-bucket-packs` shows why these ages ensure that.
 
 use std::time::Duration;
 
@@ -27,10 +27,6 @@ const _: () = assert!(
 /// died.
 const MIN_MARGIN: Duration = Duration::from_secs(5 * 60);
 
-/// The longest lifetime of an existence cache entry. Bounds how long a node reports an object that
-/// was deleted by hand or quarantined.
-const MAX_EXISTENCE_TTL: Duration = Duration::from_secs(3600);
-
 /// The object lifetime on a node without `--expire_after`: longer than any age, and safe to
 /// calculate with.
 pub(super) const NEVER: Duration = Duration::from_secs(1 << 40);
@@ -38,20 +34,14 @@ pub(super) const NEVER: Duration = Duration::from_secs(1 << 40);
 /// How long an unanswered delete is assumed to be able to take effect.
 pub const MAX_DELETE_DELAY: Duration = Duration::from_secs(15 * 60);
 
-/// The shortest collection round. Each round lists the whole bucket.
-const MIN_ROUND: Duration = Duration::from_secs(3600);
-const MAX_ROUND: Duration = Duration::from_secs(7 * 24 * 3600);
-
 /// How close an object is to expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// May be reported present without renewal.
-    Fresh,
-    /// May be read, but must be renewed before it is reported present.
-    Aging,
-    /// Counts as missing and is never renewed. A new upload makes it fresh.
+    /// May be read.
+    Alive,
+    /// Counts as missing and is never renewed. A new upload revives it.
     Dead,
-    /// Dead, and the collector may delete it.
+    /// Dead, and a sweep may delete it.
     Deletable,
 }
 
@@ -102,17 +92,10 @@ impl ExpiryPolicy {
         self.longest
     }
 
-    /// Whether this node may delete objects: no other node keeps them longer.
-    pub fn may_collect(&self) -> bool {
-        self.longest == self.expire_after
-    }
-
     /// What may be done with an object of this age.
     pub fn stage(&self, kind: ObjectKind, age: Duration) -> Stage {
-        if age < self.aging() {
-            Stage::Fresh
-        } else if age < self.dead(kind) {
-            Stage::Aging
+        if age < self.dead(kind) {
+            Stage::Alive
         } else if age < self.deletable(kind) {
             Stage::Dead
         } else {
@@ -125,23 +108,9 @@ impl ExpiryPolicy {
         self.expire_after / 2
     }
 
-    /// How long a node may cache that an object exists.
-    pub fn existence_ttl(&self) -> Duration {
-        (self.expire_after / 4).min(MAX_EXISTENCE_TTL)
-    }
-
     /// The age from which an object may be deleted.
     pub fn deletable(&self, kind: ObjectKind) -> Duration {
         self.dead(kind) + (self.longest / 8).max(MIN_MARGIN)
-    }
-
-    /// How long the collector takes for a round over all shards.
-    pub fn round(&self) -> Duration {
-        (self.expire_after / 4).clamp(MIN_ROUND, MAX_ROUND)
-    }
-
-    fn aging(&self) -> Duration {
-        self.expire_after / 2
     }
 
     /// Blobs outlive the results that name them.
@@ -165,20 +134,12 @@ mod tests {
     fn stages_and_intervals_for_a_one_week_lifetime() {
         let day = 24 * HOUR;
         let policy = ExpiryPolicy::new(7 * day).unwrap();
-        // With 168 hours, objects age from 84. Results die at 168 and blobs at 252, and are
-        // deletable 21 hours later.
-        let stages = |kind| {
-            [0, 83, 84, 167, 168, 188, 189, 251, 252, 272, 273]
-                .map(|hours| policy.stage(kind, hours * HOUR))
-        };
-        use Stage::{Aging, Dead, Deletable, Fresh};
-        let results = [Fresh, Fresh, Aging, Aging, Dead, Dead, Deletable];
-        assert_eq!(stages(ObjectKind::Result)[..7], results);
-        let blobs = [Fresh, Fresh, Aging, Aging, Aging, Aging, Aging, Aging, Dead, Dead, Deletable];
-        assert_eq!(stages(ObjectKind::Blob), blobs);
+        // With 168 hours, results die at 168 and blobs at 252. They are deletable 21 hours later.
+        let stages = |kind, hours: [u32; 4]| hours.map(|hours| policy.stage(kind, hours * HOUR));
+        let expected = [Stage::Alive, Stage::Dead, Stage::Dead, Stage::Deletable];
+        assert_eq!(stages(ObjectKind::Result, [167, 168, 188, 189]), expected);
+        assert_eq!(stages(ObjectKind::Blob, [251, 252, 272, 273]), expected);
         assert_eq!(policy.guaranteed_lifetime(), 84 * HOUR);
-        assert_eq!(policy.existence_ttl(), HOUR);
-        assert_eq!(policy.round(), 42 * HOUR);
     }
 
     #[test]
@@ -188,18 +149,9 @@ mod tests {
     }
 
     proptest! {
-        /// Checks the derivation in the docs of `lifetime`.
         #[test]
-        fn promise_ends_before_the_blob_expires(secs in 60_u64..100_000_000, part in 0.0..1.0_f64) {
+        fn stages_grow_with_age_and_results_are_never_behind_blobs(secs in 60_u64..100_000_000, part in 0.0..1.0_f64) {
             let policy = ExpiryPolicy::new(Duration::from_secs(secs)).unwrap();
-            // The oldest fresh blob, seen by a clock that is behind, answered from memory at the
-            // last moment.
-            let seen = policy.aging() + CLOCK_ERROR;
-            let answered = seen + policy.existence_ttl();
-            let at_end = answered + policy.guaranteed_lifetime();
-            // A reader whose clock is ahead still considers the blob alive.
-            prop_assert!(at_end + CLOCK_ERROR <= policy.dead(ObjectKind::Blob));
-            // Stages only grow with age, and results are never behind blobs.
             let age = policy.deletable(ObjectKind::Blob).mul_f64(part);
             let older = age + Duration::from_secs(1);
             for kind in ObjectKind::ALL {

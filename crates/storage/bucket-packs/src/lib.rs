@@ -78,10 +78,7 @@ mod usage_scan;
 mod uses;
 mod writer;
 
-use std::{
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
     BucketSettings,
@@ -106,7 +103,7 @@ use self::{
     blobs::WritesInFlight,
     check::Check,
     context::Context,
-    entry::{KeySpace, Value},
+    entry::KeySpace,
     items::ItemStore,
     local_index::Freshness,
     manifest::Manifest,
@@ -128,7 +125,6 @@ pub struct Packs {
     items: Arc<ItemStore>,
     uses: Arc<UseRecorder>,
     writes: Arc<WritesInFlight>,
-    started: Once,
 }
 
 impl Packs {
@@ -142,7 +138,7 @@ impl Packs {
     ) -> Self {
         let context = Context::new(store, settings, expiry_policies, budget, group);
         let items = ItemStore::new(&Arc::new(context));
-        Self { uses: UseRecorder::new(&items), items, writes: Arc::default(), started: Once::new() }
+        Self { uses: UseRecorder::new(&items), items, writes: Arc::default() }
     }
 
     /// Writes an empty index. Any other manifest takes precedence over this one, so a second call
@@ -179,45 +175,43 @@ impl Packs {
         Ok(false)
     }
 
-    /// Starts the background tasks, once. Until `bucket_format` returns [`Format::Two`], they
-    /// delete no packs and do not restore the version object.
-    pub fn start(&self, bucket_format: impl Fn() -> Format + Send + Sync + 'static) {
-        let has_format_2 = move || bucket_format() == Format::Two;
-        self.started.call_once(|| {
-            let items = Arc::clone(&self.items);
-            let uses = Arc::clone(&self.uses);
-            let group = &self.items.context.group;
-            let stop = group.stop();
-            group.spawn("packs", async move {
-                let ItemStore { context, index, writer, .. } = &*items;
-                // The writer stops last, so that it can write the final batch of uses.
-                let writer_group = TaskGroup::new("pack writer");
-                let writer_stop = writer_group.stop();
-                let background = async {
-                    // Code that needs the server's time checks the clock again, and reports a
-                    // failure.
-                    let _unread = context.clock.check().await;
-                    futures::join!(
-                        index.renew_sync_lease(),
-                        upkeep::refresh(index),
-                        upkeep::checkpoint_loop(index).boxed(),
-                        upkeep::merge_loop(index).boxed(),
-                        upkeep::recovery_loop(index, &has_format_2).boxed(),
-                        upkeep::sweep_loop(&items, &has_format_2).boxed(),
-                        space::evict_when_full(&items, &has_format_2).boxed(),
-                        uses.check_packs().boxed(),
-                    )
-                };
-                let others = async {
-                    futures::join!(
-                        stop.until_requested(background),
-                        context.clock.run(&stop),
-                        uses.run(&stop)
-                    );
-                    writer_group.shut_down(Duration::ZERO).await;
-                };
-                futures::join!(writer.run(&writer_stop), others);
-            });
+    /// Starts the background tasks. During an upgrade, while `format` is not yet
+    /// [`Format::Two`], they delete no packs and do not restore the version object.
+    pub fn start(&self, format: Format) {
+        let has_format_2 = format == Format::Two;
+        let items = Arc::clone(&self.items);
+        let uses = Arc::clone(&self.uses);
+        let group = &self.items.context.group;
+        let stop = group.stop();
+        group.spawn("packs", async move {
+            let ItemStore { context, index, writer, .. } = &*items;
+            // The writer stops last, so that it can write the final batch of uses.
+            let writer_group = TaskGroup::new("pack writer");
+            let writer_stop = writer_group.stop();
+            let background = async {
+                // Code that needs the server's time checks the clock again, and reports a
+                // failure.
+                let _unread = context.clock.check().await;
+                futures::join!(
+                    index.renew_sync_lease(),
+                    upkeep::refresh(index),
+                    upkeep::checkpoint_loop(index).boxed(),
+                    upkeep::merge_loop(index).boxed(),
+                    upkeep::recovery_loop(index, has_format_2).boxed(),
+                    upkeep::sweep_loop(&items, has_format_2).boxed(),
+                    space::evict_when_full(&items, has_format_2).boxed(),
+                    uses.check_packs().boxed(),
+                )
+            };
+            let others = async {
+                futures::join!(
+                    stop.until_requested(background),
+                    context.clock.run(&stop),
+                    uses.run(&stop)
+                );
+                writer_group.shut_down(Duration::ZERO).await;
+            };
+            futures::join!(writer.run(&writer_stop), others);
         });
     }
 
@@ -265,25 +259,6 @@ impl Packs {
     /// Syncs the index with every write that was acknowledged before this call.
     pub async fn catch_up(&self) -> Result<(), Failure> {
         self.items.index.catch_up(Freshness::Complete).await
-    }
-
-    /// Adds an object of format 1 that this node has just written or deleted to the index.
-    pub async fn index_loose_object(
-        &self,
-        kind: ObjectKind,
-        instance: &InstanceName,
-        digest: Digest,
-        exists: bool,
-    ) -> Result<(), Failure> {
-        let key = KeySpace::new(kind, instance).key(digest);
-        let known = self.items.index.get(key, Freshness::Announced).await?;
-        // A blob in a pack may be a chunk, which must stay there.
-        if kind == ObjectKind::Blob && known.is_some_and(|entry| entry.value.location().is_some()) {
-            return self.uses.record(Vec::from_iter(known)).await.map(drop);
-        }
-        let value = if exists { Value::Loose } else { Value::Deleted };
-        let entry = self.items.new_entry(key, kind, known, value, digest.size_bytes());
-        self.items.writer.append(vec![entry.into()]).await
     }
 
     /// Removes the index entry of a missing object of format 1, and requests a rebuild, which finds

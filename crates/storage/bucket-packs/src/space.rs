@@ -51,11 +51,11 @@ const STEPS: [EvictionStep; 5] = [
 ];
 
 /// Makes space whenever the bucket refuses a write. Never returns.
-pub(super) async fn evict_when_full(items: &ItemStore, has_format_2: &(dyn Fn() -> bool + Sync)) {
+pub(super) async fn evict_when_full(items: &ItemStore, has_format_2: bool) {
     let attempts = &items.context.store.counters.attempts;
     loop {
         attempts.wait_for_refusal().await;
-        if has_format_2() {
+        if has_format_2 {
             items.writer.set_paused(true);
             let gone = delete_until_writable(items).await;
             // Publish before writes resume, so that clients find the same blobs missing on all

@@ -145,7 +145,7 @@ pub(super) async fn merge_loop(index: &Arc<Index>) {
 }
 
 /// Recovers from the losses that this node finds. Never returns.
-pub(super) async fn recovery_loop(index: &Arc<Index>, has_format_2: &(dyn Fn() -> bool + Sync)) {
+pub(super) async fn recovery_loop(index: &Arc<Index>, has_format_2: bool) {
     let mut failures = 0;
     let is_due = || {
         let losses = &index.local().losses;
@@ -154,7 +154,7 @@ pub(super) async fn recovery_loop(index: &Arc<Index>, has_format_2: &(dyn Fn() -
     loop {
         wait_until(index, is_due).await;
         let attempt = async {
-            if has_format_2() {
+            if has_format_2 {
                 index.context.restore_version().await?;
             }
             recover_if_needed(index).await
@@ -169,10 +169,10 @@ pub(super) async fn recovery_loop(index: &Arc<Index>, has_format_2: &(dyn Fn() -
 }
 
 /// Sweeps when that is due. Never returns.
-pub(super) async fn sweep_loop(items: &ItemStore, has_format_2: &(dyn Fn() -> bool + Sync)) {
+pub(super) async fn sweep_loop(items: &ItemStore, has_format_2: bool) {
     let ItemStore { context, index, .. } = items;
     let mut failures = 0;
-    let is_due = || has_format_2() && is_sweep_due(index);
+    let is_due = || has_format_2 && is_sweep_due(index);
     time::sleep(START_PAUSE).await;
     loop {
         if !is_due() {

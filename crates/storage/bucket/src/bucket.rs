@@ -13,7 +13,7 @@ use bbb_bucket_client::{
     store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
-use bbb_bucket_layout::{expiry_policies::ExpiryPolicies, format::FormatWatch, keys::ObjectKeys};
+use bbb_bucket_layout::{expiry_policies::ExpiryPolicies, format::VersionWatch, keys::ObjectKeys};
 use bbb_bucket_packs::{GUARANTEED_LIFETIME_WITH_LIMIT, Packs};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::Error;
@@ -33,12 +33,11 @@ pub struct Bucket {
     /// The last value of each shared setting. A read that gives it again needs no confirmation.
     pub(super) last_read_settings: Mutex<BTreeMap<&'static str, Bytes>>,
     pub(super) budget: Arc<BufferBudget>,
-    pub(super) honours_conditions: bool,
     /// The values of `--expire_after` that the nodes of the bucket use.
     pub(super) expiry_policies: Arc<ExpiryPolicies>,
-    pub(super) format: Arc<FormatWatch>,
+    pub(super) version: Arc<VersionWatch>,
+    /// Reads the objects from before an upgrade.
     pub(super) format1: Arc<Format1>,
-    /// Format 2. It is started when it is first used.
     pub(super) packs: Packs,
     /// Wakes the task that restores this node's marker object (`marks.rs`). Peers look for that
     /// object to confirm that they use the same bucket.
@@ -84,12 +83,6 @@ impl Bucket {
         // too.
         let is_limited = self.settings.limit_bytes.is_some() || self.packs.has_evicted();
         by_age.into_iter().chain(is_limited.then_some(GUARANTEED_LIFETIME_WITH_LIMIT)).min()
-    }
-
-    /// Whether a create-if-absent write fails when the object exists. Some servers ignore the
-    /// condition.
-    pub const fn honours_conditions(&self) -> bool {
-        self.honours_conditions
     }
 }
 

@@ -1,10 +1,10 @@
 //! Checks that the bucket is still the one that was opened, before a miss is reported.
 //!
 //! An unmounted folder looks like an empty bucket, and so does a deleted bucket in the answer to a
-//! HEAD. Clients would rebuild and upload everything. Reads and existence checks therefore report a
-//! miss only if the version object was seen recently: `meta/version`, which a starting node writes
-//! if it is missing. In format 2 a running node rewrites it too. If that write succeeds, the bucket
-//! still exists and was only emptied, so the miss is real.
+//! HEAD. Clients would rebuild and upload everything. Reads therefore report a
+//! miss only if the version object was seen recently: `meta/version`, which a node writes again if
+//! it is missing. If that write succeeds, the bucket still exists and was only emptied, so the miss
+//! is real.
 
 use std::time::Duration;
 
@@ -28,10 +28,9 @@ impl Bucket {
         let counters = &self.store.counters;
         match retry::run(deadline, counters, Request::Head, /* body_bytes */ 0, head).await {
             Ok(_) => None,
-            Err(Failure::Missing) => match self.packs() {
-                Some(packs) => packs.restore_version().await.err().map(|it| it.to_string()),
-                None => Some(self.format1.lost_version()),
-            },
+            Err(Failure::Missing) => {
+                self.packs.restore_version().await.err().map(|it| it.to_string())
+            }
             Err(failure) => Some(failure.to_string()),
         }
     }
@@ -39,15 +38,12 @@ impl Bucket {
     /// Checks the bucket's identity. Call before reporting a miss.
     ///
     /// # Errors
-    /// `Error::Unavailable` if the version object is gone or the bucket does not answer.
+    /// `Error::Unavailable` if the bucket is gone or does not answer.
     pub(super) async fn confirm_miss(&self) -> Result<()> {
-        if self.format.has_version().await? {
+        let failed = |verb, failure| unavailable(&format!("{verb} meta/{VERSION_NAME}"), failure);
+        if self.version.has_version().await.map_err(|failure| failed("reading", failure))? {
             return Ok(());
         }
-        if let Some(packs) = self.packs() {
-            let failed = |failure| unavailable(&format!("writing meta/{VERSION_NAME}"), failure);
-            return packs.restore_version().await.map_err(failed);
-        }
-        Err(self.format1.on_lost_version())
+        self.packs.restore_version().await.map_err(|failure| failed("writing", failure))
     }
 }

@@ -16,7 +16,7 @@ use bbb_bucket_client::{
     store::{BucketClient, ReadRange},
 };
 use bbb_bucket_layout::{
-    format::{Format, VERSION_NAME, Version},
+    format::{VERSION_NAME, Version},
     keys::ObjectKeys,
 };
 use bytes::Bytes;
@@ -52,8 +52,6 @@ pub struct Inspection {
     pub is_new: bool,
     /// Whether the bucket is known to lack [`BucketSettings::initial_setting`].
     pub lacks_initial_setting: bool,
-    /// The bucket's format, if it has one that could be read.
-    pub format: Option<Format>,
     /// The findings about lifecycle rules and versioning; `None` for a folder.
     pub retention: Option<Vec<RetentionFinding>>,
 }
@@ -88,8 +86,7 @@ pub async fn inspect(settings: &BucketSettings) -> Result<Inspection, BucketErro
     inspected.await.map_err(|error: BucketError| error.explained_by(settings))?;
     let deleted = inspector.store.delete(&key).await.and(inspector.store.delete(&copy).await);
     inspector.record_refusal("s3:DeleteObject", deleted)?;
-    let format = inspector.inspection.format.unwrap_or(Format::Two);
-    let retention = retention::check(&inspector.store.objects, settings, format).await;
+    let retention = retention::check(&inspector.store.objects, settings).await;
     Ok(Inspection { retention: retention.map(|checked| checked.findings), ..inspector.inspection })
 }
 
@@ -102,7 +99,7 @@ struct Inspector {
 impl Inspector {
     async fn read_version(&mut self, key: &Path) -> Result<(), BucketError> {
         match Version::read(&self.store, key).await {
-            Ok(Version::Known(format)) => self.inspection.format = Some(format),
+            Ok(Version::Known(_)) => {}
             Ok(Version::Unknown(found)) => {
                 return Err(BucketError::Version { location: self.location.clone(), found });
             }

@@ -8,10 +8,10 @@
 //! - All buffers count against one memory budget.
 //! - An operation ends within its deadline.
 //!
-//! This crate opens a bucket, passes each call to the format that the bucket has (`cas.rs`,
-//! `records.rs`), and upgrades it (`maintenance.rs`). The formats are `bbb-bucket-format1` and
-//! `bbb-bucket-packs`, and `bbb-bucket-client` sends their requests. Other crates import all that
-//! they need from here. The crate does not know the disk store.
+//! This crate opens a bucket, upgrades one of format 1 (`maintenance.rs`), and passes each call to
+//! `bbb-bucket-packs` (`cas.rs`, `records.rs`). `bbb-bucket-format1` reads the objects that an
+//! upgrade has left in place, and `bbb-bucket-client` sends all requests. Other crates import all
+//! that they need from here. The crate does not know the disk store.
 
 mod bucket;
 mod cas;

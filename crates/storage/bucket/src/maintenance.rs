@@ -1,10 +1,12 @@
-//! The commands `bucket check` and `bucket upgrade`. They use the bucket directly, while nodes may
-//! run. Unlike a node, they record no `--expire_after` there, so they do not affect expiry.
+//! The commands `bucket check` and `bucket upgrade`, of which a node runs the second if it finds
+//! format 1. They use the bucket directly, while nodes may run. Unlike a node, they record no
+//! `--expire_after` there, so they do not affect expiry.
 //!
 //! # Why an upgrade loses nothing
-//! It first makes the format [`Format::Upgrading`], in which nodes add each of their writes to the
-//! index, and waits until all have noticed. Only then does it list the objects. When those are in
-//! the index too, it makes the format 2.
+//! It first makes the format [`Format::Upgrading`], in which the nodes of earlier releases add each
+//! of their writes to the index, and waits until all have noticed. Only then does it list the
+//! objects. When those are in the index too, it makes the format 2. Each step can be repeated, so
+//! an upgrade may be interrupted, and several may run at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,6 +20,7 @@ use bbb_bucket_layout::{
 };
 use bbb_bucket_packs::Packs;
 use bbb_lifecycle::TaskGroup;
+use bbb_sync::Throttle;
 use tokio::time;
 
 use super::{Bucket, marks::count_format1_members};
@@ -36,11 +39,11 @@ pub enum MaintenanceError {
     Empty(String),
     /// Members of the cluster could not read format 2.
     #[error(
-        "{0} members of the cluster run a release that reads only format 1; upgrade or stop them first. One that crashed counts for an hour, unless you give --force"
+        "{0} members of the cluster run a build from before 0.1.0, which reads only format 1; stop them, or upgrade them to 0.5.0 first. One that crashed counts for an hour, unless you run `buildbuildbuild bucket upgrade --force`"
     )]
     OldMembers(usize),
     /// A request failed.
-    #[error("{0}; it is safe to run the command again")]
+    #[error("{0}; it is safe to try again")]
     Failed(String),
 }
 
@@ -53,7 +56,8 @@ impl From<Failure> for MaintenanceError {
 /// A bucket that is opened for one command.
 #[derive(Debug)]
 pub struct Maintenance {
-    bucket: Arc<Bucket>,
+    bucket: Bucket,
+    format: Format,
 }
 
 impl Maintenance {
@@ -87,19 +91,12 @@ impl Maintenance {
         };
         let settings = BucketSettings { expire_after: None, limit_bytes: None, ..settings };
         let group = TaskGroup::new("bucket command");
-        let bucket = Bucket::assemble(
-            objects,
-            settings,
-            /* honours_conditions */ false,
-            Some(format),
-            &group,
-        );
-        Ok(Self { bucket: Arc::new(bucket) })
+        Ok(Self { bucket: Bucket::assemble(objects, settings, &group), format })
     }
 
-    /// The bucket's format.
-    pub fn format(&self) -> Format {
-        self.bucket.format()
+    /// The format that the bucket had when it was opened.
+    pub const fn format(&self) -> Format {
+        self.format
     }
 
     /// Verifies every blob and record, and the index. With `repair`, rebuilds the index from the
@@ -130,7 +127,7 @@ impl Maintenance {
         force: bool,
         progress: &(dyn Fn(MaintenanceProgress) + Sync),
     ) -> Result<u64, MaintenanceError> {
-        let Bucket { store, keys, settings, packs, group, .. } = &*self.bucket;
+        let Bucket { store, keys, settings, packs, group, .. } = &self.bucket;
         let version = keys.meta(VERSION_NAME);
         if self.format() == Format::Two {
             return Ok(0);
@@ -142,17 +139,53 @@ impl Maintenance {
         }
         if self.format() == Format::One {
             Packs::create(store, settings).await?;
+            // Another upgrade may have ended meanwhile, and the format must not go back.
+            if Version::read(store, &version).await? == Version::Known(Format::Two) {
+                return Ok(0);
+            }
             store.put_shared(&version, Format::Upgrading.text().into()).await?;
         }
         progress(MaintenanceProgress::Waiting);
         // Nodes cache the format for `VERSION_CACHE_TTL`. The extra fifth is a safety margin.
         time::sleep(VERSION_CACHE_TTL + VERSION_CACHE_TTL / 5).await;
         self.bucket.format1.wait_for_deletes().await?;
-        packs.start(|| Format::Upgrading);
+        packs.start(Format::Upgrading);
         let imported = packs.import(progress).await;
         group.shut_down(STOP_GRACE).await;
         let objects = imported?;
-        store.put(&version, Format::Two.text().into()).await?;
+        store.put_shared(&version, Format::Two.text().into()).await?;
         Ok(objects)
+    }
+}
+
+/// Upgrades the bucket of a starting node, and says so in the log.
+pub(super) async fn upgrade_at_start(
+    objects: &ObjectClients,
+    settings: &BucketSettings,
+) -> Result<(), BucketError> {
+    let throttle = Throttle::default();
+    let log = |progress| match progress {
+        MaintenanceProgress::Waiting => tracing::info!(
+            "Upgrading the bucket from format 1 to format 2, which copies nothing; the node serves once it has listed all objects"
+        ),
+        MaintenanceProgress::Importing { objects } if throttle.admit().is_some() => {
+            tracing::info!(objects, "Adding the bucket's objects to its index");
+        }
+        _ => {}
+    };
+    let upgrade = async {
+        let bucket = Maintenance::open_over(objects.clone(), settings.clone()).await?;
+        bucket.upgrade(/* force */ false, &log).await
+    };
+    match upgrade.await {
+        Ok(_) => {
+            tracing::info!("The bucket has format 2");
+            Ok(())
+        }
+        Err(MaintenanceError::Bucket(error)) => Err(error),
+        Err(error) => Err(BucketError::Upgrade {
+            location: settings.location.to_string(),
+            what: error.to_string(),
+        }),
     }
 }

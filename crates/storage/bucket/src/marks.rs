@@ -101,11 +101,9 @@ impl Bucket {
     /// # Errors
     /// `Error::Unavailable` on any fault.
     pub async fn has_mark(self: &Arc<Self>, mark: NodeMark) -> Result<bool> {
-        // The peer will look for this node's mark too. In format 2, nodes keep running after the
-        // bucket was emptied, so the mark may need restoring.
-        if self.packs().is_some() {
-            self.own_mark_check.notify_one();
-        }
+        // The peer will look for this node's mark too. Nodes keep running after the bucket was
+        // emptied, so the mark may need restoring.
+        self.own_mark_check.notify_one();
         match self.store.head(&self.mark_key(mark)).await {
             Ok(_) => Ok(true),
             Err(Failure::Missing) => self.confirm_miss().await.map(|()| false),
@@ -216,15 +214,10 @@ mod tests {
 
     use super::*;
 
-    fn bucket(store: &Arc<InMemory>, prefix: &str, group: &TaskGroup) -> Arc<Bucket> {
+    async fn bucket(store: &Arc<InMemory>, prefix: &str, group: &TaskGroup) -> Arc<Bucket> {
         let location = BucketLocation::S3 { bucket: "b".to_owned(), prefix: Path::from(prefix) };
-        let objects = ObjectClients::with_parts(Arc::clone(store));
-        Bucket::over(
-            objects,
-            BucketSettings::new(location),
-            /* honours_conditions */ true,
-            group,
-        )
+        let objects = ObjectClients::basic(Arc::clone(store) as _);
+        Bucket::open_over(objects, BucketSettings::new(location), group).await.unwrap()
     }
 
     #[tokio::test]
@@ -233,12 +226,12 @@ mod tests {
         let other = Arc::new(InMemory::new());
         let nodes = TaskGroup::new("node");
         let others = TaskGroup::new("others");
-        let mark = bucket(&store, "p", &nodes).publish_mark(&nodes).await.unwrap();
-        assert!(bucket(&store, "p", &others).has_mark(mark).await.unwrap());
-        assert!(!bucket(&store, "q", &others).has_mark(mark).await.unwrap());
-        assert!(!bucket(&other, "p", &others).has_mark(mark).await.unwrap());
+        let mark = bucket(&store, "p", &nodes).await.publish_mark(&nodes).await.unwrap();
+        assert!(bucket(&store, "p", &others).await.has_mark(mark).await.unwrap());
+        assert!(!bucket(&store, "q", &others).await.has_mark(mark).await.unwrap());
+        assert!(!bucket(&other, "p", &others).await.has_mark(mark).await.unwrap());
         assert_eq!(nodes.shut_down(Duration::from_secs(60)).await, 0);
-        assert!(!bucket(&store, "p", &others).has_mark(mark).await.unwrap());
+        assert!(!bucket(&store, "p", &others).await.has_mark(mark).await.unwrap());
     }
 
     #[test]

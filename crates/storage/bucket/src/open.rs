@@ -1,4 +1,4 @@
-//! Opens a bucket, and starts the background tasks of its format.
+//! Opens a bucket, and starts its background tasks.
 
 use std::sync::{Arc, Mutex};
 
@@ -9,17 +9,14 @@ use bbb_bucket_client::{
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{
     expiry_policies::ExpiryPolicies,
-    format::{Format, FormatWatch},
+    format::{Format, VERSION_NAME, VersionWatch},
     keys::ObjectKeys,
     policy::ExpiryPolicy,
 };
 use bbb_bucket_packs::Packs;
 use bbb_lifecycle::TaskGroup;
 
-use super::{
-    Bucket,
-    probe::{self, ProbeResult},
-};
+use super::{Bucket, maintenance::upgrade_at_start, probe::probe};
 
 /// The top-level folders in which nodes write objects. In a `file://` bucket, only these are
 /// cleared of partial uploads.
@@ -29,9 +26,9 @@ const FOLDERS: [&str; 6] = ["v1", "v2", "insight", "cold-tools", "access", "sche
 const SPACE_PROBE: &str = "probe/space";
 
 impl Bucket {
-    /// Connects to a bucket, checks that it allows writes, reads and deletes, and detects support
-    /// for conditional writes. The checks take at most about ten seconds. `group` owns the
-    /// background tasks.
+    /// Connects to a bucket, and checks that it allows writes, reads and deletes, which takes at
+    /// most about ten seconds. Then upgrades it if it has format 1. `group` owns the background
+    /// tasks.
     ///
     /// # Errors
     /// If a check fails. The one-line message says which setting to look at.
@@ -56,9 +53,11 @@ impl Bucket {
         if let Some(Err(too_short)) = settings.expire_after.map(ExpiryPolicy::new) {
             return Err(BucketError::ExpireAfter { what: too_short.to_string() });
         }
-        let ProbeResult { honours_conditions, format } = probe::probe(&objects, &settings).await?;
-        let bucket = Self::assemble(objects, settings, honours_conditions, Some(format), group);
-        bucket.start_format().await.map_err(|failure| BucketError::Unreachable {
+        if probe(&objects, &settings).await? != Format::Two {
+            Box::pin(upgrade_at_start(&objects, &settings)).await?;
+        }
+        let bucket = Self::assemble(objects, settings, group);
+        bucket.start().await.map_err(|failure| BucketError::Unreachable {
             location: bucket.settings.location.to_string(),
             step: "read the bucket's index, expiry settings and clock",
             what: failure.to_string(),
@@ -67,24 +66,8 @@ impl Bucket {
             folder::maintain(root, &FOLDERS, group);
         }
         let bucket = Arc::new(bucket);
-        group.spawn_until_stop("bucket format", Arc::clone(&bucket).watch_format());
         group.spawn_until_stop("bucket settings", Arc::clone(&bucket).watch_retention());
         Ok(bucket)
-    }
-
-    /// Creates a tier of format 1 from existing clients, without the startup check.
-    pub fn over(
-        objects: ObjectClients,
-        settings: BucketSettings,
-        honours_conditions: bool,
-        group: &TaskGroup,
-    ) -> Arc<Self> {
-        let bucket = Self::assemble(objects, settings, honours_conditions, None, group);
-        if bucket.settings.expire_after.is_some() {
-            bucket.start_heartbeat();
-            bucket.format1.start_lifetime();
-        }
-        Arc::new(bucket)
     }
 
     /// Creates a tier from existing clients, for a bucket that [`Self::create_packs`] has set up.
@@ -94,54 +77,34 @@ impl Bucket {
         settings: BucketSettings,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        let bucket = Self::assemble(
-            objects,
-            settings,
-            /* honours_conditions */ true,
-            Some(Format::Two),
-            group,
-        );
-        bucket.started_packs();
+        let bucket = Self::assemble(objects, settings, group);
+        bucket.packs.start(Format::Two);
         Arc::new(bucket)
     }
 
     /// Sets up an empty bucket in format 2. Returns whether that has succeeded.
     pub async fn create_packs(objects: ObjectClients, settings: &BucketSettings) -> bool {
         let store = BucketClient::new(objects, settings.deadline);
-        let version = ObjectKeys::new(&settings.location.prefix())
-            .meta(bbb_bucket_layout::format::VERSION_NAME);
+        let version = ObjectKeys::new(&settings.location.prefix()).meta(VERSION_NAME);
         Packs::create(&store, settings).await.is_ok()
             && store.put(&version, Format::Two.text().into()).await.is_ok()
     }
 
     /// Records this node's `expire_after` in the bucket, so that other nodes delete nothing sooner.
-    /// Then loads the index, or in format 1 starts tracking ages and deletions if any node may
-    /// delete objects.
-    async fn start_format(&self) -> Result<(), Failure> {
-        let may_others_delete = self.expiry_policies.register().await?;
-        self.start_heartbeat();
-        if let Some(packs) = self.packs() {
-            packs.ready().await?;
-            return packs.restore_version().await;
-        }
-        if may_others_delete || self.settings.expire_after.is_some() {
-            self.format1.start_lifetime();
-        }
-        self.format1.ready().await
+    /// Then loads the index.
+    async fn start(&self) -> Result<(), Failure> {
+        self.expiry_policies.register().await?;
+        let heartbeat = Arc::clone(&self.expiry_policies).run(self.group.stop());
+        self.group.spawn("expiry heartbeat", heartbeat);
+        self.packs.start(Format::Two);
+        self.packs.ready().await?;
+        self.packs.restore_version().await
     }
 
-    fn start_heartbeat(&self) {
-        self.group
-            .spawn("expiry heartbeat", Arc::clone(&self.expiry_policies).run(self.group.stop()));
-    }
-
-    /// Builds the handle without any request. `probed` is the format that `meta/version` states.
-    /// With `None`, the node uses format 1 and never looks for an upgrade.
+    /// Builds the handle without any request.
     pub(super) fn assemble(
         objects: ObjectClients,
         settings: BucketSettings,
-        honours_conditions: bool,
-        probed: Option<Format>,
         group: &TaskGroup,
     ) -> Self {
         let keys = ObjectKeys::new(&settings.location.prefix());
@@ -150,25 +113,14 @@ impl Bucket {
         let budget = Arc::new(BufferBudget::new(settings.buffer_bytes, settings.deadline));
         let policy = settings.expire_after.map_or(ExpiryPolicy::KEEP_ALL, ExpiryPolicy::clamped);
         let expiry_policies = Arc::new(ExpiryPolicies::new(&store, &keys, policy));
-        let format =
-            FormatWatch::new(&store, probed.and(Some(&keys)), probed.unwrap_or(Format::One));
         Self {
-            format1: Format1::new(
-                &store,
-                &settings,
-                &expiry_policies,
-                &budget,
-                &format,
-                honours_conditions,
-                group,
-            ),
-            format,
+            version: VersionWatch::new(&store, &keys),
+            format1: Format1::new(&store, &keys, &budget),
             packs: Packs::new(&store, &settings, &expiry_policies, &budget, group),
             expiry_policies,
             retention: Mutex::default(),
             last_read_settings: Mutex::default(),
             own_mark_check: tokio::sync::Notify::new(),
-            honours_conditions,
             group: group.clone(),
             keys,
             store,

@@ -1,6 +1,5 @@
-//! The startup check of `Bucket::open`: tests permissions and conditional writes, detects the
-//! bucket's format, and initialises a new bucket. A node that cannot use its bucket exits with a
-//! one-line error.
+//! The startup check of `Bucket::open`: tests permissions, detects the bucket's format, and
+//! initialises a new bucket. A node that cannot use its bucket exits with a one-line error.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -25,18 +24,11 @@ const MAX_PROBE_BYTES: u64 = 64;
 /// The timeout of the whole check.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The properties of the bucket that the check has detected.
-#[derive(Debug)]
-pub(super) struct ProbeResult {
-    pub(super) honours_conditions: bool,
-    pub(super) format: Format,
-}
-
-/// Checks a bucket, and sets it up if it is new.
+/// Checks a bucket, and sets it up if it is new. Returns its format.
 pub(super) async fn probe(
     objects: &ObjectClients,
     settings: &BucketSettings,
-) -> Result<ProbeResult, BucketError> {
+) -> Result<Format, BucketError> {
     let probe = Probe {
         store: Arc::new(BucketClient::new(objects.clone(), PROBE_TIMEOUT)),
         keys: ObjectKeys::new(&settings.location.prefix()),
@@ -62,7 +54,7 @@ struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    async fn run(&self) -> Result<ProbeResult, BucketError> {
+    async fn run(&self) -> Result<Format, BucketError> {
         let token: [u8; 16] = rand::random();
         let name: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
         let key = self.keys.meta(&format!("probe/{name}"));
@@ -79,27 +71,21 @@ impl Probe<'_> {
             }
         }
         match self.try_writes(&key, &token).await {
-            Ok(honours_conditions) => {
-                Ok(ProbeResult { honours_conditions, format: self.format().await? })
-            }
+            Ok(()) => self.format().await,
             // Start despite the full bucket, because only a running node can free space.
             Err(BucketError::Full { .. }) if matches!(self.format().await, Ok(Format::Two)) => {
-                Ok(ProbeResult { honours_conditions: false, format: Format::Two })
+                Ok(Format::Two)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Writes, reads back and deletes a test object that holds the random `token`. Returns whether
-    /// conditional writes work.
-    async fn try_writes(&self, key: &Path, token: &[u8]) -> Result<bool, BucketError> {
-        let body = || PutPayload::from(token.to_vec());
-        self.write(key, body()).await?;
+    /// Writes, reads back and deletes a test object that holds the random `token`.
+    async fn try_writes(&self, key: &Path, token: &[u8]) -> Result<(), BucketError> {
+        self.write(key, token.to_vec().into()).await?;
         self.check_token(key, token).await?;
-        let honours_conditions = self.try_condition(key, body()).await?;
         let deleted = self.store.delete(key).await;
-        deleted.map_err(|failure| self.error("delete (s3:DeleteObject)", failure))?;
-        Ok(honours_conditions)
+        deleted.map_err(|failure| self.error("delete (s3:DeleteObject)", failure))
     }
 
     /// Reads the token back. Retries a mismatch once, in case of corruption in transit.
@@ -117,20 +103,6 @@ impl Probe<'_> {
     async fn write(&self, key: &Path, body: PutPayload) -> Result<(), BucketError> {
         let written = self.store.put_shared(key, body).await;
         written.map_err(|failure| self.error("write (s3:PutObject)", failure))
-    }
-
-    /// Whether a create-if-absent write of the existing `key` is rejected, as it should be.
-    async fn try_condition(&self, key: &Path, body: PutPayload) -> Result<bool, BucketError> {
-        match self.store.create(key, body).await {
-            Err(Failure::Conflict) => Ok(true),
-            Ok(()) => Ok(false),
-            // The server does not implement conditional writes.
-            Err(Failure::Refused(what)) => {
-                tracing::debug!(what, "The bucket refuses conditional writes");
-                Ok(false)
-            }
-            Err(failure) => Err(self.error("write conditionally", failure)),
-        }
     }
 
     /// Reads the bucket's format. Without a version object, infers it from the contents, and sets
@@ -203,9 +175,9 @@ mod tests {
     #[tokio::test]
     async fn probe_leaves_only_the_version_object_and_rejects_other_versions() {
         let memory = Arc::new(InMemory::new());
-        let objects = ObjectClients::with_parts(Arc::clone(&memory));
+        let objects = ObjectClients::basic(Arc::clone(&memory) as _);
         for _ in 0..2 {
-            assert!(probe(&objects, &settings()).await.unwrap().honours_conditions);
+            assert_eq!(probe(&objects, &settings()).await.unwrap(), Format::Two);
         }
         let left = memory.list_with_delimiter(Some(&Path::from("a/v1/meta"))).await.unwrap();
         assert_eq!(left.objects.len(), 1);
@@ -221,7 +193,7 @@ mod tests {
         for seed in 0..200 {
             let faulty = TestBucket::new(Arc::clone(&memory), seed);
             faulty.set(Faults { wrong_bytes: 0.15, ..Faults::default() });
-            let tried = probe(&ObjectClients::with_parts(faulty), &settings()).await;
+            let tried = probe(&ObjectClients::basic(faulty), &settings()).await;
             assert!(!matches!(tried, Err(BucketError::Version { .. })), "seed {seed}: {tried:?}");
         }
     }

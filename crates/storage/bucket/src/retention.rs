@@ -9,7 +9,7 @@ mod rules;
 use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::{BucketSettings, Cloud, ObjectClients, settings_client::SettingReadError};
-use bbb_bucket_layout::{format::Format, keys::ObjectKeys};
+use bbb_bucket_layout::keys::ObjectKeys;
 use bbb_sync::lock;
 use tokio::time::sleep;
 
@@ -34,7 +34,6 @@ pub(crate) struct RetentionCheck {
 pub(crate) async fn check(
     objects: &ObjectClients,
     settings: &BucketSettings,
-    format: Format,
 ) -> Option<RetentionCheck> {
     if let Some(cloud) = settings.location.cloud() {
         return Some(RetentionCheck { findings: vec![unchecked(cloud)], is_answered: true });
@@ -47,7 +46,7 @@ pub(crate) async fn check(
     let keys = ObjectKeys::new(&settings.location.prefix());
     let [lifecycle, versioning] =
         [lifecycle, versioning].map(|read| read.map_err(|unread| unread.to_string()));
-    let findings = rules::judge(lifecycle, versioning, &keys, settings, format);
+    let findings = rules::judge(lifecycle, versioning, &keys, settings);
     Some(RetentionCheck { findings, is_answered })
 }
 
@@ -70,7 +69,7 @@ impl Bucket {
 
     /// Checks at once and then regularly.
     pub(crate) async fn watch_retention(self: Arc<Self>) {
-        while let Some(checked) = check(&self.store.objects, &self.settings, self.format()).await {
+        while let Some(checked) = check(&self.store.objects, &self.settings).await {
             let has_hazard = checked.findings.iter().any(|found| found.kind.is_hazard());
             let is_healthy = checked.is_answered && !has_hazard;
             self.record_retention(checked);

@@ -3,9 +3,9 @@
 
 use std::{fmt, sync::Arc};
 
-use bbb_digest::InstanceName;
+use bbb_digest::{Digest, InstanceName};
 use bbb_store::{
-    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Existence, Records, ResultRecords,
+    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Records, ResultRecords,
     SharedStore, journal::JournalStore,
 };
 
@@ -63,7 +63,7 @@ impl BackingStores for Bucket {
 }
 
 impl SharedStore for Bucket {
-    fn existence(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn Existence> {
-        Arc::new(InstanceStore::new(&self, instance))
+    fn unknown(&self, instance: &InstanceName, digests: &[Digest]) -> Vec<Digest> {
+        self.packs.unknown(instance, digests)
     }
 }

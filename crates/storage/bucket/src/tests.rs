@@ -2,7 +2,6 @@
 
 mod clouds;
 mod folders;
-mod format1;
 mod packs;
 mod proxy;
 mod servers;
@@ -12,15 +11,11 @@ mod startup;
 use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::{AwsEnvironment, connect, retry::Failure, store::BucketClient};
-use bbb_bucket_layout::{
-    format,
-    keys::{self, ObjectKeys},
-};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{Cas, Error, ReadOptions, Result, Source, conformance};
 use bytes::Bytes;
-use object_store::{ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
+use object_store::{ObjectStoreExt as _, memory::InMemory, path::Path};
 
 use super::*;
 
@@ -36,12 +31,6 @@ fn instance(name: &str) -> InstanceName {
 
 fn settings() -> BucketSettings {
     BucketSettings::new("s3://builds/prefix".parse().unwrap())
-}
-
-/// Makes an empty bucket one of format 1.
-async fn begin_format_1(objects: &dyn ObjectStore, settings: &BucketSettings) {
-    let key = ObjectKeys::new(&settings.location.prefix()).meta(format::VERSION_NAME);
-    objects.put(&key, Format::One.text().into()).await.unwrap();
 }
 
 /// A blob that no other test has.
@@ -69,10 +58,8 @@ async fn put(cas: &Arc<dyn Cas>, digest: Digest, bytes: &Bytes) {
 async fn conforms(bucket: Arc<Bucket>) {
     conformance::cas(bucket.cas(&instance("one"))).await;
     conformance::action_cache(bucket.action_cache(&instance("one"))).await;
-    if bucket.honours_conditions() {
-        let [one, other] = ["records", "records/b"].map(|name| bucket.records(&instance(name)));
-        conformance::records(&*one, &*other).await;
-    }
+    let [one, other] = ["records", "records/b"].map(|name| bucket.records(&instance(name)));
+    conformance::records(&*one, &*other).await;
     let stores_of = |name| (bucket.cas(&instance(name)), bucket.action_cache(&instance(name)));
     conformance::isolation(stores_of("one"), stores_of("other")).await;
     conformance::isolation(stores_of(""), stores_of("one")).await;
@@ -80,14 +67,8 @@ async fn conforms(bucket: Arc<Bucket>) {
 
 #[tokio::test]
 async fn conforms_in_memory() {
-    let cases =
-        [(Format::One, true), (Format::Two, false), (Format::One, false), (Format::Two, true)];
-    for (format, compress) in cases.into_iter().take(bbb_testing::short_or_long(2, 4)) {
-        let memory = Arc::new(InMemory::new());
-        if format == Format::One {
-            begin_format_1(&*memory, &settings()).await;
-        }
-        let objects = ObjectClients::with_parts(memory);
+    for compress in [false, true].into_iter().take(bbb_testing::short_or_long(1, 2)) {
+        let objects = ObjectClients::basic(Arc::new(InMemory::new()));
         let settings = BucketSettings { compress, ..settings() };
         conforms(Bucket::open_over(objects, settings, &TaskGroup::new("test")).await.unwrap())
             .await;
@@ -100,6 +81,5 @@ async fn conforms_in_a_folder() {
     let location = BucketLocation::Folder(folder.path().join("bucket"));
     let group = TaskGroup::new("test");
     let bucket = Bucket::open(BucketSettings::new(location), &group).await.unwrap();
-    assert!(bucket.honours_conditions());
     conforms(bucket).await;
 }

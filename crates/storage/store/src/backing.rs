@@ -23,23 +23,18 @@ pub trait BackingStores: Send + Sync + 'static {
     /// The view of one instance. Cheap, and stores nothing.
     fn backing_store(self: Arc<Self>, instance: &InstanceName) -> BackingStore;
 
-    /// The index of the bucket behind this store, if the bucket can have one.
+    /// The index of the bucket behind this store, if there is a bucket.
     fn index(self: Arc<Self>) -> Option<Arc<dyn BucketIndex>> {
         None
     }
 }
 
-/// Queries on the index of a bucket in format 2. Every node has the index, so a lookup needs
-/// neither an owner nor a cache. In this format, concurrent reads and writes of small blobs share
-/// requests.
+/// Queries on the index of a bucket. Every node has the index, so a lookup needs neither an owner
+/// nor a cache.
 ///
 /// The methods fail with [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
 #[dyn_async]
 pub trait BucketIndex: Send + Sync + fmt::Debug + 'static {
-    /// Whether the bucket's format has an index. That can become true while the node runs. Until
-    /// then, the other methods do nothing and find nothing.
-    fn is_in_use(&self) -> bool;
-
     /// Loads every write that any node has acknowledged. A lookup can miss a write whose
     /// announcement was lost, which normally costs only an upload. Call this before failing a
     /// request for a missing blob.
@@ -64,30 +59,7 @@ pub trait BucketIndex: Send + Sync + fmt::Debug + 'static {
 
 /// The store that all nodes share. It is the source of truth for which blobs exist.
 pub trait SharedStore: BackingStores {
-    /// Which blobs of an instance exist.
-    fn existence(self: Arc<Self>, instance: &InstanceName) -> Arc<dyn Existence>;
-}
-
-/// Knows which blobs of one instance are in the shared store, and records their use, which delays
-/// their expiry.
-///
-/// One call both checks and records, because a blob that is reported as present must stay readable.
-#[dyn_async]
-pub trait Existence: Send + Sync + fmt::Debug + 'static {
-    /// Returns the digests that are not stored, without duplicates. Records a use of the others,
-    /// which stay readable for the store's guaranteed lifetime.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`](crate::Error::Unavailable) on any fault.
-    async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>>;
-
-    /// Returns the digests for which [`Self::find_missing`] would have to ask the store. All others
-    /// are present.
-    fn unknown(&self, digests: &[Digest]) -> Vec<Digest>;
-
-    /// Records that the store has just acknowledged another node's writes of these blobs.
-    fn record_written(&self, digests: &[Digest]);
-
-    /// Records that another node has just found a blob missing.
-    fn record_missing(&self, digest: Digest);
+    /// Returns the digests for which [`Cas::find_missing`] would have to ask the store, or to
+    /// record a use. All others are present. Sends no request.
+    fn unknown(&self, instance: &InstanceName, digests: &[Digest]) -> Vec<Digest>;
 }

@@ -258,10 +258,6 @@ mod tests {
 
     #[dyn_async]
     impl BucketIndex for LateIndex {
-        fn is_in_use(&self) -> bool {
-            true
-        }
-
         async fn catch_up(&self) -> Result<()> {
             self.0.add("late");
             Ok(())

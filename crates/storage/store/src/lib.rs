@@ -2,7 +2,7 @@
 //!
 //! [`Cas`] stores blobs, [`ActionCache`] action results, and [`Records`] both results and named
 //! values. A node's disk implements [`LocalStore`] and [`QueueStore`]; the bucket implements
-//! [`BackingStores`] and [`Existence`].
+//! [`BackingStores`].
 //!
 //! A *record* is a named value that expires like an action result, such as a remote asset or a
 //! resolved image. A result's [`Provenance`] says who wrote it, and how.
@@ -45,7 +45,7 @@ pub mod journal;
 pub mod zstd;
 
 pub use action_cache::{ActionCache, ActionResult, ResultRecords};
-pub use backing::{BackingStore, BackingStores, BucketIndex, Existence, SharedStore};
+pub use backing::{BackingStore, BackingStores, BucketIndex, SharedStore};
 pub use blob::{Blob, Content, Encoding, FileGuard, PinnedFile, ReadOptions};
 pub use blocking::{blocking, blocking_io};
 pub use buffer::READ_CHUNK_BYTES;

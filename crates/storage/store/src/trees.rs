@@ -122,9 +122,9 @@ impl Trees {
         Self { index, ..self }
     }
 
-    /// The index of the bucket behind the CAS, if the bucket's current format has one.
+    /// The index of the bucket behind the CAS, if there is a bucket.
     pub(crate) fn index(&self) -> Option<&dyn BucketIndex> {
-        self.index.as_deref().filter(|index| index.is_in_use())
+        self.index.as_deref()
     }
 
     /// Whether `error` is about a tree that would not fit into the memory even by itself.

@@ -8,8 +8,7 @@ use std::{fmt, sync::Arc};
 use bbb_digest::{Digest, InstanceName};
 use bbb_dyn_async::dyn_async;
 use bbb_store::{
-    ActionCache, ActionResult, BackingStore, BackingStores, Blob, Cas, LocalFiles, PinnedBlob,
-    ReadOptions, Result, Source, SourceStream,
+    BackingStores, Blob, Cas, LocalFiles, PinnedBlob, ReadOptions, Result, Source, SourceStream,
 };
 
 /// A cluster in which each digest has an owner, so that only one node fetches a blob from the
@@ -20,9 +19,9 @@ pub trait Owners: BackingStores {
     /// Whether this node owns a digest, as it sees the cluster now.
     fn is_own(&self, digest: &Digest) -> bool;
 
-    /// The backing store for the digests that other nodes own. It may delegate to `own`, the stores
+    /// The backing store for the blobs that other nodes own. It may delegate to `own`, the blobs
     /// that this node serves to peers.
-    fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: BackingStore) -> BackingStore;
+    fn remote_owned(self: Arc<Self>, instance: &InstanceName, own: Arc<dyn Cas>) -> Arc<dyn Cas>;
 }
 
 /// Two implementations of one storage trait, selected by ownership.
@@ -76,18 +75,6 @@ impl Cas for ByOwner<dyn Cas> {
 
     fn verifies_reads(&self) -> bool {
         self.own.verifies_reads() && self.others.verifies_reads()
-    }
-}
-
-#[dyn_async]
-#[deny(clippy::missing_trait_methods)]
-impl ActionCache for ByOwner<dyn ActionCache> {
-    async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        self.route(&action).get(action).await
-    }
-
-    async fn put(&self, action: Digest, result: ActionResult) -> Result<()> {
-        self.route(&action).put(action, result).await
     }
 }
 

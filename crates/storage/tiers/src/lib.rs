@@ -30,7 +30,6 @@
 //! | `write_through` | writes a blob to the local cache and the backing store at once |
 //! | `read_through` | reads from the local cache, and fills it on a miss |
 //! | `reuse_chunks` | fetches only the chunks of a large blob that no cached blob has |
-//! | `recent_results` | serves results from memory for a moment, unless the bucket has an index |
 //!
 //! The crate knows the local and the backing store only by the traits of `bbb-store`, and knows no
 //! gRPC.
@@ -39,7 +38,6 @@ mod by_owner;
 mod direct;
 mod read_once;
 mod read_through;
-mod recent_results;
 mod reuse_chunks;
 mod stack;
 #[cfg(test)]

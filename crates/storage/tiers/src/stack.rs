@@ -4,7 +4,7 @@
 //! A node has one [`Route`] for the digests that it owns, and in a cluster a second one for the
 //! digests that other nodes own.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
@@ -17,7 +17,6 @@ use crate::{
     by_owner::{ByOwner, Owners},
     read_once::{FirstReads, ReadOnce},
     read_through::{Fetches, FetchingFiles, ReadThrough},
-    recent_results::{RecentResults, ResultMemory},
     reuse_chunks::{ChunkOrigins, ReuseChunks},
     write_back::{
         PendingEntries, PendingWriteBacks, QueuedBlobs, QueuedResults, UploadTarget, WriteBackQueue,
@@ -38,10 +37,6 @@ pub struct TiersSettings {
     pub peer_buffer_bytes: u64,
     /// The memory for small blobs of other owners that were read once.
     pub first_reads_bytes: u64,
-    /// How many bytes of results are kept in memory.
-    pub results_bytes: u64,
-    /// How long a result is served from memory. Another node may replace it in that time.
-    pub results_ttl: Duration,
     /// The memory for [`ChunkOrigins`], which finds chunks inside cached blobs.
     pub chunk_origins_bytes: u64,
 }
@@ -52,8 +47,6 @@ impl Default for TiersSettings {
             buffer_bytes: 128 << 20,
             peer_buffer_bytes: 64 << 20,
             first_reads_bytes: 8 << 20,
-            results_bytes: 16 << 20,
-            results_ttl: Duration::from_secs(2),
             chunk_origins_bytes: 8 << 20,
         }
     }
@@ -75,7 +68,6 @@ pub struct Tiers {
     /// The backing store of the digests that this node owns; outside a cluster, of all digests.
     owned: Arc<dyn BackingStores>,
     pub(crate) fetches: Arc<Fetches>,
-    result_memory: Arc<ResultMemory>,
     index: Option<Arc<dyn BucketIndex>>,
     chunk_origins: Arc<ChunkOrigins>,
     remote_owned: Option<RemoteOwned>,
@@ -83,8 +75,7 @@ pub struct Tiers {
     write_back_trees: Arc<TreeCache>,
 }
 
-/// The state of the route for digests that other nodes own. It caches no results, because their
-/// owners do.
+/// The state of the route for digests that other nodes own.
 #[derive(Clone)]
 struct RemoteOwned {
     owners: Arc<dyn Owners>,
@@ -94,12 +85,12 @@ struct RemoteOwned {
     first_reads: Arc<FirstReads>,
 }
 
-/// One instance's backing store and the caching layers in front of it, without write-back.
+/// One instance's blobs in a backing store and the caching layers in front of it, without write-back.
 struct Route {
-    backing_store: BackingStore,
+    backing_store: Arc<dyn Cas>,
     read_through: ReadThrough,
     /// `backing_store` with the route's layers in front of it.
-    cached: BackingStore,
+    cached: Arc<dyn Cas>,
 }
 
 impl Tiers {
@@ -129,10 +120,6 @@ impl Tiers {
             chunk_origins: Arc::new(ChunkOrigins::new(settings.chunk_origins_bytes)),
             owned,
             fetches: Arc::new(Fetches::new(settings.buffer_bytes, group)),
-            result_memory: Arc::new(ResultMemory::new(
-                settings.results_bytes,
-                settings.results_ttl,
-            )),
             remote_owned,
             queue,
             write_back_trees: Arc::new(TreeCache::new(WRITE_BACK_TREE_BYTES)),
@@ -149,17 +136,17 @@ impl Tiers {
     pub fn cas(&self, instance: &InstanceName) -> Arc<dyn Cas> {
         let owned = self.owned_route(instance);
         let blobs: Arc<dyn Cas> = match &self.remote_owned {
-            None => owned.cached.cas,
+            None => owned.cached,
             Some(remote) => {
                 let route = self.remote_route(remote, instance, &owned);
                 let read_once = ReadOnce {
                     instance: instance.clone(),
-                    inner: route.cached.cas,
+                    inner: route.cached,
                     local: route.read_through.local,
-                    backing_store: route.backing_store.cas,
+                    backing_store: route.backing_store,
                     first_reads: Arc::clone(&remote.first_reads),
                 };
-                Arc::new(ByOwner::new(&remote.owners, owned.cached.cas, Arc::new(read_once)))
+                Arc::new(ByOwner::new(&remote.owners, owned.cached, Arc::new(read_once)))
             }
         };
         let Some(queue) = self.queue.clone() else { return blobs };
@@ -169,7 +156,7 @@ impl Tiers {
 
     /// The results of an instance. Wrap them in [`Complete`] to check that their blobs exist.
     pub fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
-        let inner = self.by_owner(instance, |route| route.cached).results;
+        let inner = self.stored_results(instance);
         let Some(queue) = self.queue.clone() else { return inner };
         Arc::new(QueuedResults { inner, queue, target: self.upload_target(instance) })
     }
@@ -193,7 +180,8 @@ impl Tiers {
     /// loop. They do not look into the write-back queue; peers find that through
     /// [`Self::pending_entries`].
     pub fn for_peers(&self, instance: &InstanceName) -> BackingStore {
-        self.owned_route(instance).cached
+        let cas = self.owned_route(instance).cached;
+        BackingStore { cas, results: self.stored_results(instance) }
     }
 
     /// Counts of pending write-backs.
@@ -211,34 +199,32 @@ impl Tiers {
         self.queue.as_ref().is_some_and(|queue| !queue.has_nothing_to_drain())
     }
 
+    /// Results have no route and no cache, because every node has the bucket's index.
+    fn stored_results(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
+        Arc::clone(&self.owned).backing_store(instance).results
+    }
+
     fn owned_route(&self, instance: &InstanceName) -> Route {
-        let backing_store = Arc::clone(&self.owned).backing_store(instance);
-        let mut route = self.route(instance, backing_store, &self.fetches);
-        route.cached.results = Arc::new(RecentResults {
-            instance: instance.clone(),
-            inner: route.cached.results,
-            memory: Arc::clone(&self.result_memory),
-            index: self.index.clone(),
-        });
-        route
+        self.route(instance, Arc::clone(&self.owned).backing_store(instance).cas, &self.fetches)
     }
 
     fn remote_route(&self, remote: &RemoteOwned, instance: &InstanceName, owned: &Route) -> Route {
-        let backing_store = Arc::clone(&remote.owners).remote_owned(instance, owned.cached.clone());
+        let backing_store =
+            Arc::clone(&remote.owners).remote_owned(instance, Arc::clone(&owned.cached));
         self.route(instance, backing_store, &remote.fetches)
     }
 
     fn route(
         &self,
         instance: &InstanceName,
-        mut backing_store: BackingStore,
+        mut backing_store: Arc<dyn Cas>,
         fetches: &Arc<Fetches>,
     ) -> Route {
         let local = Arc::clone(&self.local).local_cache(instance);
         if let Some(index) = self.index.clone() {
-            backing_store.cas = Arc::new(ReuseChunks {
+            backing_store = Arc::new(ReuseChunks {
                 instance: instance.clone(),
-                inner: backing_store.cas,
+                inner: backing_store,
                 local: Arc::clone(&local),
                 index,
                 origins: Arc::clone(&self.chunk_origins),
@@ -247,39 +233,38 @@ impl Tiers {
         let read_through = ReadThrough {
             instance: instance.clone(),
             local: Arc::clone(&local),
-            backing_store: Arc::clone(&backing_store.cas),
+            backing_store: Arc::clone(&backing_store),
             fetches: Arc::clone(fetches),
         };
-        let cas = Arc::new(WriteThrough { inner: Arc::new(read_through.clone()), local });
-        let cached = BackingStore { cas, results: Arc::clone(&backing_store.results) };
+        let cached = Arc::new(WriteThrough { inner: Arc::new(read_through.clone()), local });
         Route { backing_store, read_through, cached }
     }
 
     /// Picks a store from each route with `select`, and dispatches between the two by digest
     /// ownership.
-    fn by_owner(&self, instance: &InstanceName, select: fn(Route) -> BackingStore) -> BackingStore {
+    fn by_owner(&self, instance: &InstanceName, select: fn(Route) -> Arc<dyn Cas>) -> Arc<dyn Cas> {
         let owned = self.owned_route(instance);
         let Some(remote) = &self.remote_owned else { return select(owned) };
         let others = select(self.remote_route(remote, instance, &owned));
-        let owned = select(owned);
-        BackingStore {
-            cas: Arc::new(ByOwner::new(&remote.owners, owned.cas, others.cas)),
-            results: Arc::new(ByOwner::new(&remote.owners, owned.results, others.results)),
-        }
+        Arc::new(ByOwner::new(&remote.owners, select(owned), others))
     }
 
     /// The stores to which write-back uploads an instance's pending entries.
     fn upload_target(&self, instance: &InstanceName) -> UploadTarget {
         // Reads may come from the local cache, but only the backing store answers existence checks.
-        let BackingStore { cas, results } = self.by_owner(instance, |route| route.cached);
+        let cas = self.by_owner(instance, |route| route.cached);
         let cache = Arc::clone(&self.write_back_trees);
         let trees = Arc::new(
             Trees::new(instance.clone(), Arc::clone(&cas), cache).with_index(self.index.clone()),
         );
         UploadTarget {
             instance: instance.clone(),
-            cas: self.by_owner(instance, |route| route.backing_store).cas,
-            results: Arc::new(Complete::new(results, cas, Arc::clone(&trees))),
+            cas: self.by_owner(instance, |route| route.backing_store),
+            results: Arc::new(Complete::new(
+                self.stored_results(instance),
+                cas,
+                Arc::clone(&trees),
+            )),
             trees,
         }
     }

@@ -75,10 +75,8 @@ impl ReplicaPeers for PeerTier {
         digest: Digest,
         local: &dyn Cas,
     ) -> bool {
-        // A blob that is known to be in the bucket needs no replica. `unknown` returns the digests
-        // that the existence cache cannot confirm.
-        let is_in_bucket =
-            Arc::clone(&self.bucket).existence(instance).unknown(&[digest]).is_empty();
+        // A blob that is known to be in the bucket needs no replica.
+        let is_in_bucket = self.bucket.unknown(instance, &[digest]).is_empty();
         is_in_bucket || self.replicate(instance, digest, ReplicaData::Blob(local)).await
     }
 
@@ -96,7 +94,7 @@ impl ReplicaPeers for PeerTier {
     }
 
     async fn is_uploaded(&self, instance: &InstanceName, digest: Digest) -> Result<bool> {
-        let existence = Arc::clone(&self.bucket).existence(instance);
-        Ok(existence.find_missing(&[digest]).await?.is_empty())
+        let bucket = Arc::clone(&self.bucket).backing_store(instance).cas;
+        Ok(bucket.find_missing(&[digest]).await?.is_empty())
     }
 }

@@ -97,13 +97,13 @@ impl InstanceTier {
         digests: &[Digest],
     ) -> Result<Vec<Digest>> {
         if !self.tier.writers.has_others() && !self.tier.writers.is_writer() {
-            return self.existence.find_missing(digests).await;
+            return self.bucket.find_missing(digests).await;
         }
-        let mut unknown = self.existence.unknown(digests);
+        let mut unknown = self.tier.bucket.unknown(&self.instance, digests);
         let pending = self.pending(EntryKind::Blob, &unknown).await;
         let pending: HashSet<Digest> = pending.entries.iter().map(|entry| entry.digest).collect();
         unknown.retain(|digest| !pending.contains(digest));
-        self.existence.find_missing(&unknown).await
+        self.bucket.find_missing(&unknown).await
     }
 
     async fn pending(&self, kind: EntryKind, digests: &[Digest]) -> PendingLookup {

@@ -42,12 +42,7 @@ impl Cas for RemoteOwnedCas {
             };
             match self.instance_tier.get_from_owner(&owner, digest, options).await {
                 PeerRead::Found(blob) => return Ok(blob),
-                PeerRead::Missing => {
-                    // Otherwise the existence cache would make this node skip the next upload of
-                    // the blob.
-                    self.instance_tier.existence.record_missing(digest);
-                    return Err(Error::Missing(digest));
-                }
+                PeerRead::Missing => return Err(Error::Missing(digest)),
                 // Try the second owner, which received the same hints and never forwards the read
                 // to another owner.
                 PeerRead::Unreachable => {}
@@ -71,7 +66,7 @@ impl Cas for RemoteOwnedCas {
     }
 
     async fn find_missing(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
-        self.instance_tier.find_missing(digests).await
+        self.instance_tier.neither_pending_nor_stored(digests).await
     }
 
     fn verifies_reads(&self) -> bool {

@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_secs(600);
 
 /// Nodes that rely on each other's announcements.
 async fn introduced(names: &[&str]) -> Rig {
-    let rig = Rig::with_packs(names).await;
+    let rig = Rig::of(names).await;
     for from in &rig.nodes {
         for to in rig.nodes.iter().filter(|to| to.name() != from.name()) {
             from.introductions.introduce(&from.member, &to.member.id, PAUSE).await.unwrap();

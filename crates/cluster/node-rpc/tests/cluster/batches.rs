@@ -63,7 +63,7 @@ async fn each_read_of_a_batch_has_its_own_outcome() {
     let ((), absent) = tokio::join!(read_all(b, &blobs), join_all(absent));
     assert!(absent.iter().all(|read| matches!(read, Err(Error::Missing(_)))), "{absent:?}");
     assert!(b.peers.stats().read_batches > 0);
-    assert_eq!(b.bucket.stats().get, 1, "only the damaged blob is read past its owner");
+    assert_eq!(b.gets(), 1, "only the damaged blob is read past its owner");
 }
 
 #[tokio::test]

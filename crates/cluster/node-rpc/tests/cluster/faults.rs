@@ -2,7 +2,7 @@
 //!
 //! Each digest has a first and a second *owner* among the nodes. `rig.blob_of(owners, len)` makes a
 //! new blob, as (digest, bytes), whose owners begin with these. `rig.stored` also puts it in the
-//! bucket, but on no node's disk. `rig.gets()` counts the GET requests of all nodes to the bucket.
+//! bucket, but on no node's disk. `rig.gets()` counts the requests for blobs to the bucket.
 //!
 //! `rig.kill` cuts connections to a node and changes no view. `rig.see(node, names)` sets one
 //! node's view of the members, and `rig.meet()` puts all nodes in every view. `Rig::bounded` uses
@@ -79,7 +79,7 @@ async fn reads_from_the_bucket_if_a_peer_never_answers_a_connection() {
     rig.node("b").link.set(State::Hung);
     let blob = rig.stored(&["b"], 5_000).await;
     ends(rig.node("a").read(&blob)).await;
-    assert_eq!(rig.node("a").bucket.stats().get, 1);
+    assert_eq!(rig.node("a").gets(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,10 +102,10 @@ async fn a_node_that_comes_back_is_asked_again() {
     rig.kill("b");
     let blob = rig.stored(&["b"], 5_000).await;
     rig.node("a").read(&blob).await;
-    assert_eq!(rig.node("a").bucket.stats().get, 1);
+    assert_eq!(rig.node("a").gets(), 1);
     rig.node("b").link.set(State::Whole);
     let back = async {
-        while rig.node("b").bucket.stats().get == 0 {
+        while rig.node("b").gets() == 0 {
             rig.node("a").read(&rig.stored(&["b"], 100).await).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -25,7 +25,7 @@ async fn nodes_of_one_bucket_are_introduced_and_look_for_marks_once() {
         assert_eq!(properties, MemberProperties::default());
     }
     // Each node looks for the other's marker object in the bucket once, with a HEAD request.
-    assert_eq!(rig.heads(), 2);
+    assert_eq!(rig.looks_for_marks(), 2);
     let received = received.lock().unwrap();
     assert_eq!(received.len(), 5);
     assert!(received.iter().all(|(from, sent)| *from == me.id && *sent == me.properties));

@@ -5,7 +5,6 @@
 mod announcements;
 mod assets;
 mod batches;
-mod existence;
 mod faults;
 mod images;
 mod introductions;

@@ -3,7 +3,7 @@
 //! Each digest has a first and a second *owner* among the nodes. `rig.blob_of(owners, len)` makes a
 //! new blob, as (digest, bytes), whose owners begin with these. `rig.stored` also puts it in the
 //! bucket, but on no node's disk. A *hint* tells an owner which node, the *holder*, has a blob on
-//! its disk. `rig.gets()` counts the GET requests of all nodes to the bucket.
+//! its disk. `rig.gets()` counts the requests for blobs to the bucket.
 //!
 //! `lose_files(len)` deletes a node's files of that size, so tests give such a blob an unusual
 //! size.
@@ -58,7 +58,7 @@ async fn a_large_blob_is_fetched_by_its_owner_alone() {
     let blob = rig.stored(&["b"], 20 << 20).await;
     join_all(rig.nodes.iter().map(|node| node.read(&blob))).await;
     for name in ["a", "c"] {
-        assert_eq!(rig.node(name).bucket.stats().get, 0, "{name} asked the bucket");
+        assert_eq!(rig.node(name).gets(), 0, "{name} asked the bucket");
         // A read completes shortly before the blob is cached.
         while !rig.node(name).has_on_disk(blob.0).await {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -148,6 +148,18 @@ async fn hints_of_concurrent_writes_are_batched() {
         join_all(blobs.iter().map(|blob| rig.node(name).read(blob))).await;
     }
     assert_eq!(rig.gets(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hints_do_not_cross_instances() {
+    let rig = Rig::of(&["a", "b", "c"]).await;
+    let blob = rig.blob_of(&["b", "c"], 1000);
+    rig.node("a").put(&blob).await;
+    for name in ["b", "c"] {
+        let cas = rig.node(name).tiers.cas(&"other".parse().unwrap());
+        assert_eq!(cas.find_missing(&[blob.0]).await.unwrap(), [blob.0]);
+        assert!(cas.get(blob.0, ReadOptions::ALL).await.is_err());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

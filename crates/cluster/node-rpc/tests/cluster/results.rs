@@ -1,7 +1,7 @@
 //! Action results are consistent across nodes.
 //!
 //! The exit code tells the versions of a result apart. `rig.blob_of(owners, len)` supplies an
-//! action digest with that owner. `rig.gets()` counts the GET requests of all nodes to the bucket.
+//! action digest with that owner.
 
 use bbb_digest::Digest;
 use bbb_store::ActionResult;
@@ -28,17 +28,15 @@ async fn result_written_on_one_node_is_immediately_visible_on_all() {
         }
         for (exit_code, writer) in (1..).zip(["a", "b", "c", "a"]) {
             rig.node(writer).results().put(action, result(exit_code)).await.unwrap();
-            let before = rig.gets();
             for name in ["c", "a", "b", "c"] {
                 assert_exit_code(&rig, name, action, Some(exit_code)).await;
             }
-            assert_eq!(rig.gets(), before + 1, "only its owner asks, and once");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_the_owner_results_go_to_the_bucket() {
+async fn results_need_no_owner() {
     let rig = Rig::of(&["a", "b", "c"]).await;
     let (action, _) = rig.blob_of(&["b"], 100);
     rig.node("a").results().put(action, result(1)).await.unwrap();

@@ -6,12 +6,19 @@
 //! No gossip runs: tests set each node's view of the members. Other nodes reach a node through its
 //! `Link`, a proxy that tests can hang or cut.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use bbb_access::{AccessRules, Gate};
-use bbb_bucket::{Bucket, BucketSettings, ObjectClients};
+use bbb_bucket::{Bucket, BucketSettings, NodeMark, ObjectClients};
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_disk::{Disk, DiskSettings};
+use bbb_dyn_async::dyn_async;
 use bbb_grpc::{Budgets, Services, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{
@@ -29,12 +36,12 @@ use bbb_reapi::proto::asset::fetch_server::FetchServer;
 use bbb_store::{
     ActionCache, BackingStore, Cas, Instances, ReadOptions, Stores, TreeCache, Trees, conformance,
 };
-use bbb_test_bucket::TestBucket;
+use bbb_sync::lock;
+use bbb_test_bucket::{Op, Request, Script, TestBucket};
 pub(crate) use bbb_testing::until;
 use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use object_store::{ObjectStore as _, ObjectStoreExt as _, memory::InMemory};
+use object_store::{GetRange, memory::InMemory};
 use tempfile::TempDir;
 use tokio::{net::TcpListener, sync::watch};
 
@@ -53,9 +60,9 @@ const MAX_BLOB_BYTES: u64 = 1 << 30;
 pub(crate) struct Rig {
     pub(crate) nodes: Vec<Node>,
     pub(crate) objects: Arc<InMemory>,
+    /// A writer that is no member.
+    elsewhere: Arc<Bucket>,
     bounds: PeerTimeouts,
-    /// Whether the bucket has format 2.
-    has_packs: bool,
     /// For nodes that are added. With `None` they serve no images to peers, like older releases.
     pub(crate) images: Option<bbb_registry::Settings>,
 }
@@ -78,8 +85,30 @@ pub(crate) struct Node {
     /// The tasks of dispatch and execution.
     pub(crate) work: TaskGroup,
     view: watch::Sender<Arc<ClusterView>>,
-    heads_at_start: u64,
+    mark: NodeMark,
+    reads: Arc<Reads>,
     dir: TempDir,
+}
+
+/// A node's reads of the bucket.
+#[derive(Debug, Default)]
+struct Reads {
+    /// Those that begin behind the table of a pack, and so are no lookups.
+    items: AtomicU64,
+    marks: Mutex<Vec<NodeMark>>,
+}
+
+#[dyn_async]
+impl Script for Reads {
+    async fn before(&self, request: &mut Request) -> object_store::Result<()> {
+        if matches!(&request.range, Some(GetRange::Bounded(range)) if range.start > 0) {
+            self.items.fetch_add(1, Relaxed);
+        }
+        if request.op == Op::Get && request.key.as_ref().contains("/meta/nodes/") {
+            lock(&self.marks).push(request.key.filename().unwrap().parse().unwrap());
+        }
+        Ok(())
+    }
 }
 
 impl Rig {
@@ -100,29 +129,13 @@ impl Rig {
         Self::with(names, bounds).await
     }
 
-    /// Like `of`, with a bucket of format 2. Every node has registered its series.
-    pub(crate) async fn with_packs(names: &[&str]) -> Self {
-        let mut rig = Self::of(&[]).await;
-        rig.has_packs = true;
-        let objects = ObjectClients::with_parts(Arc::clone(&rig.objects));
-        assert!(Bucket::create_packs(objects, &bucket_settings()).await);
-        for name in names {
-            rig.add(name).await;
-            until(|| rig.node(name).bucket.position().is_some()).await;
-        }
-        rig.meet();
-        rig
-    }
-
     /// Starts a cluster with these timeouts.
     pub(crate) async fn with(names: &[&str], bounds: PeerTimeouts) -> Self {
-        let mut rig = Self {
-            nodes: Vec::new(),
-            objects: Arc::new(InMemory::new()),
-            bounds,
-            has_packs: false,
-            images: None,
-        };
+        let objects = Arc::new(InMemory::new());
+        let clients = ObjectClients::basic(Arc::clone(&objects) as _);
+        let group = TaskGroup::new("elsewhere");
+        let elsewhere = Bucket::open_over(clients, bucket_settings(), &group).await.unwrap();
+        let mut rig = Self { nodes: Vec::new(), objects, elsewhere, bounds, images: None };
         for name in names {
             rig.add(name).await;
         }
@@ -218,32 +231,20 @@ impl Rig {
     /// Creates a blob that is in the bucket but on no node's disk.
     pub(crate) async fn stored(&self, owners: &[&str], len: usize) -> (Digest, Bytes) {
         let (digest, bytes) = self.blob_of(owners, len);
-        let group = TaskGroup::new("elsewhere");
-        let elsewhere =
-            bucket(&TestBucket::new(Arc::clone(&self.objects), 1), self.has_packs, &group);
-        elsewhere.cas(&instance()).put(digest, bytes.clone().into()).await.unwrap();
+        self.elsewhere.cas(&instance()).put(digest, bytes.clone().into()).await.unwrap();
         (digest, bytes)
     }
 
-    /// Deletes a blob directly from the object store.
-    pub(crate) async fn lose_object(&self, digest: Digest) {
-        let objects = &self.objects;
-        let hash = digest.hex();
-        let all: Vec<_> =
-            objects.list(None).map_ok(|meta| meta.location).try_collect().await.unwrap();
-        let lost: Vec<_> = all.iter().filter(|key| key.as_ref().contains(hash.as_str())).collect();
-        assert_eq!(lost.len(), 1, "{all:?}");
-        objects.delete(lost[0]).await.unwrap();
-    }
-
-    /// The total number of GET requests to the bucket.
+    /// The number of requests for blobs that all nodes have sent to the bucket.
     pub(crate) fn gets(&self) -> u64 {
-        self.nodes.iter().map(|node| node.bucket.stats().get).sum()
+        self.nodes.iter().map(Node::gets).sum()
     }
 
-    /// The total number of HEAD requests to the bucket, excluding startup.
-    pub(crate) fn heads(&self) -> u64 {
-        self.nodes.iter().map(|node| node.bucket.stats().head - node.heads_at_start).sum()
+    /// How often nodes have looked for the mark of another in the bucket.
+    pub(crate) fn looks_for_marks(&self) -> usize {
+        let looks =
+            |node: &Node| lock(&node.reads.marks).iter().filter(|it| **it != node.mark).count();
+        self.nodes.iter().map(looks).sum()
     }
 }
 
@@ -260,7 +261,10 @@ impl Node {
         let (view, seen) = watch::channel(Arc::new(ClusterView::new(member.clone(), [])));
 
         let faulty = TestBucket::new(Arc::clone(objects), 7);
-        let bucket = bucket(&faulty, rig.has_packs, &group);
+        let reads = Arc::new(Reads::default());
+        faulty.set_script(Arc::clone(&reads));
+        let clients = ObjectClients::basic(Arc::clone(&faulty) as _);
+        let bucket = Bucket::open_over(clients, bucket_settings(), &group).await.unwrap();
         let settings = DiskSettings::new(dir.path().join("disk"), 1 << 30);
         let disk = Disk::open(settings, &group).unwrap();
         let tls = NodeTls::new(&KeyRing::keyless("test")).unwrap();
@@ -285,9 +289,6 @@ impl Node {
         let tiers = tiers(&disk, &peers, write_back, &group).await;
         // By reading its mark, other nodes prove that they see the same bucket.
         let mark = bucket.publish_mark(&group).await.unwrap();
-        // The mark's task begins with a listing, which must not count as a request of a test.
-        until(|| bucket.stats().list > 0).await;
-        let heads_at_start = bucket.stats().head;
         let own_properties = Arc::new(MemberProperties::default);
         let introductions = Introductions::new(
             Arc::clone(&bucket),
@@ -323,9 +324,15 @@ impl Node {
             dispatch,
             work,
             view,
-            heads_at_start,
+            mark,
+            reads,
             dir,
         }
+    }
+
+    /// The number of requests for blobs that it has sent to the bucket.
+    pub(crate) fn gets(&self) -> u64 {
+        self.reads.items.load(Relaxed)
     }
 
     /// Its blobs, as its clients see them.
@@ -483,14 +490,6 @@ fn bucket_settings() -> BucketSettings {
     BucketSettings { deadline: BUCKET_DEADLINE, ..settings }
 }
 
-fn bucket(objects: &Arc<TestBucket>, has_packs: bool, group: &TaskGroup) -> Arc<Bucket> {
-    let objects = ObjectClients::with_parts(Arc::clone(objects));
-    if has_packs {
-        return Bucket::over_packs(objects, bucket_settings(), group);
-    }
-    Bucket::over(objects, bucket_settings(), /* honours_conditions */ true, group)
-}
-
 /// Fails if the call hangs: the deadline is far above all timeouts between nodes.
 pub(crate) async fn ends<T>(call: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(120), call).await.expect("the call ends")
@@ -527,8 +526,6 @@ pub(crate) fn scaled_timeouts(factor: u32) -> PeerTimeouts {
         peer_disk_first_byte: usual.peer_disk_first_byte * factor,
         disk_batch: usual.disk_batch * factor,
         idle: usual.idle * factor,
-        existence: usual.existence * factor,
-        result: usual.result * factor,
         locate: usual.locate * factor,
         pending: usual.pending * factor,
         through_bucket: usual.through_bucket * factor,

@@ -122,5 +122,5 @@ pub(super) fn connect(
         let keys = observer.renewing("Google credentials", client.map_err(unusable)?.credentials());
         builder = builder.with_credentials(keys);
     }
-    Ok(ObjectClients::with_parts(Arc::new(builder.build().map_err(unusable)?)))
+    Ok(ObjectClients::basic(Arc::new(builder.build().map_err(unusable)?)))
 }

@@ -15,8 +15,7 @@ async fn write(endpoint: &str, variables: &[(&str, &str)]) -> Result<(), String>
     let settings = BucketSettings { endpoint: Some(endpoint.to_owned()), ..settings() };
     let objects = connect::s3(&environment(variables), "builds", &settings);
     let objects = objects.map_err(|error| error.to_string())?;
-    let store::Backend::Server { copier } = &objects.backend else { panic!("no server") };
-    for client in [&objects.store, &objects.store, copier] {
+    for client in [&objects.store, &objects.store, objects.bulk.as_ref().unwrap()] {
         let put = client.put(&Path::from("a"), "x".into()).await;
         put.map_err(|error| bbb_sync::with_causes(&error))?;
     }

@@ -3,7 +3,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bbb_lifecycle::TaskGroup;
 use bbb_test_bucket::s3::{Dialect, HANG_UP, KEYS, error, listing, serve};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -53,30 +52,6 @@ async fn upload_is_retried_if_a_server_with_space_hangs_up() {
     let store = opened.await;
     store.put(&Path::from("large"), vec![0; 1 << 20].into()).await.unwrap();
     assert_eq!(store.counters.stats().retries, 1);
-}
-
-#[tokio::test]
-async fn repeated_completion_waits_for_an_answer_about_the_object() {
-    const BEGUN: &str = "<Result><UploadId>1</UploadId></Result>";
-    static IS_FIRST_HEAD: AtomicBool = AtomicBool::new(true);
-    // The plain server stores the only part as the object, as if an earlier completion had
-    // succeeded.
-    let opened = open(|request| match (request.method.as_str(), request.uri.query()) {
-        ("POST", Some("uploadId=1")) => Some(error(404, "NoSuchUpload")),
-        ("POST", _) => Some((200, BEGUN.into())),
-        ("HEAD", _) if is_large(request) && IS_FIRST_HEAD.swap(false, Ordering::Relaxed) => {
-            Some(error(500, "InternalError"))
-        }
-        _ => None,
-    });
-    let store = opened.await;
-    let key = Path::from("large");
-    for (object_bytes, is_stored) in [(4, true), (5, false)] {
-        let mut upload = parts::Upload::begin(&store, &key, &TaskGroup::new("test")).await.unwrap();
-        let (_, part) = upload.send("data".into()).await.unwrap();
-        let completed = upload.complete(vec![part], object_bytes, |_| true).await;
-        assert_eq!(completed.is_ok(), is_stored, "{completed:?}");
-    }
 }
 
 #[tokio::test]

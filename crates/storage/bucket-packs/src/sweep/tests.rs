@@ -54,7 +54,7 @@ impl Rig {
         let group = TaskGroup::new("node");
         let packs = Packs::new(store, settings, &policies, &budget, &group);
         // With this format, the node starts no sweep by itself.
-        packs.start(|| Format::One);
+        packs.start(Format::Upgrading);
         packs.ready().await.unwrap();
         let outcome = Box::pin(work(&packs)).await;
         group.shut_down(HOUR).await;

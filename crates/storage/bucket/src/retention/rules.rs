@@ -1,20 +1,15 @@
 //! Parses a bucket's S3 lifecycle and versioning configuration, and reports rules that would delete
 //! cache data in use, or keep deleted data for ever. Sends no request.
 
-use std::time::Duration;
-
 use bbb_bucket_client::BucketSettings;
 use bbb_bucket_layout::{
     format::{Format, VERSION_NAME},
-    keys::{ObjectKeys, ObjectKind},
-    policy::ExpiryPolicy,
+    keys::ObjectKeys,
 };
 use quick_xml::{Reader, events::Event};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{RetentionFinding, RetentionKind};
-
-const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Objects of these storage classes cannot be read until they are restored.
 const ARCHIVE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
@@ -94,10 +89,8 @@ pub(super) fn judge(
     versioning: Result<String, String>,
     keys: &ObjectKeys,
     settings: &BucketSettings,
-    format: Format,
 ) -> Vec<RetentionFinding> {
-    let expire_after = settings.expire_after;
-    let has_limit = expire_after.is_some() || settings.limit_bytes.is_some();
+    let has_limit = settings.expire_after.is_some() || settings.limit_bytes.is_some();
     let lifecycle = lifecycle.and_then(|xml| parse::<Lifecycle>(&xml, "LifecycleConfiguration"));
     let versioning =
         versioning.and_then(|xml| parse::<Versioning>(&xml, "VersioningConfiguration"));
@@ -105,17 +98,11 @@ pub(super) fn judge(
     let rules = lifecycle.iter().flat_map(|lifecycle| &lifecycle.rules);
     let rules: Vec<&Rule> = rules.filter(|rule| rule.is_enabled_for_untagged()).collect();
     let version_object = rules.iter().find_map(|rule| rule.deletes_version_object(keys));
-    // Format 2 renews no object, so a rule for any age reaches data that is in use.
-    let (data_root, expire_entries_after) = match format {
-        Format::One => (root.clone(), expire_after),
-        Format::Upgrading | Format::Two => {
-            (format!("{}v2/", &root[..root.len() - "v1/".len()]), None)
-        }
-    };
+    let data_root = format!("{}v2/", &root[..root.len() - "v1/".len()]);
     let entries = || {
-        [&root, &data_root].into_iter().find_map(|root| {
-            rules.iter().find_map(|rule| rule.removes_entries(root, expire_entries_after))
-        })
+        [&root, &data_root]
+            .into_iter()
+            .find_map(|root| rules.iter().find_map(|rule| rule.removes_entries(root)))
     };
     let mut findings = Vec::from_iter(version_object.or_else(entries));
     let is_versioned = versioning.as_ref().is_ok_and(|it| it.status.as_deref() == Some("Enabled"));
@@ -155,31 +142,26 @@ impl Rule {
         self.status == "Enabled" && !self.filters().any(|filter| filter.tag.iter().any(has_key))
     }
 
-    /// The finding if the rule deletes `meta/version`, without which every cache miss in format 1
-    /// becomes an error. That object is never renewed, so a rule for any age reaches it.
+    /// The finding if the rule deletes `meta/version`.
     fn deletes_version_object(&self, keys: &ObjectKeys) -> Option<RetentionFinding> {
         let when = self.expiration.as_ref()?.when()?;
         let key = keys.meta(VERSION_NAME);
         let (above, below) = self.size_bounds();
-        let size_bytes = Format::One.text().len() as u64;
+        let size_bytes = Format::Two.text().len() as u64;
         let applies = key.as_ref().starts_with(self.key_prefix())
             && above < size_bytes
             && below.is_none_or(|below| size_bytes < below);
         applies.then(|| RetentionFinding {
             kind: RetentionKind::LifecycleRule,
             what: format!("{} deletes the bucket's own marks, such as {key}, {when}", self.title()),
-            consequence: "Blobs in use are lost with them, and builds that run then can fail. In format 1, every miss fails with UNAVAILABLE.",
+            consequence: "Blobs in use are lost with them, and builds that run then can fail.",
             remedy: REMOVE_RULE,
         })
     }
 
-    /// The finding if the rule deletes or archives cache data below `root`. A rule is harmless if
-    /// it reaches only objects so old that garbage collection would delete them too.
-    fn removes_entries(
-        &self,
-        root: &str,
-        expire_after: Option<Duration>,
-    ) -> Option<RetentionFinding> {
+    /// The finding if the rule deletes or archives cache data below `root`. No object is ever
+    /// renewed, so a rule for any age reaches data that is in use.
+    fn removes_entries(&self, root: &str) -> Option<RetentionFinding> {
         let prefix = self.key_prefix();
         let is_disposable = |folder| prefix.starts_with(&format!("{root}meta/{folder}"));
         if !(root.starts_with(prefix) || prefix.starts_with(root))
@@ -187,23 +169,12 @@ impl Rule {
         {
             return None;
         }
-        let deletable_after =
-            expire_after.map(|after| ExpiryPolicy::clamped(after).deletable(ObjectKind::Blob));
-        // An action by date, or any action without `--expire_after`, can reach objects that are in
-        // use.
-        let is_early = |action: &LifecycleAction| {
-            action
-                .days
-                .zip(deletable_after)
-                .is_none_or(|(days, deletable_after)| DAY * days < deletable_after)
-        };
         let archives = self.transition.iter().filter(|action| {
             action.storage_class.as_deref().is_some_and(|class| ARCHIVE_CLASSES.contains(&class))
         });
         let deletes = self.expiration.iter().map(|action| ("deletes", action));
         let (verb, when) = deletes
             .chain(archives.map(|action| ("archives", action)))
-            .filter(|(_, action)| is_early(action))
             .find_map(|(verb, action)| Some((verb, action.when()?)))?;
         Some(RetentionFinding {
             kind: RetentionKind::LifecycleRule,
@@ -289,6 +260,8 @@ fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
@@ -312,10 +285,9 @@ mod tests {
 
     fn found(lifecycle: &str, versioning: &str, expire_days: Option<u32>) -> String {
         let [lifecycle, versioning] = [lifecycle, versioning].map(|xml| Ok(xml.to_owned()));
-        let expire_after = expire_days.map(|days| DAY * days);
+        let expire_after = expire_days.map(|days| Duration::from_hours(24) * days);
         let settings = BucketSettings { expire_after, ..settings() };
-        let findings =
-            judge(lifecycle, versioning, &ObjectKeys::new(&"a&b".into()), &settings, Format::One);
+        let findings = judge(lifecycle, versioning, &ObjectKeys::new(&"a&b".into()), &settings);
         findings.iter().map(|finding| finding.what.as_str()).collect::<Vec<_>>().join("\n")
     }
 
@@ -332,6 +304,8 @@ mod tests {
             (rule("<Prefix>a&amp;b/</Prefix>", EXPIRY), "own marks"),
             (rule("", "<Expiration><Date>2030-01-01</Date></Expiration>"), "from 2030-01-01"),
             (rule(large, EXPIRY), "deletes objects of the cache after 7 days"),
+            (rule(large, LATE_EXPIRY), "deletes objects of the cache after 90 days"),
+            (rule("<Prefix>a&amp;b/v2/</Prefix>", EXPIRY), "deletes objects of the cache"),
             (rule("<Prefix>a&amp;b/v1/0</Prefix>", EXPIRY), "deletes objects of the cache"),
             (rule("", &(to("STANDARD_IA") + &to("GLACIER"))), "archives objects of the cache"),
             ("<ListBucketResult></ListBucketResult>".to_owned(), "rules are unknown"),
@@ -339,7 +313,6 @@ mod tests {
             let found = found(&xml, "", Some(30));
             assert!(found.contains(expected), "{xml}: {found}");
         }
-        assert!(found(&rule(large, LATE_EXPIRY), "", None).contains("after 90 days"));
         let abort = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation>\
                      </AbortIncompleteMultipartUpload>";
         let markers =
@@ -354,7 +327,6 @@ mod tests {
             rule("<Prefix>a&amp;bc</Prefix>", EXPIRY),
             rule("<Prefix>a&amp;b/v1/meta/quarantine/</Prefix>", EXPIRY),
             rule("<Tag><Key>k</Key><Value>v</Value></Tag>", EXPIRY),
-            rule(large, LATE_EXPIRY),
         ] {
             assert_eq!(found(&harmless, "<VersioningConfiguration/>", Some(30)), "", "{harmless}");
         }
@@ -380,7 +352,7 @@ mod tests {
         let settings = BucketSettings { limit_bytes: Some(1 << 40), ..settings() };
         let kinds = |versioning| {
             let keys = ObjectKeys::new(&"a".into());
-            let findings = judge(Ok(String::new()), versioning, &keys, &settings, Format::Two);
+            let findings = judge(Ok(String::new()), versioning, &keys, &settings);
             findings.iter().map(|finding| finding.kind).collect::<Vec<_>>()
         };
         assert_eq!(kinds(Ok(VERSIONED.to_owned())), [RetentionKind::Versioning]);

@@ -9,7 +9,6 @@ use bbb_bucket_client::{
     store::ReadRange,
 };
 use futures::TryStreamExt as _;
-use object_store::UpdateVersion;
 
 use super::*;
 
@@ -65,12 +64,7 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
     let key = bucket.key("plain/an object!%");
     assert!(matches!(store.head(&key).await, Err(Failure::Missing)));
     assert!(matches!(store.get(&key, ReadRange::All, 64, None).await, Err(Failure::Missing)));
-    store.create(&key, "first".into()).await.unwrap();
-    assert!(matches!(store.create(&key, "second".into()).await, Err(Failure::Conflict)));
-    let first = store.head(&key).await.unwrap();
-    let version = UpdateVersion { e_tag: first.e_tag, version: first.version };
-    store.replace(&key, "0123456789".into(), version.clone()).await.unwrap();
-    assert!(matches!(store.replace(&key, "late".into(), version).await, Err(Failure::Conflict)));
+    store.put(&key, "0123456789".into()).await.unwrap();
     let part = store.get(&key, ReadRange::Range(2..5), 3, None).await.unwrap();
     assert_eq!((&*part.bytes, part.meta.size), (&b"234"[..], 10));
     assert_eq!(bucket.objects().get_range(&key, 7..1000).await.unwrap(), "789");
@@ -102,7 +96,6 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
         assert!(read.unwrap() == bytes);
     }
     conformance::action_cache(bucket.action_cache(&instance("one"))).await;
-    assert!(bucket.honours_conditions());
     assert_eq!(bucket.stats().faults, 0, "{:?}", bucket.stats());
 }
 
@@ -110,8 +103,7 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
 async fn google_answers_all_requests() {
     let bucket = open("gs://builds/a/prefix", &server::serve().await, &GOOGLE_KEYS).await.unwrap();
     answers_all_requests(&bucket).await;
-    let checked =
-        retention::check(&bucket.store.objects, &bucket.settings, bucket.format()).await.unwrap();
+    let checked = retention::check(&bucket.store.objects, &bucket.settings).await.unwrap();
     assert!(matches!(
         checked.findings[..],
         [RetentionFinding { kind: RetentionKind::Unknown, .. }]

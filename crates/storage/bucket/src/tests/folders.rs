@@ -58,7 +58,7 @@ async fn removes_abandoned_partial_uploads_and_nothing_else() {
     let dir = tempfile::tempdir().unwrap();
     let bucket = open(dir.path()).await;
     bucket.group.shut_down(Duration::from_secs(60)).await;
-    let key = bucket.keys.entry(keys::ObjectKind::Blob, &instance(""), blob(100).0);
+    let key = bucket.key("v2/packs/upload");
     bucket.objects().put(&key, "an object".into()).await.unwrap();
     for _ in 0..2 {
         // As after kill -9, no destructor removes the file.

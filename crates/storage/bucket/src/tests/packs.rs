@@ -4,6 +4,7 @@ mod costs;
 mod damage;
 mod dormant;
 mod expiry;
+mod faults;
 mod losses;
 mod quota;
 mod rig;

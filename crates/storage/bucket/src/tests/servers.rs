@@ -1,6 +1,5 @@
-//! Tests against third-party S3 servers: Garage, which ignores conditional writes, and MinIO,
-//! SeaweedFS and moto, which honour them. They are ignored by default;
-//! `scripts/test servers emulators moto` installs the servers and runs them.
+//! Tests against third-party S3 servers: Garage, MinIO, SeaweedFS and moto. They are ignored by
+//! default; `scripts/test servers emulators moto` installs the servers and runs them.
 
 mod emulators;
 
@@ -13,7 +12,7 @@ use std::{
 };
 
 use bbb_store::{ActionResult, Encoding, ReadOptions, conformance::read_all};
-use futures::{StreamExt as _, TryStreamExt as _, future, stream};
+use futures::{StreamExt as _, future, stream};
 use tempfile::TempDir;
 use tokio::time;
 
@@ -32,7 +31,6 @@ struct Server {
     child: Child,
     address: SocketAddr,
     region: &'static str,
-    honours_conditions: bool,
     folder: TempDir,
 }
 
@@ -58,11 +56,11 @@ fn spawn(kind: &str, folder: &Path, port: u16) -> Child {
         .unwrap()
 }
 
-fn start(kind: &str, region: &'static str, honours_conditions: bool) -> Server {
+fn start(kind: &str, region: &'static str) -> Server {
     let folder = tempfile::tempdir().unwrap();
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let child = spawn(kind, folder.path(), address.port());
-    let mut server = Server { child, address, region, honours_conditions, folder };
+    let mut server = Server { child, address, region, folder };
     while !server.folder.path().join("ready").exists() {
         assert!(server.child.try_wait().unwrap().is_none(), "{kind} has ended");
         thread::sleep(Duration::from_millis(20));
@@ -71,19 +69,19 @@ fn start(kind: &str, region: &'static str, honours_conditions: bool) -> Server {
 }
 
 fn garage() -> Server {
-    start("garage", "garage", /* honours_conditions */ false)
+    start("garage", "garage")
 }
 
 fn minio() -> Server {
-    start("minio", "us-east-1", /* honours_conditions */ true)
+    start("minio", "us-east-1")
 }
 
 fn seaweedfs() -> Server {
-    start("seaweedfs", "us-east-1", /* honours_conditions */ true)
+    start("seaweedfs", "us-east-1")
 }
 
 fn moto() -> Server {
-    start("moto", "us-east-1", /* honours_conditions */ true)
+    start("moto", "us-east-1")
 }
 
 impl Server {
@@ -98,14 +96,6 @@ impl Server {
     async fn open(&self, settings: BucketSettings) -> Result<Arc<Bucket>, BucketError> {
         open(settings, SECRET).await
     }
-
-    /// Makes the empty bucket one of format 1.
-    async fn with_format_1(self) -> Self {
-        let settings = self.settings(self.address);
-        let keys = environment(&[("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", SECRET)]);
-        begin_format_1(&*connect::s3(&keys, BUCKET, &settings).unwrap().store, &settings).await;
-        self
-    }
 }
 
 async fn open(settings: BucketSettings, secret: &str) -> Result<Arc<Bucket>, BucketError> {
@@ -118,7 +108,6 @@ async fn open(settings: BucketSettings, secret: &str) -> Result<Arc<Bucket>, Buc
 async fn serves(server: Server) {
     let settings = server.settings(server.address);
     let bucket = server.open(settings.clone()).await.unwrap();
-    assert_eq!(bucket.honours_conditions(), server.honours_conditions);
     conforms(Arc::clone(&bucket)).await;
     big_blobs_of_all_forms(&bucket).await;
     // A node that comes later finds everything.
@@ -135,10 +124,7 @@ async fn serves(server: Server) {
     assert!(read_all(part).await.unwrap() == bytes[10 << 20..][..1000]);
     assert!(later.stats().bytes_in - loaded_bytes < 5 << 20, "{:?}", later.stats());
     assert_eq!(later.stats().faults, 0, "{:?}", later.stats());
-    match later.format() {
-        Format::One => damage_is_quarantined(&later).await,
-        _ => sweep(&later).await,
-    }
+    sweep(&later).await;
     assert!(cas.find_missing(&[digest]).await.unwrap().is_empty());
 }
 
@@ -163,23 +149,6 @@ async fn big_blobs_of_all_forms(bucket: &Arc<Bucket>) {
     }
 }
 
-async fn damage_is_quarantined(bucket: &Arc<Bucket>) {
-    let cas = bucket.cas(&instance("damage"));
-    let (digest, bytes) = blob(1000);
-    let (other, _) = blob(1000);
-    put(&cas, digest, &bytes).await;
-    let key = |digest| bucket.keys.entry(keys::ObjectKind::Blob, &instance("damage"), digest);
-    bucket.store.copy(&key(digest), &key(other)).await.unwrap();
-    let first = cas.get(other, ReadOptions::ALL).await;
-    assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
-    let second = cas.get(other, ReadOptions::ALL).await;
-    assert!(matches!(second, Err(Error::Missing(_))), "{second:?}");
-    bucket.store.head(&bucket.keys.quarantine_key(&key(other))).await.unwrap();
-    let shard = bucket.keys.shard(digest.hash()[0], keys::ObjectKind::Blob);
-    let listed: Vec<_> = bucket.store.list(shard).try_collect().await.unwrap();
-    assert!(listed.iter().any(|meta| meta.location == key(digest)), "{listed:?}");
-}
-
 #[tokio::test]
 #[ignore = "needs Garage: run by `scripts/test servers`"]
 async fn garage_serves_the_tier() {
@@ -202,93 +171,6 @@ async fn seaweedfs_serves_the_tier() {
 #[ignore = "needs moto: run by `scripts/test moto`"]
 async fn moto_serves_the_tier() {
     serves(moto()).await;
-}
-
-#[tokio::test]
-#[ignore = "needs moto: run by `scripts/test moto`"]
-async fn moto_serves_format_1() {
-    serves(moto().with_format_1().await).await;
-}
-
-/// Checks that small and big objects are renewed by copies within the bucket and keep their
-/// content.
-async fn renews(server: Server) {
-    let server = server.with_format_1().await;
-    let settings = BucketSettings {
-        expire_after: Some(Duration::from_secs(3600)),
-        ..server.settings(server.address)
-    };
-    let bucket = server.open(settings).await.unwrap();
-    let cas = bucket.cas(&instance("renewed"));
-    let blobs = [blob(1000), blob(40 << 20)];
-    let mut seen = Vec::new();
-    for (digest, bytes) in &blobs {
-        put(&cas, *digest, bytes).await;
-        let key = bucket.keys.entry(keys::ObjectKind::Blob, &instance("renewed"), *digest);
-        seen.push(bucket.store.head(&key).await.unwrap());
-    }
-    // Timestamps have whole seconds, so wait for the next one. Use a new key each time: on Garage,
-    // the timestamp of a repeatedly written key runs ahead of the clock.
-    let latest = seen.iter().map(|meta| meta.last_modified).max().unwrap();
-    for count in 0.. {
-        let clock = bucket.keys.meta(&format!("probe/{count}"));
-        bucket.store.put(&clock, "what time is it?".into()).await.unwrap();
-        if bucket.store.head(&clock).await.unwrap().last_modified > latest {
-            break;
-        }
-    }
-    let copies = bucket.stats().copy;
-    for before in &seen {
-        bucket.format1.renew(before).await.unwrap();
-        let after = bucket.store.head(&before.location).await.unwrap();
-        assert!(after.last_modified > before.last_modified, "{before:?} {after:?}");
-        assert_eq!(after.size, before.size);
-    }
-    assert_eq!(bucket.stats().copy - copies, 3, "one for the small blob, two for the large");
-    assert_eq!(bucket.stats().renewed, 2);
-    for (digest, bytes) in &blobs {
-        let blob = cas.get(*digest, ReadOptions::ALL).await.unwrap();
-        assert!(read_all(blob).await.unwrap() == bytes[..], "{digest}");
-    }
-    // Wait until the collector has taken the lease, swept a group and stored its progress.
-    let progress = bucket.keys.meta("collector");
-    let noted = async {
-        while let Err(Failure::Missing) = bucket.store.head(&progress).await {
-            time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    time::timeout(Duration::from_secs(30), noted).await.expect("the collector does nothing");
-    let keys: Vec<_> = seen.iter().map(|meta| meta.location.clone()).collect();
-    assert_eq!(bucket.store.delete_all(&keys).await.count, keys.len());
-    for key in &keys {
-        let gone = bucket.store.head(key).await;
-        assert!(matches!(gone, Err(Failure::Missing)), "{gone:?}");
-    }
-    assert_eq!(bucket.group.shut_down(Duration::from_secs(10)).await, 0);
-}
-
-#[tokio::test]
-#[ignore = "needs Garage: run by `scripts/test servers`"]
-async fn garage_renews() {
-    renews(garage()).await;
-}
-
-#[tokio::test]
-#[ignore = "needs MinIO: run by `scripts/test servers`"]
-async fn minio_renews() {
-    renews(minio()).await;
-}
-
-#[tokio::test]
-#[ignore = "needs SeaweedFS: run by `scripts/test emulators`"]
-async fn seaweedfs_renews() {
-    renews(seaweedfs()).await;
-}
-
-#[tokio::test]
-#[ignore = "needs moto: run by `scripts/test moto`"]
-async fn moto_renews() {
-    renews(moto()).await;
 }
 
 async fn refuses(server: Server, checks_keys: bool) {
@@ -376,7 +258,6 @@ async fn survives_the_wire(server: Server) {
     // Read both through the faulty proxy and directly.
     let direct = server.open(server.settings(server.address)).await.unwrap();
     for bucket in [&bucket, &direct] {
-        bucket.format1.forget_existence();
         let cas = bucket.cas(&instance(""));
         let results = bucket.action_cache(&instance(""));
         let digests: Vec<_> = blobs.iter().map(|(digest, _)| *digest).collect();
@@ -400,8 +281,8 @@ async fn nothing_is_lost_between_us_and_garage() {
 
 #[tokio::test]
 #[ignore = "needs MinIO: run by `scripts/test servers`"]
-async fn nothing_is_lost_between_us_and_minio_in_format_1() {
-    survives_the_wire(minio().with_format_1().await).await;
+async fn nothing_is_lost_between_us_and_minio() {
+    survives_the_wire(minio()).await;
 }
 
 #[tokio::test]
@@ -412,8 +293,8 @@ async fn nothing_is_lost_between_us_and_seaweedfs() {
 
 #[tokio::test]
 #[ignore = "needs moto: run by `scripts/test moto`"]
-async fn nothing_is_lost_between_us_and_moto_in_format_1() {
-    survives_the_wire(moto().with_format_1().await).await;
+async fn nothing_is_lost_between_us_and_moto() {
+    survives_the_wire(moto()).await;
 }
 
 #[tokio::test]
@@ -426,7 +307,6 @@ async fn a_server_that_is_killed_and_comes_back_has_what_was_acknowledged() {
     put(&cas, digest, &bytes).await;
     server.child.kill().unwrap();
     server.child.wait().unwrap();
-    bucket.format1.forget_existence();
     let restart = async {
         time::sleep(Duration::from_secs(3)).await;
         server.child = spawn("garage", server.folder.path(), server.address.port());

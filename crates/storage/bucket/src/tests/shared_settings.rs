@@ -7,10 +7,9 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn corruption_in_transit_changes_no_setting_and_a_poll_takes_one_request() {
     let server = TestBucket::new(Arc::new(InMemory::new()), /* seed */ 1);
-    let objects = ObjectClients::with_parts(Arc::clone(&server));
+    let objects = ObjectClients::basic(Arc::clone(&server) as _);
     let group = TaskGroup::new("test");
-    let bucket =
-        Bucket::assemble(objects, settings(), /* honours_conditions */ true, None, &group);
+    let bucket = Bucket::assemble(objects, settings(), &group);
     server.set(Faults { wrong_bytes: 0.05, ..Faults::default() });
     for year in 2000..2100 {
         let cutoff = format!("{year}-03-01T00:00:00Z");

@@ -19,7 +19,16 @@ async fn starts_without_conditional_writes() {
     let opened = open(|request| {
         request.headers.contains_key("if-none-match").then(|| error(501, "NotImplemented"))
     });
-    assert!(!opened.await.unwrap().honours_conditions());
+    let (digest, bytes) = blob(100);
+    put(&opened.await.unwrap().cas(&instance("")), digest, &bytes).await;
+}
+
+#[tokio::test]
+async fn a_too_short_lifetime_is_refused() {
+    let settings = BucketSettings { expire_after: Some(Duration::from_secs(5)), ..settings() };
+    let refused = open_with(|_| None, settings).await;
+    let Err(BucketError::ExpireAfter { what }) = refused else { panic!("{refused:?}") };
+    assert!(what.contains("60s"), "{what}");
 }
 
 #[tokio::test]

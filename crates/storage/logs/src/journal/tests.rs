@@ -49,14 +49,9 @@ async fn conforms(store: Arc<dyn JournalStore>) {
 
 #[tokio::test]
 async fn a_bucket_conforms() {
-    let objects = ObjectClients::with_parts(Arc::new(InMemory::new()));
+    let objects = ObjectClients::basic(Arc::new(InMemory::new()));
     let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
-    let bucket = Bucket::over(
-        objects,
-        settings,
-        /* honours_conditions */ true,
-        &TaskGroup::new("test"),
-    );
+    let bucket = Bucket::open_over(objects, settings, &TaskGroup::new("test")).await.unwrap();
     conforms(bucket.log_journals()).await;
 }
 

@@ -2,7 +2,7 @@
 
 use bbb_bucket::{Bucket, BucketSettings, ObjectClients};
 use bbb_digest::{Digest, Function};
-use bbb_store::{ActionResult, CasExt as _, Encoding, Error, ReadOptions, conformance};
+use bbb_store::{ActionResult, CasExt as _, Error, ReadOptions, conformance};
 use bbb_test_bucket::{Faults, TestBucket};
 use bytes::Bytes;
 use futures::future;
@@ -26,19 +26,19 @@ struct Node {
 }
 
 impl Node {
-    fn new(shared: &Arc<InMemory>, limit_bytes: u64) -> Self {
-        Self::with_deadline(shared, limit_bytes, Duration::from_secs(50))
+    async fn new(shared: &Arc<InMemory>, limit_bytes: u64) -> Self {
+        Self::with_deadline(shared, limit_bytes, Duration::from_secs(50)).await
     }
 
-    fn with_deadline(shared: &Arc<InMemory>, limit_bytes: u64, deadline: Duration) -> Self {
+    async fn with_deadline(shared: &Arc<InMemory>, limit_bytes: u64, deadline: Duration) -> Self {
         let dir = TempDir::new().unwrap();
         let group = TaskGroup::new("node");
         let local = disk(dir.path(), limit_bytes, &group);
         let faulty = TestBucket::new(Arc::clone(shared), /* seed */ 7);
         let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
         let settings = BucketSettings { deadline, ..settings };
-        let objects = ObjectClients::with_parts(Arc::clone(&faulty));
-        let bucket = Bucket::over(objects, settings, /* honours_conditions */ true, &group);
+        let objects = ObjectClients::basic(Arc::clone(&faulty) as _);
+        let bucket = Bucket::open_over(objects, settings, &group).await.unwrap();
         let upstream = Upstream::Bucket(bucket.clone());
         let tiers = Tiers::start(&TiersSettings::default(), local.clone(), upstream, None, &group);
         Self { _dir: dir, local, bucket, faulty, tiers, group }
@@ -64,11 +64,11 @@ async fn conforms_over_a_bucket() {
     let shared = Arc::new(InMemory::new());
     // The first limit is between the sizes of the blobs.
     for limit_bytes in [3 << 20, 1 << 30, 4096].into_iter().take(bbb_testing::short_or_long(1, 3)) {
-        let node = Node::new(&shared, limit_bytes);
+        let node = Node::new(&shared, limit_bytes).await;
         node.conforms().await;
         assert_eq!(node.group.shut_down(Duration::from_secs(60)).await, 0);
     }
-    let mut node = Node::new(&shared, 1 << 30);
+    let mut node = Node::new(&shared, 1 << 30).await;
     let settings = WriteBackSettings::default();
     node.tiers =
         start(&node.local, Upstream::Bucket(node.bucket.clone()), Some(settings), &node.group)
@@ -81,7 +81,7 @@ async fn conforms_over_a_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn blob_written_by_one_node_is_fetched_once_by_another() {
     let shared = Arc::new(InMemory::new());
-    let writer = Node::new(&shared, 1 << 30);
+    let writer = Node::new(&shared, 1 << 30).await;
     let mut blobs = Vec::new();
     for len in [1, 5000, 1 << 20, 5 << 20, 20 << 20] {
         // Compressible, so that the bucket stores zstd frames.
@@ -99,7 +99,7 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
 
     // With a large and with a small local cache.
     for limit_bytes in [1 << 30, 1 << 20] {
-        let reader = Node::new(&shared, limit_bytes);
+        let reader = Node::new(&shared, limit_bytes).await;
         let results = reader.tiers.action_cache(&InstanceName::default());
         assert_eq!(*results.get(action).await.unwrap().unwrap(), result);
         for (digest, bytes) in &blobs {
@@ -111,7 +111,7 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
             let before = reader.bucket.stats();
             future::join_all(reads).await;
             let arrived = reader.bucket.stats().bytes_in - before.bytes_in;
-            // The end of a large object is read twice, because it holds the index.
+            // The rest is for the index, and for the list of a large blob's chunks.
             let whole = bytes.len() as u64 + (128 << 10);
             assert!(limit_bytes < whole || arrived <= whole, "{arrived} of {digest}");
             let zstd = reader.cas().get(*digest, ReadOptions::ALL_ZSTD).await.unwrap();
@@ -119,10 +119,9 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
         }
         assert!(reader.local.stats().taken_bytes <= limit_bytes);
     }
-    let reader = Node::new(&shared, 1 << 30);
+    let reader = Node::new(&shared, 1 << 30).await;
     let (digest, bytes) = blobs.last().unwrap();
     let blob = reader.cas().get(*digest, ReadOptions::ALL_ZSTD).await.unwrap();
-    assert_eq!(blob.encoding, Encoding::Zstd);
     assert!(conformance::read_all(blob).await.unwrap() == bytes);
     assert_eq!(reader.local.stats().blobs, 1);
     // Each byte has four random bits, so the blob compresses to about half.
@@ -132,23 +131,25 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_fails_only_calls_that_need_the_bucket() {
     let shared = Arc::new(InMemory::new());
-    let node = Node::with_deadline(&shared, 1 << 30, Duration::from_millis(500));
+    let node = Node::with_deadline(&shared, 1 << 20, Duration::from_millis(500)).await;
+    // It is larger than the local cache.
+    let large = conformance::data(3 << 19);
+    let uncached = Digest::of(Function::Sha256, &large);
+    node.cas().put(uncached, large.into()).await.unwrap();
     let bytes = conformance::data(100);
     let digest = Digest::of(Function::Sha256, &bytes);
     node.cas().put(digest, bytes.into()).await.unwrap();
     node.faulty.set(Faults { outage: true, ..Faults::default() });
     let absent = Digest::of(Function::Sha256, b"absent");
-    // Not the blob of the write, which a read may find in the local cache.
-    let unknown = Digest::of(Function::Sha256, b"unknown");
     let (got, put) = future::join(
-        node.cas().get(unknown, ReadOptions::ALL),
+        node.cas().get(uncached, ReadOptions::ALL),
         node.cas().put(absent, b"absent".to_vec().into()),
     )
     .await;
     assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
     assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
     assert_eq!(node.cas().get_bytes(digest, 100).await.unwrap().len(), 100);
-    // Answered from the existence cache.
+    // Answered from the index.
     assert!(node.cas().find_missing(&[digest]).await.unwrap().is_empty());
     node.faulty.set(Faults::default());
     node.cas().put(absent, b"absent".to_vec().into()).await.unwrap();

@@ -15,10 +15,6 @@ struct ChunkLists(HashMap<Digest, Vec<Digest>>);
 
 #[dyn_async]
 impl BucketIndex for ChunkLists {
-    fn is_in_use(&self) -> bool {
-        true
-    }
-
     async fn catch_up(&self) -> Result<()> {
         Ok(())
     }

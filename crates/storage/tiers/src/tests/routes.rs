@@ -48,8 +48,8 @@ impl Owners for EvenHashes {
         is_own(digest)
     }
 
-    fn remote_owned(self: Arc<Self>, instance: &InstanceName, _: BackingStore) -> BackingStore {
-        backing_store_of(&self.others)(instance)
+    fn remote_owned(self: Arc<Self>, instance: &InstanceName, _: Arc<dyn Cas>) -> Arc<dyn Cas> {
+        backing_store_of(&self.others)(instance).cas
     }
 }
 
@@ -112,25 +112,6 @@ async fn routes_each_digest_by_its_owner() {
         (0..20).map(|_| Digest::of(bbb_digest::Function::Sha256, &conformance::data(9))).collect();
     let queried: Vec<Digest> = absent.iter().chain([&own, &other]).copied().collect();
     assert_eq!(node.cas().find_missing(&queried).await.unwrap().len(), absent.len());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn caches_only_results_that_the_node_owns() {
-    let node = Node::new(None).await;
-    let own = node.put(/* is_owned_here */ true).await;
-    let other = node.put(/* is_owned_here */ false).await;
-    let assert_exit_code = async |action, exit_code| {
-        let found = node.results().get(action).await.unwrap();
-        assert_eq!(found.map(|result| result.exit_code), exit_code);
-    };
-    for (action, remote) in [(own, &node.own), (other, &node.others)] {
-        let result = |exit_code| ActionResult { exit_code, ..ActionResult::default() };
-        node.results().put(action, result(1)).await.unwrap();
-        assert_exit_code(action, Some(1)).await;
-        // Changed in the backing store only: an owned result is still served from its cache.
-        remote.set_result(action, result(2));
-        assert_exit_code(action, Some(if action == own { 1 } else { 2 })).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -297,22 +297,17 @@ async fn zstd_frames_of_the_backing_store_are_served_and_the_blob_is_cached() {
 }
 
 #[tokio::test]
-async fn results_are_cached_only_briefly() {
+async fn results_come_from_the_backing_store_each_time() {
     let rig = Rig::new(1 << 30);
     let action = Digest::of(Function::Sha256, b"action");
     let result = |exit_code| ActionResult { exit_code, ..ActionResult::default() };
     let exit_code = async || rig.results.get(action).await.unwrap().map(|found| found.exit_code);
     assert_eq!(exit_code().await, None);
-    // Another node's write is visible at once after a miss, otherwise when the cached result
-    // expires.
+    // Another node's write is visible at once.
     rig.remote.set_result(action, result(1));
     assert_eq!(exit_code().await, Some(1));
     rig.remote.set_result(action, result(2));
-    assert_eq!(exit_code().await, Some(1));
-    tokio::time::pause();
-    tokio::time::advance(TiersSettings::default().results_ttl).await;
     assert_eq!(exit_code().await, Some(2));
-    // This node's own write is visible at once.
     rig.results.put(action, result(3)).await.unwrap();
     assert_eq!(exit_code().await, Some(3));
     rig.remote.is_down.store(true, Ordering::SeqCst);

@@ -206,8 +206,7 @@ impl WriteBackQueue {
         // A message takes about twice its length in memory.
         let _memory = limits.memory.reserve(2 * result.encoded_len() as u64).await;
         drop(read_permit);
-        // Skip the upload if the bucket has an equal or newer result. Format 1 needs this check,
-        // because it keeps whatever is written last. In format 2 it only saves an upload.
+        // Skip the upload if the bucket has an equal or newer result.
         if let Some(age) = self.pending_age(entry)
             && let Some(stored) = target.results.get(entry.digest).await?
             && (*stored == result || age.is_overridden(&result, &stored))

@@ -26,7 +26,7 @@ enum Args {
         /// The ledger file.
         #[arg(long)]
         ledger: PathBuf,
-        /// A file with one key per line, as `tests/e2e/packs.py` prints them.
+        /// A file with one key per line, as `tests/lab/packs.py` finds them.
         #[arg(long)]
         keys: PathBuf,
     },

@@ -69,7 +69,7 @@ impl World {
         world
     }
 
-    fn link(&self) -> Arc<TestBucket> {
+    pub(super) fn link(&self) -> Arc<TestBucket> {
         let link = self.server.connect(random());
         *link.conditions() = *lock(&self.conditions);
         link.set_script(Arc::clone(&self.quota));

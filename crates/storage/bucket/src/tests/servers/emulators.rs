@@ -8,7 +8,7 @@ const ACCOUNT: (&str, &str) = ("AZURE_STORAGE_ACCOUNT", "team");
 const KEYS: [(&str, &str); 2] = [ACCOUNT, ("AZURE_STORAGE_KEY", SECRET)];
 
 fn azurite() -> (Server, String) {
-    let server = start("azurite", "", /* honours_conditions */ true);
+    let server = start("azurite", "");
     let url = format!("http://{}", server.address);
     (server, url)
 }
