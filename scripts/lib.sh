@@ -56,13 +56,8 @@ lacks() {
 # skip WHAT WHY: adds to that list, or exits where nothing may be skipped.
 skip() {
   may_skip || die "$1 $2"
-  report_skip "$@"
-}
-# is_left_out SUITE: no registry has Buck2, so even CI skips its suite without the program.
-is_left_out() { [ "$1" = buck2 ] && ! command -v buck2 >/dev/null; }
-report_skip() {
   echo "skipped: $1 $2"
-  printf '%s\t%s\n' "$2" "$1" >>"${BBB_SKIPS:-/dev/null}"
+  printf '%s\t%s\n' "$2" "$1" >>"$BBB_SKIPS"
 }
 
 has_program() { command -v "$1" >/dev/null; }

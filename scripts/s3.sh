@@ -101,11 +101,3 @@ proxy_start() {
 
 # proxy_faults [QUERY]: sets the active faults, such as 'latency_ms=100&error=5'. No query clears them.
 proxy_faults() { curl --silent --show-error --fail -X POST "$proxy_control/faults?${1:-}"; }
-# proxy_count NAME: prints a count, as in 'get', 'fault_error', 'bytes_down'. Prints nothing if the proxy does not answer.
-proxy_count() {
-  local counts
-  counts=$(curl --silent --show-error --fail "$proxy_control/counts") || return
-  awk -v name="$1" '$1 == name { n = $2 } END { print n + 0 }' <<<"$counts"
-}
-# proxy_reset_counts: prints all counts and resets them.
-proxy_reset_counts() { curl --silent --show-error --fail -X DELETE "$proxy_control/counts"; }

@@ -18,11 +18,8 @@ get_bazel() {
     "common '--inject_repository=com_google_googletest=$clients/googletest'"
 }
 
-# borrow_packages TOOL: lets this Python import the packages of another tool, which has the same version of Python.
-borrow_packages() {
-  local packages=("$folder"/lib/python3.??/site-packages)
-  echo "$clients/$1${packages[0]#"$folder"}" >"${packages[0]}/$1.pth"
-}
+# install_group FILE GROUP: adds a dependency group of a pyproject.toml to the tool's Python.
+install_group() { download "$folder/bin/python" -m pip install --disable-pip-version-check --no-cache-dir --no-compile --group "$root/$1:$2"; }
 
 # conda-forge's 'bazel' is a wrapper that forces --batch. The real one needs the unpacked copy and the JDK beside it.
 unwrap_bazel() {
@@ -133,6 +130,19 @@ make_stacks() {
   as_root true
   download as_root mmdebstrap --variant=essential \
     --include='bubblewrap default-jdk-headless gcc golang-go libc6-dev nodejs postgresql python3 rustc' bookworm "$folder/root.tar"
+}
+
+# make_offline_debian LIST PACKAGE...: a minimal Debian, whose only source for apt is a folder with the listed packages and these.
+make_offline_debian() {
+  # shellcheck source=packaging/lib.sh
+  . "$root/packaging/lib.sh"
+  mkdir -p "$folder"
+  as_root true
+  # shellcheck disable=SC2016 # mmdebstrap passes the root as $1
+  download debian_root "$(dpkg --print-architecture)" "$folder/debian.tar" \
+    --customize-hook='APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get install -qq --download-only '"$(xargs <"$root/$1") ${*:2}" \
+    --customize-hook='cd "$1/srv" && mv ../var/cache/apt/archives/*.deb . && dpkg-scanpackages . >Packages' \
+    --customize-hook='echo "deb [trusted=yes] file:/srv ./" >"$1/etc/apt/sources.list"'
 }
 
 make_base_layer() {

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Shared by all suites: counted checks, a work folder and the final summary. A suite is a script tests/e2e/NAME/suite,
-# run as 'suite grpc://HOST:PORT'; tests/e2e/run starts its node. A suite that exits early fails.
+# Shared by all suites: counted checks, a work folder and the final summary. pytest runs the script
+# tests/e2e/NAME/suite as one test, and checks the logs of its nodes afterwards. A suite that exits early fails.
 set -uo pipefail
 
 . "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
@@ -8,13 +8,13 @@ set -uo pipefail
 suite=$(basename "$(cd "$(dirname "$0")" && pwd)")
 # shellcheck disable=SC2034 # read by the suites
 here=$root/tests/e2e/$suite
-# shellcheck disable=SC2034 # read by the suites
-server=${1:?server address, as in grpc://127.0.0.1:1234, or none for a suite that starts its own}
-work=$clients/runs/$suite
+work=${BBB_WORK:-$clients/runs/$suite}
+# A Python with the packages of tests/pyproject.toml.
+python_of_lab=${BBB_PYTHON:-$clients/pytest/bin/python}
 passed=0 failed=0 finished=no
 # The last command's output, shown when a check fails.
 log=$work/log
-# What the suite has called in vain. A part may have another $work.
+# What the suite has called in vain.
 not_found=$work/not-found
 
 # Clients behave differently under CI. Without the list of skips, a suite still skips nothing.
@@ -82,22 +82,30 @@ check_verdicts() {
   done <"$1"
 }
 
-# lab_python ARGUMENT...: a Python with pytest and tests/lab.
-lab_python() {
-  BBB_BINARY=$(realpath "$binary") BBB_CLIENTS=$clients BBB_WORK=$work PYTHONPATH=$root/tests "$clients/pytest/bin/python" "$@"
-}
+# lab_python ARGUMENT...: runs that Python with tests/lab.
+lab_python() { BBB_WORK=$work PYTHONPATH=$root/tests:$root/tests/e2e "$python_of_lab" "$@"; }
 
 # printed SECTION [--language=NAME] [--number=N]: prints the code blocks of a section of the manual, which is named as in tests/lab/manual.py.
 printed() { lab_python -m lab.manual take "$@" || echo "printed $*" >>"$not_found"; }
 
-# check_pytest [ARGUMENT...]: runs the suite's test_*.py, and counts each test. BBB_PARTS selects tests by words of their names.
-# shellcheck disable=SC2120 # the arguments are optional
-check_pytest() {
-  local parts=${BBB_PARTS:-} part
-  lab_python -m pytest -p no:cacheprovider --verbose --tb=short --basetemp="$work/tmp" -k "${parts// / or }" "$@" "$here" | tee "$work/pytest.log"
-  check "pytest passes" equal $? 0
-  for part in $parts; do check "'$part' selects a test" grep -qiF -- "$part" <(grep -F .py:: "$work/pytest.log"); done
-  passed=$((passed + $(grep -c '::.* PASSED' "$work/pytest.log")))
+# suite_node [FLAG...]: starts the node that the suite's clients use, and sets 'server'. BBB_S3_SERVER gives it a bucket.
+suite_node() {
+  if [ -n "${BBB_S3_SERVER:-}" ]; then
+    "$root/scripts/setup-clients" "$BBB_S3_SERVER" || exit
+    s3_start "$BBB_S3_SERVER" "$work/suite-s3"
+    set -- "$@" "${s3_flags[@]}"
+  fi
+  start_node suite "$work/suite-node" --worker_slots="${BBB_SLOTS:-$(nproc)}" "$@"
+  # shellcheck disable=SC2034 # read by the suites
+  server=grpc://127.0.0.1:${node_port[suite]}
+}
+# The suite's node is still there, and leaves no process when it stops.
+suite_node_ends() {
+  local below
+  kill -0 "${node_pid[suite]:-}" || return
+  below=$(descendants "${node_pid[suite]}" | paste -sd ,)
+  stop_node suite
+  [ -z "$below" ] || wait_until 10 not ps -p "$below"
 }
 
 # gone PATTERN: waits up to 10 s until no process's command line matches.
@@ -116,13 +124,11 @@ command_not_found_handle() {
   return 127
 }
 
-# Prints the summary line that tests/e2e/run parses, and exits.
+# Prints the sums, and exits.
 finish() {
   [ ! -e "$not_found" ] || log=$not_found check "the suite calls only commands that exist" false
   [ $((passed + failed)) != 0 ] || check "the suite checks something" false
-  if [ -z "${BBB_PARTS:-}" ] && grep -rqF --include='*.md' "<!-- run by: $suite -->" "$root"/{README.md,docs,examples}; then
-    check "the suite has run its blocks of the manual" prints_nothing lab_python -m lab.manual left "$suite"
-  fi
+  [ -z "${node_port[suite]:-}" ] || check "the suite's node has stayed, and leaves no process" suite_node_ends
   finished=yes
   echo "$suite: $passed passed, $failed failed"
   [ $failed = 0 ]

@@ -36,9 +36,9 @@ leaves() {
 }
 # agreed [SECONDS]: waits until the running nodes see exactly each other.
 agreed() {
-  local name pages=()
-  for name in "${alive[@]}"; do pages+=(",http://127.0.0.1:${member_port[$name]}/cluster"); done
-  python3 "$root/tests/e2e/net/views.py" agree "${1:-20}" "${pages[@]}" -- "${alive[@]}"
+  local name ports=()
+  for name in "${alive[@]}"; do ports+=("$name=${member_port[$name]}"); done
+  lab_python -m members "${1:-20}" "${ports[@]}"
 }
 # three PREFIX: starts three nodes with empty disks under this bucket prefix.
 three() {

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2 as reapi
+from .protos import reapi
 
 
 class Digest(NamedTuple):

@@ -7,12 +7,10 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 import grpc
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2 as reapi
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2_grpc as services
-from buildstream._protos.google.bytestream import bytestream_pb2, bytestream_pb2_grpc
 
 from .actions import Action, Digest
 from .loopback import HOST
+from .protos import bytestream, bytestream_services, reapi, services
 from .tasks import map_concurrently
 
 DEADLINE_S = 900
@@ -69,9 +67,9 @@ class Client:
         self._cache = services.ActionCacheStub(self.channel)
         self._cas = services.ContentAddressableStorageStub(self.channel)
         self._execution = services.ExecutionStub(self.channel)
-        self._bytestream = bytestream_pb2_grpc.ByteStreamStub(self.channel)
+        self._bytestream = bytestream_services.ByteStreamStub(self.channel)
         # One message is the same on the wire in a unary call, which costs Python much less than a stream.
-        self._write_once = self.channel.unary_unary("/google.bytestream.ByteStream/Write", bytestream_pb2.WriteRequest.SerializeToString)
+        self._write_once = self.channel.unary_unary("/google.bytestream.ByteStream/Write", bytestream.WriteRequest.SerializeToString)
 
     async def close(self) -> None:
         await self.channel.close()
@@ -137,7 +135,7 @@ class Client:
         return [Digest.from_message(digest) for digest in response.missing_blob_digests]
 
     async def read(self, digest: Digest) -> bytes:
-        request = bytestream_pb2.ReadRequest(resource_name=f"blobs/{digest.hash}/{digest.size_bytes}")
+        request = bytestream.ReadRequest(resource_name=f"blobs/{digest.hash}/{digest.size_bytes}")
         data = b"".join([response.data async for response in self._bytestream.Read(request, **self._options())])
         if Digest.of(data) != digest:
             raise WrongAnswer(f"the content of {digest} does not match it")
@@ -176,8 +174,8 @@ class Client:
         return {"timeout": DEADLINE_S, "metadata": [header, *self._credentials]}
 
 
-def write_requests(digest: Digest, data: bytes) -> Iterator[bytestream_pb2.WriteRequest]:
+def write_requests(digest: Digest, data: bytes) -> Iterator[bytestream.WriteRequest]:
     name = f"uploads/{uuid.uuid4()}/blobs/{digest.hash}/{digest.size_bytes}"
     for start in range(0, max(1, len(data)), WRITE_MESSAGE_BYTES):
         end = start + WRITE_MESSAGE_BYTES
-        yield bytestream_pb2.WriteRequest(resource_name=name, write_offset=start, data=data[start:end], finish_write=end >= len(data))
+        yield bytestream.WriteRequest(resource_name=name, write_offset=start, data=data[start:end], finish_write=end >= len(data))

@@ -1,62 +1,58 @@
-"""Nodes that share a slow bucket."""
+"""The nodes of a test, which share a bucket. The fixture `cluster` gives one."""
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+import time
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
+from .buckets import Bucket
 from .client import Client
-from .loopback import HOST
+from .network import LOOPBACK, Host
 from .node import ExternalWorker, Node
-from .slow_bucket import AMAZON, INSTANT, NAME, PREFIX, SlowBucket, slow_bucket
-from .tasks import wait_until
+from .processes import Finished, run
+from .tasks import POLL_INTERVAL_S, wait_until
 
 FORMING_TIMEOUT_S = 120
 CLEANUP_TIMEOUT_S = 30
 MAX_JOIN_ADDRESSES = 3
-VERSION_KEY = "v1/meta/version"
-
-
-@dataclass(frozen=True)
-class Setup:
-    binary: Path
-    bucket_format: int
-    folder: Path  # Each cluster gets a folder below it, in which the nodes' logs and disks stay.
 
 
 class Cluster:
-    def __init__(self, setup: Setup, folder: Path, bucket: SlowBucket, flags: Sequence[str]) -> None:
-        self.bucket = bucket
-        self._setup = setup
-        self._folder = folder
-        self._nodes: list[Node] = []
-        self._workers: list[ExternalWorker] = []
-        self._clients: list[Client] = []
+    """A change of `binary`, `flags` or `environment` applies to the nodes that are made later."""
+
+    def __init__(self, binary: Path, folder: Path, bucket: Bucket, flags: Sequence[str] = ()) -> None:
+        """The nodes' logs and disks are below `folder`."""
+        folder.mkdir(parents=True, exist_ok=True)
         secret = folder / "secret"
         secret.touch(mode=0o600)
         secret.write_text(os.urandom(32).hex())
-        self._flags = [
-            f"--bucket=s3://{NAME}/{PREFIX}",
-            f"--endpoint=http://{HOST}:{bucket.port}",
-            "--region=us-east-1",
-            f"--secret_key_file={secret}",
-            *flags,
-        ]
+        self.binary = binary
+        self.folder = folder
+        self.key_flag = f"--secret_key_file={secret}"
+        self.flags = [*bucket.flags, self.key_flag, *flags]
+        self.environment = dict(bucket.environment)
+        self.nodes: list[Node] = []
+        self._bucket = bucket
+        self._workers: list[ExternalWorker] = []
+        self._clients: list[Client] = []
 
     def running(self) -> list[Node]:
-        return [node for node in self._nodes if node.is_running]
+        return [node for node in self.nodes if node.is_running]
 
     def client(self, node: Node, token: str | None = None, priority: int = 0) -> Client:
         """A new invocation of a build tool, with a connection of its own."""
         self._clients.append(Client(node.port, token, priority))
         return self._clients[-1]
 
-    def new_node(self, slots: int | str, flags: Sequence[str] = (), prelude: str = "true") -> Node:
-        """A node with an empty disk, which is not started yet."""
-        self._nodes.append(Node(self._setup.binary, self._folder / f"n{len(self._nodes)}", slots, [*self._flags, *flags], prelude))
-        return self._nodes[-1]
+    def new_node(self, slots: int | str, flags: Sequence[str] = (), prelude: str = "true", host: Host = LOOPBACK) -> Node:
+        """A node with an empty disk, which is not started yet. Its flags replace those of the cluster that have the same names."""
+        names = {flag.partition("=")[0] for flag in flags}
+        shared = [flag for flag in self.flags if flag.partition("=")[0] not in names]
+        node = Node(self.binary, self.folder / f"n{len(self.nodes)}", slots, [*shared, *flags], prelude, host=host)
+        node.environment |= self.environment
+        self.nodes.append(node)
+        return node
 
     async def add_nodes(self, *slots: int | str, flags: Sequence[str] = (), prelude: str = "true") -> list[Node]:
         """Starts a node with an empty disk for each number of worker slots. The oldest node of a cluster schedules."""
@@ -64,8 +60,23 @@ class Cluster:
         await self.start(nodes)
         return nodes
 
+    async def add_node(self, slots: int | str, *flags: str) -> Node:
+        [node] = await self.add_nodes(slots, flags=flags)
+        return node
+
+    async def add_lone_node(self, slots: int, *flags: str) -> Node:
+        """It shares the bucket, but joins no other node."""
+        node = self.new_node(slots, flags)
+        await node.start()
+        return node
+
+    async def replace_all(self, slots: int) -> Node:
+        """Stops all nodes, and starts one with an empty disk."""
+        await self.stop_all()
+        return await self.add_node(slots)
+
     async def add_external_worker(self, port: int, slots: int, token: str, flags: Sequence[str] = ()) -> ExternalWorker:
-        self._workers.append(ExternalWorker(self._setup.binary, self._folder / f"w{len(self._workers)}", slots, token, flags))
+        self._workers.append(ExternalWorker(self.binary, self.folder / f"w{len(self._workers)}", slots, token, flags))
         await self._workers[-1].attach(port)
         return self._workers[-1]
 
@@ -73,8 +84,7 @@ class Cluster:
         """Starts stopped nodes, and waits until every running node knows all members and all workers."""
         if not self.running():
             first, *nodes = nodes
-            await first.start([])
-            await self._check_format()
+            await first.start()
         peers = self.running()[:MAX_JOIN_ADDRESSES]
         async with asyncio.TaskGroup() as starts:
             for node in nodes:
@@ -84,60 +94,57 @@ class Cluster:
     async def stop_all(self) -> None:
         await asyncio.gather(*(node.stop() for node in self.running()))
 
-    async def restart_all(self, downtime_s: float = 0) -> None:
-        """Stops all nodes, moves the bucket's clock ahead by the downtime, and starts them again with their disks."""
-        nodes = self.running()
-        await self.stop_all()
-        await self.bucket.advance_clock(downtime_s)
-        await self.start(nodes)
+    async def bucket_command(self, *words: str, code: int | None = 0) -> Finished:
+        """Runs the subcommand `bucket`."""
+        return await run(self.binary, "bucket", *words, *self._bucket.flags, code=code, env={"HOME": str(self.folder), **self.environment})
 
     async def close(self) -> None:
-        """Stops the nodes, and writes the bucket's log to `requests.tsv`."""
         for client in self._clients:
             await client.close()
         stops = await asyncio.gather(*(worker.stop(CLEANUP_TIMEOUT_S) for worker in self._workers), return_exceptions=True)
         stops += await asyncio.gather(*(node.stop(CLEANUP_TIMEOUT_S) for node in self.running()), return_exceptions=True)
-        with (self._folder / "requests.tsv").open("w") as log:
-            for request in await self.bucket.traffic(since=0):
-                print(*request, sep="\t", file=log)
         for failure in filter(None, stops):
             raise failure
 
-    async def _check_format(self) -> None:
-        version = await self.bucket.read(VERSION_KEY)
-        if version != version_object(self._setup.bucket_format):
-            raise RuntimeError(f"expected a bucket of format {self._setup.bucket_format}, but its version object is {version!r}")
+    def kill_all(self) -> None:
+        for node in [*self._workers, *self.nodes]:
+            if node.is_running:
+                node.kill()
 
     async def _has_formed(self) -> bool:
         nodes = self.running()
+        # A node without a bucket lists no members.
+        if len(nodes) > 1 and not await see(nodes, nodes):
+            return False
         for node in nodes:
-            page = await node.cluster_page()
-            if {member["name"] for member in page["members"]} != {node.name for node in nodes} or "error" in page["work"]:
-                return False
-            if not {worker["name"] for worker in page["work"]["workers"]} >= {node.name for node in nodes if node.slots}:
+            work = (await node.cluster_page())["work"]
+            if "error" in work or not {worker["name"] for worker in work["workers"]} >= {node.name for node in nodes if node.slots}:
                 return False
         return True
 
 
-@asynccontextmanager
-async def new_cluster(setup: Setup, name: str, *flags: str) -> AsyncIterator[Cluster]:
-    """An empty bucket as slow as Amazon's, and no node yet. All nodes get the flags."""
-    folder = setup.folder / name
-    folder.mkdir(parents=True)
-    async with slow_bucket() as bucket:
-        # The first node gives a bucket without this object the newest format.
-        if setup.bucket_format == 1:
-            await bucket.write(VERSION_KEY, version_object(1))
-        await bucket.set_latency(AMAZON)
-        cluster = Cluster(setup, folder, bucket, flags)
-        try:
-            yield cluster
-        finally:
-            try:
-                await bucket.set_latency(INSTANT)
-            finally:
-                await cluster.close()
+async def see(nodes: Iterable[Node], members: Collection[Node]) -> bool:
+    """Whether each node sees exactly these members now."""
+    for node in nodes:
+        if await node.members() != {member.name for member in members}:
+            return False
+    return True
 
 
-def version_object(bucket_format: int) -> bytes:
-    return f"buildbuildbuild bucket {bucket_format}\n".encode()
+async def agree(nodes: Collection[Node], members: Collection[Node] = (), timeout_s: float = 60) -> None:
+    """Waits until each node sees exactly these members, or else exactly the nodes."""
+    try:
+        await wait_until(f"{nodes} see {members or 'each other'}", lambda: see(nodes, members or nodes), timeout_s)
+    except TimeoutError as error:
+        views = {node: sorted(await node.members()) if node.is_running else node.log().splitlines()[-3:] for node in nodes}
+        raise TimeoutError(f"{error}; they say {views}") from None
+
+
+async def keep_seeing(nodes: Collection[Node], seconds: float, members: Collection[Node] = ()) -> None:
+    """For so long, no node loses one of these members, or else one of the nodes."""
+    began = time.monotonic()
+    while time.monotonic() < began + seconds:
+        for node in nodes:
+            lost = {member.name for member in members or nodes} - await node.members()
+            assert not lost, f"after {time.monotonic() - began:.1f} s, {node} has lost {lost}"
+        await asyncio.sleep(POLL_INTERVAL_S)

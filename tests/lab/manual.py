@@ -73,6 +73,11 @@ def all_blocks() -> list[Block]:
     return [block for path in paths for block in _of_page(str(path.relative_to(CHECKOUT)))]
 
 
+def left_by(suite: str) -> list[str]:
+    """The places of the blocks that are marked with the suite's name, and that it has not taken."""
+    return [str(block) for block in all_blocks() if block.run_by == suite and not block.was_taken()]
+
+
 def printed(section: str, language: str | None = None, number: int | None = None) -> str:
     """Takes the blocks of a section, or only those in one language, or only the one with a number from 1."""
     found = [block for block in blocks(section) if language in (None, block.language)]
@@ -110,9 +115,8 @@ def main() -> None:
     if arguments.command == "take":
         print(printed(arguments.name, arguments.language, arguments.number), end="")
     else:
-        for block in all_blocks():
-            if block.run_by == arguments.name and not block.was_taken():
-                print(block)
+        for place in left_by(arguments.name):
+            print(place)
 
 
 if __name__ == "__main__":

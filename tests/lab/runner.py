@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from . import tasks
-from .cluster import Setup
+from .slow_cluster import Setup
 
 EXPERIMENT_TIMEOUT_S = 3600
 
@@ -39,7 +39,6 @@ def main(program: str, experiments: Mapping[str, Experiment]) -> None:
     parser = argparse.ArgumentParser(prog=program, description="Runs experiments on nodes whose bucket is as slow as Amazon S3.")
     parser.add_argument("binary", type=Path, metavar="BINARY", help="the node binary")
     parser.add_argument("names", nargs="*", metavar="EXPERIMENT", help=f"any of {', '.join(experiments)} (default: all)")
-    parser.add_argument("--format", type=int, choices=[1, 2], default=2, help="the bucket format (default: 2)")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies counts and sizes (default: 1)")
     parser.add_argument("--keep", action="store_true", help="keep the logs of the nodes and the buckets, as a failure does")
     options = parser.parse_intermixed_args()
@@ -56,10 +55,10 @@ def main(program: str, experiments: Mapping[str, Experiment]) -> None:
     folder = Path(tempfile.mkdtemp(prefix="bbb-lab-"))
     # Actions may run as another user.
     folder.chmod(0o755)
-    print(f"| experiment | case | format {options.format} | details |\n|---|---|---|---|", flush=True)
+    print("| experiment | case | figure | details |\n|---|---|---|---|", flush=True)
     passed = True
     for name in dict.fromkeys(options.names or experiments):
-        run = Run(name, Setup(options.binary.resolve(), options.format, folder / name), options.scale)
+        run = Run(name, Setup(options.binary.resolve(), folder / name), options.scale)
         passed &= tasks.run(attempt(experiments[name], run))
         for disk in list(run.setup.folder.glob("*/*/cache")):
             shutil.rmtree(disk)

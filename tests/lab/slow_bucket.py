@@ -26,6 +26,8 @@ MAX_SETTLING_S = 600
 class SlowBucket:
     def __init__(self, port: int) -> None:
         self.port = port
+        self.flags = [f"--bucket=s3://{NAME}/{PREFIX}", f"--endpoint=http://{loopback.HOST}:{port}", "--region=us-east-1"]
+        self.environment: dict[str, str] = {}
         self._latency = INSTANT
 
     async def set_latency(self, latency: Latency) -> None:

@@ -1,6 +1,7 @@
 """Waiting for conditions, bounded concurrency, and a main task that cleans up on SIGTERM."""
 
 import asyncio
+import inspect
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -23,9 +24,10 @@ def run(main: Coroutine[None, None, Value]) -> Value:
     return asyncio.run(cancellable())
 
 
-async def wait_until(what: str, condition: Callable[[], Awaitable[bool]], timeout_s: float) -> None:
+async def wait_until(what: str, condition: Callable[[], object], timeout_s: float) -> None:
+    """The condition may be asynchronous."""
     deadline = time.monotonic() + timeout_s
-    while not await condition():
+    while not (await value if inspect.isawaitable(value := condition()) else value):
         if time.monotonic() > deadline:
             raise TimeoutError(f"waited {timeout_s:g} s until {what}")
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -23,7 +23,7 @@ class Request(NamedTuple):
 
     @property
     def area(self) -> str:
-        """The part of the bucket: cas, ac, log or meta in format 1; packs, index, state or changed in format 2; insight; members."""
+        """The part of the bucket: packs, index, state, changed, meta, insight or members."""
         if not self.key and self.kind == "GET":
             return "meta"  # A setting of the bucket.
         match self.key.split("/")[1:]:

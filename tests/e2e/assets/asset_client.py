@@ -5,11 +5,7 @@ import os
 from dataclasses import dataclass, field
 
 import grpc
-from buildstream._protos.build.bazel.remote.asset.v1 import remote_asset_pb2 as asset
-from buildstream._protos.build.bazel.remote.asset.v1 import remote_asset_pb2_grpc as asset_grpc
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2 as re
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2_grpc as re_grpc
-from buildstream._protos.google.rpc import code_pb2, status_pb2
+from lab.protos import asset, asset_services, reapi as re, services, status as status_pb2
 from google.protobuf import descriptor_pb2, descriptor_pool, duration_pb2, message_factory, timestamp_pb2
 
 # A deadline that is generous even on a busy machine.
@@ -85,9 +81,9 @@ class Answer:
 class AssetClient:
     def __init__(self, address):
         self.channel = grpc.insecure_channel(address)
-        self.fetch = asset_grpc.FetchStub(self.channel)
-        self.push = asset_grpc.PushStub(self.channel)
-        self.cas = re_grpc.ContentAddressableStorageStub(self.channel)
+        self.fetch = asset_services.FetchStub(self.channel)
+        self.push = asset_services.PushStub(self.channel)
+        self.cas = services.ContentAddressableStorageStub(self.channel)
 
     def blob(self, *uris, **more):
         """FetchBlob: by qualifiers; oldest (seconds since 1970), timeout and patience (seconds), a digest function."""
@@ -110,7 +106,7 @@ class AssetClient:
         except grpc.RpcError as error:
             return Answer.of_error(error)
         return Answer(
-            code=code_pb2.Code.Name(response.status.code),
+            code=next(code.name for code in grpc.StatusCode if code.value[0] == response.status.code),
             uri=response.uri,
             digest=getattr(response, digest),
             expires=response.expires_at,

@@ -3,6 +3,7 @@
 # mypy: allow-untyped-decorators
 
 import os
+import shutil
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -10,17 +11,44 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from lab.reference.deployment import BINARY, Deployment, Variant
-from lab.reference.servers import is_listening, until
-from project import Project
+
+from lab.buckets import S3Server
+from lab.loopback import CHECKOUT, is_listening
+from lab.machine import own_hosts
+from lab.processes import bind
+from lab.reference.deployment import NAME, Deployment, Variant
+from lab.reference.servers import until
+from lab.registry import running_registry
+from lab.settings import BINARY, CLIENTS
+
+from .project import Project
+
+
+@pytest.fixture(scope="session", autouse=True)
+def machine(work: Path, gates: Path) -> Iterator[None]:
+    """Sets GATES and REGISTRY. Local and remote actions find the same programs, among them rustc."""
+    own_hosts(work, NAME)
+    (programs := work / "bin").mkdir()
+    shutil.copy(shutil.which("buck2") or "", programs)
+    (programs / "buildbuildbuild").symlink_to(BINARY)
+    for name in ("rustc", "rustdoc"):
+        (programs / name).symlink_to(f"../src/bin/{name}")
+    bind(Path(subprocess.check_output(["rustc", "--print=sysroot"], cwd=CHECKOUT, text=True).strip()), "/usr/local/src")
+    bind(programs, "/usr/local/bin")
+    with running_registry(work / "registry") as registry:
+        # Buck2's genrules start with /usr/bin/env.
+        env = ["--hard-dereference", "--transform=s,^bin/busybox$,usr/bin/env,", "bin/busybox"]
+        registry.push("small:1", "-C", CLIENTS / "small-image", ".", *env)
+        os.environ.update(GATES=str(gates), REGISTRY=registry.address)
+        yield
 
 
 @pytest.fixture(scope="module")
-def site(request: pytest.FixtureRequest) -> Iterator[Deployment]:
+def site(request: pytest.FixtureRequest, work: Path, minio: S3Server) -> Iterator[Deployment]:
     flags = [f"--allowed_images={os.environ['REGISTRY']}", "--drain_timeout=3s"]
     variant = Variant(getattr(request, "param", "haproxy"), flags, [f"--sandbox_folder={os.environ['GATES']}"])
     with ExitStack() as cleanup:
-        yield Deployment(Path(os.environ["BBB_WORK"], "faulty", uuid.uuid4().hex[:8]), cleanup, int(os.environ["S3_PORT"]), variant)
+        yield Deployment(work / "faulty" / uuid.uuid4().hex[:8], cleanup, minio.port, variant)
 
 
 @pytest.fixture

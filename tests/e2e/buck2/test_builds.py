@@ -8,10 +8,12 @@ import shutil
 from pathlib import Path
 
 import pytest
+
 from lab.manual import printed
 from lab.reference.deployment import Deployment
 from lab.tasks import wait_for
-from project import LOCAL, REMOTE, Project
+
+from .project import LOCAL, REMOTE, Project
 
 PAGE = "docs/start/buck2.md"
 CACHE = "-c build.execution_platforms=root//remote:cache"

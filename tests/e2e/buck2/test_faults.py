@@ -8,9 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+
 from lab.reference.deployment import SLOTS, Deployment
 from lab.reference.servers import until
-from project import Project
+
+from .project import Project
 
 ACTIONS = 8
 

@@ -1,19 +1,18 @@
 """Runs commands as a reader types them, and keeps their output in the suite's folder."""
 
-import os
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT, Popen
 
+from lab.settings import RUNS
 from lab.shell import stopping_at_failure
 
-WORK = Path(os.environ["BBB_WORK"])
-PRELUDE = 'bazel() { bazel_raw compose "$@"; }\n'
+WORK = RUNS / "compose"
 TAIL_CHARACTERS = 4000
 
 
 def run(script: str, folder: Path) -> str:
     """Returns all that the script has printed. Fails if one of its lines does."""
-    command = ["bash", "-c", PRELUDE + stopping_at_failure(script)]
+    command = ["bash", "-c", stopping_at_failure(script)]
     output = ""
     with (
         (WORK / "commands.log").open("a", buffering=1) as log,

@@ -5,7 +5,8 @@ import tomllib
 from pathlib import Path
 
 from lab.loopback import CHECKOUT
-from shell import run
+
+from .shell import run
 
 
 def test_the_image_builds_from_the_checkout() -> None:

@@ -11,9 +11,11 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
+
 from lab import manual, tasks
 from lab.loopback import CHECKOUT
-from shell import WORK, run
+
+from .shell import WORK, run
 
 COPY = WORK / "checkout"
 EXAMPLE = COPY / "examples/primes"

@@ -13,8 +13,8 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from lab import loopback, tasks
-from lab.cluster import Setup, new_cluster
 from lab.node import Node
+from lab.slow_cluster import Setup, new_cluster
 
 from .comparison import compare, report, report_taken
 from .edits import Edit, series
@@ -63,7 +63,7 @@ async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[E
     policy.write_text(POLICY)
     flags = [f"--policy={policy}", f"--sandbox_folder={places.gates}", *FLAGS]
     # Under this name the nodes may warn, as they do of slow peers on a busy machine.
-    async with new_cluster(Setup(places.binary, bucket_format=2, folder=places.work), "faulty", *flags) as cluster:
+    async with new_cluster(Setup(places.binary, folder=places.work), "faulty", *flags) as cluster:
         nodes = await cluster.add_nodes(0, 2, 2)
         worker_flags = [f"--sandbox_folder={places.gates}", PERSISTENT_WORKERS]
         await cluster.add_external_worker(nodes[1].port, 2, "bbb_worker", worker_flags)

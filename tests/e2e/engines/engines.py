@@ -1,20 +1,24 @@
 """Starts each engine, and defines the tables in it as a user would."""
 
+from __future__ import annotations
+
 import os
 import re
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import chdb.session
-import trino.dbapi
-from history import TIMEOUT_S, page, wait_for
 from lab import manual
 from lab.loopback import HOST, free_port
 from lab.node import Node
-from pyspark.sql import SparkSession
+
+from .history import TIMEOUT_S, page, wait_for
+
+if TYPE_CHECKING:
+    from chdb.session import Session
+    from pyspark.sql import SparkSession
 
 Query = Callable[[str], list[list[Any]]]
 TRINO_TYPES = {"bool": "boolean", "int": "bigint", "timestamp": "timestamp(6)", "text": "varchar"}
@@ -29,8 +33,10 @@ def printed(node: Node, engine: str) -> str:
 
 
 @contextmanager
-def clickhouse_session(node: Node) -> Iterator[chdb.session.Session]:
-    with chdb.session.Session() as session:
+def clickhouse_session(node: Node) -> Iterator[Session]:
+    from chdb.session import Session
+
+    with Session() as session:
         session.query(printed(node, "ClickHouse"))
         yield session
 
@@ -47,6 +53,8 @@ def spark_session(node: Node, folder: Path) -> Iterator[SparkSession]:
         "spark.ui.enabled": False,
         "spark.ui.showConsoleProgress": False,
     }
+    from pyspark.sql import SparkSession
+
     session = SparkSession.builder.config(map=settings).getOrCreate()
     # Java outlives the session. It exits when its standard input is closed.
     with session.sparkContext._gateway.proc, session:
@@ -73,6 +81,8 @@ def trino_definitions(node: Node) -> Iterator[str]:
 
 @contextmanager
 def trino_session(node: Node, folder: Path) -> Iterator[Query]:
+    import trino.dbapi
+
     home, port, log = Path(os.environ["BBB_CLIENTS"], "trino/opt/trino-server"), free_port(), folder / "trino.log"
     for name in ("etc/catalog", "plugin"):
         (folder / name).mkdir(parents=True)

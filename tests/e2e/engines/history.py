@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-import pyarrow.fs
 from lab import loopback, tasks
 from lab.node import Node
 
@@ -39,7 +38,9 @@ class Bucket:
     flags: list[str]
 
     def names(self, folder: str) -> list[str]:
-        selector = pyarrow.fs.FileSelector(f"{self.path}/insight/v1/{folder}", allow_not_found=True)
+        from pyarrow.fs import FileSelector
+
+        selector = FileSelector(f"{self.path}/insight/v1/{folder}", allow_not_found=True)
         return sorted(file.base_name for file in self.files.get_file_info(selector))
 
     def add_segment(self, start: datetime, count: int) -> None:

@@ -2,22 +2,27 @@
 
 # mypy: allow-untyped-decorators
 
+from __future__ import annotations
+
 import json
 import os
 from collections.abc import Iterator
 from functools import cache
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
-from chdb.session import Session
-from engines import Query, clickhouse_session, spark_session, trino_session
-from history import ACTION_ROWS, LARGE_DAY, Bucket, node_with_history, page, wait_for
-from lab.node import Node
-from pyarrow.fs import LocalFileSystem, S3FileSystem
-from pyspark.sql import SparkSession
 
-WORK = Path(os.environ["BBB_WORK"])
+from lab.node import Node
+from lab.settings import RUNS
+
+from .engines import Query, clickhouse_session, spark_session, trino_session
+from .history import ACTION_ROWS, LARGE_DAY, Bucket, node_with_history, page, wait_for
+
+if TYPE_CHECKING:
+    from chdb.session import Session
+    from pyspark.sql import SparkSession
+
+WORK = RUNS / "engines"
 HITS = "count(CASE WHEN outcome = 'hit' THEN 1 END)"
 EXECUTED = "count(CASE WHEN outcome = 'executed' THEN 1 END)"
 QUERIES = {
@@ -29,6 +34,8 @@ QUERIES = {
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
+    from pyarrow.fs import S3FileSystem
+
     name, endpoint, region = os.environ["S3_BUCKET"], os.environ["S3_ENDPOINT"], os.environ["AWS_REGION"]
     key, secret = os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
     files = S3FileSystem(access_key=key, secret_key=secret, region=region, endpoint_override=endpoint)
@@ -127,6 +134,8 @@ class TestSpark(Comparisons):
         """The bucket is a folder, because PySpark comes without hadoop-aws."""
         folder = WORK / "bucket"
         (folder / "insight/v1/journal").mkdir(parents=True)
+        from pyarrow.fs import LocalFileSystem
+
         with node_with_history(Bucket(LocalFileSystem(), str(folder), [f"--bucket={folder}"]), WORK / "on-folder") as node:
             yield node
 

@@ -2,6 +2,8 @@
 # Namespaces and cgroups in which a kubelet may act as the owner of the machine. It sees only the suite's
 # processes, network and cgroups, and cannot write the kernel's global settings. Sourced after lib.sh.
 
+# A script that has a network of its own already empties this beforehand.
+[ -v machine_network ] || machine_network=--net
 # The parent cgroup of the suite, once in each hierarchy.
 parent_groups=()
 has_cgroup2() { [ -e /sys/fs/cgroup/cgroup.controllers ]; }
@@ -33,7 +35,7 @@ remove_parent_groups() {
   for group in "${parent_groups[@]}"; do wait_until 30 remove_group "$group" || echo "NOT OK: cannot remove $group"; done
 }
 
-# machine_enter ARGUMENT...: runs the suite again in new namespaces, and exits as it does. Returns only there.
+# machine_enter: runs the suite again in new namespaces, and exits as it does. Returns only there.
 machine_enter() {
   inner=''
   [ "${BBB_INSIDE:-}" != "$suite" ] || return 0
@@ -43,10 +45,10 @@ machine_enter() {
   trap '[ -z "$inner" ] || kill -s KILL "$inner"; remove_parent_groups; rm -rf --one-file-system "$work/var/lib"' EXIT
   make_parent_groups
   # The waiting 'unshare' stays outside of the parent groups, which in version 2 must become empty.
-  # shellcheck disable=SC2016 # for the inner shell
-  BBB_INSIDE=$suite unshare --net --mount --uts --ipc --pid --fork --kill-child --mount-proc bash -c '
+  # shellcheck disable=SC2016,SC2086 # for the inner shell; no word if empty
+  BBB_INSIDE=$suite unshare $machine_network --mount --uts --ipc --pid --fork --kill-child --mount-proc bash -c '
     for group in $0; do echo $$ >"$group/cgroup.procs" || exit; done
-    exec unshare --cgroup "$@"' "${parent_groups[*]}" "$0" "$@" &
+    exec unshare --cgroup "$@"' "${parent_groups[*]}" "$0" &
   inner=$!
   wait "$inner"
   local code=$?

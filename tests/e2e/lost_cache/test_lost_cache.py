@@ -11,10 +11,13 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
 import pytest
+
 from lab.bazel import TIMEOUT_S, Bazel
+from lab.machine import make_certificate
+from lab.settings import RUNS
 
 BINARY = os.environ["BBB_BINARY"]
-WORK = Path(os.environ["BBB_WORK"])
+WORK = RUNS / "lost_cache"
 CERTIFICATE = WORK / "certificate.pem"
 TOKEN = "token-of-this-suite"
 # Twice as long as Bazel retries its build events by default.
@@ -26,6 +29,11 @@ genrule(name = "hit", srcs = ["1"], outs = ["2"], cmd = "echo also cached >$@")
 genrule(name = "fault", srcs = ["2"], outs = ["3"], cmd = "$(fault); echo '$(fault)' >$@")
 genrule(name = "last", srcs = ["1", "3"], outs = ["4"], cmd = "cat $(SRCS) >$@")
 """
+
+
+@pytest.fixture(scope="module", autouse=True)
+def certificate() -> None:
+    make_certificate(WORK, "IP:127.0.0.1")
 
 
 @pytest.fixture(scope="module", params=[7, 9])

@@ -1,7 +1,7 @@
 """Runs the code blocks of the manual as they are printed. `lab.manual` finds them.
 
 A test names its blocks with `@runs`, prepares what the page presumes, runs them, and checks what the page promises.
-A test with `@slow` runs only in the release tier.
+A test with `@release` runs only in the release tier.
 
 | module | job |
 |---|---|
@@ -10,5 +10,9 @@ A test with `@slow` runs only in the release tier.
 | `output` | compare output with a printed sample |
 | `validation` | check our flags, settings and policy keys in a block without running it |
 | `log_name` | a client that tells the name of a live log |
-| `conftest` | fixtures, and the summary |
+| `conftest` | fixtures |
 """
+
+import pytest
+
+pytestmark = [pytest.mark.together, pytest.mark.tools("bazel", "minio", "network")]

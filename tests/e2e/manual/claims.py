@@ -1,10 +1,11 @@
 """Which test runs which block. A test claims its blocks when its module is imported, so the lint needs to run nothing."""
 
 import pytest
+
 from lab.manual import Block, blocks
 
 claimed: set[Block] = set()
-slow = pytest.mark.slow
+release = pytest.mark.release
 
 
 def runs(section: str, *names: str) -> pytest.MarkDecorator:

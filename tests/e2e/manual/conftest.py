@@ -1,19 +1,37 @@
-"""Fixtures, the check that a test runs the blocks that it claims, and the summary."""
+"""Fixtures, and the check that a test runs the blocks that it claims."""
 
 import os
 import shlex
+import subprocess
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
+
+from lab.buckets import KEYS
 from lab.loopback import CHECKOUT
-from lab.manual import Block, all_blocks
-from lab.reference.deployment import Deployment, Variant
+from lab.machine import add_bazel, add_programs, own_hosts
+from lab.manual import Block
+from lab.reference.deployment import NAME, Deployment, Variant
+from lab.settings import BINARY, TRIAL
 from lab.tasks import wait_for
 
 from .machine import Machine
 
-passed_blocks: set[Block] = set()
+# What the tests of the release tier need besides.
+RELEASE_TOOLS = ("moto", "aws", "other_clients", "cmake", "proxies", "prometheus", "helm", "kube-api", "npm", "jq", "archivers")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def printed_names(work: Path) -> None:
+    """The printed hosts are this machine, and the printed programs are on its PATH."""
+    # A private address, for nodes without --listen.
+    subprocess.run(["ip", "address", "add", "10.0.0.1/24", "broadcast", "+", "dev", "lo"], check=True)
+    own_hosts(work, NAME, more_lines="10.0.0.1 host node1 node2")
+    stand_ins = Path(__file__).with_name("stand-ins").iterdir()
+    programs = add_programs(work, TRIAL / "bbb", CHECKOUT / "packaging/aws/bbb-autoscale", Path("/usr/bin/python3"), *stand_ins)
+    (programs / "buildbuildbuild").symlink_to(BINARY)
+    add_bazel(work)
 
 
 @pytest.fixture
@@ -36,7 +54,7 @@ def tls(machine: Machine) -> str:
 @pytest.fixture
 def s3(machine: Machine) -> str:
     """MinIO in place of Amazon, with the bucket `builds`. Returns a curl command that signs its request."""
-    machine.environment |= {name: os.environ[name] for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")}
+    machine.environment |= KEYS
     machine.environment["AWS_ENDPOINT_URL"] = "http://127.0.0.1:9000"
     server = shlex.join(["env", f"BBB_CLIENTS={os.environ['BBB_CLIENTS']}", f"{CHECKOUT}/scripts/s3-server"])
     machine.spawn(f"mkdir ~/s3 && {server} minio ~/s3 9000")
@@ -56,9 +74,9 @@ def site(request: pytest.FixtureRequest, machine: Machine, s3: str) -> Deploymen
     return site
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "node_flags: what a page adds to the nodes of the reference cluster")
-    config.addinivalue_line("markers", "slow: runs only in the release tier")
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("release"):
+        item.add_marker(pytest.mark.tools(*RELEASE_TOOLS))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -67,17 +85,4 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
     if not pyfuncitem.path.match("test_validation.py"):
         blocks = [argument for argument in pyfuncitem.funcargs.values() if isinstance(argument, Block)]
         assert [str(block) for block in blocks if not block.was_taken()] == [], "the test claims blocks that it does not run"
-        passed_blocks.update(blocks)
     return result
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    blocks = all_blocks()
-    for block in blocks:
-        if block.not_run:
-            terminalreporter.line(f"not run: {block}: {block.not_run}")
-    left = [block for block in blocks if not block.is_marked and block not in passed_blocks]
-    terminalreporter.line(
-        f"Of {len(blocks)} blocks, {len(passed_blocks)} ran, {sum(bool(block.run_by) for block in blocks)} are marked 'run by',"
-        f" {sum(bool(block.not_run) for block in blocks)} are marked 'not run', and {len(left)} are in deselected or failed tests."
-    )

@@ -19,7 +19,7 @@ def problem_of(block: Block) -> str | None:
 
 
 def other_suites() -> set[str]:
-    return {"packages"} | {script.parent.name for script in CHECKOUT.glob("tests/e2e/*/suite")} - {"manual"}
+    return {"packages"} | {folder.name for folder in CHECKOUT.glob("tests/e2e/*/")} - {"manual"}
 
 
 def main(pages: list[str]) -> None:

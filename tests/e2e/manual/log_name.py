@@ -5,9 +5,9 @@ import sys
 from pathlib import Path
 
 import grpc
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2 as reapi
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2_grpc as services
+
 from lab.actions import Action
+from lab.protos import reapi, services
 
 
 def main(script: str) -> None:

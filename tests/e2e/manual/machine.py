@@ -23,7 +23,7 @@ EXECUTOR = "--remote_executor=grpc://HOST:1234"
 class Machine(ExitStack):
     def __init__(self, home: Path) -> None:
         super().__init__()
-        assert os.environ.get("BBB_INSIDE"), "the manual's commands may run only in the namespaces of the suite"
+        assert Path("/etc/hosts").samefile(Path(os.environ["BBB_WORK"], "hosts")), "this needs the suite's own mounts"
         self.home = home
         self.environment = {"PATH": os.environ["PATH"], "HOME": str(home), "USER": "dev1", "AWS_EC2_METADATA_DISABLED": "true"}
         self._job_numbers = count(1)

@@ -4,7 +4,7 @@ from lab.manual import Block
 from lab.reference.deployment import Deployment
 from lab.shell import commands
 
-from .claims import runs, slow
+from .claims import release, runs
 from .machine import Machine
 from .output import find
 
@@ -35,7 +35,7 @@ def test_readers_and_writers(machine: Machine, node: Block) -> None:
     assert [int(machine.run(f"curl -sS {STATUS} http://HOST:1234{ENTRY} -H x-key:{it}")) for it in requests] == [200, 403, 200, 401]
 
 
-@slow
+@release
 @runs("docs/how-to/identities.md#start-with-named-tokens", "create")
 @runs("docs/how-to/rotate-keys.md", "withdraw")
 def test_leaked_token(machine: Machine, site: Deployment, create: Block, withdraw: Block) -> None:
@@ -50,7 +50,7 @@ def test_leaked_token(machine: Machine, site: Deployment, create: Block, withdra
     assert [writes(machine, token) for token in (leaked, second)] == [False, True]
 
 
-@slow
+@release
 @runs("docs/how-to/remove-bad-results.md#distrust-one-writer", "examples")
 def test_distrust_a_writer(machine: Machine, site: Deployment, examples: Block) -> None:
     writer = site.workers[0]
@@ -61,7 +61,7 @@ def test_distrust_a_writer(machine: Machine, site: Deployment, examples: Block) 
     assert hits_after_each(machine, site, others) == [True, False, False, True]
 
 
-@slow
+@release
 @runs("docs/how-to/remove-bad-results.md#set-a-cutoff", "examples")
 def test_cutoff(machine: Machine, site: Deployment, examples: Block) -> None:
     assert writes(machine, site.new_token("ci/main"))

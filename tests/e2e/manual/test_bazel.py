@@ -5,15 +5,16 @@ import shlex
 import uuid
 
 import pytest
+
 from lab.manual import Block
 from lab.reference.deployment import Deployment
 from lab.tasks import wait_for
 
-from .claims import runs, slow
+from .claims import release, runs
 from .machine import Machine
 from .output import link_in
 
-pytestmark = [slow, pytest.mark.usefixtures("site")]
+pytestmark = [release, pytest.mark.usefixtures("site")]
 
 
 @runs("docs/how-to/build-events.md", "bazelrc", "build")

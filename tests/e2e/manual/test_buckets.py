@@ -5,11 +5,11 @@ import shlex
 from lab.loopback import CHECKOUT
 from lab.manual import Block
 
-from .claims import runs, slow
+from .claims import release, runs
 from .machine import EXECUTOR, Machine
 from .output import find, shows
 
-pytestmark = slow
+pytestmark = release
 SETTINGS = "/etc/default/buildbuildbuild"
 
 
@@ -51,7 +51,7 @@ def test_released_bucket(machine: Machine, exec_root: Block, upgrade: Block) -> 
     machine.replace_folder("/etc/default")
     machine.append(SETTINGS, f"BBB_BUCKET={machine.home}/bucket\nBBB_CACHE_DIR={machine.home}/cache\n")
     machine.run(f"mkdir ~/bucket && tar -C ~/bucket -xf {shlex.quote(str(CHECKOUT))}/tests/released/bucket-1.tar.zst")
-    machine.node(f"--config={SETTINGS}", exec_root.take()).expect("format 1")
+    machine.node(f"--config={SETTINGS}", exec_root.take()).expect("Upgrading the bucket from format 1")
     assert "format 2" in machine.run(upgrade.take())
     machine.append("BUILD.bazel", 'genrule(name = "where", outs = ["out"], cmd = "pwd | tee $@")')
     assert "\n/bbb-exec-root\n" in machine.build(EXECUTOR, "//:where")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from lab.manual import Block
 
-from .claims import runs, slow
+from .claims import release, runs
 from .machine import Machine
 from .output import find, link_in
 
@@ -69,7 +69,7 @@ def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -
     assert "token:dev/dev1" in machine.run("buildbuildbuild whoami")
 
 
-@slow
+@release
 @runs("docs/start/cluster.md#with-a-key-of-your-own", "node")
 def test_own_key(machine: Machine, s3: str, node: Block) -> None:
     first = machine.start(node.take())
@@ -78,7 +78,7 @@ def test_own_key(machine: Machine, s3: str, node: Block) -> None:
     first.expect("Member joined")
 
 
-@slow
+@release
 @runs("docs/how-to/discovery.md", "by_bucket", "by_address")
 def test_discovery(machine: Machine, s3: str, by_bucket: Block, by_address: Block) -> None:
     machine.environment["BBB_AUTOJOIN_UDP"] = "false"

@@ -5,16 +5,17 @@ import sys
 import uuid
 
 import pytest
+
 from lab.loopback import CHECKOUT
 from lab.manual import Block
 from lab.reference.deployment import Deployment
 from lab.tasks import wait_for
 
-from .claims import runs, slow
+from .claims import release, runs
 from .machine import Machine
 from .output import command_and_sample, shows
 
-pytestmark = [slow, pytest.mark.usefixtures("site")]
+pytestmark = [release, pytest.mark.usefixtures("site")]
 RECORDED = "--build_metadata=USER=dev1 --build_metadata=BRANCH_NAME=main"
 
 

@@ -4,14 +4,15 @@ import re
 import shlex
 
 import pytest
+
 from lab.loopback import CHECKOUT
 from lab.manual import Block
 from lab.tasks import wait_for
 
-from .claims import runs, slow
+from .claims import release, runs
 from .machine import Machine
 
-pytestmark = slow
+pytestmark = release
 WORKLOADS = ["statefulset.apps/buildbuildbuild-cache", "deployment.apps/buildbuildbuild-workers"]
 
 

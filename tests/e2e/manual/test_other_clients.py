@@ -1,9 +1,10 @@
 """Clients of the Remote Execution API other than Bazel."""
 
 import pytest
+
 from lab.manual import Block
 
-from .claims import runs, slow
+from .claims import release, runs
 from .job import Failed, Job
 from .machine import Machine
 
@@ -21,21 +22,21 @@ def node(machine: Machine) -> Job:
     return machine.node()
 
 
-@slow
+@release
 @runs("docs/start/other-clients.md#siso", "build")
 def test_siso(machine: Machine, node: Job, build: Block) -> None:
     machine.run(f"cd out\n{build.take()}")
     node.expect(RAN)
 
 
-@slow
+@release
 @runs("docs/start/other-clients.md#recc", "build")
 def test_recc(machine: Machine, node: Job, build: Block) -> None:
     machine.run(build.take())
     node.expect(RAN)
 
 
-@slow
+@release
 @runs("docs/start/other-clients.md#cmake", "build")
 def test_cmake(machine: Machine, node: Job, build: Block) -> None:
     machine.run("cp -r . ~/elsewhere")
@@ -46,7 +47,7 @@ def test_cmake(machine: Machine, node: Job, build: Block) -> None:
     assert machine.run("build/hello") == "printed\n"
 
 
-@slow
+@release
 @runs("docs/start/other-clients.md#justbuild", "build")
 def test_justbuild(machine: Machine, node: Job, build: Block) -> None:
     # It builds the first target of the alphabet.
@@ -62,7 +63,7 @@ def test_login(machine: Machine, tls: str, login: Block) -> None:
     assert "--credential_helper=host=" in machine.run(login.take())
 
 
-@slow
+@release
 def test_a_login_for_port_443_is_not_sent_to_port_80(machine: Machine, tls: str) -> None:
     """Bazel asks its helper the same for both addresses."""
     machine.node(tls, "--required_header=x-key=open-sesame --port=443")

@@ -3,13 +3,14 @@
 import hashlib
 
 import pytest
+
 from lab.manual import Block
 
-from .claims import runs, slow
+from .claims import release, runs
 from .job import Failed
 from .machine import Machine
 
-pytestmark = [slow, pytest.mark.usefixtures("site")]
+pytestmark = [release, pytest.mark.usefixtures("site")]
 
 
 @runs("docs/how-to/other-tools.md#connect-a-tool", "setup")

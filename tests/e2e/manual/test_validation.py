@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+
 from lab.manual import Block, all_blocks, blocks
 
 from .job import Failed

@@ -3,17 +3,18 @@
 import uuid
 
 import pytest
+
 from lab.manual import Block
 from lab.reference.deployment import Deployment
 from lab.shell import commands
 from lab.tasks import wait_for
 
-from .claims import runs, slow
+from .claims import release, runs
 from .job import Failed
 from .machine import Machine
 from .output import command_and_sample, find, shows
 
-pytestmark = [slow, pytest.mark.usefixtures("site")]
+pytestmark = [release, pytest.mark.usefixtures("site")]
 
 
 @runs("docs/how-to/external-workers.md#add-an-external-worker", "rule", "attach")

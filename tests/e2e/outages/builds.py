@@ -105,7 +105,7 @@ class Build:
         return list(self._workspace.parent.glob(f"bases/*-{self._server}/execroot/_main/bazel-out/*/bin/{self._name}/{pattern}"))
 
     def _bazel(self, *words: str) -> subprocess.Popen[bytes]:
-        command = ["bash", "-c", 'bazel_raw "$@"', "bash", self._server, *words, "--color=no", "--curses=no", "--show_timestamps"]
+        command = ["env", f"bazel_base={self._server}", "bazel", *words, "--color=no", "--curses=no", "--show_timestamps"]
         with self._log.open("a") as log:
             print("\f", file=log, flush=True)
             return subprocess.Popen(command, cwd=self._workspace, stdout=log, stderr=log, process_group=0)

@@ -12,12 +12,13 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Literal
 
-from builds import Build
-from faults import crowded, dropped, frozen
 from lab.loopback import HOST
 from lab.node import Node
 from lab.reference.deployment import SLOTS, Deployment
 from lab.reference.servers import until
+
+from .builds import Build
+from .faults import crowded, dropped, frozen
 
 # The empty blob, which a node serves without its bucket.
 BLOB = "/cas/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"

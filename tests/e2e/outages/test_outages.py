@@ -11,15 +11,26 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from builds import CHAINS, LEVELS, RAN_AGAIN, Build
-from drills import DRILLS, Drill, link_to_the_leader_is_cut, other_programs_crowd_a_worker
-from faults import dropped, own_disk, small_machine
-from lab.loopback import free_port
-from lab.reference.deployment import Deployment, Variant
-from lab.reference.servers import until
 
-IS_LONG = os.environ.get("BBB_LONG") == "yes"
+from lab.buckets import S3Server
+from lab.loopback import free_port
+from lab.machine import add_bazel, own_hosts
+from lab.reference.deployment import NAME, Deployment, Variant
+from lab.reference.servers import until
+from lab.settings import IS_LONG
+
+from .builds import CHAINS, LEVELS, RAN_AGAIN, Build
+from .drills import DRILLS, Drill, link_to_the_leader_is_cut, other_programs_crowd_a_worker
+from .faults import dropped, own_disk, small_machine
+
 OUTAGE_S = 600 if IS_LONG else 70
+
+
+@pytest.fixture(scope="module", autouse=True)
+def machine(work: Path, gates: Path, minio: S3Server) -> None:
+    own_hosts(work, NAME)
+    add_bazel(work)
+    os.environ.update(GATES=str(gates), S3_PORT=str(minio.port))
 
 
 @pytest.fixture
@@ -46,10 +57,12 @@ def site(balancer: str, drill: Drill, cleanup: ExitStack, monkeypatch: pytest.Mo
 def check_nothing_is_lost(site: Deployment, acknowledged_levels: dict[Build, int]) -> None:
     for node in [site.external, *reversed(site.nodes)]:
         site.stop(node)
+    # If a refusal ends between the writes of a result and of its outputs, the client gets the result, and the node warns.
+    uncached = sum(node.log().count("Failed to cache the result") for node in site.buckets)
     new = site.add_node(slots=0)
     for build, levels in acknowledged_levels.items():
         build.run(site.bazel_flags(new.port, "cache"), levels)
-        assert build.hits() == CHAINS * levels, build.log()
+        assert CHAINS * levels - min(uncached, CHAINS) <= build.hits() <= CHAINS * levels, build.log()
     site.command("bucket", "check", f"--config={site.folder}/this-machine.env")
 
 

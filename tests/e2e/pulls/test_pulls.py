@@ -11,14 +11,18 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-import registry
+
 from lab import loopback
 from lab.actions import Action
+from lab.machine import make_certificate, own_hosts
 from lab.node import ExternalWorker, Node
 from lab.outcome import Outcome, execute
+from lab.processes import bind
+from lab.settings import BINARY, CLIENTS, RUNS
 
-BINARY = Path(os.environ["BBB_BINARY"])
-WORK = Path(os.environ["BBB_WORK"])
+from . import registry
+
+WORK = RUNS / "pulls"
 DB = "registry.test/db"
 INDEX = registry.push_attested("17")
 POLICY = 'rule = [{token = "worker", rights = ["work"]}, {token = "client", rights = ["execute", "containers"]}]'
@@ -35,6 +39,11 @@ def token(node: Node, name: str) -> str:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
+    # Docker uses no proxy for an address on loopback, so the registry needs a name.
+    own_hosts(WORK, "registry.test")
+    make_certificate(WORK, "DNS:registry.test")
+    # The actions' image links to this folder, which spares the workers the unpacking.
+    bind(Path(os.environ.get("BBB_DOCKER_ROOT", CLIENTS / "docker-image"), "usr"), "/opt")
     registry.start(WORK / "certificate.pem", WORK / "key.pem")
     (WORK / "policy.toml").write_text(POLICY)
     docker = ["--sandbox_containers", "--image_folder=/opt"]

@@ -12,7 +12,7 @@ busy_workers() {
   members "${workers[@]}"
   agreed 60 || die "the nodes form no cluster"
   touch "$work/busy"
-  PYTHONPATH=$root/tests "$clients/buildstream/bin/python" "$root/tests/e2e/rule_sets/neighbours.py" "${node_port[two]}" "$work/busy" \
+  PYTHONPATH=$root/tests "$python_of_lab" "$root/tests/e2e/rule_sets/neighbours.py" "${node_port[two]}" "$work/busy" \
     "${workers[@]}" >"$work/neighbours" &
   neighbours=$!
 }

@@ -3,24 +3,28 @@
 # mypy: allow-untyped-decorators
 
 import asyncio
-import os
 import subprocess
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
 from lab.actions import Action
 from lab.node import Node
 from lab.outcome import execute
+from lab.processes import bind
+from lab.settings import BINARY, CLIENTS
 
 RUNTIMES = tomllib.loads(Path(__file__).with_name("runtimes.toml").read_text())
 TIMEOUT_S = 600
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
-    node = Node(Path(os.environ["BBB_BINARY"]), Path(os.environ["BBB_WORK"], "node"), 1, [], "true")
+def node(work: Path) -> Iterator[Node]:
+    # Actions see /opt without a flag.
+    bind(CLIENTS, "/opt")
+    node = Node(BINARY, work / "node", 1, [], "true")
     try:
         asyncio.run(node.start([]))
         yield node

@@ -8,7 +8,8 @@ from urllib.request import ProxyHandler, build_opener
 
 from lab.bazel import Bazel
 from lab.tasks import wait_for
-from test_toolchain import REMOTE, new_workspace, set_up
+
+from .test_toolchain import REMOTE, new_workspace, set_up
 
 
 def recorded(build: str) -> dict[str, int]:

@@ -12,9 +12,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from lab.bazel import Bazel
 
-WORK = Path(os.environ["BBB_WORK"])
+from lab.bazel import Bazel
+from lab.settings import RUNS
+
+WORK = RUNS / "toolchain"
 MODULES = Path(os.environ["BBB_CLIENTS"]) / "rule-sets/modules"
 REMOTE = "--config=remote"
 

@@ -11,8 +11,8 @@ import time
 from ..actions import Action, Tree
 from ..build_events import publishing_events
 from ..client import WrongAnswer
-from ..cluster import Cluster, new_cluster
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 from ..tasks import map_concurrently
 from . import FOUR_DAYS_S, USE_RECORDING_S
 
@@ -26,11 +26,11 @@ async def measure(run: Run) -> None:
     headers = Tree({f"h{number}.h": os.urandom(2000) for number in range(50)})
     actions = [compilation(number, headers) for number in range(run.scaled(ACTIONS))]
 
-    async def start(cluster: Cluster) -> None:
+    async def start(cluster: SlowCluster) -> None:
         front, *_ = await cluster.add_nodes(4, 4, 4)
         await cluster.client(front).upload(headers.blobs.values())
 
-    async def build(cluster: Cluster, case: str, expect_hits: bool, deferred_s: float = 0) -> None:
+    async def build(cluster: SlowCluster, case: str, expect_hits: bool, deferred_s: float = 0) -> None:
         client = cluster.client(cluster.running()[0])
         began = time.time()
         async with publishing_events(client):

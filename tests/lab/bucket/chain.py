@@ -5,9 +5,9 @@ from statistics import median
 
 from ..actions import Action, Digest
 from ..client import Client, Result, WrongAnswer
-from ..cluster import Cluster, new_cluster
 from ..node import Node
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 from ..traffic import READS, Traffic
 
 LENGTH = 30
@@ -41,7 +41,7 @@ async def build_chain(client: Client, length: int) -> list[Result]:
     return results
 
 
-async def measure_chain(run: Run, cluster: Cluster, node: Node, case: str, expect_hits: bool) -> None:
+async def measure_chain(run: Run, cluster: SlowCluster, node: Node, case: str, expect_hits: bool) -> None:
     began = time.time()
     results = await build_chain(cluster.client(node), run.scaled(LENGTH, least=3))
     traffic = await cluster.bucket.traffic(began)

@@ -4,9 +4,9 @@ import os
 import random
 
 from ..actions import Action, Digest
-from ..cluster import Cluster, new_cluster
 from ..node import Node
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 
 OUTPUT_BYTES = 100_000_000
 QUIET_S = 1
@@ -41,6 +41,6 @@ async def measure(run: Run) -> None:
             )
 
 
-async def received_bytes(cluster: Cluster, node: Node) -> int:
+async def received_bytes(cluster: SlowCluster, node: Node) -> int:
     """The bytes of the cache that the node has read so far, from other nodes and from the bucket."""
     return await node.peer_bytes() + (await cluster.bucket.traffic(since=0)).of_cache().of_node(node.name).read_bytes()

@@ -5,10 +5,10 @@ import time
 from dataclasses import replace
 
 from ..actions import Action, Tree
-from ..cluster import Cluster, new_cluster
 from ..node import Node
 from ..runner import Run
 from ..slow_bucket import AMAZON
+from ..slow_cluster import SlowCluster, new_cluster
 
 SMALL_FILES = 20_000
 FILES_PER_FOLDER = 16
@@ -22,7 +22,7 @@ async def measure(run: Run) -> None:
     toolchain = Tree(files | {f"bin/tool{number}": random.Random(number).randbytes(large_bytes) for number in range(LARGE_FILES)})
     paths = " ".join(list(files)[::100])
 
-    async def execute(cluster: Cluster, front: Node, worker: Node, case: str) -> None:
+    async def execute(cluster: SlowCluster, front: Node, worker: Node, case: str) -> None:
         action = Action(f"cd tools && cat {paths} >../out # {case}", {"tools": toolchain}, ["out"])
         client = cluster.client(front)
         await client.upload(action.blobs.values())

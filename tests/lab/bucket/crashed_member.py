@@ -5,8 +5,8 @@ import time
 
 from ..actions import Action
 from ..client import WrongAnswer
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 
 WATCHED_S = 30
 PAUSE_S = 0.05

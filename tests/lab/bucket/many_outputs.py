@@ -5,9 +5,9 @@ from statistics import median
 
 from ..actions import Action
 from ..client import Client, WrongAnswer
-from ..cluster import Cluster
 from ..runner import Run
 from ..scheduling.external import TOKEN, cluster_with_policy
+from ..slow_cluster import SlowCluster
 
 OUTPUTS = 3000
 ROUNDS = 3
@@ -25,7 +25,7 @@ async def measure(run: Run) -> None:
             run.report(f"{count:,} outputs of {case}", result, f"medians of {ROUNDS}")
 
 
-async def store_outputs(cluster: Cluster, client: Client, worker: str, count: int) -> tuple[float, int]:
+async def store_outputs(cluster: SlowCluster, client: Client, worker: str, count: int) -> tuple[float, int]:
     """Returns the seconds, and how many writes of packs followed each other."""
     script = f"for n in $(seq {count}); do echo {time.time()} $n >o$n; done"
     action = Action(script, {}, [f"o{n}" for n in range(1, count + 1)], {"worker-name": worker})

@@ -7,8 +7,8 @@ import statistics
 
 from ..actions import Action, Tree
 from ..client import WrongAnswer
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 from .cold_worker import small_files
 
 FILES = 50_000

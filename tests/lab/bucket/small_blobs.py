@@ -8,14 +8,13 @@ from collections.abc import Awaitable
 from statistics import median
 
 import grpc
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2 as reapi
-from buildstream._protos.build.bazel.remote.execution.v2 import remote_execution_pb2_grpc as services
 
 from ..actions import Digest
 from ..client import CHANNEL_OPTIONS, DEADLINE_S, WrongAnswer
-from ..cluster import Cluster, new_cluster
 from ..loopback import HOST
+from ..protos import reapi, services
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 from ..tasks import map_concurrently
 from . import FOUR_DAYS_S, USE_RECORDING_S
 
@@ -33,7 +32,7 @@ async def measure(run: Run) -> None:
             await measure_cluster(run, cluster, size)
 
 
-async def measure_cluster(run: Run, cluster: Cluster, size: str) -> None:
+async def measure_cluster(run: Run, cluster: SlowCluster, size: str) -> None:
     front = cluster.running()[0]
     blobs = [os.urandom(BLOB_BYTES) for _ in range(run.scaled(BLOBS, least=2))]
     digests = [Digest.of(data) for data in blobs]

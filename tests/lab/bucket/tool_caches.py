@@ -11,8 +11,8 @@ from collections.abc import Awaitable
 from pathlib import Path
 
 from .. import loopback, tasks
-from ..cluster import Cluster, Setup, new_cluster
 from ..node import Node
+from ..slow_cluster import Setup, SlowCluster, new_cluster
 from .counts import report, report_requests
 
 CLIENTS = 1000
@@ -64,7 +64,7 @@ async def unless_refused(exchanging: Awaitable[tuple[int, str]]) -> tuple[int, s
         return 0, ""
 
 
-async def count_misses(cluster: Cluster, first: Node, second: Node) -> None:
+async def count_misses(cluster: SlowCluster, first: Node, second: Node) -> None:
     def paths(word: str) -> list[str]:
         return [f"/{folder}/{hashlib.sha256(f'{word}{number}'.encode()).hexdigest()}" for folder in FOLDERS for number in range(100)]
 
@@ -145,4 +145,4 @@ class Relay:
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     binary, folder = sys.argv[1:]
-    tasks.run(main(Setup(Path(binary).resolve(), bucket_format=2, folder=Path(folder).resolve())))
+    tasks.run(main(Setup(Path(binary).resolve(), folder=Path(folder).resolve())))

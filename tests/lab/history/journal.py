@@ -7,9 +7,9 @@ import time
 from collections.abc import Sequence
 
 from .. import loopback
-from ..cluster import Cluster
 from ..node import Node
 from ..slow_bucket import NAME, PREFIX
+from ..slow_cluster import SlowCluster
 from ..tasks import wait_until
 from .company import US
 
@@ -24,7 +24,7 @@ POLL_S = 1
 
 
 class Journal:
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SlowCluster) -> None:
         self._cluster = cluster
         self._segments = 0
         self.rows = dict.fromkeys(TABLE_BITS, 0)

@@ -9,9 +9,9 @@ from statistics import median
 from .. import loopback
 from ..actions import Action
 from ..client import WrongAnswer
-from ..cluster import Cluster, new_cluster
 from ..node import Node
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 from ..traffic import Traffic
 from .company import BUILD_S, ROWS_PER_S, US, Wave, build_row, columns
 from .journal import NODE_FLAGS, Journal
@@ -65,7 +65,7 @@ async def measure(run: Run) -> None:
             run.report(f"{case}: adding a tenth", f"rewrites {rewritten / MIB:.0f} MiB", f"of {len(files)} files")
 
 
-async def record(cluster: Cluster, journal: Journal, seconds: range) -> list[SmallBuild]:
+async def record(cluster: SlowCluster, journal: Journal, seconds: range) -> list[SmallBuild]:
     """Writes the peak. A few users build in its first half, edit, and build in the second. Returns their second builds."""
     halves = seconds[: len(seconds) // 2], seconds[len(seconds) // 2 :]
     builds = [SmallBuild(f"sample{number}", half) for half in halves for number in range(SAMPLES)]
@@ -83,7 +83,7 @@ async def record(cluster: Cluster, journal: Journal, seconds: range) -> list[Sma
     return builds[SAMPLES:]
 
 
-async def measure_new_node(run: Run, case: str, cluster: Cluster, journal: Journal, builds: list[SmallBuild]) -> None:
+async def measure_new_node(run: Run, case: str, cluster: SlowCluster, journal: Journal, builds: list[SmallBuild]) -> None:
     began = time.time()
     (node,) = await cluster.add_nodes(0)
     await journal.wait_for_index(node, ["invocations"])
@@ -117,5 +117,5 @@ async def why(run: Run, node: Node, build: str) -> bytes:
     return (await process.communicate())[0]
 
 
-async def action_files(cluster: Cluster, kind: str, since: float) -> Traffic:
+async def action_files(cluster: SlowCluster, kind: str, since: float) -> Traffic:
     return Traffic(request for request in (await cluster.bucket.traffic(since)).of_kind(kind) if "/tables/actions/" in request.key)

@@ -8,8 +8,8 @@ from itertools import islice
 from statistics import median
 
 from .. import loopback
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 from .company import BUILD_S, Wave
 from .journal import NODE_FLAGS, Journal
 

@@ -14,12 +14,13 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-from ..loopback import HOST
+from ..buckets import KEYS
+from ..loopback import HOST, is_listening
 from ..node import ExternalWorker, Node
+from ..settings import BINARY
 from ..tasks import wait_for
-from .servers import TIMEOUT_S, BucketProxy, Prometheus, Servers, is_listening, until
+from .servers import TIMEOUT_S, BucketProxy, Prometheus, Servers, until
 
-BINARY = Path(os.environ["BBB_BINARY"])
 SLOTS = 2
 NAME, PORT = "builds.example.com", 443
 
@@ -121,7 +122,7 @@ class Deployment:
     # What an operator does and sees
 
     def init(self, *flags: str) -> None:
-        subprocess.run([BINARY, "init", f"--dir={self.folder}", *flags], stdout=subprocess.DEVNULL, check=True)
+        subprocess.run([BINARY, "init", f"--dir={self.folder}", *flags], env=os.environ | KEYS, stdout=subprocess.DEVNULL, check=True)
 
     def attempt(self, *words: str) -> subprocess.CompletedProcess[str]:
         environment = self.admin | {"HOME": str(self.folder)}

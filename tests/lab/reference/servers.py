@@ -1,7 +1,6 @@
 """The servers around the nodes: load balancers and Prometheus with the files that we ship, and proxies that break the bucket."""
 
 import json
-import os
 import re
 import socket
 import subprocess
@@ -12,9 +11,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import quote
 
-from ..loopback import CHECKOUT, HOST, free_port
+from ..loopback import CHECKOUT, HOST, free_port, is_listening
+from ..settings import CLIENTS
 
-CLIENTS = Path(os.environ["BBB_CLIENTS"])
 TIMEOUT_S = 240
 # Each node reaches MinIO through such a proxy of its own.
 BUCKET_PROXY = """
@@ -42,11 +41,6 @@ def until(what: str, condition: Callable[[], object]) -> float:
             raise TimeoutError(f"waited {TIMEOUT_S} s until {what}")
         time.sleep(0.5)
     return time.monotonic() - began
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex((HOST, port)) == 0
 
 
 class Servers:

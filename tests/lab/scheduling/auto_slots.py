@@ -5,8 +5,8 @@ import os
 import time
 
 from ..actions import Action
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 
 SCRIPTS = {"wait": "sleep 1", "compute": "head -c 200M /dev/zero | sha256sum"}
 ACTIONS_PER_CORE = 20

@@ -14,8 +14,8 @@ from .. import loopback
 from ..actions import Action, Tree
 from ..bucket.cold_worker import small_files
 from ..client import CHANNEL_OPTIONS, Client
-from ..cluster import Cluster, new_cluster
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 from ..tasks import wait_until
 
 ROUND_TRIP_MS = 40
@@ -39,7 +39,7 @@ rights = ["execute", "pages"]
 
 
 @asynccontextmanager
-async def cluster_with_policy(run: Run) -> AsyncIterator[Cluster]:
+async def cluster_with_policy(run: Run) -> AsyncIterator[SlowCluster]:
     run.setup.folder.mkdir(parents=True)
     policy = run.setup.folder / "policy.toml"
     policy.write_text(POLICY)

@@ -6,8 +6,8 @@ import secrets
 import time
 
 from ..actions import Action
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 from .background import keeping_busy
 
 SLOTS = (0, 4, 4)

@@ -4,8 +4,8 @@ import os
 import time
 
 from ..actions import Action
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 from .background import keeping_busy
 
 SLOTS = 8

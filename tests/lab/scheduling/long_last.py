@@ -5,8 +5,8 @@ import time
 
 from ..actions import Action
 from ..client import Client
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 
 SHORT_COUNT, SHORT_S = 200, 1
 LONG_COUNT, LONG_S = 2, 25

@@ -5,9 +5,9 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..cluster import new_cluster
 from ..node import Node
 from ..runner import Run
+from ..slow_cluster import new_cluster
 
 SIZES = (6, 24, 100)
 # Longer than the connections of the cluster's formation stay open.

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ..actions import Action
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 
 LIMIT_MIB = 1024
 COUNT = 16

@@ -4,9 +4,9 @@ import time
 
 from ..actions import Action, Tree
 from ..bucket.cold_worker import small_files
-from ..cluster import Cluster, new_cluster
 from ..node import Node
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 from ..tasks import wait_until
 
 FILES = 20_000
@@ -17,7 +17,7 @@ LOAD_TIMEOUT_S = 120
 async def measure(run: Run) -> None:
     toolchain = Tree(small_files(run.scaled(FILES, least=1000)))
 
-    async def time_to_start(cluster: Cluster, front: Node, name: str) -> float:
+    async def time_to_start(cluster: SlowCluster, front: Node, name: str) -> float:
         action = Action("true", {"tools": toolchain, "source": name.encode()})
         client = cluster.client(front)
         await client.upload(action.blobs.values())

@@ -15,9 +15,9 @@ from contextlib import contextmanager, suppress
 from .. import loopback
 from ..actions import Action
 from ..client import Client
-from ..cluster import Cluster, new_cluster
 from ..node import Node
 from ..runner import Run
+from ..slow_cluster import SlowCluster, new_cluster
 
 DAY_S = 480
 BUILDS = 160
@@ -37,7 +37,7 @@ SLOT_WAITS = ("30s", "5s")
 class Fleet:
     """The workers, and the autoscaler that follows the cluster's signal. It starts one worker at each of its turns."""
 
-    def __init__(self, cluster: Cluster, front: Node, tasks: asyncio.TaskGroup) -> None:
+    def __init__(self, cluster: SlowCluster, front: Node, tasks: asyncio.TaskGroup) -> None:
         self.paid_slot_s = dict.fromkeys(["starting", "serving", "draining"], 0.0)
         self.reclaimed = 0
         self.started = 0

@@ -3,8 +3,8 @@
 import time
 
 from ..actions import Action, Digest
-from ..cluster import new_cluster
 from ..runner import Run
+from ..slow_cluster import new_cluster
 from ..tasks import map_concurrently
 
 COUNT = 200

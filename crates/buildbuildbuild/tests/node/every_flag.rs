@@ -14,11 +14,17 @@ use clap::CommandFactory as _;
 #[test]
 fn every_flag_of_the_node_is_in_a_test() {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
-    let runner = fs::read_to_string(root.join("tests/e2e/run")).unwrap();
-    let (suites, _) = runner.split_once("\nmain_suites=(").unwrap().1.split_once(')').unwrap();
     let mut code = code_in(&root.join("crates/buildbuildbuild/tests/node"));
     code += &code_in(&root.join("scripts/s3.sh"));
-    code.extend(suites.split_whitespace().map(|it| code_in(&root.join("tests/e2e").join(it))));
+    for suite in fs::read_dir(root.join("tests/e2e")).unwrap() {
+        let suite = suite.unwrap().path();
+        let head = ["suite", "__init__.py"].map(|name| fs::read_to_string(suite.join(name)));
+        let is_main =
+            |head: &String| !head.contains("mark: release") && !head.contains("mark.release");
+        if head.iter().flatten().any(is_main) {
+            code += &code_in(&suite);
+        }
+    }
     let words: Vec<_> =
         code.split(|it: char| !it.is_alphanumeric() && !"-_".contains(it)).collect();
     let command = Flags::command();

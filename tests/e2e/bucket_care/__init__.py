@@ -1,0 +1,5 @@
+"""Bazel builds in a loop on three nodes and MinIO, while objects and files are deleted, a repair runs and a quota is reached."""
+
+import pytest
+
+pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "minio"), pytest.mark.warns]

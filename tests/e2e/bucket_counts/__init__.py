@@ -1,0 +1,1 @@
+"""Counts requests and bytes, on small versions of the experiments of `scripts/bench bucket`. Nothing is timed."""

@@ -1,0 +1,10 @@
+"""Bazel builds on the cluster of docs/how-to/production.md while a disk hangs, a link is cut or the bucket fails."""
+
+import pytest
+
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.together,
+    pytest.mark.root,
+    pytest.mark.tools("bazel", "minio", "proxies", "prometheus", "network"),
+]
