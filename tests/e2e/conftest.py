@@ -113,6 +113,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         subprocess.run(["bash", "-c", '. "$0" && remove_trees "$1"', SUITES.parents[1] / "scripts/lib.sh", work], check=True)
         work.mkdir(parents=True)
         os.environ["BBB_WORK"] = str(work)
+        # The workers of pytest have it from readline, and `ps` would cut its lines there.
+        os.environ.pop("COLUMNS", None)
         # Clients behave differently under CI. A script needs the variable to know that it may skip nothing, and unsets it itself.
         if not is_script:
             for name in ("CI", "http_proxy", "https_proxy", "all_proxy", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"):
