@@ -87,5 +87,5 @@ async def test_a_worker_with_a_full_disk_returns_its_tasks(site: Site) -> None:
 async def test_an_action_that_suits_no_worker_fails_with_the_reason(site: Site) -> None:
     notes = await site.load("--seed=8", "--count=1", "--concurrency=1", "--property=OSFamily=amiga")
     assert "failure=FailedPrecondition" in notes
-    assert re.search(r"failure=.*\bn[012]\b", notes), "it names the closest worker"
+    assert re.search(r"failure=.*nearest_is_n[012],", notes)
     assert "OSFamily" in notes
