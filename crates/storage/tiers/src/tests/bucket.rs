@@ -27,16 +27,11 @@ struct Node {
 
 impl Node {
     async fn new(shared: &Arc<InMemory>, limit_bytes: u64) -> Self {
-        Self::with_deadline(shared, limit_bytes, Duration::from_secs(50)).await
-    }
-
-    async fn with_deadline(shared: &Arc<InMemory>, limit_bytes: u64, deadline: Duration) -> Self {
         let dir = TempDir::new().unwrap();
         let group = TaskGroup::new("node");
         let local = disk(dir.path(), limit_bytes, &group);
         let faulty = TestBucket::new(Arc::clone(shared), /* seed */ 7);
         let settings = BucketSettings::new("s3://builds/prefix".parse().unwrap());
-        let settings = BucketSettings { deadline, ..settings };
         let objects = ObjectClients::basic(Arc::clone(&faulty) as _);
         let bucket = Bucket::open_over(objects, settings, &group).await.unwrap();
         let upstream = Upstream::Bucket(bucket.clone());
@@ -128,10 +123,10 @@ async fn blob_written_by_one_node_is_fetched_once_by_another() {
     assert!(reader.bucket.stats().bytes_in < bytes.len() as u64 * 3 / 4);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn outage_fails_only_calls_that_need_the_bucket() {
     let shared = Arc::new(InMemory::new());
-    let node = Node::with_deadline(&shared, 1 << 20, Duration::from_millis(500)).await;
+    let node = Node::new(&shared, 1 << 20).await;
     // It is larger than the local cache.
     let large = conformance::data(3 << 19);
     let uncached = Digest::of(Function::Sha256, &large);
