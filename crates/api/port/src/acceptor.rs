@@ -1,5 +1,5 @@
 //! The port's accept loop. For each connection it detects the protocol, completes any TLS
-//! handshake, and waits for a connection slot (see `flow_control`). At the connection limit it
+//! handshake, and waits for a connection slot (see `slots`). At the connection limit it
 //! evicts idle connections, or else answers with an error that names the limit. Health checks and
 //! metrics need no slot.
 
@@ -23,11 +23,12 @@ use crate::{
     connection::{Connection, MIN_IDLE},
     drain::Drain,
     failure_log::ConnectionLog,
-    flow_control::{CallerKind, ConnectionPermit, ConnectionSlots, MIN_WINDOW_BYTES},
     handshake::{IdentifiedConnection, Io, Routers},
     metrics::CallMetrics,
     pending::{PendingConnection, PendingConnections},
+    slots::{CallerKind, ConnectionPermit, ConnectionSlots},
     sniff::Rewound,
+    window::SpareMemory,
 };
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
@@ -50,6 +51,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Acceptor {
     routers: Routers,
     slots: ConnectionSlots,
+    spare: Arc<SpareMemory>,
     log: ConnectionLog,
     drain: Drain,
     metrics: CallMetrics,
@@ -71,6 +73,7 @@ impl Acceptor {
     ) -> Arc<Self> {
         Arc::new(Self {
             routers,
+            spare: SpareMemory::new(slots.spare_bytes()),
             slots,
             log,
             drain,
@@ -115,9 +118,9 @@ impl Acceptor {
             return;
         };
         match self.slots.try_open(identified.caller_kind) {
-            Some(permit) => {
+            Some(_permit) => {
                 let (_, has_slot) = watch::channel(Some(true));
-                self.serve(identified, from, permit.window_bytes(), has_slot).await;
+                self.serve(identified, from, has_slot).await;
             }
             None => Box::pin(self.serve_at_limit(identified, from)).await,
         }
@@ -140,7 +143,7 @@ impl Acceptor {
     async fn serve_at_limit(&self, identified: IdentifiedConnection, from: SocketAddr) {
         let caller_kind = identified.caller_kind;
         let (grant, has_slot) = watch::channel(None);
-        let mut serving = pin!(self.serve(identified, from, MIN_WINDOW_BYTES as u32, has_slot));
+        let mut serving = pin!(self.serve(identified, from, has_slot));
         let waiting = lock(&self.waiting).add().run(async {
             let permit = self.acquire_slot(caller_kind).await;
             grant.send_replace(Some(permit.is_some()));
@@ -178,7 +181,6 @@ impl Acceptor {
         &self,
         identified: IdentifiedConnection,
         from: SocketAddr,
-        window_bytes: u32,
         has_slot: watch::Receiver<Option<bool>>,
     ) {
         let is_client = identified.caller_kind == CallerKind::Client;
@@ -188,7 +190,7 @@ impl Acceptor {
             certificate: identified.certificate,
             metrics: is_client.then(|| self.metrics.clone()),
             routes: identified.routes,
-            window_bytes,
+            spare: &self.spare,
             // A drain ignores other nodes: their streams stay open for as long as this node is a
             // member.
             drain: if is_client {

@@ -5,14 +5,11 @@ use std::{future::ready, io, net::SocketAddr, pin::pin, sync::Arc, time::Duratio
 use axum::{BoxError, body::Body, extract::Request, response::Response};
 use bbb_lifecycle::Stop;
 use futures::{
-    FutureExt as _,
+    FutureExt as _, TryFutureExt as _,
     future::{BoxFuture, Shared},
 };
-use hyper::{body::Incoming, service::service_fn};
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    server::conn::auto,
-};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{Notify, watch},
@@ -27,27 +24,18 @@ use crate::{
     client::{self, ClientCertificate},
     coalesce::{BodyChunks, coalesce},
     drain::Drain,
-    executor::CallExecutor,
-    flow_control::{WaitBudget, stream_window_bytes},
+    http2::{self, Answer},
     metrics::CallMetrics,
     send_file::{FileSender, SendfileIo, SocketOf},
+    window::{SpareMemory, Window},
 };
 
-/// How many calls one connection may have open at once.
-const MAX_CONCURRENT_STREAMS: u32 = 1_024;
-
-/// The maximum HTTP/2 frame size.
-const MAX_FRAME_BYTES: u32 = 256 << 10;
-
-/// A connection's write buffer is its flow-control window divided by this, up to the maximum.
-const WRITE_BUFFER_DIVISOR: u32 = 4;
-const MAX_WRITE_BUFFER_BYTES: u32 = 256 << 10;
+/// The size of a connection's write buffer if the port can spare the memory, and otherwise.
+const LARGE_WRITE_BUFFER_BYTES: u64 = 256 << 10;
+const SMALL_WRITE_BUFFER_BYTES: u64 = 16 << 10;
 
 /// The most that a call's headers may take, in bytes.
-const MAX_HEADER_BYTES: u32 = 64 << 10;
-
-/// The interval and the timeout of HTTP/2 keep-alive pings.
-const KEEP_ALIVE: Duration = Duration::from_secs(20);
+pub(crate) const MAX_HEADER_BYTES: u32 = 64 << 10;
 
 /// How long the headers of an HTTP/1 request may take to come.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,7 +65,7 @@ pub(crate) struct Connection<'a> {
     /// `None` for other nodes.
     pub(crate) metrics: Option<CallMetrics>,
     pub(crate) routes: Routes,
-    pub(crate) window_bytes: u32,
+    pub(crate) spare: &'a Arc<SpareMemory>,
     pub(crate) drain: Drain,
     /// Asks one idle connection to close. `None` if this connection is never evicted.
     pub(crate) evictions: Option<&'a Notify>,
@@ -95,7 +83,7 @@ impl Connection<'_> {
     where
         I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { version, from, window_bytes, .. } = self;
+        let Self { version, from, spare, .. } = self;
         let files = socket_of
             .filter(|_| version == HttpVersion::Http1)
             .map(|it| (FileSender::default(), it));
@@ -103,20 +91,28 @@ impl Connection<'_> {
         let calls = CallHandler::new(self, files.as_ref().map(|(sender, _)| sender.clone()));
         let call_counts = Arc::clone(&calls.call_counts);
         let refused = Arc::clone(&calls.refused);
-        let builder = builder(version, window_bytes, calls.executor.clone());
-        let buffer_bytes = (window_bytes / WRITE_BUFFER_DIVISOR).min(MAX_WRITE_BUFFER_BYTES);
+        let buffer_memory = spare.budget.try_reserve_spare(LARGE_WRITE_BUFFER_BYTES);
+        let buffer_bytes =
+            buffer_memory.as_ref().map_or(SMALL_WRITE_BUFFER_BYTES, |_| LARGE_WRITE_BUFFER_BYTES);
         let (io, flusher) = coalesce(io, buffer_bytes as usize, calls.body_chunks.clone());
-        let io = TokioIo::new(SendfileIo { io, files });
-        let service = service_fn(move |request| calls.answer_or_reset(request));
-        let mut connection = pin!(builder.serve_connection(io, service));
-        let has_many_calls = || call_counts.open() > 1;
+        let close = Notify::new();
+        let answer = |request| calls.answer(request);
+        let connection = match version {
+            HttpVersion::Http1 => {
+                serve_http1(SendfileIo { io, files }, close.notified(), answer).boxed()
+            }
+            HttpVersion::Http2 => {
+                http2::serve(io, Window::new(spare), close.notified(), answer).err_into().boxed()
+            }
+        };
+        let mut serving = pin!(flusher.run(connection, || call_counts.open() > 1));
         let is_evicted = tokio::select! {
-            ended = flusher.run(connection.as_mut(), has_many_calls) => return log_end(from, ended),
+            ended = &mut serving => return log_end(from, ended),
             is_evicted = shutdown.requested(&refused, &call_counts) => is_evicted,
         };
-        connection.as_mut().graceful_shutdown();
+        close.notify_one();
         tokio::select! {
-            ended = flusher.run(connection, has_many_calls) => log_end(from, ended),
+            ended = serving => log_end(from, ended),
             () = flushed(&call_counts), if is_evicted => {}
             () = shutdown.grace_ended(from, &call_counts) => {}
         }
@@ -167,7 +163,6 @@ impl<'a> Shutdown<'a> {
 struct CallHandler {
     extensions: RequestExtensions,
     routes: Routes,
-    executor: CallExecutor,
     call_counts: Arc<CallCounts>,
     drain: Drain,
     metrics: Option<CallMetrics>,
@@ -185,13 +180,11 @@ impl CallHandler {
         Self {
             extensions: RequestExtensions {
                 connect_info: TcpConnectInfo { local_addr: None, remote_addr: Some(from) },
-                wait_budget: WaitBudget::of_window(u64::from(connection.window_bytes)),
                 file_sender,
                 certificate,
                 open: bbb_telemetry::OpenConnection::default(),
             },
             routes,
-            executor: CallExecutor::default(),
             call_counts: CallCounts::new(&drain.admission),
             drain,
             metrics,
@@ -202,25 +195,16 @@ impl CallHandler {
         }
     }
 
-    fn answer_or_reset(
-        &self,
-        request: http::Request<Incoming>,
-    ) -> impl Future<Output = io::Result<http::Response<TrackedBody>>> + use<> {
-        if self.drain.admission.resets(request.uri().path(), request.headers()) {
-            ready(Err(io::ErrorKind::ConnectionRefused.into())).left_future()
-        } else {
-            self.answer(request).map(Ok).right_future()
-        }
-    }
-
     fn answer(
         &self,
-        mut request: http::Request<Incoming>,
-    ) -> impl Future<Output = http::Response<TrackedBody>> + use<> {
+        mut request: Request,
+    ) -> Answer<impl Future<Output = http::Response<TrackedBody>> + use<>> {
         let Self { call_counts, drain, metrics, stop, .. } = self;
+        if drain.admission.resets(request.uri().path(), request.headers()) {
+            return Answer::Reset;
+        }
         self.extensions.add_to(&mut request);
         let kind = (self.routes.classify)(request.uri().path(), request.headers());
-        self.executor.set_next_call_type(kind.map(|kind| kind.call_type));
         let response = match drain.admission.refusal(request.uri().path(), kind) {
             Some(refusal) => {
                 if refusal.code() == Code::Unavailable {
@@ -228,10 +212,11 @@ impl CallHandler {
                 }
                 ready(refuse(request.headers(), refusal)).boxed()
             }
-            None => self.route(request.map(Body::new)),
+            None => self.route(request),
         };
         let call = OpenCall::start(kind, call_counts, drain, metrics.as_ref(), stop);
-        call.respond(response, self.body_chunks.clone())
+        let response = call.respond(response, self.body_chunks.clone());
+        Answer::Respond(kind.map(|kind| kind.call_type), response)
     }
 
     /// Passes a request to its service, once the connection has the slot that it needs.
@@ -264,20 +249,18 @@ async fn gets_slot(mut has_slot: watch::Receiver<Option<bool>>) -> bool {
 /// The connection's properties, which are attached to each request.
 struct RequestExtensions {
     connect_info: TcpConnectInfo,
-    wait_budget: WaitBudget,
     file_sender: Option<FileSender>,
     certificate: Option<ClientCertificate>,
     open: bbb_telemetry::OpenConnection,
 }
 
 impl RequestExtensions {
-    fn add_to(&self, request: &mut http::Request<Incoming>) {
+    fn add_to(&self, request: &mut Request) {
         // Please sends no invocation id, so its requests are tied together by their connection.
         if client::is_go(request.headers()) {
             request.extensions_mut().insert(self.open.handle());
         }
         let extensions = request.extensions_mut();
-        extensions.insert(self.wait_budget.clone());
         extensions.insert(self.connect_info.clone());
         if let Some(sender) = &self.file_sender {
             extensions.insert(sender.clone());
@@ -329,35 +312,32 @@ fn log_end(from: SocketAddr, ended: io::Result<Result<(), BoxError>>) {
     }
 }
 
-fn builder(
-    version: HttpVersion,
-    window_bytes: u32,
-    executor: CallExecutor,
-) -> auto::Builder<CallExecutor> {
-    let mut builder = auto::Builder::new(executor);
-    builder
-        .http2()
+/// Serves `io` until the connection ends. It takes no new request once `closing` has resolved.
+async fn serve_http1<F: Future<Output = http::Response<TrackedBody>>>(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    closing: impl Future<Output = ()>,
+    answer: impl Fn(Request) -> Answer<F>,
+) -> Result<(), BoxError> {
+    let service =
+        service_fn(move |request: http::Request<Incoming>| match answer(request.map(Body::new)) {
+            Answer::Respond(_, response) => response.map(Ok).left_future(),
+            Answer::Reset => {
+                ready(Err(io::Error::from(io::ErrorKind::ConnectionRefused))).right_future()
+            }
+        });
+    let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .initial_stream_window_size(stream_window_bytes(window_bytes))
-        .initial_connection_window_size(window_bytes)
-        .max_frame_size(MAX_FRAME_BYTES)
-        .max_header_list_size(MAX_HEADER_BYTES)
-        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
-        // h2 counts data that arrives after an early answer as an error, over the whole life of the
-        // connection. With a limit, it would eventually close a healthy connection.
-        .max_local_error_reset_streams(None)
-        // A client may cancel all of its calls at once, before the server has seen them.
-        .max_pending_accept_reset_streams(MAX_CONCURRENT_STREAMS as usize)
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE);
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    // By default each connection that uploads would hold 400 KiB.
-    builder.http1().max_buf_size(MAX_HEADER_BYTES as usize);
-    // Otherwise hyper might copy the buffers that stand for file ranges, which `send_file`
-    // recognises by their address.
-    builder.http1().writev(true);
-    match version {
-        HttpVersion::Http1 => builder.http1_only(),
-        HttpVersion::Http2 => builder.http2_only(),
+        .header_read_timeout(HEADER_TIMEOUT)
+        // By default each connection that uploads would hold 400 KiB.
+        .max_buf_size(MAX_HEADER_BYTES as usize)
+        // Otherwise hyper might copy the buffers that stand for file ranges, which `send_file`
+        // recognises by their address.
+        .writev(true)
+        .serve_connection(TokioIo::new(io), service);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        ended = &mut connection => return Ok(ended?),
+        () = closing => connection.as_mut().graceful_shutdown(),
     }
+    Ok(connection.await?)
 }

@@ -1,47 +1,27 @@
-//! The hyper executor that starts the HTTP/2 calls of one connection. Used by `connection`.
+//! Starts the calls of an HTTP/2 connection.
 //!
 //! Each call is a task. For a lookup that is answered from memory, making that task and waking a
 //! thread for it is up to a quarter of the cost. So the connection polls a lookup once itself, and
 //! makes a task only if the lookup has to wait.
 
-use std::{
-    panic::AssertUnwindSafe,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
-use hyper::rt::Executor;
-use hyper_util::rt::TokioExecutor;
 
 use crate::application::CallType;
 
-/// Runs the calls of a connection. The connection waits for its calls, and they end with it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct CallExecutor {
-    next_is_lookup: Arc<AtomicBool>,
-}
-
-impl CallExecutor {
-    /// Sets the type of the next call. hyper executes each call right after it has passed the
-    /// request to the service.
-    pub(crate) fn set_next_call_type(&self, call_type: Option<CallType>) {
-        self.next_is_lookup.store(call_type == Some(CallType::Lookup), Ordering::Relaxed);
+/// Runs a call. Its connection waits for it, and it ends with the connection.
+pub(crate) fn execute(
+    call_type: Option<CallType>,
+    call: impl Future<Output = ()> + Send + 'static,
+) {
+    // A panic must end only its own call, as it does in a task.
+    let mut call = Box::pin(AssertUnwindSafe(call).catch_unwind());
+    if call_type == Some(CallType::Lookup) && call.as_mut().now_or_never().is_some() {
+        return;
     }
-}
-
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for CallExecutor {
-    fn execute(&self, call: F) {
-        // A panic must end only its own call, as it does in a task.
-        let mut call = Box::pin(AssertUnwindSafe(call).catch_unwind());
-        let is_lookup = self.next_is_lookup.load(Ordering::Relaxed);
-        if is_lookup && call.as_mut().now_or_never().is_some() {
-            return;
-        }
-        TokioExecutor::new().execute(call);
-    }
+    #[expect(clippy::disallowed_methods, reason = "a call belongs to its connection")]
+    tokio::spawn(call);
 }
 
 #[cfg(test)]
@@ -57,10 +37,8 @@ mod tests {
         call_type: Option<CallType>,
         work: impl Future + Send + 'static,
     ) -> oneshot::Receiver<()> {
-        let executor = CallExecutor::default();
         let (answer, answered) = oneshot::channel();
-        executor.set_next_call_type(call_type);
-        executor.execute(async move {
+        execute(call_type, async move {
             work.await;
             answer.send(()).unwrap();
         });

@@ -20,7 +20,7 @@ use crate::{
     application::Routes,
     client::ClientCertificate,
     connection::HttpVersion,
-    flow_control::CallerKind,
+    slots::CallerKind,
     sniff::{Protocol, Rewound, detect_protocol},
     status::{self, is_grpc},
     tls::ClientTls,

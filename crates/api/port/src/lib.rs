@@ -5,7 +5,7 @@
 //! get the client router. The HTTP version is detected from the first bytes, with or without TLS.
 //!
 //! Silent and idle connections never keep a new client out. The flow-control windows of all
-//! connections stay within a memory bound, part of which is reserved for other nodes.
+//! connections share a bounded memory, and grow and shrink with their use.
 //!
 //! A [`Port`] serves one [`Application`] to clients and another to nodes. The crate knows no
 //! service and no store, nor how nodes get their certificates.
@@ -20,24 +20,28 @@ mod connection;
 mod drain;
 mod executor;
 mod failure_log;
-mod flow_control;
 mod handshake;
 pub mod health;
+mod http2;
+mod inflow;
 mod metrics;
 mod pending;
 mod port;
 mod send_file;
+mod slots;
 mod sniff;
 pub mod status;
 pub mod tls;
+mod window;
 
 pub use admission::{Admission, Usage};
 pub use application::{Application, CallKind, CallType, Classify, RequestHandler, Routes};
 pub use drain::Drain;
 pub use failure_log::OnRefusedNode;
-pub use flow_control::{STREAM_WINDOW_BYTES, WaitBudget};
 pub use health::{GrpcHealth, Health, HealthState};
+pub use inflow::{WaitBudget, WaitPermit};
 pub use metrics::CallMetrics;
 pub use port::Port;
 pub use send_file::FileSender;
 pub use tls::{ClientTls, TlsError, TlsFiles};
+pub use window::STREAM_WINDOW_BYTES;

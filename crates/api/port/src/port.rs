@@ -14,10 +14,10 @@ use crate::{
     application::Application,
     drain::Drain,
     failure_log::{ConnectionLog, OnRefusedNode},
-    flow_control::ConnectionSlots,
     handshake::Routers,
     health::{Health, HealthState},
     metrics::CallMetrics,
+    slots::ConnectionSlots,
     tls::ClientTls,
 };
 

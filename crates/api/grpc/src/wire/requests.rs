@@ -7,7 +7,7 @@
 use std::{error::Error, iter, time::Duration};
 
 use axum::body::Body;
-use bbb_port::WaitBudget;
+use bbb_port::{WaitBudget, WaitPermit};
 use bbb_reapi::Invalid;
 use futures::TryStreamExt as _;
 use http::Extensions;
@@ -38,7 +38,7 @@ pub struct Requests {
     body: Body,
     frames: Frames,
     budget: Budget,
-    /// The connection's budget of waiting calls. `None` if the request did not come through a port.
+    /// The connection's budget of waiting calls. `None` if the request did not come by HTTP/2.
     wait_budget: Option<WaitBudget>,
     /// The reservation for the current message.
     reserved: Option<Reservation>,
@@ -102,8 +102,8 @@ impl Requests {
     /// Reserves `bytes` of the connection's HTTP/2 flow-control window for a call that waits for
     /// memory. On failure the request body is discarded, and the caller must fail the call after
     /// its wait.
-    pub(crate) fn admit_waiter(&mut self, bytes: u64) -> Option<Reservation> {
-        let Some(wait_budget) = &self.wait_budget else { return Some(Reservation::default()) };
+    pub(crate) fn admit_waiter(&mut self, bytes: u64) -> Option<WaitPermit> {
+        let Some(wait_budget) = &self.wait_budget else { return Some(WaitPermit::default()) };
         let permit = wait_budget.admit(bytes);
         if permit.is_none() {
             self.body = Body::empty();
