@@ -1,6 +1,6 @@
 //! Notifies the other nodes of each pack that this node has written to the bucket, so that their
-//! index has its blobs before the client's write is acknowledged. Large clusters fan out through
-//! `relay.rs`.
+//! index has its blobs before the client's write is acknowledged. Pending write-backs are announced
+//! in the same way (`pending.rs`). Large clusters fan out through `relay.rs`.
 //!
 //! The periodic handshake (`introduce.rs`) subscribes two nodes to each other until well after the
 //! next handshake. It also carries each node's pack count, so a failed announcement is repaired by
@@ -18,6 +18,7 @@ use bbb_dyn_async::dyn_async;
 use bbb_membership::{MemberId, SMALL_CLUSTER_PAUSE};
 use bbb_sync::lock;
 use futures::future::join_all;
+use prost::Message as _;
 use tokio::time::{Instant, timeout};
 
 use crate::{CallError, Connections, call::WaitsFor, proto};
@@ -29,8 +30,8 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(15);
 /// The most subscribers; as many as gossip tracks members.
 const MAX_SUBSCRIBERS: usize = 4096;
 
-/// An announcement carries its pack's head: the table of contents and the small records. One with a
-/// larger head than this is sent directly, because it gains nothing from sharing a call.
+/// An announcement carries its pack's head: the table of contents and the small records. A larger
+/// one than this is sent directly, because it gains nothing from sharing a call.
 pub(crate) const MAX_RELAYED_BYTES: usize = 32 << 10;
 
 /// Fewer subscribers than this are called one by one.
@@ -45,6 +46,10 @@ pub(crate) fn relied_on_for(longest_pause: Duration) -> Duration {
 /// How long the other node keeps sending announcements. It exceeds [`relied_on_for`].
 fn sent_for(longest_pause: Duration) -> Duration {
     longest_pause.max(SMALL_CLUSTER_PAUSE) * 5 / 2
+}
+
+pub(crate) fn is_relayed(announcement: &proto::AnnounceRequest) -> bool {
+    announcement.encoded_len() <= MAX_RELAYED_BYTES
 }
 
 /// A callback that repeats the introduction to a node at once.
@@ -64,6 +69,10 @@ struct Subscription {
     /// Whether the node's last response said that it supports relaying. Otherwise it is called
     /// directly.
     knows_relays: bool,
+    /// Whether the node's release announces pending entries, and reads such announcements.
+    knows_pending: bool,
+    /// Whether an announcement has failed since the node last got the list of pending entries.
+    has_missed: bool,
     until: Instant,
     /// `None` unless the last announcement to the node failed.
     failing_since: Option<Instant>,
@@ -80,20 +89,69 @@ impl Subscribers {
 
     /// Subscribes a node, or extends its subscription. Drops expired subscriptions, and those from
     /// before the node's restart.
-    pub(crate) fn add(&self, id: MemberId, series: u64, longest_pause: Duration) {
+    pub(crate) fn add(
+        &self,
+        id: MemberId,
+        series: u64,
+        knows_pending: bool,
+        longest_pause: Duration,
+    ) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
         nodes.retain(|known, subscription| {
             let has_restarted = known.name == id.name && known.generation < id.generation;
             !has_restarted && now < subscription.until
         });
-        let (previous_until, knows_relays) = nodes
-            .remove(&id)
-            .map_or((now, false), |subscription| (subscription.until, subscription.knows_relays));
+        let previous = nodes.remove(&id);
         if nodes.len() < MAX_SUBSCRIBERS {
-            let until = previous_until.max(now + sent_for(longest_pause));
-            nodes.insert(id, Subscription { series, knows_relays, until, failing_since: None });
+            let subscription = Subscription {
+                series,
+                knows_relays: previous.is_some_and(|it| it.knows_relays),
+                knows_pending,
+                has_missed: previous.is_some_and(|it| it.has_missed),
+                until: previous.map_or(now, |it| it.until).max(now + sent_for(longest_pause)),
+                failing_since: None,
+            };
+            nodes.insert(id, subscription);
         }
+    }
+
+    pub(crate) fn has_missed(&self, id: &MemberId) -> bool {
+        lock(&self.nodes).get(id).is_some_and(|subscription| subscription.has_missed)
+    }
+
+    /// Call it before listing the pending entries for a node. Returns whether the node will hear of
+    /// all later ones.
+    pub(crate) fn catch_up(&self, id: &MemberId) -> bool {
+        lock(&self.nodes).get_mut(id).is_some_and(|subscription| {
+            subscription.has_missed = false;
+            subscription.knows_pending
+        })
+    }
+
+    /// Whether the node of this name announces its own pending entries.
+    pub(crate) fn knows_pending(&self, name: &str) -> bool {
+        lock(&self.nodes)
+            .iter()
+            .any(|(id, subscription)| *id.name == *name && subscription.knows_pending)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.nodes).is_empty()
+    }
+
+    /// Returns whether all subscribers that can read the announcement have taken it.
+    pub(crate) async fn announce_to_all(&self, request: &proto::AnnounceRequest) -> bool {
+        let (now, is_relayed) = (Instant::now(), is_relayed(request));
+        let (grouped, single): (Vec<_>, Vec<_>) = lock(&self.nodes)
+            .iter()
+            .filter(|(_, subscription)| now < subscription.until)
+            .filter(|(_, subscription)| request.pending.is_empty() || subscription.knows_pending)
+            .map(|(id, subscription)| (id.clone(), *subscription))
+            .partition(|(_, subscription)| is_relayed && subscription.knows_relays);
+        let groups = grouped.chunks(Self::MAX_GROUP).chain(single.chunks(1));
+        let sends = groups.map(|group| self.announce_to_group(group, request));
+        join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
     }
 
     /// Announces to a node again after [`GIVE_UP_AFTER`]. Call it before reading this node's pack
@@ -164,11 +222,12 @@ impl Subscribers {
         if let Some(subscription) = lock(&self.nodes).get_mut(node) {
             subscription.failing_since =
                 response.is_err().then(|| subscription.failing_since.unwrap_or(began));
+            subscription.has_missed |= response.is_err();
             subscription.knows_relays =
                 response.as_ref().is_ok_and(|response| response.knows_relays);
         }
         if let Err(error) = &response {
-            tracing::debug!(%node, %error, "Failed to announce a pack; the node reads it from the bucket");
+            tracing::debug!(%node, %error, "Failed to announce a write; the next introduction makes up for it");
             self.introduce_again(node);
         }
         response.ok().map(|response| response.reached)
@@ -191,18 +250,8 @@ impl Subscribers {
 #[dyn_async]
 impl Announcer for Subscribers {
     async fn announce(&self, Announcement { position, head }: Announcement) -> bool {
-        let is_small = head.len() <= MAX_RELAYED_BYTES;
-        let request =
-            proto::AnnounceRequest { position: Some(position.into()), head, ..Default::default() };
-        let now = Instant::now();
-        let (grouped, single): (Vec<_>, Vec<_>) = lock(&self.nodes)
-            .iter()
-            .filter(|(_, subscription)| now < subscription.until)
-            .map(|(id, subscription)| (id.clone(), *subscription))
-            .partition(|(_, subscription)| is_small && subscription.knows_relays);
-        let groups = grouped.chunks(Self::MAX_GROUP).chain(single.chunks(1));
-        let sends = groups.map(|group| self.announce_to_group(group, &request));
-        join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
+        let position = Some(position.into());
+        self.announce_to_all(&proto::AnnounceRequest { position, head, ..Default::default() }).await
     }
 
     /// Asks the writer of `series` how many pack uploads it has started, by an empty announcement.

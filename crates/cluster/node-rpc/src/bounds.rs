@@ -28,13 +28,16 @@ pub struct PeerTimeouts {
     /// For asking a node about its pending write-backs. It is long, because the bucket does not
     /// have them yet and so is no fallback.
     pub pending: Duration,
+    /// For the last of the nodes that have announced a pending entry. The entry is on two nodes, so
+    /// a lookup can do without one.
+    pub last_holder: Duration,
     /// For having a node in another zone upload a pending blob, and reading it from the bucket,
     /// which avoids the fee for traffic between zones. Well below `owner_first_byte`, so that time
     /// remains to read from that node instead.
     pub through_bucket: Duration,
     /// For copying a pending write-back to another node, in addition to a time for its size.
     pub replication: Duration,
-    /// For delivering a batch of blob-location hints, or a pack announcement.
+    /// For delivering a batch of blob-location hints, or an announcement.
     pub hint_batch: Duration,
     /// How long a write waits for the delivery of its hints before it is acknowledged anyway.
     pub hint_wait: Duration,
@@ -60,6 +63,7 @@ impl Default for PeerTimeouts {
             idle: Duration::from_secs(5),
             locate: Duration::from_millis(500),
             pending: Duration::from_secs(5),
+            last_holder: Duration::from_millis(200),
             through_bucket: Duration::from_secs(2),
             replication: Duration::from_secs(5),
             hint_batch: Duration::from_secs(1),

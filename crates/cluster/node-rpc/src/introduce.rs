@@ -6,7 +6,7 @@
 //!
 //! Each node proves its bucket by a marker object ([`NodeMark`]), which the other must find in its
 //! own bucket. The handshake repeats periodically, and also subscribes the nodes to each other's
-//! pack announcements.
+//! announcements. Its response lists the entries that are pending on the callee.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -29,6 +29,7 @@ use crate::{
     CallError, Connections, WriteBackNodes,
     announcements::{Subscribers, relied_on_for},
     departures::on_departure,
+    pending::Listing,
     proto,
     relay::Relay,
     wire,
@@ -72,7 +73,7 @@ impl Introductions {
     ) -> Arc<Self> {
         let on_introduced = OnceLock::new();
         let verified_marks = Mutex::default();
-        let subscribers = Subscribers::new(&connections);
+        let subscribers = Arc::clone(&writers.subscribers);
         bucket.set_announcer(Arc::clone(&subscribers) as _);
         let followed_series = Mutex::default();
         Arc::new(Self {
@@ -123,21 +124,34 @@ impl Introductions {
     ) -> Result<proto::IntroduceResponse, IntroduceError> {
         let introduction = request.introduction.unwrap_or_default();
         self.validate(&me, &introduction).await?;
-        self.register_peer(&introduction, Duration::from_secs(request.longest_pause_s.into()));
+        let longest_pause = Duration::from_secs(request.longest_pause_s.into());
+        let mut pending = None;
         if let Some(from) = wire::read_member(&introduction) {
+            self.register_peer(&from, &introduction, request.knows_pending, longest_pause);
+            if request.has_missed {
+                self.writers.stop_relying_on(&from);
+            }
+            if introduction.position.is_some() && self.subscribers.catch_up(&from) {
+                pending = self.writers.list_own();
+            }
             if let Some(callback) = self.on_introduced.get() {
                 callback(&from, request.properties.unwrap_or_default().into());
             }
             let series = introduction.position.map(|position| position.series);
-            // The caller writes a pack series that this node does not follow yet. Only an outgoing
-            // introduction starts following it, so make one now.
-            if series.is_some() && lock(&self.followed_series).get(&from).copied() != series {
+            // Only an outgoing introduction starts to follow a pack series, or makes up for missed
+            // announcements, so make one now.
+            let has_new_series =
+                series.is_some() && lock(&self.followed_series).get(&from).copied() != series;
+            if has_new_series || request.has_missed && self.bucket.position().is_some() {
                 self.subscribers.introduce_again(&from);
             }
         }
         Ok(proto::IntroduceResponse {
+            // Its position is read after the list, so it covers what has left the queue before.
             introduction: Some(self.introduction(&me)),
             properties: Some((self.own)().into()),
+            knows_pending: true,
+            pending,
         })
     }
 
@@ -154,15 +168,16 @@ impl Introductions {
         }
     }
 
-    /// Adds other nodes' announced packs to the local index, and relays the announcement if the
+    /// Records other nodes' announced packs and pending entries, and relays the announcement if the
     /// request asks for that.
     pub(crate) async fn handle_announcement(
         &self,
         request: proto::AnnounceRequest,
     ) -> proto::AnnounceResponse {
-        for proto::AnnounceRequest { position, head, .. } in
+        for proto::AnnounceRequest { position, head, pending, .. } in
             request.relayed.iter().chain([&request])
         {
+            self.writers.record_announced(pending);
             if let Some(position) = *position {
                 self.bucket.receive_announcement(&Announcement {
                     position: position.into(),
@@ -181,14 +196,21 @@ impl Introductions {
     /// Records whether a node uses write-back. If it writes packs, also records its position (how
     /// many it has written), and subscribes it to this node's announcements. `longest_pause` is the
     /// most time until its next introduction, or zero if it has not stated one.
-    fn register_peer(&self, introduction: &proto::Introduction, longest_pause: Duration) {
-        let Some(member) = wire::read_member(introduction) else { return };
+    fn register_peer(
+        &self,
+        member: &MemberId,
+        introduction: &proto::Introduction,
+        knows_pending: bool,
+        longest_pause: Duration,
+    ) {
         if introduction.is_writer {
-            self.writers.add(&member);
+            self.writers.add(member);
+        } else {
+            self.writers.remove(member);
         }
         if let Some(position) = introduction.position {
             self.bucket.record_position(position.into());
-            self.subscribers.add(member, position.series, longest_pause);
+            self.subscribers.add(member.clone(), position.series, knows_pending, longest_pause);
         }
     }
 
@@ -240,6 +262,7 @@ impl Introduce for Introductions {
         longest_pause: Duration,
     ) -> Result<MemberProperties, IntroduceError> {
         let began = Instant::now();
+        let relied_on_until = began + relied_on_for(longest_pause);
         self.subscribers.resume(to);
         let own = self.introduction(&me.id);
         // The other node subscribes only callers that send a position.
@@ -248,6 +271,8 @@ impl Introduce for Introductions {
             introduction: Some(own),
             properties: Some(me.properties.clone().into()),
             longest_pause_s: longest_pause.as_secs() as u32,
+            knows_pending: true,
+            has_missed: self.subscribers.has_missed(to),
         };
         let path = "/bbb.peer.v1.Node/Introduce";
         let peer = self.connections.to(to);
@@ -265,11 +290,19 @@ impl Introduce for Introductions {
             return Err(IntroduceError::Unreachable(what.into()));
         }
         self.validate(&me.id, &introduction).await?;
-        self.register_peer(&introduction, Duration::ZERO);
+        if let Some(member) = wire::read_member(&introduction) {
+            self.register_peer(&member, &introduction, response.knows_pending, Duration::ZERO);
+            if let Some(pending) = &response.pending
+                && self.writers.record_list(&member, pending, began..relied_on_until)
+                    == Listing::Outdated
+            {
+                self.subscribers.introduce_again(to);
+            }
+        }
         // The node read its position after it had subscribed this one, so it announces all later
         // packs.
         if let Some(position) = introduction.position.filter(|_| has_subscribed) {
-            self.bucket.follow(position.into(), began + relied_on_for(longest_pause));
+            self.bucket.follow(position.into(), relied_on_until);
             lock(&self.followed_series).insert(to.clone(), position.series);
         }
         Ok(response.properties.unwrap_or_default().into())

@@ -1,13 +1,20 @@
 //! Makes write-back visible across the cluster: finds the blobs and results that nodes with
 //! `--write_back` (writers) have acknowledged but not yet uploaded.
 //!
-//! Before a node looks in the bucket, it queries every writer. An entry stays pending until it is
-//! in the bucket, so in this order no acknowledged write is missed. The responses depend on no
-//! owner and are not cached, so they cannot be stale. Without writers, no call is made.
+//! A writer announces each entry to all members before it acknowledges it, and lists its pending
+//! entries in each introduction. So a node has a `mirror` of every writer's keys, and a lookup
+//! needs no call. A writer whose mirror may be incomplete is asked instead: one that this node has
+//! just met, whose announcement has failed, or that runs an earlier release.
 //!
-//! `writer` batches the queries to one node. `replica_sender` and `replica_receiver` replicate a
-//! pending entry to a second writer.
+//! An entry stays pending until it is in the bucket, so a reader that looks here first and in the
+//! bucket second misses no acknowledged write.
+//!
+//! `announcer` batches the announcements, and `writer` the queries to one node. `lookup` chooses
+//! whom to ask. `replica_sender` and `replica_receiver` replicate an entry to a second writer.
 
+mod announcer;
+mod lookup;
+mod mirror;
 mod replica_receiver;
 mod replica_sender;
 mod writer;
@@ -15,34 +22,49 @@ mod writer;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, Mutex, OnceLock},
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, OnceLock},
     time::Duration,
 };
 
+use bbb_batcher::Batcher;
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_store::{ActionResult, EntryKind, QueueEntry};
 use bbb_sync::{Breaker, Budget, lock};
 use bbb_tiers::{OriginState, PendingAge, PendingEntries, ReplicaOrigin};
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use self::writer::{MAX_KEYS_PER_QUERY, QueryResponse};
-pub(crate) use self::{replica_sender::ReplicaData, writer::WriterClient};
-use crate::{CallError, Connections, call::WaitsFor, proto, wire};
+use self::{
+    announcer::{Announced, Everybody},
+    mirror::{Item, Mirror},
+    writer::QueryResponse,
+};
+pub(crate) use self::{
+    lookup::{Ask, PendingEntry, PendingLookup},
+    mirror::Listing,
+    replica_sender::ReplicaData,
+    writer::WriterClient,
+};
+use crate::{CallError, Connections, announcements::Subscribers, call::WaitsFor, proto, wire};
 
-/// How long after its last introduction a writer is asked although it is no member. A new node
+/// How long after its last introduction a writer counts although it is no member. A new node
 /// acknowledges writes before gossip has made it known everywhere.
 const NEWCOMER_QUERIED_FOR: Duration = Duration::from_secs(12);
 
 /// The most writers; as many as gossip tracks members.
 const MAX_WRITERS: usize = 4096;
 
+/// The most entries in all mirrors. Each takes under 100 bytes.
+const MAX_MIRRORED: usize = 250_000;
+
 /// The nodes that may have pending entries, including this one.
 pub struct WriteBackNodes {
     connections: Arc<Connections>,
+    pub(crate) subscribers: Arc<Subscribers>,
+    announcer: Arc<Batcher<Everybody>>,
     group: TaskGroup,
     /// This node's write-back queue; unset if it has none.
     own: OnceLock<PendingEntries>,
@@ -56,36 +78,22 @@ pub struct WriteBackNodes {
 
 struct KnownWriter {
     writer: Arc<WriterClient>,
+    mirror: Mirror,
     /// When the node last introduced itself.
     introduced: Instant,
     /// Whether the node has been a member. If so, it is forgotten as soon as it leaves.
     was_member: bool,
 }
 
-/// The combined responses of all writers to one lookup.
-#[derive(Debug, Default)]
-pub(crate) struct PendingLookup {
-    /// One item for each digest and each node where it is pending.
-    pub(crate) entries: Vec<PendingEntry>,
-    /// A member that did not answer, and may have any of the digests.
-    pub(crate) unresponsive: Option<MemberId>,
-}
-
-#[derive(Debug)]
-pub(crate) struct PendingEntry {
-    pub(crate) digest: Digest,
-    /// `None` for this node.
-    pub(crate) node: Option<MemberId>,
-    pub(crate) since: PendingAge,
-}
-
 impl WriteBackNodes {
     /// Creates an empty set. Tasks in `group` make the calls; stop it after all readers.
     pub fn new(connections: Arc<Connections>, group: &TaskGroup) -> Arc<Self> {
-        let group = group.clone();
+        let subscribers = Subscribers::new(&connections);
         Arc::new(Self {
             connections,
-            group,
+            announcer: announcer::start(&subscribers, group),
+            subscribers,
+            group: group.clone(),
             own: OnceLock::new(),
             others: Mutex::default(),
             replica_buffers: Budget::new(replica_receiver::BUFFER_BYTES),
@@ -98,12 +106,12 @@ impl WriteBackNodes {
         let _already_shared = self.own.set(entries);
     }
 
-    /// Whether other nodes have to ask this one.
+    /// Whether this node has pending entries, or may get some.
     pub(crate) fn is_writer(&self) -> bool {
         self.own.get().is_some_and(PendingEntries::is_in_use)
     }
 
-    /// Whether any other node is asked.
+    /// Whether any other node is a writer.
     pub(crate) fn has_others(&self) -> bool {
         !lock(&self.others).is_empty()
     }
@@ -118,75 +126,69 @@ impl WriteBackNodes {
             known.introduced = introduced;
         } else if others.len() < MAX_WRITERS {
             let writer = Arc::new(WriterClient::start(&self.connections, id, &self.group));
-            others.insert(id.clone(), KnownWriter { writer, introduced, was_member: false });
+            let mirror = Mirror::new();
+            others
+                .insert(id.clone(), KnownWriter { writer, mirror, introduced, was_member: false });
         }
     }
 
-    /// Asks all writers which of `digests` are pending.
-    pub(crate) async fn find(
+    /// Notes that a node has introduced itself as no writer.
+    pub(crate) fn remove(&self, id: &MemberId) {
+        lock(&self.others).remove(id);
+    }
+
+    /// Tells all members that an entry is pending on the nodes of these names.
+    pub(crate) async fn announce(
         &self,
-        view: &ClusterView,
+        holders: Vec<Arc<str>>,
         instance: &InstanceName,
         kind: EntryKind,
-        digests: &[Digest],
-    ) -> PendingLookup {
-        let own = digests.iter().filter_map(|&digest| {
-            let since = self.own_pending_age(instance, kind, digest)?;
-            Some(PendingEntry { digest, node: None, since })
-        });
-        let mut pending = PendingLookup { entries: own.collect(), unresponsive: None };
-        // A writer that does not answer is not asked about the remaining chunks.
-        let mut writers = self.writers_to_query(view);
-        for digests in digests.chunks(MAX_KEYS_PER_QUERY) {
-            if writers.is_empty() {
-                break;
-            }
-            let keys: Arc<[_]> =
-                digests.iter().map(|digest| key(instance, kind, *digest)).collect();
-            let responses = join_all(writers.iter().map(|writer| writer.query(&keys))).await;
-            for (writer, response) in std::mem::take(&mut writers).into_iter().zip(responses) {
-                let id = writer.id();
-                let Some(QueryResponse { found, .. }) = response else {
-                    pending.unresponsive =
-                        pending.unresponsive.or_else(|| view.contains(id).then(|| id.clone()));
-                    continue;
-                };
-                pending.entries.extend(found.into_iter().map(|(at, since)| PendingEntry {
-                    digest: digests[at],
-                    node: Some(id.clone()),
-                    since,
-                }));
-                writers.push(writer);
-            }
+        digest: Digest,
+    ) {
+        if !self.subscribers.is_empty() {
+            let item = Item::of(instance, kind, digest);
+            self.announcer.submit(&Everybody, Announced { holders, item }).await;
         }
-        pending
     }
 
-    /// Asks the other writers for a pending blob whose size is unknown; the size in `hash` is
-    /// ignored. A writer that does not answer counts as not having it.
-    pub(crate) async fn find_by_hash(
-        &self,
-        view: &ClusterView,
-        instance: &InstanceName,
-        hash: Digest,
-    ) -> Option<Digest> {
-        let query = async |writer: Arc<WriterClient>| {
-            let request = key(instance, EntryKind::Blob, hash);
-            let path = "/bbb.peer.v1.Node/FindPendingByHash";
-            let within = self.connections.timeouts().pending;
-            let response =
-                self.connections.call(writer.id(), WaitsFor::Node, path, request, within).await;
-            let proto::FindPendingByHashResponse { digest } = response.ok()?;
-            wire::read_digest(&digest?).filter(|digest| digest.hash() == hash.hash())
-        };
-        let mut responses: FuturesUnordered<_> =
-            self.writers_to_query(view).into_iter().map(&query).collect();
-        while let Some(response) = responses.next().await {
-            if response.is_some() {
-                return response;
+    /// Receives another node's [`Self::announce`].
+    pub(crate) fn record_announced(&self, lists: &[proto::PendingList]) {
+        for list in lists {
+            let mut others = lock(&self.others);
+            let room = room(&others);
+            if let Some((_, known)) = others.iter_mut().find(|(id, _)| *id.name == *list.holder) {
+                known.mirror.add(list, room);
             }
         }
-        None
+    }
+
+    /// This node's pending entries, for the response to an introduction.
+    pub(crate) fn list_own(&self) -> Option<proto::PendingList> {
+        let entries = self.own.get()?.all();
+        let items = entries.iter().map(|it| Item::of(&it.instance, it.kind, it.digest));
+        Some(proto::PendingList::of("", items))
+    }
+
+    /// Receives another node's [`Self::list_own`]. `subscribed` begins with the introduction, and
+    /// ends before the node may stop its announcements.
+    pub(crate) fn record_list(
+        &self,
+        id: &MemberId,
+        list: &proto::PendingList,
+        subscribed: Range<Instant>,
+    ) -> Listing {
+        let mut others = lock(&self.others);
+        let room = room(&others);
+        others
+            .get_mut(id)
+            .map_or(Listing::Taken, |known| known.mirror.renew(list, subscribed, room))
+    }
+
+    /// Has lookups ask a writer until its next list.
+    pub(crate) fn stop_relying_on(&self, id: &MemberId) {
+        if let Some(known) = lock(&self.others).get_mut(id) {
+            known.mirror.note_gap();
+        }
     }
 
     /// Answers another node's [`Self::find_by_hash`].
@@ -250,9 +252,10 @@ impl WriteBackNodes {
         origin: &ReplicaOrigin,
         replica: &QueueEntry,
     ) -> OriginState {
-        let writer = self.writers_to_query(view).into_iter().find(|writer| {
-            writer.id().name == origin.name && writer.id().generation == origin.generation
-        });
+        let is_origin =
+            |id: &MemberId| id.name == origin.name && id.generation == origin.generation;
+        let writer = (self.current(view).iter())
+            .find_map(|(id, known)| is_origin(id).then(|| Arc::clone(&known.writer)));
         let Some(writer) = writer else { return OriginState::Unknown };
         let keys = Arc::from([key(&replica.instance, replica.kind, replica.digest)]);
         match writer.query(&keys).await {
@@ -340,19 +343,21 @@ impl WriteBackNodes {
         }
     }
 
-    /// Returns the writers that are members or newcomers and still use write-back. Forgets the
-    /// others.
-    fn writers_to_query(&self, view: &ClusterView) -> Vec<Arc<WriterClient>> {
+    /// The other writers that are members or newcomers. Forgets the rest.
+    fn current(&self, view: &ClusterView) -> MutexGuard<'_, BTreeMap<MemberId, KnownWriter>> {
         let mut others = lock(&self.others);
         others.retain(|id, known| {
             let is_member = view.contains(id);
             known.was_member |= is_member;
-            let is_newcomer =
-                !known.was_member && known.introduced.elapsed() < NEWCOMER_QUERIED_FOR;
-            (is_member || is_newcomer) && !known.writer.has_ended_write_back()
+            is_member || !known.was_member && known.introduced.elapsed() < NEWCOMER_QUERIED_FOR
         });
-        others.values().map(|known| Arc::clone(&known.writer)).collect()
+        others
     }
+}
+
+/// How many more entries the mirrors may take.
+fn room(writers: &BTreeMap<MemberId, KnownWriter>) -> usize {
+    MAX_MIRRORED.saturating_sub(writers.values().map(|known| known.mirror.len()).sum())
 }
 
 fn key(instance: &InstanceName, kind: EntryKind, digest: Digest) -> proto::PendingKey {

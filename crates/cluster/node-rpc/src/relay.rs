@@ -1,4 +1,4 @@
-//! Fans out pack announcements (`announcements.rs`) on behalf of other nodes. It batches the
+//! Fans out announcements (`announcements.rs`) on behalf of other nodes. It batches the
 //! announcements of many senders into rounds of one call per recipient, so that in a large cluster
 //! a write costs a few calls and not one per member.
 //!
@@ -14,10 +14,11 @@ use std::{
 
 use bbb_sync::{SingleFlight, lock};
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use prost::Message as _;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    announcements::{MAX_RELAYED_BYTES, Subscribers},
+    announcements::{Subscribers, is_relayed},
     proto::AnnounceRequest,
     wire::MAX_REQUEST_BYTES,
 };
@@ -58,8 +59,9 @@ impl Relay {
 
     /// Relays an announcement. Returns the series of the nodes that have taken it.
     pub(crate) async fn forward(self: &Arc<Self>, request: AnnounceRequest) -> Vec<u64> {
-        let AnnounceRequest { position, head, relay_to, .. } = request;
-        if relay_to.is_empty() || head.len() > MAX_RELAYED_BYTES {
+        let AnnounceRequest { position, head, pending, relay_to, .. } = request;
+        let announcement = AnnounceRequest { position, head, pending, ..Default::default() };
+        if relay_to.is_empty() || !is_relayed(&announcement) {
             return Vec::new();
         }
         let round = {
@@ -75,8 +77,8 @@ impl Relay {
             if next.bytes > MAX_ROUND_BYTES || next.announcements.len() >= MAX_ROUND_ANNOUNCEMENTS {
                 return Vec::new();
             }
-            next.bytes += head.len();
-            next.announcements.push(AnnounceRequest { position, head, ..Default::default() });
+            next.bytes += announcement.encoded_len();
+            next.announcements.push(announcement);
             next.recipients.extend(relay_to.iter().take(Subscribers::MAX_GROUP));
             round
         };
@@ -115,10 +117,8 @@ impl Relay {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
-    use crate::proto::Position;
+    use crate::{announcements::MAX_RELAYED_BYTES, proto::Position};
 
     #[test]
     fn the_largest_round_fits_in_a_message() {

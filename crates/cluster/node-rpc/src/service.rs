@@ -1,4 +1,4 @@
-//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, pack announcements,
+//! The `bbb.peer.v1.Node` gRPC service, which peers call for introductions, announcements,
 //! blob-location hints and pending write-backs.
 
 use std::{collections::HashSet, sync::Arc};
@@ -134,7 +134,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<HoldCopyRequest>>,
     ) -> Result<Response<HoldCopyResponse>, Status> {
-        self.tier.writers().hold_copy(request.into_inner()).await?;
+        self.tier.writers().hold_copy(self.tier.me(), request.into_inner()).await?;
         Ok(Response::new(HoldCopyResponse {}))
     }
 

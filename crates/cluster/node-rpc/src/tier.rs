@@ -10,8 +10,8 @@
 //! `remote_owned` for the rest. `own` asks peers only for what is on their disks, so requests
 //! cannot loop even while nodes disagree about ownership.
 //!
-//! Before the bucket, both routes ask the nodes with `--write_back` ([`WriteBackNodes`]). Those
-//! answer from their own queues, so these requests cannot loop either.
+//! Before the bucket, both routes look for pending write-backs ([`WriteBackNodes`]). Nodes answer
+//! such requests from their own queues, so these cannot loop either.
 //!
 //! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded
 //! time before the fallback to the bucket, and a failure is never reported as a miss. Peers are

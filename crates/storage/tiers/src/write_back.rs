@@ -35,5 +35,5 @@ pub use peer_access::PendingEntries;
 pub use pending_since::PendingAge;
 pub(crate) use queue::UploadTarget;
 pub use queue::{WriteBackQueue, WriteBackSettings};
-pub use replication::{OriginState, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
+pub use replication::{OriginState, Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
 pub(crate) use results::QueuedResults;

@@ -6,7 +6,7 @@
 use std::{process::ExitCode, str::FromStr, time::Instant};
 
 use anyhow::Context as _;
-use bbb_sim::{Outage, Sabotage, Verdict, simulate};
+use bbb_sim::{Outage, Sabotage, Verdict, WRITE_BACK, simulate};
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
 
@@ -22,6 +22,9 @@ struct Flags {
     /// Breaks one part in each seed. 200 seeds in a row cover the matrix of outages.
     #[arg(long)]
     outages: bool,
+    /// Checks write-back through losses, joins, partitions and mixed releases.
+    #[arg(long, conflicts_with = "outages")]
+    write_back: bool,
     /// Prints every event.
     #[arg(long)]
     trace: bool,
@@ -70,7 +73,8 @@ fn main() -> anyhow::Result<ExitCode> {
         let sabotage = flags.hide_pending.then_some(Sabotage::HidePendingWriteBacks);
         let matrix = Outage::matrix();
         let outage = flags.outages.then(|| matrix[seed as usize % matrix.len()]);
-        let verdict = run(seed, outage, flags.trace, sabotage)?;
+        let variant = if flags.write_back { WRITE_BACK } else { 0 };
+        let verdict = run(seed | variant, outage, flags.trace, sabotage)?;
         count += 1;
         show(&verdict, flags.list || flags.seed.is_some(), flags.trace);
         if !verdict.violations.is_empty() {

@@ -4,9 +4,8 @@
 use std::{fmt, sync::Arc};
 
 use bbb_dyn_async::dyn_async;
-use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
 use bbb_scheduler::{Outcome, Progress, Staged, Task};
-use bbb_store::{ActionResult, Error};
+use bbb_store::Error;
 use bbb_worker::{Executor, TaskReporter};
 use tokio::time;
 
@@ -25,7 +24,6 @@ pub(crate) struct SimulatedExecutor {
 impl SimulatedExecutor {
     async fn run(&self, task: &Task, report: &TaskReporter) -> Result<Outcome, Error> {
         let Cluster { world, judge, machines, executor_faults, .. } = &*self.cluster;
-        let stores = &self.storage.stores;
         report.progress(Progress::Fetching);
         judge.assigned(task);
         // At first, the bad worker may be the only one that its scheduler knows.
@@ -61,14 +59,7 @@ impl SimulatedExecutor {
         }
         drop(running);
         report.progress(Progress::Uploading);
-        let mut result = ActionResult::default();
-        for (digest, bytes) in job.output_blobs() {
-            stores.cas.put(digest, bytes.into()).await?;
-            let path = digest.hex().to_string();
-            let digest = Some(digest.to_proto());
-            result.output_files.push(OutputFile { path, digest, ..OutputFile::default() });
-        }
-        stores.action_cache.put(action, result).await?;
+        job.store_result(&self.storage.stores).await?;
         Ok(Outcome::Decided(job.outcome()))
     }
 }

@@ -157,7 +157,7 @@ impl Cluster {
         }
     }
 
-    async fn partition(&self, links: Vec<(Host, Host)>, duration: Duration) {
+    pub(crate) async fn partition(&self, links: Vec<(Host, Host)>, duration: Duration) {
         // Both ends of each cut link count as affected.
         let mut affected: Vec<Host> = links.iter().flat_map(|(from, to)| [*from, *to]).collect();
         affected.sort_unstable();
@@ -171,7 +171,7 @@ impl Cluster {
     }
 
     /// The links from `some` to all other hosts (`out`) and back (`into`).
-    fn links_around(&self, some: &[Host], out: bool, into: bool) -> Vec<(Host, Host)> {
+    pub(crate) fn links_around(&self, some: &[Host], out: bool, into: bool) -> Vec<(Host, Host)> {
         let mut links = Vec::new();
         for host in some {
             let others = (0..self.machines.len()).filter(|other| !some.contains(other));

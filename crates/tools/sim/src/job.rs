@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bbb_digest::{Digest, Function};
+use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
+use bbb_store::{ActionResult, Error, Stores};
 use bytes::Bytes;
 
 /// An action, identified by the digest of its text encoding.
@@ -60,6 +62,18 @@ impl Job {
     pub(crate) fn output_blobs(&self) -> Vec<(Digest, Bytes)> {
         let outputs = (0..self.outputs).map(|output| format!("output {output} of {}", self.number));
         outputs.map(Bytes::from).map(|bytes| (digest_of(&bytes), bytes)).collect()
+    }
+
+    /// Stores the outputs, and then the result.
+    pub(crate) async fn store_result(&self, stores: &Stores) -> Result<(), Error> {
+        let mut result = ActionResult::default();
+        for (digest, bytes) in self.output_blobs() {
+            stores.cas.put(digest, bytes.into()).await?;
+            let path = digest.hex().to_string();
+            let digest = Some(digest.to_proto());
+            result.output_files.push(OutputFile { path, digest, ..OutputFile::default() });
+        }
+        stores.action_cache.put(self.digest(), result).await
     }
 
     /// The output digests, or `None` if `outcome` belongs to another job.

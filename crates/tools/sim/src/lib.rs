@@ -9,7 +9,7 @@
 //! - Every client that waits gets the expected result; nothing hangs.
 //! - No action runs twice at once in a stable cluster.
 //! - Every node serves every acknowledged blob. With write-back, that is checked only in a stable
-//!   cluster.
+//!   cluster; `write_back.rs` checks it through faults.
 //! - No operation, command or pending write-back remains at the end.
 //!
 //! A cluster is *stable* if its nodes have had no fault for a while; `judge.rs` has the details.
@@ -20,6 +20,7 @@ mod client;
 mod clock;
 mod dialer;
 mod disk;
+mod earlier_release;
 mod executor;
 mod external;
 mod faults;
@@ -38,6 +39,7 @@ mod views;
 mod vitals;
 mod workload;
 mod world;
+mod write_back;
 
 use std::{future::ready, pin::Pin, sync::Arc, time::Duration};
 
@@ -50,6 +52,7 @@ pub use judge::Tally;
 pub use mode::Mode;
 pub use outage::{Outage, Part};
 pub use workload::BAD_WORKER;
+pub use write_back::WRITE_BACK;
 
 /// Deadline for all clients to finish after the last fault.
 const ENDS_WITHIN: Duration = Duration::from_secs(600);
@@ -115,8 +118,10 @@ pub async fn simulate(
 }
 
 async fn run(world: &World, outage: Option<Outage>, sabotage: Option<Sabotage>) -> Tally {
+    let is_about_write_back = world.seed() & WRITE_BACK != 0;
     let plan = match outage {
         Some(outage) => Plan::of_three_nodes(world, outage.without_slots),
+        None if is_about_write_back => Plan::of_write_back(world),
         None => Plan::generate(world),
     };
     let cluster = Arc::new(plan.cluster(world, sabotage));
@@ -125,6 +130,10 @@ async fn run(world: &World, outage: Option<Outage>, sabotage: Option<Sabotage>) 
     let clients = Clients::new(&cluster);
     if let Some(outage) = outage {
         outage.run(&cluster, &clients).await;
+    } else if is_about_write_back {
+        if time::timeout(ENDS_WITHIN * 3, write_back::run(&cluster)).await.is_err() {
+            world.report_violation("the nodes do not meet, serve or upload".to_owned());
+        }
     } else {
         plan.start(world, &clients);
         faults::run(&cluster, plan.fault_kinds, plan.faults_for, plan.fault_every_ms).await;

@@ -1,6 +1,9 @@
 //! Simulated machines and nodes, and the calls that clients make to them.
 
-use std::sync::{Arc, Mutex, atomic::Ordering::Relaxed};
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use bbb_digest::{Digest, Function};
 use bbb_lifecycle::TaskGroup;
@@ -44,6 +47,8 @@ pub(crate) struct Cluster {
     pub(crate) machines: Vec<Machine>,
     pub(crate) executor_faults: ExecutorFaults,
     pub(crate) sabotage: Option<Sabotage>,
+    /// How often a node has asked another for a pending entry.
+    pub(crate) calls_about_pending: AtomicU64,
 }
 
 /// The state that survives a node's death.
@@ -52,6 +57,7 @@ pub(crate) struct Machine {
     pub(crate) host: Host,
     pub(crate) disk: Arc<Disk>,
     pub(crate) has_write_back: bool,
+    pub(crate) has_earlier_release: bool,
     pub(crate) offer: WorkerOffer,
     pub(crate) clock: Arc<Clock>,
     pub(crate) node: Mutex<Option<Arc<Node>>>,
@@ -108,6 +114,7 @@ impl Machine {
             host,
             disk: Arc::new(Disk::new(world)),
             has_write_back,
+            has_earlier_release: false,
             offer,
             clock,
             node: Mutex::default(),

@@ -4,7 +4,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bbb_sim::{BAD_WORKER, EXTERNAL_WORKERS, Mode, Outage, Part, Sabotage, Verdict, simulate};
+use bbb_sim::{
+    BAD_WORKER, EXTERNAL_WORKERS, Mode, Outage, Part, Sabotage, Verdict, WRITE_BACK, simulate,
+};
 use bbb_testing::seed_count;
 
 fn run(seed: u64) -> Verdict {
@@ -71,6 +73,13 @@ fn a_worker_that_refuses_every_task_costs_no_attempt() {
         let tallies: Vec<_> = seeds.map(|seed| passes(seed | variant).tally).collect();
         assert!(tallies.iter().all(|tally| tally.refused == 0), "{tallies:?}");
         assert!(tallies.iter().any(|tally| tally.refusals > 0), "{tallies:?}");
+    }
+}
+
+#[test]
+fn write_back_keeps_its_promises() {
+    for seed in (0..seed_count(16)).chain(fresh_seeds()) {
+        assert!(passes(seed | WRITE_BACK).tally.decided >= 8, "seed {seed} writes nothing");
     }
 }
 

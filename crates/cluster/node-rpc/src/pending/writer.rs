@@ -1,13 +1,7 @@
 //! The client for one peer with `--write_back`: queries which blobs and results the peer has not
 //! uploaded to the bucket yet. One call is in flight, while the queries for the next accumulate.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberId;
@@ -51,7 +45,6 @@ pub(crate) struct WriterClient {
     /// merely busy.
     breaker: Arc<Breaker>,
     within: Duration,
-    has_ended_write_back: Arc<AtomicBool>,
 }
 
 impl WriterClient {
@@ -60,28 +53,13 @@ impl WriterClient {
         let peer = connections.connect(id);
         let within = connections.timeouts().pending;
         let (queries, queue) = mpsc::channel(MAX_QUEUED_QUERIES);
-        let has_ended_write_back = Arc::new(AtomicBool::new(false));
-        let calls = send_all(peer, queue, within, Arc::clone(&has_ended_write_back));
-        group.spawn_until_stop("pending lookups", calls);
+        group.spawn_until_stop("pending lookups", send_all(peer, queue, within));
         let replica_sender = ReplicaSender::new(connections, id);
-        Self {
-            replica_sender,
-            id: id.clone(),
-            queries,
-            breaker: Arc::default(),
-            within,
-            has_ended_write_back,
-        }
+        Self { replica_sender, id: id.clone(), queries, breaker: Arc::default(), within }
     }
 
     pub(crate) const fn id(&self) -> &MemberId {
         &self.id
-    }
-
-    /// Whether the node last answered that it is no writer any more: nothing is pending there, and
-    /// nothing will be.
-    pub(super) fn has_ended_write_back(&self) -> bool {
-        self.has_ended_write_back.load(Ordering::Relaxed)
     }
 
     /// Asks which of `keys` are pending. The query never joins a call that is already in flight, so
@@ -105,12 +83,7 @@ impl WriterClient {
 }
 
 /// Sends the queued queries, many to a call, until the client is dropped.
-async fn send_all(
-    peer: Peer,
-    mut queue: mpsc::Receiver<PendingQuery>,
-    within: Duration,
-    has_ended_write_back: Arc<AtomicBool>,
-) {
+async fn send_all(peer: Peer, mut queue: mpsc::Receiver<PendingQuery>, within: Duration) {
     while let Some(first) = queue.recv().await {
         let mut keys = first.keys.to_vec();
         let mut batch = vec![first];
@@ -128,8 +101,7 @@ async fn send_all(
             .call(peer.force_permits(), "/bbb.peer.v1.Node/FindPending", request, within)
             .await
         {
-            Ok(proto::FindPendingResponse { found, is_writer, generation }) => {
-                has_ended_write_back.store(!is_writer, Ordering::Relaxed);
+            Ok(proto::FindPendingResponse { found, generation, .. }) => {
                 distribute(found, generation, batch);
             }
             Err(error) => {

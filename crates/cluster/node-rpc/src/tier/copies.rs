@@ -1,14 +1,14 @@
 //! Replication for this node's write-back queue. It picks a peer to store the replica of each
-//! pending write, and lets the queue check whether the replicas that it stores for other nodes are
-//! still needed.
+//! pending write, announces the write, and lets the queue check whether the replicas that it stores
+//! for other nodes are still needed.
 
 use std::sync::Arc;
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_dyn_async::dyn_async;
 use bbb_membership::ClusterView;
-use bbb_store::{ActionResult, Cas, QueueEntry, Result};
-use bbb_tiers::{OriginState, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
+use bbb_store::{ActionResult, Cas, EntryKind, QueueEntry, Result};
+use bbb_tiers::{OriginState, Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
 use prost::Message as _;
 
 use super::PeerTier;
@@ -18,19 +18,18 @@ use crate::{pending::ReplicaData, stats::add};
 const MAX_PEERS_TRIED: usize = 3;
 
 impl PeerTier {
-    /// Returns whether a peer has stored the replica.
     async fn replicate(
         &self,
         instance: &InstanceName,
         digest: Digest,
         data: ReplicaData<'_>,
-    ) -> bool {
+    ) -> Replica {
         let view = self.current_view();
         for peer in self.writers.replica_targets(&view, MAX_PEERS_TRIED) {
             match peer.replica_sender.send(view.me(), instance, digest, data.clone()).await {
                 Ok(()) => {
                     add(&self.counters.copies, 1);
-                    return true;
+                    return Replica::On(Arc::clone(&peer.id().name));
                 }
                 Err(error) => {
                     tracing::debug!(holder = %peer.id(), %digest, %error, "Failed to copy a write-back to another node");
@@ -38,7 +37,7 @@ impl PeerTier {
             }
         }
         self.log_no_replica();
-        false
+        Replica::Refused
     }
 
     fn log_no_replica(&self) {
@@ -74,10 +73,12 @@ impl ReplicaPeers for PeerTier {
         instance: &InstanceName,
         digest: Digest,
         local: &dyn Cas,
-    ) -> bool {
-        // A blob that is known to be in the bucket needs no replica.
+    ) -> Replica {
         let is_in_bucket = self.bucket.unknown(instance, &[digest]).is_empty();
-        is_in_bucket || self.replicate(instance, digest, ReplicaData::Blob(local)).await
+        if is_in_bucket {
+            return Replica::NotNeeded;
+        }
+        self.replicate(instance, digest, ReplicaData::Blob(local)).await
     }
 
     async fn replicate_result(
@@ -85,8 +86,22 @@ impl ReplicaPeers for PeerTier {
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
-    ) -> bool {
+    ) -> Replica {
         self.replicate(instance, action, ReplicaData::Result(result.encode_to_vec().into())).await
+    }
+
+    async fn announce(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+        replica: Replica,
+    ) {
+        let mut holders = vec![self.me().name];
+        if let Replica::On(name) = replica {
+            holders.push(name);
+        }
+        self.writers.announce(holders, instance, kind, digest).await;
     }
 
     async fn origin_state(&self, origin: &ReplicaOrigin, replica: &QueueEntry) -> OriginState {

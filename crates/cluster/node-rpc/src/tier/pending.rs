@@ -1,11 +1,13 @@
 //! The last step of every lookup in the shared cache: first the writes that nodes with
 //! `--write_back` (writers) have not uploaded yet, then the bucket.
 //!
-//! If a writer does not answer, a read that finds nothing fails as unavailable, which clients
-//! retry. Existence checks and results go on without the writer: a client then uploads or builds
+//! Only a read that would miss asks all writers. If one does not answer, that read fails as
+//! unavailable, which clients retry.
+//!
+//! Existence checks and results go on without a silent writer: a client then uploads or builds
 //! again, whereas an error would fail every build until the node is declared dead.
 
-use std::{cmp::Reverse, collections::HashSet, fmt, io, sync::Arc};
+use std::{cmp::Reverse, fmt, io, sync::Arc};
 
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
@@ -17,7 +19,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use super::{InstanceTier, peer_read::PeerRead};
-use crate::pending::{PendingEntry, PendingLookup};
+use crate::pending::{Ask, PendingEntry, PendingLookup};
 
 /// If a blob or result is pending on several nodes, at most this many of them are read.
 const MAX_WRITERS_READ: usize = 3;
@@ -37,8 +39,22 @@ impl InstanceTier {
         if digest.is_empty() || !self.tier.writers.has_others() {
             return self.bucket.get(digest, options).await;
         }
+        match self.get_after_asking(Ask::Holders, digest, options).await {
+            Err(Error::Missing(_)) => {
+                Box::pin(self.get_after_asking(Ask::All, digest, options)).await
+            }
+            read => read,
+        }
+    }
+
+    async fn get_after_asking(
+        &self,
+        ask: Ask,
+        digest: Digest,
+        options: ReadOptions,
+    ) -> Result<Blob> {
         let PendingLookup { entries, mut unresponsive } =
-            self.pending(EntryKind::Blob, &[digest]).await;
+            self.pending(ask, EntryKind::Blob, digest).await;
         let view = Arc::clone(&self.tier.view.borrow());
         let mut writers: Vec<_> =
             entries.into_iter().filter_map(|it| Some((it.node?, it.since))).collect();
@@ -99,16 +115,15 @@ impl InstanceTier {
         if !self.tier.writers.has_others() && !self.tier.writers.is_writer() {
             return self.bucket.find_missing(digests).await;
         }
-        let mut unknown = self.tier.bucket.unknown(&self.instance, digests);
-        let pending = self.pending(EntryKind::Blob, &unknown).await;
-        let pending: HashSet<Digest> = pending.entries.iter().map(|entry| entry.digest).collect();
-        unknown.retain(|digest| !pending.contains(digest));
-        self.bucket.find_missing(&unknown).await
+        let unknown = self.tier.bucket.unknown(&self.instance, digests);
+        let view = Arc::clone(&self.tier.view.borrow());
+        let not_pending = self.tier.writers.not_pending(&view, &self.instance, unknown).await;
+        self.bucket.find_missing(&not_pending).await
     }
 
-    async fn pending(&self, kind: EntryKind, digests: &[Digest]) -> PendingLookup {
+    async fn pending(&self, ask: Ask, kind: EntryKind, digest: Digest) -> PendingLookup {
         let view = Arc::clone(&self.tier.view.borrow());
-        self.tier.writers.find(&view, &self.instance, kind, digests).await
+        self.tier.writers.find(&view, ask, &self.instance, kind, digest).await
     }
 }
 
@@ -123,7 +138,8 @@ pub(super) struct WithPendingResults {
 impl WithPendingResults {
     async fn get_newest(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
         let InstanceTier { tier, instance, .. } = &self.instance_tier;
-        let mut entries = self.instance_tier.pending(EntryKind::Result, &[action]).await.entries;
+        let mut entries =
+            self.instance_tier.pending(Ask::Holders, EntryKind::Result, action).await.entries;
         entries.sort_by_key(|entry| entry.since);
         entries.truncate(MAX_WRITERS_READ);
         let read = |PendingEntry { node, since, .. }| async move {

@@ -169,10 +169,15 @@ impl Rig {
     pub(crate) async fn introduce(&self, name: &str) {
         let from = self.node(name);
         for to in self.nodes.iter().filter(|to| to.name() != name) {
-            from.introductions
-                .introduce(&from.member, &to.member.id, SMALL_CLUSTER_PAUSE)
-                .await
-                .unwrap();
+            let introduce =
+                || from.introductions.introduce(&from.member, &to.member.id, SMALL_CLUSTER_PAUSE);
+            // After a cut link, a node waits a little before it connects again.
+            ends(async {
+                while introduce().await.is_err() {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            })
+            .await;
         }
     }
 
@@ -528,6 +533,7 @@ pub(crate) fn scaled_timeouts(factor: u32) -> PeerTimeouts {
         idle: usual.idle * factor,
         locate: usual.locate * factor,
         pending: usual.pending * factor,
+        last_holder: usual.last_holder * factor,
         through_bucket: usual.through_bucket * factor,
         replication: usual.replication * factor,
         hint_batch: usual.hint_batch * factor,

@@ -19,7 +19,10 @@ use bbb_test_bucket::Faults;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use crate::rig::{Node, Rig, blob, instance, until};
+use crate::{
+    link::State,
+    rig::{Node, Rig, blob, instance, until},
+};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -31,8 +34,11 @@ async fn with_writers(writers: &[&str]) -> Rig {
         rig.add_node(name, writers.contains(&name)).await;
     }
     rig.meet();
-    for name in writers {
+    // A node relies on the announcements of a writer from its second introduction on.
+    for name in [NAMES, NAMES].concat() {
         rig.introduce(name).await;
+    }
+    for name in writers {
         rig.node(name).faulty.set(Faults { full: true, ..Faults::default() });
     }
     rig
@@ -179,6 +185,24 @@ async fn no_entry_is_missed_at_the_moment_of_its_upload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_missed_an_announcement_reads_at_once_and_looks_up_after_an_introduction()
+{
+    let rig = with_writers(&["a", "b"]).await;
+    let (c, blobs) = (rig.node("c"), [rig.blob_of(&["c"], 100), rig.blob_of(&["c"], 100)]);
+    c.link.set(State::Cut);
+    join_all(blobs.iter().map(|blob| write(rig.node("a"), blob))).await;
+    c.link.set(State::Whole);
+    c.read(&blobs[0]).await;
+    assert_eq!(
+        c.cas().find_missing(&[blobs[1].0]).await.unwrap(),
+        [blobs[1].0],
+        "no node is asked"
+    );
+    rig.introduce("a").await;
+    assert_serves(c, &blobs[1..]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
     let rig = with_writers(&["a"]).await;
     let b = rig.node("b");
@@ -189,11 +213,11 @@ async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
     rig.kill("a");
     let read = b.cas().get(pending.0, ReadOptions::ALL).await;
     assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
-    assert_eq!(b.cas().find_missing(&[pending.0]).await.unwrap(), [pending.0]);
     assert_eq!(exit_code(b, pending.0).await, None);
     b.read(&rig.stored(&["b"], 100).await).await;
     rig.see("b", &["c"]);
     assert!(matches!(b.cas().get(pending.0, ReadOptions::ALL).await, Err(Error::Missing(_))));
+    assert_eq!(b.cas().find_missing(&[pending.0]).await.unwrap(), [pending.0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

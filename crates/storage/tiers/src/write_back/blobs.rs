@@ -6,12 +6,13 @@ use std::{fmt, sync::Arc};
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
 use bbb_store::{
-    Blob, Cas, Error, LocalCache, ReadOptions, Result, Source, SourceContent, SourceStream,
+    Blob, Cas, EntryKind, Error, LocalCache, ReadOptions, Result, Source, SourceContent,
+    SourceStream,
 };
 
 use super::{
     queue::{Admission, UploadTarget, WriteBackQueue},
-    replication::ReplicaAvailability,
+    replication::{Replica, ReplicaAvailability},
 };
 use crate::write_through::upload_from_local;
 
@@ -38,9 +39,14 @@ impl Cas for QueuedBlobs {
         if digest.is_empty() {
             return self.inner.put(digest, source).await;
         }
+        let announce = |replica| queue.announce(&target.instance, EntryKind::Blob, digest, replica);
         let slot = match queue.reserve_slot(&target.instance, digest) {
             Admission::QueueSlot(slot) => slot,
-            Admission::AlreadyPending => return Ok(()),
+            Admission::AlreadyPending => {
+                // The write that has queued it may not have told the other nodes yet.
+                announce(Replica::NotNeeded).await;
+                return Ok(());
+            }
             Admission::Full => return self.inner.put(digest, source).await,
         };
         // No peer accepts a replica, so only the backing store can make the write durable.
@@ -74,12 +80,14 @@ impl Cas for QueuedBlobs {
             Err(error) => return Err(error),
         }
         // Replicate first, because a queued blob is reported as present.
-        if !queue.replicate_blob(&target.instance, digest, &*self.local).await {
+        let replica = queue.replicate_blob(&target.instance, digest, &*self.local).await;
+        if replica == Replica::Refused {
             drop(slot);
             return upload_from_local(&*self.local, &*target.cas, digest).await;
         }
         let Err(error) = queue.add_blob(&target.instance, digest, /* origin */ None, slot).await
         else {
+            announce(replica).await;
             return Ok(());
         };
         tracing::warn!(%digest, %error, "Failed to queue a write-back; writing the blob to the bucket directly. Check the disk of --cache_dir and its free space");

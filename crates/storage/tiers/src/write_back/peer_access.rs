@@ -52,6 +52,12 @@ impl PendingEntries {
         self.pending_age(instance, EntryKind::Result, action)
     }
 
+    /// All pending blobs and results, including replicas.
+    pub fn all(&self) -> Vec<QueueEntry> {
+        let backlog = &self.queue.state().backlog;
+        [EntryKind::Blob, EntryKind::Result].map(|kind| backlog.latest_entries(kind)).concat()
+    }
+
     /// Reads the latest pending result of an action. Returns `None` if there is none, or if it is
     /// unreadable.
     pub async fn read_result(
@@ -174,14 +180,16 @@ impl PendingEntries {
 
     /// Skips an entry that was uploaded meanwhile.
     async fn replicate(&self, QueueEntry { instance, kind, digest, .. }: QueueEntry) {
-        if kind == EntryKind::Result {
-            if let Some(result) = self.read_result(&instance, digest).await {
-                self.queue.replicate_result(&instance, digest, &result).await;
-            }
+        let replica = if kind == EntryKind::Result {
+            let Some(result) = self.read_result(&instance, digest).await else { return };
+            self.queue.replicate_result(&instance, digest, &result).await
         } else if self.blob(&instance, digest).is_some() {
             let local = Arc::clone(&self.local).local_cache(&instance);
-            self.queue.replicate_blob(&instance, digest, &*local).await;
-        }
+            self.queue.replicate_blob(&instance, digest, &*local).await
+        } else {
+            return;
+        };
+        self.queue.announce(&instance, kind, digest, replica).await;
     }
 
     /// Writes new entries through from now on. For a node that leaves its cluster: once its port is

@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     backlog::{Arrival, Backlog, PendingWriteBacks},
     pending_since::PendingAge,
-    replication::{ReplicaAvailability, ReplicaOrigin, ReplicaPeers},
+    replication::{Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers},
 };
 
 /// The limit on pending entries. Each takes a few hundred bytes of memory.
@@ -357,30 +357,43 @@ impl WriteBackQueue {
         self.peers().map_or(ReplicaAvailability::Alone, |peers| peers.availability())
     }
 
-    /// Replicates a blob, unless this node is alone. Returns `false` if the blob must be written
-    /// through.
+    /// Replicates a blob, unless this node is alone.
     pub(super) async fn replicate_blob(
         &self,
         instance: &InstanceName,
         digest: Digest,
         local: &dyn Cas,
-    ) -> bool {
-        let Some(peers) = self.peers() else { return true };
-        peers.availability() == ReplicaAvailability::Alone
-            || peers.replicate_blob(instance, digest, local).await
+    ) -> Replica {
+        let Some(peers) = self.peers_unless_alone() else { return Replica::NotNeeded };
+        peers.replicate_blob(instance, digest, local).await
     }
 
-    /// Replicates a result, unless this node is alone. Returns `false` if the result must be
-    /// written through.
+    /// Replicates a result, unless this node is alone.
     pub(super) async fn replicate_result(
         &self,
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
-    ) -> bool {
-        let Some(peers) = self.peers() else { return true };
-        peers.availability() == ReplicaAvailability::Alone
-            || peers.replicate_result(instance, action, result).await
+    ) -> Replica {
+        let Some(peers) = self.peers_unless_alone() else { return Replica::NotNeeded };
+        peers.replicate_result(instance, action, result).await
+    }
+
+    fn peers_unless_alone(&self) -> Option<Arc<dyn ReplicaPeers>> {
+        self.peers().filter(|peers| peers.availability() != ReplicaAvailability::Alone)
+    }
+
+    /// Call it once the entry is queued: a node that joins after the announcement finds it there.
+    pub(super) async fn announce(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+        replica: Replica,
+    ) {
+        if let Some(peers) = self.peers() {
+            peers.announce(instance, kind, digest, replica).await;
+        }
     }
 
     /// Whether the peer that was sent a replica `elapsed` ago may have polled this node already. If

@@ -2,8 +2,9 @@
 //! machine. `bbb-node-rpc` implements the trait.
 //!
 //! The node that accepts a write, its origin, sends a replica to one peer before it queues the
-//! entry itself. An entry that is reported as present is therefore on two nodes. The peer queues
-//! and serves the replica, but leaves the upload to the origin, which it polls:
+//! entry itself. An entry that is reported as present is therefore on two nodes. Last, the origin
+//! announces both to the cluster. The peer queues and serves the replica, but leaves the upload to
+//! the origin, which it polls:
 //!
 //! | the origin | a blob's replica | a result's replica |
 //! |---|---|---|
@@ -18,7 +19,7 @@ use std::sync::Arc;
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_dyn_async::dyn_async;
-use bbb_store::{ActionResult, Cas, QueueEntry, Result};
+use bbb_store::{ActionResult, Cas, EntryKind, QueueEntry, Result};
 
 /// The peers that store this node's replicas, and whose replicas this node stores.
 #[dyn_async]
@@ -26,21 +27,30 @@ pub trait ReplicaPeers: Send + Sync + 'static {
     /// Whether a new entry needs a replica, and whether one can be made. Calls no other node.
     fn availability(&self) -> ReplicaAvailability;
 
-    /// Replicates a blob from `local`. Returns whether another node or the bucket has the blob now.
+    /// Replicates a blob from `local`.
     async fn replicate_blob(
         &self,
         instance: &InstanceName,
         digest: Digest,
         local: &dyn Cas,
-    ) -> bool;
+    ) -> Replica;
 
-    /// Replicates a result. Returns whether another node has it now.
+    /// Replicates a result.
     async fn replicate_result(
         &self,
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
-    ) -> bool;
+    ) -> Replica;
+
+    /// Tells the other nodes that an entry is pending here, and on the node of its `replica`.
+    async fn announce(
+        &self,
+        instance: &InstanceName,
+        kind: EntryKind,
+        digest: Digest,
+        replica: Replica,
+    );
 
     /// Queries the state of a replica's original on its origin.
     async fn origin_state(&self, origin: &ReplicaOrigin, copy: &QueueEntry) -> OriginState;
@@ -61,6 +71,17 @@ pub enum ReplicaAvailability {
     Possible,
     /// No member accepts replicas. The entry is written through.
     Impossible,
+}
+
+/// The outcome of replicating an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Replica {
+    /// The node of this name has it.
+    On(Arc<str>),
+    /// This node is alone, or the blob is safe already.
+    NotNeeded,
+    /// No node has taken it, so the entry must be written through.
+    Refused,
 }
 
 /// The process that sent a replica.

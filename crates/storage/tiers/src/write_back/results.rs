@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::{
     pending_since::PendingAge,
     queue::{UploadTarget, WriteBackQueue},
+    replication::Replica,
 };
 
 /// The layer that looks into the queue first.
@@ -66,17 +67,18 @@ impl ActionCache for QueuedResults {
             return inner.put(action, result).await;
         }
         let began = Instant::now();
-        let mut is_replicated = queue.replicate_result(instance, action, &result).await;
-        if !is_replicated && !self.would_overtake(action, &result).await? {
+        let mut replica = queue.replicate_result(instance, action, &result).await;
+        if replica == Replica::Refused && !self.would_overtake(action, &result).await? {
             return inner.put(action, result).await;
         }
         queue.add_result(instance, action, &result, /* origin */ None).await?;
         // The peer discards its replica if it polls this node before the entry is queued. If that
         // may have happened, send the replica again.
-        if is_replicated && queue.may_have_been_polled(began.elapsed()) {
-            is_replicated = queue.replicate_result(instance, action, &result).await;
+        if replica != Replica::Refused && queue.may_have_been_polled(began.elapsed()) {
+            replica = queue.replicate_result(instance, action, &result).await;
         }
-        if is_replicated {
+        if replica != Replica::Refused {
+            queue.announce(instance, EntryKind::Result, action, replica).await;
             return Ok(());
         }
         // Without a replica, the result is acknowledged only after its upload.

@@ -31,6 +31,7 @@ use crate::{
     node::{Cluster, Machine},
     storage::NodeStorage,
     vitals::Vitals,
+    write_back,
 };
 
 /// Each memory limit of a node. The blobs of a simulation have a few bytes.
@@ -78,7 +79,7 @@ impl NodeStorage {
             &TiersSettings::default(),
             Arc::clone(&disk) as _,
             Upstream::Cluster(Arc::clone(&peers) as _),
-            write_back_queue(machine),
+            write_back_queue(cluster, machine),
             tasks,
         );
         if let Some(pending) = tiers.pending_entries()
@@ -177,12 +178,15 @@ impl CacheParts {
     }
 }
 
-fn write_back_queue(machine: &Machine) -> Option<Arc<WriteBackQueue>> {
-    let settings = if machine.has_write_back {
+fn write_back_queue(cluster: &Cluster, machine: &Machine) -> Option<Arc<WriteBackQueue>> {
+    let mut settings = if machine.has_write_back {
         WriteBackSettings::default()
     } else {
         WriteBackSettings::leftovers()
     };
+    if cluster.world.seed() & write_back::WRITE_BACK != 0 {
+        settings.flush_every = write_back::FLUSH_EVERY;
+    }
     // The simulated disk resumes at once and without fail.
     WriteBackQueue::open(settings, Arc::clone(&machine.disk) as _).now_or_never()?.ok()?
 }
