@@ -30,6 +30,7 @@ x-node: &node
     BBB_CACHE_SIZE: 5GiB
     BBB_BUCKET: s3://builds/main
     BBB_BUCKET_SIZE: 10GiB
+    BBB_WRITE_BACK: "true"
     BBB_ENDPOINT: http://s3:3900
     BBB_AUTOJOIN_S3: members
     # Docker passes its client's proxy on to containers.

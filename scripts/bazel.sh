@@ -15,11 +15,11 @@ bazel_used=$bazel_bases/used.$$
 bazel_program() {
   case $bazel_version in
     9) echo "$clients/bazel/bazel" ;;
-    7) echo "$clients/bazel7/bazel" ;;
+    7 | 8) echo "$clients/bazel$bazel_version/bazel" ;;
     4) echo /usr/bin/bazel ;;
     2) echo "$clients/bazel2/node_modules/@bazel/bazel-linux_x64/bazel-2.1.0-linux-x86_64" ;;
     host-*) type -P bazel ;;
-    *) die "bazel_version is '$bazel_version', want 9, 7, 4 or 2" ;;
+    *) die "bazel_version is '$bazel_version', want 9, 8, 7, 4 or 2" ;;
   esac
 }
 
@@ -30,7 +30,7 @@ bazel_raw() {
   echo "$bazel_version-$1" >>"$bazel_used"
   shift
   [ "$bazel_version" = 4 ] || rc+=(--nosystem_rc)
-  [[ $bazel_version != [79] ]] || mapfile -t -O ${#rc[@]} rc <"$(dirname "$(bazel_program)")/startup"
+  [[ $bazel_version != [789] ]] || mapfile -t -O ${#rc[@]} rc <"$(dirname "$(bazel_program)")/startup"
   # Bazel servers of tests live too briefly to gain from the JVM's optimizing compiler.
   [ -z "${bazel_short_lived:-}" ] || rc+=(--host_jvm_args=-XX:TieredStopAtLevel=1)
   "$(bazel_program)" --output_user_root="$clients/bazel-root" --output_base="$base" "${rc[@]}" "${bazel_startup[@]}" \

@@ -9,13 +9,14 @@ download() {
 }
 
 # micromamba reads the user's settings, but writes to another home.
-from_conda() {
+from_conda() { conda_command create "$@"; }
+conda_command() {
   has_program micromamba || lacks micromamba
   mkdir -p "$clients/conda"
   [ ! -e "$HOME/.condarc" ] || export CONDARC=${CONDARC:-$HOME/.condarc}
   [ ! -e "$HOME/.mambarc" ] || export MAMBARC=${MAMBARC:-$HOME/.mambarc}
   HOME=$clients/conda MAMBA_ROOT_PREFIX=$clients/conda/root \
-    download flock "$clients/conda" micromamba create --yes --no-pyc --prefix "$folder" -c conda-forge "$@"
+    download flock "$clients/conda" micromamba "$1" --yes --no-pyc --prefix "$folder" -c conda-forge "${@:2}"
 }
 
 from_npm() {

@@ -28,6 +28,13 @@ unwrap_bazel() {
   printf '%s\n' "--install_base=${unpacked[0]%/}" "--server_javabase=$folder/lib/jvm" >"$folder/startup"
 }
 
+# This package depends on tools for Java rules that conda-forge lacks. An address installs it without them.
+get_bazel_8() {
+  conda_command install "https://conda.anaconda.org/conda-forge/linux-64/$1.conda"
+  unwrap_bazel
+  bazel_version=8 write_offline_bazelrc
+}
+
 # Bazel 7 gets Debian's rule sets. Their rules stay as they are, but those that would download a toolchain get another MODULE.bazel.
 write_bazelrc_7() {
   local share=$folder/usr/share/bazel modules=$folder/modules name java_tools=("$folder"/usr/lib/*/bazel/java_tools)

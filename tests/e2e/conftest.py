@@ -152,7 +152,7 @@ def surroundings(request: pytest.FixtureRequest, work: Path) -> Iterator[None]:
     complaints = [line for log in logs for line in re.findall(r"(?m)^[\dTZ:.-]+ +(?:WARN|ERROR) .*", log)]
     assert [line for line in complaints if not EXPECTED_WARNING.search(line)] == [], "a node has complained"
     option = request.config.option
-    is_narrowed = option.keyword or option.markexpr or option.lf or "BBB_PARTS" in os.environ or ".py" in str(request.config.args)
+    is_narrowed = option.keyword or option.markexpr or getattr(option, "lf", False) or "BBB_PARTS" in os.environ or ".py" in str(request.config.args)
     if work.parent == RUNS and not is_narrowed:
         assert manual.left_by(work.name) == [], "the suite has not run these blocks of the manual"
 

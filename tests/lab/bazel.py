@@ -10,7 +10,7 @@ TIMEOUT_S = 600
 
 class Bazel:
     def __init__(self, version: int, workspace: Path, has_modules: bool = True) -> None:
-        folder = CLIENTS / {7: "bazel7", 9: "bazel"}[version]
+        folder = CLIENTS / {7: "bazel7", 8: "bazel8", 9: "bazel"}[version]
         self.workspace = workspace
         self.environment = {"PATH": "/usr/bin:/bin", "HOME": str(workspace.parent), "USER": "test"}
         self.command = [

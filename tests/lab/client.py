@@ -59,11 +59,15 @@ class Result:
 class Client:
     """One invocation of a build tool."""
 
-    def __init__(self, port: int, token: str | None = None, priority: int = 0) -> None:
+    def __init__(self, port: int, token: str | None = None, priority: int = 0, ca: bytes | None = None) -> None:
+        """With the certificate of a `ca`, it uses TLS."""
         self._credentials = [("authorization", f"Bearer {token}")] if token else []
         self._priority = priority
         self.invocation = str(uuid.uuid4())
-        self.channel = grpc.aio.insecure_channel(f"{HOST}:{port}", CHANNEL_OPTIONS)
+        if ca:
+            self.channel = grpc.aio.secure_channel(f"{HOST}:{port}", grpc.ssl_channel_credentials(ca), CHANNEL_OPTIONS)
+        else:
+            self.channel = grpc.aio.insecure_channel(f"{HOST}:{port}", CHANNEL_OPTIONS)
         self._cache = services.ActionCacheStub(self.channel)
         self._cas = services.ContentAddressableStorageStub(self.channel)
         self._execution = services.ExecutionStub(self.channel)

@@ -42,8 +42,12 @@ class Cluster:
 
     def client(self, node: Node, token: str | None = None, priority: int = 0) -> Client:
         """A new invocation of a build tool, with a connection of its own."""
-        self._clients.append(Client(node.port, token, priority))
-        return self._clients[-1]
+        return self.track(Client(node.port, token, priority))
+
+    def track(self, client: Client) -> Client:
+        """Closes the client with the cluster."""
+        self._clients.append(client)
+        return client
 
     def new_node(self, slots: int | str, flags: Sequence[str] = (), prelude: str = "true", host: Host = LOOPBACK) -> Node:
         """A node with an empty disk, which is not started yet. Its flags replace those of the cluster that have the same names."""

@@ -17,7 +17,7 @@ serviceAccount:
   # Attach a cloud role for the bucket here.
   annotations: {}
 
-# Flags of all nodes, as variables: BBB_ENDPOINT, BBB_REGION, BBB_EXPIRE_AFTER and so on. A change restarts the pods.
+# Flags of all nodes, as variables: BBB_ENDPOINT, BBB_REGION, BBB_EXPIRE_AFTER, BBB_WRITE_BACK and so on. A change restarts the pods.
 settings: {}
 
 # A Secret with 'cluster-key' and 'token'. Without one the chart makes both, and keeps them in an upgrade.

@@ -25,3 +25,4 @@ configMapGenerator:
       - BBB_ENDPOINT=https://s3.example.org
       - BBB_REGION=us-east-1
       - BBB_EXPIRE_AFTER=30d
+      - BBB_WRITE_BACK=true

@@ -52,10 +52,11 @@ async def assert_opens_whole(cluster: Cluster, ledger: Ledger) -> None:
     await ledger.verify(await cluster.add_node(0))
 
 
-async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Cluster, ledger: Ledger, work: Path) -> None:
+@pytest.mark.parametrize("write_back", ["false", "true"])
+async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Cluster, ledger: Ledger, work: Path, write_back: str) -> None:
     (work / "policy.toml").write_text(POLICY)
     cluster.binary = OLD_BINARY
-    nodes = await cluster.add_nodes(2, 2, 2, flags=[f"--policy={work}/policy.toml"])
+    nodes = await cluster.add_nodes(2, 2, 2, flags=[f"--policy={work}/policy.toml", f"--write_back={write_back}"])
     await ledger.write(nodes[0], 1, 20)
     with balancer(work, nodes, "--dead_after_ms=10000") as front:
         workers = []

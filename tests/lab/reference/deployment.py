@@ -177,4 +177,4 @@ class Deployment:
         text = re.sub(r"=bbb_[\w-]+", f"={self._token}", (self.folder / "bazelrc").read_text())
         text = text.replace(f":{PORT}", f":{port}").replace("remote_executor", f"remote_{use}")
         flags = shlex.split("\n".join(re.findall("(?m)^build (.*)", text)), comments=True)
-        return [*flags, "--remote_upload_local_results", "--remote_download_all"]
+        return [*flags, "--remote_upload_local_results", "--remote_download_all", "--bes_upload_mode=wait_for_upload_complete"]

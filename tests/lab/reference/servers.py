@@ -62,12 +62,14 @@ class Servers:
         (self.folder / f"{port}.cfg").write_text(f"global\n    maxconn 500\n{configuration}")
         self.start(port, CLIENTS / "proxies/programs/haproxy", "-f", f"{port}.cfg")
 
-    def balancer(self, kind: str, port: int, node_ports: Sequence[int]) -> None:
-        """Starts `nginx`, `haproxy`, or the latter for `tcp`, as the file's comments say for nodes with TLS."""
+    def balancer(self, kind: str, port: int, node_ports: Sequence[int], checkout: Path = CHECKOUT, nodes_have_tls: bool = True) -> None:
+        """Starts `nginx`, `haproxy`, or the latter for `tcp`, with the checkout's file and as its comments say."""
         (self.folder / "builds.pem").write_text((self.folder / "server.pem").read_text() + (self.folder / "server.key").read_text())
-        text = (CHECKOUT / "packaging/proxies" / ("nginx.conf" if kind == "nginx" else "haproxy.cfg")).read_text()
+        text = (checkout / "packaging/proxies" / ("nginx.conf" if kind == "nginx" else "haproxy.cfg")).read_text()
         edits = {f"10.0.0.{number}:1234": f"{HOST}:{node_port}" for number, node_port in enumerate(node_ports, 1)}
-        edits |= {r".*(10\.0\.0\.|proto h2).*": "", r" :?443 ": f" {HOST}:{port} ", r"#(?=\w)": "", r"(_pass \w+):": r"\1s:"}
+        edits |= {r".*10\.0\.0\..*": "", r" :?443 ": f" {HOST}:{port} "}
+        if nodes_have_tls:
+            edits |= {".*proto h2.*": "", r"#(?=\w)": "", r"(_pass \w+):": r"\1s:"}
         edits |= {"/etc/ssl/(private/|builds-)": f"{self.folder}/"}
         if kind == "tcp":
             edits |= {"mode http": "mode tcp", " ssl crt .*| (check-)?alpn h2": "", " ssl ": " check-ssl "}

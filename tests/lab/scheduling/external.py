@@ -3,7 +3,6 @@
 import asyncio
 import hashlib
 import statistics
-import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,6 +13,7 @@ from .. import loopback
 from ..actions import Action, Tree
 from ..bucket.cold_worker import small_files
 from ..client import CHANNEL_OPTIONS, Client
+from ..link import link
 from ..runner import Run
 from ..slow_cluster import SlowCluster, new_cluster
 from ..tasks import wait_until
@@ -47,18 +47,6 @@ async def cluster_with_policy(run: Run) -> AsyncIterator[SlowCluster]:
         yield cluster
 
 
-@asynccontextmanager
-async def slow_line(target_port: int) -> AsyncIterator[int]:
-    port = loopback.free_port()
-    script = loopback.CHECKOUT / "scripts/slow-line.py"
-    line = await asyncio.create_subprocess_exec(sys.executable, script, str(port), str(target_port), str(ROUND_TRIP_MS // 2))
-    try:
-        yield port
-    finally:
-        line.kill()
-        await line.wait()
-
-
 async def compare_with_member(run: Run) -> None:
     toolchain = Tree(small_files(run.scaled(FILES, least=1000)))
 
@@ -74,7 +62,7 @@ async def compare_with_member(run: Run) -> None:
         front, member = await cluster.add_nodes(0, 1)
         client = cluster.client(front)
         await client.upload(toolchain.blobs.values())
-        async with slow_line(front.port) as slow_port:
+        async with link(front.port, ROUND_TRIP_MS) as slow_port:
             near, far = [await cluster.add_external_worker(port, 1, TOKEN) for port in [front.port, slow_port]]
             workers = {
                 "a member": member.name,

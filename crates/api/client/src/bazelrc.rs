@@ -167,6 +167,24 @@ impl BazelOptions {
         self.last(name).or_else(|| self.last(name.strip_prefix("experimental_")?)).is_some()
     }
 
+    /// The options that speed up a distant client, each with a comment. Leaves out those that are
+    /// set already, to either value.
+    pub fn missing_for_long_links(&self) -> impl Iterator<Item = &'static str> {
+        [
+            (
+                "experimental_remote_cache_compression",
+                "--remote_cache_compression  # Before Bazel 7, remove this line.",
+            ),
+            (
+                "experimental_throttle_remote_action_building",
+                "--noexperimental_throttle_remote_action_building  # Remove this line before \
+                 Bazel 7.1, or if Bazel runs out of memory.",
+            ),
+        ]
+        .into_iter()
+        .filter_map(|(name, line)| (!self.is_set(name)).then_some(line))
+    }
+
     /// Whether a boolean option is set to true.
     pub fn is_on(&self, name: &str) -> bool {
         self.last(name).is_some_and(|value| ["true", "yes", "1"].contains(&value))

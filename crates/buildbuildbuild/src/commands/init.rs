@@ -41,6 +41,10 @@ const POLICY_FILE: &str = "policy.toml";
 const ACCESS_FLAGS: [&str; 5] =
     ["policy", "required_header", "read_only_header", "anonymous_reads", "tls_client_ca"];
 
+const WRITE_BACK_NOTE: &str = "writes are acknowledged from two machines, so losing both at once \
+    loses what the bucket does not have yet, usually a few seconds of the cache; \
+    --write_back=false waits for the bucket";
+
 /// Writes the files, and returns the instructions for using them.
 ///
 /// # Errors
@@ -157,6 +161,7 @@ fn with_init_defaults(
         // subnets, and clouds drop them.
         (is_cluster && !has(&["join", "autojoin_s3"]), "autojoin_s3", "members".to_owned()),
         (is_cluster && !has(&["expire_after"]), "expire_after", "30d".to_owned()),
+        (is_cluster && !has(&["write_back"]), "write_back", "true".to_owned()),
     ];
     let mut sources = sources.clone();
     sources.flag_values.retain(|setting| !["config", "print_config"].contains(&&*setting.name));
@@ -286,7 +291,9 @@ fn instructions(
             quoted(path)
         )
     });
-    let notes = [settings.notes(), &inherited.notes(), &service.notes()].concat();
+    let has_write_back = settings.bucket.as_ref().is_some_and(|bucket| bucket.write_back);
+    let write_back = Vec::from_iter(has_write_back.then(|| WRITE_BACK_NOTE.to_owned()));
+    let notes = [settings.notes(), &write_back, &inherited.notes(), &service.notes()].concat();
     let notes: String = notes.iter().map(|note| format!("\nNote: {note}.\n")).collect();
     format!(
         "\

@@ -279,14 +279,41 @@ fn a_lookup_in_a_lost_cache_is_retried_only_twice() {
 }
 
 #[test]
-fn raises_bazels_retries_unless_the_workspace_sets_them() {
-    let chosen = "common --remote_retries=30 --experimental_build_event_upload_max_retries=2\r\n";
+fn a_new_cluster_has_write_back_unless_that_is_declined() {
+    for (flags, value) in [
+        (&["--bucket=s3://builds"][..], Some("true")),
+        (&["--bucket=s3://builds", "--write_back=false"], Some("false")),
+        (&[], None),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let line = [&["init", "--dir=made", "--listen=127.0.0.1"], flags].concat();
+        let (code, instructions) = run(folder.path(), &line);
+        assert_eq!(code, Some(0), "{instructions}");
+        let settings = fs::read_to_string(folder.path().join("made/this-machine.env")).unwrap();
+        let written = settings.lines().filter_map(|line| line.strip_prefix("BBB_WRITE_BACK="));
+        assert_eq!(Vec::from_iter(written.map(|it| it.trim_matches('\''))), value.as_slice());
+        assert_eq!(instructions.contains("losing both at once"), value == Some("true"));
+    }
+}
+
+#[test]
+fn tunes_bazel_unless_the_workspace_has_chosen() {
+    let chosen = "common --remote_retries=30 --experimental_build_event_upload_max_retries=2\r\n\
+                  build --noremote_cache_compression --bes_upload_mode=nowait_for_upload_complete\r\n\
+                  build --experimental_throttle_remote_action_building\r\n";
     for (own, is_written) in [("", true), (chosen, false)] {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join(".bazelrc"), own).unwrap();
         assert_eq!(run(folder.path(), &["init", "--dir=made", "--listen=127.0.0.1"]).0, Some(0));
         let written = fs::read_to_string(folder.path().join("made/bazelrc")).unwrap();
-        assert_eq!(written.contains("build --remote_retries=15\n"), is_written, "{written}");
-        assert_eq!(written.contains("event_upload_max_retries=8"), is_written, "{written}");
+        for option in [
+            "--remote_retries=15",
+            "event_upload_max_retries=8",
+            "--remote_cache_compression",
+            "--noexperimental_throttle",
+            "fully_async",
+        ] {
+            assert_eq!(written.contains(option), is_written, "{option} in {written}");
+        }
     }
 }

@@ -68,6 +68,7 @@ impl RemoteBuildConfig<'_> {
                 lines.push(format!("--{flag}={default}"));
             }
         }
+        lines.extend(own.missing_for_long_links().map(str::to_owned));
         if !self.instance.is_empty() {
             lines.push(format!(
                 "--remote_instance_name={0} --bes_instance_name={0}",

@@ -307,6 +307,21 @@ fn local_results_reach_no_cache() {
 }
 
 #[test]
+fn speeds_up_distant_clients_unless_the_workspace_has_chosen() {
+    let flags = ["remote_cache_compression", "experimental_throttle_remote_action_building"];
+    let chosen =
+        "build --noremote_cache_compression --experimental_throttle_remote_action_building";
+    for (own, expected) in [("", [true, false]), (chosen, [false, true])] {
+        let root = workspace(&[(".bazelrc", own)]);
+        set_up(&root, GCC).unwrap();
+        let options = remote_options(&root);
+        assert!(flags.iter().all(|flag| options.is_set(flag)));
+        assert_eq!(flags.map(|flag| options.is_on(flag)), expected);
+        assert!(!options.is_set("bes_upload_mode"), "CI shares these lines");
+    }
+}
+
+#[test]
 fn keeps_the_workspaces_target_and_retries() {
     let flags =
         ["platforms", "cpu", "remote_retries", "experimental_build_event_upload_max_retries"];

@@ -12,7 +12,6 @@ use super::{
 const OPTIONAL_CACHE: &str = r#"
 # A build passes without the cache.
 build --remote_download_outputs=all --remote_local_fallback --grpc_keepalive_time=10s
-build --bes_upload_mode=fully_async  # Remove this in CI, where the machine may end before the upload.
 # Bazel accepts only one such line in all its files. Before Bazel 7, remove it.
 startup --invocation_policy='flag_policies { flag_name: "incompatible_remote_local_fallback_for_remote_cache" set_value { flag_value: "true" behavior: ALLOW_OVERRIDES } }'
 "#;
@@ -20,6 +19,9 @@ startup --invocation_policy='flag_policies { flag_name: "incompatible_remote_loc
 /// Bazel's default ends a build with exit code 38 if the node is away for 9 seconds. Bazel
 /// 9 calls this name deprecated, but Bazel 7 knows no other.
 const EVENT_RETRIES: &str = "experimental_build_event_upload_max_retries";
+
+/// `setup` does not write this, because CI shares the workspace's lines.
+const EVENTS_IN_BACKGROUND: &str = "--bes_upload_mode=fully_async  # Remove this in CI, where the machine may end before the upload.";
 
 const NO_CLUSTER: &str = "
 # With --config=no-cluster, Bazel works alone.
@@ -53,6 +55,10 @@ pub(super) fn lines(clients: &Clients<'_>, token: Option<&str>) -> String {
     if settings.accepts_actions() && !own.is_set(EVENT_RETRIES) {
         options.push(format!("--{EVENT_RETRIES}=8  # Before Bazel 6, remove this line."));
     }
+    if !own.is_set("bes_upload_mode") {
+        options.push(EVENTS_IN_BACKGROUND.to_owned());
+    }
+    options.extend(own.missing_for_long_links().map(str::to_owned));
     if token.is_some() {
         options.push("--noremote_upload_local_results".to_owned());
     }
@@ -63,7 +69,7 @@ pub(super) fn lines(clients: &Clients<'_>, token: Option<&str>) -> String {
     if let Some(header) = header {
         let header = shlex::try_quote(&header).unwrap_or_default();
         options.push(format!("--remote_header={header}"));
-        options.push(format!("--bes_header={header}  # Bazel 4: remove all three --bes_ lines"));
+        options.push(format!("--bes_header={header}  # Bazel 4: remove all --bes_ lines"));
     }
     if settings.has_client_ca() {
         options.push(CLIENT_CERTIFICATE.to_owned());

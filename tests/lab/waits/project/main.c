@@ -1,0 +1,3 @@
+extern const char edited[];
+
+int main(void) { return edited[0] == 0; }
