@@ -39,6 +39,9 @@ class Drill:
     balancers: tuple[str, ...] = ("haproxy", "nginx")
     step: str = "sleep 1"
 
+    def name(self, balancer: str) -> str:
+        return "-".join([balancer, self.event.__name__, *(flag.strip("-").replace("=", "_") for flag in self.flags)])
+
 
 def wait_until_aside(site: Deployment, node: Node) -> None:
     print(f"503 after {until('the node steps aside', lambda: site.health(node) == 503):.0f} s")
@@ -175,6 +178,7 @@ DRILLS = [
     Drill(bucket_refuses_a_worker_briefly, "passes"),
     Drill(bucket_refuses_a_front, "passes", "node-2: it lost the bucket", ("BbbFinding",)),
     Drill(only_a_worker_has_the_key, "waits or fails", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
+    Drill(bucket_refuses_writes, "passes", "takes no writes", ("BbbBucketFailing",), balancers=("haproxy",)),
     Drill(bucket_refuses_writes, "waits", "takes no writes", ("BbbBucketFailing",), flags=("--write_back=false",)),
     Drill(disk_of_the_leader_hangs, "repeats commands", "node-1: .*not returned", ("BbbFinding", "BbbCriticalFinding")),
     Drill(disks_of_workers_hang, "repeats commands", "node-3: .*not returned", ("BbbFinding", "BbbCriticalFinding", "BbbWorkerFinding")),

@@ -51,7 +51,7 @@ def site(balancer: str, drill: Drill, cleanup: ExitStack, monkeypatch: pytest.Mo
         monkeypatch.setenv("BBB_SANDBOX", "none")
     prelude = cleanup.enter_context(small_machine()) if drill.event is other_programs_crowd_a_worker else "true"
     variant = Variant(balancer, drill.flags, has_groups=has_groups, worker_prelude=prelude)
-    return deploy(f"{balancer}-{drill.event.__name__}", cleanup, variant)
+    return deploy(drill.name(balancer), cleanup, variant)
 
 
 def check_nothing_is_lost(site: Deployment, acknowledged_levels: dict[Build, int]) -> None:
@@ -68,7 +68,7 @@ def check_nothing_is_lost(site: Deployment, acknowledged_levels: dict[Build, int
 
 @pytest.mark.parametrize(
     ("balancer", "drill"),
-    [pytest.param(balancer, drill, id=f"{balancer}-{drill.event.__name__}") for drill in DRILLS for balancer in drill.balancers],
+    [pytest.param(balancer, drill, id=drill.name(balancer)) for drill in DRILLS for balancer in drill.balancers],
 )
 def test_drill(site: Deployment, drill: Drill) -> None:
     build = Build(site.name, step=drill.step)
