@@ -100,7 +100,7 @@ def suite_of(item: pytest.Item) -> str:
 
 def work_of(item: pytest.Item) -> Path:
     is_shared = item.get_closest_marker("together") or isinstance(item.parent, Script)
-    return RUNS / suite_of(item) / ("" if is_shared else re.sub(r"\W+", "-", item.name.removeprefix("test_")).strip("-"))
+    return Path(RUNS, suite_of(item), "" if is_shared else re.sub(r"\W+", "-", item.name.removeprefix("test_")).strip("-"))
 
 
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool:
@@ -152,7 +152,8 @@ def surroundings(request: pytest.FixtureRequest, work: Path) -> Iterator[None]:
     complaints = [line for log in logs for line in re.findall(r"(?m)^[\dTZ:.-]+ +(?:WARN|ERROR) .*", log)]
     assert [line for line in complaints if not EXPECTED_WARNING.search(line)] == [], "a node has complained"
     option = request.config.option
-    is_narrowed = option.keyword or option.markexpr or getattr(option, "lf", False) or "BBB_PARTS" in os.environ or ".py" in str(request.config.args)
+    has_filter = option.keyword or option.markexpr or getattr(option, "lf", False)
+    is_narrowed = has_filter or "BBB_PARTS" in os.environ or ".py" in str(request.config.args)
     if work.parent == RUNS and not is_narrowed:
         assert manual.left_by(work.name) == [], "the suite has not run these blocks of the manual"
 

@@ -54,7 +54,8 @@ class Sandbox:
                 os.killpg(self._pid, signal.SIGKILL)
             return [config.hook.pytest_report_from_serializable(config=config, data=data) for data in self._connection.recv()]
         except (EOFError, BrokenPipeError):
-            died = pytest.CallInfo.from_call(lambda: pytest.fail("the process of the test has died, or was killed after twice its time limit", pytrace=False), "call")
+            reason = "the process of the test has died, or was killed after twice its time limit"
+            died = pytest.CallInfo.from_call(lambda: pytest.fail(reason, pytrace=False), "call")
             return [pytest.TestReport.from_item_and_call(item, died)]
         except KeyboardInterrupt:
             os.killpg(self._pid, signal.SIGINT)

@@ -1,6 +1,7 @@
 """Features that a flag of Bazel turns on."""
 
 import hashlib
+import re
 import shlex
 import uuid
 
@@ -37,6 +38,26 @@ def test_remote_download(machine: Machine, build: Block) -> None:
     machine.append("BUILD.bazel", 'alias(name = "data", actual = "@data//file")\n')
     machine.run(build.take())
     assert machine.curl(f"/cas/{checksum}") == content
+
+
+@runs("docs/how-to/remote-downloads.md#cache-whole-repositories", "bazelrc", "fill")
+def test_repository_cache(machine: Machine, site: Deployment, bazelrc: Block, fill: Block) -> None:
+    machine.append("origin/BUILD", 'exports_files(["data"])\n')
+    machine.append("origin/data", content := str(uuid.uuid4()))
+    checksum = machine.run("tar -czf origin.tar.gz -C origin . && rm -r origin && sha256sum origin.tar.gz").split()[0]
+    machine.spawn("python3 -u -m http.server --bind 127.0.0.1 8000").expect("Serving")
+    machine.append("MODULE.bazel", 'http_archive = use_repo_rule("@bazel_tools//tools/build_defs/repo:http.bzl", "http_archive")\n')
+    machine.append("MODULE.bazel", f'http_archive(name = "origin", url = "http://127.0.0.1:8000/origin.tar.gz", sha256 = "{checksum}")\n')
+    machine.append("copy/BUILD", 'genrule(name = "copy", srcs = ["@origin//:data"], outs = ["out"], cmd = "cp $< $@")\n')
+    machine.append(".bazelrc", bazelrc.take())
+    developers = machine.read(".bazelrc")
+    (machine.folder / ".bazelrc").write_text(re.sub(r"bbb_[\w-]+", site.new_token("ci/repositories"), developers))
+    machine.run(f"export bazel_base=ci\n{fill.take()}")
+    # Only the cluster has the repository now.
+    (machine.folder / "origin.tar.gz").unlink()
+    (machine.folder / ".bazelrc").write_text(developers)
+    machine.run("bazel_base=fresh bazel build --repository_cache= --repo_contents_cache= --symlink_prefix=bazel- //copy")
+    assert machine.read("bazel-bin/copy/out") == content
 
 
 @runs("docs/how-to/find-cache-misses.md#without-remote-execution", "bazelrc")

@@ -1,7 +1,9 @@
 //! The memory budget from which the bucket's reads and writes reserve their buffers.
 //!
-//! Small reads, ranges of big blobs, small writes and parts of big writes get a quarter each, so that
-//! no kind waits for another. This matters most for ranges, which a slow client can hold for long.
+//! Small reads, ranges of big blobs, small writes and parts of big writes get a quarter each, so
+//! that no kind waits for another. This matters most for ranges, which a slow client can hold for
+//! long.
+//!
 //! A request for more than a share is granted the whole share, so no request is too large to ever
 //! run.
 

@@ -85,7 +85,8 @@ struct RemoteOwned {
     first_reads: Arc<FirstReads>,
 }
 
-/// One instance's blobs in a backing store and the caching layers in front of it, without write-back.
+/// One instance's blobs in a backing store and the caching layers in front of it, without
+/// write-back.
 struct Route {
     backing_store: Arc<dyn Cas>,
     read_through: ReadThrough,

@@ -108,8 +108,8 @@ impl WriteBackNodes {
         lookup
     }
 
-    /// Finds a blob of another writer whose size is unknown; the size in `hash` is ignored. A writer
-    /// that does not answer counts as not having it.
+    /// Finds a blob of another writer whose size is unknown; the size in `hash` is ignored. A
+    /// writer that does not answer counts as not having it.
     pub(crate) async fn find_by_hash(
         &self,
         view: &ClusterView,
@@ -158,8 +158,8 @@ impl WriteBackNodes {
         unmirrored
     }
 
-    /// Each entry is on two nodes, so a frozen one need not hold up the lookup, unless the other has
-    /// failed.
+    /// Each entry is on two nodes, so a frozen one need not hold up the lookup, unless the other
+    /// has failed.
     async fn all_but_a_slow_last(
         &self,
         mut queries: FuturesUnordered<impl Future<Output = Response>>,
