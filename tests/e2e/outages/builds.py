@@ -51,8 +51,9 @@ class Build:
             yield
         finally:
             if self.is_running():
-                os.killpg(self._process.pid, signal.SIGKILL)
-                self._process.wait()
+                # After a kill of its client, Bazel's server would go on with the build.
+                os.killpg(self._process.pid, signal.SIGINT)
+                self._process.wait(TIMEOUT_S)
 
     def finish(self) -> float:
         """Opens the gate, waits for success and compares all outputs. Returns the seconds that this took."""

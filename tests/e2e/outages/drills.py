@@ -29,7 +29,7 @@ LARGE_STEP = "dd if=/dev/zero of=/dev/null bs=300M count=1 status=none; sleep 3"
 @dataclass(frozen=True)
 class Drill:
     event: Callable[[Deployment, Build], AbstractContextManager[None]]
-    # Bazel gives up on a refused download after a minute, but repeats a refused action much longer.
+    # Bazel gives up on a refused download after a minute, but repeats a refused action much longer, and may hang after a refused lookup.
     build: Literal["passes", "repeats commands", "waits", "waits or fails"]
     # A regular expression for the output of a failing `status --check`. Without one, the check passes.
     status: str = ""
