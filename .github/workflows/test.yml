@@ -16,7 +16,7 @@ jobs:
       matrix:
         include:
           - {runner: ubuntu-24.04, parts: format lint deny manifests}
-          - {runner: ubuntu-24.04, parts: nextest clippy doctests reflinks servers}
+          - {runner: ubuntu-24.04, parts: unit integration clippy doctests reflinks servers}
           - {runner: ubuntu-24.04, parts: e2e}
           - {runner: ubuntu-24.04, parts: demo abseil}
           - {runner: ubuntu-24.04-arm, parts: nextest}

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bbb_sim::{
     BAD_WORKER, EXTERNAL_WORKERS, Mode, Outage, Part, Sabotage, Verdict, WRITE_BACK, simulate,
 };
-use bbb_testing::seed_count;
+use bbb_testing::{seed_count, short_or_long};
 
 fn run(seed: u64) -> Verdict {
     run_with(seed, None, None)
@@ -78,7 +78,8 @@ fn a_worker_that_refuses_every_task_costs_no_attempt() {
 
 #[test]
 fn write_back_keeps_its_promises() {
-    for seed in (0..seed_count(16)).chain(fresh_seeds()) {
+    // The first three have one release, mixed releases, and nodes without write-back.
+    for seed in (0..short_or_long(3, 16)).chain(fresh_seeds()) {
         assert!(passes(seed | WRITE_BACK).tally.decided >= 8, "seed {seed} writes nothing");
     }
 }
