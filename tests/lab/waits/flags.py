@@ -32,4 +32,4 @@ async def measure(experiment: Run) -> None:
                             await asyncio.sleep(PAUSE_S)
                             times[choice].append(await step(workspace, [*site.bazel_flags(port), choice]))
                         figure = f"{median(times[flag]):.2f} s instead of {median(times[default]):.2f} s"
-                        experiment.report(f"`{flag}`, Bazel {version}, {place}", figure, f"a heap of {await workspace.heap_mb()} MB")
+                        experiment.report(f"`{flag}`, Bazel {version}, {place}", figure, f"medians of {len(times[flag])}")

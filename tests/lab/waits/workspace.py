@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import re
 import shutil
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -44,10 +43,6 @@ class Workspace:
 
     async def nothing(self, flags: Sequence[str]) -> float:
         return await self._command("build", *flags, "//:constant")
-
-    async def heap_mb(self) -> int:
-        """What Bazel's server has taken from the system for its heap."""
-        return int(re.findall(r"\d+", (await asyncio.to_thread(self._bazel.run, "info", "committed-heap-size")).stdout)[0])
 
     def close(self) -> None:
         self._bazel.close()
