@@ -41,9 +41,9 @@ const POLICY_FILE: &str = "policy.toml";
 const ACCESS_FLAGS: [&str; 5] =
     ["policy", "required_header", "read_only_header", "anonymous_reads", "tls_client_ca"];
 
-const WRITE_BACK_NOTE: &str = "writes are acknowledged from two machines, so losing both at once \
-    loses what the bucket does not have yet, usually a few seconds of the cache; \
-    --write_back=false waits for the bucket";
+const WRITE_BACK_NOTE: &str = "a write reaches the bucket a few seconds after it is acknowledged, \
+    and is lost if the nodes that hold it (two, once a second has joined) lose their disks before; \
+    with --write_back=false, writes wait for the bucket";
 
 /// Writes the files, and returns the instructions for using them.
 ///

@@ -292,7 +292,7 @@ fn a_new_cluster_has_write_back_unless_that_is_declined() {
         let settings = fs::read_to_string(folder.path().join("made/this-machine.env")).unwrap();
         let written = settings.lines().filter_map(|line| line.strip_prefix("BBB_WRITE_BACK="));
         assert_eq!(Vec::from_iter(written.map(|it| it.trim_matches('\''))), value.as_slice());
-        assert_eq!(instructions.contains("losing both at once"), value == Some("true"));
+        assert_eq!(instructions.contains("after it is acknowledged"), value == Some("true"));
     }
 }
 
