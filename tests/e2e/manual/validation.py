@@ -21,7 +21,8 @@ def validate(machine: Machine, block: Block) -> None:
     """Raises `Failed` with the program's complaint."""
     for call in calls(block.text.replace("HASH/SIZE", f"{0:064}/1")):
         _validate_call(machine, call)
-    if settings := dict(re.findall(r"\b(BBB_\w+)=(\S*)", block.text)):
+    # The chart has a name of its own for the bucket.
+    if settings := dict(re.findall(r"\b(BBB_\w+)=(\S*)", block.text.replace("bucket.url=", "BBB_BUCKET="))):
         _validate_settings(machine, settings)
     if block.language == "toml":
         _validate_policy(machine, block.text)

@@ -30,8 +30,11 @@ pub(super) fn folder() -> (TempDir, Arc<LocalFileSystem>) {
 
 pub(super) async fn set_age(store: &LocalFileSystem, age: Duration) {
     for key in keys(store).await {
-        let file = File::open(store.path_to_filesystem(&key.into()).unwrap()).unwrap();
-        file.set_modified(SystemTime::now() - age).unwrap();
+        match File::open(store.path_to_filesystem(&key.into()).unwrap()) {
+            // The node's upkeep runs meanwhile, and deletes objects.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            file => file.unwrap().set_modified(SystemTime::now() - age).unwrap(),
+        }
     }
 }
 
