@@ -54,14 +54,16 @@ async def assert_opens_whole(cluster: Cluster, ledger: Ledger) -> None:
 
 @pytest.mark.parametrize("write_back", ["false", "true"])
 async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Cluster, ledger: Ledger, work: Path, write_back: str) -> None:
+    # Release 0.1.0 has no external workers, and refuses a policy with their right.
+    has_workers = not (await run(OLD_BINARY, "--version")).stdout.startswith("buildbuildbuild 0.1.")
     (work / "policy.toml").write_text(POLICY)
+    policy = [f"--policy={work}/policy.toml"] if has_workers else []
     cluster.binary = OLD_BINARY
-    nodes = await cluster.add_nodes(2, 2, 2, flags=[f"--policy={work}/policy.toml", f"--write_back={write_back}"])
+    nodes = await cluster.add_nodes(2, 2, 2, flags=[*policy, f"--write_back={write_back}"])
     await ledger.write(nodes[0], 1, 20)
     with balancer(work, nodes, "--dead_after_ms=10000") as front:
         workers = []
-        # Release 0.1.0 has no external workers.
-        if not (await run(OLD_BINARY, "--version")).stdout.startswith("buildbuildbuild 0.1."):
+        if has_workers:
             for cluster.binary in (OLD_BINARY, BINARY):
                 workers.append(await cluster.add_external_worker(front.port, 2, TOKEN))
         async with building(work, front.url):
