@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import re
-import shlex
 import ssl
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from ..buckets import KEYS
+from ..init_files import admin_variables, build_flags
 from ..loopback import HOST, is_listening
 from ..node import ExternalWorker, Node
 from ..settings import BINARY
@@ -63,7 +63,7 @@ class Deployment:
         self.init(*addresses, *bucket, *variant.flags, *variant.sandbox_flags)
         for name in ("admin.env", "bazelrc"):
             (folder / name).write_text((folder / name).read_text().replace(":1234", f":{PORT}"))
-        self.admin = dict(word.split("=", 1) for word in shlex.split((self.folder / "admin.env").read_text()) if word != "export")
+        self.admin = admin_variables(self.folder)
         self._tls = ssl.create_default_context(cafile=self.admin["BBB_TLS_CERTIFICATE"])
         if variant.balancer == "none":
             self.fronts = [self.add_node(SLOTS, port=PORT)]
@@ -176,5 +176,5 @@ class Deployment:
         """The lines of `init`, as CI has them."""
         text = re.sub(r"=bbb_[\w-]+", f"={self._token}", (self.folder / "bazelrc").read_text())
         text = text.replace(f":{PORT}", f":{port}").replace("remote_executor", f"remote_{use}")
-        flags = shlex.split("\n".join(re.findall("(?m)^build (.*)", text)), comments=True)
+        flags = build_flags(text)
         return [*flags, "--remote_upload_local_results", "--remote_download_all", "--bes_upload_mode=wait_for_upload_complete"]

@@ -3,13 +3,13 @@
 import asyncio
 import os
 import re
-import shlex
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ..client import Client
+from ..init_files import admin_variables, build_flags
 from ..loopback import CHECKOUT, HOST
 from ..node import Node
 from ..processes import run
@@ -43,7 +43,7 @@ class Site:
 
     def bazel_flags(self, port: int) -> list[str]:
         text = (self.cluster.folder / "init/bazelrc").read_text().replace(":1234", f":{port}")
-        return shlex.split("\n".join(re.findall("(?m)^build (.*)", text)), comments=True)
+        return build_flags(text)
 
     @asynccontextmanager
     async def slower_writes(self) -> AsyncIterator[None]:
@@ -70,7 +70,7 @@ async def new_site(experiment: Run, release: Release, has_bucket: bool = True) -
         bucket = cluster.bucket.flags if has_bucket else []
         await run(release.binary, "init", f"--dir={folder}", f"--listen={HOST}", *bucket, env={"HOME": str(cluster.folder)})
         cluster.flags = [f"--config={folder}/this-machine.env", "--memory=1GiB"]
-        admin = dict(word.split("=", 1) for word in shlex.split((folder / "admin.env").read_text()) if word != "export")
+        admin = admin_variables(folder)
         nodes = [cluster.new_node(slots) for slots in ((0, 4, 4) if has_bucket else (8,))]
         for node in nodes:
             node.headers["x-build-key"] = admin["BBB_TOKEN"]
