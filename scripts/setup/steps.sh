@@ -30,7 +30,7 @@ unwrap_bazel() {
 
 # This package depends on tools for Java rules that conda-forge lacks. An address installs it without them.
 get_bazel_8() {
-  conda_command install "https://conda.anaconda.org/conda-forge/linux-64/$1.conda"
+  conda_command install "$(micromamba search -c conda-forge "bazel=$1" | awk '$1 == "URL" { print $2 }')"
   unwrap_bazel
   bazel_version=8 write_offline_bazelrc
 }
