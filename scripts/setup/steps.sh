@@ -152,6 +152,15 @@ make_offline_debian() {
     --customize-hook='echo "deb [trusted=yes] file:/srv ./" >"$1/etc/apt/sources.list"'
 }
 
+# make_machine_root PACKAGE...: a minimal Debian with these packages, which boots in a container.
+make_machine_root() {
+  # shellcheck source=packaging/lib.sh
+  . "$root/packaging/lib.sh"
+  mkdir -p "$folder"
+  as_root true
+  download debian_root "$(dpkg --print-architecture)" "$folder/debian.tar" --include="$*"
+}
+
 make_base_layer() {
   # shellcheck source=packaging/lib.sh
   . "$root/packaging/lib.sh"

@@ -3,6 +3,7 @@
 
 pub mod bench;
 pub mod bucket;
+pub mod deploy;
 pub mod doctor;
 pub mod init;
 pub mod replay;

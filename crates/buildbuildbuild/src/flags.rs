@@ -22,6 +22,7 @@ mod oversize;
 mod placement;
 mod print;
 mod raw;
+mod service;
 mod settings;
 mod sources;
 mod spec;
@@ -52,12 +53,13 @@ pub use machine::Machine;
 pub use print::describe;
 pub(crate) use print::without_secret;
 pub use raw::Flags;
+pub(crate) use service::ServiceNeeds;
 pub use settings::{LogFormat, Settings};
 pub use sources::{Environment, Sources};
 pub(crate) use sources::{
     Origin, RawSetting, is_library_variable, read_bytes, read_text, variable_of,
 };
-pub use subcommand::{BucketAction, BucketArgs, DoctorArgs, InitArgs, Subcommand};
+pub use subcommand::{BucketAction, BucketArgs, DeployArgs, DoctorArgs, InitArgs, Subcommand};
 pub use units::format_duration;
 pub use values::RequiredHeader;
 pub use web_ui::{WebUiFlags, WebUiMode};

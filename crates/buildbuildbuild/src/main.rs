@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use bbb_client::{ServerArgs, WorkerServer, print};
 use buildbuildbuild::{
-    commands::{bench, bucket, doctor, init, replay},
+    commands::{bench, bucket, deploy, doctor, init, replay},
     flags::{
         self, CommandLine, Environment, FlagError, Flags, LogFormat, Machine, Settings, Subcommand,
     },
@@ -105,6 +105,7 @@ fn run_worker(flags: &Flags, server: ServerArgs) -> anyhow::Result<()> {
 fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
     match subcommand {
         Subcommand::Init(args) => print(&init::run(&args, flags, &machine()?)?),
+        Subcommand::Deploy(args) => block_on(async { deploy::run(&args, &machine()?).await })?,
         Subcommand::Doctor(args) => {
             block_on(async { doctor::run(&args, flags, &machine()?).await })?;
         }

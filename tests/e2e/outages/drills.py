@@ -36,7 +36,7 @@ class Drill:
     # The alerts that fire if the event lasts. If the build waits or fails, the drill lasts until they have.
     alerts: tuple[str, ...] = ()
     flags: tuple[str, ...] = ()
-    balancers: tuple[str, ...] = ("haproxy", "nginx")
+    balancers: tuple[str, ...] = ("haproxy", "nginx", "dns")
     step: str = "sleep 1"
 
     def name(self, balancer: str) -> str:

@@ -15,7 +15,7 @@ import pytest
 from lab.buckets import S3Server
 from lab.loopback import free_port
 from lab.machine import add_bazel, own_hosts
-from lab.reference.deployment import NAME, Deployment, Variant
+from lab.reference.deployment import DNS_HOSTS, NAME, Deployment, Variant
 from lab.reference.servers import until
 from lab.settings import IS_LONG
 
@@ -28,7 +28,7 @@ OUTAGE_S = 600 if IS_LONG else 70
 
 @pytest.fixture(scope="module", autouse=True)
 def machine(work: Path, gates: Path, minio: S3Server) -> None:
-    own_hosts(work, NAME)
+    own_hosts(work, NAME, more_lines=DNS_HOSTS)
     add_bazel(work)
     os.environ.update(GATES=str(gates), S3_PORT=str(minio.port))
 

@@ -23,6 +23,9 @@ from .servers import TIMEOUT_S, BucketProxy, Prometheus, Servers, until
 
 SLOTS = 2
 NAME, PORT = "builds.example.com", 443
+# A name with an address for each of the two nodes without slots, and the lines of /etc/hosts for it.
+DNS_NAME = "nodes.example.com"
+DNS_HOSTS = f"127.0.2.1 {DNS_NAME}\n127.0.2.2 {DNS_NAME}"
 
 
 class TlsNode(Node):
@@ -33,7 +36,7 @@ class TlsNode(Node):
 
 @dataclass(frozen=True)
 class Variant:
-    # With "none", this is the cluster of docs/start/cluster.md: clients know only the first of three nodes with slots.
+    # With "dns", clients use `DNS_NAME`. With "none", they know only the first of three nodes with slots.
     balancer: str = "haproxy"
     # For `init`, and for that and the external worker.
     flags: Sequence[str] = ()
@@ -59,7 +62,8 @@ class Deployment:
         self._minio_port = minio_port
         self._variant = variant
         bucket = [f"--bucket=s3://bbb/{self.name}", f"--endpoint=http://{HOST}:{minio_port}", "--region=us-east-1"]
-        addresses = [f"--tls_names={NAME}", f"--public_url=https://{NAME}", f"--listen={HOST}"]
+        name = DNS_NAME if variant.balancer == "dns" else NAME
+        addresses = [f"--tls_names={name}", f"--public_url=https://{name}", f"--listen={HOST}"]
         self.init(*addresses, *bucket, *variant.flags, *variant.sandbox_flags)
         for name in ("admin.env", "bazelrc"):
             (folder / name).write_text((folder / name).read_text().replace(":1234", f":{PORT}"))
@@ -69,9 +73,12 @@ class Deployment:
             self.fronts = [self.add_node(SLOTS, port=PORT)]
         else:
             self.fronts = [self.add_node(slots=0) for _ in range(2)]
-            self.servers.balancer(variant.balancer, PORT, [node.port for node in self.fronts])
+            if variant.balancer == "dns":
+                self._give_addresses(self.fronts)
+            else:
+                self.servers.balancer(variant.balancer, PORT, [node.port for node in self.fronts])
         self.workers = [self.add_node(SLOTS, prelude=variant.worker_prelude), self.add_node(SLOTS)]
-        self.prometheus = Prometheus(self.servers, self.new_token("metrics/prometheus"))
+        self.prometheus = Prometheus(self.servers)
         self.update_targets()
         worker_flags = [*variant.sandbox_flags, f"--tls_certificate={self.folder}/ca.pem"]
         self.external = ExternalWorker(BINARY, self.folder / "external", SLOTS, self.new_token("worker/office"), worker_flags)
@@ -89,7 +96,7 @@ class Deployment:
 
     def add_node(self, slots: int, *own_flags: str, port: int = 0, prelude: str = "true") -> Node:
         bucket = BucketProxy(self.servers, self._minio_port)
-        flags = [f"--config={self.folder}/other-machines.env", f"--endpoint=http://{HOST}:{bucket.port}", *own_flags]
+        flags = [f"--config={self.folder}/cluster.env", f"--endpoint=http://{HOST}:{bucket.port}", *own_flags]
         prelude += " && unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY"
         if self._variant.has_groups:
             prelude += f' && set -- setpriv --regid={bucket.port} --clear-groups "$@"'
@@ -114,6 +121,13 @@ class Deployment:
             for node in nodes:
                 stack.enter_context(self.buckets[node].refusing(method))
             yield
+
+    def _give_addresses(self, nodes: Sequence[Node]) -> None:
+        """Leads the addresses of `DNS_NAME` to the nodes, which all listen on one address. The last rule is for other ports."""
+        rules = [f"ip daddr 127.0.2.{number} tcp dport {PORT} dnat to {HOST}:{node.port}" for number, node in enumerate(nodes, 1)]
+        rules += [f"ip daddr {HOST} tcp dport {PORT} dnat to {HOST}:{nodes[0].port}", f"ip daddr 127.0.2.0/24 dnat to {HOST}"]
+        subprocess.run(["nft", f"table ip names {{ chain out {{ type nat hook output priority -100; {'; '.join(rules)}; }}; }}"], check=True)
+        self._cleanup.callback(subprocess.run, ["nft", "delete table ip names"], check=True)
 
     def _equip(self, node: Node) -> None:
         self._cleanup.enter_context(self._variant.disk(node.folder / "cache"))

@@ -108,11 +108,9 @@ class BucketProxy:
 class Prometheus:
     """Runs the job of `init` with the unchanged alerts. It finds the nodes in a file, as it must where they are autoscaled."""
 
-    def __init__(self, servers: Servers, token: str) -> None:
+    def __init__(self, servers: Servers) -> None:
         self._port = free_port()
         self._folder = servers.folder
-        (self._folder / "metrics.token").write_text(token)
-        (self._folder / "alerts.yml").symlink_to(CHECKOUT / "monitoring/alerts.yml")
         job = (self._folder / "prometheus.yml").read_text().partition("static_configs:")[0]
         intervals = "global: {scrape_interval: 5s, evaluation_interval: 5s}"
         (self._folder / "prometheus.yml").write_text(f"{job}file_sd_configs: [files: [targets.json]]\n{intervals}\n")

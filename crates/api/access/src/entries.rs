@@ -101,6 +101,9 @@ pub enum TokenKind {
     Session,
     /// A person approved the subcommand `login` in a browser.
     Login,
+    /// The policy file defines it. Its revocation is stored as that of a named token, which every
+    /// release can read.
+    Policy,
 }
 
 impl fmt::Display for TokenKind {
@@ -109,6 +112,7 @@ impl fmt::Display for TokenKind {
             Self::Named => "named",
             Self::Session => "session",
             Self::Login => "login",
+            Self::Policy => "policy",
         })
     }
 }
@@ -135,7 +139,8 @@ impl StoredToken {
 
     /// The identity that it stands for.
     pub(crate) fn identity(&self) -> String {
-        let kind = if self.kind == TokenKind::Named { "token:" } else { "" };
+        let is_named = matches!(self.kind, TokenKind::Named | TokenKind::Policy);
+        let kind = if is_named { "token:" } else { "" };
         format!("{kind}{}", self.name)
     }
 }

@@ -127,7 +127,7 @@ impl Identity {
     }
 
     /// An upper bound of the rights in any instance.
-    pub(crate) fn rights_anywhere(&self) -> Rights {
+    pub fn rights_anywhere(&self) -> Rights {
         self.grants.iter().fold(Rights::NONE, |all, grant| all.with(grant.rights))
     }
 

@@ -1,7 +1,7 @@
 //! The HTTP/2 connection to a node. Every client command uses it, for gRPC calls and for the node's
 //! HTTP routes alike.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use bbb_outbound::Proxy;
 use bytes::Bytes;
@@ -27,6 +27,10 @@ use crate::{
 };
 
 const MAX_TEXT_BYTES: usize = 128 << 20;
+/// Pings find a connection to a node that is cut off or frozen, so that its calls can go to another
+/// address. Their timeout is long, because a ping may queue behind an upload.
+const PING_EVERY: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An HTTP/2 connection, which opens when a call needs it, and the headers and retry policy of its
 /// calls.
@@ -48,6 +52,15 @@ pub trait RenewedCredential: fmt::Debug + Send + Sync {
 }
 
 impl ServerArgs {
+    /// Checks that a node answers at this address, and accepts the credential.
+    ///
+    /// # Errors
+    /// If it does not.
+    pub async fn check(&self) -> anyhow::Result<()> {
+        let connection = self.connect_with(RetryPolicy::BEST_EFFORT).await?;
+        connection.get_text(crate::whoami::PATH).await.map(drop)
+    }
+
     /// A connection with the user's credential.
     pub(crate) async fn connect(&self) -> anyhow::Result<Connection> {
         self.connect_with(RetryPolicy::DEFAULT).await
@@ -83,10 +96,13 @@ impl ServerArgs {
             proxy: Proxy::for_target(&origin)?,
             timeout: CONNECT_TIMEOUT.min(policy.max_wait),
             traffic: traffic.clone(),
+            next_address: Arc::default(),
         };
         // The endpoint's scheme is `http` also with TLS, because the dialer does the handshake
         // instead of tonic.
-        let endpoint = tune(Endpoint::from(dialer.uri.clone()).origin(origin));
+        let endpoint = Endpoint::from(dialer.uri.clone()).origin(origin);
+        let endpoint =
+            tune(endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(PING_TIMEOUT));
         let connector = tower::service_fn(move |_| dialer.clone().dial());
         let channel = endpoint.connect_with_connector_lazy(connector);
         Ok(Connection { channel, headers: HeaderMap::new(), traffic, policy, credential: None })

@@ -40,7 +40,7 @@ pub(crate) async fn run(
         (Some(only), None) if server.is_given() || is_cutoff(&only) => (None, Some(only)),
         both => both,
     };
-    let connection = server.or_positional(url)?.connect().await?;
+    let connection = server.or_positional(url)?.or_administered()?.connect().await?;
     let writer =
         serde_urlencoded::to_string([("identity", identity), ("scope", scope), ("node", node)])?;
     // A cutoff for one writer has a route of its own, because a node of an earlier release would

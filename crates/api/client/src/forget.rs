@@ -25,6 +25,7 @@ pub struct Args {
 pub(crate) async fn run(Args { build, user, server }: Args) -> anyhow::Result<String> {
     let query = serde_urlencoded::to_string([("build", build), ("user", user)])?;
     server
+        .or_administered()?
         .connect_with(RetryPolicy::LONG)
         .await?
         .text(Method::PUT, &format!("/forget?{query}"))

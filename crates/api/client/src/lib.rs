@@ -6,6 +6,7 @@
 //! system call that only Linux has.
 
 mod address;
+mod bazel_lines;
 mod bazelrc;
 mod blobs;
 mod cache;
@@ -21,6 +22,7 @@ mod forget;
 mod gocacheprog;
 mod hedge;
 mod image;
+mod invitation;
 mod log;
 mod login;
 mod progress;
@@ -44,13 +46,15 @@ mod workspace;
 
 use std::io::{self, Write as _};
 
+pub use bazel_lines::BazelLines;
 pub use bazelrc::{BazelOptions, read_bazelrc};
 pub use completions::CompletionsArgs;
 pub use connection::{Connection, RenewedCredential};
+pub use invitation::Invitation;
 pub use remote_cas::{LocalBlob, RemoteCas};
 pub use replay::{ImageCommand, ImageRunner};
-pub use server::ServerArgs;
-pub use tls::TlsArgs;
+pub use server::{CLUSTER_FOLDER, ServerArgs};
+pub use tls::{TlsArgs, pem};
 pub use variables::{flag_of_variable, flags_from_variables};
 pub use worker_server::{TransportFailure, WorkerServer};
 
@@ -103,7 +107,7 @@ pub enum ClientCommand {
     /// Explain what a credential may do, and by which rule
     #[command(display_order = 330)]
     Whoami(whoami::Args),
-    /// Sign in to a cluster, for these commands and for Bazel's --credential_helper
+    /// Accept an invitation or sign in to a cluster, for these commands and for Bazel
     #[command(display_order = 340)]
     Login(login::Args),
     /// End that sign-in

@@ -1,12 +1,14 @@
 //! The subcommands `login` and `logout`, which store and remove the credentials that client
 //! commands and Bazel's credential helper send to a host.
 //!
-//! For a person, `login` generates a token and shows a link with its hash. The person signs in
-//! there, on any machine, and confirms. The token itself never passes through a browser.
+//! Without an invitation or a token, `login` generates a token and shows a link with its hash. The
+//! person signs in there, on any machine, and confirms. The token never passes through a browser.
+
+mod invited;
 
 use std::{
     env,
-    io::{self, Read as _},
+    io::{self, IsTerminal as _, Read as _},
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -30,10 +32,18 @@ const MAX_WAIT: Duration = Duration::from_mins(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many digits of the token's hash the page shows.
 const CODE_DIGITS: usize = 12;
+const MAX_INPUT_BYTES: u64 = 1 << 20;
 
 /// The command line of `login`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
+    /// What `token create --invitation` has printed; - reads it from stdin
+    #[arg(conflicts_with_all = ["token_file", "github_audience", "header", "server"])]
+    invitation: Option<String>,
+    /// With an invitation: put Bazel's lines into this file, in a marked block. They hold no secret
+    /// [without a value: ~/.bazelrc]
+    #[arg(long, value_name = "FILE", requires = "invitation", num_args = 0..=1, require_equals = true, default_missing_value = "~/.bazelrc")]
+    bazelrc: Option<PathBuf>,
     /// Use the token in this file, which is read at each use; - reads it once from stdin [default:
     /// sign in with a browser]
     #[arg(long = "token_file", value_name = "FILE", conflicts_with = "header")]
@@ -58,18 +68,20 @@ pub struct LogoutArgs {
 /// # Errors
 /// If the node cannot be reached or refuses the token.
 pub(crate) async fn run(
-    Args { token_file, github_audience, server }: Args,
+    Args { invitation, bazelrc, token_file, github_audience, server }: Args,
 ) -> anyhow::Result<String> {
+    let started = Instant::now();
+    if let Some(text) = invitation {
+        let text = if text == "-" { read_stdin("invitation")? } else { text };
+        let report = invited::accept(text.parse()?, server, bazelrc.as_deref()).await?;
+        wait_for_helper_cache_expiry(started).await;
+        return Ok(report);
+    }
     let (host, origin) = server.host_and_origin()?;
     let address = server.address()?;
-    let started = Instant::now();
     let mut connection = server.connect_anonymously(RetryPolicy::DEFAULT)?;
     let source = match (token_file, github_audience) {
-        (Some(path), _) if path.as_os_str() == "-" => {
-            let mut bytes = Vec::new();
-            io::stdin().read_to_end(&mut bytes).context("cannot read the token from stdin")?;
-            TokenSource::Token(bbb_textfile::decode(&bytes))
-        }
+        (Some(path), _) if path.as_os_str() == "-" => TokenSource::Token(read_stdin("token")?),
         (Some(path), _) => TokenSource::File(std::path::absolute(path)?),
         (None, Some(audience)) => TokenSource::of_github_job(audience.trim())?,
         (None, None) => {
@@ -78,7 +90,7 @@ pub(crate) async fn run(
     };
     connection.headers = bearer(&source.token().await?)?;
     let rights = connection.get_text(whoami::PATH).await?;
-    StoredCredentials::write(&host, source, address.is_tls.then_some(address.port))?;
+    StoredCredentials::write(&host, source, address.is_tls.then_some(address.port), None)?;
     wait_for_helper_cache_expiry(started).await;
     let program = env::current_exe().context("cannot find the path of this program")?;
     Ok(format!("{rights}For Bazel: --credential_helper={host}={}\n", program.display()))
@@ -93,16 +105,32 @@ pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result
     let (host, _) = server.host_and_origin()?;
     let credentials = StoredCredentials::read_own(&host)?
         .with_context(|| format!("you are not signed in to {host}"))?;
+    if let Some(cluster) = &credentials.invited {
+        invited::remove_lines(cluster)?;
+    }
     let outcome = match credentials.source {
-        TokenSource::Token(_) => {
+        TokenSource::Token(_) if credentials.invited.is_none() => {
             async { server.connect().await?.text(Method::DELETE, PATH).await.map(drop) }.await
         }
-        TokenSource::File(_) | TokenSource::Github { .. } => Ok(()),
+        _ => Ok(()),
     };
     credentials.remove()?;
     wait_for_helper_cache_expiry(Instant::now()).await;
     outcome.context("the token is gone from this machine, but works until it expires")?;
     Ok(format!("Signed out of {host}.\n"))
+}
+
+/// Reads one line from a terminal, and otherwise all input.
+fn read_stdin(what: &str) -> anyhow::Result<String> {
+    let failure = || format!("cannot read the {what} from stdin");
+    if io::stdin().is_terminal() {
+        print(&format!("Paste the {what}: "));
+        let _stays_unseen = io::Write::flush(&mut io::stdout());
+        return io::stdin().lines().next().unwrap_or(Ok(String::new())).with_context(failure);
+    }
+    let mut bytes = Vec::new();
+    io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes).with_context(failure)?;
+    Ok(bbb_textfile::decode(&bytes))
 }
 
 /// In a CI job, waits until Bazel's server no longer uses what the credential helper has answered

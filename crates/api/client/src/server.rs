@@ -5,7 +5,7 @@
 //! may also infer one from a link or from `.bazelrc`. Other people write links and rc files, so an
 //! inferred server gets only credentials that are known to be meant for that server.
 
-use std::{net::TcpStream, sync::Once, time::Duration};
+use std::{fs, net::TcpStream, path::Path, sync::Once, time::Duration};
 
 use anyhow::Context as _;
 use http::{HeaderMap, HeaderName, Uri};
@@ -19,6 +19,9 @@ use crate::{
     workspace::Workspace,
 };
 
+/// The default folder of `init` and `deploy`.
+pub const CLUSTER_FOLDER: &str = "buildbuildbuild-cluster";
+
 const SERVER_VARIABLE: &str = "BBB_SERVER";
 const TOKEN_VARIABLE: &str = "BBB_TOKEN";
 const DEFAULT_SERVER: &str = "grpc://127.0.0.1:1234";
@@ -28,8 +31,9 @@ const LOCAL_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How to reach a node. Every subcommand that is a client has these flags.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct ServerArgs {
-    /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS [default: BBB_SERVER, or else
-    /// grpc://127.0.0.1:1234; commands that look at builds also read their link and .bazelrc]
+    /// Any node: grpc://HOST:PORT, or grpcs://HOST:PORT with TLS [default: BBB_SERVER, that of
+    /// your invitation, or grpc://127.0.0.1:1234; commands that look at builds also read their link
+    /// and .bazelrc]
     #[arg(long, value_name = "URL")]
     server: Option<String>,
     /// The node's --required_header, or x-build-key=TOKEN [default: the token of login, or else
@@ -54,6 +58,7 @@ enum ServerSource {
     Argument,
     Link,
     Bazelrc,
+    AdminFile,
 }
 
 impl ServerArgs {
@@ -65,6 +70,47 @@ impl ServerArgs {
             "{server:?} and --server both name a node: give one"
         );
         Ok(Self { server: Some(server), source: ServerSource::Argument, ..self })
+    }
+
+    /// For a command of administrators: without any server or credential, takes both from the
+    /// `admin.env` of a folder of `init` in the current folder. An administrator's `BBB_TOKEN` also
+    /// comes before an invitation that the same person has accepted for their builds.
+    pub(crate) fn or_administered(mut self) -> anyhow::Result<Self> {
+        let is_named = self.is_given() || variable(SERVER_VARIABLE).is_some();
+        let token = variable(TOKEN_VARIABLE);
+        if !self.header.is_empty() {
+            return Ok(self);
+        }
+        if is_named || token.is_some() {
+            if is_named && self.stored_credentials()?.is_some_and(|it| it.invited.is_some()) {
+                self.header.extend(token.as_deref().map(bearer_header));
+            }
+            return Ok(self);
+        }
+        let Ok(admin) = Self::of_admin_file(Path::new(CLUSTER_FOLDER)) else { return Ok(self) };
+        self.tls.or_certificate(admin.tls.tls_certificate);
+        Ok(Self { server: admin.server, source: admin.source, header: admin.header, ..self })
+    }
+
+    /// The server, the secret and the CA of the `admin.env` in a folder of `init`.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn of_admin_file(folder: &Path) -> std::io::Result<Self> {
+        let text = bbb_textfile::decode(&fs::read(folder.join("admin.env"))?);
+        let value = |name| {
+            let last = bbb_textfile::assignments(&text).filter(|it| it.name == name).last()?;
+            last.value.filter(|value| !value.is_empty())
+        };
+        let mut tls = TlsArgs::default();
+        tls.or_certificate(value("BBB_TLS_CERTIFICATE").map(Into::into));
+        Ok(Self {
+            server: value(SERVER_VARIABLE).map(str::to_owned),
+            header: value(TOKEN_VARIABLE).map(bearer_header).into_iter().collect(),
+            tls,
+            source: ServerSource::AdminFile,
+            bazel_headers: Box::default(),
+        })
     }
 
     /// Without `--server`, infers the server from `link` if that is a web UI link, or else from
@@ -114,7 +160,7 @@ impl ServerArgs {
     }
 
     /// The file of `--tls_client_key`.
-    pub fn client_key(&self) -> Option<&std::path::Path> {
+    pub fn client_key(&self) -> Option<&Path> {
         self.tls.tls_client_key.as_deref()
     }
 
@@ -128,13 +174,22 @@ impl ServerArgs {
         let (url, source) = match (self.server.clone(), self.source) {
             (Some(url), ServerSource::Link) => (url, "from the link"),
             (Some(url), ServerSource::Bazelrc) => (url, "from .bazelrc"),
+            (Some(url), ServerSource::AdminFile) => (url, "from admin.env"),
             (Some(url), _) => (url, "--server"),
-            (None, _) => match variable(SERVER_VARIABLE) {
-                Some(url) => (url, SERVER_VARIABLE),
-                None => (DEFAULT_SERVER.to_owned(), "the default of --server and BBB_SERVER"),
-            },
+            (None, _) => self.default_url_and_source(),
         };
         (url.trim().to_ascii_lowercase(), source)
+    }
+
+    /// A credential that is given without a server is not meant for that of an invitation.
+    fn default_url_and_source(&self) -> (String, &'static str) {
+        if let Some(url) = variable(SERVER_VARIABLE) {
+            return (url, SERVER_VARIABLE);
+        }
+        match default_server() {
+            url if url != DEFAULT_SERVER && self.header.is_empty() => (url, "from your invitation"),
+            _ => (DEFAULT_SERVER.to_owned(), "the default of --server and BBB_SERVER"),
+        }
     }
 
     pub(crate) fn address(&self) -> anyhow::Result<Address> {
@@ -198,15 +253,24 @@ impl ServerArgs {
         Ok((*self.bazel_headers).clone())
     }
 
-    /// Like `BBB_TOKEN`, the variables for TLS are only for the server that the user names.
+    /// Like `BBB_TOKEN`, the variables for TLS are only for the server that the user names. The CA
+    /// of an invitation is for its host.
     pub(crate) fn certificates(&self) -> TlsArgs {
-        if self.is_inferred() { self.tls.clone() } else { self.tls.clone().or_variables() }
+        let mut tls =
+            if self.is_inferred() { self.tls.clone() } else { self.tls.clone().or_variables() };
+        let stored = self.stored_credentials().ok().flatten();
+        tls.or_certificate(stored.and_then(|stored| stored.authorities_file()));
+        tls
     }
 
     /// `BBB_TOKEN` names no host, so it is for the server that the user names.
     fn token_from_environment(&self) -> Option<String> {
         variable(TOKEN_VARIABLE).filter(|_| !self.is_inferred())
     }
+}
+
+fn bearer_header(token: &str) -> String {
+    format!("authorization=Bearer {token}")
 }
 
 /// The server of the workspace's builds, or `None` for the default.
@@ -219,7 +283,7 @@ fn server_from_bazelrc(
     has_local_node: impl Fn() -> bool,
 ) -> Option<Address> {
     if let Some(problem) = &workspace.problem {
-        warn(&format!("using {DEFAULT_SERVER}, because {problem}"));
+        warn(&format!("using {}, because {problem}", default_server()));
         return None;
     }
     let usual = workspace.default_server();
@@ -232,10 +296,15 @@ fn server_from_bazelrc(
         }
         _ => {
             let names = Vec::from_iter(servers.iter().map(Address::to_string)).join(", ");
-            warn(&format!("using {DEFAULT_SERVER}; give --server for one of .bazelrc: {names}"));
+            warn(&format!("using {}; give --server for one of .bazelrc: {names}", default_server()));
             None
         }
     }
+}
+
+fn default_server() -> String {
+    let invited = StoredCredentials::invited_server().filter(|_| variable(TOKEN_VARIABLE).is_none());
+    invited.unwrap_or_else(|| DEFAULT_SERVER.to_owned())
 }
 
 fn has_local_node() -> bool {

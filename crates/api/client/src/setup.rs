@@ -7,7 +7,7 @@ mod bazel;
 mod buck2;
 mod buckconfig;
 mod conflicts;
-mod files;
+pub(crate) mod files;
 mod generate;
 mod modules;
 mod probe;

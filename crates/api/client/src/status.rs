@@ -25,7 +25,7 @@ pub struct Args {
 /// # Errors
 /// If the node cannot be reached or refuses, or `--check` is given and the cluster is not ok.
 pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<()> {
-    let connection = server.or_inferred(None)?.connect().await?;
+    let connection = server.or_administered()?.or_inferred(None)?.connect().await?;
     let text = connection.text(Method::GET, if json { "/status.json" } else { "/status" }).await?;
     let fails_check = if !check {
         false

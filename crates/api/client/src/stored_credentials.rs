@@ -4,7 +4,7 @@
 //! The files are in `buildbuildbuild/logins` of the user's folder for settings: `HOST.json` for the
 //! user, and `HOST.jobs/ID.json` for each CI job. Beside those, `ID.token` is the job's latest
 //! token from GitHub, and `HASH.latest` has the id of the last job that has logged in for a
-//! checkout folder, or nothing for the user.
+//! checkout folder, or nothing for the user. `HOST.pem` or `ID.pem` has the CA of an invitation.
 
 use std::{
     collections::BTreeSet,
@@ -18,11 +18,13 @@ use anyhow::Context as _;
 use bbb_digest::{Digest, Function};
 use bbb_outbound::Proxy;
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     age, ci_job,
     retry::{ByteCounter, CallError, RetryPolicy, is_retryable_status, root_cause},
+    tls::pem,
 };
 
 /// How long a token is reused. It is well within the five minutes of GitHub's tokens.
@@ -41,8 +43,18 @@ pub(crate) struct StoredCredentials {
     /// empty set allows every port.
     #[serde(default)]
     tls_ports: BTreeSet<u16>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) invited: Option<InvitedCluster>,
     #[serde(skip)]
     path: PathBuf,
+}
+
+/// What a login knows from its invitation.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct InvitedCluster {
+    pub(crate) server: String,
+    /// The file that has got Bazel's lines.
+    pub(crate) bazelrc: Option<PathBuf>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -96,13 +108,23 @@ impl StoredCredentials {
         latest().map_or_else(|| Self::read(host), |job| Self::read_for_job(host, job))
     }
 
+    /// The server of the last invitation that this job or the user has accepted.
+    pub(crate) fn invited_server() -> Option<String> {
+        let files = files_beside(&path("HOST", None).ok()?);
+        let hosts = files.iter().filter_map(|file| file.file_stem()?.to_str());
+        let logins = hosts.filter_map(|host| Self::read(host).ok()?);
+        let servers = logins.filter_map(|it| Some((age(&it.path), it.invited?.server)));
+        servers.min().map(|(_, server)| server)
+    }
+
     /// Stores the credentials of this job, or outside of one the user's. `tls_port` is the node's
     /// port, if it has TLS.
     pub(crate) fn write(
         host: &str,
         source: TokenSource,
         tls_port: Option<u16>,
-    ) -> anyhow::Result<()> {
+        invited: Option<InvitedCluster>,
+    ) -> anyhow::Result<Self> {
         let job = ci_job::id();
         let path = path(host, job.clone())?;
         let earlier = Self::read_own(host).ok().flatten().filter(|_| tls_port.is_some());
@@ -110,6 +132,7 @@ impl StoredCredentials {
             source,
             needs_tls: tls_port.is_some(),
             tls_ports: earlier.into_iter().flat_map(|it| it.tls_ports).chain(tls_port).collect(),
+            invited,
             path,
         };
         if job.is_some() {
@@ -120,17 +143,33 @@ impl StoredCredentials {
             }
         }
         write_secret(&stored.path, &serde_json::to_vec(&stored)?)?;
-        let Some(checkout) = ci_job::checkout() else { return Ok(()) };
+        let Some(checkout) = ci_job::checkout() else { return Ok(stored) };
         let job_file = latest_job_file(host, &checkout)?;
         // `HOST.jobs` exists only once a CI job has logged in. Before that, no `.latest` file is
         // needed.
         if job_file.parent().is_some_and(Path::is_dir) {
             write_secret(&job_file, job.unwrap_or_default().as_bytes())?;
         }
-        Ok(())
+        Ok(stored)
+    }
+
+    /// Replaces the CAs of the login.
+    pub(crate) fn write_authorities(&self, all: &[CertificateDer<'_>]) -> anyhow::Result<()> {
+        let path = self.path.with_extension("pem");
+        if all.is_empty() {
+            let _absent = fs::remove_file(path);
+            return Ok(());
+        }
+        write_secret(&path, all.iter().map(|it| pem("CERTIFICATE", it)).collect::<String>().as_bytes())
+    }
+
+    /// `None` if the login has no CA of its own.
+    pub(crate) fn authorities_file(&self) -> Option<PathBuf> {
+        Some(self.path.with_extension("pem")).filter(|path| path.exists())
     }
 
     pub(crate) fn remove(&self) -> anyhow::Result<()> {
+        self.write_authorities(&[])?;
         let _absent = fs::remove_file(self.token_path());
         fs::remove_file(&self.path)
             .with_context(|| format!("cannot remove {}", self.path.display()))

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls::{
     CertificateError, ClientConfig, RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
@@ -16,18 +17,21 @@ use tokio_rustls::TlsConnector;
 use crate::variables::variable;
 
 /// The certificates of a client.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct TlsArgs {
     /// PEM CA certificates that the node's certificate is checked against [default: those of the
     /// system]
     #[arg(long = "tls_certificate", value_name = "FILE")]
-    tls_certificate: Option<PathBuf>,
+    pub(crate) tls_certificate: Option<PathBuf>,
     /// PEM certificate of this client, for mTLS
     #[arg(long = "tls_client_certificate", value_name = "FILE", requires = "tls_client_key")]
     tls_client_certificate: Option<PathBuf>,
     /// PEM key of this client, for mTLS
     #[arg(long = "tls_client_key", value_name = "FILE", requires = "tls_client_certificate")]
     pub(crate) tls_client_key: Option<PathBuf>,
+    /// The CAs of an invitation, which take the place of `--tls_certificate`.
+    #[arg(skip)]
+    pub(crate) authorities: Vec<CertificateDer<'static>>,
 }
 
 impl TlsArgs {
@@ -41,6 +45,20 @@ impl TlsArgs {
 
     pub(crate) fn has_client_key(&self) -> bool {
         self.tls_client_key.is_some()
+    }
+
+    /// The client's certificate and key, each with the end of its flag.
+    pub(crate) fn client_files(&self) -> impl Iterator<Item = (&'static str, PathBuf)> {
+        let files = [self.tls_client_certificate.clone(), self.tls_client_key.clone()];
+        ["client_certificate", "client_key"].into_iter().zip(files.into_iter().flatten())
+    }
+
+    /// The private CAs to trust. Without any, those of the system apply.
+    pub(crate) fn read_authorities(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+        match &self.tls_certificate {
+            Some(path) if self.authorities.is_empty() => certificates(path),
+            _ => Ok(self.authorities.clone()),
+        }
     }
 
     /// Takes `path` for `--tls_certificate`, unless that is given.
@@ -79,13 +97,13 @@ impl TlsArgs {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let builder = match &self.tls_certificate {
-            Some(path) => {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(certificates(path)?);
-                builder.with_root_certificates(roots)
-            }
-            None => builder.with_platform_verifier()?,
+        let authorities = self.read_authorities()?;
+        let builder = if authorities.is_empty() {
+            builder.with_platform_verifier()?
+        } else {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(authorities);
+            builder.with_root_certificates(roots)
         };
         let mut config =
             match self.tls_client_certificate.as_ref().zip(self.tls_client_key.as_ref()) {
@@ -105,7 +123,7 @@ impl TlsArgs {
 pub(crate) fn explain(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => Some(
-            "its certificate is from an unknown CA; give that CA's certificate with --tls_certificate or BBB_TLS_CERTIFICATE",
+            "its certificate is from an unknown CA; give that CA's certificate with --tls_certificate or BBB_TLS_CERTIFICATE, or accept a new invitation",
         ),
         rustls::Error::InvalidCertificate(CertificateError::Other(other))
             if other.to_string().contains("CaUsedAsEndEntity") =>
@@ -117,6 +135,12 @@ pub(crate) fn explain(error: &rustls::Error) -> Option<&'static str> {
         }
         _ => None,
     }
+}
+
+/// The PEM text of a certificate or a key.
+pub fn pem(label: &str, der: &[u8]) -> String {
+    let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
 
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {

@@ -6,7 +6,10 @@ use chrono::{DateTime, SecondsFormat};
 use http::Method;
 use serde::Deserialize;
 
-use crate::server::ServerArgs;
+use crate::{
+    invitation::{Invitation, MAX_AUTHORITIES},
+    server::ServerArgs,
+};
 
 const PATH: &str = "/access/tokens";
 
@@ -26,6 +29,9 @@ enum TokenAction {
         /// How long it works, like 12h or 90d [default: until it is revoked]
         #[arg(long = "expires_in", value_name = "DURATION")]
         expires_in: Option<String>,
+        /// Print the token with the cluster's address and CA, as one word for `login`
+        #[arg(long)]
+        invitation: bool,
         #[command(flatten)]
         server: ServerArgs,
     },
@@ -64,16 +70,49 @@ struct ListedToken {
 /// # Errors
 /// If the node cannot be reached or refuses.
 pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
-    let (method, name, expires_in, server) = match action {
-        TokenAction::Create { name, expires_in, server } => (Method::PUT, name, expires_in, server),
-        TokenAction::Revoke { name, server } => (Method::DELETE, name, None, server),
-        TokenAction::List { json, server } => {
-            let text = server.connect().await?.get_text(PATH).await?;
-            return if json { Ok(text + "\n") } else { table(&text) };
+    match action {
+        TokenAction::Create { name, expires_in, invitation: false, server } => {
+            change(Method::PUT, name, expires_in, &server.or_administered()?).await
         }
-    };
+        TokenAction::Create { name, expires_in, invitation: true, server } => {
+            invite(name, expires_in, &server.or_administered()?).await
+        }
+        TokenAction::Revoke { name, server } => {
+            change(Method::DELETE, name, None, &server.or_administered()?).await
+        }
+        TokenAction::List { json, server } => {
+            let text = server.or_administered()?.connect().await?.get_text(PATH).await?;
+            if json { Ok(text + "\n") } else { table(&text) }
+        }
+    }
+}
+
+async fn change(
+    method: Method,
+    name: String,
+    expires_in: Option<String>,
+    server: &ServerArgs,
+) -> anyhow::Result<String> {
     let query = serde_urlencoded::to_string([("name", Some(name)), ("expires_in", expires_in)])?;
     server.connect().await?.text(method, &format!("{PATH}?{query}")).await
+}
+
+/// The invitation names the address and the CA by which this command has reached the cluster.
+async fn invite(
+    name: String,
+    expires_in: Option<String>,
+    server: &ServerArgs,
+) -> anyhow::Result<String> {
+    let address = server.address()?;
+    let authorities =
+        if address.is_tls { server.certificates().read_authorities()? } else { Vec::new() };
+    anyhow::ensure!(
+        authorities.len() <= MAX_AUTHORITIES,
+        "--tls_certificate has more than {MAX_AUTHORITIES} certificates; for an invitation, name a \
+         file with only the cluster's CA"
+    );
+    let token = change(Method::PUT, name, expires_in, server).await?.trim().to_owned();
+    Ok(format!("{}\n", Invitation { token, server: address, authorities }))
 }
 
 fn table(json: &str) -> anyhow::Result<String> {

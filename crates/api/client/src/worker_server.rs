@@ -1,8 +1,7 @@
 //! [`WorkerServer`]: the server to which an external worker connects. It uses the client commands'
-//! flags and dialer, but requires TLS beyond loopback, and adds keepalive pings and large HTTP/2
-//! windows for a long-lived connection.
+//! flags and dialer, but requires TLS beyond loopback, and adds large HTTP/2 windows.
 
-use std::{net::IpAddr, time::Duration};
+use std::net::IpAddr;
 
 use http::HeaderMap;
 use tonic::Status;
@@ -13,10 +12,6 @@ use crate::{
     server::ServerArgs,
 };
 
-/// Pings find a connection that a sleep or a NAT has cut. Their timeout is long, because a ping may
-/// queue behind an upload.
-const PING_EVERY: Duration = Duration::from_secs(5);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fills a link of 1 Gbit/s at a round trip of 100 ms.
 const WINDOW_BYTES: u32 = 16 << 20;
@@ -62,8 +57,6 @@ impl WorkerServer {
     pub fn connect(&self) -> anyhow::Result<Connection> {
         self.0.connect_tuned(RetryPolicy::WORKER, |endpoint| {
             endpoint
-                .http2_keep_alive_interval(PING_EVERY)
-                .keep_alive_timeout(PING_TIMEOUT)
                 .initial_stream_window_size(WINDOW_BYTES / 4)
                 .initial_connection_window_size(WINDOW_BYTES)
         })

@@ -1,7 +1,7 @@
 //! `/tokens`: where administrators make, list and revoke the cluster's tokens and sessions.
 
 use axum::response::IntoResponse as _;
-use bbb_access::{ListedToken, Rights};
+use bbb_access::{ListedToken, Rights, TokenKind};
 use bbb_html::{Column, Nav, Page, Table, Tone, Url, banner, command, empty, format, section};
 use http::Method;
 use http::header::CACHE_CONTROL;
@@ -33,7 +33,7 @@ async fn list(request: PageRequest) -> PageResult {
     let view = TokensView { tokens: request.identities()?.tokens().await? };
     request.respond(&view, |view| {
         let none =
-            empty("No tokens are stored", "Those that the policy file defines are not listed.");
+            empty("There are no tokens", "Make one below, or with the command token create.");
         let page =
             Page::new(Nav::None, "Tokens").body(table(&view.tokens, request.now * 1000).or(none));
         page.body(section("Make a token", form()))
@@ -77,7 +77,10 @@ fn table(tokens: &[ListedToken], now_ms: u64) -> Table {
         table.row(&[
             &html! { (token.identity) span.sub { code { (token.id) } } },
             &token.kind.to_string(),
-            &html! { (time(token.created_ms)) span.sub { "by " (token.created_by) } },
+            &html! {
+                @if token.kind != TokenKind::Policy { (time(token.created_ms)) }
+                span.sub { "by " (token.created_by) }
+            },
             &expires,
             &html! { form method="post" action="/tokens/revoke" { button name="id" value=(token.id) { "Revoke" } } },
         ]);

@@ -1,30 +1,39 @@
 //! The subcommand `init`: writes the files that set up a cluster, from the flags of its first node.
 
 mod bazelrc;
-mod certificates;
+pub(super) mod certificates;
 mod clients;
+pub(super) mod derived;
 mod inherited;
-mod service;
+pub(super) mod service;
 
 use std::{
-    fs::{self, OpenOptions},
+    fs,
     io::Write as _,
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::symlink,
     path::Path,
 };
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
-pub(crate) use self::service::device_options;
+pub(crate) use self::{clients::admin_env, inherited::names_a_file, service::device_options};
 use self::{
     clients::{Clients, PrivateCa},
+    derived::{METRICS_TOKEN, Site},
     inherited::InheritedVariables,
-    service::SystemdService,
 };
 use crate::flags::{
-    self, Flags, InitArgs, Machine, Origin, RawSetting, Settings, Sources, variable_of,
+    self, Flags, InitArgs, Machine, Origin, RawSetting, ServiceNeeds, Settings, Sources, variable_of,
 };
+
+/// The file of settings, and its names in release 0.5.0, which are links to it.
+pub(super) const SETTINGS: &str = "cluster.env";
+pub(super) const OTHER_MACHINES: &str = "other-machines.env";
+pub(super) const THIS_MACHINE: &str = "this-machine.env";
+pub(super) const SETTINGS_HEADER: &str =
+    "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n";
+pub(super) const ADMIN_FILE: &str = "admin.env";
 
 /// The flags that name a file for the node to read.
 pub(crate) const FILE_FLAGS: [&str; 6] =
@@ -33,9 +42,9 @@ pub(crate) const FILE_FLAGS: [&str; 6] =
 /// The flags that name this machine, and so are wrong on any other.
 const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
 
-/// The policy file, in which `HASH` stands for the hash of the developers' first token.
+/// The policy file, in which `HASH` and `METRICS` stand for the hashes of its two tokens.
 const POLICY: &str = include_str!("init/policy.toml");
-const POLICY_FILE: &str = "policy.toml";
+pub(super) const POLICY_FILE: &str = "policy.toml";
 
 /// With one of these flags, the user has chosen who may do what.
 const ACCESS_FLAGS: [&str; 5] =
@@ -45,24 +54,32 @@ const WRITE_BACK_NOTE: &str = "a write reaches the bucket a few seconds after it
     and is lost if the nodes that hold it (two, once a second has joined) lose their disks before; \
     with --write_back=false, writes wait for the bucket";
 
+/// A line of a file of settings.
+#[derive(Clone, Debug)]
+pub(super) struct Variable {
+    pub(super) name: String,
+    pub(super) value: String,
+    /// Its number in the file from which it was read.
+    pub(super) line: Option<usize>,
+}
+
 /// Writes the files, and returns the instructions for using them.
 ///
 /// # Errors
 /// If the flags are invalid, or a file exists or cannot be written.
 pub fn run(
-    InitArgs { dir, tls_names, renew }: &InitArgs,
+    InitArgs { dir, tls_names, renew, new_ca }: &InitArgs,
     flags: &Flags,
     machine: &Machine,
 ) -> anyhow::Result<String> {
     let tls_names = certificates::parse_names(tls_names, *renew)?;
     if *renew {
-        return certificates::renew(dir, tls_names);
+        return certificates::renew(dir, tls_names, *new_ca);
     }
     let opens_pages =
         flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
     let writes_policy =
         !opens_pages && !ACCESS_FLAGS.iter().any(|name| flags.sources.find(name).is_some());
-    let token = writes_policy.then(bbb_access::new_token);
     let mut own_files = Vec::from_iter(writes_policy.then_some(("policy", POLICY_FILE)));
     if !tls_names.is_empty() {
         anyhow::ensure!(
@@ -76,32 +93,67 @@ pub fn run(
     let path = std::path::absolute(dir.join(certificates::CA))?;
     let private_ca = tls_names.first().cloned().map(|host| PrivateCa { path, host });
     let clients = Clients { settings: &settings, private_ca };
-    let program = std::env::current_exe().context("cannot find the path of this program")?;
     let inherited = InheritedVariables::of(&flags, &settings, machine)?;
-    let service = SystemdService::new(program, &flags, &settings, &inherited);
-    let mut files = vec![
-        ("this-machine.env", env_file(&flags, &inherited, |_| true)?),
-        ("buildbuildbuild.service", service.unit()),
-        ("bazelrc", bazelrc::lines(&clients, token.as_deref())),
-        ("admin.env", clients.admin_env()?),
-        ("prometheus.yml", clients.prometheus()),
-    ];
+    let needs = ServiceNeeds::of(&flags)?;
+    let own = settings.client_address(settings.listen).ip().to_string();
+    // Until `deploy` knows the machines, the certificate's names are all that is known of them.
+    let hosts = Vec::from_iter(tls_names.iter().filter(|name| !name.starts_with('*')).cloned());
+    let site = Site {
+        flags: &flags,
+        needs: &needs,
+        hosts: if hosts.is_empty() { vec![own.clone()] } else { hosts.clone() },
+        tls_name: tls_names.first().map(String::as_str),
+    };
+    let mut files = site.files()?;
+    files.push((ADMIN_FILE, clients.admin_env()?));
+    files.extend(access_files(&clients, writes_policy));
     if !tls_names.is_empty() {
-        let own = settings.client_address(settings.listen).ip().to_string();
         let local = ["localhost", "127.0.0.1", &own].map(str::to_owned);
-        files.extend(certificates::create(tls_names.into_iter().chain(local).collect())?);
+        files.extend(certificates::create(tls_names.iter().cloned().chain(local).collect())?);
     }
-    let hash = token.as_deref().map(bbb_access::TokenHash::of);
-    files.extend(hash.map(|hash| (POLICY_FILE, POLICY.replace("HASH", &hash.to_string()))));
-    if settings.cluster.is_some() {
-        let suits_all = |setting: &RawSetting| {
-            !MACHINE_FLAGS.contains(&&*setting.name) || suits_every_machine(&setting.value)
-        };
-        files.push(("other-machines.env", env_file(&flags, &inherited, suits_all)?));
-        files.push(("install.sh", service.script(dir)));
+    write_with_settings(dir, files, &flags, &inherited)?;
+    Ok(instructions(dir, &hosts, &settings, &needs, &inherited))
+}
+
+/// The policy, and the files with its tokens.
+fn access_files(clients: &Clients<'_>, writes_policy: bool) -> Vec<(&'static str, String)> {
+    if !writes_policy {
+        return vec![("bazelrc", bazelrc::lines(clients, None)), (METRICS_TOKEN, String::new())];
     }
+    let (shared, metrics) = (bbb_access::new_token(), bbb_access::new_token());
+    let hash = |token| format!("\"{}\"", bbb_access::TokenHash::of(token));
+    let policy = POLICY.replace("\"HASH\"", &hash(&shared)).replace("\"METRICS\"", &hash(&metrics));
+    vec![
+        ("bazelrc", bazelrc::lines(clients, Some(&shared))),
+        (METRICS_TOKEN, format!("{metrics}\n")),
+        (POLICY_FILE, policy),
+    ]
+}
+
+/// This machine gets a file of its own only if it is one of a cluster, and its flags name it.
+fn write_with_settings(
+    dir: &Path,
+    mut files: Vec<(&str, String)>,
+    flags: &Flags,
+    inherited: &InheritedVariables,
+) -> anyhow::Result<()> {
+    let is_cluster = flags.bucket.is_some();
+    let suits_all = |setting: &RawSetting| {
+        !is_cluster || !MACHINE_FLAGS.contains(&&*setting.name) || suits_every_machine(&setting.value)
+    };
+    let (shared, own) = (env_file(flags, inherited, suits_all)?, env_file(flags, inherited, |_| true)?);
+    let mut links = Vec::from_iter(is_cluster.then_some(OTHER_MACHINES));
+    if own == shared {
+        links.push(THIS_MACHINE);
+    } else {
+        files.push((THIS_MACHINE, own));
+    }
+    files.push((SETTINGS, shared));
+    refuse_existing(dir, links.iter().copied())?;
     write_all(dir, &files)?;
-    Ok(instructions(dir, &clients, &service, &inherited))
+    links.into_iter().try_for_each(|link| {
+        symlink(SETTINGS, dir.join(link)).with_context(|| format!("cannot make the link {link}"))
+    })
 }
 
 /// An error says whether it is about the user's flags, or about one that was added to `sources`.
@@ -121,19 +173,30 @@ fn resolve(
 }
 
 /// Writes nothing if one of the files exists.
-fn write_all(dir: &Path, files: &[(&str, String)]) -> anyhow::Result<()> {
-    if let Some(path) = files.iter().map(|(name, _)| dir.join(name)).find(|path| path.exists()) {
+pub(super) fn write_all(dir: &Path, files: &[(impl AsRef<str>, impl AsRef<[u8]>)]) -> anyhow::Result<()> {
+    refuse_existing(dir, files.iter().map(|(name, _)| name.as_ref()))?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    files.iter().try_for_each(|(name, bytes)| replace_private(&dir.join(name.as_ref()), bytes.as_ref()))
+}
+
+fn refuse_existing<'a>(dir: &Path, names: impl Iterator<Item = &'a str>) -> anyhow::Result<()> {
+    if let Some(path) = names.map(|name| dir.join(name)).find(|path| path.exists()) {
         anyhow::bail!(
             "{} exists, and may hold the key of a cluster: choose another --dir",
             path.display()
         );
     }
-    for (name, text) in files {
-        let path = dir.join(name);
-        write_private(dir, &path, text)
-            .with_context(|| format!("cannot write {}", path.display()))?;
-    }
     Ok(())
+}
+
+/// Writes a file in one step. Only its owner can read it.
+pub(super) fn replace_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    let write = || {
+        let mut file = tempfile::NamedTempFile::new_in(path.parent().context("it has no folder")?)?;
+        file.write_all(bytes)?;
+        anyhow::Ok(file.persist(path).map(drop)?)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Adds secrets and defaults for what the flags leave open, and makes paths absolute, because a
@@ -204,23 +267,9 @@ fn env_file(
     inherited: &InheritedVariables,
     is_wanted: impl Fn(&RawSetting) -> bool,
 ) -> anyhow::Result<String> {
-    let mut text =
-        "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n".to_owned();
-    let all = &flags.sources.flag_values;
-    for (index, setting) in all.iter().enumerate().filter(|(_, setting)| is_wanted(setting)) {
-        let number =
-            match all[..index].iter().filter(|earlier| earlier.name == setting.name).count() {
-                0 => String::new(),
-                earlier => format!("_{}", earlier + 1),
-            };
-        // An empty `--autojoin_udp` means off, but an empty variable counts as unset, so write
-        // `false`.
-        let value = if setting.name == "autojoin_udp" && setting.value.is_empty() {
-            "false"
-        } else {
-            &setting.value
-        };
-        text += &assignment(&format!("{}{number}", variable_of(&setting.name)), value)?;
+    let mut text = SETTINGS_HEADER.to_owned();
+    for Variable { name, value, .. } in variables(flags.sources.flag_values.iter().filter(|it| is_wanted(it))) {
+        text += &assignment(&name, &value)?;
     }
     if !inherited.variables.is_empty() {
         text += "\n# From the environment in which init ran:\n";
@@ -235,7 +284,32 @@ fn env_file(
     Ok(text)
 }
 
-fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
+/// The variables that set these flags. A repeated flag gets a number.
+pub(super) fn variables<'a>(settings: impl Iterator<Item = &'a RawSetting>) -> Vec<Variable> {
+    let all = Vec::from_iter(settings);
+    let variable = |(index, setting): (usize, &&RawSetting)| {
+        let mut variable = Variable { name: variable_of(&setting.name), ..Variable::of_library(setting) };
+        let earlier = all[..index].iter().filter(|earlier| earlier.name == setting.name).count();
+        if earlier > 0 {
+            variable.name += &format!("_{}", earlier + 1);
+        }
+        // An empty `--autojoin_udp` means off, but an empty variable counts as unset.
+        if setting.name == "autojoin_udp" && setting.value.is_empty() {
+            "false".clone_into(&mut variable.value);
+        }
+        variable
+    };
+    all.iter().enumerate().map(variable).collect()
+}
+
+impl Variable {
+    pub(super) fn of_library(RawSetting { name, value, origin }: &RawSetting) -> Self {
+        let line = if let Origin::File { line, .. } = origin { Some(*line) } else { None };
+        Self { name: name.clone(), value: value.clone(), line }
+    }
+}
+
+pub(super) fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
     anyhow::ensure!(
         !value.contains(['\'', '\n', '\r']),
         "{name} would contain a single quote or a line break, which the file cannot hold"
@@ -243,74 +317,55 @@ fn assignment(name: &str, value: &str) -> anyhow::Result<String> {
     Ok(format!("{name}='{value}'\n"))
 }
 
-fn write_private(dir: &Path, path: &Path, text: &str) -> std::io::Result<()> {
-    fs::create_dir_all(dir)?;
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?
-        .write_all(text.as_bytes())
+/// `HOST:PORT`, with brackets around an IPv6 address.
+pub(super) fn with_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 /// A path as a word of a shell command.
-fn quoted(path: &Path) -> String {
+pub(super) fn quoted(path: &Path) -> String {
     shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned()
 }
 
+/// `hosts` are the names in the certificate.
 fn instructions(
     dir: &Path,
-    clients: &Clients<'_>,
-    service: &SystemdService,
+    hosts: &[String],
+    settings: &Settings,
+    needs: &ServiceNeeds,
     inherited: &InheritedVariables,
 ) -> String {
-    let settings = clients.settings;
-    let commands: String = service
-        .commands(dir, dir, "this-machine.env")
-        .iter()
-        .map(|line| format!("    {line}\n"))
-        .collect();
-    let dir = quoted(dir);
-    let others = settings.cluster.as_ref().map(|cluster| {
-        format!(
-            "This does the same by SSH, with other-machines.env, on machines that have the program at the same path:\n    \
-             sh {dir}/install.sh HOST...\nBetween machines, allow TCP {} and UDP {}.",
-            settings.listen.port(),
-            cluster.bind.port()
-        )
-    });
-    let others = others.unwrap_or_else(|| {
-        "This is a single node. For a cluster, run init with --bucket.".to_owned()
-    });
-    let status =
-        clients.command(&format!("status --server={}", settings.grpc_url(settings.listen)));
-    let tokens = settings.access.policy.as_ref().map_or(String::new(), |path| {
-        let create = clients.command("token create ci/main");
-        format!(
-            "{} says who may do what; every node needs it. To give CI a token:\n    {create}\n",
-            quoted(path)
-        )
-    });
+    let gossip = settings.cluster.as_ref().map(|cluster| cluster.bind);
+    let addresses = [Some(settings.listen), settings.web_ui.listen, gossip].into_iter().flatten();
     let has_write_back = settings.bucket.as_ref().is_some_and(|bucket| bucket.write_back);
     let write_back = Vec::from_iter(has_write_back.then(|| WRITE_BACK_NOTE.to_owned()));
-    let notes = [settings.notes(), &write_back, &inherited.notes(), &service.notes()].concat();
+    let of_service = service::notes(needs, addresses.map(|address| address.port()));
+    let notes = [settings.notes(), &write_back, &inherited.notes(), &of_service].concat();
     let notes: String = notes.iter().map(|note| format!("\nNote: {note}.\n")).collect();
+    let path = |name| quoted(&dir.join(name));
+    let is_default = dir == Path::new(bbb_client::CLUSTER_FOLDER);
+    let flag = if is_default { String::new() } else { format!(" --dir={}", quoted(dir)) };
+    let next = match gossip {
+        _ if settings.listen.ip().is_loopback() => {
+            format!("Next, start the node:\n    buildbuildbuild --config={}", path(THIS_MACHINE))
+        }
+        None => format!(
+            "Without --bucket, this is a single node. Next, install it as a service:\n    \
+             buildbuildbuild deploy{flag} {}",
+            hosts.first().map_or("--here", String::as_str)
+        ),
+        Some(gossip) => format!(
+            "Between the machines, allow TCP {} and UDP {}. Next, name them as you do for ssh:\n    \
+             buildbuildbuild deploy{flag} {}",
+            settings.listen.port(),
+            gossip.port(),
+            if hosts.len() > 1 { hosts.join(" ") } else { "HOST...".to_owned() }
+        ),
+    };
     format!(
-        "\
-Wrote {dir}. Its files contain secrets.
-{notes}
-Check the settings, then try them:
-    buildbuildbuild doctor --config={dir}/this-machine.env --bazelrc={dir}/bazelrc
-    buildbuildbuild --config={dir}/this-machine.env &
-    . {dir}/admin.env
-    {status}
-
-Stop that node (kill $!; wait), then run it as a service, as root:
-{commands}
-{others}
-
-Add the lines of {dir}/bazelrc to your ~/.bazelrc.
-{tokens}"
+        "Wrote {}, whose files contain secrets. The settings are in {}.\n{notes}\n{next}\n",
+        quoted(dir),
+        path(SETTINGS)
     )
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`Settings::resolve`] parses every flag and refuses flags that contradict each other.
 
-mod durations;
+pub(super) mod durations;
 mod hidden;
 mod network;
 

@@ -1,10 +1,12 @@
-//! The subcommands of `buildbuildbuild`, and the arguments of `init`, `doctor` and `bucket`. The
+//! The subcommands of `buildbuildbuild`, and the arguments of those that set up machines. The
 //! doc comments of variants and fields are the text of `--help`.
 
 use std::path::PathBuf;
 
-use bbb_client::ServerArgs;
+use bbb_client::{CLUSTER_FOLDER, ServerArgs};
 use bbb_membership::HostPort;
+
+use crate::commands::deploy::ListedMachine;
 
 const INIT_HELP: &str = "\
 The flags of a node go into its settings; buildbuildbuild --help describes them.
@@ -13,6 +15,12 @@ Examples:
   buildbuildbuild init --bucket=s3://builds/main --worker_slots=auto
   buildbuildbuild init --bucket=s3://builds --endpoint=https://s3.example.com
   buildbuildbuild init --bucket=$HOME/bucket --listen=127.0.0.1";
+
+const DEPLOY_HELP: &str = "\
+Examples:
+  buildbuildbuild deploy node1 node2 node3    start a cluster, or add machines
+  buildbuildbuild deploy                      roll out changed settings, or this program's version
+  buildbuildbuild deploy --remove node2";
 
 /// The flags of a node that `worker` takes.
 pub(super) const WORKER_FLAGS: [&str; 26] = [
@@ -58,9 +66,12 @@ fn worker_help() -> String {
 #[derive(Clone, Debug, PartialEq, Eq, clap::Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum Subcommand {
-    /// Write a cluster's key, settings, systemd unit and .bazelrc lines; takes the flags of a node
+    /// Write a folder with a cluster's settings, keys and policy; takes the flags of a node
     #[command(display_order = 10, after_help = INIT_HELP)]
     Init(InitArgs),
+    /// Make the machines agree with the folder of init, by ssh: start, change or upgrade a cluster
+    #[command(display_order = 15, after_help = DEPLOY_HELP)]
+    Deploy(Box<DeployArgs>),
     /// Check this machine and the settings, and say how to fix problems; takes the flags of a node,
     /// or with --server those of a worker
     #[command(display_order = 20)]
@@ -94,7 +105,7 @@ pub enum Subcommand {
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct InitArgs {
     /// The folder for the files, none of which may exist
-    #[arg(long, value_name = "DIR", default_value = "buildbuildbuild-cluster")]
+    #[arg(long, value_name = "DIR", default_value = CLUSTER_FOLDER)]
     pub(crate) dir: PathBuf,
     /// Turn on TLS with a new private CA, and a certificate for these host names or addresses,
     /// separated by commas. Clients get the first
@@ -103,6 +114,36 @@ pub struct InitArgs {
     /// Only renew the certificate in --dir, and add any --tls_names to it
     #[arg(long)]
     pub(crate) renew: bool,
+    /// With --renew: make a new CA and a new key. Every client then needs the new CA
+    #[arg(long = "new_ca", requires = "renew")]
+    pub(crate) new_ca: bool,
+}
+
+/// The arguments of `deploy`.
+#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
+pub struct DeployArgs {
+    /// Machines to add, as ssh names them, or listed ones with other slots. The folder remembers
+    /// them
+    #[arg(value_name = "[USER@]HOST[=SLOTS]", value_delimiter = ',')]
+    pub(crate) machines: Vec<ListedMachine>,
+    /// The folder that init has written
+    #[arg(long, value_name = "DIR", default_value = CLUSTER_FOLDER)]
+    pub(crate) dir: PathBuf,
+    /// Drain these machines, and delete their secrets
+    #[arg(long, value_name = "HOST", num_args = 1.., value_delimiter = ',')]
+    pub(crate) remove: Vec<ListedMachine>,
+    /// The program to install, of any release [default: this program]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) binary: Option<PathBuf>,
+    /// Only check the machines, and show what would change
+    #[arg(long = "dry_run", alias = "dry-run")]
+    pub(crate) dry_run: bool,
+    /// Install on this machine alone, without ssh
+    #[arg(long, conflicts_with_all = ["machines", "remove"])]
+    pub(crate) here: bool,
+    /// Only rebuild a lost folder from this machine
+    #[arg(long, value_name = "HOST", conflicts_with_all = ["machines", "remove", "binary", "dry_run", "here"])]
+    pub(crate) recover: Option<ListedMachine>,
 }
 
 /// The arguments of `doctor`, besides the flags of a node.

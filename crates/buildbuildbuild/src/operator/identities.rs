@@ -10,7 +10,7 @@ use axum::{
     http::{Extensions, HeaderMap, StatusCode},
     routing::get,
 };
-use bbb_access::{Audit, DistrustedWriters, Error, Gate, Identities};
+use bbb_access::{Audit, DistrustedWriters, Error, Gate, Identities, Identity, Rights};
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
@@ -62,6 +62,18 @@ pub(crate) fn routes(gate: Gate, settings: &Settings) -> Router {
     let has_own_address = pages.public_url.is_some() || pages.listen.is_some();
     let web_ui_url = has_own_address.then(|| settings.web_ui_url(settings.listen));
     let web_ui_url = (pages.mode != WebUiMode::Off).then(|| web_ui_url.unwrap_or_default());
+    let (pages, accepts_actions) = (web_ui_url.clone(), settings.accepts_actions());
+    // What `login` must know to write Bazel's lines.
+    let client = async move |headers: HeaderMap, extensions: Extensions| {
+        let rights = caller(&headers, &extensions).identity().map(Identity::rights_anywhere);
+        let may = |right| rights.is_some_and(|rights| rights.allows_any(right));
+        Json(json!({
+            "executes": accepts_actions && may(Rights::EXECUTE),
+            "uploads": may(Rights::UPLOAD),
+            "sends_events": may(Rights::EVENTS),
+            "web_ui": pages,
+        }))
+    };
     let sign_in_pages = async move |State(gate): State<Gate>| {
         let has_sign_in = identities(&gate)?.has_sign_in();
         let missing = "this cluster has no single sign-on; give a token with --token_file\n";
@@ -69,6 +81,7 @@ pub(crate) fn routes(gate: Gate, settings: &Settings) -> Router {
     };
     Router::new()
         .route("/access/whoami", get(whoami))
+        .route("/access/client", get(client))
         // GET returns the URL of the web UI, or an empty body if the web UI is on this port.
         .route("/access/login", get(sign_in_pages).delete(log_out))
         .route("/access/tokens", get(list).put(create).delete(revoke))

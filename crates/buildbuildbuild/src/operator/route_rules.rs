@@ -12,6 +12,7 @@ use bbb_grpc::{
 /// administrators only, and fails a test.
 pub(crate) static RULES: &[RouteRule] = &[
     (Method::GET, "/access/whoami", Everywhere(Rights::NONE)),
+    (Method::GET, "/access/client", Everywhere(Rights::NONE)),
     (Method::GET, "/access/login", Everywhere(Rights::NONE)),
     (Method::DELETE, "/access/login", Everywhere(Rights::NONE)),
     (Method::GET, "/metrics", Everywhere(Rights::METRICS)),

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Error,
-    entries::{AccessEntry, StoredToken, TokenHash},
+    entries::{AccessEntry, StoredToken, TokenHash, TokenKind},
 };
 
 impl AccessStore {
@@ -26,6 +26,14 @@ impl AccessStore {
             objects.update_copies().await;
         }
         self.delete(&mut objects, vec![name]).await
+    }
+
+    /// Revokes a token of the policy file, which has no object of its own.
+    pub(crate) async fn revoke_defined(&self, hash: TokenHash, token: StoredToken) -> Result<(), Error> {
+        let record = StoredToken { kind: TokenKind::Named, ..token };
+        self.put(hash.revocation_name(), AccessEntry::Token(record)).await?;
+        self.objects.lock().await.update_copies().await;
+        Ok(())
     }
 
     /// Deletes the revoked tokens that a backup has brought back. This release refuses them anyway,
@@ -45,7 +53,6 @@ mod tests {
     use object_store::{ObjectStoreExt as _, memory::InMemory};
 
     use super::*;
-    use crate::TokenKind;
 
     fn token(kind: TokenKind, expires: Option<u64>) -> AccessEntry {
         let (name, created_by) = ("leaked".to_owned(), String::new());

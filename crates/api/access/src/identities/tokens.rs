@@ -23,7 +23,7 @@ use crate::{
 /// unexpired tokens is limited.
 pub(super) const MAX_TOKENS: usize = 10_000;
 
-/// A stored token, without its secret. Times are in Unix milliseconds.
+/// A token, without its secret. Times are in Unix milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ListedToken {
     /// The start of its hash.
@@ -32,7 +32,7 @@ pub struct ListedToken {
     pub identity: String,
     /// How the token was created.
     pub kind: TokenKind,
-    /// When it was made.
+    /// When it was made; 0 for a token of the policy file.
     pub created_ms: u64,
     /// The identity that made it.
     pub created_by: String,
@@ -86,14 +86,13 @@ impl Identities {
         Ok(token)
     }
 
-    /// All stored tokens, by identity and age. Those of the policy file are not among them.
+    /// All tokens that are not revoked, by identity and age.
     ///
     /// # Errors
     /// If the store fails.
     pub async fn tokens(&self) -> Result<Vec<ListedToken>, Error> {
-        let snapshot = self.access_store.catch_up().await?;
-        let mut all: Vec<_> =
-            snapshot.tokens.iter().map(|(hash, token)| listed(*hash, token)).collect();
+        let tokens = self.unrevoked_tokens().await?;
+        let mut all = Vec::from_iter(tokens.iter().map(|(hash, token)| listed(*hash, token)));
         all.sort_by_cached_key(|it| (it.identity.clone(), it.created_ms, it.id.clone()));
         Ok(all)
     }
@@ -106,21 +105,18 @@ impl Identities {
     pub async fn revoke(&self, by: &Caller, which: &str) -> Result<Vec<ListedToken>, Error> {
         let which = which.trim();
         let identity = qualified_name(which);
-        let name = identity.trim_start_matches("token:");
-        if self.policy().tokens.values().any(|defined| defined == name) {
-            let what = format!(
-                "the policy file defines the token {name:?}; remove its line there, on every node"
-            );
-            return Err(Error::Invalid(what));
-        }
         let mut revoked = Vec::new();
-        for (hash, token) in &self.access_store.catch_up().await?.tokens {
-            let listed = listed(*hash, token);
+        for (hash, token) in self.unrevoked_tokens().await? {
+            let listed = listed(hash, &token);
             if listed.id.eq_ignore_ascii_case(which)
                 || listed.identity == identity
                 || token.name == which
             {
-                self.access_store.delete_token(*hash).await?;
+                if token.kind == TokenKind::Policy {
+                    self.access_store.revoke_defined(hash, token).await?;
+                } else {
+                    self.access_store.delete_token(hash).await?;
+                }
                 let detail = format!("{}, id {}", listed.identity, listed.id);
                 self.audit.record(by, AuditEvent::TokenRevoked, &detail).await;
                 revoked.push(listed);
@@ -138,6 +134,24 @@ impl Identities {
             return Err(Error::Invalid(what));
         }
         Ok(revoked)
+    }
+
+    /// The stored tokens, and those of the policy file.
+    async fn unrevoked_tokens(&self) -> Result<Vec<(TokenHash, StoredToken)>, Error> {
+        let snapshot = self.access_store.catch_up().await?;
+        let mut all = Vec::from_iter(snapshot.tokens.clone());
+        for (hash, name) in &self.policy().tokens {
+            let token = StoredToken {
+                kind: TokenKind::Policy,
+                name: name.clone(),
+                created: 0,
+                created_by: "the policy file".to_owned(),
+                expires: None,
+                person: None,
+            };
+            all.extend((!snapshot.revoked.contains_key(hash)).then_some((*hash, token)));
+        }
+        Ok(all)
     }
 
     /// The value of a session cookie that lasts until `expires`, for the `visitor` who has typed a
@@ -202,10 +216,13 @@ impl Identities {
     /// on another node, so the store is reloaded before it is refused.
     pub(super) async fn identify_token(&self, hash: TokenHash) -> Result<(Identity, u64), Error> {
         let policy = self.policy();
+        let mut snapshot = self.access_store.snapshot();
         if let Some(name) = policy.tokens.get(&hash) {
+            if snapshot.revoked.contains_key(&hash) {
+                return Err(Error::invalid("the token was revoked"));
+            }
             return Ok((policy.identify(Subject::Token(name))?, u64::MAX));
         }
-        let mut snapshot = self.access_store.snapshot();
         if !snapshot.tokens.contains_key(&hash) {
             snapshot = self.access_store.catch_up().await?;
         }

@@ -66,10 +66,13 @@ async fn revoking_by_id_ends_one_token_and_by_name_all_of_that_name() {
     let left = rig.identities.tokens().await.unwrap();
     assert_eq!(
         Vec::from_iter(left.iter().map(|it| format!("{} {}", it.kind, it.identity))),
-        ["named token:dev"]
+        ["named token:dev", "policy token:fixed"]
     );
-    assert!(refusal(revoke("fixed").await).contains("the policy file defines"));
     assert_eq!(rig.name_of("bbb_fixed").await.unwrap(), "token:fixed");
+    assert_eq!(revoke("fixed").await.unwrap().len(), 1);
+    assert!(refusal(rig.name_of("bbb_fixed").await).contains("revoked"));
+    assert!(refusal(revoke("fixed").await).contains("revoked already"));
+    assert_eq!(rig.identities.tokens().await.unwrap().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

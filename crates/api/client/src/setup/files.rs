@@ -1,6 +1,6 @@
-//! Edits the user's files for `setup --write`. Generated lines replace the block between the
-//! marker comments of one config. A new block goes to the end, but before the `try-import` lines
-//! that end a `.bazelrc`. Every other byte stays as it is.
+//! Edits the user's files for `setup --write` and `login --bazelrc`. Generated lines replace the
+//! block between two marker comments. A new block goes to the end, but before the `try-import`
+//! lines that end a `.bazelrc`. Every other byte stays as it is.
 
 use std::{
     fs::{self, Permissions},
@@ -15,14 +15,15 @@ use anyhow::Context as _;
 // Users' files already contain these markers, so their text must never change.
 const BEGIN: &str = "# BEGIN buildbuildbuild setup";
 const END: &str = "# END buildbuildbuild setup";
+const LOGIN_MARKERS: [&str; 2] = ["# BEGIN buildbuildbuild login", "# END buildbuildbuild login"];
 /// The markers of any other config end with its name.
 pub(super) const DEFAULT_CONFIG: &str = "remote";
 pub(super) const BAZELRC: &str = ".bazelrc";
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// A file of the workspace, which need not exist.
-pub(super) struct UserFile {
+/// A file of the user's, which need not exist.
+pub(crate) struct UserFile {
     /// The path from the workspace's root.
     name: String,
     /// The target, if the file is a symbolic link.
@@ -35,7 +36,7 @@ pub(super) struct UserFile {
 }
 
 /// New lines for a file.
-pub(super) struct FileEdit<'a> {
+pub(crate) struct FileEdit<'a> {
     file: &'a UserFile,
     /// Empty if the file is to have no block.
     block: String,
@@ -44,9 +45,16 @@ pub(super) struct FileEdit<'a> {
 impl UserFile {
     pub(super) fn read(root: &Path, name: &str, config: &str) -> anyhow::Result<Self> {
         let suffix = if config == DEFAULT_CONFIG { String::new() } else { format!(" {config}") };
-        let markers = [BEGIN, END].map(|it| format!("{it}{suffix}"));
+        Self::at(root.join(name), name, [BEGIN, END].map(|it| format!("{it}{suffix}")))
+    }
+
+    /// The file with the block of `login`.
+    pub(crate) fn for_login(path: &Path) -> anyhow::Result<Self> {
+        Self::at(path.to_owned(), &path.to_string_lossy(), LOGIN_MARKERS.map(str::to_owned))
+    }
+
+    fn at(mut path: PathBuf, name: &str, markers: [String; 2]) -> anyhow::Result<Self> {
         let read = || {
-            let mut path = root.join(name);
             let mut bytes = Vec::new();
             if path.is_symlink() || path.try_exists()? {
                 path = path.canonicalize()?;
@@ -72,6 +80,10 @@ impl UserFile {
         [&self.bytes[..block.start], &self.bytes[block.end..]].map(bbb_textfile::decode)
     }
 
+    pub(crate) fn block_text(&self) -> String {
+        bbb_textfile::decode(&self.bytes[self.block.clone().unwrap_or_default()])
+    }
+
     pub(super) const fn has_block(&self) -> bool {
         self.block.is_some()
     }
@@ -92,7 +104,7 @@ impl UserFile {
     }
 
     /// Replaces the block, or adds one. `None` removes it.
-    pub(super) fn with_block(&self, lines: Option<String>) -> FileEdit<'_> {
+    pub(crate) fn with_block(&self, lines: Option<String>) -> FileEdit<'_> {
         let [begin, end] = &self.markers;
         let block = lines.map(|lines| format!(
             "{begin}\n# Running the command again replaces this block. Put your own lines after it.\n{lines}{end}\n"
@@ -114,14 +126,14 @@ impl FileEdit<'_> {
     }
 
     /// Returns a line for the report.
-    pub(super) fn write(&self) -> anyhow::Result<String> {
+    pub(crate) fn write(&self) -> anyhow::Result<String> {
         let UserFile { name, path, bytes: old, .. } = self.file;
         let new = self.content();
         if new == *old {
             return Ok(format!("{name} is up to date."));
         }
-        // A file in the root stays, because it may be what marks the workspace.
-        if new.is_empty() && name.contains('/') {
+        // Only a file in a generated package goes. One in the root may mark the workspace.
+        if new.is_empty() && name.contains('/') && !name.starts_with('/') {
             fs::remove_file(path).with_context(|| format!("cannot remove {name}"))?;
             return Ok(format!("Removed {name}."));
         }
@@ -137,7 +149,8 @@ impl FileEdit<'_> {
         if let Some(block) = &self.file.block {
             return [&old[..block.start], lines.as_bytes(), &old[block.end..]].concat();
         }
-        if let Some(start) = trailing_imports(old).filter(|_| self.file.name == BAZELRC) {
+        let is_bazelrc = Path::new(&self.file.name).ends_with(BAZELRC);
+        if let Some(start) = trailing_imports(old).filter(|_| is_bazelrc) {
             let (before, imports) = old.split_at(start);
             let text = bbb_textfile::decode(before);
             let is_apart = text.lines().next_back().is_none_or(|it| it.trim().is_empty());

@@ -4,14 +4,13 @@
 
 use std::{
     collections::BTreeSet,
-    io::Write as _,
     net::IpAddr,
     path::Path,
     time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::Context as _;
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bbb_client::pem;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
@@ -19,17 +18,29 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
+use super::replace_private;
 use crate::flags::read_text;
 
-pub(super) const CA: &str = "ca.pem";
+pub(crate) const CA: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
-pub(super) const CERTIFICATE: &str = "server.pem";
-pub(super) const KEY: &str = "server.key";
+pub(crate) const CERTIFICATE: &str = "server.pem";
+pub(crate) const KEY: &str = "server.key";
+
+const BALANCER_NOTE: &str = "A load balancer with a copy of it needs the new one too.";
 
 const DAY: Duration = Duration::from_hours(24);
 const CA_DAYS: u32 = 30 * 365;
 /// macOS refuses a server's certificate for more than 825 days.
 const CERTIFICATE_DAYS: u32 = 2 * 365;
+const AUTHORITY_PREFIX: &str = "buildbuildbuild CA ";
+
+/// What `deploy` does about the certificate.
+pub(crate) enum Renewal {
+    NotDue,
+    /// It is due, but the CA's key is missing. The text says what to do.
+    Impossible(String),
+    Issued { certificate: String, report: String },
+}
 
 /// The values of `--tls_names` as a certificate has them. Clients use the first name of a new
 /// certificate, so that one cannot be a wildcard.
@@ -59,7 +70,69 @@ pub(super) fn create(names: BTreeSet<String>) -> anyhow::Result<[(&'static str, 
 }
 
 /// Replaces the certificate in `dir`, and returns what to do next.
-pub(super) fn renew(dir: &Path, more_names: Vec<String>) -> anyhow::Result<String> {
+pub(super) fn renew(dir: &Path, more_names: Vec<String>, has_new_ca: bool) -> anyhow::Result<String> {
+    let mut names = names_in(&read(dir, CERTIFICATE)?)?;
+    names.extend(more_names);
+    let mut report = format!("Wrote {}, {}.\n", dir.join(CERTIFICATE).display(), validity(&names));
+    let files = if has_new_ca {
+        let mut files = create(names)?;
+        // Clients that get this file trust the nodes before and after they change.
+        files[0].1 += &read_text(dir.join(CA)).unwrap_or_default();
+        report += "It is from a new CA, so each client needs a new invitation or the new ca.pem.\n";
+        files.to_vec()
+    } else {
+        vec![(CERTIFICATE, reissue(dir, names)?)]
+    };
+    for (name, text) in files {
+        replace_private(&dir.join(name), text.as_bytes())?;
+    }
+    Ok(format!("{report}{BALANCER_NOTE}\nTo install it on the nodes, run deploy.\n"))
+}
+
+/// Whether the certificate in `dir` is from a CA of `init`, and not the team's own.
+pub(crate) fn is_from_init(dir: &Path) -> bool {
+    let Ok(certificate) = read::<CertificateDer<'_>>(dir, CERTIFICATE) else { return false };
+    parse_x509_certificate(&certificate)
+        .is_ok_and(|(_, it)| it.issuer().to_string().contains(AUTHORITY_PREFIX))
+}
+
+/// Issues a new certificate if the one in `dir` lacks one of `hosts`, or is past half of its life.
+pub(crate) fn renewal(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Renewal> {
+    let certificate = read(dir, CERTIFICATE)?;
+    let mut names = names_in(&certificate)?;
+    let count = names.len();
+    // An alias for `ssh` need not be a name that a certificate can have.
+    names.extend(hosts.into_iter().flat_map(|host| parse_names(&[host], false)).flatten());
+    let left = parse_x509_certificate(&certificate)?.1.validity().time_to_expiration();
+    let is_old = left.is_none_or(|left| left.whole_days() < i64::from(CERTIFICATE_DAYS / 2));
+    if names.len() == count && !is_old {
+        return Ok(Renewal::NotDue);
+    }
+    if !dir.join(CA_KEY).exists() {
+        return Ok(Renewal::Impossible(without_key(dir)?));
+    }
+    let report = format!("The nodes get a new certificate, {}. {BALANCER_NOTE}", validity(&names));
+    Ok(Renewal::Issued { certificate: reissue(dir, names)?, report })
+}
+
+/// Says what follows from the loss of the CA's key.
+pub(crate) fn without_key(dir: &Path) -> anyhow::Result<String> {
+    let end = parse_x509_certificate(&read::<CertificateDer<'_>>(dir, CERTIFICATE)?)?.1.validity().not_after;
+    Ok(format!(
+        "The folder lacks {CA_KEY}, so the certificate gets no new names and no renewal. Clients need \
+         nothing new until it ends on {}. Before then, run init --renew --new_ca, give each client a \
+         new invitation or the new {CA}, and run deploy.",
+        end.to_datetime().date()
+    ))
+}
+
+fn validity(names: &BTreeSet<String>) -> String {
+    let listed = Vec::from_iter(names.iter().cloned()).join(", ");
+    format!("valid for {CERTIFICATE_DAYS} days for {listed}")
+}
+
+/// A certificate for `names` with the keys in `dir`.
+fn reissue(dir: &Path, names: BTreeSet<String>) -> anyhow::Result<String> {
     let read_key = |name| anyhow::Ok(KeyPair::try_from(&read::<PrivateKeyDer<'_>>(dir, name)?)?);
     let (ca_key, key) = (read_key(CA_KEY)?, read_key(KEY)?);
     let ca: CertificateDer<'_> = read(dir, CA)?;
@@ -70,25 +143,13 @@ pub(super) fn renew(dir: &Path, more_names: Vec<String>) -> anyhow::Result<Strin
         "{CA} and {CA_KEY} in {} are not a CA that init has made",
         dir.display()
     );
-    let mut names = names_in(&read(dir, CERTIFICATE)?)?;
-    names.extend(more_names);
-    let listed = Vec::from_iter(names.iter().cloned()).join(", ");
-    let path = dir.join(CERTIFICATE);
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    file.write_all(issue(names, &key, &ca_key)?.as_bytes())?;
-    file.persist(&path)?;
-    Ok(format!(
-        "Wrote {}, valid for {CERTIFICATE_DAYS} days for {listed}.\n\
-         If a load balancer has this certificate too, replace its copy and reload it.\n\
-         On each node, copy it over the file of --tls_cert. No restart is needed.\n",
-        path.display()
-    ))
+    issue(names, &key, &ca_key)
 }
 
 /// Each CA has its own name, so that a client can trust several clusters.
 fn authority_name(key: &KeyPair) -> String {
     let id = key.public_key_raw().last_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
-    format!("buildbuildbuild CA {id:08x}")
+    format!("{AUTHORITY_PREFIX}{id:08x}")
 }
 
 fn authority(key: &KeyPair) -> anyhow::Result<CertificateParams> {
@@ -144,9 +205,4 @@ fn read<T: PemObject>(dir: &Path, name: &str) -> anyhow::Result<T> {
         )
     })?;
     T::from_pem_slice(text.as_bytes()).with_context(|| format!("{} is damaged", path.display()))
-}
-
-fn pem(label: &str, der: &[u8]) -> String {
-    let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
-    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }

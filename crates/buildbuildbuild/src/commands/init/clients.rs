@@ -1,9 +1,8 @@
-//! How clients reach the cluster that `init` sets up, and the settings for an administrator's shell
-//! and for Prometheus.
+//! How clients reach the cluster that `init` sets up, and the settings for an administrator's shell.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::{assignment, certificates::CA};
+use super::{assignment, with_port};
 use crate::flags::Settings;
 
 /// Bazel and the subcommands have the same flags for a client's certificate.
@@ -26,53 +25,14 @@ pub(super) struct PrivateCa {
 
 impl PrivateCa {
     fn url(&self, scheme: &str, port: u16) -> String {
-        match &self.host {
-            v6 if v6.contains(':') => format!("{scheme}://[{v6}]:{port}"),
-            host => format!("{scheme}://{host}:{port}"),
-        }
+        format!("{scheme}://{}", with_port(&self.host, port))
     }
 }
 
 impl Clients<'_> {
-    /// The shell's variables with which the subcommands need no flags.
     pub(super) fn admin_env(&self) -> anyhow::Result<String> {
-        let token = self.settings.access.header().map(|header| header.value.clone());
-        let ca = self.private_ca.as_ref().map(|ca| ca.path.to_string_lossy().into_owned());
-        // An empty value replaces that of another cluster, and counts as unset.
-        [("BBB_SERVER", Some(self.server())), ("BBB_TOKEN", token), ("BBB_TLS_CERTIFICATE", ca)]
-            .into_iter()
-            .map(|(name, value)| {
-                Ok(format!("export {}", assignment(name, &value.unwrap_or_default())?))
-            })
-            .collect()
-    }
-
-    /// A configuration with the cluster's scrape job. Its paths are relative to itself.
-    pub(super) fn prometheus(&self) -> String {
-        let settings = self.settings;
-        let scheme = if settings.tls.is_some() { "https" } else { "http" };
-        let mut job = vec!["job_name: buildbuildbuild".to_owned(), format!("scheme: {scheme}")];
-        let mut tls = Vec::from_iter(
-            self.private_ca.iter().map(|ca| format!("ca_file: {CA}, server_name: \"{}\"", ca.host)),
-        );
-        if settings.has_client_ca() {
-            tls.push("cert_file: client.pem, key_file: client.key".to_owned());
-        }
-        if !tls.is_empty() {
-            job.push(format!("tls_config: {{{}}}", tls.join(", ")));
-        }
-        if settings.access.header().is_some() || settings.access.policy.is_some() {
-            job.push("authorization: {credentials_file: metrics.token}".to_owned());
-        }
-        let own = settings.client_address(settings.listen);
-        job.push(format!("static_configs:\n      - targets: [\"{own}\"]  # List every node."));
-        format!("rule_files: [alerts.yml]\nscrape_configs:\n  - {}\n", job.join("\n    "))
-    }
-
-    /// A subcommand as it is typed after reading [`Self::admin_env`].
-    pub(super) fn command(&self, words: &str) -> String {
-        let line = format!("buildbuildbuild {words}");
-        if self.settings.has_client_ca() { format!("{line} {CLIENT_CERTIFICATE}") } else { line }
+        let secret = self.settings.access.header().map(|header| &*header.value);
+        admin_env(&self.server(), secret, self.private_ca.as_ref().map(|ca| &*ca.path))
     }
 
     pub(super) fn server(&self) -> String {
@@ -92,4 +52,14 @@ impl Clients<'_> {
             _ => self.settings.web_ui_url(*listen),
         }
     }
+}
+
+/// The shell's variables with which the subcommands need no flags.
+pub(crate) fn admin_env(server: &str, secret: Option<&str>, ca: Option<&Path>) -> anyhow::Result<String> {
+    let ca = ca.map(Path::to_string_lossy);
+    // An empty value replaces that of another cluster, and counts as unset.
+    [("BBB_SERVER", Some(server)), ("BBB_TOKEN", secret), ("BBB_TLS_CERTIFICATE", ca.as_deref())]
+        .into_iter()
+        .map(|(name, value)| Ok(format!("export {}", assignment(name, value.unwrap_or_default())?)))
+        .collect()
 }

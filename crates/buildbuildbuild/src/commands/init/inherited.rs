@@ -102,12 +102,12 @@ impl InheritedVariables {
         let mut notes = Vec::new();
         if !self.variables.is_empty() {
             let names: Vec<_> = self.variables.iter().map(|(name, _)| &**name).collect();
-            notes.push(format!("the files have {} from your environment", names.join(", ")));
+            notes.push(format!("the settings have {} from your environment", names.join(", ")));
         }
         if !self.left_out.is_empty() {
             let names = self.left_out.join(", ");
             notes.push(format!(
-                "the files lack {names}, which would work only for you or for some hours"
+                "the settings lack {names}, which would work only for you or for some hours"
             ));
         }
         if !self.missing_keys.is_empty() {
@@ -117,7 +117,7 @@ impl InheritedVariables {
                 None => "AWS profile",
             };
             notes.push(format!(
-                "the service cannot read your {user_credentials}. Unless the machine has a role, put the bucket's keys into the files"
+                "the service cannot read your {user_credentials}. Unless the machine has a role, put the bucket's keys into the settings"
             ));
         }
         let names_account = |(name, _): &(String, String)| {
@@ -130,7 +130,7 @@ impl InheritedVariables {
         };
         if self.cloud == Some(Cloud::Azure) && !self.variables.iter().any(names_account) {
             notes.push(
-                "put AZURE_STORAGE_ACCOUNT into the files, unless --endpoint names the account"
+                "put AZURE_STORAGE_ACCOUNT into the settings, unless --endpoint names the account"
                     .to_owned(),
             );
         }
@@ -139,7 +139,7 @@ impl InheritedVariables {
 }
 
 /// Whether the value of a variable for libraries is the path of a file.
-pub(super) fn names_a_file(name: &str) -> bool {
+pub(crate) fn names_a_file(name: &str) -> bool {
     name.ends_with("_FILE")
         || name == "AWS_CA_BUNDLE"
         || matches!(CloudVariable::named(name), Some((_, CloudVariable::File)))

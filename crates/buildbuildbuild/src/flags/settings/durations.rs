@@ -40,7 +40,7 @@ pub(super) fn insight_keep(flags: &Flags) -> Result<Duration, FlagError> {
     parse_timeout("insight_keep", flags.insight_keep.as_deref(), 400 * 24 * HOUR, Zero::Allowed)
 }
 
-pub(super) fn drain_timeout(flags: &Flags) -> Result<Duration, FlagError> {
+pub(in crate::flags) fn drain_timeout(flags: &Flags) -> Result<Duration, FlagError> {
     parse_timeout(
         "drain_timeout",
         flags.drain_timeout.as_deref(),

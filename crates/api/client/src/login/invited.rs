@@ -1,0 +1,124 @@
+//! `login` with an invitation: stores its token and its CA, and writes Bazel's lines. Those name
+//! this program as the credential helper, so they hold no secret.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use http::StatusCode;
+use serde::Deserialize;
+
+use crate::{
+    bazel_lines::BazelLines,
+    ci_job,
+    invitation::Invitation,
+    retry::RetryPolicy,
+    server::ServerArgs,
+    setup::files::UserFile,
+    stored_credentials::{InvitedCluster, StoredCredentials, TokenSource, bearer},
+    variables::variable,
+    whoami,
+};
+
+/// Enough for a cluster of this many slots. Actions beyond them wait in its queue.
+const JOBS: usize = 200;
+
+/// The answer of the route `/access/client`.
+#[derive(Deserialize)]
+struct ClientPermissions {
+    executes: bool,
+    uploads: bool,
+    sends_events: bool,
+    /// Empty if the web UI is on the server's port, and `None` if it is off.
+    web_ui: Option<String>,
+}
+
+/// Returns what to print. Nothing is stored unless the cluster accepts the token.
+pub(super) async fn accept(
+    Invitation { token, server: address, authorities }: Invitation,
+    server: ServerArgs,
+    bazelrc: Option<&Path>,
+) -> anyhow::Result<String> {
+    let bazelrc = bazelrc.map(full_path).transpose()?;
+    let file = bazelrc.as_deref().map(UserFile::for_login).transpose()?;
+    let mut server = server.or_positional(Some(address.to_string()))?;
+    server.tls.authorities.clone_from(&authorities);
+    let mut connection = server.connect_anonymously(RetryPolicy::DEFAULT)?;
+    connection.headers = bearer(&token)?;
+    let rights = connection.get_text(whoami::PATH).await?;
+    let permissions = match connection.get("/access/client").await? {
+        (StatusCode::OK, json) => serde_json::from_str(&json)?,
+        // Release 0.5.0 lacks the route. These are the permissions of a developer under `init`.
+        _ => ClientPermissions {
+            executes: true,
+            uploads: false,
+            sends_events: true,
+            web_ui: Some(String::new()),
+        },
+    };
+    let earlier = StoredCredentials::read_own(&address.host).ok().flatten();
+    let bazelrc = bazelrc.or_else(|| earlier?.invited?.bazelrc);
+    let file = file.map(Ok).or_else(|| bazelrc.as_deref().map(UserFile::for_login)).transpose()?;
+    let cluster = InvitedCluster { server: address.to_string(), bazelrc };
+    let tls_port = address.is_tls.then_some(address.port);
+    let stored =
+        StoredCredentials::write(&address.host, TokenSource::Token(token), tls_port, Some(cluster))?;
+    stored.write_authorities(&authorities)?;
+    let lines = bazel_lines(&server, &stored, permissions)?;
+    Ok(match file {
+        Some(file) => format!("{rights}{}\n", file.with_block(Some(lines)).write()?),
+        None => format!(
+            "{rights}\nBazel needs these lines. With --bazelrc, login puts them into ~/.bazelrc.\n\n{lines}"
+        ),
+    })
+}
+
+/// Removes Bazel's lines, unless a later login has replaced them with those of another cluster.
+pub(super) fn remove_lines(cluster: &InvitedCluster) -> anyhow::Result<()> {
+    let Some(path) = &cluster.bazelrc else { return Ok(()) };
+    let file = UserFile::for_login(path)?;
+    if file.block_text().contains(&format!("={}", cluster.server)) {
+        file.with_block(None).write()?;
+    }
+    Ok(())
+}
+
+fn bazel_lines(
+    server: &ServerArgs,
+    stored: &StoredCredentials,
+    ClientPermissions { executes, uploads, sends_events, web_ui }: ClientPermissions,
+) -> anyhow::Result<String> {
+    let (host, origin) = server.host_and_origin()?;
+    let program = env::current_exe().context("cannot find the path of this program")?;
+    let helper = format!("--credential_helper={host}={}", quoted(&program)?);
+    let mut connection = vec![helper];
+    let authorities = stored.authorities_file();
+    for (flag, path) in server.tls.client_files().chain(authorities.map(|it| ("certificate", it))) {
+        connection.push(format!("--tls_{flag}={}", quoted(&std::path::absolute(path)?)?));
+    }
+    let lines = BazelLines {
+        server: server.address()?.to_string(),
+        web_ui: web_ui.map(|url| if url.is_empty() { origin } else { url }),
+        executes,
+        uploads,
+        sends_events,
+        is_ci_job: ci_job::id().is_some() || variable("CI").is_some_and(|it| it != "false"),
+        jobs: JOBS,
+        connection,
+    };
+    Ok(lines.text())
+}
+
+/// A shell leaves the `~` in `--bazelrc=~/FILE` as it is.
+fn full_path(typed: &Path) -> anyhow::Result<PathBuf> {
+    Ok(match typed.strip_prefix("~") {
+        Ok(below) => Path::new(&variable("HOME").context("HOME is not set")?).join(below),
+        Err(_) => std::path::absolute(typed)?,
+    })
+}
+
+fn quoted(path: &Path) -> anyhow::Result<String> {
+    Ok(shlex::try_quote(&path.to_string_lossy())?.into_owned())
+}

@@ -1,0 +1,265 @@
+"""Each task is the command that the manual prints."""
+
+# mypy: allow-untyped-decorators
+
+import os
+import re
+import shutil
+import signal
+import ssl
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from lab.buckets import KEYS, s3_server
+from lab.machine import add_programs, own_hosts
+from lab.manual import printed
+from lab.processes import serving
+from lab.settings import BINARY, CLIENTS
+from lab.tasks import wait_for
+
+from .machines import OWN_ADDRESS, Machine, Machines, call
+from .people import Builds, Shell
+
+PAGE = "docs/how-to/deploy.md"
+NAME = "builds.example.com"
+FOLDER = "buildbuildbuild-cluster"
+INIT = f"init --bucket=s3://bbb/main --worker_slots=2 --cache_size=2GiB --tls_names={NAME}"
+
+
+@pytest.fixture
+def machines(work: Path) -> Iterator[Machines]:
+    names = "".join(f"10.9.0.{number} node{number}\n" for number in range(1, 5))
+    own_hosts(work, more_lines=names + "".join(f"10.9.0.{number} {NAME}\n" for number in range(1, 4)))
+    (add_programs(work) / "buildbuildbuild").symlink_to(BINARY)
+    with Machines(work) as machines:
+        yield machines
+
+
+@pytest.fixture
+def operator(work: Path, machines: Machines) -> Iterator[Shell]:
+    with s3_server("minio", work / "s3", OWN_ADDRESS) as server:
+        yield Shell(work / "operator", KEYS | {"AWS_ENDPOINT_URL": server.endpoint})
+
+
+def invite(operator: Shell, home: Path) -> tuple[Shell, Builds]:
+    invitation = operator.run(printed(f"{PAGE}#invite-and-revoke", number=1))
+    developer = Shell(home)
+    developer.run(printed(f"{PAGE}#invite-and-revoke", number=2), typed=invitation)
+    return developer, Builds(developer)
+
+
+def starts(nodes: Sequence[Machine]) -> list[str]:
+    """Changes for a node when it restarts."""
+    assert [node.service("ActiveState") for node in nodes] == ["active"] * len(nodes)
+    return [node.service("InvocationID") for node in nodes]
+
+
+def deploy_with(operator: Shell, edit: str, code: int) -> str:
+    """Deploys with a command of sed applied to the settings. After a failure, the edit is undone."""
+    settings = operator.home / FOLDER / "cluster.env"
+    before = settings.read_text()
+    call("sed", "-i", edit, settings)
+    assert settings.read_text() != before
+    output = operator.run(printed(f"{PAGE}#change-a-setting"), code)
+    if code:
+        settings.write_text(before)
+    return output
+
+
+def serves_certificate(operator: Shell, nodes: Sequence[Machine]) -> None:
+    expected = (operator.home / FOLDER / "server.pem").read_text()
+    wait_for("all nodes show the certificate", lambda: all(ssl.get_server_certificate((it.address, 1234)) == expected for it in nodes))
+
+
+def test_month(work: Path, machines: Machines, operator: Shell) -> None:
+    nodes = [machines.boot(number) for number in (1, 2, 3)]
+    operator.run(f"buildbuildbuild {INIT}")
+    operator.run("buildbuildbuild deploy node1 node2 ops@node3 --dry_run")
+    traces = "getent passwd buildbuildbuild || find /etc /usr/local /var/lib -name 'buildbuildbuild*'"
+    assert [node.run(traces) for node in nodes] == ["", "", ""]
+    assert f"The cluster answers at grpcs://{NAME}:1234" in operator.run("buildbuildbuild deploy node1 node2 ops@node3")
+    developer, builds = invite(operator, work / "bob")
+    assert "3 members" in developer.run("buildbuildbuild status")
+
+    with builds.repeating():
+        nodes.append(add_a_machine(operator, machines, nodes))
+        make_mistakes(operator, nodes)
+        fail_after_the_checks(operator, nodes)
+        change_and_interrupt(operator, nodes)
+        lose_machines(operator, developer, builds, nodes)
+        renew(operator, nodes)
+        remove(operator, nodes)
+        recover(operator, nodes)
+        builds.wait_for_next()
+
+    use_the_folders_servers(work, operator)
+    operator.run(printed(f"{PAGE}#invite-and-revoke", number=4))
+    assert "revoked" in builds.bazel.run("build", "//...", code=34).stderr
+    developer.run("buildbuildbuild logout")
+    assert developer.run("cat .bazelrc; find .config -type f") == ""
+    build_in_ci(work, operator, nodes)
+    # The month has no earlier release to go back to; see test_takeover_upgrade_and_rollback.
+    same = printed(f"{PAGE}#upgrade-or-roll-back").replace("OLD_BINARY", str(BINARY))
+    assert operator.run(same).count("no change") == len(nodes)
+
+
+def add_a_machine(operator: Shell, machines: Machines, nodes: Sequence[Machine]) -> Machine:
+    before, new = starts(nodes), machines.boot(4)
+    operator.run(printed(f"{PAGE}#add-or-remove-a-machine", number=1))
+    assert "4 members" in operator.run(f". {FOLDER}/admin.env; buildbuildbuild status --server=grpcs://node4:1234")
+    serves_certificate(operator, nodes)
+    assert starts(nodes) == before
+    return new
+
+
+def make_mistakes(operator: Shell, nodes: Sequence[Machine]) -> None:
+    before = starts(nodes), [node.settings() for node in nodes]
+    assert re.search(r"line \d+.*did you mean", deploy_with(operator, "$a BBB_DRAIN_TIMEUOT=2m", 2))
+    assert re.search(r"cluster.env, line 2\b", deploy_with(operator, "1a BBB_MEMORY=much", 1))
+    assert "a check has failed" in deploy_with(operator, "s/^AWS_SECRET_ACCESS_KEY=.*/AWS_SECRET_ACCESS_KEY=wrong/", 1)
+    assert "--secret_key" in deploy_with(operator, f"s/^BBB_SECRET_KEY=.*/BBB_SECRET_KEY={os.urandom(32).hex()}/", 1)
+    assert "different buckets" in deploy_with(operator, "s|s3://bbb/main|s3://bbb/mian|", 1)
+    assert "the same machine" in operator.run("buildbuildbuild deploy 10.9.0.1", 1)
+    # Only the header of the file says for which processor it is.
+    operator.run(f"head -c 64 {BINARY} >other; printf '\\xf3' | dd of=other bs=1 seek=18 conv=notrunc status=none")
+    assert "a check has failed" in operator.run("buildbuildbuild deploy --binary=other", 1)
+    assert (starts(nodes), [node.settings() for node in nodes]) == before
+    assert [node.run("ls /var/lib/buildbuildbuild-deploy") for node in nodes] == ["record"] * len(nodes)
+
+
+def fail_after_the_checks(operator: Shell, nodes: Sequence[Machine]) -> None:
+    """`doctor` cannot know that another program has a port, or that no machine has the advertised address."""
+    first, others = nodes[0], nodes[1:]
+    before = starts(others), first.settings()
+    output = deploy_with(operator, "$a BBB_PAGES_LISTEN=0.0.0.0:22", 1)
+    assert "cannot listen on 0.0.0.0:22" in output and "its node runs" in output
+    output = deploy_with(operator, "$a BBB_ADVERTISE_HOST=10.9.0.77", 1)
+    assert "its node runs" in output
+    assert (starts(others), first.settings()) == before and starts([first])
+
+
+def change_and_interrupt(operator: Shell, nodes: Sequence[Machine]) -> None:
+    operator.run(f"cp {FOLDER}/policy.toml ours.toml; sed -i \"s|^BBB_POLICY=.*|BBB_POLICY=$PWD/ours.toml|\" {FOLDER}/cluster.env")
+    operator.run(f"printf 'export BBB_DRAIN_TIMEOUT=\"2m\"\\r\\n' >>{FOLDER}/cluster.env; echo '# Ours.' >>ours.toml")
+    command = ["buildbuildbuild", "deploy"]
+    with subprocess.Popen(command, cwd=operator.home, env=operator.environment, stdout=subprocess.DEVNULL, process_group=0) as deploy:
+        wait_for("the second machine changes", lambda: "2m" in nodes[1].settings(), poll_s=0.02)
+        os.killpg(deploy.pid, signal.SIGINT)
+    first = starts(nodes[:1])
+    assert "BBB_DRAIN_TIMEOUT is set to 2m" in operator.run("buildbuildbuild deploy")
+    assert starts(nodes[:1]) == first
+    assert [it.service("TimeoutStopUSec") + it.run("tail -n 1 /etc/buildbuildbuild/policy") for it in nodes] == ["2min 30s# Ours."] * 4
+    assert operator.run("buildbuildbuild deploy").count("no change") == 4
+
+
+def lose_machines(operator: Shell, developer: Shell, builds: Builds, nodes: Sequence[Machine]) -> None:
+    """Clients have only the DNS name. The first machine has the address that our commands try first."""
+
+    def all_go_on() -> None:
+        developer.run("buildbuildbuild whoami && buildbuildbuild status")
+        builds.wait_for_next()
+
+    def wait_for_all() -> None:
+        wait_for("all nodes are members", lambda: "4 members" in developer.run("buildbuildbuild status"), poll_s=1)
+
+    with nodes[0].cut_off():
+        output = operator.run("buildbuildbuild deploy", 1)
+        assert "node1: ssh: connect" in output and "nothing was changed" in output
+        all_go_on()
+    wait_for_all()
+    nodes[0].run("systemctl kill --signal=STOP buildbuildbuild")
+    all_go_on()
+    nodes[0].run("systemctl kill --signal=KILL buildbuildbuild; systemctl stop buildbuildbuild")
+    all_go_on()
+    assert "node1: start\n" in operator.run("buildbuildbuild deploy")
+
+
+def renew(operator: Shell, nodes: Sequence[Machine]) -> None:
+    """The folder gets a certificate that is 700 days old."""
+    before = starts(nodes)
+    operator.run(f"cd {FOLDER}; openssl x509 -in server.pem -CA ca.pem -CAkey ca.key -days 30 -out old.pem; mv old.pem server.pem")
+    assert "The nodes get a new certificate" in operator.run("buildbuildbuild deploy")
+    operator.run(f"openssl x509 -in {FOLDER}/server.pem -noout -checkend {700 * 86400}")
+    serves_certificate(operator, nodes)
+    assert starts(nodes) == before
+
+
+def remove(operator: Shell, nodes: list[Machine]) -> None:
+    removed = nodes.pop(1)
+    assert "rotate the cluster key" in operator.run(printed(f"{PAGE}#add-or-remove-a-machine", number=2))
+    assert removed.service("LoadState") == "not-found"
+    settings = (operator.home / FOLDER / "cluster.env").read_text()
+    secrets = [*re.findall(r"(?m)^(?:BBB_SECRET_KEY|BBB_REQUIRED_HEADER|AWS_SECRET_ACCESS_KEY)='(.*)'", settings), "PRIVATE KEY"]
+    patterns = " ".join(f"-e '{secret}'" for secret in secrets)
+    assert len(secrets) == 4 and removed.run(f"grep -rlF {patterns} /etc/default /etc/b* /var/lib/b* /var/log /tmp || true") == ""
+    assert "3 members" in operator.run("buildbuildbuild status")
+
+
+def recover(operator: Shell, nodes: Sequence[Machine]) -> None:
+    before = starts(nodes)
+    shutil.rmtree(operator.home / FOLDER)
+    assert "--recover" in operator.run("buildbuildbuild deploy", 1)
+    assert "Clients need nothing new until" in operator.run(printed(f"{PAGE}#if-the-folder-is-lost"))
+    assert operator.run("buildbuildbuild deploy").count("no change") == 3
+    operator.run(f"buildbuildbuild token create metrics/prometheus >{FOLDER}/metrics.token")
+    assert starts(nodes) == before
+
+
+def use_the_folders_servers(work: Path, operator: Shell) -> None:
+    """Their files load unchanged. The balancers listen on this machine."""
+    folder, programs = operator.home / FOLDER, CLIENTS / "proxies/programs"
+    status = f". {FOLDER}/admin.env; buildbuildbuild status --server=grpcs://localhost:1234 || true"
+    nginx = ["-p", str(folder), "-e", "stderr", "-g", "daemon off; master_process off; pid nginx.pid;", "-c", f"{folder}/nginx.conf"]
+    # nginx keeps its temporary files there.
+    call("sh", "-c", "mount -t tmpfs none /var/lib && mkdir /var/lib/nginx")
+    for balancer in ([programs / "haproxy", "-f", folder / "haproxy.cfg"], [programs / "nginx", *nginx]):
+        with serving(work / "balancer.log", *balancer):
+            wait_for(f"{balancer[0]} serves", lambda: "3 members" in operator.run(status), timeout_s=60)
+    flags = [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={work}/samples", "--web.listen-address=127.0.0.1:9090"]
+    with serving(work / "prometheus.log", CLIENTS / "prometheus/usr/bin/prometheus", *flags):
+        query = "curl -s 127.0.0.1:9090/api/v1/query --data-urlencode 'query=up == 1' || true"
+        wait_for("all nodes are scraped", lambda: set(re.findall(r"node\d", operator.run(query))) == {"node1", "node3", "node4"}, poll_s=5)
+
+
+def build_in_ci(work: Path, operator: Shell, nodes: Sequence[Machine]) -> None:
+    """The job's invitation is from before the change to a new CA, and works after it."""
+    operator.run("buildbuildbuild init --renew --new_ca")
+    invitation = operator.run("buildbuildbuild token create ci/main --invitation")
+    job = Shell(work / "job", {"CI": "true", "BUILDKITE_JOB_ID": "7", "INVITATION": invitation})
+    builds = Builds(job)
+    job.run("cd workspace\n" + printed(f"{PAGE}#invite-and-revoke", number=3))
+    assert not re.search("bbb_|fully_async|noremote_upload", (builds.workspace / ".bazelrc").read_text())
+    builds.run()
+    builds.bazel.close()
+    operator.run("buildbuildbuild deploy")
+    serves_certificate(operator, nodes)
+    builds.run()
+
+
+@pytest.mark.upgrade
+def test_takeover_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -> None:
+    """Release 0.5.0 installs the cluster with its script, as its manual says."""
+    nodes = [machines.boot(number) for number in (1, 2, 3)]
+    call("mount", "-t", "tmpfs", "none", "/opt")
+    old = Path(shutil.copy(os.environ["BBB_OLD_BINARY"], "/opt/buildbuildbuild"))
+    for node in nodes:
+        shutil.copy(old, node.root / "opt")
+    operator.run(f"{old} {INIT},node1,node2,node3")
+    operator.run(f"sh {FOLDER}/install.sh node1=0 node2 node3")
+    _, builds = invite(operator, work / "bob")
+    versions = [call(binary, "--version").split()[1] for binary in (old, BINARY)]
+
+    def runs(version: str) -> bool:
+        programs = [node.run(f"/proc/{node.service('MainPID')}/exe --version").split()[1] for node in nodes]
+        return programs == [version] * 3 and "SLOTS='0'" in nodes[0].settings() and "3 members" in operator.run("buildbuildbuild status")
+
+    with builds.repeating():
+        assert "BBB_" not in operator.run("buildbuildbuild deploy node1 node2 node3") and runs(versions[1])
+        operator.run(printed(f"{PAGE}#upgrade-or-roll-back").replace("OLD_BINARY", str(old)))
+        assert runs(versions[0])
+        operator.run(f"sh {FOLDER}/install.sh node1=0 node2 node3")
+        assert runs(versions[1])
+        builds.wait_for_next()
