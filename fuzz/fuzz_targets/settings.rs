@@ -1,8 +1,9 @@
-//! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables and the header
-//! `traceparent`.
+//! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables, invitations and
+//! the header `traceparent`.
 
 #![no_main]
 
+use bbb_client::Invitation;
 use bbb_outbound::hostile::any_proxy_variable;
 use bbb_telemetry::TraceParent;
 use bbb_textfile::{assignments, bazelrc_lines, decode};
@@ -18,5 +19,8 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!(found.value.is_some(), line.contains('='));
     }
     assert!(bazelrc_lines(&text).len() <= lines.len());
+    if let Ok(invitation) = text.parse::<Invitation>() {
+        assert_eq!(invitation.to_string().parse().ok(), Some(invitation));
+    }
     assert!(TraceParent::parse(&text).is_none() || text.len() >= 55);
 });

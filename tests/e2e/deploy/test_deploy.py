@@ -92,6 +92,7 @@ def test_month(work: Path, machines: Machines, operator: Shell) -> None:
         lose_machines(operator, developer, builds, nodes)
         renew(operator, nodes)
         remove(operator, nodes)
+        rotate_the_cluster_key(operator)
         recover(operator, nodes)
         builds.wait_for_next()
 
@@ -124,8 +125,8 @@ def make_mistakes(operator: Shell, nodes: Sequence[Machine]) -> None:
     assert "different buckets" in deploy_with(operator, "s|s3://bbb/main|s3://bbb/mian|", 1)
     assert "the same machine" in operator.run("buildbuildbuild deploy 10.9.0.1", 1)
     # Only the header of the file says for which processor it is.
-    operator.run(f"head -c 64 {BINARY} >other; printf '\\xf3' | dd of=other bs=1 seek=18 conv=notrunc status=none")
-    assert "a check has failed" in operator.run("buildbuildbuild deploy --binary=other", 1)
+    (operator.home / "other").write_bytes(b"\x7fELF" + bytes(14) + {"x86_64": b"\xb7\0", "aarch64": b"\x3e\0"}[os.uname().machine])
+    assert f"node1: the machine is {os.uname().machine}, but" in operator.run("buildbuildbuild deploy --binary=other", 1)
     assert (starts(nodes), [node.settings() for node in nodes]) == before
     assert [node.run("ls /var/lib/buildbuildbuild-deploy") for node in nodes] == ["record"] * len(nodes)
 
@@ -196,6 +197,14 @@ def remove(operator: Shell, nodes: list[Machine]) -> None:
     patterns = " ".join(f"-e '{secret}'" for secret in secrets)
     assert len(secrets) == 4 and removed.run(f"grep -rlF {patterns} /etc/default /etc/b* /var/lib/b* /var/log /tmp || true") == ""
     assert "3 members" in operator.run("buildbuildbuild status")
+
+
+def rotate_the_cluster_key(operator: Shell) -> None:
+    old = operator.run(f". {FOLDER}/cluster.env; echo $BBB_SECRET_KEY").strip()
+    new = os.urandom(32).hex()
+    for keys in (f"{old},{new}", f"{new},{old}", new):
+        output = deploy_with(operator, f"s/^BBB_SECRET_KEY=.*/BBB_SECRET_KEY={keys}/", 0)
+        assert output.count("healthy after") == 3 and old not in output and new not in output
 
 
 def recover(operator: Shell, nodes: Sequence[Machine]) -> None:

@@ -8,7 +8,7 @@ from lab.manual import Block
 
 from .claims import release, runs
 from .machine import Machine
-from .output import find, link_in
+from .output import link_in
 
 REMOTE_PROCESSES = re.compile(r"processes:.* (\d+ remote[a-z ]*)")
 
@@ -58,13 +58,14 @@ def test_cluster_on_one_machine(machine: Machine, first: Block, second: Block) -
 def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -> None:
     """The stand-in for ssh plays the three machines."""
     machine.environment["PATH"] = f"{Path(__file__).parent}/hosts:{machine.environment['PATH']}"
-    token = find(r"(?m)^bbb_\S+$", machine.run(steps.take({"node1 node2": "node1=0 node2"})))
-    machine.repeat(". buildbuildbuild-cluster/admin.env && buildbuildbuild status", until="3 members")
-    assert ["SLOTS=0" in machine.run(f"ssh node{it} cat /etc/default/buildbuildbuild") for it in (1, 2)] == [True, False]
-    machine.append(".bazelrc", re.sub(r"bbb_[\w-]+", token, machine.read("buildbuildbuild-cluster/bazelrc")))
-    machine.run(renew.take())
+    machine.run(steps.take({"builds.example.com": "node1", "node1 node2": "node1=0 node2"}))
+    machine.repeat("buildbuildbuild status", until="3 members")
+    assert ["SLOTS='0'" in machine.run(f"ssh node{it} cat /etc/default/buildbuildbuild") for it in (1, 2)] == [True, False]
+    assert machine.run(renew.take()).count("update without a restart") == 3
     served = "openssl s_client -connect node1:1234 -CAfile buildbuildbuild-cluster/ca.pem -x509_strict -verify_return_error"
     machine.repeat(served, until=machine.read("buildbuildbuild-cluster/server.pem"))
+    # This Bazel reads no file in the home folder.
+    machine.run("cat ~/.bazelrc >>.bazelrc")
     assert "1 remote." in machine.build()
     assert "token:dev/dev1" in machine.run("buildbuildbuild whoami")
 

@@ -143,8 +143,7 @@ impl Dialer {
     async fn shake_hands(&self, stream: TcpStream) -> Result<Box<dyn Socket>, BoxError> {
         stream.set_nodelay(true)?;
         #[cfg(target_os = "linux")]
-        let _is_supported =
-            socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
+        let _is_supported = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
         let count = || -> Inspector {
             let traffic = self.traffic.clone();
             Box::new(move |bytes| traffic.add(bytes.len()))

@@ -296,14 +296,18 @@ fn server_from_bazelrc(
         }
         _ => {
             let names = Vec::from_iter(servers.iter().map(Address::to_string)).join(", ");
-            warn(&format!("using {}; give --server for one of .bazelrc: {names}", default_server()));
+            warn(&format!(
+                "using {}; give --server for one of .bazelrc: {names}",
+                default_server()
+            ));
             None
         }
     }
 }
 
 fn default_server() -> String {
-    let invited = StoredCredentials::invited_server().filter(|_| variable(TOKEN_VARIABLE).is_none());
+    let invited =
+        StoredCredentials::invited_server().filter(|_| variable(TOKEN_VARIABLE).is_none());
     invited.unwrap_or_else(|| DEFAULT_SERVER.to_owned())
 }
 

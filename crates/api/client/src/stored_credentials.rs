@@ -160,7 +160,10 @@ impl StoredCredentials {
             let _absent = fs::remove_file(path);
             return Ok(());
         }
-        write_secret(&path, all.iter().map(|it| pem("CERTIFICATE", it)).collect::<String>().as_bytes())
+        write_secret(
+            &path,
+            all.iter().map(|it| pem("CERTIFICATE", it)).collect::<String>().as_bytes(),
+        )
     }
 
     /// `None` if the login has no CA of its own.

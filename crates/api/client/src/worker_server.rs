@@ -12,7 +12,6 @@ use crate::{
     server::ServerArgs,
 };
 
-
 /// Fills a link of 1 Gbit/s at a round trip of 100 ms.
 const WINDOW_BYTES: u32 = 16 << 20;
 

@@ -202,9 +202,13 @@ fn describe(
         let program = checked.get(index).map(|it| &it.version).filter(|_| plan.has_new_program);
         let program = match program {
             Some(new) if old.is_empty() => Some(format!("version {new} is installed")),
-            Some(new) if new == old => Some(format!("another binary of version {new} is installed")),
+            Some(new) if new == old => {
+                Some(format!("another binary of version {new} is installed"))
+            }
             Some(new) => Some(format!("the version changes from {old} to {new}")),
-            None => installed.is_packaged().then(|| format!("the Debian package keeps version {old}")),
+            None => {
+                installed.is_packaged().then(|| format!("the Debian package keeps version {old}"))
+            }
         };
         text.extend(program.iter().chain(&plan.changes).map(|line| format!("    {line}\n")));
     }
@@ -258,7 +262,9 @@ async fn conclusion(folder: &Folder, is_new: bool) -> String {
         return String::new();
     };
     if let Err(error) = async { ServerArgs::of_admin_file(&folder.dir)?.check().await }.await {
-        return format!("Warning: the cluster does not answer as {ADMIN_FILE} expects: {error:#}\n");
+        return format!(
+            "Warning: the cluster does not answer as {ADMIN_FILE} expects: {error:#}\n"
+        );
     }
     let mut text = format!("The cluster answers at {server}.\n");
     if is_new && folder.flags.policy.is_some() {

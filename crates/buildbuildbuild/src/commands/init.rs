@@ -7,12 +7,7 @@ pub(super) mod derived;
 mod inherited;
 pub(super) mod service;
 
-use std::{
-    fs,
-    io::Write as _,
-    os::unix::fs::symlink,
-    path::Path,
-};
+use std::{fs, io::Write as _, os::unix::fs::symlink, path::Path};
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -24,7 +19,8 @@ use self::{
     inherited::InheritedVariables,
 };
 use crate::flags::{
-    self, Flags, InitArgs, Machine, Origin, RawSetting, ServiceNeeds, Settings, Sources, variable_of,
+    self, Flags, InitArgs, Machine, Origin, RawSetting, ServiceNeeds, Settings, Sources,
+    variable_of,
 };
 
 /// The file of settings, and its names in release 0.5.0, which are links to it.
@@ -139,9 +135,12 @@ fn write_with_settings(
 ) -> anyhow::Result<()> {
     let is_cluster = flags.bucket.is_some();
     let suits_all = |setting: &RawSetting| {
-        !is_cluster || !MACHINE_FLAGS.contains(&&*setting.name) || suits_every_machine(&setting.value)
+        !is_cluster
+            || !MACHINE_FLAGS.contains(&&*setting.name)
+            || suits_every_machine(&setting.value)
     };
-    let (shared, own) = (env_file(flags, inherited, suits_all)?, env_file(flags, inherited, |_| true)?);
+    let (shared, own) =
+        (env_file(flags, inherited, suits_all)?, env_file(flags, inherited, |_| true)?);
     let mut links = Vec::from_iter(is_cluster.then_some(OTHER_MACHINES));
     if own == shared {
         links.push(THIS_MACHINE);
@@ -173,10 +172,15 @@ fn resolve(
 }
 
 /// Writes nothing if one of the files exists.
-pub(super) fn write_all(dir: &Path, files: &[(impl AsRef<str>, impl AsRef<[u8]>)]) -> anyhow::Result<()> {
+pub(super) fn write_all(
+    dir: &Path,
+    files: &[(impl AsRef<str>, impl AsRef<[u8]>)],
+) -> anyhow::Result<()> {
     refuse_existing(dir, files.iter().map(|(name, _)| name.as_ref()))?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    files.iter().try_for_each(|(name, bytes)| replace_private(&dir.join(name.as_ref()), bytes.as_ref()))
+    files
+        .iter()
+        .try_for_each(|(name, bytes)| replace_private(&dir.join(name.as_ref()), bytes.as_ref()))
 }
 
 fn refuse_existing<'a>(dir: &Path, names: impl Iterator<Item = &'a str>) -> anyhow::Result<()> {
@@ -268,7 +272,9 @@ fn env_file(
     is_wanted: impl Fn(&RawSetting) -> bool,
 ) -> anyhow::Result<String> {
     let mut text = SETTINGS_HEADER.to_owned();
-    for Variable { name, value, .. } in variables(flags.sources.flag_values.iter().filter(|it| is_wanted(it))) {
+    for Variable { name, value, .. } in
+        variables(flags.sources.flag_values.iter().filter(|it| is_wanted(it)))
+    {
         text += &assignment(&name, &value)?;
     }
     if !inherited.variables.is_empty() {
@@ -288,7 +294,8 @@ fn env_file(
 pub(super) fn variables<'a>(settings: impl Iterator<Item = &'a RawSetting>) -> Vec<Variable> {
     let all = Vec::from_iter(settings);
     let variable = |(index, setting): (usize, &&RawSetting)| {
-        let mut variable = Variable { name: variable_of(&setting.name), ..Variable::of_library(setting) };
+        let mut variable =
+            Variable { name: variable_of(&setting.name), ..Variable::of_library(setting) };
         let earlier = all[..index].iter().filter(|earlier| earlier.name == setting.name).count();
         if earlier > 0 {
             variable.name += &format!("_{}", earlier + 1);

@@ -281,7 +281,7 @@ impl ServiceDependencies<'_> {
         state
             .routes()
             .merge(self.images.routes(gate.clone(), Arc::clone(self.distrust)))
-            .merge(identities::routes(gate.clone(), settings))
+            .merge(identities::routes(gate.clone(), settings, self.scheduler.clone()))
             .merge(distrust::cutoff_routes(
                 Arc::clone(self.distrust),
                 self.audit.clone(),

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::{
     flags::{Settings, WebUiMode},
-    node::insight,
+    node::{insight, scheduler_handle::SchedulerHandle},
     operator::{confirmation::Propagation, route_rules::caller},
 };
 
@@ -57,18 +57,22 @@ pub(crate) async fn start(
     Ok((Some(identities), writers))
 }
 
-pub(crate) fn routes(gate: Gate, settings: &Settings) -> Router {
+pub(crate) fn routes(gate: Gate, settings: &Settings, scheduler: SchedulerHandle) -> Router {
     let pages = &settings.web_ui;
     let has_own_address = pages.public_url.is_some() || pages.listen.is_some();
     let web_ui_url = has_own_address.then(|| settings.web_ui_url(settings.listen));
     let web_ui_url = (pages.mode != WebUiMode::Off).then(|| web_ui_url.unwrap_or_default());
-    let (pages, accepts_actions) = (web_ui_url.clone(), settings.accepts_actions());
+    let pages = web_ui_url.clone();
+    let is_for_actions = settings.worker_slots > 0 || settings.cluster.is_some();
     // What `login` must know to write Bazel's lines.
     let client = async move |headers: HeaderMap, extensions: Extensions| {
         let rights = caller(&headers, &extensions).identity().map(Identity::rights_anywhere);
         let may = |right| rights.is_some_and(|rights| rights.allows_any(right));
+        // A single node without slots is only a cache, unless it has external workers.
+        let has_workers = is_for_actions
+            || scheduler.dispatch().snapshot().await.is_ok_and(|it| !it.workers.is_empty());
         Json(json!({
-            "executes": accepts_actions && may(Rights::EXECUTE),
+            "executes": has_workers && may(Rights::EXECUTE),
             "uploads": may(Rights::UPLOAD),
             "sends_events": may(Rights::EVENTS),
             "web_ui": pages,

@@ -35,8 +35,7 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
     ];
     let (code, instructions) = run(folder.path(), &line);
     assert_eq!(code, Some(0));
-    let status = ". made/admin.env\n    buildbuildbuild status --server=grpc://127.0.0.1:1234\n";
-    assert!(instructions.contains(status), "{instructions}");
+    assert!(instructions.ends_with("--config=made/this-machine.env\n"), "{instructions}");
     let path = |name: &str| folder.path().join("made").join(name);
     let read = |name| fs::read_to_string(path(name)).unwrap();
     assert_eq!(fs::metadata(path("this-machine.env")).unwrap().permissions().mode() & 0o777, 0o600);
@@ -80,6 +79,80 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
     let (code, refusal) = run(folder.path(), &line);
     assert!(code == Some(1) && refusal.contains("choose another --dir"), "{refusal}");
     assert_eq!(read("this-machine.env"), key);
+}
+
+#[tokio::test]
+async fn an_invitation_sets_up_a_home_and_logout_restores_it() {
+    let [operator, bob] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (operator, bob) = (operator.path(), bob.path());
+    run(operator, &["init", "--listen=127.0.0.1", "--worker_slots=0", "--tls_names=localhost"]);
+    let folder = operator.join("buildbuildbuild-cluster");
+    let node = Node::start(&[&format!("--config={}/cluster.env", folder.display())]).await;
+    let (_, port) = node.address().rsplit_once(':').unwrap();
+    let admin = fs::read_to_string(folder.join("admin.env")).unwrap();
+    fs::write(folder.join("admin.env"), admin.replace(":1234", &format!(":{port}"))).unwrap();
+    let (_, invitation) = run(operator, &["token", "create", "dev/bob", "--invitation"]);
+
+    // A node that lacks the invitation's CA never sees the token.
+    run(operator, &["init", "--dir=other", "--listen=127.0.0.1", "--tls_names=localhost"]);
+    let ca = fs::read_to_string(operator.join("other/ca.pem")).unwrap();
+    let ca: String = ca.lines().filter(|line| !line.starts_with("--")).collect();
+    let ca = ca.replace('+', "-").replace('/', "_").replace('=', "");
+    let forged = format!("{}/{ca}", invitation.rsplit_once('/').unwrap().0);
+    let (code, refusal) = run(bob, &["login", &forged, "--bazelrc"]);
+    assert!(code == Some(1) && refusal.contains("unknown CA"), "{refusal}");
+    assert_eq!(fs::read_dir(bob).unwrap().count(), 0);
+
+    let own = "build --jobs=3\r\n";
+    fs::write(bob.join(".bazelrc"), own).unwrap();
+    let bazelrc = || fs::read_to_string(bob.join(".bazelrc")).unwrap();
+    assert!(run(bob, &["login", &invitation]).1.contains("--credential_helper=localhost="));
+    assert_eq!(bazelrc(), own);
+    for _ in 0..2 {
+        assert_eq!(run(bob, &["login", &invitation, "--bazelrc"]).0, Some(0));
+        assert_eq!(bazelrc().matches("--remote_cache=grpcs://localhost:").count(), 1);
+        assert!(!bazelrc().contains("bbb_"));
+    }
+    assert!(run(bob, &["whoami"]).1.contains("You are token:dev/bob."));
+    assert!(run(bob, &["token", "list"]).1.contains("403"));
+    assert_eq!(run(bob, &["logout"]).0, Some(0));
+    assert_eq!(bazelrc().trim_end(), own.trim_end());
+    assert_eq!(fs::read_dir(bob.join(".config/buildbuildbuild/logins")).unwrap().count(), 0);
+
+    // The operator's own login does not take the place of the administrator's secret.
+    assert_eq!(run(operator, &["login", &invitation]).0, Some(0));
+    assert!(run(operator, &["token", "list"]).1.contains("token:dev/shared"));
+    assert_eq!(run(operator, &["token", "revoke", "dev/shared"]).0, Some(0));
+    assert!(!run(operator, &["token", "list"]).1.contains("token:dev/shared"));
+}
+
+#[test]
+fn deploy_names_what_is_wrong_with_a_folder_before_it_calls_a_machine() {
+    let folder = tempfile::tempdir().unwrap();
+    let deploy = |more: &[&str]| run(folder.path(), &[&["deploy", "--dir=."], more].concat()).1;
+    assert!(deploy(&[]).contains("--recover=HOST"));
+    let (_, next) = run(
+        folder.path(),
+        &[
+            "init",
+            "--dir=.",
+            "--bucket=s3://builds",
+            "--tls_names=a,b",
+            "--listen=0.0.0.0",
+            "--advertise_host=127.0.0.1",
+        ],
+    );
+    assert!(next.ends_with("    buildbuildbuild deploy --dir=. a b\n"), "{next}");
+    assert!(deploy(&[]).contains("no machines yet"));
+    assert!(deploy(&["a:22"]).contains("a port belongs in ~/.ssh/config"));
+    assert!(deploy(&["a=many"]).contains("a number or auto"));
+    assert!(deploy(&["a", "--binary=cluster.env"]).contains("no program for Linux"));
+    // `sed -i` replaces a link by a file.
+    fs::remove_file(folder.path().join("other-machines.env")).unwrap();
+    fs::write(folder.path().join("other-machines.env"), "BBB_WORKER_SLOT=1\n").unwrap();
+    assert!(deploy(&["a"]).contains("differ; keep the one with your settings"));
+    fs::remove_file(folder.path().join("cluster.env")).unwrap();
+    assert!(deploy(&["a"]).contains("line 1: unknown flag"));
 }
 
 #[test]
@@ -171,12 +244,6 @@ fn the_service_gets_the_settings_with_which_init_ran() {
     // `--drain_timeout=10m` plus a margin of 30 s.
     assert!(unit.contains("\nTimeoutStopSec=630s\n"), "{unit}");
     assert!(unit.contains(&format!("\nReadWritePaths=\"{}/50%% c\"\n", here.display())), "{unit}");
-    for command in [
-        format!("chown -R buildbuildbuild: '{}/50% c'\n", here.display()),
-        format!("{}/key /etc/buildbuildbuild/secret_key_file\n", here.display()),
-    ] {
-        assert!(steps.contains(&command), "{command} in {steps}");
-    }
 }
 
 #[test]
@@ -236,7 +303,7 @@ fn the_service_gets_only_the_lasting_variables_of_its_cloud() {
         "{service}"
     );
     let (steps, file) = init("google", "gs://builds");
-    assert!(steps.contains("the files lack GOOGLE_BEARER_TOKEN"), "{steps}");
+    assert!(steps.contains("the settings lack GOOGLE_BEARER_TOKEN"), "{steps}");
     let text = fs::read_to_string(file).unwrap();
     assert!(
         text.contains("\n#GOOGLE_APPLICATION_CREDENTIALS=\n") && !text.contains("hunter"),
@@ -245,17 +312,13 @@ fn the_service_gets_only_the_lasting_variables_of_its_cloud() {
 }
 
 #[test]
-fn temporary_credentials_and_foreign_files_are_left_alone() {
+fn temporary_credentials_are_left_alone() {
     let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("photo"), "").unwrap();
     let variables = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
         .map(|name| (name, "hunter"));
     let line = ["init", "--dir=i", "--bucket=s3://builds", "--listen=127.0.0.1", "--cache_dir=."];
     let steps = run_with(folder.path(), &variables, &line);
-    assert!(
-        steps.contains("the files lack AWS_ACCESS_KEY_ID") && !steps.contains("chown"),
-        "{steps}"
-    );
+    assert!(steps.contains("the settings lack AWS_ACCESS_KEY_ID"), "{steps}");
     assert!(
         !fs::read_to_string(folder.path().join("i/this-machine.env")).unwrap().contains("hunter")
     );

@@ -29,7 +29,11 @@ impl AccessStore {
     }
 
     /// Revokes a token of the policy file, which has no object of its own.
-    pub(crate) async fn revoke_defined(&self, hash: TokenHash, token: StoredToken) -> Result<(), Error> {
+    pub(crate) async fn revoke_defined(
+        &self,
+        hash: TokenHash,
+        token: StoredToken,
+    ) -> Result<(), Error> {
         let record = StoredToken { kind: TokenKind::Named, ..token };
         self.put(hash.revocation_name(), AccessEntry::Token(record)).await?;
         self.objects.lock().await.update_copies().await;

@@ -63,8 +63,12 @@ pub(super) async fn accept(
     let file = file.map(Ok).or_else(|| bazelrc.as_deref().map(UserFile::for_login)).transpose()?;
     let cluster = InvitedCluster { server: address.to_string(), bazelrc };
     let tls_port = address.is_tls.then_some(address.port);
-    let stored =
-        StoredCredentials::write(&address.host, TokenSource::Token(token), tls_port, Some(cluster))?;
+    let stored = StoredCredentials::write(
+        &address.host,
+        TokenSource::Token(token),
+        tls_port,
+        Some(cluster),
+    )?;
     stored.write_authorities(&authorities)?;
     let lines = bazel_lines(&server, &stored, permissions)?;
     Ok(match file {

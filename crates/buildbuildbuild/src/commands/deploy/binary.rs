@@ -20,7 +20,8 @@ impl Binary {
     /// Reads the `named` file, or else this program.
     pub(super) fn read(named: Option<&Path>) -> anyhow::Result<Self> {
         let path = named.map_or_else(std::env::current_exe, |path| Ok(path.to_owned()))?;
-        let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let bytes =
+            std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let (true, Some(&[low, high])) = (bytes.starts_with(b"\x7fELF"), bytes.get(18..20)) else {
             anyhow::bail!("{} is no program for Linux; unpack an archive first", path.display());
         };

@@ -65,7 +65,8 @@ impl Folder {
         let mut files = BTreeMap::new();
         for Variable { name, value, .. } in &variables {
             let copy = copy_name(name);
-            let is_file = FILE_FLAGS.contains(&&*copy) || !name.starts_with("BBB_") && names_a_file(name);
+            let is_file =
+                FILE_FLAGS.contains(&&*copy) || !name.starts_with("BBB_") && names_a_file(name);
             if let Some(path) = find_file(dir, value).filter(|_| is_file) {
                 let failure = |why| anyhow::anyhow!("{name}: {} {why}", path.display());
                 files.insert(copy, read_bytes(&path).map_err(failure)?);
@@ -227,7 +228,10 @@ fn read_flags(path: &Path) -> anyhow::Result<Flags> {
         anyhow::bail!("{} has no settings of a node", path.display());
     };
     if let Some(name) = flags.sources.variables.keys().find(|name| name.starts_with("BBB_")) {
-        anyhow::bail!("{}: {name} is for an external worker, but deploy installs nodes", path.display());
+        anyhow::bail!(
+            "{}: {name} is for an external worker, but deploy installs nodes",
+            path.display()
+        );
     }
     Ok(*flags)
 }

@@ -4,7 +4,9 @@
 //! `ssh` gets no options, so the user's own configuration decides about keys, ports and jump hosts.
 //! Secrets travel on standard input, and are on no command line.
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, path::Path, process::Stdio, time::Duration};
+use std::{
+    collections::BTreeMap, fmt, net::SocketAddr, path::Path, process::Stdio, time::Duration,
+};
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -80,7 +82,8 @@ impl Host {
         files: &BTreeMap<String, Vec<u8>>,
         program: Option<&Path>,
     ) -> anyhow::Result<()> {
-        let receive = |(name, bytes)| format!("receive {name} <<END\n{}\nEND\n", STANDARD.encode(bytes));
+        let receive =
+            |(name, bytes)| format!("receive {name} <<END\n{}\nEND\n", STANDARD.encode(bytes));
         self.script(&format!("prepare\n{}", files.iter().map(receive).collect::<String>())).await?;
         if let Some(program) = program {
             let file = tokio::fs::File::open(program).await?;
@@ -102,7 +105,11 @@ impl Host {
     }
 
     /// Runs a command as root. Its standard error becomes the error.
-    async fn run(&self, words: &[&str], mut input: impl AsyncRead + Unpin) -> anyhow::Result<String> {
+    async fn run(
+        &self,
+        words: &[&str],
+        mut input: impl AsyncRead + Unpin,
+    ) -> anyhow::Result<String> {
         let words = [&["sh", "-c", AS_ROOT, "sh"], words].concat();
         let mut command = match self {
             Self::Here => Command::new("env"),

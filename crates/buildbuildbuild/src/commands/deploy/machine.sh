@@ -119,7 +119,10 @@ update() {
 restart() {
   if [ ! -d "$previous" ]; then
     mkdir -m 700 "$next/previous"
-    for path in $replaced; do [ ! -e "$path" ] || cp -a --parents "$path" "$next/previous"; done
+    for path in $replaced; do
+      mkdir -p "$next/previous${path%/*}"
+      [ ! -e "$path" ] || cp -a "$path" "$next/previous$path"
+    done
     [ "$(property ActiveState)" != active ] || : >"$next/previous/running"
     mv "$next/previous" "$previous"
   fi

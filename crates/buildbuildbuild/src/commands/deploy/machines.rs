@@ -34,7 +34,8 @@ impl FromStr for ListedMachine {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (target, slots) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b.trim())));
+        let (target, slots) =
+            text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b.trim())));
         let (user, host) = target.trim().rsplit_once('@').unzip();
         let host = host.unwrap_or(target.trim()).trim_matches(['[', ']']);
         // `ssh` would take a name that begins with a dash for an option.

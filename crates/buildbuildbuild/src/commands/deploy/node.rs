@@ -74,14 +74,16 @@ impl Node {
         let mut arguments = vec![&*needs_root, program, &cache_dir, &bucket];
         arguments.extend(flags.iter().map(String::as_str));
         let output = self.host.step("check", &arguments).await?;
-        let output = output.replace(&format!("{STAGE}/check.env"), &folder.settings_file.to_string_lossy());
+        let output =
+            output.replace(&format!("{STAGE}/check.env"), &folder.settings_file.to_string_lossy());
         let (version, report) = output.split_once('\n').unwrap_or_default();
         let (health, others): (Vec<_>, Vec<_>) =
             findings(report)?.into_iter().partition(|it| it.check == "health");
         // With another header or certificate, `doctor` does not recognize the node on its port.
         let is_own_port = |it: &&Finding| self.installed.is_running && it.check == "ports";
         fail_with(others.iter().filter(|it| it.is_problem(&peers) && !is_own_port(it)))?;
-        let is_shown = |it: &&Finding| it.level == "warning" && SHOWN_WARNINGS.contains(&&*it.check);
+        let is_shown =
+            |it: &&Finding| it.level == "warning" && SHOWN_WARNINGS.contains(&&*it.check);
         Ok(Checked {
             version: version_in(version),
             warnings: others.iter().filter(is_shown).map(Finding::with_fix).collect(),
@@ -105,7 +107,8 @@ impl Node {
             let peers = peers(nodes, self.installed.address);
             if let Err(problem) = self.wait_until_healthy(folder, &peers, known_problems).await {
                 let restored = self.host.step("restore", &[]).await;
-                let restored = restored.unwrap_or_else(|error| format!("Cannot restore it: {error}"));
+                let restored =
+                    restored.unwrap_or_else(|error| format!("Cannot restore it: {error}"));
                 let restored = restored.trim().replace('\n', "\n    ");
                 anyhow::bail!("the node is no healthy member: {problem:#}\n    {restored}");
             }
@@ -129,7 +132,9 @@ impl Node {
         loop {
             let outcome = self.host.step("diagnose", &arguments).await.and_then(|report| {
                 let is_new = |it: &&Finding| !known_problems.contains(&it.finding);
-                fail_with(findings(&report)?.iter().filter(|it| it.is_problem(peers)).filter(is_new))
+                fail_with(
+                    findings(&report)?.iter().filter(|it| it.is_problem(peers)).filter(is_new),
+                )
             });
             if outcome.is_ok() || began.elapsed() > JOIN_TIMEOUT {
                 return outcome;
@@ -148,7 +153,11 @@ impl Finding {
     }
 
     fn with_fix(&self) -> String {
-        let text = format!("{}. {}", self.finding.trim_end_matches('.'), self.fix.as_deref().unwrap_or_default());
+        let text = format!(
+            "{}. {}",
+            self.finding.trim_end_matches('.'),
+            self.fix.as_deref().unwrap_or_default()
+        );
         text.replace(char::is_control, " ")
     }
 }
@@ -161,8 +170,11 @@ fn findings(output: &str) -> anyhow::Result<Vec<Finding>> {
     Ok(report.with_context(|| output.trim().replace(char::is_control, " "))?.findings)
 }
 
+/// Shows the first problem of each check, because the others mostly have the same cause.
 fn fail_with<'a>(problems: impl Iterator<Item = &'a Finding>) -> anyhow::Result<()> {
-    let problems = Vec::from_iter(problems.map(Finding::with_fix));
+    let mut problems = Vec::from_iter(problems);
+    problems.dedup_by_key(|problem| &problem.check);
+    let problems = Vec::from_iter(problems.into_iter().map(Finding::with_fix));
     anyhow::ensure!(problems.is_empty(), "{}", problems.join("\n    "));
     Ok(())
 }

@@ -51,7 +51,8 @@ impl Plan {
         installed: &Installed,
     ) -> anyhow::Result<Self> {
         let variables = variables_for(folder, slots, FILES_FOLDER);
-        let wanted = BTreeMap::from_iter(variables.iter().map(|it| (it.name.clone(), it.value.clone())));
+        let wanted =
+            BTreeMap::from_iter(variables.iter().map(|it| (it.name.clone(), it.value.clone())));
         let unit = folder.unit(&installed.program)?;
         let has_new_program =
             !installed.is_packaged() && installed.checksum.as_ref() != Some(&binary.checksum);
@@ -63,7 +64,9 @@ impl Plan {
             changes.push("the node may not have been restarted after its last change".to_owned());
         }
         let mut needs_restart = has_new_program || !changes.is_empty();
-        for (name, _) in folder.files.iter().filter(|(name, it)| installed.files.get(*name) != Some(it)) {
+        for (name, _) in
+            folder.files.iter().filter(|(name, it)| installed.files.get(*name) != Some(it))
+        {
             needs_restart |= !RELOADED_FILES.contains(&&**name);
             changes.push(format!("the file of {name} changes"));
         }
@@ -84,7 +87,8 @@ impl Plan {
             ("unit", unit),
             ("profile", APPARMOR_PROFILE.to_owned()),
         ];
-        let mut staged = BTreeMap::from_iter(texts.map(|(name, it)| (name.to_owned(), it.into_bytes())));
+        let mut staged =
+            BTreeMap::from_iter(texts.map(|(name, it)| (name.to_owned(), it.into_bytes())));
         staged.extend(record.map(|record| ("record".to_owned(), record.to_owned())));
         staged.extend(folder.files.iter().map(|(name, it)| (format!("files/{name}"), it.clone())));
         let is_unused = |(name, value): &(&String, &String)| {
@@ -142,7 +146,10 @@ fn env_file(variables: &[Variable], keeps_lines: bool) -> anyhow::Result<String>
 }
 
 /// Shows no value of a variable that goes, because it may be unknown and a secret.
-fn changed_variables(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Vec<String> {
+fn changed_variables(
+    old: &BTreeMap<String, String>,
+    new: &BTreeMap<String, String>,
+) -> Vec<String> {
     let shown = |name: &str, value| match name.strip_prefix("BBB_") {
         Some(flag) => {
             let flag = flag.trim_end_matches(|it: char| it.is_ascii_digit() || it == '_');
@@ -154,7 +161,9 @@ fn changed_variables(old: &BTreeMap<String, String>, new: &BTreeMap<String, Stri
         None => Some(format!("{name} is set to {}", shown(name, value))),
         Some(old) if old == value => None,
         Some(old) if shown(name, old) == shown(name, value) => Some(format!("{name} changes")),
-        Some(old) => Some(format!("{name} changes from {} to {}", shown(name, old), shown(name, value))),
+        Some(old) => {
+            Some(format!("{name} changes from {} to {}", shown(name, old), shown(name, value)))
+        }
     });
     let removed = old.keys().filter(|name| !new.contains_key(*name));
     changed.chain(removed.map(|name| format!("{name} is removed"))).collect()

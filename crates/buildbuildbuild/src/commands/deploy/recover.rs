@@ -65,6 +65,8 @@ pub(super) async fn run(dir: &Path, machine: &ListedMachine) -> anyhow::Result<S
     if has_own_ca {
         notes.push(certificates::without_key(dir)?);
     }
-    notes.push("The tokens stay valid. To fill metrics.token, create one for Prometheus.".to_owned());
+    notes.push(
+        "The tokens stay valid. To fill metrics.token, create one for Prometheus.".to_owned(),
+    );
     Ok(format!("Rebuilt {} from {host}.\n{}\n", dir.display(), notes.join("\n")))
 }

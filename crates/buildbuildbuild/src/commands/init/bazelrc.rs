@@ -38,6 +38,7 @@ pub(super) fn lines(clients: &Clients<'_>, token: Option<&str>) -> String {
         connection,
     };
     let may_lack_ca = settings.tls.is_some() && clients.private_ca.is_none();
-    let hint = if may_lack_ca { "\n# With a private CA: build --tls_certificate=FILE\n" } else { "" };
+    let hint =
+        if may_lack_ca { "\n# With a private CA: build --tls_certificate=FILE\n" } else { "" };
     lines.text() + hint
 }

@@ -39,7 +39,10 @@ pub(crate) enum Renewal {
     NotDue,
     /// It is due, but the CA's key is missing. The text says what to do.
     Impossible(String),
-    Issued { certificate: String, report: String },
+    Issued {
+        certificate: String,
+        report: String,
+    },
 }
 
 /// The values of `--tls_names` as a certificate has them. Clients use the first name of a new
@@ -70,7 +73,11 @@ pub(super) fn create(names: BTreeSet<String>) -> anyhow::Result<[(&'static str, 
 }
 
 /// Replaces the certificate in `dir`, and returns what to do next.
-pub(super) fn renew(dir: &Path, more_names: Vec<String>, has_new_ca: bool) -> anyhow::Result<String> {
+pub(super) fn renew(
+    dir: &Path,
+    more_names: Vec<String>,
+    has_new_ca: bool,
+) -> anyhow::Result<String> {
     let mut names = names_in(&read(dir, CERTIFICATE)?)?;
     names.extend(more_names);
     let mut report = format!("Wrote {}, {}.\n", dir.join(CERTIFICATE).display(), validity(&names));
@@ -117,7 +124,10 @@ pub(crate) fn renewal(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Renewal>
 
 /// Says what follows from the loss of the CA's key.
 pub(crate) fn without_key(dir: &Path) -> anyhow::Result<String> {
-    let end = parse_x509_certificate(&read::<CertificateDer<'_>>(dir, CERTIFICATE)?)?.1.validity().not_after;
+    let end = parse_x509_certificate(&read::<CertificateDer<'_>>(dir, CERTIFICATE)?)?
+        .1
+        .validity()
+        .not_after;
     Ok(format!(
         "The folder lacks {CA_KEY}, so the certificate gets no new names and no renewal. Clients need \
          nothing new until it ends on {}. Before then, run init --renew --new_ca, give each client a \

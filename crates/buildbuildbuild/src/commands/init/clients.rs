@@ -55,7 +55,11 @@ impl Clients<'_> {
 }
 
 /// The shell's variables with which the subcommands need no flags.
-pub(crate) fn admin_env(server: &str, secret: Option<&str>, ca: Option<&Path>) -> anyhow::Result<String> {
+pub(crate) fn admin_env(
+    server: &str,
+    secret: Option<&str>,
+    ca: Option<&Path>,
+) -> anyhow::Result<String> {
     let ca = ca.map(Path::to_string_lossy);
     // An empty value replaces that of another cluster, and counts as unset.
     [("BBB_SERVER", Some(server)), ("BBB_TOKEN", secret), ("BBB_TLS_CERTIFICATE", ca.as_deref())]

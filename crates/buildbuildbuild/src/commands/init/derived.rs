@@ -14,7 +14,8 @@ pub(crate) const UNIT: &str = "buildbuildbuild.service";
 pub(crate) const SCRIPT: &str = "install.sh";
 pub(crate) const METRICS_TOKEN: &str = "metrics.token";
 /// Is in each of these files until the user takes the file over.
-pub(crate) const MARK: &str = "# deploy rewrites this file. To keep your own changes, remove this line.";
+pub(crate) const MARK: &str =
+    "# deploy rewrites this file. To keep your own changes, remove this line.";
 
 const ALERTS: &str = include_str!("../../../../../monitoring/alerts.yml");
 const HAPROXY: &str = include_str!("../../../../../packaging/proxies/haproxy.cfg");

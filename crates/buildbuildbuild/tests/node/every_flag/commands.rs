@@ -133,6 +133,10 @@ fn machine(terminal: &mut Terminal) {
         "\nthis-machine.env\n",
     );
     terminal.run("init --dir=set-up --renew", "for 127.0.0.1, a, localhost.");
+    terminal.run("init --dir=set-up --renew --new_ca && grep -c BEGIN set-up/ca.pem", "\n2\n");
+    // The suites `manual` and `deploy` have machines. These lines end before one is called.
+    terminal.run("!deploy --dir=set-up --here --dry_run --binary=absent", "cannot read absent");
+    terminal.run("!deploy --remove a --recover=b", "cannot be used with");
     terminal
         .run("!worker --server=$NODE --cache_dir=worker --sandbox=none", "lacks the right work");
     terminal.run("sockaddr 127.0.0.7", "127.0.0.7\n");
@@ -235,7 +239,10 @@ fn administration(terminal: &mut Terminal) {
     terminal.write("request", r#"{"uri": "https://127.0.0.1/"}"#);
     terminal.run("get <request", "Bearer bbb_");
     terminal.run("logout", "Signed out");
+    terminal.run("token create ci --invitation >invitation", "");
+    terminal.run("login - --bazelrc=rc <invitation && cat rc", "--credential_helper=127.0.0.1=");
     terminal.run("token revoke ci", "Revoked");
+    terminal.run("logout", "Signed out");
     terminal.run("!login --token_file=token", "401");
     terminal.run("!login --github_audience=builds", "id-token: write");
 }
