@@ -145,9 +145,11 @@ restart() {
   systemctl restart $name 2>/dev/null
 }
 
-# Puts back what the machine had, and prints the last lines of the failed node.
+# Puts back what the machine had, and prints the last complaints of the failed node.
 restore() {
-  log=$(journalctl --quiet --no-pager --output=cat --lines=10 --since="@$(cat "$previous/began")" _SYSTEMD_UNIT=$name.service 2>&1) || true
+  journalctl --sync 2>/dev/null || true
+  # The journal often knows no unit for the last line of a process.
+  log=$(journalctl --quiet --output=cat --since="@$(cat "$previous/began")" --identifier=$name 2>&1 | grep -vw INFO | tail -n 3)
   [ -e "$previous/running" ] || systemctl stop $name || true
   [ -e "$previous$settings" ] || systemctl disable --quiet $name || true
   for path in $replaced; do
@@ -161,7 +163,7 @@ restore() {
     systemctl restart $name 2>/dev/null || outcome='The machine has its earlier files again, but its node does not start with them either.'
   fi
   finish
-  printf '%s\n' "$log" "$outcome"
+  printf '%s\n' "Its log ends with:" "$log" "$outcome"
 }
 
 # finish FILE...: deletes these files, which the settings no longer name, and the way back.
