@@ -13,10 +13,20 @@ from lab.tasks import wait_for
 
 from .claims import release, runs
 from .machine import Machine
-from .output import command_and_sample, shows
+from .output import command_and_sample, link_in, shows
 
 pytestmark = [release, pytest.mark.usefixtures("site")]
 RECORDED = "--build_metadata=USER=dev1 --build_metadata=BRANCH_NAME=main"
+
+LONG_LOGS = """
+load(":script.bzl", "script_test")
+script_test(name = "test", script = "seq 300000; echo API_TOKEN=made-up-4242; false")
+genrule(name = "fails", outs = ["none"], cmd = "seq 300000; false")
+genrule(name = "warns", outs = ["empty"], cmd = "echo careful >&2; touch $@")
+"""
+SCRIPT_TEST = """
+script_test = rule(lambda ctx: ctx.actions.write(ctx.outputs.executable, ctx.attr.script), attrs = {"script": attr.string()}, test = True)
+"""
 
 
 def recorded_build(machine: Machine) -> str:
@@ -51,6 +61,27 @@ def test_reports(machine: Machine, report: Block, weekly: Block, query: Block) -
     assert "//:table" in machine.read("summary.md")
     assert "builds" in machine.run(weekly.take()).lower()
     assert re.fullmatch(r'"started","user_name","wall_us"\n"\d{4}-\S+Z","dev1",\d+\n', machine.run(query.take()))
+
+
+def test_report_and_log_need_no_build_id(machine: Machine) -> None:
+    machine.append("long/BUILD", LONG_LOGS)
+    machine.append("long/script.bzl", SCRIPT_TEST)
+    machine.callback(machine.run, "rm -rf .git")
+    machine.run("git init --quiet --initial-branch=fix")
+    assert "lists no build of the branch fix" in machine.run("! buildbuildbuild report")
+    machine.build()
+    assert re.search(r"latest build of fix is .*\n## Failed", machine.run("bazel test --keep_going //long:all &>/dev/null || buildbuildbuild report"))
+    numbers = "".join(f"{number}\n" for number in range(1, 300_001))
+    assert machine.run("buildbuildbuild log //long:test 2>/dev/null").endswith(f"{numbers}API_TOKEN=<redacted>\n")
+    assert machine.run("buildbuildbuild log long:fails 2>/dev/null") == numbers
+    assert machine.run("buildbuildbuild log //long:warns 2>/dev/null") == "careful\n"
+    assert "No test or action of //long:absent" in machine.run("! buildbuildbuild log //long:absent")
+
+    # The builds of another branch are not this one's, whether they name their branch or not.
+    machine.run("git switch --quiet --create other")
+    named = link_in(machine.build("--build_metadata=GIT_BRANCH=fix"))
+    assert "lists no build of the branch other" in machine.run("! buildbuildbuild report")
+    assert named.rpartition("/")[2] in machine.run("git switch --quiet --create fix && buildbuildbuild report")
 
 
 @runs("docs/how-to/forget.md", "forget")

@@ -23,6 +23,7 @@ mod gocacheprog;
 mod hedge;
 mod image;
 mod invitation;
+mod latest_build;
 mod log;
 mod login;
 mod progress;
@@ -69,7 +70,7 @@ pub enum ClientCommand {
     /// Show a cluster's health, its work, what slows it down, its users and its hit rate
     #[command(display_order = 100)]
     Status(status::Args),
-    /// Print a log while it grows, until its end
+    /// Print the whole log of a build's test or action, or follow a log while it grows
     #[command(display_order = 200)]
     Log(log::Args),
     /// Explain why actions were not served from the cache

@@ -1,22 +1,25 @@
-//! The subcommand `log`, which follows a growing log, such as a running action's stdout, like
-//! `tail -f`.
-//!
-//! It prints only the log's bytes. If the node fails, it resumes at the current offset.
+//! The subcommand `log`. With a target, it prints the whole log of that test or action from the
+//! route `/i/ID/log/target`. With the name of a log, such as a running action's stdout, it follows
+//! that like `tail -f`, and resumes at the current offset if the node fails.
 
-use std::io::Write;
+use std::{io::Write, time::Duration};
 
 use anyhow::Context as _;
 
-use crate::{retry::RetryPolicy, server::ServerArgs, stream_reader::StreamReader};
+use crate::{report, retry::RetryPolicy, server::ServerArgs, stream_reader::StreamReader};
+
+/// How long the events and rows of a build that has just ended are awaited.
+const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// The command line of `log`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// The log's name, as in an operation's metadata. The node's URL may stand before it instead of
-    /// --server
-    #[arg(value_name = "NAME")]
+    /// The id or URL of a build, which may be left out for the latest of this checkout's branch. Or
+    /// the name of a log, as in an operation's metadata, before which the node's URL may stand
+    #[arg(value_name = "BUILD|NAME")]
     first: String,
-    #[arg(hide = true)]
+    /// A label, like //app:test
+    #[arg(value_name = "TARGET")]
     second: Option<String>,
     #[command(flatten)]
     server: ServerArgs,
@@ -30,11 +33,15 @@ pub(crate) async fn run(
     Args { first, second, server }: Args,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    // The arguments are `[URL] NAME`.
+    // The arguments are `[BUILD] TARGET` or `[URL] NAME`.
     let (url, name) = match second {
         Some(name) => (Some(first), name),
         None => (None, first),
     };
+    if is_label(&name) {
+        let text = of_target(server, url.as_deref(), name.trim()).await?;
+        return out.write_all(text.as_bytes()).context("cannot print the log");
+    }
     let server = server.or_positional(url)?.or_inferred(None)?;
     let connection = server.connect_with(RetryPolicy::LOG_FOLLOWING).await?;
     let mut reader = StreamReader::new(connection, name.clone());
@@ -42,4 +49,16 @@ pub(crate) async fn run(
         out.write_all(&piece).and_then(|()| out.flush()).context("cannot print the log")?;
     }
     Ok(())
+}
+
+async fn of_target(server: ServerArgs, build: Option<&str>, label: &str) -> anyhow::Result<String> {
+    let connection = server.or_inferred(build)?.connect().await?;
+    let id = report::build_id(&connection, build).await?;
+    let page = format!("/log/target?{}", serde_urlencoded::to_string([("label", label)])?);
+    report::poll(&connection, &id, &page, MAX_WAIT).await?.map_err(anyhow::Error::msg)
+}
+
+/// The name of a log has no empty part, and a colon only in its instance name.
+fn is_label(word: &str) -> bool {
+    word.contains("//") || word.rsplit('/').next().is_some_and(|name| name.contains(':'))
 }

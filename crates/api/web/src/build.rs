@@ -30,6 +30,7 @@ mod paging;
 mod progress;
 mod repeat;
 mod similar;
+mod target_log;
 mod targets;
 mod test_clues;
 mod test_detail;
@@ -55,6 +56,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get_shareable("/invocation/{id}.md", markdown_report::page);
     routes.get_shareable("/i/{id}/log", with_build(log::console));
     routes.get_shareable("/i/{id}/log/raw", with_build(log::download));
+    routes.get("/i/{id}/log/target", target_log::page);
     routes.get_shareable("/i/{id}/targets", with_build(targets::page));
     routes.get_shareable("/i/{id}/tests", with_build(test_list::page));
     routes.get_shareable("/i/{id}/test", with_build(test_detail::page));

@@ -101,7 +101,7 @@ pub(super) fn logs_of(action: &Action) -> impl Iterator<Item = File> {
 }
 
 /// A blob of this cluster, in the form in which build events name files.
-fn stored_file(name: &str, instance: &str, digest: &Digest) -> File {
+pub(super) fn stored_file(name: &str, instance: &str, digest: &Digest) -> File {
     let blob = format!("{}/{}/{}", digest.function().name(), digest.hex(), digest.size_bytes());
     let uri = format!("bytestream://cluster/{instance}/blobs/{blob}");
     File { name: name.to_owned(), uri, ..File::default() }

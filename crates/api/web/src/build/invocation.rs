@@ -82,12 +82,17 @@ impl Invocation {
             *state.invocation == *build.id() && !visible.contains(state.key.instance.as_str())
         };
         let has_hidden_live_action = !live::search(site, is_hidden, 1).await.actions.is_empty();
-        let id = if build.indexed_id.is_empty() { build.id() } else { &build.indexed_id };
+        let id = build.id_in_index();
         let hidden = site
             .index
             .map_actions_of(id, move |row| (!visible.contains(&row.instance)).then_some(()));
         let is_visible = hidden.await?.is_empty() && !has_hidden_live_action;
         Ok(found.filter(|_| is_visible))
+    }
+
+    /// The id under which the index has the rows of this attempt.
+    pub(super) fn id_in_index(&self) -> &str {
+        if self.indexed_id.is_empty() { self.id() } else { &self.indexed_id }
     }
 
     /// Finds a build by its id as typed, or else in lower case.

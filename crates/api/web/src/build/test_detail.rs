@@ -130,7 +130,7 @@ fn requested_test<'a>(request: &PageRequest, build: &'a Invocation) -> Result<&'
 
 /// What to mask in the test's output, including the secret variables of its action. The action is
 /// looked for in the target's rows, because all those of the build would take much longer to read.
-async fn secrets(request: &PageRequest, build: &Invocation, test: &Test) -> Secrets {
+pub(super) async fn secrets(request: &PageRequest, build: &Invocation, test: &Test) -> Secrets {
     let end_ms = build.summary.end_ms().saturating_add(CLOCK_MARGIN_MS);
     let before = Timestamp(end_ms.saturating_mul(1000));
     let rows =

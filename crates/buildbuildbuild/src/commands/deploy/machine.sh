@@ -149,7 +149,8 @@ restart() {
 restore() {
   journalctl --sync 2>/dev/null || true
   # The journal often knows no unit for the last line of a process.
-  log=$(journalctl --quiet --output=cat --since="@$(cat "$previous/began")" --identifier=$name 2>&1 | grep -vw INFO | tail -n 3)
+  log=$(journalctl --quiet --output=cat --since="@$(cat "$previous/began")" --identifier=$name 2>&1 |
+    grep -E "WARN|ERROR|panicked|^$name:" | tail -n 3)
   [ -e "$previous/running" ] || systemctl stop $name || true
   [ -e "$previous$settings" ] || systemctl disable --quiet $name || true
   for path in $replaced; do
@@ -163,7 +164,7 @@ restore() {
     systemctl restart $name 2>/dev/null || outcome='The machine has its earlier files again, but its node does not start with them either.'
   fi
   finish
-  printf '%s\n' "Its log ends with:" "$log" "$outcome"
+  printf '%s\n' "${log:-Its log has no warning or error.}" "$outcome"
 }
 
 # finish FILE...: deletes these files, which the settings no longer name, and the way back.

@@ -104,7 +104,8 @@ impl Node {
             let folders = Vec::from_iter(folder.needs.folders().map(|it| it.to_string_lossy()));
             let folders = Vec::from_iter(folders.iter().map(|it| &**it));
             let restarted = self.host.step("restart", &folders).await;
-            restarted.map_err(|error| anyhow::anyhow!("the node does not start.\n    {error:#}"))?;
+            restarted
+                .map_err(|error| anyhow::anyhow!("the node does not start.\n    {error:#}"))?;
             let peers = peers(nodes, self.installed.address);
             if let Err(problem) = self.wait_until_healthy(folder, &peers, known_problems).await {
                 let restored = self.host.step("restore", &[]).await;
