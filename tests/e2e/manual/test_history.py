@@ -73,7 +73,7 @@ def test_report_and_log_need_no_build_id(machine: Machine) -> None:
     assert re.search(r"latest build of fix is .*\n## Failed", machine.run("bazel test --keep_going //long:all &>/dev/null || buildbuildbuild report"))
     numbers = "".join(f"{number}\n" for number in range(1, 300_001))
     assert machine.run("buildbuildbuild log //long:test 2>/dev/null").endswith(f"{numbers}API_TOKEN=<redacted>\n")
-    assert machine.run("buildbuildbuild log long:fails 2>/dev/null") == numbers
+    assert machine.run("buildbuildbuild log //long:fails 2>/dev/null") == numbers
     assert machine.run("buildbuildbuild log //long:warns 2>/dev/null") == "careful\n"
     assert "No test or action of //long:absent" in machine.run("! buildbuildbuild log //long:absent")
 

@@ -19,8 +19,8 @@ use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::LocalLogs;
 use bbb_membership::{
-    BucketDiscovery, ClusterView, Discovery, DiscoveryContext, JoinList, KeyRing, MemberId,
-    MemberLoad, MemberProperties, MembershipHandle, NodeTls, OwnProperties, PacketCipher,
+    BucketDiscovery, ClusterView, Discovery, DiscoveryContext, JoinList, KeyRing, ListedNodes,
+    MemberId, MemberLoad, MemberProperties, MembershipHandle, NodeTls, OwnProperties, PacketCipher,
     RefusalLog, SealPurpose, Sealer, UdpAnnouncer,
 };
 use bbb_node_rpc::{
@@ -50,6 +50,7 @@ pub(crate) struct Membership {
     ring: KeyRing,
     bound: SocketAddr,
     mark: NodeMark,
+    listed: ListedNodes,
     advertised: Arc<AdvertisedProperties>,
 }
 
@@ -152,15 +153,27 @@ impl Membership {
         introductions.on_repeat_needed(move |member| for_retries.introduce_again(member));
         introductions.follow(cluster.view(), peers);
         connections.follow(cluster.view(), peers);
+        let listed = flags.autojoin_s3.as_ref().map(|_| ListedNodes::unknown()).unwrap_or_default();
         let tier = PeerTier::new(
-            &PeerTierSettings { hints_bytes },
+            &PeerTierSettings { hints_bytes, listed: listed.clone() },
             Arc::clone(bucket) as _,
             cluster.view(),
             Arc::clone(&connections),
             write_back_nodes,
             peers,
         );
-        Ok(Self { cluster, connections, tier, introductions, tls, ring, bound, mark, advertised })
+        Ok(Self {
+            cluster,
+            connections,
+            tier,
+            introductions,
+            tls,
+            ring,
+            bound,
+            mark,
+            listed,
+            advertised,
+        })
     }
 
     /// Starts the configured discovery methods in `tasks`.
@@ -184,7 +197,7 @@ impl Membership {
         }
         if let Some(key) = &flags.autojoin_s3 {
             let list = BucketDiscovery::new(bucket.objects(), bucket.key(key).as_ref(), &self.ring);
-            methods.push(("autojoin s3", Box::new(list)));
+            methods.push(("autojoin s3", Box::new(list.counting_in(self.listed.clone()))));
         }
         for (name, discovery) in methods {
             tracing::info!("Looking for other nodes by {discovery}");

@@ -15,9 +15,9 @@ mod method;
 mod resolve;
 mod udp;
 
-pub use bucket::BucketDiscovery;
 #[cfg(any(test, feature = "hostile"))]
 pub use bucket::check_entry_name;
+pub use bucket::{BucketDiscovery, ListedNodes};
 #[cfg(any(test, feature = "hostile"))]
 pub use contact::check_contact;
 pub use host::{HostPort, JoinError};

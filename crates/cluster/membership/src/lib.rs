@@ -31,8 +31,8 @@ pub use cluster::{
 };
 pub use departure::Departure;
 pub use discovery::{
-    BucketDiscovery, Discovery, DiscoveryContext, HostPort, JoinError, JoinList, Resolve,
-    SystemResolver, UdpAnnouncer, UdpTarget, UdpTargetError,
+    BucketDiscovery, Discovery, DiscoveryContext, HostPort, JoinError, JoinList, ListedNodes,
+    Resolve, SystemResolver, UdpAnnouncer, UdpTarget, UdpTargetError,
 };
 pub use introduce::{Introduce, IntroduceError, SMALL_CLUSTER_PAUSE};
 pub use keys::{ClusterTag, KeyError, KeyPosition, KeyRing, MAX_KEYS, SecretKey};

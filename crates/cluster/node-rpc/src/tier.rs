@@ -34,7 +34,7 @@ use std::{
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::{ClusterView, MemberId};
+use bbb_membership::{ClusterView, ListedNodes, MemberId};
 use bbb_store::{ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Result, SharedStore};
 use bbb_sync::Throttle;
 use bbb_tiers::{Owners, PendingEntries};
@@ -53,11 +53,13 @@ use crate::{
 pub struct PeerTierSettings {
     /// Approximate memory limit for received hints.
     pub hints_bytes: u64,
+    /// Shows whether nodes may run that this one does not reach.
+    pub listed: ListedNodes,
 }
 
 impl Default for PeerTierSettings {
     fn default() -> Self {
-        Self { hints_bytes: 16 << 20 }
+        Self { hints_bytes: 16 << 20, listed: ListedNodes::default() }
     }
 }
 
@@ -65,6 +67,7 @@ impl Default for PeerTierSettings {
 pub struct PeerTier {
     bucket: Arc<dyn SharedStore>,
     view: watch::Receiver<Arc<ClusterView>>,
+    listed: ListedNodes,
     connections: Arc<Connections>,
     writers: Arc<WriteBackNodes>,
     batches: batches::Batches,
@@ -94,6 +97,7 @@ impl PeerTier {
         Arc::new(Self {
             bucket,
             view,
+            listed: settings.listed.clone(),
             connections,
             writers,
             batches,

@@ -13,6 +13,7 @@
 //! so a healthy cluster makes none.
 
 mod entry;
+mod listed;
 
 use std::{
     fmt,
@@ -43,6 +44,7 @@ use crate::{KeyRing, SealPurpose, Sealer};
 #[cfg(any(test, feature = "hostile"))]
 pub use entry::check_entry_name;
 use entry::{ClassifiedEntries, EntryName, MAX_ENTRY_BYTES, classify};
+pub use listed::ListedNodes;
 
 /// How often a node writes its entry.
 const WRITE_INTERVAL: Duration = Duration::from_secs(30);
@@ -71,6 +73,7 @@ pub struct BucketDiscovery {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     sealer: Sealer,
+    listed: ListedNodes,
 }
 
 /// Why a bucket request failed.
@@ -95,7 +98,14 @@ impl BucketDiscovery {
     /// The list of a cluster under `key` in `store`, sealed with the cluster's keys.
     pub fn new(store: Arc<dyn ObjectStore>, key: &str, ring: &KeyRing) -> Self {
         let prefix = Path::from(key).join(ring.tag().to_string());
-        Self { store, prefix, sealer: Sealer::new(ring, SealPurpose::BucketList) }
+        let sealer = Sealer::new(ring, SealPurpose::BucketList);
+        Self { store, prefix, sealer, listed: ListedNodes::default() }
+    }
+
+    /// Keeps `listed` current.
+    #[must_use]
+    pub fn counting_in(self, listed: ListedNodes) -> Self {
+        Self { listed, ..self }
     }
 
     /// Rewrites this node's entry until shutdown, notifying `write_attempted` after each attempt.
@@ -166,9 +176,10 @@ impl BucketDiscovery {
         context: &DiscoveryContext,
         state: &mut ListingState,
     ) -> Result<(), RequestError> {
-        let listed = self.list(&mut state.after).await?;
-        let ClassifiedEntries { unknown, expired } =
+        let listed = self.list(&mut state.after).await.inspect_err(|_| self.listed.set(0))?;
+        let ClassifiedEntries { unknown, expired, others } =
             classify(&self.prefix, &listed, &context.view());
+        self.listed.set(others);
         let unknown = unknown.into_iter().sample(&mut rand::rng(), MAX_READ);
         let expired = expired.into_iter().sample(&mut rand::rng(), MAX_REMOVED);
         let reads: Vec<_> = unknown.iter().map(|key| self.fetch(key)).collect();

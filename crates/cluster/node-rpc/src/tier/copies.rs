@@ -58,7 +58,10 @@ impl PeerTier {
 impl ReplicaPeers for PeerTier {
     fn availability(&self) -> ReplicaAvailability {
         let view = self.current_view();
-        if view.is_alone() {
+        if view.is_alone() && self.listed.exceed(&view) {
+            // The other nodes may serve the same clients, and would miss what is pending here.
+            ReplicaAvailability::Impossible
+        } else if view.is_alone() {
             ReplicaAvailability::Alone
         } else if self.writers.replica_targets(&view, 1).is_empty() {
             self.log_no_replica();

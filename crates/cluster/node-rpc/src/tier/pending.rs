@@ -16,7 +16,7 @@ use bbb_store::{
     ActionCache, ActionResult, Blob, EntryKind, Error, ReadOptions, Result, write_time,
 };
 use futures::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{InstanceTier, peer_read::PeerRead};
 use crate::pending::{Ask, PendingEntry, PendingLookup};
@@ -28,14 +28,33 @@ const MAX_WRITERS_READ: usize = 3;
 /// $0.02 for a GB.
 const MIN_THROUGH_BUCKET_BYTES: u64 = 256 << 10;
 
+/// How long a small pending entry takes to reach a sound bucket.
+const UPLOAD_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
+
 impl InstanceTier {
     /// Reads a blob that is not on this node's disk from a node where it is pending, or else from
     /// the bucket.
+    ///
+    /// A client may have the digest from a node that this one does not reach or has not found yet,
+    /// and a failed download fails its build. So such a node waits for the upload before it reports
+    /// a miss.
     pub(super) async fn get_pending_or_stored(
         &self,
         digest: Digest,
         options: ReadOptions,
     ) -> Result<Blob> {
+        let tier = &self.tier;
+        let may_lack_writers = tier.listed.exceed(&tier.view.borrow()) && tier.writers.is_writer();
+        match self.get_from_known(digest, options).await {
+            Err(Error::Missing(_)) if may_lack_writers => {
+                sleep(UPLOAD_DELAY).await;
+                Box::pin(self.get_from_known(digest, options)).await
+            }
+            read => read,
+        }
+    }
+
+    async fn get_from_known(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
         if digest.is_empty() || !self.tier.writers.has_others() {
             return self.bucket.get(digest, options).await;
         }

@@ -74,6 +74,7 @@ pub(crate) struct Node {
     pub(crate) bucket: Arc<Bucket>,
     pub(crate) faulty: Arc<TestBucket>,
     pub(crate) peers: Arc<PeerTier>,
+    pub(crate) listed: bbb_membership::ListedNodes,
     pub(crate) introductions: Arc<Introductions>,
     /// Forwards fetches that other nodes own.
     pub(crate) assets: SharedAssets,
@@ -283,8 +284,9 @@ impl Node {
         let assets = SharedAssets::new(seen.clone(), Arc::clone(&connections));
         let origin = Arc::new(Origin::default());
         let writers = WriteBackNodes::new(Arc::clone(&connections), &group);
+        let settings = PeerTierSettings::default();
         let peers = PeerTier::new(
-            &PeerTierSettings::default(),
+            &settings,
             bucket.clone(),
             seen.clone(),
             Arc::clone(&connections),
@@ -321,6 +323,7 @@ impl Node {
             bucket,
             faulty,
             peers,
+            listed: settings.listed,
             introductions,
             assets,
             origin,

@@ -68,7 +68,7 @@ impl NodeStorage {
         connections.follow(view.clone(), tasks);
         let writers = WriteBackNodes::new(Arc::clone(&connections), tasks);
         let peers = PeerTier::new(
-            &PeerTierSettings { hints_bytes: MEMORY_BYTES },
+            &PeerTierSettings { hints_bytes: MEMORY_BYTES, ..PeerTierSettings::default() },
             Arc::clone(&bucket) as _,
             view.clone(),
             Arc::clone(&connections),

@@ -90,6 +90,8 @@ pub(super) struct ClassifiedEntries {
     pub(super) unknown: Vec<Path>,
     /// Entries to be deleted.
     pub(super) expired: Vec<Path>,
+    /// How many other nodes have a fresh entry.
+    pub(super) others: usize,
 }
 
 /// Classifies the objects listed under `prefix`, ignoring those that are not entries.
@@ -118,7 +120,8 @@ pub(super) fn classify(
     let fresh = latest(
         entries.iter().filter(|(_, meta)| age(meta) <= STALE_AFTER).map(|(name, _)| name.clone()),
     );
-    let mut classified = ClassifiedEntries::default();
+    let others = fresh.keys().filter(|hash| **hash != me.hash).count();
+    let mut classified = ClassifiedEntries { others, ..ClassifiedEntries::default() };
     for (name, meta) in entries.iter().filter(|(name, _)| *name != me) {
         // No member has this name, or the member is of an earlier generation. Of several fresh
         // entries with one name, only the latest generation is worth reading.
@@ -197,7 +200,7 @@ mod tests {
     /// Classifies `listed` for a node that knows `others`. Returns (unknown, expired).
     fn classify_for(others: &[(&str, u64)], listed: &[ObjectMeta]) -> (Vec<Path>, Vec<Path>) {
         let view = view(&[&[("me", 5)], others].concat());
-        let ClassifiedEntries { unknown, expired } = classify(&prefix(), listed, &view);
+        let ClassifiedEntries { unknown, expired, .. } = classify(&prefix(), listed, &view);
         (unknown, expired)
     }
 
