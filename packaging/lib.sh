@@ -114,6 +114,21 @@ make_deb() (
   dpkg-deb --root-owner-group "-Z$format" "-z$compression" --build "$stage" "$4" >/dev/null
 )
 
+# make_wheel PROGRAM NOTICES FOLDER FLAG...: compiles buildbuildbuild or bbb with these flags of maturin, and writes its wheel to the folder.
+make_wheel() (
+  name=buildbuildbuild crate=buildbuildbuild stage=$(mktemp -d)
+  trap 'rm -rf "$stage"' EXIT
+  # On PyPI, the name bbb belongs to another project.
+  [ "$1" != bbb ] || name=buildbuildbuild-client crate=tools/portable
+  "$root/scripts/setup-clients" maturin
+  sed "s|@NAME@|$name|; s|@MANIFEST@|$root/crates/$crate/Cargo.toml|" "$packaging/wheel.toml" >"$stage/pyproject.toml"
+  cp "$root/LICENSE" "$stage"
+  cp "$2" "$stage/THIRD-PARTY-NOTICES"
+  # Outside the checkout, rustup would not find the version of Rust that it names.
+  PATH=$(cd "$root" && rustc --print sysroot)/bin:$PATH
+  cd "$stage" && "${clients:?}/maturin/bin/maturin" build --locked --out="$3" "${@:4}"
+)
+
 # debian_root ARCH OUTPUT.tar OPTION...: makes a Debian 12 system with apt, without manuals and translations.
 # Uses this machine's proxy and date settings for apt, and leaves none of its settings in the result.
 debian_root() {

@@ -41,3 +41,18 @@ jobs:
       - run: .github/draft-release "$GITHUB_REF_NAME" target/dist/amd64 target/dist/arm64
         env:
           GH_TOKEN: ${{ github.token }}
+
+  # docs/internals/release.md says how to set this up. PyPI trusts the job's identity, so there is no secret.
+  wheels:
+    needs: draft
+    if: vars.BBB_PUBLISH_WHEELS == 'true'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with: {path: artifacts}
+      - run: mkdir dist && cp artifacts/*/*.whl dist
+      - uses: pypa/gh-action-pypi-publish@ed0c53931b1dc9bd32cbe73a98c7f6766f8a527e # v1.13.0
