@@ -116,17 +116,17 @@ make_deb() (
 
 # make_wheel PROGRAM NOTICES FOLDER FLAG...: compiles buildbuildbuild or bbb with these flags of maturin, and writes its wheel to the folder.
 make_wheel() (
-  name=buildbuildbuild crate=buildbuildbuild stage=$(mktemp -d)
+  project=buildbuildbuild crate=buildbuildbuild stage=$(mktemp -d)
   trap 'rm -rf "$stage"' EXIT
   # On PyPI, the name bbb belongs to another project.
-  [ "$1" != bbb ] || name=buildbuildbuild-client crate=tools/portable
+  [ "$1" != bbb ] || project=buildbuildbuild-client crate=tools/portable
   "$root/scripts/setup-clients" maturin
-  sed "s|@NAME@|$name|; s|@MANIFEST@|$root/crates/$crate/Cargo.toml|" "$packaging/wheel.toml" >"$stage/pyproject.toml"
+  sed "s|@NAME@|$project|; s|@MANIFEST@|$root/crates/$crate/Cargo.toml|" "$packaging/wheel.toml" >"$stage/pyproject.toml"
   cp "$root/LICENSE" "$stage"
   cp "$2" "$stage/THIRD-PARTY-NOTICES"
   # Outside the checkout, rustup would not find the version of Rust that it names.
-  PATH=$(cd "$root" && rustc --print sysroot)/bin:$PATH
-  cd "$stage" && "${clients:?}/maturin/bin/maturin" build --locked --out="$3" "${@:4}"
+  rust=$(cd "$root" && rustc --print sysroot)
+  cd "$stage" && env PATH="$rust/bin:$PATH" "${clients:?}/maturin/bin/maturin" build --locked --out="$3" "${@:4}"
 )
 
 # debian_root ARCH OUTPUT.tar OPTION...: makes a Debian 12 system with apt, without manuals and translations.

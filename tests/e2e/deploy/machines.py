@@ -14,7 +14,8 @@ from lab.tasks import wait_for
 OWN_ADDRESS = "10.9.0.254"
 CGROUPS = Path("/sys/fs/cgroup")
 # A machine's root is no root outside of it.
-NSPAWN_FLAGS = "--private-users=pick --private-users-ownership=chown --register=no --keep-unit --link-journal=no --resolv-conf=off"
+NSPAWN_FLAGS = "--private-users=pick --private-users-ownership=chown --register=no --keep-unit"
+NSPAWN_FLAGS += " --link-journal=no --resolv-conf=off --timezone=off"
 # The user `ops` has sudo, and prints a line at each login.
 ACCOUNTS = """
 useradd --create-home --shell /bin/bash ops
@@ -39,7 +40,7 @@ class Machine:
 
     def run(self, script: str) -> str:
         """Runs as the machine's root, without ssh."""
-        return call("nsenter", f"--target={self._init}", "--all", "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", "sh", "-ec", script)
+        return call("nsenter", f"--target={self._init}", "--all", "env", "-i", "PATH=/usr/sbin:/usr/bin", "sh", "-ec", script)
 
     def service(self, name: str) -> str:
         """A property of the node's unit."""
@@ -86,7 +87,7 @@ class Machines(ExitStack):
         call("tar", "-xf", CLIENTS / "machines/debian.tar", "-C", root, "--exclude=./dev/*")
         shutil.copy(self._folder / "key.pub", root / "etc")
         (root / "etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
-        boot = f"systemd-nspawn --boot --directory={root} --machine={name} --network-bridge=lan --console=pipe --timezone=off {NSPAWN_FLAGS}"
+        boot = f"systemd-nspawn --boot --directory={root} --machine={name} --network-bridge=lan --console=pipe {NSPAWN_FLAGS}"
         nspawn = self.enter_context(serving(self._folder / f"{name}.log", "sh", "-c", f"echo $$ >{cgroup}/cgroup.procs && exec {boot}"))
 
         def init() -> str:

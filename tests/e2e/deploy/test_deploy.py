@@ -224,7 +224,7 @@ def use_the_folders_servers(work: Path, operator: Shell) -> None:
     nginx = ["-p", str(folder), "-e", "stderr", "-g", "daemon off; master_process off; pid nginx.pid;", "-c", f"{folder}/nginx.conf"]
     # nginx keeps its temporary files there.
     call("sh", "-c", "mount -t tmpfs none /var/lib && mkdir /var/lib/nginx")
-    for balancer in ([programs / "haproxy", "-f", folder / "haproxy.cfg"], [programs / "nginx", *nginx]):
+    for balancer in ([f"{programs}/haproxy", "-f", f"{folder}/haproxy.cfg"], [f"{programs}/nginx", *nginx]):
         with serving(work / "balancer.log", *balancer):
             wait_for(f"{balancer[0]} serves", lambda: "3 members" in operator.run(status), timeout_s=60)
     flags = [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={work}/samples", "--web.listen-address=127.0.0.1:9090"]

@@ -70,7 +70,8 @@ def test_report_and_log_need_no_build_id(machine: Machine) -> None:
     machine.run("git init --quiet --initial-branch=fix")
     assert "lists no build of the branch fix" in machine.run("! buildbuildbuild report")
     machine.build()
-    assert re.search(r"latest build of fix is .*\n## Failed", machine.run("bazel test --keep_going //long:all &>/dev/null || buildbuildbuild report"))
+    report = machine.run("bazel test --keep_going //long:all &>/dev/null || buildbuildbuild report")
+    assert re.search(r"latest build of fix is .*\n## Failed", report)
     numbers = "".join(f"{number}\n" for number in range(1, 300_001))
     assert machine.run("buildbuildbuild log //long:test 2>/dev/null").endswith(f"{numbers}API_TOKEN=<redacted>\n")
     assert machine.run("buildbuildbuild log //long:fails 2>/dev/null") == numbers

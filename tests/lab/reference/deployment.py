@@ -126,7 +126,8 @@ class Deployment:
         """Leads the addresses of `DNS_NAME` to the nodes, which all listen on one address. The last rule is for other ports."""
         rules = [f"ip daddr 127.0.2.{number} tcp dport {PORT} dnat to {HOST}:{node.port}" for number, node in enumerate(nodes, 1)]
         rules += [f"ip daddr {HOST} tcp dport {PORT} dnat to {HOST}:{nodes[0].port}", f"ip daddr 127.0.2.0/24 dnat to {HOST}"]
-        subprocess.run(["nft", f"table ip names {{ chain out {{ type nat hook output priority -100; {'; '.join(rules)}; }}; }}"], check=True)
+        chain = "; ".join(["type nat hook output priority -100", *rules])
+        subprocess.run(["nft", f"table ip names {{ chain out {{ {chain}; }}; }}"], check=True)
         self._cleanup.callback(subprocess.run, ["nft", "delete table ip names"], check=True)
 
     def _equip(self, node: Node) -> None:

@@ -1,5 +1,5 @@
-//! Runs the steps of `machine.sh` on a machine, through the system's `ssh`, and reads what a machine
-//! has installed.
+//! Runs the steps of `machine.sh` on a machine, through the system's `ssh`, and reads what the
+//! machine has installed.
 //!
 //! `ssh` gets no options, so the user's own configuration decides about keys, ports and jump hosts.
 //! Secrets travel on standard input, and are on no command line.

@@ -1,4 +1,4 @@
-//! How clients reach the cluster that `init` sets up, and the settings for an administrator's shell.
+//! How clients reach the cluster that `init` sets up, and the settings for an administrator.
 
 use std::path::{Path, PathBuf};
 

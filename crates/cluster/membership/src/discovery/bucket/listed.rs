@@ -1,5 +1,5 @@
-//! How many other nodes the list in the bucket names. A node that sees fewer members knows from this
-//! that it is cut off from some, or has not found them yet.
+//! How many other nodes the list in the bucket names. A node that sees fewer members knows from
+//! this that it is cut off from some, or has not found them yet.
 
 use std::sync::{
     Arc,
