@@ -181,7 +181,9 @@ def lose_machines(operator: Shell, developer: Shell, builds: Builds, nodes: Sequ
 def renew(operator: Shell, nodes: Sequence[Machine]) -> None:
     """The folder gets a certificate that is 700 days old."""
     before = starts(nodes)
-    operator.run(f"cd {FOLDER}; openssl x509 -in server.pem -CA ca.pem -CAkey ca.key -days 30 -out old.pem; mv old.pem server.pem")
+    request = f"openssl req -new -key server.key -subj /CN=old -addext subjectAltName=DNS:{NAME},DNS:localhost"
+    request += "".join(f",DNS:{node.name}" for node in nodes)
+    operator.run(f"cd {FOLDER}; {request} | openssl x509 -req -CA ca.pem -CAkey ca.key -days 30 -copy_extensions copy -out server.pem")
     assert "The nodes get a new certificate" in operator.run("buildbuildbuild deploy")
     operator.run(f"openssl x509 -in {FOLDER}/server.pem -noout -checkend {700 * 86400}")
     serves_certificate(operator, nodes)
