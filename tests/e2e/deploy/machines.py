@@ -40,7 +40,8 @@ class Machine:
 
     def run(self, script: str) -> str:
         """Runs as the machine's root, without ssh."""
-        return call("nsenter", f"--target={self._init}", "--all", "env", "-i", "PATH=/usr/sbin:/usr/bin", "sh", "-ec", script)
+        enter = ["nsenter", f"--target={self._init}", "--all"]
+        return call(*enter, "env", "-i", "PATH=/usr/sbin:/usr/bin", "HOME=/root", "sh", "-ec", script)
 
     def service(self, name: str) -> str:
         """A property of the node's unit."""

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from lab.buckets import KEYS, s3_server
+from lab.loopback import CHECKOUT
 from lab.machine import add_programs, own_hosts
 from lab.manual import printed
 from lab.processes import serving
@@ -98,6 +99,7 @@ def test_month(work: Path, machines: Machines, operator: Shell) -> None:
 
     use_the_folders_servers(work, operator)
     operator.run(printed(f"{PAGE}#invite-and-revoke", number=4))
+    (builds.workspace / "source").write_text("new")
     assert "revoked" in builds.bazel.run("build", "//...", code=34).stderr
     developer.run("buildbuildbuild logout")
     assert developer.run("cat .bazelrc; find .config -type f") == ""
@@ -123,6 +125,8 @@ def make_mistakes(operator: Shell, nodes: Sequence[Machine]) -> None:
     assert "a check has failed" in deploy_with(operator, "s/^AWS_SECRET_ACCESS_KEY=.*/AWS_SECRET_ACCESS_KEY=wrong/", 1)
     assert "--secret_key" in deploy_with(operator, f"s/^BBB_SECRET_KEY=.*/BBB_SECRET_KEY={os.urandom(32).hex()}/", 1)
     assert "different buckets" in deploy_with(operator, "s|s3://bbb/main|s3://bbb/mian|", 1)
+    operator.run(f"openssl req -x509 -key {FOLDER}/server.key -subj /CN=ours -addext subjectAltName=DNS:{NAME} -out ours.pem")
+    assert "clients would refuse" in deploy_with(operator, f"s|^BBB_TLS_CERT=.*|BBB_TLS_CERT={operator.home}/ours.pem|", 1)
     assert "the same machine" in operator.run("buildbuildbuild deploy 10.9.0.1", 1)
     # Only the header of the file says for which processor it is.
     (operator.home / "other").write_bytes(b"\x7fELF" + bytes(14) + {"x86_64": b"\xb7\0", "aarch64": b"\x3e\0"}[os.uname().machine])
@@ -248,6 +252,18 @@ def build_in_ci(work: Path, operator: Shell, nodes: Sequence[Machine]) -> None:
     operator.run("buildbuildbuild deploy")
     serves_certificate(operator, nodes)
     builds.run()
+
+
+def test_a_machine_with_the_package(machines: Machines) -> None:
+    """The operator works on the machine itself, where its own name is 127.0.1.1."""
+    node = machines.boot(1)
+    make = '. "$0/scripts/lib.sh"; . "$0/packaging/lib.sh"; make_deb "$(dpkg --print-architecture)" "$1" "$0/LICENSE" "$2"'
+    call("env", "BBB_COMPRESSION=1", "bash", "-ec", make, CHECKOUT, BINARY, node.root / "package.deb")
+    node.run("PATH=$PATH:/sbin:/bin dpkg --install --force-depends /package.deb; cd; buildbuildbuild init --tls_names=node1")
+    output = node.run("cd; buildbuildbuild deploy --here")
+    assert "the Debian package keeps version" in output and "node1 is 127.0.1.1 on this machine" in output, output
+    assert node.run(f"readlink /proc/{node.service('MainPID')}/exe; ls /usr/local/bin") == "/usr/bin/buildbuildbuild"
+    node.run(f"cd; echo {node.address} node1 >/etc/hosts; buildbuildbuild token create dev/me --invitation | buildbuildbuild login -")
 
 
 @pytest.mark.upgrade

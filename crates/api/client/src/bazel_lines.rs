@@ -1,9 +1,9 @@
 //! The lines for a person's `.bazelrc` that `init` and `login` write
 //! (docs/adr/0126-a-build-outlives-its-cache.md).
 
-use std::path::Path;
+use bbb_textfile::BazelrcLine;
 
-use crate::bazelrc::{BazelOptions, read_bazelrc};
+use crate::bazelrc::BazelOptions;
 
 /// The last flag is in an invocation policy, because only there Bazel 7 ignores an unknown flag.
 const OPTIONAL_CACHE: &str = r#"
@@ -47,8 +47,8 @@ pub struct BazelLines {
 }
 
 impl BazelLines {
-    /// The lines, without the tuning that the `.bazelrc` in the current folder has chosen itself.
-    pub fn text(&self) -> String {
+    /// The lines, without the tuning that the user's `own_lines` have chosen.
+    pub fn text(&self, own_lines: &[BazelrcLine]) -> String {
         let server = &self.server;
         // Bazel's default of five retries does not outlast a short fault of the bucket. But with
         // only a cache, each action would wait for them before it runs locally.
@@ -59,8 +59,7 @@ impl BazelLines {
             format!("--jobs={}", self.jobs),
             "--incompatible_strict_action_env".to_owned(),
         ];
-        let workspace = read_bazelrc(Path::new(".bazelrc")).unwrap_or_default();
-        let own = BazelOptions::with(&workspace, None);
+        let own = BazelOptions::with(own_lines, None);
         if !own.is_set("remote_retries") {
             options.push(format!("--remote_retries={retries}"));
         }

@@ -48,10 +48,11 @@ impl FromStr for Invitation {
     /// text, because it is a secret.
     fn from_str(text: &str) -> anyhow::Result<Self> {
         const USAGE: &str = "that is no invitation, which looks like bbb_…@grpcs://HOST:PORT/…; \
-            `token create NAME --invitation` prints one. Name a server with --server, and a token \
-            alone with --token_file";
+            `token create NAME --invitation` prints one. For one in a file, write login - <FILE. \
+            Name a server with --server, and a token alone with --token_file";
         const DAMAGED: &str = "the invitation is cut off or damaged; copy all of it";
         let text: String = text.split_whitespace().collect();
+        anyhow::ensure!(!text.is_empty(), "the invitation is empty");
         let text = text.trim_matches(|it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it));
         let (token, url) = text.split_once('@').context(USAGE)?;
         let (scheme, rest) = url.split_once("://").context(USAGE)?;

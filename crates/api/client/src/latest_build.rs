@@ -46,6 +46,7 @@ struct ListedBuild {
     command: String,
     pattern: String,
     user: String,
+    identity: String,
     host: String,
     workspace_folder: String,
     repo: String,
@@ -73,11 +74,13 @@ pub(crate) async fn find(connection: &Connection) -> anyhow::Result<String> {
              or check that --bes_backend names this cluster"
         )
     })?;
-    let ListedBuild { id, command, pattern, user, started_ms, .. } = latest;
+    let ListedBuild { id, command, pattern, user, identity, host, started_ms, .. } = latest;
+    let user = if identity.is_empty() { user } else { identity };
     let time = DateTime::from_timestamp_millis(started_ms).unwrap_or_default();
     let time = time.to_rfc3339_opts(SecondsFormat::Secs, true);
-    let line =
-        format!("the latest build of {revision} is {id}: {command} {pattern}, by {user} at {time}");
+    let line = format!(
+        "the latest build of {revision} is {id}: {command} {pattern}, by {user} on {host} at {time}"
+    );
     warn(&line.replace(char::is_control, " "));
     Ok(id)
 }

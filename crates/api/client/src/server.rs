@@ -103,7 +103,10 @@ impl ServerArgs {
             last.value.filter(|value| !value.is_empty())
         };
         let mut tls = TlsArgs::default();
-        tls.or_certificate(value("BBB_TLS_CERTIFICATE").map(Into::into));
+        // The file names the CA by an absolute path, which is wrong once the folder has moved.
+        let moved =
+            |path: &str| if Path::new(path).exists() { path.into() } else { folder.join("ca.pem") };
+        tls.or_certificate(value("BBB_TLS_CERTIFICATE").map(moved));
         Ok(Self {
             server: value(SERVER_VARIABLE).map(str::to_owned),
             header: value(TOKEN_VARIABLE).map(bearer_header).into_iter().collect(),
@@ -152,6 +155,14 @@ impl ServerArgs {
             }
         }
         Ok(self)
+    }
+
+    /// Checks that this client would accept a server with the PEM certificates in `chain`.
+    ///
+    /// # Errors
+    /// If they lack the server's name, or are not from the client's private CA.
+    pub fn verify_certificate(&self, chain: &[u8]) -> anyhow::Result<()> {
+        self.tls.verify(chain, &self.address()?.host)
     }
 
     /// Whether `--server` is given.

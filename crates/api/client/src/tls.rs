@@ -9,7 +9,9 @@ use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls::{
     CertificateError, ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    client::{verify_server_cert_signed_by_trust_anchor, verify_server_name},
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _},
+    server::ParsedCertificate,
 };
 use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio_rustls::TlsConnector;
@@ -86,6 +88,28 @@ impl TlsArgs {
             is_tls || !self.is_given(),
             "the --tls options need --server=grpcs://HOST:PORT"
         );
+        Ok(())
+    }
+
+    /// Checks the PEM `chain` of a server as a client would. Without a private CA, it checks only
+    /// the name.
+    pub(crate) fn verify(&self, chain: &[u8], host: &str) -> anyhow::Result<()> {
+        let chain: Vec<_> = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>()?;
+        let (own, intermediates) = chain.split_first().context("there is no certificate")?;
+        let own = ParsedCertificate::try_from(own)?;
+        verify_server_name(&own, &host.trim_matches(['[', ']']).try_into()?)?;
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(self.read_authorities()?);
+        if !roots.is_empty() {
+            let known = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+            verify_server_cert_signed_by_trust_anchor(
+                &own,
+                &roots,
+                intermediates,
+                UnixTime::now(),
+                known.all,
+            )?;
+        }
         Ok(())
     }
 

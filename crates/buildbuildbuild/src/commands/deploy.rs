@@ -24,6 +24,7 @@ use self::{
     binary::Binary,
     folder::Folder,
     host::{Host, Installed},
+    machines::MachineList,
     node::{Checked, Node},
     plan::{Plan, Step},
     removal::Removal,
@@ -51,7 +52,7 @@ pub async fn run(args: &DeployArgs, own_machine: &Machine) -> anyhow::Result<()>
         folder.machines.add(machine.clone());
     }
     let removals = Removal::plan(&mut folder, &args.remove).await?;
-    let machines = inspect(&folder, args.here, !removals.is_empty()).await?;
+    let machines = inspect(&folder, &listed_before, args.here, !removals.is_empty()).await?;
     for (machine, (_, installed)) in folder.machines.0.iter_mut().zip(&machines) {
         if !args.here && listed_before.find(&machine.host).is_none() && machine.slots.is_none() {
             machine.slots = slots_to_keep(&folder.flags, installed);
@@ -62,6 +63,7 @@ pub async fn run(args: &DeployArgs, own_machine: &Machine) -> anyhow::Result<()>
         folder.server = folder.server.take().map(|server| server.replace(old, new));
     }
     let renewal = folder.renew_certificate()?;
+    refuse_to_lock_out(&folder, &machines)?;
     let mut nodes = plan(&folder, &binary, machines, args.here)?;
 
     let has_changes = nodes.iter().any(|node| node.plan.step != Step::Nothing);
@@ -92,6 +94,7 @@ pub async fn run(args: &DeployArgs, own_machine: &Machine) -> anyhow::Result<()>
 /// One machine after the other, because `ssh` may ask about each host's key.
 async fn inspect(
     folder: &Folder,
+    listed_before: &MachineList,
     is_here: bool,
     may_be_empty: bool,
 ) -> anyhow::Result<Vec<(Host, Installed)>> {
@@ -109,10 +112,13 @@ async fn inspect(
     let mut all = Vec::<(Host, Installed)>::new();
     for host in hosts {
         let installed = host.inspect().await.map_err(|error| {
-            anyhow::anyhow!(
-                "{host}: {error:#}\n{UNCHANGED}. Each machine needs systemd, and ssh as root or sudo \
-                 without a password. If this one is gone for good, run deploy --remove {host}"
-            )
+            let advice = if listed_before.0.iter().any(|it| it.target() == host.to_string()) {
+                format!("If it is gone for good, run deploy --remove {host}")
+            } else {
+                "A machine needs systemd, and ssh as root or with sudo without a password"
+                    .to_owned()
+            };
+            anyhow::anyhow!("{host}: {error:#}\n{UNCHANGED}. {advice}")
         })?;
         if let Some((other, _)) = all.iter().find(|(_, it)| it.identity == installed.identity) {
             anyhow::bail!("{other} and {host} are the same machine; name each machine once");
@@ -126,6 +132,25 @@ async fn inspect(
         all.push((host, installed));
     }
     Ok(all)
+}
+
+/// Refuses a certificate that clients would not accept, although they accept the present one.
+fn refuse_to_lock_out(folder: &Folder, machines: &[(Host, Installed)]) -> anyhow::Result<()> {
+    let (Ok(client), Some(new)) =
+        (ServerArgs::of_admin_file(&folder.dir), folder.files.get("tls_cert"))
+    else {
+        return Ok(());
+    };
+    let mut present = machines.iter().filter_map(|(_, installed)| installed.files.get("tls_cert"));
+    if let Err(error) = client.verify_certificate(new)
+        && present.any(|present| client.verify_certificate(present).is_ok())
+    {
+        anyhow::bail!(
+            "clients would refuse the new certificate ({error:#}), so {UNCHANGED}. First give them \
+             its name and its CA: put those into {ADMIN_FILE}, and send new invitations"
+        );
+    }
+    Ok(())
 }
 
 /// The machine's bucket, if that is not the folder's.

@@ -94,19 +94,23 @@ pub fn run(
     let own = settings.client_address(settings.listen).ip().to_string();
     // Until `deploy` knows the machines, the certificate's names are all that is known of them.
     let hosts = Vec::from_iter(tls_names.iter().filter(|name| !name.starts_with('*')).cloned());
-    let site = Site {
-        flags: &flags,
-        needs: &needs,
-        hosts: if hosts.is_empty() { vec![own.clone()] } else { hosts.clone() },
-        tls_name: tls_names.first().map(String::as_str),
-    };
-    let mut files = site.files()?;
-    files.push((ADMIN_FILE, clients.admin_env()?));
+    let mut files = vec![(ADMIN_FILE, clients.admin_env()?)];
     files.extend(access_files(&clients, writes_policy));
     if !tls_names.is_empty() {
         let local = ["localhost", "127.0.0.1", &own].map(str::to_owned);
         files.extend(certificates::create(tls_names.iter().cloned().chain(local).collect())?);
     }
+    let of_nodes = files
+        .iter()
+        .filter(|(name, _)| [certificates::CERTIFICATE, certificates::KEY].contains(name));
+    let site = Site {
+        flags: &flags,
+        needs: &needs,
+        hosts: if hosts.is_empty() { vec![own] } else { hosts.clone() },
+        tls_name: tls_names.first().map(String::as_str),
+        certificate_and_key: of_nodes.map(|(_, text)| &**text).collect(),
+    };
+    files.extend(site.files()?);
     write_with_settings(dir, files, &flags, &inherited)?;
     Ok(instructions(dir, &hosts, &settings, &needs, &inherited))
 }

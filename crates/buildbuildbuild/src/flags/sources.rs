@@ -123,10 +123,15 @@ impl Sources {
     /// Says where an invalid value comes from, unless that is the command line.
     pub(super) fn with_origin(&self, mut refusal: FlagError) -> FlagError {
         if let FlagError::Value { flag, value, advice } = &mut refusal {
-            let exact = self.flag_values.iter().find(|it| it.name == *flag && it.value == *value);
-            let origin = exact.or_else(|| self.find(flag)).map(|setting| &setting.origin);
-            if let Some(origin) = origin.filter(|origin| **origin != Origin::CommandLine) {
-                *advice = format!("{advice} (set by {origin})");
+            // The value of a secret is hidden, and may then be that of any of its lines.
+            let mut all = Vec::from_iter(self.flag_values.iter().filter(|it| it.name == *flag));
+            if let Some(exact) = all.iter().find(|it| it.value == *value) {
+                all = vec![exact];
+            }
+            let origins = all.iter().map(|it| &it.origin).filter(|it| **it != Origin::CommandLine);
+            let origins = Vec::from_iter(origins.map(Origin::to_string));
+            if !origins.is_empty() {
+                *advice = format!("{advice} (set by {})", origins.join(" or "));
             }
         }
         refusal

@@ -238,7 +238,7 @@ fn phases(builds: &[Build]) -> Vec<String> {
         (
             "upload",
             sum(builds, |it| it.upload_us),
-            "look at the bucket and the network, or use --write_back",
+            "look at the bucket and the network, and use --write_back if you do not",
         ),
     ];
     let means = phases.map(|(name, us, _)| format!("{name} {}", micros(us / actions)));

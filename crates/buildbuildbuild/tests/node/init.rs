@@ -87,7 +87,7 @@ async fn an_invitation_sets_up_a_home_and_logout_restores_it() {
     let (operator, bob) = (operator.path(), bob.path());
     run(operator, &["init", "--listen=127.0.0.1", "--worker_slots=0", "--tls_names=localhost"]);
     let folder = operator.join("buildbuildbuild-cluster");
-    let node = Node::start(&[&format!("--config={}/cluster.env", folder.display())]).await;
+    let node = Node::start(&[&format!("--config={}/cluster.env", folder.display()), "--worker_slots=0"]).await;
     let (_, port) = node.address().rsplit_once(':').unwrap();
     let admin = fs::read_to_string(folder.join("admin.env")).unwrap();
     fs::write(folder.join("admin.env"), admin.replace(":1234", &format!(":{port}"))).unwrap();
@@ -111,12 +111,12 @@ async fn an_invitation_sets_up_a_home_and_logout_restores_it() {
     for _ in 0..2 {
         assert_eq!(run(bob, &["login", &invitation, "--bazelrc"]).0, Some(0));
         assert_eq!(bazelrc().matches("--remote_cache=grpcs://localhost:").count(), 1);
-        assert!(!bazelrc().contains("bbb_"));
+        assert!(bazelrc().contains("--remote_retries=2") && !bazelrc().contains("bbb_"));
     }
     assert!(run(bob, &["whoami"]).1.contains("You are token:dev/bob."));
     assert!(run(bob, &["token", "list"]).1.contains("403"));
     assert_eq!(run(bob, &["logout"]).0, Some(0));
-    assert_eq!(bazelrc().trim_end(), own.trim_end());
+    assert_eq!(bazelrc(), own);
     assert_eq!(fs::read_dir(bob.join(".config/buildbuildbuild/logins")).unwrap().count(), 0);
 
     // The operator's own login does not take the place of the administrator's secret.
@@ -147,6 +147,9 @@ fn deploy_names_what_is_wrong_with_a_folder_before_it_calls_a_machine() {
     assert!(deploy(&["a:22"]).contains("a port belongs in ~/.ssh/config"));
     assert!(deploy(&["a=many"]).contains("a number or auto"));
     assert!(deploy(&["a", "--binary=cluster.env"]).contains("no program for Linux"));
+    let settings = fs::read_to_string(folder.path().join("cluster.env")).unwrap();
+    fs::write(folder.path().join("cluster.env"), format!("BBB_ZONE=a # b\n{settings}")).unwrap();
+    assert!(deploy(&["a"]).contains("line 1: the comment would be a part of the value"));
     // `sed -i` replaces a link by a file.
     fs::remove_file(folder.path().join("other-machines.env")).unwrap();
     fs::write(folder.path().join("other-machines.env"), "BBB_WORKER_SLOT=1\n").unwrap();

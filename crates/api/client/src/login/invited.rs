@@ -70,7 +70,9 @@ pub(super) async fn accept(
         Some(cluster),
     )?;
     stored.write_authorities(&authorities)?;
-    let lines = bazel_lines(&server, &stored, permissions)?;
+    let own = file.iter().flat_map(UserFile::text_around_block).collect::<String>();
+    let lines =
+        bazel_lines(&server, &stored, permissions)?.text(&bbb_textfile::bazelrc_lines(&own));
     Ok(match file {
         Some(file) => format!("{rights}{}\n", file.with_block(Some(lines)).write()?),
         None => format!(
@@ -93,7 +95,7 @@ fn bazel_lines(
     server: &ServerArgs,
     stored: &StoredCredentials,
     ClientPermissions { executes, uploads, sends_events, web_ui }: ClientPermissions,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<BazelLines> {
     let (host, origin) = server.host_and_origin()?;
     let program = env::current_exe().context("cannot find the path of this program")?;
     let helper = format!("--credential_helper={host}={}", quoted(&program)?);
@@ -102,17 +104,19 @@ fn bazel_lines(
     for (flag, path) in server.tls.client_files().chain(authorities.map(|it| ("certificate", it))) {
         connection.push(format!("--tls_{flag}={}", quoted(&std::path::absolute(path)?)?));
     }
-    let lines = BazelLines {
+    Ok(BazelLines {
         server: server.address()?.to_string(),
         web_ui: web_ui.map(|url| if url.is_empty() { origin } else { url }),
         executes,
         uploads,
         sends_events,
-        is_ci_job: ci_job::id().is_some() || variable("CI").is_some_and(|it| it != "false"),
+        // Under the policy of `init`, only CI uploads.
+        is_ci_job: uploads
+            || ci_job::id().is_some()
+            || variable("CI").is_some_and(|it| it != "false"),
         jobs: JOBS,
         connection,
-    };
-    Ok(lines.text())
+    })
 }
 
 /// A shell leaves the `~` in `--bazelrc=~/FILE` as it is.

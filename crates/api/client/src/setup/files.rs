@@ -75,7 +75,7 @@ impl UserFile {
     }
 
     /// The text before the block and after it.
-    pub(super) fn text_around_block(&self) -> [String; 2] {
+    pub(crate) fn text_around_block(&self) -> [String; 2] {
         let block = self.block.clone().unwrap_or(self.bytes.len()..self.bytes.len());
         [&self.bytes[..block.start], &self.bytes[block.end..]].map(bbb_textfile::decode)
     }
@@ -147,7 +147,13 @@ impl FileEdit<'_> {
         let newline = if first_line.ends_with(b"\r") { "\r\n" } else { "\n" };
         let lines = self.block.replace('\n', newline);
         if let Some(block) = &self.file.block {
-            return [&old[..block.start], lines.as_bytes(), &old[block.end..]].concat();
+            let (mut before, after) = (&old[..block.start], &old[block.end..]);
+            // A block that goes takes the blank line before it along, unless text follows directly.
+            let is_apart = after.is_empty() || after.starts_with(newline.as_bytes());
+            if lines.is_empty() && is_apart && before.ends_with(newline.repeat(2).as_bytes()) {
+                before = &before[..before.len() - newline.len()];
+            }
+            return [before, lines.as_bytes(), after].concat();
         }
         let is_bazelrc = Path::new(&self.file.name).ends_with(BAZELRC);
         if let Some(start) = trailing_imports(old).filter(|_| is_bazelrc) {

@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bbb_textfile::Assignment;
 use serde::{Deserialize, Serialize};
 
 use super::machines::{self, MachineList};
@@ -154,22 +155,37 @@ impl Folder {
         if let Some(certificate) = &self.renewed {
             self.write(CERTIFICATE, certificate)?;
         }
+        self.follow_move()?;
         if !self.dir.join(METRICS_TOKEN).exists() {
             self.write(METRICS_TOKEN, "")?;
         }
         for (name, text) in self.derived_files()? {
-            if self.own_version(name, &text).is_none() {
+            let has_content = name == UNIT || !self.machines.0.is_empty();
+            if has_content && self.own_version(name, &text).is_none() {
                 self.write(name, &text)?;
             }
         }
         Ok(())
     }
 
+    /// Corrects the path of the CA in `admin.env` after the folder has moved.
+    fn follow_move(&self) -> anyhow::Result<()> {
+        let text = read_text(self.dir.join(ADMIN_FILE)).unwrap_or_default();
+        let old = bbb_textfile::assignments(&text).find(|it| it.name == "BBB_TLS_CERTIFICATE");
+        let old =
+            old.and_then(|it| it.value).filter(|it| it.ends_with(CA) && !Path::new(it).exists());
+        let new = std::path::absolute(self.dir.join(CA))?;
+        old.map_or(Ok(()), |old| self.write(ADMIN_FILE, &text.replace(old, &new.to_string_lossy())))
+    }
+
     /// The unit comes first.
     fn derived_files(&self) -> anyhow::Result<Vec<(&'static str, String)>> {
         let hosts = self.machines.0.iter().map(|machine| machine.host.clone()).collect();
         let tls_name = self.client_host().filter(|_| self.has_own_ca());
-        Site { flags: &self.flags, needs: &self.needs, hosts, tls_name }.files()
+        let of_nodes = ["tls_cert", "tls_key"].into_iter().filter_map(|name| self.files.get(name));
+        let certificate_and_key = of_nodes.map(|bytes| bbb_textfile::decode(bytes)).collect();
+        Site { flags: &self.flags, needs: &self.needs, hosts, tls_name, certificate_and_key }
+            .files()
     }
 
     /// The text of a derived file that the user has taken over. Release 0.5.0 wrote no mark, so its
@@ -227,6 +243,16 @@ fn read_flags(path: &Path) -> anyhow::Result<Flags> {
     let CommandLine::Node(flags) = flags::parse_in(words, &Environment::new())? else {
         anyhow::bail!("{} has no settings of a node", path.display());
     };
+    let text = read_text(path).unwrap_or_default();
+    let lines = Vec::from_iter(text.lines());
+    for Assignment { line, value, .. } in bbb_textfile::assignments(&text) {
+        let is_quoted = lines[line - 1].trim_end().ends_with(['\'', '"']);
+        anyhow::ensure!(
+            is_quoted || !value.is_some_and(|it| it.contains(" #") || it.contains("\t#")),
+            "{}, line {line}: the comment would be a part of the value; put it on a line of its own",
+            path.display()
+        );
+    }
     if let Some(name) = flags.sources.variables.keys().find(|name| name.starts_with("BBB_")) {
         anyhow::bail!(
             "{}: {name} is for an external worker, but deploy installs nodes",

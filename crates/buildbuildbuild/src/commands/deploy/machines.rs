@@ -4,8 +4,8 @@
 use std::{fmt, str::FromStr};
 
 pub(super) const FILE: &str = "machines";
-const HEADER: &str =
-    "# The machines of the cluster, as ssh names them. =SLOTS replaces BBB_WORKER_SLOTS for one.\n";
+const HEADER: &str = "# The machines of the cluster, as ssh names them. =SLOTS replaces BBB_WORKER_SLOTS for one.\n\
+     # To take a machine out, run deploy --remove HOST.\n";
 
 /// A machine of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

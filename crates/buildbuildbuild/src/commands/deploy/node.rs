@@ -76,6 +76,7 @@ impl Node {
         let output = self.host.step("check", &arguments).await?;
         let output =
             output.replace(&format!("{STAGE}/check.env"), &folder.settings_file.to_string_lossy());
+        let output = output.replace(&format!("{STAGE}/files/"), "the file of ");
         let (version, report) = output.split_once('\n').unwrap_or_default();
         let (health, others): (Vec<_>, Vec<_>) =
             findings(report)?.into_iter().partition(|it| it.check == "health");

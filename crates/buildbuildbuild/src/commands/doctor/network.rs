@@ -227,7 +227,7 @@ fn report_peer(
             return check.warning(format!("cannot connect to {peer}: {error}"), consequence, fix);
         }
         PeerProbe::HandshakeFailed(why) => {
-            let fix = "Give both the same --bucket, --cluster_name and --secret_key.";
+            let fix = "Give both the same --bucket, --cluster_name and --secret_key. To change the key, see docs/how-to/rotate-keys.md.";
             return check.error(format!("{peer} {why}"), consequence, fix);
         }
         PeerProbe::Trusted(page) => page,

@@ -40,5 +40,6 @@ pub(super) fn lines(clients: &Clients<'_>, token: Option<&str>) -> String {
     let may_lack_ca = settings.tls.is_some() && clients.private_ca.is_none();
     let hint =
         if may_lack_ca { "\n# With a private CA: build --tls_certificate=FILE\n" } else { "" };
-    lines.text() + hint
+    let workspace = bbb_client::read_bazelrc(".bazelrc".as_ref()).unwrap_or_default();
+    lines.text(&workspace) + hint
 }

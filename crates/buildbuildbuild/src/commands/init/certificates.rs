@@ -88,6 +88,11 @@ pub(super) fn renew(
         report += "It is from a new CA, so each client needs a new invitation or the new ca.pem.\n";
         files.to_vec()
     } else {
+        anyhow::ensure!(
+            dir.join(CA_KEY).exists(),
+            "{} lacks {CA_KEY}; put it back, or add --new_ca if it is lost",
+            dir.display()
+        );
         vec![(CERTIFICATE, reissue(dir, names)?)]
     };
     for (name, text) in files {

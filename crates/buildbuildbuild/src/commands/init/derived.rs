@@ -17,6 +17,8 @@ pub(crate) const METRICS_TOKEN: &str = "metrics.token";
 pub(crate) const MARK: &str =
     "# deploy rewrites this file. To keep your own changes, remove this line.";
 
+const HAPROXY_KEYS: &str = "haproxy.pem";
+
 const ALERTS: &str = include_str!("../../../../../monitoring/alerts.yml");
 const HAPROXY: &str = include_str!("../../../../../packaging/proxies/haproxy.cfg");
 const NGINX: &str = include_str!("../../../../../packaging/proxies/nginx.conf");
@@ -29,6 +31,8 @@ pub(crate) struct Site<'a> {
     pub(crate) hosts: Vec<String>,
     /// A name in the nodes' certificate, if that is from the folder's CA.
     pub(crate) tls_name: Option<&'a str>,
+    /// That certificate followed by its key, as HAProxy needs them.
+    pub(crate) certificate_and_key: String,
 }
 
 impl Site<'_> {
@@ -43,7 +47,9 @@ impl Site<'_> {
         // A balancer that ends TLS would hide the clients' certificates from the nodes.
         let is_balanced = self.flags.bucket.is_some() && self.flags.tls_client_ca.is_none();
         if let Some(name) = self.tls_name.filter(|_| is_balanced) {
-            files.extend([("haproxy.cfg", self.haproxy(name)), ("nginx.conf", self.nginx(name))]);
+            files.push(("haproxy.cfg", self.haproxy(name)));
+            files.push((HAPROXY_KEYS, self.certificate_and_key.clone()));
+            files.push(("nginx.conf", self.nginx(name)));
         }
         for (_, text) in &mut files {
             text.insert_str(0, &format!("{MARK}\n"));
@@ -74,9 +80,9 @@ impl Site<'_> {
     }
 
     fn haproxy(&self, tls_name: &str) -> String {
-        let paths = "global\n    # Paths are relative to this file.\n    default-path config\n    \
-                     ssl-load-extra-del-ext\n";
+        let paths = "global\n    # Paths are relative to this file.\n    default-path config\n";
         let text = self.proxy(HAPROXY, tls_name).replace("global\n", paths);
+        let text = text.replace(&format!("crt {CERTIFICATE}"), &format!("crt {HAPROXY_KEYS}"));
         let text = text.replace(":443", &format!(":{}", self.needs.port));
         let text = text.replace("    default-server ", "    default-server init-addr libc,none ");
         format!("# For HAProxy 2.6 or newer: haproxy -f haproxy.cfg\n{text}")
