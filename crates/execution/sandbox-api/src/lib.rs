@@ -4,6 +4,7 @@
 //! - [`Sandbox::run`] runs one [`Request`] and returns its [`Exit`]. Dropping the future kills the
 //!   action.
 //! - [`Sandbox::spawn`] starts a command that answers many requests over its stdin and stdout.
+//! - [`Sandbox::open_session`] makes a sandbox that runs one command after another.
 //! - [`Sandbox::features`] has the [`Capabilities`], by which a worker decides which actions it
 //!   accepts.
 //! - [`ExecRootView`] reads an exec root after the action, without following symlinks out of it,
@@ -23,6 +24,7 @@ pub mod program;
 pub mod removal;
 mod request;
 pub mod serde_paths;
+mod session;
 mod spawned;
 pub mod streams;
 mod view;
@@ -41,6 +43,7 @@ pub use request::{
     Limits, LoopbackPort, Network, Request, SkippedMounts, Staging, TopLayer, UNIQUE_MOUNT_POINT,
     User, below_exec_root, is_normal_path, is_valid_mount_point,
 };
+pub use session::Session;
 pub use spawned::{Control, OpenFolders, Process, Spawned, UsageSample};
 pub use view::{ExecRootEntry, ExecRootView, FileKind, Origin, ViewError};
 
@@ -73,6 +76,15 @@ pub trait Sandbox: Send + Sync {
     /// sandbox lacks [`Capabilities::suspends_commands`]. [`Process::wait`] reports all later
     /// failures.
     async fn spawn(&self, request: Request) -> Result<Spawned, Error>;
+
+    /// Sets up the sandbox of `request`, but does not run its command. It has no timeout and no top
+    /// layer.
+    ///
+    /// # Errors
+    /// If the request is invalid, or the sandbox has no namespaces or cannot be set up.
+    async fn open_session(&self, _request: Request) -> Result<Box<dyn Session>, Error> {
+        Err(Error::Invalid("a session requires namespaces".into()))
+    }
 
     /// Why commands cannot have [`Network::Bridge`], as a lowercase message. `None` if they can.
     async fn bridge_refusal(&self) -> Option<String> {

@@ -78,8 +78,8 @@ pub struct Request {
     pub secrets: Vec<String>,
     /// The command's network access.
     pub network: Network,
-    /// A port in the command's network that the caller serves. Only for [`crate::Sandbox::run`]
-    /// with namespaces.
+    /// A port in the command's network that the caller serves. Needs namespaces, and is not
+    /// for [`crate::Sandbox::spawn`].
     pub loopback_port: Option<LoopbackPort>,
     /// Writable folders that outlive the command. Require namespaces.
     pub caches: Vec<CacheMount>,
@@ -205,8 +205,8 @@ pub fn is_normal_path(path: &Path, is_absolute: bool) -> bool {
 pub enum Network {
     /// Only a loopback interface of its own.
     Loopback,
-    /// A private network namespace with outbound access to whatever the host reaches. Only for
-    /// [`crate::Sandbox::run`], and only if [`crate::Sandbox::bridge_refusal`] returns `None`.
+    /// A private network namespace with outbound access to whatever the host reaches. Not for
+    /// [`crate::Sandbox::spawn`], and only if [`crate::Sandbox::bridge_refusal`] returns `None`.
     Bridge,
     /// The host's network namespace.
     Host,

@@ -79,7 +79,8 @@ pub struct UsageSample {
     pub system: Duration,
     /// The resident sets of its processes now.
     pub resident_bytes: u64,
-    /// Whether the kernel may have killed one of its processes for lack of memory.
+    /// Whether the kernel may have killed one of its processes for lack of memory, or its bridge
+    /// network has ended.
     pub has_lost_process: bool,
 }
 

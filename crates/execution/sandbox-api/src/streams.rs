@@ -53,6 +53,7 @@ pub enum Truncation {
 }
 
 /// The read ends of the pipes, with the files that they are copied to.
+#[derive(Default)]
 pub struct Streams {
     streams: Vec<Stream>,
     buffer: Vec<u8>,
@@ -95,6 +96,17 @@ impl Streams {
     ) -> Result<(Self, Stdio), OpenStreamError> {
         let (streams, Stdio { stderr, .. }) = Self::open(stderr, stderr, limit_bytes)?;
         Ok((streams, Stdio { stdin: Some(stdin), stdout, stderr }))
+    }
+
+    /// Like [`Streams::open`], for stdout and stderr that are open for appending.
+    ///
+    /// # Errors
+    /// If one is no regular file, or a pipe cannot be created.
+    pub fn of_files(files: [File; 2], limit_bytes: Option<u64>) -> io::Result<(Self, Stdio)> {
+        let [stdout, stderr] = files.map(|file| Stream::of(file, limit_bytes.unwrap_or(u64::MAX)));
+        let ((first, stdout), (second, stderr)) = (stdout?, stderr?);
+        let streams = Self { streams: vec![first, second], ..Self::default() };
+        Ok((streams, Stdio { stdin: None, stdout, stderr }))
     }
 
     /// Keeps `secrets` out of the files. Call it before the first copy.
@@ -155,6 +167,10 @@ impl Stream {
                 (OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::NONBLOCK).bits().cast_signed(),
             )
             .open(path)?;
+        Self::of(file, limit_bytes)
+    }
+
+    fn of(file: File, limit_bytes: u64) -> io::Result<(Self, OwnedFd)> {
         let metadata = file.metadata()?;
         if !metadata.is_file() {
             return Err(io::ErrorKind::InvalidInput.into());

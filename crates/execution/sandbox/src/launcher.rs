@@ -44,6 +44,7 @@ mod pid_limit;
 mod process_tree;
 mod remount;
 mod seccomp;
+mod session;
 mod syscalls;
 mod template;
 mod top_layer;

@@ -44,6 +44,7 @@ pub mod launcher;
 mod linux_sandbox;
 mod message;
 mod process;
+mod session;
 mod setup_error;
 mod sys;
 mod trial;

@@ -15,12 +15,14 @@ use crate::connection::LauncherConnection;
 use crate::hidden::{HiddenPaths, HidingPlan};
 use crate::init_socket::InitSocket;
 use crate::launcher;
-use crate::message::{Call, Features, LaunchRequest, Settings};
+use crate::message::{Call, Features, LaunchKind, LaunchRequest, Settings};
 use crate::process::{self, Submitted};
+use crate::session::LinuxSession;
 use crate::trial::Trial;
 use crate::validation::{is_in_read_only_folder, validate, validate_features};
 use crate::wire;
 use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_normal_path};
+use crate::{Control as _, Session, control::ControlSocket};
 use crate::{Enforced, Enforcement, HostUser, SYSTEM_FOLDERS, SandboxFeatures, TOPOLOGY_FOLDERS};
 use crate::{Error, StartError};
 use crate::{Exit, Network, Request, Staging, Status, TopLayer};
@@ -223,10 +225,31 @@ impl LinuxSandbox {
     /// Submits `request`, and serves its bridge network (`slirp4netns`) and its top layer (FUSE)
     /// until its command has ended.
     async fn run_to_end(&self, request: Request, trial: Option<Trial>) -> Result<Submitted, Error> {
+        let (mut process, mut bridge) = self.launch(request, trial, None).await?;
+        if let Some(bridge) = &mut bridge {
+            tokio::select! {
+                _ = process.wait_unchecked() => {}
+                () = bridge.read_stderr() => {}
+            }
+        }
+        match process.wait_unchecked().await {
+            Ok(_) => Ok(process),
+            Err(error) => Err(with_bridge_error(error, bridge).await),
+        }
+    }
+
+    /// Submits `request`, and takes the descriptors that its init sends. With the socket `control`,
+    /// the sandbox is a session.
+    async fn launch(
+        &self,
+        request: Request,
+        trial: Option<Trial>,
+        control: Option<OwnedFd>,
+    ) -> Result<(Submitted, Option<Bridge>), Error> {
         let layer_failed = |source| Error::Setup { what: "serve the FUSE layer".into(), source };
-        let bridge_failed = |source| Error::Setup { what: "start a bridge network".into(), source };
         let port_failed = |source| Error::Setup { what: "open a loopback port".into(), source };
-        let mut passed = Vec::new();
+        let kind = if control.is_some() { LaunchKind::Session } else { LaunchKind::Run };
+        let mut passed = Vec::from_iter(control);
         let mut open =
             |is_needed: bool| is_needed.then(|| InitSocket::open(&mut passed)).transpose();
         let layer =
@@ -234,7 +257,7 @@ impl LinuxSandbox {
         let bridge_socket = open(request.network == Network::Bridge).map_err(bridge_failed)?;
         let port = request.loopback_port.clone();
         let port = open(port.is_some()).map_err(port_failed)?.zip(port);
-        let mut process = self.submit(request, trial, passed, /* has_pipes */ false).await?;
+        let process = self.submit(request, trial, passed, kind).await?;
         let mut bridge = None;
         if let Some(socket) = bridge_socket {
             bridge = Bridge::start(socket).await.map_err(bridge_failed)?;
@@ -250,19 +273,7 @@ impl LinuxSandbox {
         {
             layer.serve(device).map_err(layer_failed)?;
         }
-        if let Some(bridge) = &mut bridge {
-            tokio::select! {
-                _ = process.wait_unchecked() => {}
-                () = bridge.read_stderr() => {}
-            }
-        }
-        match (process.wait_unchecked().await, bridge) {
-            (Ok(_), _) => Ok(process),
-            (Err(error), Some(bridge)) => {
-                Err(bridge.startup_error().await.map_or(error, bridge_failed))
-            }
-            (Err(error), None) => Err(error),
-        }
+        Ok((process, bridge))
     }
 
     /// Sends `request` to the launcher. `passed` are its pipes, or else the sockets for its top
@@ -272,9 +283,9 @@ impl LinuxSandbox {
         mut request: Request,
         trial: Option<Trial>,
         passed: Vec<OwnedFd>,
-        has_pipes: bool,
+        kind: LaunchKind,
     ) -> Result<Submitted, Error> {
-        if has_pipes {
+        if kind == LaunchKind::Spawn {
             // The caller's path is unused and need not be valid.
             request.stdout.clone_from(&request.stderr);
         }
@@ -292,7 +303,7 @@ impl LinuxSandbox {
         let guard = request.guard.take();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame =
-            wire::to_frame(&Call::Run(Box::new(LaunchRequest::new(id, request, trial, has_pipes))))
+            wire::to_frame(&Call::Run(Box::new(LaunchRequest::new(id, request, trial, kind))))
                 .map_err(|_| {
                     Error::Invalid("arguments, environment and paths are too long".into())
                 })?;
@@ -345,8 +356,23 @@ impl Sandbox for LinuxSandbox {
         let (stdin, stdout, control, pipes) = process::open_pipes().map_err(|source| {
             Error::Setup { what: "create pipes to the command".into(), source }
         })?;
-        let process = self.submit(request, None, pipes.into(), /* has_pipes */ true).await?;
+        let process = self.submit(request, None, pipes.into(), LaunchKind::Spawn).await?;
         Ok(Spawned { stdin, stdout, control: Box::new(control), process: Box::new(process) })
+    }
+
+    async fn open_session(&self, request: Request) -> Result<Box<dyn Session>, Error> {
+        if request.top_layer.is_some() || self.features.mode == Mode::None {
+            return Err(Error::Invalid("a session requires namespaces, and no top layer".into()));
+        }
+        let (mut control, theirs) = ControlSocket::pair()
+            .map_err(|source| Error::Setup { what: "create a control socket".into(), source })?;
+        let (mut process, bridge) = self.launch(request, None, Some(theirs)).await?;
+        // The init answers once the sandbox is set up.
+        if let Err(lost) = control.measure().await {
+            let error = process.wait_unchecked().await.err().unwrap_or(lost);
+            return Err(with_bridge_error(error, bridge).await);
+        }
+        Ok(Box::new(LinuxSession { control, end: None, bridge, _process: process }))
     }
 
     async fn bridge_refusal(&self) -> Option<String> {
@@ -367,6 +393,18 @@ impl Sandbox for LinuxSandbox {
 
     fn features(&self) -> &SandboxFeatures {
         &self.features
+    }
+}
+
+fn bridge_failed(source: std::io::Error) -> Error {
+    Error::Setup { what: "start a bridge network".into(), source }
+}
+
+/// The error that `bridge` has printed, which explains more than that of the sandbox.
+async fn with_bridge_error(error: Error, bridge: Option<Bridge>) -> Error {
+    match bridge {
+        Some(bridge) => bridge.startup_error().await.map_or(error, bridge_failed),
+        None => error,
     }
 }
 

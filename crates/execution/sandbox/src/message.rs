@@ -86,6 +86,9 @@ pub(crate) struct LaunchRequest {
     /// Whether a socket comes with the frame instead, on which the init sends the device of the top
     /// layer.
     pub(crate) has_top_layer: bool,
+    /// Whether a socket for [`ControlCall`]s comes first instead. The init then runs the commands
+    /// that it gets there, and not `arguments`.
+    pub(crate) is_session: bool,
     pub(crate) watches_links_and_renames: bool,
     /// For a bridge network, a further socket comes with the frame, on which the init sends its
     /// namespaces.
@@ -100,20 +103,12 @@ pub(crate) struct LaunchRequest {
 }
 
 impl LaunchRequest {
-    pub(crate) fn new(
-        id: u64,
-        mut request: Request,
-        trial: Option<Trial>,
-        has_pipes: bool,
-    ) -> Self {
-        if !request.environment.iter().any(|(name, _)| name == "PATH") {
-            request.environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
-        }
+    pub(crate) fn new(id: u64, request: Request, trial: Option<Trial>, kind: LaunchKind) -> Self {
         Self {
             id,
             trial,
             arguments: request.arguments,
-            environment: request.environment,
+            environment: environment_with_path(request.environment),
             root: request.root,
             mount_point: request.mount_point,
             image: request.image,
@@ -124,7 +119,8 @@ impl LaunchRequest {
             temporary: request.temporary,
             stdout: request.stdout,
             stderr: request.stderr,
-            has_pipes,
+            has_pipes: kind == LaunchKind::Spawn,
+            is_session: kind == LaunchKind::Session,
             has_top_layer: request.top_layer.is_some(),
             watches_links_and_renames: request.watches_links_and_renames,
             network: request.network,
@@ -136,6 +132,24 @@ impl LaunchRequest {
             limits: request.limits,
         }
     }
+}
+
+/// The method of [`crate::Sandbox`] that a launch is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LaunchKind {
+    Run,
+    Spawn,
+    Session,
+}
+
+/// Adds [`DEFAULT_SEARCH_PATH`] to an environment without a `PATH`.
+pub(crate) fn environment_with_path(
+    mut environment: Vec<(OsString, OsString)>,
+) -> Vec<(OsString, OsString)> {
+    if !environment.iter().any(|(name, _)| name == "PATH") {
+        environment.push(("PATH".into(), DEFAULT_SEARCH_PATH.into()));
+    }
+    environment
 }
 
 /// The command's ends of two pipes to the node, and the init's end of a socket for
@@ -164,6 +178,34 @@ pub(crate) enum ControlCall {
     Measure,
     /// Answered with an `Option<u64>`.
     IdleContextSwitches,
+    /// Only in a session. It is followed by one byte with three descriptors: the files for stdout
+    /// and stderr, and the socket on which the init answers with a [`CommandEnd`].
+    Start(Box<SessionCommand>),
+    /// Only in a session, and not answered.
+    Interrupt,
+}
+
+/// A command of a session. [`Request`] documents the fields.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SessionCommand {
+    pub(crate) arguments: Vec<OsString>,
+    pub(crate) environment: Vec<(OsString, OsString)>,
+    /// Absolute, as the command sees it.
+    #[serde(with = "wire::path")]
+    pub(crate) working_directory: PathBuf,
+    pub(crate) secrets: Vec<String>,
+    pub(crate) stream_bytes: Option<u64>,
+}
+
+/// How a command of a session has ended.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum CommandEnd {
+    /// With this status of `wait(2)`.
+    Exited(i32),
+    /// Starting it has failed with this error number.
+    NotStarted(i32),
+    /// Storing stdout or stderr has failed with this error number.
+    LostOutput(i32),
 }
 
 /// A message from the node to the launcher.

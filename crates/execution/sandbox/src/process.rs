@@ -119,13 +119,17 @@ fn check_machine_faults(exit_report: &ExitReport) -> Result<(), Error> {
     }
 }
 
+pub(crate) fn to_status(wait_status: i32) -> Status {
+    if libc::WIFSIGNALED(wait_status) {
+        Status::Signaled(libc::WTERMSIG(wait_status))
+    } else {
+        Status::Exited(libc::WEXITSTATUS(wait_status))
+    }
+}
+
 fn to_exit(exit_report: &ExitReport) -> Exit {
-    let status = match exit_report.wait_status {
-        status if libc::WIFSIGNALED(status) => Status::Signaled(libc::WTERMSIG(status)),
-        status => Status::Exited(libc::WEXITSTATUS(status)),
-    };
     Exit {
-        status,
+        status: to_status(exit_report.wait_status),
         timed_out: exit_report.timed_out,
         out_of_memory: exit_report.oom_kill == Some(OomKill::OwnLimit),
         overlay_effect: exit_report.overlay_effect,

@@ -17,6 +17,8 @@ use crate::{Network, descriptors, wire};
 pub(crate) struct PassedDescriptors {
     /// The stdin and stdout of a spawned command.
     pub(super) pipes: Option<Pipes>,
+    /// The control socket of a session.
+    pub(super) session_socket: Option<OwnedFd>,
     /// The socket on which the init sends the node the `/dev/fuse` of the action's input layer.
     pub(super) layer_socket: Option<OwnedFd>,
     /// The socket on which the init sends the namespaces that `slirp4netns` is to connect.
@@ -70,7 +72,12 @@ impl CallReader {
     ) -> Result<PassedDescriptors, SetupError> {
         let has_bridge = launch.network == Network::Bridge;
         let has_port = launch.loopback_port.is_some();
-        if !(launch.has_pipes || launch.has_top_layer || has_bridge || has_port) {
+        if !(launch.has_pipes
+            || launch.is_session
+            || launch.has_top_layer
+            || has_bridge
+            || has_port)
+        {
             return Ok(PassedDescriptors::default());
         }
         let mut received = self.descriptors.pop_front().unwrap_or_default().into_iter();
@@ -85,6 +92,7 @@ impl CallReader {
         }
         Ok(PassedDescriptors {
             pipes: None,
+            session_socket: launch.is_session.then(&mut next).transpose()?,
             layer_socket: launch.has_top_layer.then(&mut next).transpose()?,
             bridge_socket: has_bridge.then(&mut next).transpose()?,
             port_socket: has_port.then(&mut next).transpose()?,

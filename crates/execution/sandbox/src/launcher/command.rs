@@ -13,6 +13,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions};
@@ -53,7 +54,7 @@ pub(crate) struct Command {
     stdin: OwnedFd,
     stdout: OwnedFd,
     stderr: OwnedFd,
-    policy: SandboxPolicy,
+    policy: Rc<SandboxPolicy>,
     /// Set by the child if it failed because of the machine; otherwise 0.
     setup_errno: AtomicI32,
 }
@@ -98,7 +99,7 @@ impl Command {
         environment: Vec<(OsString, OsString)>,
         working_directory: PathBuf,
         Stdio { stdin, stdout, stderr }: Stdio,
-        policy: SandboxPolicy,
+        policy: Rc<SandboxPolicy>,
     ) -> Result<Self, SetupError> {
         let name = arguments.first().cloned().unwrap_or_default();
         let candidates = candidates(&name, &environment).during(SetupStep::Spawn)?;
@@ -124,6 +125,19 @@ impl Command {
             policy,
             setup_errno: AtomicI32::new(0),
         })
+    }
+
+    /// Becomes another command with the same policy.
+    pub(crate) fn replace(
+        &mut self,
+        arguments: Vec<OsString>,
+        environment: Vec<(OsString, OsString)>,
+        working_directory: PathBuf,
+        stdio: Stdio,
+    ) -> Result<(), SetupError> {
+        let policy = Rc::clone(&self.policy);
+        *self = Self::new(None, arguments, environment, working_directory, stdio, policy)?;
+        Ok(())
     }
 
     /// The command's cgroup.

@@ -17,15 +17,21 @@ use crate::{sys, wire};
 const TICK: Duration = Duration::from_millis(10);
 const INIT_PID: u32 = 1;
 
+/// The next call. `None` if the node has closed the socket.
+pub(super) fn read_call(socket: &mut UnixStream) -> Option<ControlCall> {
+    wire::from_body(&wire::read_body(socket).ok()??).ok()
+}
+
 /// Answers one call. Returns false if the node has closed the socket. `has_lost_process` tells
 /// whether the OOM killer may have hit the command.
-pub(super) fn handle_call(
+pub(super) fn answer(
     socket: &mut UnixStream,
+    call: &ControlCall,
     has_lost_process: impl FnOnce() -> bool,
 ) -> bool {
-    let Ok(Some(body)) = wire::read_body(socket) else { return false };
-    let Ok(call) = wire::from_body(&body) else { return false };
     let reply = match call {
+        // `session` handles these.
+        ControlCall::Start(_) | ControlCall::Interrupt => return false,
         ControlCall::Suspend => {
             sys::signal_all_processes(libc::SIGSTOP);
             let mut open = OpenFolders::default();

@@ -28,7 +28,7 @@ use super::overlay_watch::OverlayWatch;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
 use super::top_layer::MountedLayer;
-use super::{SharedState, bridge, control, mounts, network};
+use super::{SharedState, bridge, control, mounts, network, session};
 use crate::message::{ExitReport, LaunchRequest, Pipes, Report};
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 use crate::streams::{Stdio, Streams, Truncation};
@@ -66,7 +66,8 @@ pub(crate) fn run(
     reports: &PipeWriter,
 ) -> ! {
     let id = launch.id;
-    let outcome = prepare(launch, shared, resources).and_then(|it| supervise(it, shared));
+    let serve = if launch.is_session { serve_session } else { supervise };
+    let outcome = prepare(launch, shared, resources).and_then(|it| serve(it, shared));
     let report = match outcome {
         Ok(Some(exit_report)) => Report::Ended { id, exit_report: Box::new(exit_report) },
         // The execution was cancelled. The launcher reports `Gone` when it reaps this init.
@@ -126,6 +127,7 @@ fn prepare(
     let split = |Pipes { stdin, stdout, control }| ((stdin, stdout), control);
     let Resources { network, inner, pid_max, mut passed, .. } = resources;
     let (pipes, socket) = passed.pipes.take().map(split).unzip();
+    let socket = socket.or(passed.session_socket.take());
     let (mut streams, stdio) = open_streams(&launch, shared.template.as_ref(), pipes)?;
     streams.mask(&launch.secrets);
     let watched_upper = open_watched_upper(&launch, shared.template.as_ref())?;
@@ -153,8 +155,14 @@ fn prepare(
         filter,
     };
     // `launch.trial` is a self-test of the sandbox, which runs instead of a program.
-    let command =
-        Command::new(launch.trial, launch.arguments, launch.environment, folder, stdio, policy)?;
+    let command = Command::new(
+        launch.trial,
+        launch.arguments,
+        launch.environment,
+        folder,
+        stdio,
+        policy.into(),
+    )?;
     // A control call signals every process that it can see, so it needs a pid namespace.
     let control = socket.filter(|_| shared.template.is_some()).map(UnixStream::from);
     Ok(PreparedSandbox {
@@ -294,8 +302,11 @@ fn supervise(
             WaitOutcome::TimedOut if until != deadline => {}
             WaitOutcome::ControlCall => {
                 // Answers the call, and drops the socket if the node has closed it.
-                control
-                    .take_if(|it| !control::handle_call(it, || kills.oom_kill(cgroup).is_some()));
+                control.take_if(|it| {
+                    let has_lost_process = || kills.oom_kill(cgroup).is_some();
+                    !control::read_call(it)
+                        .is_some_and(|call| control::answer(it, &call, has_lost_process))
+                });
             }
             outcome => break outcome,
         }
@@ -336,6 +347,20 @@ fn supervise(
         None => {}
     }
     Ok(Some(exit_report))
+}
+
+/// Runs the commands of a session until the node ends it. The kernel then kills all processes.
+fn serve_session(
+    PreparedSandbox { command, control, bridge, .. }: PreparedSandbox,
+    shared: &SharedState,
+) -> Result<Option<ExitReport>, SetupError> {
+    let Some(socket) = control else { return Ok(None) };
+    let kills = KillWatch::start(shared.node_oom_kills.as_ref(), /* has_pid_namespace */ true);
+    let has_lost_process = |command: &Command| {
+        kills.oom_kill(command.cgroup()).is_some()
+            || bridge.as_ref().is_some_and(bridge::Connection::is_lost)
+    };
+    session::serve(command, socket, has_lost_process).map(|()| None)
 }
 
 /// Sends SIGTERM to all processes, and waits up to `grace` for the last of them to exit.

@@ -107,7 +107,7 @@ impl ProcessTree {
 
     /// Sleeps until there is output, a signal or a call, for at most `timeout`. Returns the signal,
     /// and whether there is a call.
-    fn next_event(
+    pub(super) fn next_event(
         &mut self,
         streams: &Streams,
         control: Option<BorrowedFd<'_>>,

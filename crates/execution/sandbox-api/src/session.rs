@@ -1,0 +1,37 @@
+//! [`Session`]: a sandbox that outlives its commands, as the runners of the subcommand `run` need.
+
+use bbb_dyn_async::dyn_async;
+
+use crate::{Control, Error, Request, Status};
+
+/// A sandbox that runs one command after another. The processes that a command leaves behind stay.
+/// Dropping the session kills them all in the background; [`Request::guard`] is dropped when that
+/// is done.
+///
+/// After an error, drop the session.
+#[dyn_async]
+pub trait Session: Send + Sync {
+    /// Starts a command, with the arguments, environment, working directory, stdout, stderr and
+    /// secrets of `request`. The earlier command must have ended. Not cancel-safe.
+    ///
+    /// # Errors
+    /// If the request is invalid, or the sandbox has ended.
+    async fn start(&mut self, request: &Request) -> Result<(), Error>;
+
+    /// Waits until the command's first process has exited, and its output is in the files.
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// If the command could not start, its output was lost, or the sandbox has ended.
+    async fn wait(&mut self) -> Result<Status, Error>;
+
+    /// Sends SIGINT to the command's process group, as Ctrl-C does. What remains of the group is
+    /// killed when the first process exits. Not cancel-safe.
+    ///
+    /// # Errors
+    /// If the sandbox has ended.
+    async fn interrupt(&mut self) -> Result<(), Error>;
+
+    /// Stops, continues and measures all processes of the sandbox.
+    fn control(&mut self) -> &mut dyn Control;
+}

@@ -1,0 +1,129 @@
+//! The init of a [`Session`](crate::Session): starts each command that the node sends, copies its
+//! output and reports its end. Processes that a command leaves behind stay children of this init.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use rustix::event::{PollFd, PollFlags};
+use rustix::process::{Pid, Signal};
+
+use super::command::Command;
+use super::control;
+use super::process_tree::ProcessTree;
+use crate::message::{CommandEnd, ControlCall, SessionCommand};
+use crate::setup_error::{SetupError, SetupStep, StepContext as _};
+use crate::streams::{Streams, Truncation};
+use crate::{descriptors, sys, wire};
+
+/// The state of a session's init.
+struct SessionInit {
+    /// The latest command. The next one takes over its sandbox policy.
+    command: Command,
+    /// Its `main` is the init itself between commands.
+    tree: ProcessTree,
+    streams: Streams,
+    /// Set while a command runs: the socket for its [`CommandEnd`].
+    end: Option<File>,
+    is_interrupted: bool,
+}
+
+/// Serves `socket` until the node closes it. `has_lost_process` is as for [`control::answer`].
+pub(super) fn serve(
+    command: Command,
+    mut socket: UnixStream,
+    has_lost_process: impl Fn(&Command) -> bool,
+) -> Result<(), SetupError> {
+    let tree = ProcessTree {
+        has_pid_namespace: true,
+        main: Pid::INIT,
+        main_status: None,
+        signals: sys::signal_descriptor()?,
+        overlay_watch: None,
+    };
+    let streams = Streams::default();
+    let mut init = SessionInit { command, tree, streams, end: None, is_interrupted: false };
+    loop {
+        let (_, has_call) = init.tree.next_event(&init.streams, Some(socket.as_fd()), None);
+        init.follow_command();
+        if !has_call {
+            continue;
+        }
+        match control::read_call(&mut socket) {
+            Some(ControlCall::Start(next)) => {
+                let [stdout, stderr, end] = receive_files(&socket).during(SetupStep::ReadSocket)?;
+                init.end = Some(end);
+                if let Err(error) = init.start(*next, [stdout, stderr]) {
+                    init.report(&CommandEnd::NotStarted(error.code()));
+                }
+            }
+            Some(ControlCall::Interrupt) => {
+                init.is_interrupted = true;
+                init.signal_group(Signal::INT);
+            }
+            Some(call)
+                if control::answer(&mut socket, &call, || has_lost_process(&init.command)) => {}
+            _ => return Ok(()),
+        }
+    }
+}
+
+impl SessionInit {
+    fn start(&mut self, next: SessionCommand, files: [File; 2]) -> Result<(), SetupError> {
+        let (streams, stdio) =
+            Streams::of_files(files, next.stream_bytes).during(SetupStep::Spawn)?;
+        self.streams = streams;
+        self.streams.mask(&next.secrets);
+        self.is_interrupted = false;
+        self.command.replace(next.arguments, next.environment, next.working_directory, stdio)?;
+        self.tree.main = self.command.spawn()?;
+        Ok(())
+    }
+
+    /// Copies the output, and reports the command's end once it has come.
+    fn follow_command(&mut self) {
+        self.streams.copy();
+        if self.streams.truncation().is_some() {
+            self.signal_group(Signal::KILL);
+        }
+        self.tree.reap();
+        let Some(wait_status) = self.tree.main_status.take() else { return };
+        if self.is_interrupted {
+            // A compiler that went on would write an output of old sources after the next edit.
+            self.signal_group(Signal::KILL);
+        }
+        self.streams.finish();
+        self.report(&match self.streams.truncation() {
+            None => CommandEnd::Exited(wait_status),
+            Some(Truncation::TooLarge) => CommandEnd::Exited(Signal::XFSZ.as_raw()),
+            Some(Truncation::Failed(errno)) => CommandEnd::LostOutput(errno),
+        });
+    }
+
+    fn report(&mut self, ended: &CommandEnd) {
+        self.tree.main = Pid::INIT;
+        self.streams = Streams::default();
+        if let (Some(mut end), Ok(frame)) = (self.end.take(), wire::to_frame(ended)) {
+            // Fails only if the node no longer waits.
+            let _ = end.write_all(&frame);
+        }
+    }
+
+    fn signal_group(&self, signal: Signal) {
+        if self.tree.main != Pid::INIT {
+            // The group may be empty.
+            let _ = rustix::process::kill_process_group(self.tree.main, signal);
+        }
+    }
+}
+
+/// Waits for the descriptors that follow a [`ControlCall::Start`].
+fn receive_files(socket: &UnixStream) -> io::Result<[File; 3]> {
+    let mut readable = [PollFd::new(socket, PollFlags::IN)];
+    rustix::io::retry_on_intr(|| rustix::event::poll(&mut readable, None))?;
+    let (_, received) = descriptors::receive(socket, &mut [0])?;
+    let received: [OwnedFd; 3] =
+        received.unwrap_or_default().try_into().map_err(|_| rustix::io::Errno::MFILE)?;
+    Ok(received.map(File::from))
+}
