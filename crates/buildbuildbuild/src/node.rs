@@ -17,6 +17,7 @@ mod live_logs;
 mod load;
 pub(crate) mod membership;
 mod memory;
+mod runner_proxy;
 mod sampling;
 pub(crate) mod scheduler_handle;
 pub(crate) mod services;
@@ -44,6 +45,7 @@ use self::{
     load::LoadSources,
     membership::Membership,
     memory::MemorySplit,
+    runner_proxy::RunnerProxy,
     scheduler_handle::SchedulerHandle,
     shutdown::Shutdown,
     summary::{BoundAddresses, Summary, summary},
@@ -71,9 +73,10 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let stores = NodeStores::open(&settings, bound, bucket, memory, &groups).await?;
     settings.remember_node_name();
     let components = Components::start(&settings, &stores, &groups)?;
+    let (proxy, runner_connections) = RunnerProxy::local(&groups.cleaning)?;
     let capabilities = match settings.worker_slots {
         0 => None,
-        _ => Some(worker::start(&settings, &stores, &components, &groups).await?),
+        _ => Some(worker::start(&settings, &stores, &components, proxy, &groups).await?),
     };
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
@@ -99,6 +102,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     .await?;
     load_sources(&stores, scheduler, &health).spawn_sampler(load, &groups.gossip);
     let port = dependencies.port(gate, web_ui_router, client_tls, &groups);
+    let port = port.with_local_clients(runner_connections);
     // `_backlog` keeps the socket open until the exit, so late clients queue and are not refused.
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {

@@ -10,8 +10,13 @@
 
 mod choice;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
+use bbb_digest::InstanceName;
 use bbb_reapi::TICKET_HEADER;
 use bbb_telemetry::Client;
 use http::{HeaderMap, header};
@@ -19,6 +24,7 @@ use http::{HeaderMap, header};
 use crate::{
     Error,
     caller::{Caller, Credential, Interface, KnownHeader},
+    entries::TokenHash,
     header::RequiredHeader,
     identities::Identities,
     identity::Identity,
@@ -31,6 +37,10 @@ use crate::{
 
 /// The name of the cookie that holds a session's token.
 pub const SESSION_COOKIE: &str = "bbb_session";
+
+/// The token of all calls of `run` on a cluster without a policy file. Only this process knows it,
+/// so its worker takes it from here and not from the accepting node.
+pub static LOCAL_RUNNER_TOKEN: LazyLock<String> = LazyLock::new(crate::entries::new_token);
 
 /// Authenticates requests. The [`Gate`](crate::Gate) authorizes them.
 #[derive(Debug, Default)]
@@ -100,12 +110,33 @@ impl Authenticator {
         {
             caller.credential = credential;
         }
+        if self.identities.is_none()
+            && caller.credential == Credential::None
+            && is_of_runner(headers)
+        {
+            caller.credential = Credential::Runner;
+        }
         let mut caller =
             self.apply_policy(caller.with_address(client.address), headers, client).await?;
         if let Some(text) = headers.get(TICKET_HEADER) {
             caller.ticket = Some(Arc::new(self.valid_ticket(&caller, text.as_bytes())?));
         }
         Ok(caller)
+    }
+
+    /// The token for a call of `run` by `caller`, who has sent `headers`. It is empty without a
+    /// policy file, and `None` if none can be made now.
+    pub async fn call_token(
+        &self,
+        (caller, client): (&Caller, &Client),
+        headers: &HeaderMap,
+        instance: &InstanceName,
+        lifetime: Duration,
+    ) -> Option<String> {
+        let Some(identities) = &self.identities else { return Some(String::new()) };
+        let chosen = self.chosen_token(identities, headers, client).await.ok()?;
+        let header = chosen.or_else(|| token_headers::fallback_value(headers));
+        identities.call_token((caller, client), header, instance, lifetime)
     }
 
     /// Verifies the ticket with which an external worker proves that it holds a lease.
@@ -237,7 +268,9 @@ impl Authenticator {
             Credential::Token | Credential::TokenSession(_) | Credential::Certificate => {
                 return self.identities.as_ref()?.sign(TokenPurpose::Build(build), expires);
             }
-            Credential::None | Credential::ShareLink | Credential::Node => return None,
+            Credential::None | Credential::ShareLink | Credential::Runner | Credential::Node => {
+                return None;
+            }
         };
         let secret = self.web_ui_secrets().iter().find(|secret| secret.id == id)?;
         Some(secret.key.issue(TokenPurpose::Build(build), expires))
@@ -275,6 +308,12 @@ fn sent_as_token(secrets: &[SharedSecret], headers: &HeaderMap) -> Option<Creden
         token_headers::fallback_value(headers).filter(|_| !secrets.is_empty())?,
     )?;
     Some(Credential::Header(secrets.iter().find(|it| it.header.has_value(&token))?.id))
+}
+
+/// Hashes are compared, so that the time says nothing about the token.
+fn is_of_runner(headers: &HeaderMap) -> bool {
+    let token = token_headers::fallback_value(headers).and_then(token_headers::token);
+    token.is_some_and(|token| TokenHash::of(&token) == TokenHash::of(&LOCAL_RUNNER_TOKEN))
 }
 
 fn web_ui_caller_with(credential: Credential) -> Caller {

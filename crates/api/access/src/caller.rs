@@ -51,6 +51,9 @@ pub enum Credential {
     /// The token of a share link. The web UI shows this caller only the one build that the link
     /// names.
     ShareLink,
+    /// The token with which a node without a policy file passes on the requests of a command in one
+    /// of its runners.
+    Runner,
     /// The certificate of another node of the cluster.
     Node,
 }

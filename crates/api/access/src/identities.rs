@@ -5,6 +5,7 @@
 //! It is checked when a request begins: one that expires or is revoked during a call does not end
 //! the call. Times are in Unix seconds.
 
+mod calls;
 mod distrust;
 mod expiry;
 mod names;
@@ -239,6 +240,9 @@ impl Identities {
             Error::invalid("the credential is neither a token of this cluster nor one of an issuer")
         };
         let token = token_headers::token(header).ok_or_else(malformed)?;
+        if let Some(sealed) = token.strip_prefix(calls::CALL_TOKEN_PREFIX) {
+            return self.identify_call(sealed).await;
+        }
         if token.starts_with(TOKEN_PREFIX) {
             let hash = TokenHash::of(&token);
             return self.identify_token(hash).await.inspect_err(|_| self.note_if_expired(hash));

@@ -41,7 +41,7 @@ mod work_rule;
 mod writers;
 
 pub use audit::Audit;
-pub use authenticator::{Authenticator, SESSION_COOKIE, cookies};
+pub use authenticator::{Authenticator, LOCAL_RUNNER_TOKEN, SESSION_COOKIE, cookies};
 pub use bbb_oidc::Error;
 pub use caller::{Caller, Credential, Interface, KnownHeader};
 pub use entries::{DistrustedWriter, TokenHash, TokenKind, WriterKind, new_token};

@@ -28,8 +28,10 @@ impl Rights {
     pub const ADMIN: Self = Self(1 << 7);
     /// Run actions that have a Docker daemon.
     pub const CONTAINERS: Self = Self(1 << 8);
+    /// Run commands in runners, with the subcommand `run`.
+    pub const RUN: Self = Self(1 << 10);
     /// Every right of a client.
-    pub const ALL: Self = Self(0x1ff);
+    pub const ALL: Self = Self(0x1ff).with(Self::RUN);
     /// Attach as an external worker. Only a rule of the policy file grants it.
     pub const WORK: Self = Self(1 << 9);
 
@@ -40,13 +42,18 @@ impl Rights {
     /// `--read_only_header`.
     pub const READER: Self = Self::READ.with(Self::EVENTS).with(Self::PAGES).with(Self::METRICS);
 
+    /// The most that a command in a runner may do in the cluster: what a build needs.
+    pub const OF_RUNNER: Self = (Self::READ.with(Self::STORE_BLOBS).with(Self::EVENTS))
+        .with(Self::NETWORK)
+        .with(Self::CONTAINERS);
     /// Each right with its name in the policy file.
-    pub const NAMED: [(&str, Self); 10] = [
+    pub const NAMED: [(&str, Self); 11] = [
         ("read", Self::READ),
         ("execute", Self::EXECUTE),
         ("upload", Self::UPLOAD),
         ("network", Self::NETWORK),
         ("containers", Self::CONTAINERS),
+        ("run", Self::RUN),
         ("events", Self::EVENTS),
         ("pages", Self::PAGES),
         ("metrics", Self::METRICS),

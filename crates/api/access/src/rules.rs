@@ -70,6 +70,7 @@ impl Policy for AccessRules {
     fn rights_everywhere(&self, caller: &Caller) -> Rights {
         match (caller.interface(), caller.credential()) {
             (Interface::Api, Credential::Node) => Rights::ALL,
+            (Interface::Api, Credential::Runner) => Rights::OF_RUNNER,
             (Interface::Api, credential) => self
                 .rights_by_header(credential)
                 .intersection(self.rights_by_certificate(caller.certificate_name())),

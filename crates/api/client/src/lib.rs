@@ -32,6 +32,7 @@ mod remote_command;
 mod replay;
 mod report;
 mod retry;
+mod run;
 mod server;
 mod setup;
 mod status;
@@ -57,6 +58,7 @@ pub use replay::{ImageCommand, ImageRunner};
 pub use server::{CLUSTER_FOLDER, ServerArgs};
 pub use tls::{TlsArgs, pem};
 pub use variables::{flag_of_variable, flags_from_variables};
+pub use whoami::PATH as WHOAMI_PATH;
 pub use worker_server::{TransportFailure, WorkerServer};
 
 /// The release, with its commit if the sources name one: `1.2.3+0123abcd`.
@@ -70,6 +72,9 @@ pub enum ClientCommand {
     /// Show a cluster's health, its work, what slows it down, its users and its hit rate
     #[command(display_order = 100)]
     Status(status::Args),
+    /// Run a command on the cluster, in a warm copy of this git checkout
+    #[command(display_order = 190)]
+    Run(Box<run::Args>),
     /// Print the whole log of a build's test or action, or follow a log while it grows
     #[command(display_order = 200)]
     Log(log::Args),
@@ -129,6 +134,7 @@ impl ClientCommand {
         match self {
             Self::Status(args) => status::run(args).await?,
             Self::Log(args) => log::run(args, &mut io::stdout()).await?,
+            Self::Run(args) => run::run(*args).await,
             Self::Why(args) => print(&why::run(*args).await?),
             Self::Report(args) => print(&report::run(args).await?),
             Self::Replay(args) => replay::run(*args, image_runner).await?,

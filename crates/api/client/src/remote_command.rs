@@ -136,7 +136,7 @@ impl RemoteCommand<'_> {
 }
 
 /// The node's progress message for an executing operation.
-fn activity(update: &Operation) -> Option<String> {
+pub(crate) fn activity(update: &Operation) -> Option<String> {
     let metadata =
         reapi::ExecuteOperationMetadata::decode(&*update.metadata.as_ref()?.value).ok()?;
     let is_executing = metadata.stage() == reapi::execution_stage::Value::Executing;

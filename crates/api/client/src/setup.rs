@@ -11,7 +11,7 @@ pub(crate) mod files;
 mod generate;
 mod modules;
 mod probe;
-mod starlark;
+pub(crate) mod starlark;
 #[cfg(test)]
 mod tests;
 

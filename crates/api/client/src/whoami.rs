@@ -14,7 +14,8 @@ use crate::{
 };
 
 /// The route that explains the credential of a request.
-pub(crate) const PATH: &str = "/access/whoami";
+/// The route that explains a credential, or refuses it with 401.
+pub const PATH: &str = "/access/whoami";
 
 /// The command line of `whoami`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]

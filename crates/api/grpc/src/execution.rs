@@ -11,6 +11,7 @@
 
 mod admission;
 mod cache_state;
+mod calls;
 mod dependencies;
 mod loaded;
 mod locality;

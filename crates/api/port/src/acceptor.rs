@@ -4,7 +4,7 @@
 //! metrics need no slot.
 
 use std::{
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -13,8 +13,9 @@ use std::{
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_sync::lock;
 use tokio::{
+    io::DuplexStream,
     net::{TcpListener, TcpStream},
-    sync::{Notify, watch},
+    sync::{Notify, mpsc, watch},
     time::{sleep, timeout},
 };
 
@@ -103,6 +104,16 @@ impl Acceptor {
         }
     }
 
+    /// Serves the connections that this process makes to itself, until it is dropped.
+    pub(crate) async fn run_local(self: Arc<Self>, mut streams: mpsc::Receiver<DuplexStream>) {
+        while let Some(stream) = streams.recv().await {
+            let this = Arc::clone(&self);
+            self.tasks.spawn("local connection", async move {
+                this.admit(this.routers.local(stream), (Ipv4Addr::LOCALHOST, 0).into()).await;
+            });
+        }
+    }
+
     /// Handles one connection from its first byte to its last.
     async fn handle(
         self: Arc<Self>,
@@ -117,6 +128,10 @@ impl Acceptor {
         let Some(Some(Some(identified))) = self.stop.until_requested(identifying).await else {
             return;
         };
+        self.admit(identified, from).await;
+    }
+
+    async fn admit(&self, identified: IdentifiedConnection, from: SocketAddr) {
         match self.slots.try_open(identified.caller_kind) {
             Some(_permit) => {
                 let (_, has_slot) = watch::channel(Some(true));
@@ -205,6 +220,7 @@ impl Acceptor {
         match identified.io {
             Io::Plain(io) => Box::pin(connection.serve(io, Some(Rewound::inner))).await,
             Io::Tls(io) => Box::pin(connection.serve(io, None)).await,
+            Io::Local(io) => Box::pin(connection.serve(io, None)).await,
         }
     }
 }

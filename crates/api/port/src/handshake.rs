@@ -9,7 +9,10 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use http::StatusCode;
-use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+use tokio::{
+    io::{AsyncWriteExt as _, DuplexStream},
+    net::TcpStream,
+};
 use tokio_rustls::{
     LazyConfigAcceptor,
     rustls::{self, ServerConfig, server::Acceptor},
@@ -54,6 +57,8 @@ pub(crate) struct IdentifiedConnection {
 pub(crate) enum Io {
     Plain(Rewound<TcpStream>),
     Tls(Box<Rewound<TlsStream<Rewound<TcpStream>>>>),
+    /// From this process.
+    Local(DuplexStream),
 }
 
 /// Why a connection was refused.
@@ -104,6 +109,17 @@ impl Routers {
                 clients: Some((clients, tls)),
                 nodes,
             },
+        }
+    }
+
+    /// A connection from this process, which speaks HTTP/2 and needs no TLS.
+    pub(crate) fn local(&self, stream: DuplexStream) -> IdentifiedConnection {
+        IdentifiedConnection {
+            caller_kind: CallerKind::Client,
+            version: HttpVersion::Http2,
+            routes: self.clients.as_ref().map_or(&self.plain, |(routes, _)| routes).clone(),
+            certificate: None,
+            io: Io::Local(stream),
         }
     }
 

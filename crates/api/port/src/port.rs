@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 
 use bbb_lifecycle::TaskGroup;
 use futures::future::join;
-use tokio::net::TcpListener;
+use tokio::{io::DuplexStream, net::TcpListener, sync::mpsc};
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
@@ -40,6 +40,7 @@ pub struct Port {
     client_tls: Option<Arc<ClientTls>>,
     nodes: Option<(Box<dyn Application>, Arc<ServerConfig>)>,
     on_refused_node: Option<Box<OnRefusedNode>>,
+    local: Option<mpsc::Receiver<DuplexStream>>,
 }
 
 impl Port {
@@ -55,6 +56,7 @@ impl Port {
             client_tls: None,
             nodes: None,
             on_refused_node: None,
+            local: None,
         }
     }
 
@@ -95,6 +97,13 @@ impl Port {
         Self { nodes: Some((Box::new(nodes), tls)), ..self }
     }
 
+    /// Also serves these streams of HTTP/2 as clients. They come from this process, so they need no
+    /// TLS.
+    #[must_use]
+    pub fn with_local_clients(self, streams: mpsc::Receiver<DuplexStream>) -> Self {
+        Self { local: Some(streams), ..self }
+    }
+
     /// Replaces the log line for a refused node with a callback, which can give more specific
     /// advice.
     #[must_use]
@@ -132,6 +141,9 @@ impl Port {
             tasks,
         );
 
+        if let Some(streams) = self.local {
+            tasks.spawn_until_stop("local clients", Arc::clone(&acceptor).run_local(streams));
+        }
         tasks.spawn("accept", async move {
             let accepting = acceptor.run(listener, max_pending);
             if let Some(grpc_health) = grpc_health {

@@ -8,6 +8,7 @@ mod notices;
 mod overview;
 mod queue;
 mod refused_actions;
+pub(crate) mod runners;
 mod state;
 mod suspects;
 

@@ -39,6 +39,7 @@ mod tokens;
 mod urls;
 
 pub use access::BrowserAccess;
+pub use cluster::runners::RunnerSummary;
 pub use memo::BuildMemos;
 pub use router::router;
 pub use s3_server::S3Server;

@@ -322,7 +322,10 @@ impl Session {
                 self.findings.receive(&reported);
                 return Ok(());
             }
-            FromWorker::Draining | FromWorker::CannotStore | FromWorker::Slots(_) => {
+            FromWorker::Draining
+            | FromWorker::CannotStore
+            | FromWorker::Slots(_)
+            | FromWorker::Runners(_) => {
                 return self.report(report);
             }
             FromWorker::Progress(lease, _)

@@ -1,6 +1,6 @@
 //! The properties that only the cluster sets, to route actions by policy, pool and exec root.
 
-use crate::secrets::TAKES_SECRETS;
+use crate::{run, secrets::TAKES_SECRETS};
 
 /// A worker whose rule in the policy file admits only some actions has the rule's id under this
 /// name. An action has the id of each such rule that admits it. No client and no worker can set it.
@@ -17,8 +17,9 @@ pub const DEDICATED: (&str, &str) = ("bbb-pool", "dedicated");
 /// do not offer. The value is that exec root.
 pub const UNIQUE_EXEC_ROOT: (&str, &str) = ("bbb-exec-root", "/bbb-exec-root");
 
-/// Whether only the cluster sets this property. Clients cannot, and people are not shown it.
+/// Whether only the cluster routes by this property. Clients cannot, and people are not shown it.
 pub fn is_internal(name: &str) -> bool {
     [ADMITTED_BY, DEDICATED.0, TAKES_SECRETS.0, UNIQUE_EXEC_ROOT.0, WRONG_DEFAULT_IMAGE.0]
         .contains(&name)
+        || [run::REPOSITORY, run::FRESH, run::CALL.0, run::RUNNERS.0].contains(&name)
 }

@@ -28,6 +28,7 @@ mod offer;
 mod options;
 mod overrides;
 mod redact;
+pub mod run;
 mod secrets;
 mod table;
 #[cfg(test)]

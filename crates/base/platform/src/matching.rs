@@ -11,6 +11,7 @@ use crate::{
     },
     network::{self, forbids_network},
     options::{ActionOptions, Sharing},
+    run::{CALL, RUNNERS},
     secrets::TAKES_SECRETS,
     table::{EDITS_COMMAND, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rule, rules},
 };
@@ -28,6 +29,8 @@ const OLD_WORKER: &str = "is where this cache's actions run, which workers of 0.
 const NO_CONTAINERS: &str = "needs a worker with --sandbox_containers";
 const NO_SECRETS: &str = "stands for env-secrets, which needs a worker of a release after 0.2.0; an \
                           external one also needs secrets = true in its rule of the policy";
+const NO_RUNNERS: &str =
+    "stands for the command run, which needs a worker of a release after 0.5.0 with the sandbox";
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";
 const NO_SCHEME: &str =
     "must begin with docker://, unless a worker offers the same value with --platform";
@@ -121,6 +124,8 @@ pub fn requirement<'a>(
         .chain(devices)
         .chain(exclusive)
         .chain((!options.secret_names.is_empty()).then_some(TAKES_SECRETS))
+        // The token of a call is a secret too.
+        .chain(options.call.iter().flat_map(|_| [CALL, TAKES_SECRETS]))
         .chain((options.network == Some(true)).then_some(network::REQUIRED))
 }
 
@@ -162,6 +167,9 @@ pub fn is_satisfied<'a>(
     // The cache's exec root is not `/build`, which older workers would use.
     if required == UNIQUE_EXEC_ROOT {
         return offered.any(satisfies_unique_exec_root);
+    }
+    if required == CALL {
+        return offered.any(|pair| pair == RUNNERS);
     }
     if required == network::REQUIRED {
         return !offered.any(|(name, value)| forbids_network(name, value) == Ok(true));
@@ -205,6 +213,9 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
     }
     if (name, value) == UNIQUE_EXEC_ROOT {
         return Some(OLD_WORKER);
+    }
+    if (name, value) == CALL {
+        return Some(NO_RUNNERS);
     }
     if (name, value) == TAKES_SECRETS {
         return Some(NO_SECRETS);

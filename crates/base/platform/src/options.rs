@@ -12,6 +12,7 @@ use crate::{
     names::{AUTO, PLAIN, UNIFORM, is_own_property},
     network,
     redact::redacted,
+    run::CallOptions,
     secrets,
     table::{Estimate, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rules},
 };
@@ -77,6 +78,8 @@ pub struct ActionOptions {
     pub uses_docker_tcp: bool,
     /// The environment variables that the action gets from its client's secrets.
     pub secret_names: BTreeSet<String>,
+    /// Set for a call of the subcommand `run`.
+    pub call: Option<CallOptions>,
 }
 
 /// Whether other actions may have a device at the same time.
@@ -143,6 +146,7 @@ impl ActionOptions {
             properties.iter().any(|(name, value)| counted::is_request((name, value)));
         options.uses_docker =
             properties.iter().any(|(name, value)| docker::asks_for_daemon((name, value)));
+        options.call = CallOptions::of(properties);
         Ok(options)
     }
 

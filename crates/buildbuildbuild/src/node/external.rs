@@ -16,6 +16,7 @@ use super::{
     components::offer,
     data::open_disk,
     print_summary,
+    runner_proxy::RunnerProxy,
     worker::{ClusterAccess, start_executor},
 };
 use crate::{
@@ -31,7 +32,7 @@ use crate::{
 /// If it cannot be started, the cluster refuses it, or a part of it has failed.
 pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::Result<()> {
     let url = server.url();
-    let external = ExternalWorker::new(server)?;
+    let external = ExternalWorker::new(server.clone())?;
     let groups = TaskGroups::new();
     let memory = MemorySplit::without_bucket(settings.memory_bytes);
     let disk = open_disk(&settings, memory, &groups.disk).await?;
@@ -42,6 +43,7 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
         image_source: Arc::new(move |task: &Task| {
             Arc::new(LeasedImages { worker: for_images.clone(), operation: task.operation })
         }),
+        proxy: RunnerProxy::new(move || Ok(server.connect()?.into_channel()), &groups.cleaning)?,
     };
     let worker =
         start_executor(&settings, &disk, memory, &offer(&settings)?, cluster, &groups).await?;

@@ -16,7 +16,7 @@ use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
-use bbb_worker::{Coordinator, Executor, LocalExecutor, RetryTerminated, Slots};
+use bbb_worker::{ClusterProxy, Coordinator, Executor, LocalExecutor, RetryTerminated, Slots};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{components::Components, data::NodeStores};
@@ -41,6 +41,8 @@ pub(super) struct ClusterAccess<'a> {
     /// Returns the worker's coordinator, and adapts the worker's settings to it.
     pub(super) coordinator: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn Coordinator> + Sync),
     pub(super) image_source: Arc<SourceOf>,
+    /// For the commands in runners.
+    pub(super) proxy: Arc<dyn ClusterProxy>,
 }
 
 /// A worker that can run tasks, but has not attached to a scheduler.
@@ -56,6 +58,7 @@ pub(super) async fn start(
     settings: &Settings,
     NodeStores { disk, tiers, memory, membership, .. }: &NodeStores,
     Components { coordinator, scheduler, offer, images, .. }: &Components,
+    proxy: Arc<dyn ClusterProxy>,
     groups: &TaskGroups,
 ) -> anyhow::Result<WorkerCapabilities> {
     let make_coordinator = |worker: &mut bbb_worker::Settings| {
@@ -72,6 +75,7 @@ pub(super) async fn start(
     let cluster = ClusterAccess {
         coordinator: &make_coordinator,
         image_source: Arc::new(move |_| Arc::clone(&source)),
+        proxy,
     };
     let worker = start_executor(settings, disk, *memory, offer, cluster, groups).await?;
     images.metrics.set_worker(worker.metrics);
@@ -112,13 +116,17 @@ pub(super) async fn start_executor(
     let coordinator = (cluster.coordinator)(&mut worker);
     let is_isolated = features.mode == Mode::Namespaces && !settings.sandbox_network;
     let sandbox_flags = sandbox_flags(settings, features.mode);
-    let offer =
+    let mut offer =
         WorkerOffer { is_isolated, sandbox_flags, ..offer_with_images(offer, images.as_ref()) };
-    let local = LocalExecutor::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
+    let mut local = LocalExecutor::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &groups.cleaning)
         .with_tree_cache(disk.external_entries(), &groups.cleaning)
         .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?;
+    if features.mode == Mode::Namespaces {
+        local = local.with_runners(disk.external_entries(), cluster.proxy, &groups.cleaning);
+        offer.platform = offer.platform.with([bbb_platform::run::RUNNERS]);
+    }
     let staging_choice = local.staging_choice().clone();
     let metrics = WorkerSources {
         images: images.as_ref().map(|images| Arc::clone(&images.unpacked)),

@@ -17,6 +17,7 @@ use bbb_row_index::{ActionTotals, Build, BuildFilter};
 use bbb_rows::Timestamp;
 use bbb_scheduler::Snapshot;
 use bbb_tracker::LiveAction;
+use bbb_web::RunnerSummary;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -67,6 +68,7 @@ impl StatusData {
 pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
     let StatusData { state, findings, builds, scheduler_snapshot, .. } =
         StatusData::of(&node).await;
+    let runners = scheduler_snapshot.as_ref().ok().map(RunnerSummary::all);
     let work = scheduler_snapshot.ok().map(|snapshot| {
         json!({ "executing": snapshot.executing, "queued": snapshot.queued, "slots": slots(&snapshot) })
     });
@@ -93,6 +95,7 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
         "findings": Vec::from_iter(findings.iter().map(Finding::as_json)),
         "members": node.view().map_or(1, |view| view.members().len()),
         "work": work,
+        "runners": runners,
         "bucket": node.bucket.as_deref().map(bucket_usage),
         "last_hour": last_hour,
     });
@@ -107,6 +110,7 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
         Some([]) => vec!["no builds are recorded in the last hour".to_owned()],
         Some(builds) => answer(builds),
     };
+    let runners = scheduler_snapshot.as_ref().map(RunnerSummary::all).unwrap_or_default();
     let mut work = vec![scheduler_snapshot.map_or_else(
         |error| error,
         |snapshot| {
@@ -130,6 +134,7 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
     let sections = [
         ("Health", health(&node, state, &findings)),
         ("Work", work),
+        ("Runners", runner_lines(&runners)),
         ("Speed", speed),
         ("Users", history(users)),
         ("Cache", cache),
@@ -219,6 +224,24 @@ fn live_action(action: &LiveAction, builds: &[Build]) -> String {
     let user = build.map(|build| format!(" of {}", user(build))).unwrap_or_default();
     let age = micros(Timestamp::now().micros_since(action.queued));
     format!("{age:>8}  {name}, {location}, for build {}{user}", format::short(&action.invocation))
+}
+
+fn runner_lines(runners: &[RunnerSummary]) -> Vec<String> {
+    let line = |RunnerSummary { worker, identity, repository, invocation, .. }: &RunnerSummary,
+                state| {
+        let owner = if identity.is_empty() { String::new() } else { format!(" of {identity}") };
+        let build = if invocation.is_empty() {
+            String::new()
+        } else {
+            format!(", build {}", format::short(invocation))
+        };
+        format!("{}{owner}, {state} on {worker}{build}", format::clip(repository, MAX_NAME_CHARS))
+    };
+    let listed = runners.iter().take(MAX_LISTED);
+    let mut lines =
+        Vec::from_iter(listed.map(|it| line(it, if it.busy { "busy" } else { "idle" })));
+    lines.extend((runners.len() > MAX_LISTED).then(|| "the page /nodes lists more".to_owned()));
+    lines
 }
 
 fn phases(builds: &[Build]) -> Vec<String> {

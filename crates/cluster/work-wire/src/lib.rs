@@ -11,6 +11,7 @@ mod findings;
 mod operations;
 pub mod proto;
 mod read;
+mod runners;
 #[cfg(test)]
 mod tests;
 mod write;

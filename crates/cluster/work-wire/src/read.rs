@@ -330,6 +330,9 @@ impl Read<proto::Report> for FromWorker {
         if let Some(findings) = message.findings {
             return Ok(Self::Findings(findings.into()));
         }
+        if let Some(runners) = message.runners {
+            return Ok(Self::Runners(runners.into()));
+        }
         if let Some(slots) = message.slots {
             return Ok(Self::Slots(slots));
         }
@@ -423,7 +426,7 @@ impl Read<proto::SnapshotResponse> for Snapshot {
 
 impl Read<proto::WorkerState> for WorkerState {
     fn read(message: proto::WorkerState) -> Result<Self, Malformed> {
-        let proto::WorkerState { offer, busy, is_draining, trouble, findings } = message;
+        let proto::WorkerState { offer, busy, is_draining, trouble, findings, runners } = message;
         let findings = findings.unwrap_or_default().into();
         Ok(Self {
             offer: required("offer", offer)?,
@@ -431,6 +434,7 @@ impl Read<proto::WorkerState> for WorkerState {
             draining: is_draining,
             quarantine_reason: trouble,
             findings,
+            runners: runners.unwrap_or_default().into(),
         })
     }
 }

@@ -336,6 +336,10 @@ impl Write<proto::Report> for FromWorker {
                 message.findings = Some(findings.into());
                 (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
             }
+            Self::Runners(runners) => {
+                message.runners = Some(runners.into());
+                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
+            }
             Self::Slots(slots) => {
                 message.slots = Some(slots);
                 (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
@@ -424,9 +428,11 @@ impl From<Snapshot> for proto::SnapshotResponse {
 
 impl From<WorkerState> for proto::WorkerState {
     fn from(worker: WorkerState) -> Self {
-        let WorkerState { offer, busy, draining, quarantine_reason: trouble, findings } = worker;
+        let WorkerState { offer, busy, draining, quarantine_reason: trouble, findings, runners } =
+            worker;
+        let runners = Some(runners.into());
         let findings = Some(findings.into());
-        Self { offer: Some(offer.into()), busy, is_draining: draining, trouble, findings }
+        Self { offer: Some(offer.into()), busy, is_draining: draining, trouble, findings, runners }
     }
 }
 

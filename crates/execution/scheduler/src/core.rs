@@ -30,6 +30,7 @@
 
 mod abandoned;
 mod action_queue;
+mod calls;
 mod claims;
 mod disk_full;
 mod estimates;
@@ -155,6 +156,8 @@ pub struct Core {
     queue_ids: HashMap<QueueKey, QueueId>,
     /// The queues without unfinished operations.
     idle_queues: BTreeSet<QueueId>,
+    /// The queues that hold calls of the subcommand `run`; see `calls.rs`.
+    call_queues: BTreeSet<QueueId>,
     workers: BTreeMap<WorkerId, Worker>,
     worker_names: HashMap<Arc<str>, WorkerId>,
     /// Routing hints: platform properties that an action requires only if some worker offers them.

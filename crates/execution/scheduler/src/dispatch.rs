@@ -193,4 +193,6 @@ pub struct WorkerState {
     pub quarantine_reason: Option<String>,
     /// The worker's other health findings.
     pub findings: crate::findings::WorkerFindings,
+    /// Its runners, busy or idle.
+    pub runners: Vec<crate::RunnerState>,
 }

@@ -26,6 +26,7 @@ mod ids;
 mod inline;
 mod operation;
 mod protocol;
+mod runners;
 mod secrets;
 mod types;
 mod watch;
@@ -48,6 +49,7 @@ pub use protocol::{
     FromWorker, HeldTask, HeldTaskState, Lease, MAX_AWAITING_IMAGE, MAX_SLOTS, MAX_WARM_TASKS,
     Outcome, ProbeResult, Progress, Staged, Taken, Task, ToWorker, WorkerOffer, is_external,
 };
+pub use runners::{CallGrant, MAX_IDLE_RUNNERS, RunnerState};
 pub use secrets::Secrets;
 pub use types::{
     ActionKey, Demand, IMAGE_PART_BYTES, InputPart, KnownOperation, LayerUse, MAX_INPUT_PARTS,

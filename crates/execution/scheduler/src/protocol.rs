@@ -10,7 +10,8 @@ use bbb_platform::names::WORKER;
 use bytes::Bytes;
 
 use crate::{
-    AttemptId, Demand, Measurement, OperationId, Platform, Submission, findings::WorkerFindings,
+    AttemptId, Demand, Measurement, OperationId, Platform, RunnerState, Submission,
+    findings::WorkerFindings,
 };
 
 /// The description that a worker sends when it attaches.
@@ -69,7 +70,8 @@ impl WorkerOffer {
     /// The most leases that the worker is granted at once.
     pub fn max_leases(&self) -> u32 {
         let slots = self.slots.max(self.max_slots);
-        slots.saturating_add(self.prefetch).saturating_add(MAX_AWAITING_IMAGE)
+        // A worker has at most one call more than slots.
+        slots.saturating_mul(2).saturating_add(self.prefetch).saturating_add(MAX_AWAITING_IMAGE + 1)
     }
 
     /// An offer without platform properties, prefetching or resource capacity.
@@ -149,6 +151,8 @@ pub enum FromWorker {
     Probed(Lease, ProbeResult),
     /// All current findings of an external worker.
     Findings(WorkerFindings),
+    /// All current runners of the worker.
+    Runners(Vec<RunnerState>),
 }
 
 /// The result of a probe: an action that has passed before, executed again to test a worker.

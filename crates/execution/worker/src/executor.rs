@@ -4,7 +4,7 @@
 use std::{fmt, future, sync::Arc};
 
 use bbb_dyn_async::dyn_async;
-use bbb_scheduler::{Measurement, Outcome, Progress, Staged, Task};
+use bbb_scheduler::{Measurement, Outcome, Progress, RunnerState, Staged, Task};
 use tokio::sync::watch;
 
 /// Runs tasks, either directly or by wrapping another executor to add a policy.
@@ -21,6 +21,11 @@ pub trait Executor: Send + Sync + fmt::Display + 'static {
     /// Fetches what a task needs into this machine's caches, without running it. Failures are only
     /// logged.
     async fn warm(&self, _task: Task) {}
+
+    /// The runners that it keeps for the subcommand `run`.
+    fn runners(&self) -> Vec<RunnerState> {
+        Vec::new()
+    }
 }
 
 /// The handle through which an executor reports progress. Cheap to clone, never blocks.

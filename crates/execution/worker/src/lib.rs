@@ -9,6 +9,9 @@
 //! Two optional *shortcuts* save work. A *persistent worker* keeps a compiler running, and *reuse*
 //! serves an earlier result if nothing that its command read has changed.
 //!
+//! A *call* of the subcommand `run` is a task too, but its command runs in a *runner*, which keeps
+//! files and processes for the next call. Nothing below applies to it but the deadlines.
+//!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
 //!   else. A persistent worker also has its own memory and scratch files from earlier actions.
@@ -50,6 +53,7 @@ pub use run::host_tools::host_tools;
 pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };
+pub use run::runners::{ClusterProxy, OnBuild};
 pub use run::{FinishedCommand, Runner, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use sigterm::RetryTerminated;

@@ -111,6 +111,15 @@ impl LoadedAction {
         })
     }
 
+    /// Leaves the action with an empty input tree, and returns the one that it had.
+    pub(crate) fn take_inputs(&mut self) -> Result<Arc<Subtree>, Error> {
+        let tree = Arc::clone(self.tree());
+        self.inputs = InputTree::new(tree.filtered(|_| false))?;
+        let Command { working_directory, outputs, .. } = &self.command;
+        self.directories = self.inputs.directories_to_make(working_directory, outputs)?;
+        Ok(tree)
+    }
+
     /// Refuses a task whose secrets were lost on the way from the node that has admitted it.
     pub(crate) fn check_secrets(&self) -> Result<(), Error> {
         let secrets = &self.task.submission.secrets;

@@ -6,6 +6,8 @@
 //! 3. Wait for a slot, and have a [`Runner`] run the command ([`FinishedCommand`]).
 //! 4. Store the outputs and the result ([`Outcome`]).
 
+mod calls;
+
 use std::{fmt, io, path::Path, sync::Arc};
 
 use bbb_disk::ExternalEntries;
@@ -13,7 +15,7 @@ use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_platform::requirement;
 use bbb_sandbox_api::{Capabilities, Network, Sandbox};
-use bbb_scheduler::{Outcome, Progress, Task};
+use bbb_scheduler::{Outcome, Progress, RunnerState, Task};
 use bbb_staging::{LayerBudget, StagingChoice};
 
 use crate::{
@@ -39,6 +41,7 @@ use crate::{
         host_ports::{HostPorts, NETWORK_NAMESPACE, PortUse},
         input_layer,
         persistent::{PersistentRunner, PersistentWorkers},
+        runners::Runners,
         sandbox_cache::SandboxCaches,
         sandbox_config::{self, check_input_root},
     },
@@ -73,6 +76,8 @@ pub struct LocalExecutor<S = InputStager, R = PersistentRunner> {
     runner: R,
     /// The exec roots of finished actions that are kept for debugging.
     kept_roots: Option<Arc<KeptRoots>>,
+    /// The runners of the subcommand `run`.
+    runners: Option<Arc<Runners>>,
 }
 
 impl LocalExecutor {
@@ -116,6 +121,7 @@ impl LocalExecutor {
             runner,
             caches: None,
             kept_roots: None,
+            runners: None,
         })
     }
 
@@ -209,6 +215,7 @@ impl LocalExecutor {
             stager: stager(self.stager),
             runner: runner(self.runner),
             kept_roots: self.kept_roots,
+            runners: self.runners,
         }
     }
 }
@@ -222,7 +229,11 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         }
         let attempt = task.attempt;
         let space_at_start = self.reclaimer.ensure_space().await?;
-        let outcome = self.run_stages(task, report).await;
+        let outcome = if task.submission.is_call() {
+            Box::pin(self.run_call(task, report)).await
+        } else {
+            self.run_stages(task, report).await
+        };
         if outcome.as_ref().is_err_and(Error::is_out_of_space) {
             self.reclaimer.prepare_retry(space_at_start, attempt).await?;
         }
@@ -265,6 +276,9 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         report.progress(Progress::Fetching);
         let mut prepared = self.stage(task, report).await?;
         prepared.loaded.check_secrets()?;
+        if prepared.loaded.options.call.is_some() {
+            return Err(Error::Refused(calls::NOT_GRANTED.into()));
+        }
         sandbox_config::check_capabilities(&prepared, settings, self.capabilities)?;
         let fetched = clock.now();
         report.staged(prepared.staged);
@@ -357,6 +371,8 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
                     .await?,
             );
         }
+        let needed_bytes = prepared.task().submission.demand.memory_bytes;
+        let _memory = self.runners.as_ref().map(|runners| runners.reserve(needed_bytes));
         prepared.inputs.set_in_use(true);
         let cache = prepared.cache.clone();
         let finished = tokio::select! {
@@ -394,6 +410,10 @@ impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
             }
         }
         outcome
+    }
+
+    fn runners(&self) -> Vec<RunnerState> {
+        self.runners.as_ref().map(|runners| runners.states()).unwrap_or_default()
     }
 
     /// Stages the task and drops the exec root, which leaves its inputs in the local caches.

@@ -6,6 +6,7 @@ pub(crate) mod host_tools;
 pub(crate) mod input_layer;
 pub(crate) mod persistent;
 mod root_mount;
+pub(crate) mod runners;
 pub(crate) mod sandbox_cache;
 pub(crate) mod sandbox_config;
 pub(crate) mod shortage;

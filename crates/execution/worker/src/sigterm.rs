@@ -8,7 +8,7 @@ use std::{fmt, time::Duration};
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::Stop;
 use bbb_reapi::proto::reapi::ExecuteResponse;
-use bbb_scheduler::{Outcome, Task};
+use bbb_scheduler::{Outcome, RunnerState, Task};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -34,6 +34,10 @@ pub struct RetryTerminated<E> {
 #[deny(clippy::missing_trait_methods)]
 impl<E: Executor> Executor for RetryTerminated<E> {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
+        if task.submission.is_call() {
+            // A call is never repeated.
+            return self.executor.execute(task, report).await;
+        }
         let action = task.submission.key.action;
         let outcome = self.executor.execute(task, report).await;
         if !is_terminated(&outcome) || timeout(SIGNAL_SKEW, self.stop.requested()).await.is_err() {
@@ -45,6 +49,10 @@ impl<E: Executor> Executor for RetryTerminated<E> {
 
     async fn warm(&self, task: Task) {
         self.executor.warm(task).await;
+    }
+
+    fn runners(&self) -> Vec<RunnerState> {
+        self.executor.runners()
     }
 }
 

@@ -15,7 +15,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_scheduler::{
-    Dispatch, FromWorker, Outcome, Task, ToWorker, WorkerOffer,
+    Dispatch, FromWorker, Outcome, RunnerState, Task, ToWorker, WorkerOffer,
     findings::{RunningCommands, Unfitness},
 };
 use futures::future::OptionFuture;
@@ -119,6 +119,7 @@ impl Slots {
             handles: HashMap::new(),
             warming: Warming::default(),
             probing: Probing::default(),
+            reported_runners: Vec::new(),
             tasks: tasks.clone(),
             events,
         };
@@ -161,6 +162,8 @@ struct WorkerLoop {
     handles: HashMap<TaskId, TaskHandle>,
     warming: Warming,
     probing: Probing,
+    /// What the attached scheduler knows of the runners.
+    reported_runners: Vec<RunnerState>,
     tasks: TaskGroup,
     /// Bounded in practice: each task sends a few events, and tasks are limited.
     events: mpsc::UnboundedSender<(TaskId, TaskEvent)>,
@@ -221,6 +224,8 @@ impl WorkerLoop {
             }
             ConnectionEvent::Attached => {
                 self.table.attached();
+                self.reported_runners.clear();
+                self.report_runners();
                 // The offer states the initial number of slots, so report the current one.
                 if self.auto.is_some() {
                     self.table.resize(self.table.usage().slots);
@@ -240,9 +245,22 @@ impl WorkerLoop {
 
     fn on_tick(&mut self) {
         self.table.tick(Instant::now());
+        self.report_runners();
         // Repeated, because a suitable worker may attach at any time.
         if self.unfit.borrow().as_ref().is_some_and(|it| it.commands == RunningCommands::Move) {
             self.table.report_unable_to_store();
+        }
+    }
+
+    fn report_runners(&mut self) {
+        let runners = self.executor.runners();
+        let busy = runners.iter().filter(|runner| runner.is_busy);
+        self.table.set_call_memory(busy.map(|runner| runner.memory_bytes).sum());
+        if runners != self.reported_runners {
+            self.reported_runners.clone_from(&runners);
+            if self.table.is_attached() {
+                self.report(FromWorker::Runners(runners));
+            }
         }
     }
 
@@ -275,6 +293,8 @@ impl WorkerLoop {
             TaskEvent::TaskUpdate(update) => self.table.on_update(now, id, update),
             TaskEvent::Ended(outcome) => {
                 self.handles.remove(&id);
+                // Before the end of a call, so that the client's next call finds the runner.
+                self.report_runners();
                 self.table.ended(now, id, outcome);
             }
         }

@@ -20,6 +20,8 @@ pub enum SealedKind {
     Ticket,
     /// A task, as the scheduler has sent it.
     Task,
+    /// The token of a call of the subcommand `run`.
+    Call,
 }
 
 impl Identities {

@@ -61,7 +61,7 @@ impl Execution {
         mut request: ExecuteRequest,
         metadata: RequestMetadata,
         client: Client,
-        headers: &HeaderMap,
+        sent: &HeaderMap,
     ) -> Result<AdmissionOutcome, Status> {
         let instance = instance(&request.instance_name)?;
         let digest = request_digest(
@@ -71,10 +71,10 @@ impl Execution {
         )?;
         let stores =
             self.gate.stores_for(caller, &instance, Rights::EXECUTE).map_err(Error::into_status)?;
-        let headers = self.platform_headers(headers, &stores, digest).await?;
+        let headers = self.platform_headers(sent, &stores, digest).await?;
         let allowance = caller.allowance(&instance);
         let fair_share = fair_share(caller, &client, allowance);
-        let tracked = self.tracker.request(instance.clone(), digest, metadata, client);
+        let tracked = self.tracker.request(instance.clone(), digest, metadata, client.clone());
         let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
         let inlining = Inlining::new(&stores.cas, digest.function(), take_hints(&mut request));
         if !request.skip_cache_lookup
@@ -112,6 +112,9 @@ impl Execution {
         };
         // Adds cluster-wide settings, such as the path of the exec root.
         cache.apply_to(&mut submission);
+        if options.call.is_some() {
+            Box::pin(self.grant_call(&mut submission, &options, (caller, &client), sent)).await?;
+        }
         let scope = caller.scope(&submission.key.instance);
         apply_routing_policy(self.gate.authenticator().identities(), scope, &mut submission);
         let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;

@@ -117,7 +117,9 @@ impl LoadedAction {
         let inputs =
             with_named_part(largest_parts(&key.instance, &self.tree), tool, TOOL_PART_BYTES);
         // The network and devices allow side effects, so a command that has ended is not run again.
-        let runs_once = options.network == Some(true) || !options.devices.is_empty();
+        // A call changes its runner.
+        let runs_once =
+            options.network == Some(true) || !options.devices.is_empty() || options.call.is_some();
         Ok(Submission {
             mergeable: !self.action.do_not_cache,
             requirement: required

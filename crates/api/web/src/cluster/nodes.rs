@@ -14,6 +14,7 @@ use super::{
     external_workers::{self, WorkerView},
     headlines,
     notices::{self, health},
+    runners,
     state::ClusterState,
 };
 use crate::{
@@ -61,6 +62,9 @@ pub(super) async fn list(request: PageRequest) -> PageResult {
             .body(html! {
                 @if !state.external_workers.is_empty() {
                     (section("External workers", external_workers::table(&state.external_workers, &state.findings)))
+                }
+                @if !state.runners.is_empty() {
+                    (section("Runners", runners::table(&state.runners)))
                 }
                 @if let Some(bucket) = bucket {
                     (section("Bucket", html! { p { "The bucket holds " (bucket) "." } }))

@@ -10,7 +10,7 @@ use bbb_scheduler::{QueueState, is_external};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::external_workers::ExternalWorker;
+use super::{external_workers::ExternalWorker, runners::RunnerSummary};
 use crate::site::{Finding, NodeSummary, Site};
 
 /// Bounds each read, so that the cluster's pages load while the scheduler or the bucket hangs.
@@ -23,6 +23,7 @@ const MAX_ACTION_QUEUES: usize = 100;
 pub(super) struct ClusterState {
     pub(super) nodes: Vec<NodeSummary>,
     pub(super) external_workers: Vec<ExternalWorker>,
+    pub(super) runners: Vec<RunnerSummary>,
     /// The front page's JSON lists these under `attention`.
     #[serde(skip)]
     pub(super) findings: Vec<Finding>,
@@ -80,6 +81,7 @@ impl ClusterState {
         Self {
             nodes,
             external_workers: external.map(ExternalWorker::from).collect(),
+            runners: RunnerSummary::all(&snapshot),
             findings,
             scheduler_answers: true,
             running: snapshot.executing as u64,

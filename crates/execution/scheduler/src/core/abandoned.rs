@@ -54,6 +54,7 @@ impl Core {
     pub(super) fn yield_slot_if_needed(&mut self, now: Now, seq: OperationSeq, leased: Leased) {
         let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
         if leased.progress < Progress::Uploading
+            && !worker.calls.contains(&leased.lease)
             && self.queues_of(worker).any(|queue| queue.most_urgent().is_some())
         {
             return self.park(now, seq);

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use bbb_platform::run::CALL;
 use bbb_sync::OrBug as _;
 
 use super::{
@@ -73,6 +74,8 @@ impl QueueKey {
 #[derive(Debug, Default)]
 pub(crate) struct ActionQueue {
     pub(crate) key: QueueKey,
+    /// Whether its operations are calls, which `calls.rs` places.
+    pub(crate) is_for_calls: bool,
     /// The operations that wait for a worker, in dispatch order.
     pub(crate) ready: FairQueue,
     /// Workers with a free slot for an operation of this queue.
@@ -112,7 +115,7 @@ pub(crate) struct Reservation {
 
 impl ActionQueue {
     pub(crate) fn new(key: QueueKey) -> Self {
-        Self { key, ..Self::default() }
+        Self { is_for_calls: key.requirement.contains(CALL), key, ..Self::default() }
     }
 
     /// Sets `refuses_at` together with its timer.
@@ -127,13 +130,16 @@ impl ActionQueue {
         Need {
             demand: self.key.with_retry_memory(demand),
             ran_out_of_memory: self.key.retry_memory_bytes > 0,
+            is_call: self.is_for_calls,
         }
     }
 
     /// Priorities of its operations without a slot, queued or prefetched. Includes the most and the
     /// least urgent.
     pub(super) fn priority_bounds(&self) -> impl Iterator<Item = i32> {
-        self.ready.priority_bounds().chain(self.prefetched.priority_bounds())
+        let bounds = self.ready.priority_bounds().chain(self.prefetched.priority_bounds());
+        // Calls wait for no slot, so no action makes way for them.
+        bounds.filter(|_| !self.is_for_calls)
     }
 
     /// The priority of its most urgent operation without a slot.
@@ -197,6 +203,7 @@ impl Core {
                 }
             }
         }
+        self.call_queues.extend(queue.need().is_call.then_some(id));
         self.queues.insert(id, queue);
         self.queue_ids.insert(key, id);
         self.idle_queues.insert(id);
@@ -207,6 +214,7 @@ impl Core {
         let Some(mut queue) = self.queues.remove(&id).or_bug() else { return };
         self.timers.set(TimerOwner::ActionQueue(id), &mut queue.due, None);
         self.queue_ids.remove(&queue.key);
+        self.call_queues.remove(&id);
         for worker in self.workers.values_mut() {
             worker.queues.retain(|other| *other != id);
         }

@@ -88,10 +88,15 @@ impl Core {
 
     /// Discards the current execution, and returns whether the command may run again. If not, the
     /// operation has ended: a command with the network or a device that ended by itself has had its
-    /// effects.
+    /// effects, and a call of `run` never starts twice.
     #[must_use]
     pub(super) fn discard_for_retry(&mut self, now: Now, seq: OperationSeq, reason: &str) -> bool {
+        let is_call = self.is_call(seq);
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return false };
+        if is_call && operation.executions.current.is_some() {
+            self.end_call(now, seq, reason);
+            return false;
+        }
         let has_ended = operation
             .executions
             .current

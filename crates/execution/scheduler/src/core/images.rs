@@ -19,7 +19,10 @@ impl Core {
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
         let Some(&grant) = worker.grants.get(&lease) else { return };
         let Some(seq) = grant.operation() else { return };
-        if grant.recalled_for.is_some() || worker.awaiting_image.contains_key(&lease) {
+        if grant.need.is_call
+            || grant.recalled_for.is_some()
+            || worker.awaiting_image.contains_key(&lease)
+        {
             return;
         }
         if worker.lacks_image_of(grant.queue) {

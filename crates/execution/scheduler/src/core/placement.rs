@@ -90,6 +90,7 @@ impl Core {
 
     /// Grants tasks to a worker until it is full or no suitable operation is queued.
     pub(super) fn fill_worker(&mut self, now: Now, id: WorkerId) {
+        self.place_calls(now);
         self.end_outranked_reservation(id);
         while let Some(seq) = self.pick(now, id)
             && let Some((lease, task)) = self.grant(now, seq, id)
@@ -121,7 +122,7 @@ impl Core {
             expected_cached_bytes: self.locality.bytes(id, staged),
             ..Grant::new(GrantState::For(seq), operation.queue, queue.need(), now)
         };
-        if worker.takes_probes() && queue.worker_count > 1 {
+        if worker.takes_probes() && queue.worker_count > 1 && !queue.is_for_calls {
             // An overdue task starts a health check, which needs a second worker for comparison.
             operation.timer.review_at = Some(now.since_start + OVERDUE_MARGIN);
         }
@@ -260,7 +261,7 @@ impl Core {
         let mut oldest: Option<(OperationSeq, QueueId, bool)> = None;
         for queue_id in worker.queues.iter().filter(|queue| !worker.lacks_image_of(**queue)) {
             let Some(queue) = self.queues.get(queue_id).or_bug() else { continue };
-            let Some(first) = queue.ready.head() else { continue };
+            let Some(first) = queue.ready.head().filter(|_| !queue.is_for_calls) else { continue };
             let fits = queue.vacancy_at(*queue_id, worker).is_some();
             let may_reserve = worker.reserved.is_none() && queue.reserved.is_none();
             if fits {

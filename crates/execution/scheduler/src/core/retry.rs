@@ -178,6 +178,7 @@ impl Core {
         let can_move = |seq: &OperationSeq| {
             let phase = self.operations.get(seq).map(|operation| &operation.phase);
             matches!(phase, Some(Phase::Leased(leased)) if leased.progress == Progress::Running)
+                && !self.is_call(*seq)
                 && self.queue_key_of(*seq).is_some_and(|key| self.has_other_worker(key, id))
         };
         let leased = worker.grants.values().filter_map(|grant| grant.operation());
@@ -230,6 +231,10 @@ impl Core {
         description: String,
         taken: Option<Taken>,
     ) {
+        if self.is_call(seq) {
+            // The report of its start may be lost.
+            return self.end_call(now, seq, &description);
+        }
         if !self.discard_for_retry(now, seq, &description) {
             return;
         }

@@ -25,6 +25,7 @@ impl Core {
                 draining: worker.draining,
                 quarantine_reason: worker.health.trouble().map(str::to_owned),
                 findings: worker.observations.findings(now, worker.failures, worker.draining),
+                runners: worker.runners.clone(),
             })
             .collect();
         workers.sort_by(|one, other| one.offer.name.cmp(&other.offer.name));

@@ -44,6 +44,9 @@ impl Core {
         self.arm_unsatisfiable_timer(now, seq);
         self.publish(seq);
         self.update_timer(seq);
+        if self.call_queues.contains(&id) {
+            return self.place_calls(now);
+        }
         // A worker takes the most urgent operation of its queues, which may not be this one, so
         // workers are filled until this one is granted or none has capacity. A worker that is
         // chosen twice in a row has declined to prefetch, which also ends the loop.

@@ -19,7 +19,7 @@ use super::{
     Now, QueueId, WorkerId, claims::Claims, fair_queue::OperationSeq, health_record::Health,
     timers::Deadline, worker_findings::Observations,
 };
-use crate::{Demand, Lease, Measurement, Platform, WorkerOffer};
+use crate::{Demand, Lease, Measurement, Platform, RunnerState, WorkerOffer};
 
 #[derive(Debug, Default)]
 pub(super) struct Worker {
@@ -32,6 +32,10 @@ pub(super) struct Worker {
     waiting: BTreeSet<Lease>,
     /// The grants that are set aside until their image is ready, each with its queue.
     pub(super) awaiting_image: BTreeMap<Lease, QueueId>,
+    /// The grants of calls, which neither have a slot nor wait for one; see `calls.rs`.
+    pub(super) calls: BTreeSet<Lease>,
+    /// As the worker has last reported them.
+    pub(super) runners: Vec<RunnerState>,
     /// The total demand of the tasks that have a slot.
     used: Demand,
     /// The counted resources, such as GPUs, that its tasks have.
@@ -78,6 +82,8 @@ pub(super) struct Need {
     pub(super) demand: Demand,
     /// Whether an earlier attempt ran out of memory or disk space.
     pub(super) ran_out_of_memory: bool,
+    /// Whether it is a call, which takes none of this.
+    pub(super) is_call: bool,
 }
 
 /// The worker's side of a lease.
@@ -180,7 +186,8 @@ impl Worker {
     ) -> Option<Vacancy> {
         let reserved_by_other = self.reserved.filter(|reserved| reserved.queue != id);
         let need = self.capped(need);
-        if !self.has_vacancy()
+        if need.is_call
+            || !self.has_vacancy()
             || self.lacks_image_of(id)
             || !self.claims.admits(requirement, reserved_by_other.map(|it| it.since))
             || reserved_by_other.is_some_and(|reserved| !self.fits_beside(reserved, need))
@@ -215,6 +222,16 @@ impl Worker {
         self.takes_tasks() && self.counted_grants() < max_grants
     }
 
+    /// Whether the worker can take another call.
+    pub(super) fn takes_call(&self) -> bool {
+        self.takes_tasks() && self.calls.len() < self.offer.max_calls() as usize
+    }
+
+    /// The grants other than calls.
+    fn actions(&self) -> impl Iterator<Item = &Grant> {
+        self.grants.values().filter(|grant| !grant.need.is_call)
+    }
+
     /// Whether a task of this queue waits for its image here.
     pub(super) fn lacks_image_of(&self, queue: QueueId) -> bool {
         self.awaiting_image.values().any(|other| *other == queue)
@@ -222,7 +239,7 @@ impl Worker {
 
     /// How many tasks have a slot or are prefetched.
     fn counted_grants(&self) -> usize {
-        self.grants.len() - self.awaiting_image.len()
+        self.grants.len() - self.awaiting_image.len() - self.calls.len()
     }
 
     /// Whether the worker can run probes, for its own health check or another's. That needs network
@@ -289,7 +306,10 @@ impl Worker {
     /// Adds a grant. A started task counts as having a slot even if none appears to be free.
     pub(super) fn add_grant(&mut self, lease: Lease, mut grant: Grant, has_begun: bool) {
         grant.need = self.capped(grant.need);
-        if has_begun || self.free_slots() > 0 {
+        if grant.need.is_call {
+            grant.need.demand = Demand::default();
+            self.calls.insert(lease);
+        } else if has_begun || self.free_slots() > 0 {
             self.used = self.used.plus(grant.need.demand);
         } else {
             self.waiting.insert(lease);
@@ -304,7 +324,7 @@ impl Worker {
         let grant = self.grants.remove(&lease)?;
         self.claims.remove(lease);
         self.memory_retries -= u32::from(grant.need.ran_out_of_memory);
-        if self.awaiting_image.remove(&lease).is_some() {
+        if self.awaiting_image.remove(&lease).is_some() || self.calls.remove(&lease) {
             return Some((grant, None));
         }
         Some((grant, self.vacate(lease, grant.need)))
@@ -398,7 +418,7 @@ impl Worker {
     /// assumed to need as much as the largest out-of-memory retry among them. So is each such
     /// retry, because its reservation is only a guess.
     fn has_memory_for_all(&self, need: Need) -> bool {
-        let all = || self.grants.values().map(|grant| grant.need).chain([need]);
+        let all = || self.actions().map(|grant| grant.need).chain([need]);
         let retries = all().filter(|need| need.ran_out_of_memory);
         let assumed = retries.map(|need| need.demand.memory_bytes).max().unwrap_or(0);
         let bytes = all().map(|need| match need.demand.memory_bytes {
@@ -411,7 +431,6 @@ impl Worker {
     /// Whether `demand` is no larger than that of every granted task, so that it fits whichever
     /// ends first.
     fn fits_after_any_task(&self, demand: Demand) -> bool {
-        demand == Demand::default()
-            || self.grants.values().all(|grant| grant.need.demand.covers(demand))
+        demand == Demand::default() || self.actions().all(|grant| grant.need.demand.covers(demand))
     }
 }

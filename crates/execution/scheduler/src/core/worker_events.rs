@@ -108,6 +108,7 @@ impl Core {
         match report {
             FromWorker::Alive => {}
             FromWorker::Findings(findings) => worker.observations.reported = findings,
+            FromWorker::Runners(runners) => worker.runners = runners,
             FromWorker::Activity(lease, text) => self.handle_activity(id, lease, text),
             FromWorker::AwaitsImage(lease, true) => self.await_image(now, id, lease),
             FromWorker::AwaitsImage(lease, false) => self.stop_awaiting_image(now, id, lease),

@@ -6,7 +6,8 @@
 //! been delivered.
 //!
 //! Guarantees:
-//! - A command starts only within the worker's slots and capacity.
+//! - An action's command starts only within the worker's slots and capacity. The scheduler limits
+//!   the calls of `run`.
 //! - Ready tasks get slots in arrival order, but leave a slot for each more urgent task that
 //!   arrived earlier and is still staging.
 //! - A task that no scheduler claims for [`ORPHANED_AFTER`] is stopped.
@@ -72,6 +73,8 @@ pub(super) struct TaskTable {
     waiting: BTreeSet<TaskId>,
     in_slots: usize,
     in_use: Demand,
+    /// The memory of the runners in which calls run. Calls take no slot.
+    call_bytes: u64,
     retained: RetainedOutcomes,
     is_attached: bool,
     is_draining: bool,
@@ -112,7 +115,7 @@ enum SlotState {
         since: Instant,
     },
     InSlot,
-    /// Its command has ended.
+    /// Its command has ended, or it is a call, which starts without a slot.
     Released,
 }
 
@@ -140,6 +143,10 @@ impl TaskTable {
     /// Takes the effects produced since the last call.
     pub(super) fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
+    }
+
+    pub(super) fn is_attached(&self) -> bool {
+        self.is_attached
     }
 
     /// Whether the worker takes no further tasks.
@@ -179,6 +186,10 @@ impl TaskTable {
             TaskUpdate::Ready
                 if entry.stage == SlotState::Staging && entry.fate == Fate::Completes =>
             {
+                if entry.task.submission.is_call() {
+                    entry.stage = SlotState::Released;
+                    return self.effects.push(Effect::GrantSlot(id));
+                }
                 entry.stage = SlotState::Waiting { since: now };
                 self.waiting.insert(id);
                 self.grant_slots();
@@ -227,8 +238,7 @@ impl TaskTable {
     /// Returns all tasks to the scheduler, killing those that run.
     pub(super) fn return_all(&mut self) {
         self.drain();
-        for TaskEntry { task, .. } in
-            self.entries.values().filter(|entry| entry.fate == Fate::Completes)
+        for TaskEntry { task, .. } in self.entries.values().filter(|entry| entry.is_active_action())
         {
             tracing::warn!(
                 operation = %task.operation,
@@ -359,6 +369,10 @@ impl TaskTable {
 }
 
 impl TaskEntry {
+    fn is_active_action(&self) -> bool {
+        self.fate == Fate::Completes && !self.task.submission.is_call()
+    }
+
     fn has_begun(&self) -> bool {
         matches!(self.stage, SlotState::InSlot | SlotState::Released)
     }

@@ -3,7 +3,7 @@
 //! An entry records what clients want and what the scheduler was sent, and derives the next message
 //! from the difference.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use bbb_scheduler::{
     Absence, ActionKey, End, Execution, ExecutionState, KnownOperation, OperationId,
@@ -39,6 +39,8 @@ pub(super) struct TableEntry {
     /// Whether the entry is in the table's outbox.
     pub(super) is_in_outbox: bool,
     sent: SentMessages,
+    /// Whether any scheduler was sent the submission.
+    was_submitted: bool,
     /// The failed attempts, inferred from state updates.
     failed_attempts: Vec<String>,
     /// The last worker and its attempt number.
@@ -105,6 +107,7 @@ impl TableEntry {
             sent: SentMessages::default(),
             failed_attempts: Vec::new(),
             last_attempt_by: None,
+            was_submitted: false,
         }
     }
 
@@ -207,7 +210,11 @@ impl TableEntry {
             (EntryState::Ended { .. }, _) => None,
             (EntryState::Open { state, resubmission: Some(resubmission) }, Interest::Unsent) => {
                 let known = Some(Box::new(self.resume_state(state, is_member)));
-                let is_retry = resubmission.is_retry || self.last_attempt_by.is_some();
+                // An earlier scheduler may have started a call without this node's knowledge.
+                let may_have_run =
+                    mem::replace(&mut self.was_submitted, true) && resubmission.is_call();
+                let is_retry =
+                    resubmission.is_retry || self.last_attempt_by.is_some() || may_have_run;
                 let submission = Submission { is_retry, known, ..Submission::clone(resubmission) };
                 Some((ToScheduler::Submit(Box::new(submission)), Interest::Watched))
             }

@@ -57,7 +57,7 @@ const SPARED_SHARE: u64 = 8;
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Watches what the actions of a worker write.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct DiskMonitor(Arc<MonitorState>);
 
 #[derive(Debug)]
@@ -145,19 +145,35 @@ impl DiskMonitor {
         folder: &ActionFolder,
         inputs: Option<&StagedInputs>,
     ) -> MonitoredAction {
-        let claim = Arc::clone(folder.space_claim());
         let copies = inputs.filter(|inputs| !inputs.are_hard_links());
-        let folder = WatchedFolder {
-            path: folder.path().to_owned(),
-            input_bytes: copies.map_or(0, StagedInputs::own_bytes),
-        };
+        let unreserved = copies.filter(|it| !it.are_pooled());
+        let [input_bytes, unreserved_bytes] =
+            [copies, unreserved].map(|it| it.map_or(0, StagedInputs::own_bytes));
+        self.watch(folder, input_bytes, unreserved_bytes)
+    }
+
+    /// Starts watching a folder of which the store already counts `counted_bytes`.
+    pub(crate) fn begin_beyond(
+        &self,
+        folder: &ActionFolder,
+        counted_bytes: u64,
+    ) -> MonitoredAction {
+        self.watch(folder, counted_bytes, /* unreserved_bytes */ 0)
+    }
+
+    fn watch(
+        &self,
+        folder: &ActionFolder,
+        input_bytes: u64,
+        unreserved_bytes: u64,
+    ) -> MonitoredAction {
+        let claim = Arc::clone(folder.space_claim());
+        let folder = WatchedFolder { path: folder.path().to_owned(), input_bytes };
         claim.open();
         let (end, ended) = oneshot::channel();
         let entry = RunningAction {
             folder: folder.clone(),
-            unreserved_bytes: copies
-                .filter(|it| !it.are_pooled())
-                .map_or(0, StagedInputs::own_bytes),
+            unreserved_bytes,
             began: Instant::now(),
             claim: Arc::clone(&claim),
             full: None,

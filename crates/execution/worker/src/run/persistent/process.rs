@@ -343,7 +343,10 @@ async fn with_root<T: Send + 'static>(
 
 /// Creates the folder for a process's exec root, its `/tmp`, its stderr and its changes to an
 /// image.
-async fn make_folder(cleaner: &Cleaner, has_image: bool) -> Result<SharedFolder, Error> {
+pub(in crate::run) async fn make_folder(
+    cleaner: &Cleaner,
+    has_image: bool,
+) -> Result<SharedFolder, Error> {
     // The folder belongs to no task, and so holds no slot.
     let folder = Arc::new(cleaner.folder("persistent", &TaskReporter::to(|_| {})).await?);
     folder.set_reusable(false);

@@ -2,6 +2,8 @@
 //! `inputs` changes its files in place to those of the action. Afterwards `outputs` moves the
 //! results to the action's own exec root. Whatever else the tool has created stays.
 //!
+//! A runner of the subcommand `run` has such a folder too.
+//!
 //! The tool is suspended meanwhile, but it could set a timer that sends it `SIGCONT`, so safety
 //! does not rest on the suspension:
 //! - Files are copied in and out. The tool never shares an inode with the store or with an action's
@@ -18,19 +20,21 @@ use std::{
     ffi::{CStr, CString},
     fs::File,
     io,
+    path::Path,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
-use bbb_reapi::OutputPath;
+use bbb_reapi::{FileNode, OutputPath};
 use bbb_sandbox_api::{ExecRootView, OpenFolders};
+use bbb_store::Subtree;
 use bbb_sync::lock;
 use rustix::{
     fs::{AtFlags, Dir, OFlags},
     io::Errno,
 };
 
-use self::inputs::{InputSync, PlacedFolder};
+use self::inputs::{Fill, InputSync, PlacedFolder};
 pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
 use crate::{
     folder::{cleanup::SharedFolder, parts::FolderPart},
@@ -46,7 +50,7 @@ const MAX_DEPTH: usize = 128;
 const TIME_STEP: Duration = Duration::from_secs(1);
 
 /// The exec root of one process.
-pub(super) struct PersistentRoot {
+pub(in crate::run) struct PersistentRoot {
     /// The process's folder, of which the exec root is a part.
     folder: SharedFolder,
     placed: PlacedFolder,
@@ -57,7 +61,7 @@ pub(super) struct PersistentRoot {
 
 impl PersistentRoot {
     /// The empty exec root in `folder`.
-    pub(super) fn new(folder: SharedFolder, cache: Option<&CacheGuard>) -> Self {
+    pub(in crate::run) fn new(folder: SharedFolder, cache: Option<&CacheGuard>) -> Self {
         let modified = cache.map(CacheGuard::last_input_time).unwrap_or_default();
         Self { folder, placed: PlacedFolder::default(), modified }
     }
@@ -73,7 +77,37 @@ impl PersistentRoot {
         let modified = self.next_time();
         let root = self.open()?;
         remove_outputs(&root, loaded, open)?;
-        InputSync::new(loaded, staged, open, modified).run(&root, &mut self.placed)
+        let fill = |path: &Path, _: &FileNode, file: &mut File| {
+            let source = staged.open(path).map_err(|error| error.source)?;
+            // This makes a reflink where the file system has them.
+            io::copy(&mut source.ok_or(io::ErrorKind::NotFound)?, file).map(drop)
+        };
+        InputSync::new(&loaded.inputs, &loaded.directories, &fill, open, modified)
+            .run(&root, &mut self.placed)
+    }
+
+    /// Makes the inputs those of `tree`. The files that this writes get the current time.
+    pub(in crate::run) fn check_out(
+        &mut self,
+        tree: &Subtree,
+        fill: &Fill<'_>,
+        open: &OpenFolders,
+    ) -> io::Result<()> {
+        let sync = InputSync::new(tree, &[], fill, open, SystemTime::now());
+        sync.run(&self.open()?, &mut self.placed).map(drop)
+    }
+
+    /// Copies the outputs of `loaded`, at most `max_bytes`, into the action's `folder`. Their paths
+    /// may lead through symlinks such as `bazel-bin`, but not out of the process's folder.
+    pub(in crate::run) fn copy_linked_outputs(
+        &self,
+        loaded: &LoadedAction,
+        folder: SharedFolder,
+        max_bytes: u64,
+    ) -> io::Result<CopiedOutputs> {
+        let top = File::open(self.folder.path())?;
+        let root = Path::new(FolderPart::Root.name());
+        CopiedOutputs::through_links((&top, root), loaded, folder, max_bytes)
     }
 
     /// Moves the outputs of `loaded`, at most `max_bytes`, into the action's `folder`.

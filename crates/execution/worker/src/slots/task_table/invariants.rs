@@ -215,6 +215,7 @@ impl World {
                         | FromWorker::CannotStore
                         | FromWorker::Slots(_)
                         | FromWorker::Findings(_)
+                        | FromWorker::Runners(_)
                         | FromWorker::Probed(..) => {}
                     }
                 }

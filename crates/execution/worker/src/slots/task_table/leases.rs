@@ -75,12 +75,13 @@ impl TaskTable {
         if let Some(id) = self.unclaimed.remove(&task.operation) {
             return self.claim(id, lease);
         }
-        let active = || self.entries.values().filter(|entry| entry.fate == Fate::Completes);
+        let active = || self.entries.values().filter(|entry| entry.is_active_action());
         // A few tasks that wait for their image do not count, so that a slow pull leaves no slot
         // idle.
         let set_aside =
             active().filter(|entry| entry.awaits_image).take(MAX_AWAITING_IMAGE as usize);
-        if self.is_draining() || active().count() - set_aside.count() >= self.max_tasks {
+        let is_full = active().count() - set_aside.count() >= self.max_tasks;
+        if self.is_draining() || is_full && !task.submission.is_call() {
             return self.report(FromWorker::Returned(lease));
         }
         self.last_task_id += 1;

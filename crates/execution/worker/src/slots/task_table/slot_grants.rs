@@ -22,6 +22,13 @@ impl TaskTable {
         self.grant_slots();
     }
 
+    /// Counts the memory of running calls. An action that runs alone starts in spite of it, because
+    /// the calls may wait for that action.
+    pub(in crate::slots) fn set_call_memory(&mut self, bytes: u64) {
+        self.call_bytes = bytes;
+        self.grant_slots();
+    }
+
     /// Grants slots in arrival order. The first waiting task gets one if a slot is left over after
     /// the more urgent tasks before it, and if its demand fits or nothing else runs. Smaller tasks
     /// do not overtake it.
@@ -44,6 +51,7 @@ impl TaskTable {
                 && (other.stage, other.fate) == (SlotState::Staging, Fate::Completes)
                 && !other.is_delayed
                 && !other.awaits_image
+                && !other.task.submission.is_call()
         };
         self.entries.range(..id).map(|(_, other)| other).filter(is_ahead).count()
     }
@@ -56,7 +64,11 @@ impl TaskTable {
         let used = self.in_use;
         let all = self.capacity;
         fits(used.millicpus, demand.millicpus, all.millicpus)
-            && fits(used.memory_bytes, demand.memory_bytes, all.memory_bytes)
+            && fits(
+                used.memory_bytes.saturating_add(self.call_bytes),
+                demand.memory_bytes,
+                all.memory_bytes,
+            )
     }
 
     pub(super) fn enter_slot(&mut self, id: TaskId) {

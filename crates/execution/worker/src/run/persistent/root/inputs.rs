@@ -14,14 +14,16 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_disk::input_mode;
-use bbb_reapi::{FileNode, NodeProperties, SymlinkNode};
-use bbb_sandbox_api::{ExecRootView, OpenFolders};
+use bbb_reapi::{FileNode, NodeProperties, OutputPath, SymlinkNode};
+use bbb_sandbox_api::OpenFolders;
 use bbb_staging::DIRECTORY_MODE;
 use bbb_store::Subtree;
 use rustix::fs::{AtFlags, FileType, OFlags, RawMode, Stat};
 
 use super::{deeper, open_at, open_folder, remove, remove_if_unused};
-use crate::load::LoadedAction;
+
+/// Writes the content of the input at a path into an empty file.
+pub(in crate::run) type Fill<'a> = dyn Fn(&Path, &FileNode, &mut File) -> io::Result<()> + 'a;
 
 /// How many files and symlinks an update has changed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,7 +67,7 @@ pub(super) struct InputSync<'a> {
     inputs: &'a Subtree,
     /// The names of the folders that the command needs, by their parent.
     needed: HashMap<&'a Path, Vec<&'a str>>,
-    staged: &'a ExecRootView,
+    fill: &'a Fill<'a>,
     open: &'a OpenFolders,
     /// The time of the files that are written.
     modified: SystemTime,
@@ -74,17 +76,18 @@ pub(super) struct InputSync<'a> {
 
 impl<'a> InputSync<'a> {
     pub(super) fn new(
-        loaded: &'a LoadedAction,
-        staged: &'a ExecRootView,
+        inputs: &'a Subtree,
+        directories: &'a [OutputPath],
+        fill: &'a Fill<'a>,
         open: &'a OpenFolders,
         modified: SystemTime,
     ) -> Self {
         let mut needed = HashMap::<_, Vec<_>>::new();
-        for path in &loaded.directories {
+        for path in directories {
             let (parent, name) = path.as_str().rsplit_once('/').unwrap_or(("", path.as_str()));
             needed.entry(Path::new(parent)).or_default().push(name);
         }
-        Self { inputs: &loaded.inputs, needed, staged, open, modified, changes: Changes::default() }
+        Self { inputs, needed, fill, open, modified, changes: Changes::default() }
     }
 
     pub(super) fn run(mut self, root: &File, placed: &mut PlacedFolder) -> io::Result<Changes> {
@@ -211,10 +214,7 @@ impl<'a> InputSync<'a> {
             clear(at, name)?;
             open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?
         };
-        let source = self.staged.open(&folder_path.join(node.name.as_str()));
-        let mut source = source.map_err(|error| error.source)?.ok_or(io::ErrorKind::NotFound)?;
-        // This makes a reflink where the file system has them.
-        io::copy(&mut source, &mut file)?;
+        (self.fill)(&folder_path.join(node.name.as_str()), node, &mut file)?;
         rustix::fs::fchmod(&file, bbb_staging::mode(mode))?;
         file.set_modified(modified)?;
         Ok(PlacedFile { digest, mode, modified, stamp: FileStamp::of(&rustix::fs::fstat(&file)?) })

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Copies of the outputs of one request.
-pub(in crate::run::persistent) struct CopiedOutputs {
+pub(in crate::run) struct CopiedOutputs {
     /// Each output, and where its copy is.
     copies: Vec<(OutputPath, PathBuf)>,
     /// The first declared output that the tool has not created.
@@ -71,8 +71,36 @@ impl CopiedOutputs {
         Ok(copied)
     }
 
+    /// Like [`Self::of`], but follows the symlinks in each output's path, as if `top` were `/`. The
+    /// exec root is `root` in there.
+    pub(super) fn through_links(
+        (top, root): (&File, &Path),
+        loaded: &LoadedAction,
+        folder: SharedFolder,
+        mut left_bytes: u64,
+    ) -> io::Result<Self> {
+        let to = folder.blobs().join("outputs");
+        fs::create_dir_all(&to)?;
+        let mut copied = Self { copies: Vec::new(), missing: None, _folder: folder };
+        for path in BTreeSet::from_iter(loaded.command.outputs.iter().map(|it| &it.path)) {
+            let mut parents = std::iter::successors(path.parent(), OutputPath::parent);
+            // An output inside another output is copied with that one.
+            if parents.any(|parent| copied.copies.iter().any(|(outer, _)| *outer == parent)) {
+                continue;
+            }
+            let source = match crate::os::open_in_root(top, &root.join(path.as_str())) {
+                Err(Errno::NOENT | Errno::NOTDIR) => continue,
+                source => source?,
+            };
+            let to = to.join(copied.copies.len().to_string());
+            copy_opened(source.into(), &to, &mut left_bytes, 0)?;
+            copied.copies.push((path.clone(), to));
+        }
+        Ok(copied)
+    }
+
     /// Moves the copies into `root`, in which no command has run.
-    pub(in crate::run::persistent) fn accept(self, root: &ExecRoot) -> io::Result<()> {
+    pub(in crate::run) fn accept(self, root: &ExecRoot) -> io::Result<()> {
         let (ExecRoot::Plain(root) | ExecRoot::Overlay { upper: root, .. }) = root;
         for (path, copy) in &self.copies {
             let to = root.join(path.as_str());
@@ -101,6 +129,10 @@ fn copy(at: &File, name: &CStr, to: &Path, left_bytes: &mut u64, depth: usize) -
         }
         source => source?,
     };
+    copy_opened(source, to, left_bytes, depth)
+}
+
+fn copy_opened(source: File, to: &Path, left_bytes: &mut u64, depth: usize) -> io::Result<()> {
     let metadata = source.metadata()?;
     let created = if metadata.is_dir() {
         fs::create_dir(to)?;

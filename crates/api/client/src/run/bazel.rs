@@ -1,0 +1,174 @@
+//! Makes a Bazel in the runner use the cluster. It writes the runner's `~/.bazelrc`, which Bazel
+//! reads after the workspace's, and finds the image that `setup bazel --image` has chosen.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+};
+
+use anyhow::Context as _;
+use bbb_digest::InstanceName;
+use bbb_platform::{
+    names::{ARCH, IMAGE, POOL},
+    run::CLUSTER_PORT,
+};
+use bbb_textfile::BazelrcLine;
+
+use super::git::Checkout;
+use crate::{bazelrc::BazelOptions, setup::starlark::quoted, workspace::Workspace};
+
+/// The flags that name a server.
+const SERVER_FLAGS: [&str; 5] = [
+    "remote_executor",
+    "remote_cache",
+    "bes_backend",
+    "experimental_remote_downloader",
+    "remote_downloader",
+];
+
+/// The properties of `setup`'s platform that choose the runner's image and worker.
+const INHERITED_PROPERTIES: [&str; 3] = [IMAGE, POOL, ARCH];
+
+/// What the workspace's own files say about remote builds.
+pub(super) struct BazelSetup {
+    lines: Vec<BazelrcLine>,
+    /// The config that `setup` has written.
+    config: Option<String>,
+    pub(super) properties: BTreeMap<&'static str, String>,
+}
+
+impl BazelSetup {
+    pub(super) fn of(workspace: &Workspace) -> Self {
+        let (root, lines) = workspace.own_lines();
+        let with_image = |line: &BazelrcLine| {
+            let options = BazelOptions::of_line(line);
+            let package =
+                options.last("host_platform")?.strip_prefix("//")?.strip_suffix(":linux")?;
+            let read = |name| fs::read_to_string(root.join(package).join(name)).ok();
+            let properties = properties_in(&read("BUILD.bazel").or_else(|| read("BUILD"))?);
+            properties.contains_key(IMAGE).then(|| (line.config.clone(), properties))
+        };
+        let (config, properties) = lines.iter().find_map(with_image).unwrap_or_default();
+        Self { lines: lines.to_vec(), config, properties }
+    }
+
+    pub(super) fn instance(&self) -> anyhow::Result<InstanceName> {
+        let options = BazelOptions::with(&self.lines, self.config.clone());
+        let name = options.last("remote_instance_name").unwrap_or_default();
+        name.parse().context("the --remote_instance_name of .bazelrc")
+    }
+
+    /// The lines for a call of `command`, in the `image` that the caller has named. Browsers reach
+    /// the cluster at `origin`.
+    pub(super) fn bazelrc(
+        &self,
+        checkout: &Checkout,
+        origin: &str,
+        instance: &InstanceName,
+        image: Option<&str>,
+        command: &[String],
+    ) -> String {
+        let server = format!("grpc://127.0.0.1:{CLUSTER_PORT}");
+        let options = BazelOptions::with(&self.lines, self.config.clone());
+        let mut build = vec![
+            format!(
+                "--remote_executor={server} --bes_backend={server} --bes_upload_mode=wait_for_upload_complete"
+            ),
+            quoted(&format!("--bes_results_url={origin}/i/")),
+        ];
+        let role = env::var("CI").ok().filter(|it| !matches!(&**it, "" | "0" | "false"));
+        for (name, value) in [
+            ("REPO_URL", checkout.repository.clone()),
+            ("BRANCH_NAME", checkout.branch()),
+            ("COMMIT_SHA", checkout.commit.clone()),
+            ("USER", env::var("USER").ok()),
+            ("ROLE", role.map(|_| "CI".to_owned())),
+        ] {
+            build.extend(value.map(|value| quoted(&format!("--build_metadata={name}={value}"))));
+        }
+        build.extend((!options.is_set("jobs")).then(|| "--jobs=200".to_owned()));
+        match (&self.config, image) {
+            // Bazel warns of a config that it gets twice.
+            (Some(config), _) if !command.contains(&format!("--config={config}")) => {
+                build.extend(
+                    (!self.always_applies(config)).then(|| quoted(&format!("--config={config}"))),
+                );
+            }
+            // Bazel detects the runner's compiler, so its actions need the same image.
+            (None, Some(image))
+                if !options
+                    .all("remote_default_exec_properties")
+                    .iter()
+                    .any(|it| it.starts_with(IMAGE)) =>
+            {
+                build.push(quoted(&format!("--remote_default_exec_properties={IMAGE}={image}")));
+            }
+            _ => {}
+        }
+        let [remote_instance, bes_instance] =
+            ["remote", "bes"].map(|kind| quoted(&format!("--{kind}_instance_name={instance}")));
+        // With the downloader, Bazel gets its dependencies even if the runner has no network.
+        let mut text = format!(
+            "common --remote_cache={server} {remote_instance}\n\
+             common --experimental_remote_downloader={server} --experimental_remote_downloader_local_fallback\n\
+             build {remote_instance} {bes_instance}\n"
+        );
+        text.extend(self.overrides(&server));
+        text.extend(build.iter().map(|flags| format!("build {flags}\n")));
+        text
+    }
+
+    /// Whether the workspace gives this config to every build.
+    fn always_applies(&self, config: &str) -> bool {
+        let flag = format!("--config={config}");
+        self.lines.iter().any(|line| line.config.is_none() && line.words.contains(&flag))
+    }
+
+    /// A line for each of the workspace's that names a server, with the same command and config.
+    fn overrides(&self, server: &str) -> BTreeSet<String> {
+        let mut lines = BTreeSet::new();
+        for line in &self.lines {
+            let options = BazelOptions::of_line(line);
+            // The runner is suspended when the command ends, so an upload cannot go on.
+            let flags = (SERVER_FLAGS.map(|flag| (flag, server)).into_iter())
+                .chain([("bes_upload_mode", "wait_for_upload_complete")]);
+            for (flag, value) in flags.filter(|(flag, _)| options.last(flag).is_some()) {
+                let config =
+                    line.config.as_ref().map(|name| format!(":{name}")).unwrap_or_default();
+                lines.insert(format!(
+                    "{} --{flag}={value}\n",
+                    quoted(&format!("{}{config}", line.command))
+                ));
+            }
+        }
+        lines
+    }
+}
+
+/// Finds the first line `"NAME": "VALUE",` for each inherited property in a BUILD file.
+fn properties_in(build_file: &str) -> BTreeMap<&'static str, String> {
+    let value = |name| {
+        build_file.lines().find_map(|line| {
+            let rest = line.trim().strip_prefix('"')?.strip_prefix(name)?.strip_prefix("\": \"")?;
+            Some((name, rest.split_once('"')?.0.to_owned()))
+        })
+    };
+    INHERITED_PROPERTIES.into_iter().filter_map(value).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::setup::starlark::dict;
+
+    proptest! {
+        #[test]
+        fn finds_the_image_that_setup_has_written(image in "[a-z0-9:/@.]{1,80}", before: String) {
+            let written = dict([("Arch", "x86_64"), ("OSFamily", "linux"), (IMAGE, &*image)]);
+            let found = properties_in(&format!("{before}\nexec_properties = {written}"));
+            prop_assert_eq!(found, BTreeMap::from([(ARCH, "x86_64".into()), (IMAGE, image)]));
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Turns the files that git lists into the input tree of a call, and uploads what the node lacks.
+//! No symlink is followed, so a link in the place of a folder cannot lead to ignored files.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    fs,
+    path::{Path, PathBuf},
+    thread,
+};
+
+use anyhow::Context as _;
+use bbb_digest::{Digest, Function};
+use bbb_platform::decimal::format_bytes;
+use bbb_reapi::{ToProto as _, proto::reapi};
+use bbb_store::HashedFile;
+use bytes::Bytes;
+use prost::Message as _;
+use rustix::{
+    fs::{AtFlags, FileType},
+    io::Errno,
+};
+
+use super::{
+    CHECKOUT,
+    digests::{KnownDigests, Stamp},
+    git::{Checkout, Listing},
+};
+use crate::{
+    progress::Progress,
+    remote_cas::{LocalBlob, RemoteCas},
+};
+
+/// A larger file is more likely a forgotten dump or image than a source.
+const MAX_FILE_BYTES: u64 = 1 << 30;
+
+const MAX_FILES: usize = 1_000_000;
+
+/// The input tree of a call.
+pub(super) struct InputTree {
+    pub(super) root: Digest,
+    checkout_root: PathBuf,
+    /// Each encoded `Directory`, with its path in the input root.
+    directories: Vec<(String, Digest, Bytes)>,
+    /// The content of the files that are not in the checkout.
+    generated: HashMap<Digest, LocalBlob>,
+}
+
+/// The entries of one folder of the checkout, in the order of their names.
+#[derive(Default)]
+struct Folder<'a> {
+    /// Relative to the checkout.
+    path: &'a str,
+    files: Vec<File<'a>>,
+    symlinks: Vec<reapi::SymlinkNode>,
+}
+
+struct File<'a> {
+    name: &'a str,
+    is_executable: bool,
+    stamp: Stamp,
+    /// `None` until the file is hashed.
+    digest: Option<Digest>,
+}
+
+impl InputTree {
+    /// Scans the checkout, and adds the `generated` files at their paths in the input root.
+    pub(super) fn scan(
+        checkout: &Checkout,
+        generated: Vec<(String, Vec<u8>)>,
+    ) -> anyhow::Result<Self> {
+        let known = KnownDigests::read(&checkout.git_folder);
+        let listing = checkout.list()?;
+        let count = listing.files.len();
+        anyhow::ensure!(
+            count <= MAX_FILES,
+            "the checkout has {count} files, and run sends at most {MAX_FILES}; let git ignore some"
+        );
+        let root = &checkout.root;
+        let names = Vec::from_iter(names_by_folder(root, &listing));
+        let mut folders =
+            in_parallel(&names, |(path, names)| Folder::read(root, path, names, &known))?;
+        hash_unknown(root, &mut folders, known)?;
+        let mut directories = BTreeMap::from_iter(in_parallel(&folders, |it| Ok(it.directory()))?);
+        directories.entry(checkout.working_directory()).or_default();
+        let mut blobs = HashMap::new();
+        for (path, bytes) in generated {
+            let (parent, name) = split(&path);
+            let digest = Digest::of(Function::Sha256, &bytes);
+            let files = &mut directories.entry(parent.to_owned()).or_default().files;
+            files.push(file_node(name, digest, /* is_executable */ false));
+            files.sort_by(|left, right| left.name.cmp(&right.name));
+            blobs.insert(digest, LocalBlob::Bytes(bytes.into()));
+        }
+        let directories = encode(directories);
+        let (_, digest, _) = directories.last().context("the tree has no root")?;
+        Ok(Self { root: *digest, checkout_root: root.clone(), directories, generated: blobs })
+    }
+
+    /// Uploads `blobs` and the tree. With `trusts_directories`, the node is taken to have the files
+    /// of each directory that it has, which saves asking for all of them.
+    pub(super) async fn upload(
+        &self,
+        cas: &RemoteCas,
+        mut blobs: HashMap<Digest, LocalBlob>,
+        trusts_directories: bool,
+    ) -> anyhow::Result<()> {
+        let mut wanted = Vec::from_iter(self.directories.iter().map(|(_, digest, _)| *digest));
+        if trusts_directories {
+            wanted = cas.missing(&wanted).await?;
+        }
+        let wanted = HashSet::<_>::from_iter(wanted);
+        for (path, digest, bytes) in self.directories.iter().filter(|it| wanted.contains(&it.1)) {
+            blobs.insert(*digest, LocalBlob::Bytes(bytes.clone()));
+            let folder = self
+                .checkout_root
+                .join(Path::new(path).strip_prefix(CHECKOUT).unwrap_or(Path::new("")));
+            for file in reapi::Directory::decode(&**bytes)?.files {
+                let digest = bbb_reapi::digest(Function::Sha256, &file.digest.unwrap_or_default())?;
+                let blob = self.generated.get(&digest).cloned();
+                blobs.insert(
+                    digest,
+                    blob.unwrap_or_else(|| LocalBlob::File(folder.join(file.name))),
+                );
+            }
+        }
+        cas.upload(&blobs, &Progress::new("Sending")).await.context("cannot send the files")
+    }
+}
+
+/// The listed names in each folder that only real folders lead to.
+fn names_by_folder<'a>(root: &Path, listing: &'a Listing) -> BTreeMap<&'a str, Vec<&'a str>> {
+    let mut folders = BTreeMap::<_, Vec<_>>::new();
+    let paths = Vec::from_iter(listing.files.iter().map(|path| split(path)));
+    for group in paths.chunk_by(|left, right| left.0 == right.0) {
+        folders.entry(group[0].0).or_default().extend(group.iter().map(|(_, name)| *name));
+    }
+    for submodule in &listing.submodules {
+        folders.entry(submodule).or_default();
+    }
+    let mut checked = HashMap::from([("", true)]);
+    folders.retain(|path, _| {
+        let prefixes = path.match_indices('/').map(|(end, _)| &path[..end]).chain([*path]);
+        prefixes.into_iter().all(|prefix| {
+            // A folder that cannot be examined stays, so that reading it reports the error.
+            let is_folder = || match root.join(prefix).symlink_metadata() {
+                Ok(found) => found.is_dir(),
+                Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+            };
+            *checked.entry(prefix).or_insert_with(is_folder)
+        })
+    });
+    folders
+}
+
+impl<'a> Folder<'a> {
+    fn read(
+        root: &Path,
+        path: &'a str,
+        names: &[&'a str],
+        known: &KnownDigests,
+    ) -> anyhow::Result<Self> {
+        let absolute = root.join(path);
+        let opened = fs::File::open(&absolute)
+            .with_context(|| format!("cannot read {}", absolute.display()))?;
+        let mut names = names.to_vec();
+        // A file with a conflict is listed several times.
+        names.sort_unstable();
+        names.dedup();
+        let mut folder = Self { path, ..Self::default() };
+        for name in names {
+            let cannot_send = || format!("cannot send {}", Path::new(path).join(name).display());
+            let stat = match rustix::fs::statat(&opened, name, AtFlags::SYMLINK_NOFOLLOW) {
+                Err(Errno::NOENT) => continue,
+                stat => stat.with_context(cannot_send)?,
+            };
+            match FileType::from_raw_mode(stat.st_mode) {
+                FileType::RegularFile => {
+                    let stamp = Stamp::of(&stat);
+                    if stamp.size_bytes > MAX_FILE_BYTES {
+                        let [size, limit] = [stamp.size_bytes, MAX_FILE_BYTES].map(format_bytes);
+                        anyhow::bail!(
+                            "{}: it has {size}, and the limit is {limit}; let git ignore it",
+                            cannot_send()
+                        );
+                    }
+                    let is_executable = stat.st_mode & 0o100 != 0;
+                    folder.files.push(File {
+                        name,
+                        is_executable,
+                        stamp,
+                        digest: known.get(&stamp),
+                    });
+                }
+                FileType::Symlink => {
+                    let target = rustix::fs::readlinkat(&opened, name, Vec::new())
+                        .with_context(cannot_send)?;
+                    let target = target.into_string().with_context(cannot_send)?;
+                    folder.symlinks.push(reapi::SymlinkNode {
+                        name: name.to_owned(),
+                        target,
+                        ..Default::default()
+                    });
+                }
+                _ => {}
+            }
+        }
+        Ok(folder)
+    }
+
+    /// Its path in the input root, and its message without subdirectories.
+    fn directory(&self) -> (String, reapi::Directory) {
+        let node = |file: &File<'_>| Some(file_node(file.name, file.digest?, file.is_executable));
+        let files = self.files.iter().filter_map(node).collect();
+        let path = format!("{CHECKOUT}/{}", self.path).trim_end_matches('/').to_owned();
+        (path, reapi::Directory { files, symlinks: self.symlinks.clone(), ..Default::default() })
+    }
+}
+
+/// Gives every file its digest, and remembers the new ones.
+fn hash_unknown(
+    root: &Path,
+    folders: &mut [Folder<'_>],
+    known: KnownDigests,
+) -> anyhow::Result<()> {
+    let mut unknown = Vec::new();
+    for Folder { path, files, .. } in folders.iter_mut() {
+        let files = files.iter_mut().filter(|file| file.digest.is_none());
+        unknown.extend(files.map(|file| (root.join(*path).join(file.name), file)));
+    }
+    let digests = in_parallel(&unknown, |(path, _)| {
+        let hashed = HashedFile::hash(Function::Sha256, path);
+        Ok(hashed.with_context(|| format!("cannot read {}", path.display()))?.digest())
+    })?;
+    let mut has_news = false;
+    for ((_, file), digest) in unknown.into_iter().zip(digests) {
+        file.digest = Some(digest);
+        has_news |= known.record(&file.stamp, digest).is_some();
+    }
+    if has_news {
+        let files = folders.iter().flat_map(|folder| &folder.files);
+        let records = files.filter_map(|file| known.record(&file.stamp, file.digest?)).collect();
+        known.replace(records);
+    }
+    Ok(())
+}
+
+/// Links the directories to their parents, and encodes them. The root comes last.
+fn encode(mut directories: BTreeMap<String, reapi::Directory>) -> Vec<(String, Digest, Bytes)> {
+    let mut encoded = Vec::new();
+    // A path sorts after its parent's.
+    while let Some((path, mut directory)) = directories.pop_last() {
+        directory.directories.sort_by(|left, right| left.name.cmp(&right.name));
+        let bytes = directory.encode_to_vec();
+        let digest = Digest::of(Function::Sha256, &bytes);
+        if !path.is_empty() {
+            let (parent, name) = split(&path);
+            let node =
+                reapi::DirectoryNode { name: name.to_owned(), digest: Some(digest.to_proto()) };
+            directories.entry(parent.to_owned()).or_default().directories.push(node);
+        }
+        encoded.push((path, digest, bytes.into()));
+    }
+    encoded
+}
+
+fn file_node(name: &str, digest: Digest, is_executable: bool) -> reapi::FileNode {
+    let digest = Some(digest.to_proto());
+    reapi::FileNode { name: name.to_owned(), digest, is_executable, ..Default::default() }
+}
+
+/// The parent and the name.
+fn split(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
+}
+
+/// Maps `items` on a thread for each processor, and keeps their order.
+fn in_parallel<'a, T: Sync, U: Send>(
+    items: &'a [T],
+    work: impl Fn(&'a T) -> anyhow::Result<U> + Sync,
+) -> anyhow::Result<Vec<U>> {
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        let start = |share: &'a [T]| {
+            scope.spawn(|| share.iter().map(&work).collect::<anyhow::Result<Vec<_>>>())
+        };
+        let running = Vec::from_iter(items.chunks(items.len().div_ceil(threads).max(1)).map(start));
+        let mut all = Vec::with_capacity(items.len());
+        for thread in running {
+            all.extend(thread.join().ok().context("a thread that reads files has failed")??);
+        }
+        Ok(all)
+    })
+}

@@ -1,0 +1,137 @@
+//! Passes the gRPC calls of a command in a runner to the cluster, with the token of its call. The
+//! token never enters the sandbox, so no daemon and no file can keep it.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::AUTHORIZATION};
+use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
+use bbb_access::LOCAL_RUNNER_TOKEN;
+use bbb_dyn_async::dyn_async;
+use bbb_lifecycle::TaskGroup;
+use bbb_reapi::{REQUEST_METADATA_HEADER, RequestMetadata, TICKET_HEADER};
+use bbb_worker::{ClusterProxy, OnBuild};
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{self, DuplexStream},
+    net::TcpStream,
+    sync::mpsc,
+};
+use tonic::{
+    Status,
+    body::Body,
+    transport::{Channel, Endpoint},
+};
+use tower::ServiceExt as _;
+
+/// The buffer of a connection within the process, in each direction.
+const LOCAL_BUFFER_BYTES: usize = 256 << 10;
+
+/// How many such connections may wait for the port.
+const LOCAL_BACKLOG: usize = 64;
+
+/// The headers besides `Authorization` in which a workspace's `.bazelrc` may send a credential.
+const OTHER_CREDENTIALS: [&str; 3] =
+    [bbb_access::TOKEN_HEADER, "x-buildbuddy-api-key", TICKET_HEADER];
+
+/// Opens a connection to the cluster when a call needs it.
+type Connect = dyn Fn() -> anyhow::Result<Channel> + Send + Sync;
+
+/// An HTTP/2 proxy. Each connection of a command gets a connection to the cluster.
+pub(super) struct RunnerProxy {
+    connect: Box<Connect>,
+    /// For the questions about callers.
+    own_channel: Channel,
+    tasks: TaskGroup,
+}
+
+/// Gives the streams of a connection an owner.
+#[derive(Clone)]
+struct StreamExecutor(TaskGroup);
+
+impl RunnerProxy {
+    pub(super) fn new(
+        connect: impl Fn() -> anyhow::Result<Channel> + Send + Sync + 'static,
+        tasks: &TaskGroup,
+    ) -> anyhow::Result<Arc<Self>> {
+        let own_channel = connect()?;
+        Ok(Arc::new(Self { connect: Box::new(connect), own_channel, tasks: tasks.clone() }))
+    }
+
+    /// A proxy to this node's own port, which must serve the returned connections.
+    pub(super) fn local(
+        tasks: &TaskGroup,
+    ) -> anyhow::Result<(Arc<Self>, mpsc::Receiver<DuplexStream>)> {
+        let (port, connections) = mpsc::channel(LOCAL_BACKLOG);
+        let dial = tower::service_fn(move |_| {
+            let port = port.clone();
+            async move {
+                let (ours, theirs) = io::duplex(LOCAL_BUFFER_BYTES);
+                port.send(theirs).await.map_err(|_| io::Error::other("the node is stopping"))?;
+                io::Result::Ok(TokioIo::new(ours))
+            }
+        });
+        let endpoint = Endpoint::from_static("http://localhost");
+        let connect = move || Ok(endpoint.connect_with_connector_lazy(dial.clone()));
+        Ok((Self::new(connect, tasks)?, connections))
+    }
+}
+
+#[dyn_async]
+impl ClusterProxy for RunnerProxy {
+    async fn serve(&self, connection: TcpStream, token: &str, on_build: OnBuild) {
+        let (Ok(channel), Some(credential)) = ((self.connect)(), bearer(token)) else { return };
+        // Without it, small responses would only be late.
+        let _ = connection.set_nodelay(true);
+        let forward = service_fn(move |mut request: Request<Incoming>| {
+            let headers = request.headers_mut();
+            for name in OTHER_CREDENTIALS {
+                headers.remove(name);
+            }
+            headers.insert(AUTHORIZATION, credential.clone());
+            invocation(headers).map(&*on_build);
+            let response = channel.clone().oneshot(request.map(Body::new));
+            async move {
+                let unreachable = |error| -> Response<Body> {
+                    let why = bbb_sync::with_causes(&error);
+                    Status::unavailable(format!("the runner cannot reach the cluster: {why}"))
+                        .into_http()
+                };
+                io::Result::Ok(response.await.unwrap_or_else(unreachable))
+            }
+        });
+        let mut server = http2::Builder::new(StreamExecutor(self.tasks.clone()));
+        // The node limits the calls of the connection behind this one.
+        server.max_concurrent_streams(1024).max_header_list_size(64 << 10);
+        if let Err(error) = server.serve_connection(TokioIo::new(connection), forward).await {
+            tracing::debug!(%error, "A runner's connection to the cluster has failed");
+        }
+    }
+
+    async fn is_revoked(&self, token: &str) -> bool {
+        // Without a policy file, only a restart withdraws a credential.
+        let Some(credential) = bearer(token).filter(|_| !token.is_empty()) else { return false };
+        let request = Request::get(bbb_client::WHOAMI_PATH).header(AUTHORIZATION, credential);
+        let Ok(request) = request.body(Body::empty()) else { return false };
+        let response = self.own_channel.clone().oneshot(request).await;
+        response.is_ok_and(|response| response.status() == StatusCode::UNAUTHORIZED)
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        self.0.spawn_until_stop("runner's request", stream);
+    }
+}
+
+fn bearer(token: &str) -> Option<HeaderValue> {
+    let token = if token.is_empty() { &LOCAL_RUNNER_TOKEN } else { token };
+    format!("Bearer {token}").parse().ok()
+}
+
+/// The build that a request belongs to.
+fn invocation(headers: &HeaderMap) -> Option<String> {
+    let text = headers.get(REQUEST_METADATA_HEADER)?.to_str().ok()?;
+    let bytes = STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()?;
+    Some(RequestMetadata::decode(&bytes).invocation).filter(|id| !id.is_empty())
+}

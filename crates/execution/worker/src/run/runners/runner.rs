@@ -1,0 +1,280 @@
+//! One runner: a sandbox, the folder that holds its checkout and its home, and that folder's entry
+//! in the store.
+
+use std::{
+    any::Any,
+    collections::HashSet,
+    fs::File,
+    io::{self, Write as _},
+    os::unix::fs::symlink,
+    path::Path,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use bbb_digest::Digest;
+use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
+use bbb_platform::run::{CLUSTER_PORT, HOME};
+use bbb_reapi::FileNode;
+use bbb_sandbox_api::{ExecRoot, LoopbackPort, OpenFolders, Request, Session, remove_tree};
+use bbb_store::{Cas, ReadOptions, Subtree};
+use bbb_sync::lock;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::{
+    net::TcpListener,
+    runtime::Handle,
+    sync::{mpsc, oneshot},
+    time,
+};
+
+use super::Runners;
+use crate::{
+    error::{Error, blocking, blocking_io},
+    folder::{cleanup::SharedFolder, parts::FolderPart, scratch::measure},
+    run::{
+        SANDBOX_GRACE,
+        persistent::{make_folder, root::PersistentRoot},
+    },
+    stage::{damage_check::DiskDamageCheck, prepared::PreparedAction},
+};
+
+/// An idle runner may take 1/N of the store.
+const STORE_SHARE: u64 = 2;
+
+const CONCURRENT_FETCHES: usize = 64;
+
+/// A sandbox between calls or during one. Dropping it kills its processes and removes its folder in
+/// the background.
+pub(super) struct Runner {
+    pub(super) session: Box<dyn Session>,
+    /// Listens on [`CLUSTER_PORT`] inside the sandbox.
+    pub(super) listener: TcpListener,
+    /// Shared with blocking work.
+    pub(super) root: Arc<Mutex<PersistentRoot>>,
+    pub(super) space: Arc<RunnerSpace>,
+    /// The folders that its processes had open when they were suspended.
+    pub(super) open: Arc<OpenFolders>,
+    /// The directories of the tree in `root`.
+    directories: HashSet<Digest>,
+    /// When the last update began.
+    updated: SystemTime,
+    damage_check: DiskDamageCheck,
+    all_exited: oneshot::Receiver<()>,
+}
+
+/// A runner's folder and its entry in the store. While a call runs, the disk monitor counts what
+/// the folder has grown by.
+pub(super) struct RunnerSpace {
+    pub(super) folder: SharedFolder,
+    entry: ExternalEntry,
+    /// The size of `entry`.
+    pub(super) counted_bytes: AtomicU64,
+    pub(super) has_changed: AtomicBool,
+}
+
+/// Held by the sandbox until all its processes have exited.
+struct Guard {
+    _folder: SharedFolder,
+    _image: Option<Arc<dyn Any + Send + Sync>>,
+    _alive: oneshot::Sender<()>,
+}
+
+impl Runner {
+    /// Starts an empty runner with the image, the user and the network of `prepared`. The pin
+    /// protects it from eviction.
+    pub(super) async fn start(
+        runners: &Arc<Runners>,
+        prepared: &PreparedAction,
+    ) -> Result<(Self, ExternalPin), Error> {
+        const WHAT: &str = "start a runner";
+        let folder = make_folder(&runners.cleaner, prepared.image.is_some()).await?;
+        // With this link, the folder resolves the absolute paths that the command sees.
+        symlink(FolderPart::Root.name(), folder.path().join(HOME.trim_start_matches('/')))
+            .map_err(|error| Error::fault(WHAT, error))?;
+        let on_evict = evict(Arc::downgrade(runners), folder.path());
+        let entry =
+            runners.store.add(0, on_evict).await.map_err(|error| Error::fault(WHAT, error))?;
+        let pin = entry.pin().ok_or_else(|| Error::fault(WHAT, "the store is full"))?;
+        let (alive, all_exited) = oneshot::channel();
+        let (sender, mut listeners) = mpsc::channel(1);
+        let log = folder.part(FolderPart::Stderr);
+        let request = Request {
+            image: prepared.image_root(&folder),
+            user: prepared.user,
+            mount_point: HOME.into(),
+            network: prepared.network,
+            loopback_port: Some(LoopbackPort { number: CLUSTER_PORT, listener: sender }),
+            limits: runners.settings.limits,
+            guard: Some(Arc::new(Guard {
+                _folder: Arc::clone(&folder),
+                _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),
+                _alive: alive,
+            })),
+            ..Request::new(
+                vec!["runner".into()],
+                ExecRoot::Plain(folder.part(FolderPart::Root)),
+                folder.part(FolderPart::Temporary),
+                log.clone(),
+                log,
+            )
+        };
+        let session = runners.sandbox.open_session(request).await;
+        let session = session.map_err(|error| Error::fault(WHAT, error))?;
+        let listener = listeners.try_recv().map_err(|error| Error::fault(WHAT, error))?;
+        let listener =
+            listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
+        let runner = Self {
+            session,
+            listener: listener.map_err(|error| Error::fault(WHAT, error))?,
+            root: Arc::new(Mutex::new(PersistentRoot::new(Arc::clone(&folder), None))),
+            space: Arc::new(RunnerSpace {
+                folder,
+                entry,
+                counted_bytes: AtomicU64::new(0),
+                has_changed: AtomicBool::new(false),
+            }),
+            open: Arc::default(),
+            directories: HashSet::new(),
+            updated: SystemTime::UNIX_EPOCH,
+            damage_check: prepared.damage_check.clone(),
+            all_exited,
+        };
+        Ok((runner, pin))
+    }
+
+    /// Protects an idle runner from eviction. `None` if it has lost files or processes meanwhile.
+    pub(super) async fn pin_if_intact(&mut self) -> Option<ExternalPin> {
+        self.damage_check.check().ok()?;
+        let sample = self.session.control().measure().await.ok()?;
+        self.space.entry.pin().filter(|_| !sample.has_lost_process)
+    }
+
+    /// Makes the sent files those of `tree`, and lets the processes continue.
+    pub(super) async fn update(
+        &mut self,
+        runners: &Runners,
+        prepared: &PreparedAction,
+        tree: &Arc<Subtree>,
+    ) -> Result<(), Error> {
+        const WHAT: &str = "update the runner's files";
+        let is_edited = !self.directories.contains(&tree.digest());
+        let earlier = std::mem::take(&mut self.directories);
+        let mut changed = Vec::new();
+        list_changes(tree, &earlier, &mut self.directories, &mut changed);
+        if let Some(files) = runners.coordinator.local_files(prepared.task()) {
+            // The copy below reads one blob after another, and reports those that fail.
+            let fetch = async |digest| drop(files.pin(digest, /* executable */ false).await);
+            stream::iter(changed).for_each_concurrent(CONCURRENT_FETCHES, fetch).await;
+        }
+        if is_edited {
+            // Python, for one, takes two versions of equal length within a second for the same.
+            time::sleep(rest_of_second(self.updated)).await;
+            self.updated = SystemTime::now();
+        }
+        let (root, open, tree) = (Arc::clone(&self.root), Arc::clone(&self.open), Arc::clone(tree));
+        let (cas, runtime) = (Arc::clone(&prepared.loaded.stores.cas), Handle::current());
+        let update = move || {
+            let fill = |_: &Path, node: &FileNode, file: &mut File| {
+                runtime.block_on(copy_blob(&*cas, node.digest, file))
+            };
+            lock(&root).check_out(&tree, &fill, &open).map_err(|error| match error.downcast() {
+                Ok(error) => Error::storage(WHAT, error),
+                Err(error) => Error::fault(WHAT, error),
+            })
+        };
+        blocking(WHAT, update).await?;
+        if is_edited {
+            self.updated = SystemTime::now();
+        }
+        self.session.control().resume().await.map_err(|error| Error::fault(WHAT, error))
+    }
+}
+
+impl RunnerSpace {
+    /// Itself, once after each call.
+    pub(super) fn if_changed(self: &Arc<Self>) -> Option<Arc<Self>> {
+        self.has_changed.swap(false, Ordering::Relaxed).then(|| Arc::clone(self))
+    }
+
+    /// Makes the store count what the folder holds now. Returns false if that is too much.
+    pub(super) async fn account(&self, store: &dyn ExternalEntries) -> bool {
+        let Some(_pin) = self.entry.pin() else { return false };
+        let path = self.folder.path().to_owned();
+        let Ok(usage) = blocking_io("measure a runner", move || measure(&path)).await else {
+            return false;
+        };
+        self.folder.space_claim().release_all().await;
+        self.counted_bytes.store(usage.bytes, Ordering::Relaxed);
+        usage.bytes <= store.limit_bytes() / STORE_SHARE
+            && self.entry.resize(usage.bytes).await.is_ok()
+    }
+}
+
+/// What the store calls to evict the idle runner in `folder`. It must free the space itself.
+fn evict(runners: Weak<Runners>, folder: &Path) -> Box<dyn FnOnce() + Send> {
+    let (path, runtime) = (folder.to_owned(), Handle::current());
+    Box::new(move || {
+        let is_meant = |runner: &Runner| runner.space.folder.path() == path;
+        let Some(runner) = runners.upgrade().and_then(|it| it.remove_idle(is_meant)) else {
+            return;
+        };
+        let Runner { session, space, all_exited, .. } = runner;
+        drop(session);
+        let _ = runtime.block_on(async { time::timeout(SANDBOX_GRACE, all_exited).await });
+        for part in [FolderPart::Root, FolderPart::Temporary, FolderPart::ImageUpper] {
+            // The cleaner tries again when it gets the folder, and reports a failure.
+            let _ = remove_tree(&space.folder.part(part));
+        }
+    })
+}
+
+/// Adds the directories of `tree` to `all`, and the files of those that are not among the `earlier`
+/// ones to `changed`.
+fn list_changes(
+    tree: &Subtree,
+    earlier: &HashSet<Digest>,
+    all: &mut HashSet<Digest>,
+    changed: &mut Vec<Digest>,
+) {
+    let mut pending = vec![tree];
+    while let Some(tree) = pending.pop() {
+        if !all.insert(tree.digest()) {
+            continue;
+        }
+        if !earlier.contains(&tree.digest()) {
+            changed.extend(tree.directory().files.iter().map(|file| file.digest));
+        }
+        pending.extend(tree.children().map(|(_, below)| &**below));
+    }
+}
+
+/// How long it takes until the clock shows a later second than `time`; at most a second.
+fn rest_of_second(time: SystemTime) -> Duration {
+    let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
+    match since_epoch(time).zip(since_epoch(SystemTime::now())) {
+        Some((then, now)) if then.as_secs() == now.as_secs() => {
+            Duration::from_secs(now.as_secs() + 1) - now
+        }
+        _ => Duration::ZERO,
+    }
+}
+
+async fn copy_blob(cas: &dyn Cas, digest: Digest, file: &mut File) -> io::Result<()> {
+    if digest.is_empty() {
+        return Ok(());
+    }
+    let blob = cas.get(digest, ReadOptions::ALL).await.map_err(io::Error::other)?;
+    let mut pieces = blob.into_stream();
+    let mut written_bytes = 0;
+    while let Some(piece) = pieces.try_next().await.map_err(io::Error::other)? {
+        file.write_all(&piece)?;
+        written_bytes += piece.len() as u64;
+    }
+    if written_bytes != digest.size_bytes() {
+        return Err(io::Error::other(format!("got {written_bytes} bytes of {digest}")));
+    }
+    Ok(())
+}
