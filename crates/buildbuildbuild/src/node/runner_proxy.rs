@@ -3,15 +3,20 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::AUTHORIZATION};
+use axum::{
+    body::{Body as WholeBody, to_bytes},
+    http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::AUTHORIZATION},
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bbb_access::LOCAL_RUNNER_TOKEN;
+use bbb_build_events::proto::OrderedEvent;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{REQUEST_METADATA_HEADER, RequestMetadata, TICKET_HEADER};
 use bbb_worker::{ClusterProxy, OnBuild};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
+use prost::Message as _;
 use tokio::{
     io::{self, DuplexStream},
     net::TcpStream,
@@ -29,6 +34,14 @@ const LOCAL_BUFFER_BYTES: usize = 256 << 10;
 
 /// How many such connections may wait for the port.
 const LOCAL_BACKLOG: usize = 64;
+
+const BUILD_EVENT_SERVICE: &str = "/google.devtools.build.v1.PublishBuildEvent/";
+
+/// Such an event has a few hundred bytes.
+const MAX_LIFECYCLE_EVENT_BYTES: usize = 1 << 20;
+
+/// The flag and the length before a gRPC message.
+const GRPC_PREFIX_BYTES: usize = 5;
 
 /// The headers besides `Authorization` in which a workspace's `.bazelrc` may send a credential.
 const OTHER_CREDENTIALS: [&str; 3] =
@@ -89,15 +102,16 @@ impl ClusterProxy for RunnerProxy {
                 headers.remove(name);
             }
             headers.insert(AUTHORIZATION, credential.clone());
-            invocation(headers).map(&*on_build);
-            let response = channel.clone().oneshot(request.map(Body::new));
+            let (channel, on_build) = (channel.clone(), Arc::clone(&on_build));
             async move {
+                let (request, build) = find_build(request).await?;
+                build.map(&*on_build);
                 let unreachable = |error| -> Response<Body> {
                     let why = bbb_sync::with_causes(&error);
                     Status::unavailable(format!("the runner cannot reach the cluster: {why}"))
                         .into_http()
                 };
-                io::Result::Ok(response.await.unwrap_or_else(unreachable))
+                Ok::<_, axum::Error>(channel.oneshot(request).await.unwrap_or_else(unreachable))
             }
         });
         let mut server = http2::Builder::new(StreamExecutor(self.tasks.clone()));
@@ -129,9 +143,34 @@ fn bearer(token: &str) -> Option<HeaderValue> {
     format!("Bearer {token}").parse().ok()
 }
 
-/// The build that a request belongs to.
+/// The part of a `PublishLifecycleEventRequest` that names the build.
+#[derive(prost::Message)]
+struct LifecycleEvent {
+    #[prost(message, tag = "2")]
+    event: Option<OrderedEvent>,
+}
+
+/// Finds the build that a request belongs to. A warm Bazel sends all build events with the metadata
+/// of its first build, so for those only the message counts.
+async fn find_build(
+    request: Request<Incoming>,
+) -> Result<(Request<Body>, Option<String>), axum::Error> {
+    let (head, body) = request.into_parts();
+    let (body, build) = match head.uri.path().strip_prefix(BUILD_EVENT_SERVICE) {
+        Some("PublishLifecycleEvent") => {
+            let bytes = to_bytes(WholeBody::new(body), MAX_LIFECYCLE_EVENT_BYTES).await?;
+            let message = bytes.get(GRPC_PREFIX_BYTES..).unwrap_or_default();
+            let stream = LifecycleEvent::decode(message).ok().and_then(|it| it.event?.stream);
+            (Body::new(WholeBody::from(bytes)), stream.map(|stream| stream.invocation_id))
+        }
+        Some(_) => (Body::new(body), None),
+        None => (Body::new(body), invocation(&head.headers)),
+    };
+    Ok((Request::from_parts(head, body), build.filter(|id| !id.is_empty())))
+}
+
 fn invocation(headers: &HeaderMap) -> Option<String> {
     let text = headers.get(REQUEST_METADATA_HEADER)?.to_str().ok()?;
     let bytes = STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok()?;
-    Some(RequestMetadata::decode(&bytes).invocation).filter(|id| !id.is_empty())
+    Some(RequestMetadata::decode(&bytes).invocation)
 }
