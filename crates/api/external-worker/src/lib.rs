@@ -22,7 +22,7 @@ use bbb_disk::Disk;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::{Signals, TaskGroup};
 use bbb_scheduler::{
-    Outcome, Task, WorkerOffer,
+    Outcome, RunnerState, Task, WorkerOffer,
     findings::{DEFAULT_IMAGE_DIFFERS, Unfitness},
 };
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
@@ -196,6 +196,10 @@ impl<E: Executor> Executor for Killable<E> {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let outcome = self.stop.until_requested(self.executor.execute(task, report)).await;
         outcome.unwrap_or_else(|| Outcome::Failed("the worker was stopped".into()))
+    }
+
+    fn runners(&self) -> Vec<RunnerState> {
+        self.executor.runners()
     }
 }
 

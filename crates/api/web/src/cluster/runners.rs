@@ -78,7 +78,7 @@ pub(super) fn table(runners: &[RunnerSummary]) -> Table {
             &html! { (runner.repository) span.sub { (Vec::from_iter(details).join(", ")) } },
             &quiet_link(&urls::node(&runner.worker), &runner.worker),
             &if runner.busy { "Busy" } else { "Idle" },
-            &format::time(runner.called_ms),
+            &format::time(runner.called_ms.cast_signed()),
             &build,
             &format::bytes(runner.memory_bytes),
         ]);

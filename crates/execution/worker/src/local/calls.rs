@@ -10,6 +10,7 @@ use bbb_scheduler::{CallGrant, Outcome, Progress, Task};
 
 use super::LocalExecutor;
 use crate::{
+    KeepExecRoots, Settings,
     error::{Error, within},
     executor::TaskReporter,
     load::LoadedAction,
@@ -94,8 +95,10 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
         let times = Times { fetched, ran: clock.now() };
         // No measurement, because one call says nothing about the next, or about the worker.
         report.progress(Progress::Uploading);
+        // The call's own folder holds only its output streams, which are not worth keeping.
+        let settings = Settings { keep: KeepExecRoots::None, ..Settings::clone(&self.settings) };
         let context = FinishContext {
-            settings: &self.settings,
+            settings: &settings,
             coordinator: &*self.coordinator,
             kept_roots: None,
             store_bytes: self.reclaimer.store().map(|store| store.limit_bytes()),

@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// An idle runner ends after this long, as an idle Bazel server does.
-const IDLE_TIMEOUT: Duration = Duration::from_hours(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 
 /// Most actions reserve no memory, so idle runners get at most 1/N of the worker's.
 const IDLE_SHARE: u64 = 2;
