@@ -1,15 +1,16 @@
-//! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables, invitations and
-//! the header `traceparent`.
+//! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables, invitations,
+//! the header `traceparent`, and git's lists of files.
 
 #![no_main]
 
-use bbb_client::Invitation;
+use bbb_client::{Invitation, any_git_listing};
 use bbb_outbound::hostile::any_proxy_variable;
 use bbb_telemetry::TraceParent;
 use bbb_textfile::{assignments, bazelrc_lines, decode};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
+    any_git_listing(bytes);
     let text = decode(bytes);
     any_proxy_variable(&text);
     let lines: Vec<_> = text.lines().collect();

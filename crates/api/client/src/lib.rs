@@ -55,6 +55,7 @@ pub use connection::{Connection, RenewedCredential};
 pub use invitation::Invitation;
 pub use remote_cas::{LocalBlob, RemoteCas};
 pub use replay::{ImageCommand, ImageRunner};
+pub use run::any_git_listing;
 pub use server::{CLUSTER_FOLDER, ServerArgs};
 pub use tls::{TlsArgs, pem};
 pub use variables::{flag_of_variable, flags_from_variables};

@@ -29,6 +29,7 @@ use bbb_reapi::{ToProto as _, proto::reapi};
 use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 
+pub use self::git::any_git_listing;
 use self::{bazel::BazelSetup, call::Ended, git::Checkout, tree::InputTree};
 use crate::{
     remote_cas::{LocalBlob, RemoteCas},

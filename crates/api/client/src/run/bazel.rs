@@ -12,7 +12,7 @@ use bbb_platform::{
     names::{ARCH, IMAGE, POOL},
     run::CLUSTER_PORT,
 };
-use bbb_textfile::BazelrcLine;
+use bbb_textfile::{BazelrcLine, Starlark};
 
 use super::git::Checkout;
 use crate::{bazelrc::BazelOptions, setup::starlark::quoted, workspace::Workspace};
@@ -145,13 +145,12 @@ impl BazelSetup {
     }
 }
 
-/// Finds the first line `"NAME": "VALUE",` for each inherited property in a BUILD file.
+/// The inherited properties of the first platform in a BUILD file.
 fn properties_in(build_file: &str) -> BTreeMap<&'static str, String> {
+    let file = Starlark::new(build_file);
     let value = |name| {
-        build_file.lines().find_map(|line| {
-            let rest = line.trim().strip_prefix('"')?.strip_prefix(name)?.strip_prefix("\": \"")?;
-            Some((name, rest.split_once('"')?.0.to_owned()))
-        })
+        let mut strings = file.calls("platform").next()?.strings();
+        Some((name, strings.find(|it| *it == name).and(strings.next())?.to_owned()))
     };
     INHERITED_PROPERTIES.into_iter().filter_map(value).collect()
 }
@@ -165,9 +164,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn finds_the_image_that_setup_has_written(image in "[a-z0-9:/@.]{1,80}", before: String) {
+        fn finds_the_image_that_setup_has_written(image in "[a-z0-9:/@.]{1,80}", comment in ".*") {
             let written = dict([("Arch", "x86_64"), ("OSFamily", "linux"), (IMAGE, &*image)]);
-            let found = properties_in(&format!("{before}\nexec_properties = {written}"));
+            let found = properties_in(&format!("#{comment}\nplatform(exec_properties = {written})"));
             prop_assert_eq!(found, BTreeMap::from([(ARCH, "x86_64".into()), (IMAGE, image)]));
         }
     }

@@ -179,6 +179,14 @@ impl Listing {
     }
 }
 
+/// Reads any bytes as git's lists of files, for the fuzz target `settings`.
+pub fn any_git_listing(bytes: &[u8]) {
+    let mut listing = Listing::default();
+    let _ = listing.add_tracked("", bytes);
+    let _ = listing.add_untracked("", bytes);
+    assert!(listing.files.iter().chain(&listing.submodules).all(|path| !path.contains('\0')));
+}
+
 fn joined(prefix: &str, path: &[u8]) -> anyhow::Result<String> {
     let not_text =
         || format!("the name {prefix}{} is not UTF-8; rename or ignore it", path.escape_ascii());
@@ -225,8 +233,7 @@ mod tests {
             listing.add_untracked("", format!("{name}\0repository/\0").as_bytes()).unwrap();
             prop_assert_eq!(&listing.files, &[format!("sub/{name}"), name.clone()]);
             prop_assert_eq!(&listing.submodules, &[format!("sub/in/{name}")]);
-            let _ = listing.add_tracked("", &bytes);
-            let _ = listing.add_untracked("", &bytes);
+            any_git_listing(&bytes);
         }
     }
 }
