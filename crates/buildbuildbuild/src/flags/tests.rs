@@ -157,7 +157,7 @@ fn subcommands_parse_their_own_arguments() {
     assert!(message(&["sockaddr"]).contains("required"), "{}", message(&["sockaddr"]));
     assert_eq!(
         message(&["nope"]),
-        "unexpected \"nope\": flags start with --, and subcommands are init, deploy, doctor, worker, bucket, status, sockaddr, log, why, report, replay, image, bench, setup, cache, gocacheprog, distrust, forget, token, whoami, login, logout, get, completions; see --help"
+        "unexpected \"nope\": flags start with --, and subcommands are init, deploy, doctor, worker, bucket, status, sockaddr, run, log, why, report, replay, image, bench, setup, cache, gocacheprog, distrust, forget, token, whoami, login, logout, get, completions; see --help"
     );
     for help in ["-h", "--help", "-help", "-V", "--version", "-version"] {
         assert!(matches!(parse(words(&[help])), Ok(CommandLine::Print(_))), "{help}");
