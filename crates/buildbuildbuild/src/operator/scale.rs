@@ -107,6 +107,7 @@ mod tests {
             draining,
             quarantine_reason: None,
             findings: Default::default(),
+            runners: Vec::new(),
         };
         let queue = |queued, executing, wanted_slots| QueueState {
             requirement: gpu.clone(),

@@ -10,12 +10,26 @@ use bbb_scheduler::{
     ActionKey, AttemptHistory, AttemptId, Demand, Description, DiscardedExecution, End, Execution,
     ExecutionState, Failure, FromWorker, HeldTask, HeldTaskState, InputPart, KnownOperation, Lease,
     Listing, OperationId, OperationState, Outcome, ProbeResult, Progress, QueuePosition,
-    QueueState, Snapshot, Stage, Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
+    QueueState, RunnerState, Snapshot, Stage, Staged, Submission, Task, ToWorker, WorkerOffer,
+    WorkerState,
 };
 
 use super::*;
 
 const ID: OperationId = OperationId(1 << 127 | 7);
+
+fn runner() -> RunnerState {
+    RunnerState {
+        key: 1,
+        identity: "ann".into(),
+        repository: "https://example.com/app".into(),
+        image: "docker://rust".into(),
+        is_busy: true,
+        memory_bytes: 2,
+        called_ms: 3,
+        invocation: "build".into(),
+    }
+}
 
 fn moment(us: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_micros(us)
@@ -160,6 +174,8 @@ fn worker_messages_round_trip() {
     for message in [
         FromWorker::Progress(lease, Progress::Uploading),
         FromWorker::Slots(5),
+        FromWorker::Runners(vec![]),
+        FromWorker::Runners(vec![runner()]),
         FromWorker::Findings(Default::default()),
         FromWorker::Findings([("disk_full".into(), "/cache".into())].into()),
         FromWorker::Probed(lease, ProbeResult::Passed(Duration::from_millis(3))),
@@ -241,6 +257,7 @@ fn answers_round_trip() {
             draining: true,
             quarantine_reason: Some("slow".into()),
             findings: [("disk_full".into(), "/cache".into())].into(),
+            runners: vec![runner()],
         }],
         queues: vec![QueueState {
             requirement: submission().requirement,

@@ -48,6 +48,7 @@ prop_compose! {
             stdout: paths[5].clone(),
             stderr: paths[6].clone(),
             has_pipes: !network,
+            is_session: network,
             has_top_layer: network,
             watches_links_and_renames: network,
 loopback_port: None, secrets: Vec::new(),

@@ -11,6 +11,7 @@
 
 mod abandoned;
 mod bad_workers;
+mod calls;
 mod capacity;
 mod claims;
 mod drains;
@@ -322,7 +323,7 @@ fn overtake(world: &mut World, which: u8) {
     let Some(id) = world.nth_worker(which) else { return };
     let fake = world.connected.get_mut(&id).unwrap();
     let slots = fake.offer.slots as usize;
-    let is_plain = fake.tasks.iter().all(|it| !it.awaits_image && !it.revoked && !it.recalled);
+    let is_plain = fake.tasks.iter().all(|it| it.needs_slot() && !it.revoked && !it.recalled);
     let Some([running @ .., first, second]) = fake.tasks.get_mut(..=slots) else { return };
     if !is_plain || first.progress.max(second.progress) > Progress::Fetching {
         return;

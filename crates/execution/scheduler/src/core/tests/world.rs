@@ -66,6 +66,12 @@ pub(super) struct ModelTask {
     pub(super) ended: Option<Outcome>,
 }
 
+impl ModelTask {
+    pub(super) fn needs_slot(&self) -> bool {
+        !self.awaits_image && !self.task.submission.is_call()
+    }
+}
+
 /// A simulated worker, connected or not.
 #[derive(Clone, Debug)]
 pub(super) struct FakeWorker {
@@ -477,7 +483,7 @@ impl World {
                     ended: None,
                 });
                 let most = (fake.offer.slots + fake.offer.prefetch) as usize;
-                let counted = fake.tasks.iter().filter(|held_task| !held_task.awaits_image);
+                let counted = fake.tasks.iter().filter(|held_task| held_task.needs_slot());
                 assert!(counted.count() <= most, "{worker:?} is oversubscribed");
             }
             ToWorker::Keep(lease, id) => {
@@ -717,7 +723,7 @@ impl World {
             );
             if !fake.has_holdings {
                 let slots = fake.offer.slots as usize;
-                let running = fake.tasks.iter().filter(|it| !it.awaits_image).take(slots);
+                let running = fake.tasks.iter().filter(|it| it.needs_slot()).take(slots);
                 let taken = running.map(|held_task| held_task.task.submission.demand);
                 let taken = taken.fold(Demand::default(), Demand::plus);
                 assert!(fake.offer.capacity.covers(taken), "more than it has: {fake:?}");
@@ -747,7 +753,7 @@ impl World {
     /// Whether the worker has a slot for this task.
     pub(super) fn has_slot(&self, worker: WorkerId, lease: Lease) -> bool {
         let fake = &self.connected[&worker];
-        let mut counted = fake.tasks.iter().filter(|held_task| !held_task.awaits_image);
+        let mut counted = fake.tasks.iter().filter(|held_task| held_task.needs_slot());
         let before = counted.position(|held_task| held_task.lease == lease);
         before.is_some_and(|before| before < fake.offer.slots as usize)
     }
