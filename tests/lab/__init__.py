@@ -13,6 +13,7 @@
 | `machine`, `registry` | host names, certificates and programs for a test; Docker's registry |
 | `client`, `actions`, `build_events`, `protos` | call a node as a build tool does |
 | `manual`, `shell` | take code blocks from the manual; split them into commands |
+| `runners` | git checkouts that call `run`, and tools that runners can see |
 | `runner` | run experiments and print their rows |
 | `tasks`, `processes`, `loopback` | waiting and concurrency; other programs; ports and HTTP |
 

@@ -1,0 +1,87 @@
+"""What runners take from a worker, and what they leave."""
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from lab.actions import Action
+from lab.cluster import Cluster
+from lab.node import Node
+from lab.runners import COLD_START, DAEMON, Checkout, show
+from lab.settings import BINARY, by_length
+from lab.tasks import wait_until
+
+MAX_IDLE_RUNNERS = 16
+
+
+async def runners(node: Node) -> list[dict[str, object]]:
+    return list(json.loads((await node.get("/status.json"))[1])["runners"])
+
+
+async def has_runners(node: Node, count: int) -> bool:
+    return len(await runners(node)) == count
+
+
+async def test_ten_calls_that_wait_for_actions_end_on_two_slots(cluster: Cluster, work: Path, gates: Path) -> None:
+    node = await cluster.add_node(2, f"--sandbox_folder={gates}")
+    bench = show(BINARY, gates / "buildbuildbuild")
+    checkout = Checkout(work / "checkout", node.url)
+    # The command fails in a runner that another call is using.
+    actions = f"{bench} bench $BBB_SERVER --only=execute-noop --runs=1 --count=8 --concurrency=4 --duration=600"
+    script = f"mkdir ~/in-use; {actions}; rmdir ~/in-use"
+    ended = await asyncio.gather(*(checkout.shell(script) for _ in range(10)))
+    assert 1 <= sum(COLD_START in it.stderr for it in ended) <= 2
+
+
+async def test_many_calls_leave_nothing_beyond_the_limits(checkout: Checkout, node: Node) -> None:
+    def leftovers() -> tuple[int, int, int]:
+        return len(os.listdir(f"/proc/{node.pid}/fd")), len(Path(f"/proc/{node.pid}/mounts").read_text().splitlines()), daemons()
+
+    def daemons() -> int:
+        return int(subprocess.run(["pgrep", "-cfx", "sleep 4321"], capture_output=True, text=True).stdout)
+
+    async def fill(calls: int) -> None:
+        for number in range(calls):
+            checkout.git("config", "remote.origin.url", f"https://example.com/{number // 3}")
+            await checkout.shell(f"test -e ~/started || {{ touch ~/started; {DAEMON} }}")
+        await wait_until("only the newest runners are left", lambda: daemons() == MAX_IDLE_RUNNERS, 60)
+
+    await fill(3 * MAX_IDLE_RUNNERS)
+    descriptors, mounts, _ = leftovers()
+    await fill(by_length(100, 1000))
+    await wait_until("the node holds no more than before", lambda: leftovers() <= (descriptors, mounts, MAX_IDLE_RUNNERS), 60)
+    await wait_until("their folders are gone", lambda: len(list(node.cache.glob("actions/*/root/started"))) == MAX_IDLE_RUNNERS, 60)
+    assert leftovers()[1] == mounts and len(await runners(node)) == MAX_IDLE_RUNNERS
+    # Idle runners hold up no drain.
+    await node.stop(timeout_s=60)
+    assert daemons() == 0 and not list(node.cache.glob("actions/*/root/started"))
+
+
+async def test_idle_runners_count_against_the_cache_size(cluster: Cluster, work: Path) -> None:
+    node = await cluster.add_node(1, "--cache_size=256MiB")
+    checkout = Checkout(work / "checkout", node.url)
+    for name in ("first", "second", "third"):
+        checkout.git("config", "remote.origin.url", f"https://example.com/{name}")
+        await checkout.shell("head -c 100M /dev/urandom >~/large")
+    await wait_until("a runner is evicted", lambda: has_runners(node, 2), 60)
+    assert len(list(node.cache.glob("actions/*/root/large"))) == 2
+
+
+async def test_an_idle_runner_gives_its_memory_to_an_action(checkout: Checkout, cluster: Cluster, node: Node) -> None:
+    hog = "import time; held = b'x' * (400 << 20); open('/tmp/held', 'w'); time.sleep(4321)"
+    await checkout.shell(f'setsid python3 -c "{hog}" >/dev/null 2>&1 & until [ -e /tmp/held ]; do sleep 0.1; done')
+    client = cluster.client(node)
+
+    def needing(memory: str) -> Action:
+        return Action("true", platform={"EstimatedMemory": memory})
+
+    await client.build(needing("1MiB"))
+    await client.upload_inputs([needing("1000TiB")])
+    refusal = (await client.response_to(needing("1000TiB"))).status.message
+    [offered_gib] = re.findall(r"it has memory=([\d.]+)GiB", refusal)
+    assert node.runs("time.sleep(4321)")
+    await client.build(needing(f"{float(offered_gib) - 0.1:.1f}GiB"))
+    await wait_until("the runner has ended", lambda: not node.runs("time.sleep(4321)"), 60)

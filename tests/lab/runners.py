@@ -1,0 +1,114 @@
+"""Git checkouts that call the subcommand `run`, and build tools that runners can see."""
+
+import asyncio
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from .loopback import CHECKOUT
+from .processes import Finished, run
+from .settings import BINARY, CLIENTS
+
+COLD_START = "cold start in a new runner"
+OWN_FAILURE = 125
+# Starts a process that outlives its command.
+DAEMON = "setsid sleep 4321 >/dev/null 2>&1 & until pgrep -fx 'sleep 4321' >/dev/null; do :; done;"
+
+
+class Checkout:
+    """A new git repository. A change of `environment` applies to the next call."""
+
+    def __init__(self, folder: Path, server: str, files: Mapping[str, str] | None = None, binary: Path = BINARY) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.folder = folder
+        self.binary = binary
+        self.environment = {"PATH": os.environ["PATH"], "HOME": str(folder.parent), "USER": "ann", "BBB_SERVER": server}
+        self.git("init", "--quiet", "--initial-branch=main")
+        self.write(files or {"file": "1\n"})
+        self.commit()
+
+    def git(self, *words: str) -> str:
+        settings = ["user.name=Ann", "user.email=ann@example.com", "protocol.file.allow=always", "gc.auto=0"]
+        command = ["git", *(word for setting in settings for word in ("-c", setting)), *words]
+        return subprocess.check_output(command, cwd=self.folder, env=self.environment, text=True).strip()
+
+    def write(self, files: Mapping[str, str]) -> None:
+        for name, text in files.items():
+            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / name).write_text(text)
+
+    def commit(self) -> None:
+        self.git("add", "--all")
+        self.git("commit", "--quiet", "--allow-empty", "--message=Edit")
+
+    async def run(self, *words: str, code: int | None = 0, subfolder: str = "") -> Finished:
+        return await run(self.binary, "run", *words, code=code, cwd=self.folder / subfolder, env=self.environment)
+
+    async def shell(self, script: str, *flags: str, code: int | None = 0) -> Finished:
+        return await self.run(*flags, "--", "sh", "-ec", script, code=code)
+
+    @contextmanager
+    def started(self, *words: str) -> Iterator["RunningCall"]:
+        """A call that runs for the time of the block."""
+        command = [str(self.binary), "run", *words]
+        null, pipe = subprocess.DEVNULL, subprocess.PIPE
+        with subprocess.Popen(command, cwd=self.folder, env=self.environment, stdin=null, stdout=pipe, stderr=pipe, text=True) as it:
+            try:
+                yield RunningCall(it)
+            finally:
+                it.kill()
+
+
+class RunningCall:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self.process = process
+
+    async def line(self) -> str:
+        """Waits for the next line of stdout."""
+        assert self.process.stdout
+        return await asyncio.to_thread(self.process.stdout.readline)
+
+    async def end(self) -> Finished:
+        stdout, stderr = await asyncio.to_thread(self.process.communicate)
+        return Finished(self.process.returncode, stdout, stderr)
+
+
+def show(source: Path, target: Path) -> Path:
+    """Copies a tool to where a node can show it with --sandbox_folder, by hard links if that works."""
+    if subprocess.run(["cp", "-al", source.resolve(), target], capture_output=True).returncode:
+        subprocess.run(["rm", "-rf", target], check=True)
+        subprocess.run(["cp", "-a", source.resolve(), target], check=True)
+    return target
+
+
+def show_bazel(tools: Path) -> None:
+    """Writes `tools/bin/bazel`: a Bazel 9 that needs no registry, keeps all its files in HOME, and reads the usual rc files."""
+    bazelrc = (CLIENTS / "bazelrc-9").read_text().replace("--symlink_prefix=/", "")
+    (tools / "modules").mkdir()
+    for number, module in enumerate(re.findall(r"=(/[^']*)'", bazelrc)):
+        bazelrc = bazelrc.replace(f"={module}'", f"={show(Path(module), tools / 'modules' / str(number))}'")
+    (tools / "bazelrc").write_text(bazelrc)
+    bazel = show(CLIENTS / "bazel", tools / "bazel")
+    startup = dict(line.split("=") for line in re.sub("=/.*/bazel/(?=share|lib)", f"={bazel}/", (bazel / "startup").read_text()).split())
+    flags = [f"--bazelrc={tools}/bazelrc", "--nosystem_rc", "--host_jvm_args=-XX:TieredStopAtLevel=1"]
+    script = ["#!/bin/sh"]
+    # The Bazel of conda-forge comes unpacked, and must be able to write there. Its helpers find their libraries by a relative path.
+    if unpacked := startup.pop("--install_base", None):
+        copy = f'mkdir -p "$HOME/share/bazel/install"; ln -s {bazel}/lib "$HOME/lib"; cp -a {shlex.quote(unpacked)} "$base"'
+        script += ['base=$HOME/share/bazel/install/copy', f'[ -d "$base" ] || {{ {copy}; }}', 'set -- --install_base="$base" "$@"']
+    flags += [f"{name}={value}" for name, value in startup.items()]
+    script.append(f'LD_LIBRARY_PATH={bazel}/lib exec {shlex.join([f"{bazel}/bazel", *flags])} "$@"')
+    (tools / "bin").mkdir(exist_ok=True)
+    (tools / "bin/bazel").write_text("\n".join(script) + "\n")
+    (tools / "bin/bazel").chmod(0o755)
+
+
+def example(name: str) -> dict[str, str]:
+    """The files of an example."""
+    folder = CHECKOUT / "examples" / name
+    names = subprocess.check_output(["find", ".", "-type", "f", "-printf", "%P\n"], cwd=folder, text=True).split()
+    return {name: (folder / name).read_text() for name in names} | {".gitignore": "/bazel-*\n"}

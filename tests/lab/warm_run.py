@@ -1,0 +1,117 @@
+"""Measures the subcommand `run` on one node without a bucket. `scripts/bench run` describes it."""
+
+import argparse
+import asyncio
+import os
+import statistics
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from . import tasks
+from .node import Node
+from .processes import run
+from .runners import Checkout, show_bazel
+from .settings import CLIENTS
+
+EDITED = "absl/numeric/int128.cc"
+TARGET = "//absl/..."
+ROUNDS = 5
+ASPECT = """
+def _first(target, ctx):
+    is_edited = target.label.name == "int128"
+    return [OutputGroupInfo(first = target[OutputGroupInfo].compilation_outputs if is_edited else depset())]
+
+first = aspect(_first)
+"""
+
+
+async def until_compile(mark: Path, *command: str | Path, cwd: Path, env: dict[str, str]) -> float:
+    """The seconds from the start of a build until its first compiler starts on the worker. The build runs to its end."""
+    began = time.time()
+    ended = await run(*command, cwd=cwd, env=env)
+    starts = [float(line.split()[-1]) for line in ended.stderr.splitlines() if line.startswith(f"{mark.name} ")]
+    return min(starts) - began
+
+
+async def abseil(node: Node, folder: Path, tools: Path) -> None:
+    # The compiler of the edited file prints when it starts.
+    mark = tools / "bin/compiling"
+    mark.write_text(f'#!/bin/sh\necho "{mark.name} $(date +%s.%N)" >&2\nexec "$@"\n')
+    mark.chmod(0o755)
+    await run("cp", "-rL", CLIENTS / "abseil", folder / "abseil")
+    checkout = Checkout(folder / "abseil", node.url, {".gitignore": "/bazel-*\n"}, node.binary)
+    path = f"{tools}/bin:/usr/bin:/bin"
+    # Bazel analyses all targets, as a CI job has it do. The aspect has it compile only the edited file.
+    build = ["bazel", "build", f"--per_file_copt={EDITED}@-wrapper,{mark}", "--output_groups=first", "--aspects=//:first.bzl%first", TARGET]
+    checkout.write({"first.bzl": ASPECT})
+    source = checkout.folder / EDITED
+
+    def edit() -> None:
+        source.write_text(f"{source.read_text()}// {time.time_ns()}\n")
+
+    home = folder / "home"
+    home.mkdir()
+    local = {"PATH": path, "HOME": str(home), "USER": "ann"}
+    await run("bazel", "version", env=local, cwd=checkout.folder)
+    await run("bazel", "shutdown", env=local, cwd=checkout.folder)
+    edit()
+    cold_s = await until_compile(mark, *build, f"--remote_executor={node.url}", cwd=checkout.folder, env=local)
+    await run("bazel", "shutdown", env=local, cwd=checkout.folder)
+    call: list[str | Path] = [node.binary, "run", f"--env=PATH={path}", "--"]
+    edit()
+    first_s = await until_compile(mark, *call, *build, cwd=checkout.folder, env=checkout.environment)
+    warm_s = []
+    for _ in range(ROUNDS):
+        edit()
+        warm_s.append(await until_compile(mark, *call, *build, cwd=checkout.folder, env=checkout.environment))
+    print("From an edit of one line in Abseil to the start of its remote compile:")
+    print(f"  a cold Bazel on the client  {cold_s:6.2f} s\n  run, in a new runner        {first_s:6.2f} s")
+    print(f"  run, in a warm runner       {summary(warm_s)}", flush=True)
+
+
+async def unchanged(node: Node, folder: Path, files: int) -> None:
+    texts = {f"{number // 2000}/{number // 20}/file-{number}.txt": f"{number}\n" for number in range(files)}
+    checkout = Checkout(folder / "large", node.url, texts, node.binary)
+    seconds = []
+    for number in range(ROUNDS + 2):
+        began = time.monotonic()
+        await checkout.run("true")
+        seconds.append(time.monotonic() - began)
+        # The client trusts the time of a file only once it is some seconds old.
+        await asyncio.sleep(3 if number == 0 else 0)
+    print(f"run -- true in a checkout of {files:,} files:\n  the first call              {seconds[0]:6.2f} s")
+    print(f"  unchanged                   {summary(seconds[2:])}", flush=True)
+
+
+def summary(seconds: list[float]) -> str:
+    return f"{statistics.median(seconds):6.2f} s  (median of {len(seconds)}, {min(seconds):.2f} to {max(seconds):.2f})"
+
+
+async def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("binary", type=Path)
+    parser.add_argument("parts", nargs="*", default=["abseil", "unchanged"])
+    parser.add_argument("--files", type=int, default=100_000)
+    options = parser.parse_args()
+    # Actions cannot be shown a folder below /tmp.
+    folder = Path(tempfile.mkdtemp(prefix="bbb-run.", dir="/var/tmp"))
+    os.chmod(folder, 0o755)
+    tools = folder / "tools"
+    tools.mkdir()
+    show_bazel(tools)
+    node = Node(options.binary.resolve(), folder / "node", 2, [f"--sandbox_folder={tools}", "--cache_size=16GiB", "--memory=2GiB"], "true")
+    try:
+        await node.start()
+        if "abseil" in options.parts:
+            await abseil(node, folder, tools)
+        if "unchanged" in options.parts:
+            await unchanged(node, folder, options.files)
+    finally:
+        await node.stop()
+        subprocess.run(["sh", "-c", 'find "$0" -type d -exec chmod u+w {} + && rm -rf "$0"', folder], check=True)
+
+
+if __name__ == "__main__":
+    tasks.run(main())
