@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{
     admission::Admission,
-    connection::{Connection, MIN_IDLE},
+    connection::{Connection, HttpVersion, MIN_IDLE},
     drain::Drain,
     failure_log::ConnectionLog,
     handshake::{IdentifiedConnection, Io, Routers},
@@ -34,6 +34,10 @@ use crate::{
 
 /// How long a connection may take to identify its protocol, including the TLS handshake.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long an unfit node keeps a gRPC client waiting. It is twice Bazel's longest pause between
+/// retries. A client without another address then learns the cause.
+const UNFIT_DELAY: Duration = Duration::from_secs(10);
 
 /// The pause after `accept` has failed.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -147,11 +151,37 @@ impl Acceptor {
             tracing::debug!(%from, "Closing a connection that did not identify its protocol in time");
             return None;
         };
-        let identified = identified.inspect_err(|refused| self.log.refused(from, refused)).ok()?;
+        let mut identified =
+            identified.inspect_err(|refused| self.log.refused(from, refused)).ok()?;
         if identified.is_plain() && self.routers.requires_tls() {
             self.log.plain(from);
         }
+        if identified.caller_kind == CallerKind::Client && identified.version == HttpVersion::Http2
+        {
+            self.delay_while_unfit(&mut identified.io).await;
+        }
         Some(identified)
+    }
+
+    /// Keeps gRPC clients away from an unfit node if they know the addresses of others too.
+    ///
+    /// Bazel gives each call to the next address that has completed its handshake. So if this node
+    /// refused the calls, every retry of an action could meet it again. gRPC libraries send no
+    /// request before the server's first frame, whereas health checks and our commands do.
+    async fn delay_while_unfit(&self, io: &mut Io) {
+        let mut is_refusing = self.drain.admission.is_refusing.subscribe();
+        let request = async {
+            match io {
+                Io::Plain(io) => io.wait_for_request().await,
+                Io::Tls(io) => io.wait_for_request().await,
+                Io::Local(_) => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = is_refusing.wait_for(|is_refusing| !is_refusing) => {}
+            _ = timeout(UNFIT_DELAY, request) => {}
+        }
     }
 
     /// Serves a connection while it waits for a slot. Until then, only diagnostic calls proceed.

@@ -15,6 +15,13 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The first byte of a TLS handshake (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
 
+/// The length of an HTTP/2 frame's header, and the type of the frame that begins a request
+/// (RFC 9113, sections 4.1 and 6.2).
+const FRAME_HEADER_BYTES: usize = 9;
+const HEADERS_FRAME: u8 = 1;
+/// Clients send well under this much before their first request.
+const MAX_HEAD_BYTES: usize = 1024;
+
 /// The protocol that a connection starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -48,16 +55,15 @@ where
             _ => break Protocol::Http1,
         }
     };
-    Ok((protocol, Rewound { head, next: 0, end: read, io }))
+    Ok((protocol, Rewound { head: head[..read].to_vec(), next: 0, io }))
 }
 
 /// A connection whose first bytes are read again.
 #[derive(Debug)]
 pub(crate) struct Rewound<I> {
-    head: [u8; PREFACE.len()],
-    /// `head[next..end]` has not been read again yet.
+    head: Vec<u8>,
+    /// `head[next..]` has not been read again yet.
     next: usize,
-    end: usize,
     io: I,
 }
 
@@ -67,16 +73,36 @@ impl<I> Rewound<I> {
     }
 }
 
+impl<I: AsyncRead + Unpin> Rewound<I> {
+    /// Reads ahead until an HTTP/2 client has begun a request, or its connection has ended. It can
+    /// be cancelled.
+    pub(crate) async fn wait_for_request(&mut self) {
+        let mut frame = PREFACE.len();
+        while self.head.len() < MAX_HEAD_BYTES {
+            match self.head.get(frame..frame + FRAME_HEADER_BYTES) {
+                Some([_, _, _, HEADERS_FRAME, ..]) => return,
+                Some(&[a, b, c, ..]) => {
+                    frame += FRAME_HEADER_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
+                }
+                _ => match self.io.read_buf(&mut self.head).await {
+                    Ok(0) | Err(_) => return,
+                    Ok(_) => {}
+                },
+            }
+        }
+    }
+}
+
 impl<I: AsyncRead + Unpin> AsyncRead for Rewound<I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.next == self.end {
+        if self.next == self.head.len() {
             return Pin::new(&mut self.io).poll_read(context, buffer);
         }
-        let len = (self.end - self.next).min(buffer.remaining());
+        let len = (self.head.len() - self.next).min(buffer.remaining());
         buffer.put_slice(&self.head[self.next..self.next + len]);
         self.next += len;
         Poll::Ready(Ok(()))
@@ -157,6 +183,24 @@ mod tests {
             let error = detect(&[short]).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof, "{short:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_ahead_until_the_first_request_and_loses_nothing() {
+        let (mut client, server) = tokio::io::duplex(1024);
+        let settings =
+            [PREFACE.as_slice(), &[0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 2, 0, 1, 1, 1]].concat();
+        client.write_all(&settings).await.unwrap();
+        let (_, mut io) = detect_protocol(server).await.unwrap();
+        let hour = std::time::Duration::from_hours(1);
+        tokio::time::timeout(hour, io.wait_for_request()).await.unwrap_err();
+        let headers = [0, 0, 1, HEADERS_FRAME, 4, 0, 0, 0, 1, 0x82];
+        client.write_all(&headers).await.unwrap();
+        tokio::time::timeout(hour, io.wait_for_request()).await.unwrap();
+        drop(client);
+        let mut all = Vec::new();
+        io.read_to_end(&mut all).await.unwrap();
+        assert_eq!(all, [&settings[..], &headers].concat());
     }
 
     proptest! {

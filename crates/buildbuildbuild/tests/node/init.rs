@@ -87,7 +87,9 @@ async fn an_invitation_sets_up_a_home_and_logout_restores_it() {
     let (operator, bob) = (operator.path(), bob.path());
     run(operator, &["init", "--listen=127.0.0.1", "--worker_slots=0", "--tls_names=localhost"]);
     let folder = operator.join("buildbuildbuild-cluster");
-    let node = Node::start(&[&format!("--config={}/cluster.env", folder.display()), "--worker_slots=0"]).await;
+    let node =
+        Node::start(&[&format!("--config={}/cluster.env", folder.display()), "--worker_slots=0"])
+            .await;
     let (_, port) = node.address().rsplit_once(':').unwrap();
     let admin = fs::read_to_string(folder.join("admin.env")).unwrap();
     fs::write(folder.join("admin.env"), admin.replace(":1234", &format!(":{port}"))).unwrap();
