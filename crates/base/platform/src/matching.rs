@@ -30,7 +30,7 @@ const NO_CONTAINERS: &str = "needs a worker with --sandbox_containers";
 const NO_SECRETS: &str = "stands for env-secrets, which needs a worker of a release after 0.2.0; an \
                           external one also needs secrets = true in its rule of the policy";
 const NO_RUNNERS: &str =
-    "stands for the command run, which needs a worker of a release after 0.5.0 with the sandbox";
+    "stands for the command run, which needs a worker of release 0.6.0 or later with the sandbox";
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";
 const NO_SCHEME: &str =
     "must begin with docker://, unless a worker offers the same value with --platform";

@@ -263,7 +263,7 @@ impl Printer {
             }
             // An earlier release takes the properties of a call for labels of workers.
             _ if status.message.contains(&format!("it has no {REPOSITORY} ")) => {
-                anyhow::bail!("the node is too old for run, which needs a release after 0.5.0")
+                anyhow::bail!("the node is too old for run, which needs release 0.6.0 or later")
             }
             _ => anyhow::bail!("{}", Printable(&status.message)),
         }
