@@ -48,6 +48,14 @@ async def test_bazel_uses_a_cluster_of_one_slot_without_any_edit(cluster: Cluste
     [listed] = json.loads((await node.get("/status.json"))[1])["runners"]
     assert listed["invocation"] in second and listed["memory_bytes"] > 50 << 20
 
+    long_failure = 'int main(void) { for (int i = 0; i < 9999; i++) printf("line %d\\n", i); return 1; }'
+    checkout.write({"primes_test.c": f"#include <stdio.h>\n{long_failure}\n"})
+    each = printed(f"{PAGE}#read-a-failure").splitlines()
+    failed, report, log = [await run("sh", "-c", line, code=None, cwd=checkout.folder, env=checkout.environment) for line in each]
+    assert (failed.code, report.code, log.code) == (3, 0, 0), report.output + log.output
+    assert "the latest build of topic" in report.stderr and report.stdout.startswith("## Failed") and "//:primes_test" in report.stdout
+    assert log.stdout.endswith("".join(f"line {number}\n" for number in range(9999)))
+
 
 @pytest.mark.tools("registry", "small-image")
 async def test_options_and_the_image_of_setup(cluster: Cluster, work: Path) -> None:
