@@ -16,12 +16,13 @@ from .runners import Checkout, show_bazel
 from .settings import CLIENTS
 
 EDITED = "absl/numeric/int128.cc"
-TARGET = "//absl/..."
+# The benchmarks need a library that is not here.
+TARGETS = 'kind("cc_(library|test)", //absl/...) except attr(deps, benchmark, //absl/...)'
 ROUNDS = 5
 ASPECT = """
 def _first(target, ctx):
     is_edited = target.label.name == "int128"
-    return [OutputGroupInfo(first = target[OutputGroupInfo].compilation_outputs if is_edited else depset())]
+    return [OutputGroupInfo(first = target[DefaultInfo].files if is_edited else depset())]
 
 first = aspect(_first)
 """
@@ -36,7 +37,7 @@ async def until_compile(mark: Path, *command: str | Path, cwd: Path, env: dict[s
 
 
 async def abseil(node: Node, folder: Path, tools: Path) -> None:
-    # The compiler of the edited file prints when it starts.
+    # The compiler prints when it starts.
     mark = tools / "bin/compiling"
     mark.write_text(f'#!/bin/sh\necho "{mark.name} $(date +%s.%N)" >&2\nexec "$@"\n')
     mark.chmod(0o755)
@@ -44,7 +45,8 @@ async def abseil(node: Node, folder: Path, tools: Path) -> None:
     checkout = Checkout(folder / "abseil", node.url, {".gitignore": "/bazel-*\n"}, node.binary)
     path = f"{tools}/bin:/usr/bin:/bin"
     # Bazel analyses all targets, as a CI job has it do. The aspect has it compile only the edited file.
-    build = ["bazel", "build", f"--per_file_copt={EDITED}@-wrapper,{mark}", "--output_groups=first", "--aspects=//:first.bzl%first", TARGET]
+    build = ["bazel", "build", "--copt=-wrapper", f"--copt={mark}", "--output_groups=first", "--aspects=//:first.bzl%first"]
+    build.append("--target_pattern_file=targets")
     checkout.write({"first.bzl": ASPECT})
     source = checkout.folder / EDITED
 
@@ -54,7 +56,7 @@ async def abseil(node: Node, folder: Path, tools: Path) -> None:
     home = folder / "home"
     home.mkdir()
     local = {"PATH": path, "HOME": str(home), "USER": "ann"}
-    await run("bazel", "version", env=local, cwd=checkout.folder)
+    checkout.write({"targets": (await run("bazel", "query", TARGETS, env=local, cwd=checkout.folder)).stdout})
     await run("bazel", "shutdown", env=local, cwd=checkout.folder)
     edit()
     cold_s = await until_compile(mark, *build, f"--remote_executor={node.url}", cwd=checkout.folder, env=local)
