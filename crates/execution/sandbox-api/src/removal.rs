@@ -13,6 +13,10 @@ use std::{
         unix::ffi::OsStrExt as _,
     },
     path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use rustix::{
@@ -27,7 +31,10 @@ const MAX_DEPTH: usize = 64;
 
 /// The number of directory entries that may still be removed.
 #[derive(Debug)]
-pub struct Budget(u64);
+pub struct Budget {
+    names: u64,
+    is_withdrawn: Option<Arc<AtomicBool>>,
+}
 
 /// Why a removal is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -44,17 +51,26 @@ impl Budget {
     /// A budget without a limit.
     #[must_use]
     pub const fn unlimited() -> Self {
-        Self(u64::MAX)
+        Self::of(u64::MAX)
     }
 
     /// A budget of `names` entries.
     #[must_use]
     pub const fn of(names: u64) -> Self {
-        Self(names)
+        Self { names, is_withdrawn: None }
+    }
+
+    /// A budget that has no limit until another thread sets the flag.
+    #[must_use]
+    pub const fn until(is_withdrawn: Arc<AtomicBool>) -> Self {
+        Self { names: u64::MAX, is_withdrawn: Some(is_withdrawn) }
     }
 
     fn spend(&mut self) -> Result<(), Incomplete> {
-        self.0 = self.0.checked_sub(1).ok_or(Incomplete::OverBudget)?;
+        if self.is_withdrawn.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+            return Err(Incomplete::OverBudget);
+        }
+        self.names = self.names.checked_sub(1).ok_or(Incomplete::OverBudget)?;
         Ok(())
     }
 }

@@ -30,11 +30,8 @@ use std::{
 };
 
 use bbb_disk::ExternalPin;
-use bbb_lifecycle::TaskGroup;
-use bbb_sandbox_api::{
-    removal::{Budget, Incomplete, remove_tree_within},
-    remove_tree,
-};
+use bbb_lifecycle::{Stop, TaskGroup};
+use bbb_sandbox_api::removal::{Budget, Incomplete, remove_tree_within};
 use bbb_staging::{ActionSpace, DIRECTORY_MODE, OverlayFolders};
 use bbb_sync::lock;
 use tokio::sync::mpsc;
@@ -64,6 +61,10 @@ const MAX_LARGE: usize = 64;
 
 /// How long a shutdown waits for the folders of persistent workers that are being killed.
 const LAST_FOLDERS_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a shutdown goes on removing large folders, such as those of runners. The next process
+/// removes the rest.
+const LARGE_FOLDERS_WAIT: Duration = Duration::from_secs(2);
 
 /// The subdirectory for exec roots kept for debugging.
 pub(crate) const KEPT_ROOTS_FOLDER: &str = "kept";
@@ -155,7 +156,7 @@ impl Cleaner {
             emptier.empty(leftovers).await;
             emptier.run(folders, stop).await;
         });
-        tasks.spawn("cleanup of large folders", remove_all(large_folders));
+        tasks.spawn("cleanup of large folders", remove_all(large_folders, tasks.stop()));
         // Folders of the previous process may still await removal, so numbers start from the pid.
         let next = AtomicU64::new(u64::from(std::process::id()) << 32);
         Ok(Self { parent, next, queue, spare })
@@ -343,7 +344,7 @@ struct Emptier {
 
 impl Emptier {
     /// Empties folders until shutdown, then removes those still queued.
-    async fn run(self, mut folders: mpsc::Receiver<UsedFolder>, stop: bbb_lifecycle::Stop) {
+    async fn run(self, mut folders: mpsc::Receiver<UsedFolder>, stop: Stop) {
         let mut batch = Vec::new();
         loop {
             let count = tokio::select! {
@@ -394,7 +395,7 @@ impl Emptier {
             Ok(()) => {}
             Err(Incomplete::OverBudget) => {
                 if let Err(error) = self.large.try_send(used) {
-                    remove(&error.into_inner());
+                    remove(&error.into_inner(), Budget::unlimited());
                 }
             }
             Err(Incomplete::Failed(error)) => cannot_remove(path, &error),
@@ -402,19 +403,33 @@ impl Emptier {
     }
 }
 
-/// Removes large folders until the channel closes.
-async fn remove_all(mut folders: mpsc::Receiver<UsedFolder>) {
-    while let Some(used) = folders.recv().await {
-        if bbb_sync::spawn_blocking(move || remove(&used)).await.is_err() {
-            tracing::error!(
-                "Removal of a large folder panicked; please report this bug, and restart the node to free its space"
-            );
+/// Removes large folders until the channel closes, or until shortly after `stop`.
+async fn remove_all(mut folders: mpsc::Receiver<UsedFolder>, stop: Stop) {
+    let is_late = Arc::new(AtomicBool::new(false));
+    let removing = async {
+        while let Some(used) = folders.recv().await {
+            let budget = Budget::until(Arc::clone(&is_late));
+            if bbb_sync::spawn_blocking(move || remove(&used, budget)).await.is_err() {
+                tracing::error!(
+                    "Removal of a large folder panicked; please report this bug, and restart the node to free its space"
+                );
+            }
         }
+    };
+    let giving_up = async {
+        stop.requested().await;
+        tokio::time::sleep(LARGE_FOLDERS_WAIT).await;
+        is_late.store(true, Ordering::Relaxed);
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = removing => {}
+        () = giving_up => {}
     }
 }
 
-fn remove(used: &UsedFolder) {
-    if let Err(error) = remove_tree(&used.path) {
+fn remove(used: &UsedFolder, mut budget: Budget) {
+    if let Err(Incomplete::Failed(error)) = remove_tree_within(&used.path, &mut budget) {
         cannot_remove(&used.path, &error);
     }
 }
@@ -470,7 +485,23 @@ mod tests {
         emptier.empty(all.collect()).await;
         assert!(again[0].exists() && !again[1].exists());
         drop(emptier);
-        remove_all(large_queue).await;
+        remove_all(large_queue, TaskGroup::new("test").stop()).await;
         assert!(!again[0].exists());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shutdown_leaves_large_folders_to_the_next_process() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = used(folder.path(), "runner", 10);
+        let (large, large_queue) = mpsc::channel(1);
+        let stopped = TaskGroup::new("stopped");
+        stopped.shut_down(Duration::ZERO).await;
+        let late = async {
+            tokio::time::sleep(2 * LARGE_FOLDERS_WAIT).await;
+            large.send(UsedFolder::test(&path, false)).await.unwrap();
+            drop(large);
+        };
+        tokio::join!(remove_all(large_queue, stopped.stop()), late);
+        assert_eq!(fs::read_dir(path.join("tmp")).unwrap().count(), 10);
     }
 }
