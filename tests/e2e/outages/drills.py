@@ -180,7 +180,7 @@ DRILLS = [
     Drill(only_a_worker_has_the_key, "waits or fails", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
     Drill(bucket_refuses_writes, "passes", "takes no writes", ("BbbBucketFailing",), balancers=("haproxy",)),
     Drill(bucket_refuses_writes, "waits", "takes no writes", ("BbbBucketFailing",), flags=("--write_back=false",)),
-    Drill(disk_of_the_leader_hangs, "repeats commands", "node-1: .*not returned", ("BbbFinding", "BbbCriticalFinding")),
+    Drill(disk_of_the_leader_hangs, "repeats commands", "disk hangs on node-1", ("BbbFinding", "BbbCriticalFinding")),
     Drill(disks_of_workers_hang, "repeats commands", "node-3: .*not returned", ("BbbFinding", "BbbCriticalFinding", "BbbWorkerFinding")),
     Drill(link_to_the_leader_is_cut, "repeats commands", "node-2", ("BbbFinding",)),
     Drill(all_restart_and_workers_later, "repeats commands"),

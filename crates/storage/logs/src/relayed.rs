@@ -4,12 +4,7 @@
 //! These logs are not backed up in this node's journal: their IDs name the worker as host, so no
 //! reader would look there.
 
-use std::{
-    fs::{self, File},
-    io::Write as _,
-    path::PathBuf,
-    sync::Arc,
-};
+use std::{fs::File, io::Write as _, mem, path::PathBuf, sync::Arc};
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::ExternalPin;
@@ -17,7 +12,7 @@ use bbb_reapi::LogHost;
 use bbb_store::{Error, blocking_io};
 use bytes::Bytes;
 
-use super::{ActionLogs, LocalLogs, client_logs::RESERVATION_BYTES};
+use super::{ActionLogs, LocalLogs, client_logs::RESERVATION_BYTES, writer::remove_in_background};
 
 /// The stdout and stderr of one attempt. Dropping this without calling `end` marks them as
 /// interrupted.
@@ -92,7 +87,6 @@ impl RelayedLogs {
 
 impl Drop for RelayedFile {
     fn drop(&mut self) {
-        // The folder is emptied at the next start.
-        let _ = fs::remove_file(&self.path);
+        remove_in_background(mem::take(&mut self.path));
     }
 }

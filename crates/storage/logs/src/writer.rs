@@ -3,7 +3,7 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io,
+    io, mem,
     os::unix::fs::FileExt as _,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard},
@@ -13,7 +13,7 @@ use std::{
 use bbb_disk::ExternalPin;
 use bbb_store::{Error, HashedFile};
 use bbb_sync::lock;
-use tokio::time::Instant;
+use tokio::{runtime::Handle, time::Instant};
 
 use super::{LogError, LogPiece};
 
@@ -153,8 +153,8 @@ impl Quota {
 
 impl QuotaShare {
     fn absorb(&mut self, mut other: Self) {
-        self.logs += std::mem::take(&mut other.logs);
-        self.bytes += std::mem::take(&mut other.bytes);
+        self.logs += mem::take(&mut other.logs);
+        self.bytes += mem::take(&mut other.bytes);
     }
 }
 
@@ -181,6 +181,16 @@ impl LogFile {
 
 impl Drop for LogFile {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        remove_in_background(mem::take(&mut self.path));
+    }
+}
+
+/// On a disk that hangs, a removal would stop a thread of the runtime, and a few would stop the
+/// node. A file that stays goes at the next start, with the whole folder.
+pub(super) fn remove_in_background(path: PathBuf) {
+    let remove = move || drop(fs::remove_file(path));
+    match Handle::try_current() {
+        Ok(_) => drop(bbb_sync::spawn_blocking(remove)),
+        Err(_) => remove(),
     }
 }
