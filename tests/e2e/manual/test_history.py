@@ -78,6 +78,8 @@ def test_report_and_log_need_no_build_id(machine: Machine) -> None:
     assert machine.run("buildbuildbuild log //long:warns 2>/dev/null") == "careful\n"
     assert "No test or action of //long:absent" in machine.run("! buildbuildbuild log //long:absent")
 
+    assert "## Failed" in machine.run("bazel build //:absent &>/dev/null || buildbuildbuild report").partition("//:absent")[2]
+
     # The builds of another branch are not this one's, whether they name their branch or not.
     machine.run("git switch --quiet --create other")
     named = link_in(machine.build("--build_metadata=GIT_BRANCH=fix"))

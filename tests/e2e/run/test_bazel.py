@@ -56,6 +56,19 @@ async def test_bazel_uses_a_cluster_of_one_slot_without_any_edit(cluster: Cluste
     assert "the latest build of topic" in report.stderr and report.stdout.startswith("## Failed") and "//:primes_test" in report.stdout
     assert log.stdout.endswith("".join(f"line {number}\n" for number in range(9999)))
 
+    async def shell(line: str, token: str = "bbb_ci") -> str:
+        return (await run("sh", "-c", line, code=None, cwd=checkout.folder, env=checkout.environment | {"BBB_TOKEN": token})).output
+
+    checkout.git("restore", "primes_test.c")
+    for typo in ("--tset", "--config=nope", "//:nope"):
+        await test()
+        [failed_early] = set(re.findall(r"/i/([\w-]+)", await shell(f"buildbuildbuild run -- bazel test {typo} //...")))
+        said = await shell("buildbuildbuild report --wait=0s")
+        assert f" is {failed_early}" in said and "## Passed" not in said, said
+    await shell("buildbuildbuild run -- bazel test //:primes_test", "bbb_dev")
+    said = await shell("buildbuildbuild report")
+    assert f"your latest build of topic is {failed_early}" in said and "by token:dev/1" in said, said
+
 
 @pytest.mark.tools("registry", "small-image")
 async def test_options_and_the_image_of_setup(cluster: Cluster, work: Path) -> None:

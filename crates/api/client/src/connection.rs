@@ -192,7 +192,10 @@ impl Connection {
         body: String,
     ) -> anyhow::Result<String> {
         let (status, text) = self.exchange(method, path, body).await?;
-        anyhow::ensure!(status.is_success(), "{} ({status})", text.trim());
+        if !status.is_success() {
+            let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+            anyhow::bail!("{} ({status})", json["error"].as_str().unwrap_or(text.trim()));
+        }
         Ok(text)
     }
 

@@ -42,6 +42,10 @@ pub(crate) async fn run(
         let text = of_target(server, url.as_deref(), name.trim()).await?;
         return out.write_all(text.as_bytes()).context("cannot print the log");
     }
+    anyhow::ensure!(
+        name.contains('/'),
+        "{name:?} is neither a label like //app:test nor a log's name"
+    );
     let server = server.or_positional(url)?.or_inferred(None)?;
     let connection = server.connect_with(RetryPolicy::LOG_FOLLOWING).await?;
     let mut reader = StreamReader::new(connection, name.clone());

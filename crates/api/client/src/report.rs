@@ -41,6 +41,10 @@ pub(crate) async fn build_id(
     typed: Option<&str>,
 ) -> anyhow::Result<String> {
     let Some(typed) = typed else { return latest_build::find(connection).await };
+    anyhow::ensure!(
+        !typed.starts_with(['/', ':', '@']) || typed.starts_with("/i"),
+        "{typed} is no build's id or link; the subcommand log takes a target"
+    );
     let id = bbb_rows::build_id_in(typed);
     anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
     Ok(id.to_owned())

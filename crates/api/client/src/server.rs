@@ -305,6 +305,7 @@ fn server_from_bazelrc(
         [only] if is_clearly_meant || only.to_string() == DEFAULT_SERVER || !has_local_node() => {
             Some(only.clone())
         }
+        [only] if only.to_string() == default_server() => None,
         _ => {
             let names = Vec::from_iter(servers.iter().map(Address::to_string)).join(", ");
             warn(&format!(
