@@ -74,6 +74,42 @@ async def test_git_knows_the_commit_the_branch_and_the_remote(checkout: Checkout
         assert said == [checkout.git("rev-parse", "HEAD"), branch, "Edit", "https://example.com/acme/app"]
 
 
+async def test_a_check_with_git_passes_only_if_it_does_here(checkout: Checkout) -> None:
+    checkout.write({"untracked": ""})
+    assert (await checkout.run("git", "ls-files")).stdout == "file\n"
+    assert (await checkout.shell("echo 2 >file; git diff --exit-code", code=None)).code != 0
+    await checkout.shell("git update-index --refresh; git diff --exit-code")
+    await checkout.shell("echo 2 >file; git update-index --refresh", code=1)
+
+
+async def test_an_output_that_git_does_not_ignore_is_never_stale(checkout: Checkout) -> None:
+    checkout.write({"Makefile": "app: step\n\tcp step app\nstep: file\n\tcp file step\n"})
+    await run("make", cwd=checkout.folder)
+    for version in "2345":
+        checkout.write({"file": version})
+        # The second call gets back the older outputs of the client.
+        for flags in ((), (), ("--output=app",)):
+            assert (await checkout.shell("make --silent; cat app", *flags)).stdout == version
+        assert (checkout.folder / "app").read_text() == version
+    link = "mkdir -p ~/bin; cp file ~/bin/app; test -L bazel-bin || ln -s ~/bin bazel-bin"
+    for version in "67":
+        checkout.write({"file": version})
+        await checkout.shell(link, "--output=bazel-bin/app")
+        assert (checkout.folder / "bazel-bin/app").read_text() == version
+
+
+async def test_an_output_keeps_an_edit_that_was_saved_meanwhile(cluster: Cluster, work: Path, gates: Path) -> None:
+    node = await cluster.add_node(1, f"--sandbox_folder={gates}")
+    checkout = Checkout(work / "checkout", node.url, {"src/mine": "old", "src/formatted": "old"})
+    script = f"printf new >src/formatted; echo live; until test -e {gates}/open; do sleep 0.1; done"
+    with checkout.started("--output=src", "sh", "-c", script) as call:
+        assert await call.line() == "live\n"
+        checkout.write({"src/mine": "edit"})
+        (gates / "open").touch()
+        assert (await call.end()).code == 0
+    assert [(checkout.folder / "src" / name).read_text() for name in ("mine", "formatted")] == ["edit", "new"]
+
+
 async def test_streams_exit_codes_variables_and_outputs(checkout: Checkout) -> None:
     checkout.binary = TRIAL / "bbb"
     await checkout.run("true")
@@ -90,6 +126,8 @@ async def test_streams_exit_codes_variables_and_outputs(checkout: Checkout) -> N
     assert os.access(checkout.folder / "out/app", os.X_OK)
     outside = await checkout.shell("ln -s /etc/passwd host", "--output=host", code=OWN_FAILURE)
     assert "--output=host was not fetched" in outside.stderr
+    full = await run("sh", "-c", '"$0" run echo >/dev/full', checkout.binary, code=OWN_FAILURE, cwd=checkout.folder, env=checkout.environment)
+    assert "cannot print the command's output" in full.stderr
     assert "--image" in (await checkout.run("--env=PATH=/nowhere", "bazel", "test", code=127)).stderr
 
 
@@ -106,6 +144,7 @@ async def test_bad_input_is_refused_before_any_request(work: Path) -> None:
     checkout = Checkout(work / "checkout", "grpc://127.0.0.1:9")
     assert "--secret=UNSET" in (await checkout.run("--secret=UNSET", "true", code=OWN_FAILURE)).stderr
     assert "below the current folder" in (await checkout.run("--output=../up", "true", code=2)).stderr
+    assert "must not replace yours" in (await checkout.run("--output=.git", "true", code=2)).stderr
     with (checkout.folder / "dump").open("w") as dump:
         dump.truncate((1 << 30) + 1)
     assert "cannot send dump: it has" in (await checkout.run("true", code=OWN_FAILURE)).stderr

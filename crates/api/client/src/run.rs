@@ -8,6 +8,7 @@ mod bazel;
 mod call;
 mod digests;
 mod git;
+mod git_index;
 mod outputs;
 mod tree;
 
@@ -30,7 +31,12 @@ use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 
 pub use self::git::any_git_listing;
-use self::{bazel::BazelSetup, call::Ended, git::Checkout, tree::InputTree};
+use self::{
+    bazel::BazelSetup,
+    call::Ended,
+    git::Checkout,
+    tree::{InputTree, SentFiles},
+};
 use crate::{
     remote_cas::{LocalBlob, RemoteCas},
     server::ServerArgs,
@@ -60,7 +66,7 @@ pub struct Args {
     /// Set a variable; without a value, pass on your own
     #[arg(long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// Pass on a variable of yours that is never stored, and is masked in the output
+    /// Pass on a variable of yours without storing it, and mask it in this command's output
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
     /// Afterwards, fetch this file or folder to the same path here
@@ -124,7 +130,10 @@ async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
     match ended {
         Ended::MissingInputs(why) => anyhow::bail!("the cluster does not keep the files: {why}"),
         Ended::Interrupted(signal) => Ok(128 + signal),
-        Ended::Exited(result, message) => args.finish(&cas, &result, &message).await,
+        Ended::Exited(result, message) => {
+            let sent = tree.files_at(&checkout.working_directory(), &args.output)?;
+            args.finish(&cas, &result, &message, sent).await
+        }
     }
 }
 
@@ -219,9 +228,11 @@ impl Args {
         cas: &RemoteCas,
         result: &reapi::ActionResult,
         message: &str,
+        sent: SentFiles,
     ) -> anyhow::Result<i32> {
-        let missing =
-            outputs::fetch(cas, result, &self.output).await.context("cannot fetch --output")?;
+        let missing = outputs::fetch(cas, result, &self.output, sent)
+            .await
+            .context("cannot fetch --output")?;
         if result.exit_code != 0 || !missing.is_empty() {
             message.lines().for_each(warn);
         }
@@ -233,8 +244,10 @@ impl Args {
             );
         }
         if !missing.is_empty() {
-            let text = format!("--output={} was not fetched", missing.join(", --output="));
-            anyhow::ensure!(result.exit_code != 0, "{text}: the command has left nothing there");
+            let names = missing.join(", --output=");
+            let text =
+                format!("--output={names} was not fetched: the command has left nothing there");
+            anyhow::ensure!(result.exit_code != 0, text);
             warn(&text);
         }
         Ok(result.exit_code)
@@ -247,5 +260,8 @@ fn parse_output(text: &str) -> Result<String, &'static str> {
     let name = |part| if let Component::Normal(name) = part { name.to_str() } else { None };
     let names: Option<Vec<_>> = parts.map(name).collect();
     let names = names.filter(|names| !names.is_empty());
+    if names.iter().flatten().any(|name| name.eq_ignore_ascii_case(".git")) {
+        return Err("the runner's .git must not replace yours");
+    }
     names.map(|names| names.join("/")).ok_or("use a relative path below the current folder")
 }

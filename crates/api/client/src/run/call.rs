@@ -4,7 +4,10 @@
 use std::{
     io::{self, Write as _},
     pin::pin,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -66,6 +69,7 @@ pub(super) enum Ended {
 #[derive(Default)]
 struct Printer {
     printed_bytes: [AtomicU64; 2],
+    failure: OnceLock<io::Error>,
 }
 
 /// The signals that interrupt a call, each with its number.
@@ -248,6 +252,9 @@ impl Printer {
                 }
             }
         }
+        if let Some(error) = self.failure.get() {
+            anyhow::bail!("cannot print the command's output: {error}");
+        }
         let status = status.unwrap_or_default();
         match Code::from(status.code) {
             Code::Ok => {
@@ -272,10 +279,13 @@ impl Printer {
     /// A reader that has closed its pipe does not stop the command.
     fn print(&self, index: usize, bytes: &[u8]) {
         self.printed_bytes[index].fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        let _closed = match index {
+        let written = match index {
             0 => io::stdout().write_all(bytes).and_then(|()| io::stdout().flush()),
             _ => io::stderr().write_all(bytes),
         };
+        if let Some(error) = written.err().filter(|it| it.kind() != io::ErrorKind::BrokenPipe) {
+            self.failure.get_or_init(|| error);
+        }
     }
 }
 

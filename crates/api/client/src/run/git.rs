@@ -12,10 +12,13 @@ use anyhow::Context as _;
 use bbb_rows::spelling;
 use flate2::{Compression, write::ZlibEncoder};
 
-use super::CHECKOUT;
+use super::{CHECKOUT, git_index};
 
 /// The mode of a submodule in git's index.
 const SUBMODULE_MODE: &[u8] = b"160000 ";
+
+/// Bazel needs these names for its symlinks. `--output` can make folders of them.
+const BAZEL_LINKS: [&str; 3] = ["bazel-bin", "bazel-out", "bazel-testlogs"];
 
 /// Where CI systems name the branch of a checkout that has none.
 const CI_BRANCH_VARIABLES: [&str; 4] =
@@ -39,7 +42,11 @@ pub(super) struct Checkout {
 #[derive(Default)]
 pub(super) struct Listing {
     pub(super) files: Vec<String>,
+    /// Those of `files` that git does not track.
+    pub(super) untracked: Vec<String>,
     pub(super) submodules: Vec<String>,
+    /// The index for the runner's repository; `None` if git tracks nothing.
+    pub(super) index: Option<Vec<u8>>,
 }
 
 impl Checkout {
@@ -141,7 +148,11 @@ impl Checkout {
             let tracked = list(&["ls-files", "-z", "--stage"])?;
             let untracked = list(&["ls-files", "-z", "--others", "--exclude-standard"])?;
             let known_submodules = listing.submodules.len();
-            listing.add_tracked(&prefix, &output(tracked)?)?;
+            let tracked = output(tracked)?;
+            listing.add_tracked(&prefix, &tracked)?;
+            if prefix.is_empty() && !tracked.is_empty() {
+                listing.index = Some(git_index::encode(str::from_utf8(&tracked)?)?);
+            }
             listing.add_untracked(&prefix, &output(untracked)?)?;
             let is_checked_out = |path: &&String| {
                 let folder = self.root.join(path);
@@ -171,8 +182,12 @@ impl Listing {
 
     fn add_untracked(&mut self, prefix: &str, paths: &[u8]) -> anyhow::Result<()> {
         for path in paths.split(|byte| *byte == 0) {
-            if path.last().is_some_and(|last| *last != b'/') {
-                self.files.push(joined(prefix, path)?);
+            let mut folders = path.rsplit(|byte| *byte == b'/').skip(1);
+            let is_fetched = folders.any(|it| BAZEL_LINKS.map(str::as_bytes).contains(&it));
+            if path.last().is_some_and(|last| *last != b'/') && !is_fetched {
+                let path = joined(prefix, path)?;
+                self.files.push(path.clone());
+                self.untracked.push(path);
             }
         }
         Ok(())
@@ -184,6 +199,7 @@ pub fn any_git_listing(bytes: &[u8]) {
     let mut listing = Listing::default();
     let _ = listing.add_tracked("", bytes);
     let _ = listing.add_untracked("", bytes);
+    let _ = git_index::encode(&String::from_utf8_lossy(bytes));
     assert!(listing.files.iter().chain(&listing.submodules).all(|path| !path.contains('\0')));
 }
 
@@ -230,7 +246,7 @@ mod tests {
             let mut listing = Listing::default();
             let records = format!("100644 ab 0\t{name}\x00160000 cd 0\tin/{name}\0");
             listing.add_tracked("sub/", records.as_bytes()).unwrap();
-            listing.add_untracked("", format!("{name}\0repository/\0").as_bytes()).unwrap();
+            listing.add_untracked("", format!("{name}\0repository/\0bazel-bin/app\0").as_bytes()).unwrap();
             prop_assert_eq!(&listing.files, &[format!("sub/{name}"), name.clone()]);
             prop_assert_eq!(&listing.submodules, &[format!("sub/in/{name}")]);
             any_git_listing(&bytes);

@@ -14,6 +14,7 @@ use bbb_action_diff::read_directory;
 use bbb_digest::{Digest, Function};
 use bbb_reapi::proto::reapi;
 
+use super::tree::SentFiles;
 use crate::{
     destination::{Destination, ModeAndMtime, cannot_write},
     progress::Progress,
@@ -26,6 +27,9 @@ const MAX_ENTRIES: usize = 1 << 20;
 /// What is still to be written.
 #[derive(Default)]
 struct Plan {
+    /// A file that the command has left as it was sent is not written, because the user may have
+    /// edited it meanwhile.
+    sent: SentFiles,
     files: HashMap<Digest, Vec<Destination>>,
     symlinks: Vec<(PathBuf, String)>,
 }
@@ -35,10 +39,11 @@ pub(super) async fn fetch<'a>(
     cas: &RemoteCas,
     result: &reapi::ActionResult,
     paths: &'a [String],
+    sent: SentFiles,
 ) -> anyhow::Result<Vec<&'a str>> {
     let digest =
         |wire: &Option<_>| bbb_reapi::digest(Function::Sha256, &wire.clone().unwrap_or_default());
-    let (mut plan, mut missing) = (Plan::default(), Vec::new());
+    let (mut plan, mut missing) = (Plan { sent, ..Plan::default() }, Vec::new());
     for name in paths {
         let path = Path::new(name);
         let file = result.output_files.iter().find(|it| it.path == *name);
@@ -72,6 +77,9 @@ pub(super) async fn fetch<'a>(
 
 impl Plan {
     fn add_file(&mut self, path: PathBuf, digest: Digest, is_executable: bool) {
+        if self.sent.get(&path) == Some(&(digest, is_executable)) {
+            return;
+        }
         let mode = if is_executable { 0o755 } else { 0o644 };
         let mode_and_mtime = Some(ModeAndMtime { mode, modified: SystemTime::now() });
         self.files.entry(digest).or_default().push(Destination { path, mode_and_mtime });

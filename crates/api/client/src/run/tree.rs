@@ -1,17 +1,21 @@
 //! Turns the files that git lists into the input tree of a call, and uploads what the node lacks.
 //! No symlink is followed, so a link in the place of a folder cannot lead to ignored files.
+//!
+//! An untracked file may be the output of a build, which make judges by its time. So the untracked
+//! files, and all that are newer than one of them, carry their times, whose order the runner keeps.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     fs,
     path::{Path, PathBuf},
     thread,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function};
 use bbb_platform::decimal::format_bytes;
-use bbb_reapi::{ToProto as _, proto::reapi};
+use bbb_reapi::{Directory, ToProto as _, proto::reapi, to_timestamp};
 use bbb_store::HashedFile;
 use bytes::Bytes;
 use prost::Message as _;
@@ -45,6 +49,9 @@ pub(super) struct InputTree {
     generated: HashMap<Digest, LocalBlob>,
 }
 
+/// The digest of each file, and whether it is executable.
+pub(super) type SentFiles = HashMap<PathBuf, (Digest, bool)>;
+
 /// The entries of one folder of the checkout, in the order of their names.
 #[derive(Default)]
 struct Folder<'a> {
@@ -58,6 +65,7 @@ struct File<'a> {
     name: &'a str,
     is_executable: bool,
     stamp: Stamp,
+    modified: SystemTime,
     /// `None` until the file is hashed.
     digest: Option<Digest>,
 }
@@ -66,10 +74,11 @@ impl InputTree {
     /// Scans the checkout, and adds the `generated` files at their paths in the input root.
     pub(super) fn scan(
         checkout: &Checkout,
-        generated: Vec<(String, Vec<u8>)>,
+        mut generated: Vec<(String, Vec<u8>)>,
     ) -> anyhow::Result<Self> {
         let known = KnownDigests::read(&checkout.git_folder);
-        let listing = checkout.list()?;
+        let mut listing = checkout.list()?;
+        generated.extend(listing.index.take().map(|it| (format!("{CHECKOUT}/.git/index"), it)));
         let count = listing.files.len();
         anyhow::ensure!(
             count <= MAX_FILES,
@@ -80,7 +89,9 @@ impl InputTree {
         let mut folders =
             in_parallel(&names, |(path, names)| Folder::read(root, path, names, &known))?;
         hash_unknown(root, &mut folders, known)?;
-        let mut directories = BTreeMap::from_iter(in_parallel(&folders, |it| Ok(it.directory()))?);
+        let timed_from = oldest_untracked(&listing, &folders);
+        let directories = in_parallel(&folders, |folder| Ok(folder.directory(timed_from)))?;
+        let mut directories = BTreeMap::from_iter(directories);
         directories.entry(checkout.working_directory()).or_default();
         let mut blobs = HashMap::new();
         for (path, bytes) in generated {
@@ -94,6 +105,20 @@ impl InputTree {
         let directories = encode(directories);
         let (_, digest, _) = directories.last().context("the tree has no root")?;
         Ok(Self { root: *digest, checkout_root: root.clone(), directories, generated: blobs })
+    }
+
+    /// The files at or below `paths`, which are relative to `folder` of the input root.
+    pub(super) fn files_at(&self, folder: &str, paths: &[String]) -> anyhow::Result<SentFiles> {
+        let mut files = SentFiles::new();
+        for (path, _, bytes) in &self.directories {
+            let Ok(path) = Path::new(path).strip_prefix(folder) else { continue };
+            if paths.iter().any(|it| path.starts_with(it) || Path::new(it).parent() == Some(path)) {
+                for file in Directory::decode(Function::Sha256, bytes)?.files {
+                    files.insert(path.join(file.name.as_str()), (file.digest, file.is_executable));
+                }
+            }
+        }
+        Ok(files)
     }
 
     /// Uploads `blobs` and the tree. With `trusts_directories`, the node is taken to have the files
@@ -184,12 +209,11 @@ impl<'a> Folder<'a> {
                         );
                     }
                     let is_executable = stat.st_mode & 0o100 != 0;
-                    folder.files.push(File {
-                        name,
-                        is_executable,
-                        stamp,
-                        digest: known.get(&stamp),
-                    });
+                    let seconds = stat.st_mtime.max(0).cast_unsigned();
+                    let modified =
+                        SystemTime::UNIX_EPOCH + Duration::new(seconds, stat.st_mtime_nsec as u32);
+                    let digest = known.get(&stamp);
+                    folder.files.push(File { name, is_executable, stamp, modified, digest });
                 }
                 FileType::Symlink => {
                     let target = rustix::fs::readlinkat(&opened, name, Vec::new())
@@ -208,12 +232,28 @@ impl<'a> Folder<'a> {
     }
 
     /// Its path in the input root, and its message without subdirectories.
-    fn directory(&self) -> (String, reapi::Directory) {
-        let node = |file: &File<'_>| Some(file_node(file.name, file.digest?, file.is_executable));
+    fn directory(&self, timed_from: Option<SystemTime>) -> (String, reapi::Directory) {
+        let node = |file: &File<'_>| {
+            let mut node = file_node(file.name, file.digest?, file.is_executable);
+            if timed_from.is_some_and(|from| file.modified >= from) {
+                node.node_properties.get_or_insert_default().mtime =
+                    Some(to_timestamp(file.modified));
+            }
+            Some(node)
+        };
         let files = self.files.iter().filter_map(node).collect();
         let path = format!("{CHECKOUT}/{}", self.path).trim_end_matches('/').to_owned();
         (path, reapi::Directory { files, symlinks: self.symlinks.clone(), ..Default::default() })
     }
+}
+
+/// `folders` are in the order of their paths.
+fn oldest_untracked(listing: &Listing, folders: &[Folder<'_>]) -> Option<SystemTime> {
+    let modified = |(path, name)| {
+        let files = &folders[folders.binary_search_by_key(&path, |it| it.path).ok()?].files;
+        Some(files[files.binary_search_by_key(&name, |it| it.name).ok()?].modified)
+    };
+    listing.untracked.iter().map(|path| split(path)).filter_map(modified).min()
 }
 
 /// Gives every file its digest, and remembers the new ones.
@@ -229,6 +269,10 @@ fn hash_unknown(
     }
     let digests = in_parallel(&unknown, |(path, _)| {
         let hashed = HashedFile::hash(Function::Sha256, path);
+        let hashed = hashed.map_err(|error| match error.kind() {
+            std::io::ErrorKind::UnexpectedEof => anyhow::anyhow!("it has changed meanwhile"),
+            _ => error.into(),
+        });
         Ok(hashed.with_context(|| format!("cannot read {}", path.display()))?.digest())
     })?;
     let mut has_news = false;

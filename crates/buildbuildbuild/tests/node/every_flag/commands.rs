@@ -107,6 +107,7 @@ async fn every_subcommand_runs_with_each_of_its_flags() {
     builds(&mut terminal, &actions[0], &actions[1], &registry);
     setup_for_an_image(&mut terminal, &registry).await;
     other_tools(&mut terminal);
+    warm_checkout(&mut terminal);
     bench(&mut terminal);
     administration(&mut terminal);
 
@@ -183,6 +184,17 @@ async fn setup_for_an_image(terminal: &mut Terminal, registry: &str) {
     );
     let text = terminal.run(&line, r#""Pool": "large""#);
     assert!(text.contains(pinned.trim()) && !text.contains("toolchain("), "{text}");
+}
+
+fn warm_checkout(terminal: &mut Terminal) {
+    let git = Command::new("git").args(["init", "--quiet"]).current_dir(&terminal.folder).status();
+    assert!(git.unwrap().success());
+    terminal.write(".gitignore", "*");
+    terminal.run(
+        "run --image=none --instance=other --fresh --env=SAID=hello --secret=PID --output=said \
+         -- sh -c 'echo $SAID ${#PID} >said' && cat said",
+        &format!("hello {}", terminal.node.id().to_string().len()),
+    );
 }
 
 fn other_tools(terminal: &mut Terminal) {

@@ -420,7 +420,7 @@ async fn remove_all(mut folders: mpsc::Receiver<UsedFolder>, stop: Stop) {
         stop.requested().await;
         tokio::time::sleep(LARGE_FOLDERS_WAIT).await;
         is_late.store(true, Ordering::Relaxed);
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     tokio::select! {
         () = removing => {}

@@ -94,7 +94,7 @@ impl PersistentRoot {
         open: &OpenFolders,
     ) -> io::Result<()> {
         let sync = InputSync::new(tree, &[], fill, open, SystemTime::now());
-        sync.run(&self.open()?, &mut self.placed).map(drop)
+        sync.run_in_order(&self.open()?, &mut self.placed)
     }
 
     /// Copies the outputs of `loaded`, at most `max_bytes`, into the action's `folder`. Their paths

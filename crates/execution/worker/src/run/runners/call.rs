@@ -232,7 +232,8 @@ impl Call {
                 excess = monitored.exceeded() => break Err(format!("{excess}; {}", excess.remedy())),
                 excess = monitored_logs.exceeded() => break Err(excess.to_string()),
                 _ = &mut entry.revoked => {
-                    return Err(Error::Denied("the caller was revoked, which has ended its runner".into()));
+                    let why = "the caller's token was revoked or has expired, which has ended its runner";
+                    return Err(Error::Denied(why.into()));
                 }
                 () = sender.closed(), if !is_interrupted => {}
                 () = time::sleep_until(deadline) => timed_out |= !is_interrupted,

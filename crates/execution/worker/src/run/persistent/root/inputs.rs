@@ -9,7 +9,7 @@ use std::{
     fs::File,
     io,
     path::Path,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use bbb_digest::Digest;
@@ -48,6 +48,8 @@ struct PlacedFile {
     digest: Digest,
     mode: u32,
     modified: SystemTime,
+    /// The time that the input declares.
+    declared: Option<SystemTime>,
     /// The metadata after the node wrote the file.
     stamp: FileStamp,
 }
@@ -71,6 +73,7 @@ pub(super) struct InputSync<'a> {
     open: &'a OpenFolders,
     /// The time of the files that are written.
     modified: SystemTime,
+    allows_declared_times: bool,
     changes: Changes,
 }
 
@@ -87,12 +90,31 @@ impl<'a> InputSync<'a> {
             let (parent, name) = path.as_str().rsplit_once('/').unwrap_or(("", path.as_str()));
             needed.entry(Path::new(parent)).or_default().push(name);
         }
-        Self { inputs, needed, fill, open, modified, changes: Changes::default() }
+        let changes = Changes::default();
+        Self { inputs, needed, fill, open, modified, allows_declared_times: false, changes }
     }
 
     pub(super) fn run(mut self, root: &File, placed: &mut PlacedFolder) -> io::Result<Changes> {
         self.folder(root, Path::new(""), Some(self.inputs), placed, 0)?;
         Ok(self.changes)
+    }
+
+    /// Like [`Self::run`], but files may declare times, whose order they keep. So if one of them is
+    /// written, those that declare a later time get a new time too.
+    pub(super) fn run_in_order(mut self, root: &File, placed: &mut PlacedFolder) -> io::Result<()> {
+        let now = self.modified;
+        self.allows_declared_times = true;
+        self.run(root, placed)?;
+        let mut times = Vec::new();
+        placed.list_declared_times(now, &mut times);
+        times.sort_unstable();
+        let written = times.iter().find(|(_, is_written)| *is_written).map(|(time, _)| *time);
+        let Some(earliest) = written else { return Ok(()) };
+        let new_time = |declared: SystemTime| {
+            let rank = times.partition_point(|(time, _)| *time < declared) as u64;
+            (declared >= earliest).then(|| now + Duration::from_nanos(rank + 1))
+        };
+        placed.set_times(root, &new_time)
     }
 
     /// Updates the folder `at`, which has `path`. If `inputs` is `None`, all earlier inputs are
@@ -156,8 +178,9 @@ impl<'a> InputSync<'a> {
     ) -> io::Result<()> {
         let mut earlier = std::mem::take(&mut placed.files);
         if let Some(directory) = inputs.map(Subtree::directory) {
+            let has_time = |file: &FileNode| file.properties.mtime.is_some();
             if directory.properties != NodeProperties::default()
-                || directory.files.iter().any(|file| file.properties.mtime.is_some())
+                || !self.allows_declared_times && directory.files.iter().any(has_time)
                 || directory.symlinks.iter().any(|link| link.properties.mtime.is_some())
             {
                 return Err(io::Error::other("an input declares its time, or a folder its mode"));
@@ -186,7 +209,7 @@ impl<'a> InputSync<'a> {
         node: &FileNode,
         earlier: Option<PlacedFile>,
     ) -> io::Result<PlacedFile> {
-        let digest = node.digest;
+        let (digest, declared) = (node.digest, node.properties.mtime);
         let mode = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
         let mut modified = self.modified;
         let mut in_place = None;
@@ -196,7 +219,7 @@ impl<'a> InputSync<'a> {
             let found = FileStamp::of(&stat);
             if earlier.digest == digest && earlier.mode == mode {
                 if found == earlier.stamp {
-                    return Ok(earlier);
+                    return Ok(PlacedFile { declared, ..earlier });
                 }
                 // A hard link changes only the `ctime`, but so does a write whose mtime was set
                 // back. The file is therefore rewritten, but keeps its mtime.
@@ -217,7 +240,8 @@ impl<'a> InputSync<'a> {
         (self.fill)(&folder_path.join(node.name.as_str()), node, &mut file)?;
         rustix::fs::fchmod(&file, bbb_staging::mode(mode))?;
         file.set_modified(modified)?;
-        Ok(PlacedFile { digest, mode, modified, stamp: FileStamp::of(&rustix::fs::fstat(&file)?) })
+        let stamp = FileStamp::of(&rustix::fs::fstat(&file)?);
+        Ok(PlacedFile { digest, mode, modified, declared, stamp })
     }
 
     fn symlink(&mut self, at: &File, name: &CStr, node: &SymlinkNode) -> io::Result<()> {
@@ -226,6 +250,37 @@ impl<'a> InputSync<'a> {
             self.changes.added_or_removed += 1;
             clear(at, name)?;
             rustix::fs::symlinkat(node.target.as_str(), at, name)?;
+        }
+        Ok(())
+    }
+}
+
+impl PlacedFolder {
+    /// Adds each declared time, and whether its file was written at `now`.
+    fn list_declared_times(&self, now: SystemTime, times: &mut Vec<(SystemTime, bool)>) {
+        let files = self.files.values().flatten();
+        times.extend(files.filter_map(|file| Some((file.declared?, file.modified == now))));
+        self.folders.values().for_each(|below| below.list_declared_times(now, times));
+    }
+
+    /// Gives the files the times that `new_time` returns for their declared ones.
+    fn set_times(
+        &mut self,
+        at: &File,
+        new_time: &dyn Fn(SystemTime) -> Option<SystemTime>,
+    ) -> io::Result<()> {
+        for (name, placed) in &mut self.files {
+            if let Some(placed) = placed
+                && let Some(modified) = placed.declared.and_then(new_time)
+            {
+                let file = open_at(at, name, OFlags::RDONLY)?;
+                file.set_modified(modified)?;
+                placed.modified = modified;
+                placed.stamp = FileStamp::of(&rustix::fs::fstat(&file)?);
+            }
+        }
+        for (name, below) in &mut self.folders {
+            open_folder(at, name)?.map_or(Ok(()), |folder| below.set_times(&folder, new_time))?;
         }
         Ok(())
     }
