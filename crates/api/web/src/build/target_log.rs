@@ -4,6 +4,7 @@
 use axum::body::Body;
 use axum::response::IntoResponse as _;
 use bbb_build_events::{File, Test, TestAttempt};
+use bbb_digest::Digest;
 use bbb_rows::ActionRow;
 use bbb_store::ReadOptions;
 use bytes::Bytes;
@@ -96,19 +97,16 @@ async fn of_actions(request: &PageRequest, build: &Invocation, label: &str) -> R
         rows.retain(ActionRow::failed);
     }
     let mut logs = Vec::new();
-    for row in rows {
-        let digest = |text| bbb_action_diff::parse_digest(&row.digest_function, text);
-        for (name, digest) in [("stdout", digest(&row.stdout)), ("stderr", digest(&row.stderr))] {
-            let Some(digest) = digest.filter(|digest| !digest.is_empty()) else { continue };
+    for row in rows.iter().filter(|row| row.stdout_bytes + row.stderr_bytes > 0) {
+        for file in streams(request, row).await? {
             let mut secrets = Secrets::of(&request.site);
             if let Some(action) =
-                bbb_action_diff::action_digest(&row).filter(|_| logs.len() < MAX_LOGS)
+                bbb_action_diff::action_digest(row).filter(|_| logs.len() < MAX_LOGS)
             {
                 let stores = request.stores(&row.instance)?;
                 secrets = secrets.with_action_secrets(&*stores.cas, action).await;
             }
-            let title = format!("{} {}: {name}", row.mnemonic, row.output);
-            let file = attachment::stored_file(name, &row.instance, &digest);
+            let title = format!("{} {}: {}", row.mnemonic, row.output, file.name);
             logs.push(Log { title, file, secrets });
         }
     }
@@ -122,6 +120,26 @@ async fn of_actions(request: &PageRequest, build: &Invocation, label: &str) -> R
         }
     }
     Ok(logs)
+}
+
+/// An action's stdout and stderr, unless they are empty. Its row names them only if its result is
+/// not in the cache.
+async fn streams(request: &PageRequest, row: &ActionRow) -> Result<Vec<File>> {
+    let Some(action) = bbb_action_diff::action_digest(row) else { return Ok(Vec::new()) };
+    let mut digests = [&row.stdout, &row.stderr]
+        .map(|text| bbb_action_diff::parse_digest(&row.digest_function, text));
+    if digests == [None, None]
+        && !row.failed()
+        && let Some(result) =
+            request.results_of_scope(&row.instance, &row.scope)?.get(action).await?
+    {
+        digests = [&result.stdout_digest, &result.stderr_digest]
+            .map(|digest| bbb_reapi::digest(action.function(), digest.as_ref()?).ok());
+    }
+    let file = |(name, digest): (_, Option<Digest>)| {
+        Some(attachment::stored_file(name, &row.instance, &digest.filter(|it| !it.is_empty())?))
+    };
+    Ok(["stdout", "stderr"].into_iter().zip(digests).filter_map(file).collect())
 }
 
 /// Checks now that the file exists, but reads it only when its turn comes.
