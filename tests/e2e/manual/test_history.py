@@ -78,7 +78,10 @@ def test_report_and_log_need_no_build_id(machine: Machine) -> None:
     assert machine.run("buildbuildbuild log //long:warns 2>/dev/null") == "careful\n"
     assert "No test or action of //long:absent" in machine.run("! buildbuildbuild log //long:absent")
 
-    assert "## Failed" in machine.run("bazel build //:absent &>/dev/null || buildbuildbuild report").partition("//:absent")[2]
+    # This build ends before it has named its machine.
+    early = str(uuid.uuid4())
+    report = machine.run(f"bazel build //:absent --invocation_id={early} &>/dev/null || buildbuildbuild report")
+    assert re.search(rf"latest build of fix is {early}.*\n## Failed", report), report
 
     # The builds of another branch are not this one's, whether they name their branch or not.
     machine.run("git switch --quiet --create other")

@@ -70,7 +70,11 @@ pub(crate) async fn find(connection: &Connection) -> anyhow::Result<String> {
     let introduction = connection.get_text(whoami::PATH).await?;
     let identity = introduction.lines().next().and_then(|it| it.strip_prefix("You are "));
     let identity = identity.and_then(|it| it.strip_suffix('.')).unwrap_or_default();
-    let is_own = |build: &&ListedBuild| build.identity.is_empty() || build.identity == identity;
+    // Bazel may have another credential than this command, so the builds of this workspace count.
+    let is_own = |build: &&ListedBuild| {
+        ["", identity].contains(&&*build.identity)
+            || !build.names_revision() && !build.user.is_empty()
+    };
     tokio::time::sleep(LISTING_DELAY).await;
     let repositories = checkout.repositories.iter().map(String::as_str).chain([""]);
     let of_revision = repositories.map(|repo| [(*kind, &**revision), ("repo", repo)]);
@@ -170,7 +174,7 @@ impl Checkout {
             ["", &self.user].contains(&&*build.user)
                 && ["", &self.workspace_folder].contains(&&*build.workspace_folder)
                 && build.has_events
-                && build.status != "running"
+                && (build.status != "running" || !build.user.is_empty())
                 && was_checked_out
         };
         let is_same = |repository: &String| repository.eq_ignore_ascii_case(&build.repo);
@@ -237,6 +241,7 @@ mod tests {
             (&format!(r#"{early}, "user": "bob""#), false),
             (&format!(r#"{early}, "workspace_folder": "other""#), false),
             (&format!(r#"{early}, "status": "running""#), false),
+            (&format!(r#"{early}, "status": "running", "user": "ann""#), true),
         ] {
             let build = serde_json::from_str(&format!("{{{keys}}}")).unwrap();
             assert_eq!(checkout.has(&build), is_taken, "{keys}");
