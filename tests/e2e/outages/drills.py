@@ -176,7 +176,7 @@ def bucket_hangs_for_the_only_address(site: Deployment, _: Build) -> Iterator[No
 DRILLS = [
     Drill(ordinary_day, "passes"),
     Drill(bucket_refuses_a_worker_briefly, "passes"),
-    Drill(bucket_refuses_a_front, "passes", "node-2: it lost the bucket", ("BbbFinding",)),
+    Drill(bucket_refuses_a_front, "passes", "away from node-2.*\n.*t lost the bucket", ("BbbFinding",)),
     Drill(only_a_worker_has_the_key, "waits or fails", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
     Drill(bucket_refuses_writes, "passes", "takes no writes", ("BbbBucketFailing",), balancers=("haproxy",)),
     Drill(bucket_refuses_writes, "waits", "takes no writes", ("BbbBucketFailing",), flags=("--write_back=false",)),
