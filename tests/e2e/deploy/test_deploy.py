@@ -281,7 +281,7 @@ def test_takeover_upgrade_and_rollback(work: Path, machines: Machines, operator:
 
     def runs(version: str) -> bool:
         programs = [node.run(f"/proc/{node.service('MainPID')}/exe --version").split()[1] for node in nodes]
-        return programs == [version] * 3 and "SLOTS='0'" in nodes[0].settings() and "3 members" in operator.run("buildbuildbuild status")
+        return programs == [version] * 3 and "SLOTS=0" in nodes[0].settings() and "3 members" in operator.run("buildbuildbuild status")
 
     with builds.repeating():
         assert "BBB_" not in operator.run("buildbuildbuild deploy node1 node2 node3") and runs(versions[1])

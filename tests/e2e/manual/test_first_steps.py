@@ -60,7 +60,7 @@ def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -
     machine.environment["PATH"] = f"{Path(__file__).parent}/hosts:{machine.environment['PATH']}"
     machine.run(steps.take({"builds.example.com": "node1", "node1 node2": "node1=0 node2"}))
     machine.repeat("buildbuildbuild status", until="3 members")
-    assert ["SLOTS='0'" in machine.run(f"ssh node{it} cat /etc/default/buildbuildbuild") for it in (1, 2)] == [True, False]
+    assert ["SLOTS=0" in machine.run(f"ssh node{it} cat /etc/default/buildbuildbuild") for it in (1, 2)] == [True, False]
     assert machine.run(renew.take()).count("update without a restart") == 3
     served = "openssl s_client -connect node1:1234 -CAfile buildbuildbuild-cluster/ca.pem -x509_strict -verify_return_error"
     machine.repeat(served, until=machine.read("buildbuildbuild-cluster/server.pem"))
