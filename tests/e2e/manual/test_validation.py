@@ -34,6 +34,7 @@ def test_valid(machine: Machine, block: Block) -> None:
         ("docs/how-to/identities.md", "--github_audience", "--github_audiense"),
         ("docs/how-to/install.md", "doctor", "docter"),
         ("docs/how-to/kubernetes.md", "--header", "--heder"),
+        ("docs/how-to/run.md", "--secret", "--secrt"),
         ("docs/how-to/sign-in.md", "client_secret", "client_secrets"),
     ],
 )

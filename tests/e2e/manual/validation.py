@@ -3,6 +3,7 @@
 import re
 import shlex
 from collections.abc import Iterator
+from itertools import takewhile
 
 from lab.manual import Block
 from lab.shell import simple_commands
@@ -47,7 +48,9 @@ def calls(text: str) -> Iterator[list[str]]:
 
 def _validate_call(machine: Machine, call: list[str]) -> None:
     """A program parses the words before `--help`, and then exits."""
-    usage = machine.run(shlex.join([*call, "--help"]))
+    # What follows `--` is the command of `run`.
+    own_words = takewhile(lambda word: word != "--", call)
+    usage = machine.run(shlex.join([*own_words, "--help"]))
     # Python's parser reports unknown flags only after it has obeyed --help.
     if call[0] == "bbb-autoscale" and (unknown := _flags(" ".join(call)) - _flags(usage)):
         raise Failed(f"bbb-autoscale has no {unknown}")

@@ -126,7 +126,8 @@ async def test_streams_exit_codes_variables_and_outputs(checkout: Checkout) -> N
     assert os.access(checkout.folder / "out/app", os.X_OK)
     outside = await checkout.shell("ln -s /etc/passwd host", "--output=host", code=OWN_FAILURE)
     assert "--output=host was not fetched" in outside.stderr
-    full = await run("sh", "-c", '"$0" run echo >/dev/full', checkout.binary, code=OWN_FAILURE, cwd=checkout.folder, env=checkout.environment)
+    to_full_disk = '"$0" run echo >/dev/full'
+    full = await run("sh", "-c", to_full_disk, checkout.binary, code=OWN_FAILURE, cwd=checkout.folder, env=checkout.environment)
     assert "cannot print the command's output" in full.stderr
     assert "--image" in (await checkout.run("--env=PATH=/nowhere", "bazel", "test", code=127)).stderr
 

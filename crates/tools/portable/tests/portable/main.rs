@@ -100,7 +100,7 @@ async fn a_refused_request_exits_with_1_and_prints_the_error() {
     let error = "bbb: GET /status (401 Unauthorized)\n";
     assert_eq!(bbb_with_server("status").await, (1, String::new(), error.to_owned()));
     // These two call ByteStream.
-    for line in ["log name", &format!("replay {}/1", "ab".repeat(32))] {
+    for line in ["log logs/name", &format!("replay {}/1", "ab".repeat(32))] {
         let (code, stdout, stderr) = bbb_with_server(line).await;
         assert_eq!((code, &*stdout), (1, ""), "{line}");
         assert!(stderr.starts_with("bbb: ") && stderr.contains("401"), "{line}: {stderr}");
