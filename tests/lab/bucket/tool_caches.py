@@ -13,7 +13,6 @@ from pathlib import Path
 from .. import loopback, tasks
 from ..node import Node
 from ..slow_cluster import Setup, SlowCluster, new_cluster
-from .counts import report, report_requests
 
 CLIENTS = 1000
 BODY_BYTES = 1 << 20
@@ -32,6 +31,10 @@ async def main(setup: Setup) -> None:
     async with new_cluster(setup, "large", "--memory=1400MiB") as cluster:
         first, second = await cluster.add_nodes(0, 0)
         await count_crowd("large", first, second, asyncio.Barrier(CLIENTS))
+
+
+def report(name: str, count: int) -> None:
+    print(name, count, flush=True)
 
 
 async def exchange(
@@ -74,7 +77,9 @@ async def count_misses(cluster: SlowCluster, first: Node, second: Node) -> None:
     statuses = [(await exchange(node, "GET", path))[0] for path in paths("absent") for node in [first, second]]
     report("misses", statuses.count(404))
     # Nodes renew their registrations in `state` on a timer.
-    report_requests("miss_requests", (await cluster.bucket.traffic(began)).of_cache().outside("state"))
+    requests = (await cluster.bucket.traffic(began)).of_cache().outside("state")
+    report("miss_requests", len(requests))
+    print(f"miss_requests: {requests}", file=sys.stderr)
 
 
 async def count_crowd(size: str, first: Node, second: Node, together: asyncio.Barrier | None) -> None:
