@@ -84,6 +84,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_released_sample_has_a_token_a_server_and_a_ca() {
+        let sample = include_str!("../../../../tests/released/invitation-1.txt");
+        let Invitation { token, server, authorities } = sample.parse().unwrap();
+        assert_eq!(token, sample[..68]);
+        assert_eq!(server, Address { host: "localhost".to_owned(), port: 1234, is_tls: true });
+        assert_eq!(Vec::from_iter(authorities.iter().map(|it| it.len())), [397]);
+    }
+
     proptest! {
         #[test]
         fn survives_wrapping_and_quotes(
