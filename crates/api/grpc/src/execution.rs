@@ -143,7 +143,7 @@ impl execution_server::Execution for Execution {
         let caller = caller::of(&extensions);
         let metadata = extensions.remove::<RequestMetadata>().unwrap_or_default();
         let is_buck2 = request_metadata::is_buck2(&metadata);
-        let operations = match self.admit(&caller, request, metadata, client, &headers).await? {
+        let mut operations = match self.admit(&caller, request, metadata, client, &headers).await? {
             AdmissionOutcome::Finished(operation) => stream::iter([Ok(*operation)]).boxed(),
             AdmissionOutcome::Admitted(submission, pending, completion) => {
                 let action = submission.key.action;
@@ -154,6 +154,9 @@ impl execution_server::Execution for Execution {
                 if is_buck2 { withheld(updates, action).await? } else { updates }
             }
         };
+        if is_buck2 {
+            operations = operations.map_ok(message::with_advice_for_buck2).boxed();
+        }
         Ok(Response::new(operations))
     }
 

@@ -30,7 +30,6 @@ use super::{
 use crate::{
     context::{instance, request_digest},
     inline::{InlineHints, Inlining},
-    request_metadata,
     status::{self, IntoStatus as _},
 };
 
@@ -90,7 +89,7 @@ impl Execution {
         let loaded = match lookup? {
             ActionLookup::Loaded(loaded) => loaded,
             ActionLookup::Missing(missing) => {
-                return Ok(missing_inputs_outcome(instance, digest, &missing, tracked.metadata()));
+                return Ok(missing_inputs_outcome(instance, digest, &missing));
             }
         };
         let tracked = tracked.for_command(&loaded.command);
@@ -291,12 +290,7 @@ fn missing_inputs_outcome(
     instance: InstanceName,
     action: Digest,
     missing: &[Digest],
-    client: &RequestMetadata,
 ) -> AdmissionOutcome {
-    let mut status = status::missing_inputs_message(missing);
-    if request_metadata::is_buck2(client) {
-        status.message +=
-            "; Buck2's daemon assumes that the cache still has them: run `buck2 kill`";
-    }
+    let status = status::missing_inputs_message(missing);
     AdmissionOutcome::Finished(Box::new(message::refused(instance, action, status)))
 }

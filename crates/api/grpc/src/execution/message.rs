@@ -23,7 +23,7 @@ use bbb_scheduler::{
 use bbb_tracker::log_names;
 use bytes::Bytes;
 use prost::Message as _;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::status::{self, IntoStatus};
 
@@ -143,6 +143,22 @@ pub(super) fn refused(instance: InstanceName, action: Digest, status: rpc::Statu
     let message = status.message.clone();
     let response = ExecuteResponse { status: Some(status), message, ..Default::default() };
     unscheduled(instance, action, response.encode_to_vec())
+}
+
+/// Adds the remedy if inputs are missing, whether this node or the worker has noticed that.
+pub(super) fn with_advice_for_buck2(mut operation: Operation) -> Operation {
+    if let Some(operation::Result::Response(encoded)) = &mut operation.result
+        && let Ok(mut response) = ExecuteResponse::decode(&*encoded.value)
+        && let Some(status) = &mut response.status
+        // No other failed precondition has details.
+        && status.code == Code::FailedPrecondition as i32
+        && !status.details.is_empty()
+    {
+        status.message +=
+            "; Buck2's daemon assumes that the cache still has them: run `buck2 kill`";
+        encoded.value = response.encode_to_vec();
+    }
+    operation
 }
 
 fn unscheduled(instance: InstanceName, action: Digest, response: Vec<u8>) -> Operation {

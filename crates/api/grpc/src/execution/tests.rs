@@ -43,7 +43,7 @@ use bbb_store::{
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::net::TcpListener;
-use tonic::{Code, metadata::MetadataValue, transport::Channel};
+use tonic::{Code, IntoRequest, metadata::MetadataValue, transport::Channel};
 use tonic_types::StatusExt as _;
 
 use super::*;
@@ -213,7 +213,10 @@ impl Rig {
         ExecuteRequest { action_digest: Some(digest.to_proto()), ..Default::default() }
     }
 
-    async fn execute(&self, request: ExecuteRequest) -> Result<Vec<Operation>, Status> {
+    async fn execute(
+        &self,
+        request: impl IntoRequest<ExecuteRequest>,
+    ) -> Result<Vec<Operation>, Status> {
         let mut stream = self.execution.clone().execute(request).await?.into_inner();
         let mut all = Vec::new();
         while let Some(operation) = stream.message().await? {
@@ -353,6 +356,31 @@ async fn reports_all_missing_inputs_together() {
     let request = ExecuteRequest { action_digest: Some(nowhere), ..Default::default() };
     let status = response(&rig.execute(request).await.unwrap()[0]).status.unwrap();
     assert_eq!(status.code, Code::FailedPrecondition as i32);
+}
+
+#[tokio::test]
+async fn only_buck2_gets_its_remedy_for_an_input_that_the_worker_misses() {
+    let rig = rig(true).await;
+    let mut link = rig.attach().await;
+    let missing = status::missing_inputs_message(&[Digest::of(F, b"evicted")]);
+    let refused = bbb_reapi::proto::rpc::Status { details: Vec::new(), ..missing.clone() };
+    for (tool, status, has_remedy) in
+        [("buck2", &missing, true), ("buck2", &refused, false), ("bazel", &missing, false)]
+    {
+        let tool_details =
+            Some(reapi::ToolDetails { tool_name: tool.into(), ..Default::default() });
+        let metadata = reapi::RequestMetadata { tool_details, ..Default::default() };
+        let mut request = Request::new(rig.action(|_| {}).await);
+        let metadata = MetadataValue::from_bytes(&metadata.encode_to_vec());
+        request.metadata_mut().insert_bin(REQUEST_METADATA_HEADER, metadata);
+        let (operations, ()) = tokio::join!(rig.execute(request), async {
+            let (lease, _) = granted(&mut link).await;
+            let response = ExecuteResponse { status: Some(status.clone()), ..Default::default() };
+            link.report(FromWorker::Done(lease, Outcome::Decided(response.encode_to_vec().into())));
+        });
+        let message = response(operations.unwrap().last().unwrap()).status.unwrap().message;
+        assert_eq!(message.ends_with("run `buck2 kill`"), has_remedy, "{tool}: {message}");
+    }
 }
 
 #[tokio::test]
