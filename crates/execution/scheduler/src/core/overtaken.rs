@@ -38,7 +38,7 @@ impl Core {
                 && !worker.is_prefetched(**lease)
                 && !worker.awaiting_image.contains_key(lease)
         })?;
-        let running = (worker.grants.values().filter(|grant| !grant.need.is_call))
+        let running = worker.actions()
             .filter_map(|grant| self.operations.get(&grant.operation()?))
             .filter(|operation| {
                 matches!(operation.phase, Phase::Leased(it) if it.progress == Progress::Running)

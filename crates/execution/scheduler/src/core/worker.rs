@@ -228,7 +228,7 @@ impl Worker {
     }
 
     /// The grants other than calls.
-    fn actions(&self) -> impl Iterator<Item = &Grant> {
+    pub(super) fn actions(&self) -> impl Iterator<Item = &Grant> {
         self.grants.values().filter(|grant| !grant.need.is_call)
     }
 
