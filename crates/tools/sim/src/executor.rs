@@ -49,7 +49,7 @@ impl SimulatedExecutor {
         report.wait_for_slot().await;
         let running = judge.began(task, self.host, job.number);
         report.progress(Progress::Running);
-        if world.one_in(executor_faults.hangs) {
+        if world.now() < executor_faults.hangs_until && world.one_in(executor_faults.hangs) {
             note!(world, "job {} hangs on {}", job.number, self.host);
             std::future::pending::<()>().await;
         }

@@ -25,6 +25,9 @@ pub(crate) struct ExecutorFaults {
     pub(crate) gives_up: u32,
     /// One in this many tasks hangs.
     pub(crate) hangs: u32,
+    /// A hang blocks a slot until the task's deadline. So hangs cease with the other faults, after
+    /// which the clients have a fixed time to finish.
+    pub(crate) hangs_until: Duration,
     /// This worker fails every task before its start.
     pub(crate) refusing: Option<crate::net::Host>,
 }

@@ -48,7 +48,7 @@ impl Plan {
         // Reads of pending write-backs are checked only while no node has had a fault for a while,
         // which is rare with all kinds of faults.
         let is_stable = write_back_one_in > 0 && world.one_in(2);
-        let plan = Self {
+        let mut plan = Self {
             write_back_one_in,
             earlier_release_one_in: 0,
             fault_kinds: if is_stable { BUCKET_AND_CLOCK_FAULTS } else { ALL_FAULTS },
@@ -58,12 +58,13 @@ impl Plan {
             actions: 2 + world.below(20),
             executor_faults: ExecutorFaults {
                 gives_up: [0, 10, 30][world.below(3)],
-                hangs: [0, 0, 60][world.below(3)],
-                refusing: None,
+                hangs: [0, 0, 20][world.below(3)],
+                ..ExecutorFaults::default()
             },
             faults_for: world.millis(20_000, 90_000),
             fault_every_ms: [700, 2500, 8000][world.below(3)],
         };
+        plan.executor_faults.hangs_until = plan.faults_for;
         let plan = if world.seed() & BAD_WORKER == 0 { plan } else { plan.with_bad_worker() };
         note!(world, "{plan:?}");
         plan

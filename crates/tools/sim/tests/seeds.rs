@@ -66,6 +66,12 @@ fn invariants_hold_with_external_workers() {
     check_invariants(EXTERNAL_WORKERS);
 }
 
+/// This seed has 80 actions for one slot, and commands that hang.
+#[test]
+fn one_slot_ends_a_long_queue_in_time() {
+    passes(1_030_932_711);
+}
+
 #[test]
 fn a_worker_that_refuses_every_task_costs_no_attempt() {
     for variant in [BAD_WORKER, BAD_WORKER | EXTERNAL_WORKERS] {
