@@ -186,10 +186,11 @@ fn draw(
 ) -> Markup {
     let CacheView { action_cache, cas, local_cache, .. } = view;
     let with_outcome = |outcome| build.url("actions").with("outcome", outcome);
+    let listed = if action_cache.misses > 0 { "miss" } else { "hit" };
     let figures = Figures::new()
         .figure(
             "Action cache",
-            html! { a.quiet href=(with_outcome("miss")) { (action_cache.percent()) } },
+            html! { a.quiet href=(with_outcome(listed)) { (action_cache.percent()) } },
             html! { a.quiet href=(with_outcome("hit")) { (action_cache.note("action", "cached", "No lookups")) } },
         )
         .figure(
