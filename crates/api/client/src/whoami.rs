@@ -13,7 +13,6 @@ use crate::{
     workspace::{ExtraHeaders, Workspace},
 };
 
-/// The route that explains the credential of a request.
 /// The route that explains a credential, or refuses it with 401.
 pub const PATH: &str = "/access/whoami";
 

@@ -73,17 +73,17 @@ async fn assert_serves(node: &Node, blobs: &[(Digest, Bytes)]) {
 #[tokio::test]
 async fn a_node_that_has_not_found_the_listed_nodes_shares_blobs_through_the_bucket() {
     let mut rig = with_writers(&["a", "b"]).await;
-    rig.add_node("stranger", true).await;
-    rig.see("stranger", &[]);
-    let [a, stranger] = ["a", "stranger"].map(|name| rig.node(name));
+    rig.add_node("isolated", true).await;
+    rig.see("isolated", &[]);
+    let [a, isolated] = ["a", "isolated"].map(|name| rig.node(name));
     let [theirs, own] = [blob(100), blob(101)];
     write(a, &theirs).await;
-    assert!(matches!(stranger.cas().get(theirs.0, ReadOptions::ALL).await, Err(Error::Missing(_))));
+    assert!(matches!(isolated.cas().get(theirs.0, ReadOptions::ALL).await, Err(Error::Missing(_))));
 
-    stranger.listed.set(NAMES.len());
+    isolated.listed.set(NAMES.len());
     a.faulty.set(Faults::default());
-    stranger.read(&theirs).await;
-    write(stranger, &own).await;
+    isolated.read(&theirs).await;
+    write(isolated, &own).await;
     a.read(&own).await;
 }
 
