@@ -3,7 +3,7 @@
 //! One pack is in flight at a time while the next one fills, so the number of requests does not
 //! grow with the number of writes. Only large packs are written side by side. Packs are
 //! acknowledged in order. After a failure the series ends, because the pack may or may not be in
-//! the bucket, and the next write opens a new one.
+//! the bucket, and a new one begins.
 
 use std::{
     collections::VecDeque,
@@ -157,23 +157,25 @@ impl PackWriter {
         loop {
             let began = Instant::now();
             let open = OwnSeries::open(&self.index);
-            match stop.until_requested(open).await {
-                Some(Ok(series)) => {
-                    self.fill(&series, stop).await;
+            let Some(opened) = stop.until_requested(open).await else { break };
+            match &opened {
+                Ok(series) => {
+                    self.fill(series, stop).await;
                     series.end().await;
                 }
-                Some(Err(failure)) => {
+                Err(failure) => {
                     for write in self.take(u64::MAX) {
                         let _caller_left = write.done.send(Err(failure.clone()));
                     }
                 }
-                None => break,
             }
+            // The next series does not wait for a write, because a node without one gets no
+            // announcements, and each of its lookups costs requests.
             let pause = async {
                 time::sleep_until(began + SYNC_LEASE / 4).await;
-                // Without a write, the node opens a series anyway after a while, because lookups
-                // are cheaper for a registered writer.
-                let _idle = time::timeout(RENEW_EVERY / 2, self.wait_for_write()).await;
+                if opened.is_err() || stop.is_requested() {
+                    let _idle = time::timeout(RENEW_EVERY / 2, self.wait_for_write()).await;
+                }
             };
             if stop.until_requested(pause).await.is_none() {
                 break;

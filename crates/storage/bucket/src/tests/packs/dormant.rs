@@ -69,3 +69,20 @@ async fn a_write_that_is_in_flight_while_its_series_becomes_dormant_is_found() {
     assert_ne!(writer.bucket.position().unwrap().series, series);
     assert_eq!(reader.result("action").await.unwrap(), Some(2));
 }
+
+/// Members announce their writes only to a node that has a series.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_only_reads_replaces_its_dormant_series_without_a_pause() {
+    let world = World::new(1);
+    let [reader, member] = [world.start(settings()).await, world.start(settings()).await];
+    let series = || reader.bucket.position().map(|position| position.series);
+    let dormant = series().unwrap();
+    member.bucket.packs.internals().make_dormant(dormant).await.unwrap();
+    let mut seconds_without = 0;
+    for _ in 0..600 {
+        sleep(SECOND).await;
+        seconds_without += u32::from(series().is_none());
+    }
+    assert!(seconds_without <= 1, "{seconds_without}");
+    assert_ne!(series().unwrap(), dormant);
+}
