@@ -27,7 +27,7 @@ pub const WRITE_BACK: u64 = 1 << 60;
 /// Longer than it takes to notice a fault, so that entries are still pending then.
 pub(crate) const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
-/// The time of two introductions, in which a node learns what it has missed.
+/// The time until the next introduction and its repetition, in which a node learns what it missed.
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(6);
 
 const MAX_LOOKUP_BESIDE_FROZEN: Duration = Duration::from_millis(400);

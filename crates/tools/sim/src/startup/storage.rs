@@ -22,7 +22,10 @@ use bbb_store::{BackingStore, Complete, Instances, Stores, TreeCache, Trees};
 use bbb_sync::lock;
 use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use futures::{FutureExt as _, future::join_all};
-use tokio::{sync::watch, time};
+use tokio::{
+    sync::{Notify, watch},
+    time,
+};
 
 use crate::{
     Sabotage,
@@ -145,6 +148,9 @@ impl NodeStorage {
         }
         let services = parts.services(&introductions).with_service(fitness.service());
         self.services.get_or_init(|| services.into_router(tasks.stop()));
+        let repeat_needed = Arc::new(Notify::new());
+        let needed = Arc::clone(&repeat_needed);
+        introductions.on_repeat_needed(move |_| needed.notify_one());
         let mut view = self.view.clone();
         loop {
             let members = Arc::clone(&view.borrow_and_update());
@@ -155,7 +161,12 @@ impl NodeStorage {
             };
             let round: Vec<_> = members.others().map(|member| introduce(&member.id)).collect();
             join_all(round).await;
-            let _timed_out = time::timeout(INTRODUCE_EVERY, view.changed()).await;
+            tokio::select! {
+                biased;
+                _ = view.changed() => {}
+                () = repeat_needed.notified() => {}
+                () = time::sleep(INTRODUCE_EVERY) => {}
+            }
         }
     }
 }
