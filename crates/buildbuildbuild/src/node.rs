@@ -62,25 +62,34 @@ use crate::{
 /// # Errors
 /// If it cannot be started, or a part of it has failed.
 pub async fn run(settings: Settings) -> anyhow::Result<()> {
+    let groups = TaskGroups::new();
+    let outcome = start_and_serve(settings, &groups).await;
+    if outcome.is_err() {
+        // Ends this node's series of packs, which each lookup of the other nodes would poll.
+        groups.bucket.shut_down(shutdown::STOP_GRACE).await;
+    }
+    outcome
+}
+
+async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Result<()> {
     let client_tls = settings.tls.as_ref().map(services::client_tls).transpose()?;
     let mut signals = Signals::listen()?;
     let socket = BoundPort::bind(settings.listen)?;
     let bound = socket.address;
-    let groups = TaskGroups::new();
     let memory = memory_split(&settings);
     // Open the bucket first, so that its errors are reported before anything is created on disk.
-    let bucket = open_bucket_until_signal(&settings, memory, &groups, &mut signals).await?;
-    let stores = NodeStores::open(&settings, bound, bucket, memory, &groups).await?;
+    let bucket = open_bucket_until_signal(&settings, memory, groups, &mut signals).await?;
+    let stores = NodeStores::open(&settings, bound, bucket, memory, groups).await?;
     settings.remember_node_name();
-    let components = Components::start(&settings, &stores, &groups)?;
+    let components = Components::start(&settings, &stores, groups)?;
     let (proxy, runner_connections) = RunnerProxy::local(&groups.cleaning)?;
     let capabilities = match settings.worker_slots {
         0 => None,
-        _ => Some(worker::start(&settings, &stores, &components, proxy, &groups).await?),
+        _ => Some(worker::start(&settings, &stores, &components, proxy, groups).await?),
     };
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
-    let health = start_health(&settings, &stores, &components, &groups);
+    let health = start_health(&settings, &stores, &components, groups);
     if let Some(capabilities) = &capabilities {
         health.watch_sandbox(capabilities, &groups.services);
     }
@@ -101,12 +110,12 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     )
     .await?;
     load_sources(&stores, scheduler, &health).spawn_sampler(load, &groups.gossip);
-    let port = dependencies.port(gate, web_ui_router, client_tls, &groups);
+    let port = dependencies.port(gate, web_ui_router, client_tls, groups);
     let port = port.with_local_clients(runner_connections);
     // `_backlog` keeps the socket open until the exit, so late clients queue and are not refused.
     let (listener, _backlog) = socket.listen()?;
     let shutdown = Shutdown {
-        groups: &groups,
+        groups,
         membership: membership.as_ref(),
         tiers: tiers.as_ref(),
         scheduler,

@@ -1,9 +1,10 @@
-//! Write-back of a node whose bucket is a folder that disappears and returns.
+//! A node whose bucket is a folder: write-back while the folder is away, and a failed start.
 
 use std::{
     fs,
     io::{Read as _, Write as _},
     net::TcpStream,
+    process::Command,
     time::Duration,
 };
 
@@ -68,4 +69,23 @@ async fn write_back_waits_for_a_folder_that_has_disappeared() {
 
     fs::rename(&away, &root).unwrap();
     wait_for(&node, || shows_metric(&node, "buildbuildbuild_write_back_written_total 1")).await;
+}
+
+/// The other nodes would poll an open series with each lookup, for minutes.
+#[test]
+fn a_node_that_fails_to_start_ends_its_series() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("file"), "").unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
+        .args(["--listen=127.0.0.1", "--port=0", "--autojoin_udp=false"])
+        .args(["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"])
+        .arg(format!("--bucket=file://{}/bucket", dir.path().display()))
+        .arg(format!("--cache_dir={}/file/store", dir.path().display()))
+        .output()
+        .unwrap();
+    assert!(!output.status.success());
+    let state = fs::read_dir(dir.path().join("bucket/v2/state")).unwrap();
+    let names = Vec::from_iter(state.map(|it| it.unwrap().file_name().into_string().unwrap()));
+    let count = |prefix| names.iter().filter(|name| name.starts_with(prefix)).count();
+    assert_eq!([count("series-"), count("ended-")], [1, 1], "{names:?}");
 }

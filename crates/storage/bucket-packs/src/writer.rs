@@ -156,8 +156,8 @@ impl PackWriter {
     async fn write_series(&self, stop: &Stop) {
         loop {
             let began = Instant::now();
-            let open = OwnSeries::open(&self.index);
-            let Some(opened) = stop.until_requested(open).await else { break };
+            // A stop does not interrupt this, or the series would stay open until it lapses.
+            let opened = OwnSeries::open(&self.index).await;
             match &opened {
                 Ok(series) => {
                     self.fill(series, stop).await;

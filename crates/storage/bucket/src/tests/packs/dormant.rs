@@ -2,9 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use bbb_bucket_client::ObjectClients;
+use bbb_lifecycle::TaskGroup;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::rig::*;
+use crate::Bucket;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -85,4 +88,19 @@ async fn a_node_that_only_reads_replaces_its_dormant_series_without_a_pause() {
     }
     assert!(seconds_without <= 1, "{seconds_without}");
     assert_ne!(series().unwrap(), dormant);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_stopped_at_any_moment_of_its_start_leaves_no_open_series() {
+    let world = World::new(1);
+    let member = world.start(settings()).await;
+    member.put_result("action", 1).await.unwrap();
+    for ms in (0..1500).step_by(50) {
+        let (clients, group) = (ObjectClients::basic(world.link()), TaskGroup::new("node"));
+        let opening = Bucket::open_over(clients, settings(), &group);
+        drop(timeout(Duration::from_millis(ms), opening).await);
+        assert_eq!(group.shut_down(MINUTE).await, 0);
+        sleep(3 * SECOND).await;
+        assert_eq!(gets_of_lookups(&member).await, 0, "stopped after {ms} ms");
+    }
 }
