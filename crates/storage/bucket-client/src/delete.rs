@@ -38,8 +38,9 @@ impl BucketClient {
         let mut deleted = Deleted::default();
         for page in keys.chunks(LIST_PAGE) {
             if time::timeout(PAGE_TIMEOUT, self.delete_page(page, &mut deleted)).await.is_err() {
-                deleted.failure =
-                    Some(Failure::unknown(format!("no answer within {PAGE_TIMEOUT:?}")));
+                deleted.failure = Some(Failure::unknown(format!(
+                    "the bucket did not answer within {PAGE_TIMEOUT:?}"
+                )));
                 deleted.is_unconfirmed = true;
                 break;
             }

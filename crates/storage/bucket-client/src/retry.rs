@@ -64,13 +64,21 @@ pub enum Failure {
     #[error("{0}")]
     Broken(String),
     /// The outcome is unknown, usually because retries reached the deadline.
-    #[error("the bucket did not answer in {tries} tries: {last}")]
+    #[error("{}{last}", count_of(*tries))]
     Unavailable {
-        /// The number of attempts.
+        /// The number of attempts; 0 if the cause is not an error from the bucket.
         tries: u32,
         /// The last attempt's error.
         last: String,
     },
+}
+
+fn count_of(tries: u32) -> String {
+    match tries {
+        0 => String::new(),
+        1 => "a request to the bucket failed: ".to_owned(),
+        _ => format!("the bucket did not answer in {tries} tries: "),
+    }
 }
 
 impl From<ReadsDiffer> for Failure {
@@ -87,7 +95,7 @@ impl Failure {
 
     /// An unknown outcome whose cause is not an error from the bucket.
     pub fn unknown(what: impl Into<String>) -> Self {
-        Self::Unavailable { tries: 1, last: what.into() }
+        Self::Unavailable { tries: 0, last: what.into() }
     }
 
     fn new(class: ErrorClass, last: String) -> Self {

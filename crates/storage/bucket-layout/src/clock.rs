@@ -110,7 +110,9 @@ impl ServerClock {
                 return Ok(());
             }
         }
-        Err(Failure::unknown(format!("reading the bucket's clock takes over {MAX_ROUND_TRIP:?}")))
+        let why =
+            format!("the bucket is too slow: two small requests take over {MAX_ROUND_TRIP:?}");
+        Err(Failure::unknown(why))
     }
 
     /// Writes `key` and reads its time. Returns `false` if that took too long to be of use.

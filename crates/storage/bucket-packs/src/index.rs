@@ -186,7 +186,8 @@ impl Index {
             Ok(())
         };
         let outcome = time::timeout(self.context.settings.deadline, rounds).await;
-        outcome.unwrap_or_else(|_| Err(Failure::unknown("no answer while reading the index")))
+        outcome
+            .unwrap_or_else(|_| Err(Failure::unknown("the bucket did not serve its index in time")))
     }
 
     /// Lists `state/` again and reads all series, in a round that begins after this call.

@@ -116,7 +116,8 @@ impl PackWriter {
         // A little longer than a request may take, so that the caller gets the request's own error.
         let deadline = self.index.context.settings.deadline * 11 / 10;
         let outcome = time::timeout(deadline, append).await;
-        outcome.unwrap_or_else(|_| Err(Failure::unknown("earlier writes have used up the time")))
+        outcome
+            .unwrap_or_else(|_| Err(Failure::unknown("the bucket did not take the write in time")))
     }
 
     async fn wait_for_space(&self) {

@@ -155,7 +155,9 @@ impl Bucket {
         };
         stop.until_requested(futures::future::join(maintain, self.restore_mark(mark))).await;
         let deleted = timeout(DELETE_TIMEOUT, self.store.delete(&self.mark_key(mark))).await;
-        if let Err(error) = deleted.unwrap_or_else(|_| Err(Failure::unknown("no answer in time"))) {
+        if let Err(error) =
+            deleted.unwrap_or_else(|_| Err(Failure::unknown("the bucket did not answer")))
+        {
             tracing::debug!(%error, "Failed to delete this node's mark");
         }
     }

@@ -67,7 +67,7 @@ pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) -> Optio
     if let Some(retention) = &found.retention {
         report_retention(&mut check, retention);
     }
-    report_latency_and_throughput(check, &found);
+    report_latency_and_throughput(check, &found, flags);
     if let Some(ahead_s) = found.clock_ahead_s {
         report_clock(findings.for_check("clock"), ahead_s, "the bucket");
     }
@@ -89,7 +89,7 @@ fn report_retention(check: &mut Check<'_>, found: &[RetentionFinding]) {
     }
 }
 
-fn report_latency_and_throughput(mut check: Check<'_>, found: &Inspection) {
+fn report_latency_and_throughput(mut check: Check<'_>, found: &Inspection, flags: &BucketFlags) {
     let Some((latency, (up, down))) = found.latency.zip(found.throughput) else { return };
     let speed = format!(
         "a request takes {}; one upload runs at {}/s, one download at {}/s",
@@ -97,11 +97,15 @@ fn report_latency_and_throughput(mut check: Check<'_>, found: &Inspection) {
         format_bytes(up as u64),
         format_bytes(down as u64)
     );
-    if latency > MAX_LATENCY || up.min(down) < MIN_BYTES_PER_S {
+    if latency <= MAX_LATENCY && up.min(down) >= MIN_BYTES_PER_S {
+        check.ok(speed);
+    } else if flags.write_back {
+        let consequence =
+            "The node's start waits for the bucket, as does each read that no node's disk serves.";
+        check.warning(speed, consequence, "Use a bucket in this machine's region.");
+    } else {
         let fix = "Use a bucket in this machine's region, or --write_back.";
         check.warning(speed, "Every upload and every action waits for the bucket.", fix);
-    } else {
-        check.ok(speed);
     }
 }
 

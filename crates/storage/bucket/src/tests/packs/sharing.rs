@@ -153,3 +153,14 @@ async fn the_result_that_was_accepted_last_wins_in_any_order_of_arrival() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_cannot_read_the_clock_in_time_says_that_the_bucket_is_slow() {
+    let world = World::new(1);
+    world.start(settings()).await;
+    // A write takes twice as long.
+    bbb_sync::lock(&world.conditions).latency = Duration::from_millis(700);
+    let error = world.try_start(expiring(DAY)).await.err().unwrap().to_string();
+    let cause = "network: the bucket is too slow: two small requests take over 2s";
+    assert!(error.ends_with(cause), "{error}");
+}
