@@ -80,6 +80,11 @@ async def test_a_check_with_git_passes_only_if_it_does_here(checkout: Checkout) 
     assert (await checkout.shell("echo 2 >file; git diff --exit-code", code=None)).code != 0
     await checkout.shell("git update-index --refresh; git diff --exit-code")
     await checkout.shell("echo 2 >file; git update-index --refresh", code=1)
+    for name in ("link", "twin"):
+        (checkout.folder / name).symlink_to("file")
+    checkout.commit()
+    await checkout.shell("git update-index --refresh")
+    await checkout.shell("ln -sf other link; git update-index --refresh", code=1)
 
 
 async def test_an_output_that_git_does_not_ignore_is_never_stale(checkout: Checkout) -> None:

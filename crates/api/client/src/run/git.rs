@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bbb_digest::{Digest, Function};
 use bbb_rows::spelling;
 use flate2::{Compression, write::ZlibEncoder};
 
@@ -98,7 +99,7 @@ impl Checkout {
     /// neither trees nor history.
     pub(super) fn git_files(&self, folder: &str) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut config = String::new();
-        if self.commit.as_ref().is_some_and(|commit| commit.len() == 64) {
+        if self.object_format() == Function::Sha256 {
             config += "[core]\nrepositoryformatversion = 1\n[extensions]\nobjectformat = sha256\n";
         }
         config.extend(
@@ -118,15 +119,29 @@ impl Checkout {
                 &self.root,
                 &["--no-replace-objects", "cat-file", "commit", commit],
             )?)?;
-            let mut object = ZlibEncoder::new(Vec::new(), Compression::fast());
-            write!(object, "commit {}\0", text.len())?;
-            object.write_all(&text)?;
-            let (first, rest) = commit.split_at_checked(2).context("git names no commit")?;
-            files.push((format!("objects/{first}/{rest}"), object.finish()?));
+            files.push(self.loose_object("commit", &text)?);
             files.push(("shallow".to_owned(), line(commit)));
             files.extend(self.head.iter().map(|head| (head.clone(), line(commit))));
         }
         Ok(files.into_iter().map(|(path, bytes)| (format!("{folder}/{path}"), bytes)).collect())
+    }
+
+    /// The path in a repository and the bytes of the object with this type and content.
+    pub(super) fn loose_object(
+        &self,
+        kind: &str,
+        content: &[u8],
+    ) -> anyhow::Result<(String, Vec<u8>)> {
+        let object = [format!("{kind} {}\0", content.len()).as_bytes(), content].concat();
+        let name = Digest::of(self.object_format(), &object).hex().to_string();
+        let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&object)?;
+        Ok((format!("objects/{}/{}", &name[..2], &name[2..]), encoder.finish()?))
+    }
+
+    fn object_format(&self) -> Function {
+        let is_sha256 = self.commit.as_ref().is_some_and(|commit| commit.len() == 64);
+        if is_sha256 { Function::Sha256 } else { Function::Sha1 }
     }
 
     /// Lists the checkout and its submodules. As in git, another repository inside is left out.

@@ -5,7 +5,7 @@
 //! files, and all that are newer than one of them, carry their times, whose order the runner keeps.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fs,
     path::{Path, PathBuf},
     thread,
@@ -38,6 +38,8 @@ use crate::{
 const MAX_FILE_BYTES: u64 = 1 << 30;
 
 const MAX_FILES: usize = 1_000_000;
+
+const NOT_SENT: &str = "cannot send the files, so the command has not started";
 
 /// The input tree of a call.
 pub(super) struct InputTree {
@@ -89,6 +91,12 @@ impl InputTree {
         let mut folders =
             in_parallel(&names, |(path, names)| Folder::read(root, path, names, &known))?;
         hash_unknown(root, &mut folders, known)?;
+        // Git compares a symlink with its blob, and not with the hash in the index.
+        let links = folders.iter().flat_map(|folder| &folder.symlinks);
+        for target in BTreeSet::from_iter(links.map(|link| &link.target)) {
+            let (path, object) = checkout.loose_object("blob", target.as_bytes())?;
+            generated.push((format!("{CHECKOUT}/.git/{path}"), object));
+        }
         let timed_from = oldest_untracked(&listing, &folders);
         let directories = in_parallel(&folders, |folder| Ok(folder.directory(timed_from)))?;
         let mut directories = BTreeMap::from_iter(directories);
@@ -131,7 +139,7 @@ impl InputTree {
     ) -> anyhow::Result<()> {
         let mut wanted = Vec::from_iter(self.directories.iter().map(|(_, digest, _)| *digest));
         if trusts_directories {
-            wanted = cas.missing(&wanted).await?;
+            wanted = cas.missing(&wanted).await.context(NOT_SENT)?;
         }
         let wanted = HashSet::<_>::from_iter(wanted);
         for (path, digest, bytes) in self.directories.iter().filter(|it| wanted.contains(&it.1)) {
@@ -148,7 +156,7 @@ impl InputTree {
                 );
             }
         }
-        cas.upload(&blobs, &Progress::new("Sending")).await.context("cannot send the files")
+        cas.upload(&blobs, &Progress::new("Sending")).await.context(NOT_SENT)
     }
 }
 
