@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bbb_digest::{Digest, Function};
-use bbb_rows::{ActionRow, CANCELLED, MissReason, Outcome, QueueCause, Timestamp};
+use bbb_rows::{ActionRow, CANCELLED, MissReason, Outcome, QueueCause, Reuse, Timestamp};
 use serde::{Serialize, Serializer};
 
 use crate::action_name::action_name;
@@ -60,6 +60,9 @@ pub struct Action {
     /// Whether the request outlasted its build, and its times are cut at the build's end.
     #[serde(skip)]
     pub is_cut: bool,
+    /// Whether it is a hit with the result of an earlier run that had read no changed input.
+    #[serde(skip)]
+    pub is_reused: bool,
 }
 
 /// How far an unfinished action is.
@@ -214,6 +217,7 @@ impl ActionConverter {
             message: row.message.into(),
             circumstances: self.intern(&row.circumstances),
             is_cut: false,
+            is_reused: row.reuse == Reuse::Served,
         })
     }
 
@@ -229,20 +233,20 @@ impl ActionConverter {
 /// The actions of a build, ordered by their end.
 #[derive(Debug, Default)]
 pub struct ActionSet {
-    /// One entry for each request, except the failed lookups that an execution followed.
+    /// One entry for each request, except the failed lookups that an execution or a reuse followed.
     pub all: Vec<Action>,
     /// The number of rows that the set was made from. It only grows while a build runs.
     pub rows: u64,
 }
 
 impl ActionSet {
-    /// Drops each failed lookup whose action ran afterwards, so that an action is listed once.
+    /// Drops each failed lookup whose action then ran or was reused, so that it is listed once.
     pub fn new(mut all: Vec<Action>) -> Self {
         let rows = all.len() as u64;
         start_uploads_at_their_lookup(&mut all);
-        let ran = all.iter().filter(|action| action.outcome.ran());
-        let ran: HashSet<_> = ran.map(|action| action.digest).collect();
-        all.retain(|action| action.outcome != Outcome::Miss || !ran.contains(&action.digest));
+        let ended = all.iter().filter(|action| action.outcome.ran() || action.is_reused);
+        let ended: HashSet<_> = ended.map(|action| action.digest).collect();
+        all.retain(|action| action.outcome != Outcome::Miss || !ended.contains(&action.digest));
         all.sort_by_cached_key(Action::end_us);
         all.shrink_to_fit();
         Self { all, rows }

@@ -186,12 +186,14 @@ fn draw(
 ) -> Markup {
     let CacheView { action_cache, cas, local_cache, .. } = view;
     let with_outcome = |outcome| build.url("actions").with("outcome", outcome);
-    let listed = if action_cache.misses > 0 { "miss" } else { "hit" };
+    // Neither link leads to an empty list, unless there are no actions.
+    let missed = with_outcome(if action_cache.misses > 0 { "miss" } else { "hit" });
+    let hit = with_outcome(if action_cache.hits > 0 { "hit" } else { "miss" });
     let figures = Figures::new()
         .figure(
             "Action cache",
-            html! { a.quiet href=(with_outcome(listed)) { (action_cache.percent()) } },
-            html! { a.quiet href=(with_outcome("hit")) { (action_cache.note("action", "cached", "No lookups")) } },
+            html! { a.quiet href=(missed) { (action_cache.percent()) } },
+            html! { a.quiet href=(hit) { (action_cache.note("action", "cached", "No lookups")) } },
         )
         .figure(
             "Blob store (CAS)",
@@ -268,7 +270,10 @@ fn mnemonic_table(build: &Invocation, rows: &[MnemonicHitRate<'_>]) -> Table {
     let mut table = Table::new("Hits by kind", columns);
     for MnemonicHitRate { mnemonic, rate } in rows {
         let url = build.url("actions").with("mnemonic", mnemonic);
-        let count = |outcome, count| html! { a.quiet href=(url.with("outcome", outcome)) { (format::count(count)) } };
+        let count = |outcome, count| match count {
+            0 => html! { "0" },
+            _ => html! { a.quiet href=(url.with("outcome", outcome)) { (format::count(count)) } },
+        };
         table.row(&[
             &html! { a href=(url) { (mnemonic) } },
             &count("hit", rate.hits),

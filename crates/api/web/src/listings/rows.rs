@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use bbb_rows::{ActionRow, Outcome, Row, Timestamp, Value};
+use bbb_rows::{ActionRow, Outcome, Reuse, Row, Timestamp, Value};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
@@ -48,13 +48,14 @@ impl<R> RowPage<R> {
 }
 
 impl RowPage<ActionRow> {
-    /// Like `new`, without the cache misses of actions that then ran in the same build.
+    /// Like `new`, without the cache misses of actions that the same build then ran or reused.
     pub(crate) fn of_actions(rows: Vec<ActionRow>, limit: usize) -> Self {
         let key = |row: &ActionRow| (row.invocation.clone(), row.action.clone());
-        let ran: HashSet<_> = rows.iter().filter(|row| row.outcome.ran()).map(key).collect();
+        let ended = rows.iter().filter(|row| row.outcome.ran() || row.reuse == Reuse::Served);
+        let ended: HashSet<_> = ended.map(key).collect();
         let mut page = Self::new(rows, limit, |row| row.ts);
         page.rows
-            .retain(|AllColumns(row)| row.outcome != Outcome::Miss || !ran.contains(&key(row)));
+            .retain(|AllColumns(row)| row.outcome != Outcome::Miss || !ended.contains(&key(row)));
         page
     }
 }

@@ -65,7 +65,10 @@ async fn pages_tell_read_changes_from_unread_ones() {
     node.await_text("/why?q=commit-1", "1 action ran because z.h changed.").await;
     let build = node.await_text("/i/commit-1/cache", "Reused results").await;
     assert!(build.contains("<code>often.h</code>"), "{build}");
-    // The hit rate links to the misses, unless there are none.
+    // The page links to the misses, unless there are none.
     assert!(build.contains(r#"outcome=miss">50"#), "{build}");
-    node.await_text("/i/commit-2/cache", r#"outcome=hit">100"#).await;
+    let cached = node.await_text("/i/commit-2/cache", r#"outcome=hit">100"#).await;
+    assert!(cached.contains("by kind") && !cached.contains("outcome=miss"), "{cached}");
+    let listed = node.await_text("/t?label=//:lib&view=actions", "commit-3").await;
+    assert!(!listed.contains(">Not cached<"), "{listed}");
 }
