@@ -67,7 +67,8 @@ async def test_idle_runners_count_against_the_cache_size(cluster: Cluster, work:
         checkout.git("config", "remote.origin.url", f"https://example.com/{name}")
         await checkout.shell("head -c 100M /dev/urandom >~/large")
     await wait_until("a runner is evicted", lambda: has_runners(node, 2), 60)
-    assert len(list(node.cache.glob("actions/*/root/large"))) == 2
+    await wait_until("its files are gone", lambda: len(list(node.cache.glob("actions/*/root/large"))) == 2, 60)
+    assert COLD_START not in (await checkout.shell("test -s ~/large")).stderr
 
 
 async def test_an_idle_runner_gives_its_memory_to_an_action(checkout: Checkout, cluster: Cluster, node: Node) -> None:

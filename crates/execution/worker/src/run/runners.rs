@@ -215,10 +215,15 @@ impl Runners {
             let unmeasured: Vec<_> = (lock(&self.pool.entries).iter())
                 .filter_map(|entry| entry.idle.as_ref()?.0.space.if_changed())
                 .collect();
+            // The store cannot evict a call's reservation, so all go before any entry grows.
+            for space in &unmeasured {
+                space.folder.space_claim().release_all().await;
+            }
             for space in unmeasured {
-                if !space.account(&*self.store).await {
-                    tracing::info!("Ending a runner that is too large for --cache_size");
-                    self.remove_idle(|runner| Arc::ptr_eq(&runner.space, &space));
+                if !space.account(&*self.store).await
+                    && self.remove_idle(|runner| Arc::ptr_eq(&runner.space, &space)).is_some()
+                {
+                    tracing::info!("Ended a runner for which --cache_size has no room");
                 }
             }
         }

@@ -206,7 +206,6 @@ impl RunnerSpace {
         let Ok(usage) = blocking_io("measure a runner", move || measure(&path)).await else {
             return false;
         };
-        self.folder.space_claim().release_all().await;
         self.counted_bytes.store(usage.bytes, Ordering::Relaxed);
         usage.bytes <= store.limit_bytes() / STORE_SHARE
             && self.entry.resize(usage.bytes).await.is_ok()
