@@ -49,7 +49,7 @@ TOOLS = {
     ),
     "cargo": Tool(
         {
-            "Cargo.toml": '[package]\nname = "app"\nedition = "2021"\n',
+            "Cargo.toml": '[package]\nname = "app"\nedition = "2021"\n[workspace]\n',
             "src/main.rs": 'mod a; mod b; mod c;\nfn main() { println!("{} {} {}", a::a(), b::b(), c::c()); }\n',
         },
         "src/{}.rs",
