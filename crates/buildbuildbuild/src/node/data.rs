@@ -240,15 +240,17 @@ pub(super) fn instances(
             Some(tiers) => (tiers.cas(name), tiers.action_cache(name)),
             None => (disk.cas(name), disk.action_cache(name)),
         };
+        let mut index = bucket.clone().and_then(BackingStores::index);
         if let Some(peers) = &peers {
             results = peers.with_pending_results(name, results);
+            index = index.map(|index| peers.with_pending_index(index));
         }
         if let Some(disk) = &synced {
             cas = Arc::new(Synced::new(cas, disk, name));
             results = Arc::new(Synced::new(results, disk, name));
         }
         let trees = Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache));
-        let trees = Arc::new(trees.with_index(bucket.clone().and_then(BackingStores::index)));
+        let trees = Arc::new(trees.with_index(index));
         let results = Arc::new(Trusted::new(results, Arc::clone(&distrust)));
         let records = bucket.as_ref().map_or_else(|| disk.records(name), |it| it.records(name));
         let tracker = tracker.clone();

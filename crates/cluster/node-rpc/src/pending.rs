@@ -4,7 +4,7 @@
 //! A writer announces each entry to all members before it acknowledges it, and lists its pending
 //! entries in each introduction. So a node has a `mirror` of every writer's keys, and a lookup
 //! needs no call. A writer whose mirror may be incomplete is asked instead: one that this node has
-//! just met, whose announcement has failed, or that runs an earlier release.
+//! just met, whose announcement may have failed, or that runs an earlier release.
 //!
 //! An entry stays pending until it is in the bucket, so a reader that looks here first and in the
 //! bucket second misses no acknowledged write.
@@ -189,6 +189,11 @@ impl WriteBackNodes {
         if let Some(known) = lock(&self.others).get_mut(id) {
             known.mirror.note_gap();
         }
+    }
+
+    /// Like [`Self::stop_relying_on`], for every writer.
+    pub(crate) fn stop_relying_on_all(&self) {
+        lock(&self.others).values_mut().for_each(|known| known.mirror.note_gap());
     }
 
     /// Answers another node's [`Self::find_by_hash`].

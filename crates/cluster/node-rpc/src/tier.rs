@@ -22,6 +22,7 @@ mod batches;
 mod copies;
 mod fetch;
 pub(crate) use fetch::{READ, ReadChunk};
+mod index;
 mod own;
 mod peer_read;
 mod pending;

@@ -10,14 +10,20 @@
 mod copies;
 mod zones;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bbb_digest::Digest;
-use bbb_reapi::{ToProto as _, proto::reapi::OutputFile};
-use bbb_store::{ActionResult, Error, ReadOptions};
+use bbb_reapi::{
+    ToProto as _,
+    proto::reapi::{Directory, FileNode, OutputFile},
+};
+use bbb_store::{
+    ActionResult, BackingStores as _, Error, ReadOptions, TreeCache, TreePresence, Trees,
+};
 use bbb_test_bucket::Faults;
 use bytes::Bytes;
 use futures::future::join_all;
+use prost::Message as _;
 
 use crate::{
     link::State,
@@ -68,6 +74,34 @@ async fn assert_serves(node: &Node, blobs: &[(Digest, Bytes)]) {
         files.pin(*digest, false).await.unwrap();
     }
     assert!(matches!(node.cas().get(absent, ReadOptions::ALL).await, Err(Error::Missing(_))));
+}
+
+/// Bazel repeats an `Execute` with missing inputs without a pause, so its build would fail.
+#[tokio::test]
+async fn an_input_tree_is_complete_although_its_announcement_was_lost() {
+    let rig = with_writers(&NAMES).await;
+    let [a, c] = ["a", "c"].map(|name| rig.node(name));
+    let file = blob(100);
+    let node =
+        FileNode { name: "file".into(), digest: Some(file.0.to_proto()), ..Default::default() };
+    let root = Directory { files: vec![node], ..Default::default() }.encode_to_vec();
+    let root = (Digest::of(file.0.function(), &root), Bytes::from(root));
+    write(a, &root).await;
+    c.link.set(State::Cut);
+    write(a, &file).await;
+    c.link.set(State::Whole);
+    assert_eq!(c.cas().find_missing(&[file.0]).await.unwrap(), [file.0]);
+
+    let is_complete = async |index| {
+        let trees = Trees::new(instance(), c.cas(), Arc::new(TreeCache::new(1 << 20)));
+        matches!(
+            trees.with_index(Some(index)).find(root.0).await.unwrap(),
+            TreePresence::Complete(_)
+        )
+    };
+    let of_bucket = Arc::clone(&c.bucket).index().unwrap();
+    assert!(!is_complete(Arc::clone(&of_bucket)).await);
+    assert!(is_complete(c.peers.with_pending_index(of_bucket)).await);
 }
 
 #[tokio::test]
