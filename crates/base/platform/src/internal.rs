@@ -21,5 +21,5 @@ pub const UNIQUE_EXEC_ROOT: (&str, &str) = ("bbb-exec-root", "/bbb-exec-root");
 pub fn is_internal(name: &str) -> bool {
     [ADMITTED_BY, DEDICATED.0, TAKES_SECRETS.0, UNIQUE_EXEC_ROOT.0, WRONG_DEFAULT_IMAGE.0]
         .contains(&name)
-        || [run::REPOSITORY, run::FRESH, run::CALL.0, run::RUNNERS.0].contains(&name)
+        || run::is_of_calls(name)
 }

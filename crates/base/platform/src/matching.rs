@@ -11,7 +11,7 @@ use crate::{
     },
     network::{self, forbids_network},
     options::{ActionOptions, Sharing},
-    run::{CALL, RUNNERS},
+    run::{CALL, JOBS, RUNNERS},
     secrets::TAKES_SECRETS,
     table::{EDITS_COMMAND, FALSE, Rule, Setting, TRUE, is_one_of, is_spelling_of, rule, rules},
 };
@@ -30,7 +30,7 @@ const NO_CONTAINERS: &str = "needs a worker with --sandbox_containers";
 const NO_SECRETS: &str = "stands for env-secrets, which needs a worker of a release after 0.2.0; an \
                           external one also needs secrets = true in its rule of the policy";
 const NO_RUNNERS: &str =
-    "stands for the command run, which needs a worker of release 0.6.0 or later with the sandbox";
+    "stands for the command run, which needs a worker of release 0.7.0 or later with the sandbox";
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";
 const NO_SCHEME: &str =
     "must begin with docker://, unless a worker offers the same value with --platform";
@@ -126,6 +126,7 @@ pub fn requirement<'a>(
         .chain((!options.secret_names.is_empty()).then_some(TAKES_SECRETS))
         // The token of a call is a secret too.
         .chain(options.call.iter().flat_map(|_| [CALL, TAKES_SECRETS]))
+        .chain(options.call.iter().filter(|call| !call.job.is_empty()).map(|_| JOBS))
         .chain((options.network == Some(true)).then_some(network::REQUIRED))
 }
 
@@ -214,7 +215,7 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
     if (name, value) == UNIQUE_EXEC_ROOT {
         return Some(OLD_WORKER);
     }
-    if (name, value) == CALL {
+    if [CALL, JOBS].contains(&(name, value)) {
         return Some(NO_RUNNERS);
     }
     if (name, value) == TAKES_SECRETS {

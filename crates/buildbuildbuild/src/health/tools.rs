@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bbb_platform::{
     ADMITTED_BY, CONTAINERS, EXTERNAL, TAKES_SECRETS, UNIQUE_EXEC_ROOT, counted,
     names::{ANY_IMAGE, ARCH, DEVICE, IMAGE, ISA, OS_FAMILY, USE_ENTRYPOINT},
+    run::{JOBS, RUNNERS},
 };
 use bbb_scheduler::WorkerOffer;
 
@@ -19,7 +20,7 @@ pub(super) fn difference<'a>(offers: impl Iterator<Item = &'a WorkerOffer>) -> O
         // Workers that differ only in these properties can still get the same actions, so the
         // grouping ignores them.
         let labels = offer.platform.iter().filter(|pair @ (name, _)| {
-            ![DEVICE, ADMITTED_BY, ISA, USE_ENTRYPOINT, bbb_platform::run::RUNNERS.0].contains(name)
+            ![DEVICE, ADMITTED_BY, ISA, USE_ENTRYPOINT, RUNNERS.0, JOBS.0].contains(name)
                 && counted::named(name).is_none()
                 && ![(IMAGE, ANY_IMAGE), CONTAINERS, EXTERNAL, TAKES_SECRETS, UNIQUE_EXEC_ROOT]
                     .contains(pair)

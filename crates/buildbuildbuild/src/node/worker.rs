@@ -125,7 +125,7 @@ pub(super) async fn start_executor(
         .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?;
     if features.mode == Mode::Namespaces {
         local = local.with_runners(disk.external_entries(), cluster.proxy, &groups.cleaning);
-        offer.platform = offer.platform.with([bbb_platform::run::RUNNERS]);
+        offer.platform = offer.platform.with([bbb_platform::run::RUNNERS, bbb_platform::run::JOBS]);
     }
     let staging_choice = local.staging_choice().clone();
     let metrics = WorkerSources {
