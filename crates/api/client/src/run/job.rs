@@ -1,0 +1,107 @@
+//! Names the *job* of a call, whose calls share a runner: the CI job, or else this checkout on this
+//! machine. Two small files in the git folder remember the checkout and the job's latest call.
+
+use std::{
+    fs,
+    io::Write as _,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use bbb_digest::{Digest, Function};
+
+use crate::ci_job;
+
+/// Holds a random number, which tells apart two containers that look the same.
+const CHECKOUT_FILE: &str = "bbb-checkout";
+
+/// Holds a job's id, a space and the id of its latest call.
+const LATEST_CALL_FILE: &str = "bbb-latest-call";
+
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+pub(crate) struct Job {
+    /// A hash.
+    pub(crate) id: String,
+    pub(crate) is_ci: bool,
+    /// Names this checkout on this machine. Nobody can derive it from `id`.
+    pub(super) checkout: String,
+    git_folder: PathBuf,
+}
+
+impl Job {
+    /// The job of the checkout whose own git folder is at this absolute path.
+    pub(crate) fn here(git_folder: &Path) -> Self {
+        let checkout = checkout_id(git_folder);
+        let of_ci = ci_job::id();
+        let is_ci = of_ci.is_some();
+        let id = of_ci.unwrap_or_else(|| hash(checkout.as_bytes()));
+        Self { id, is_ci, checkout, git_folder: git_folder.to_owned() }
+    }
+
+    /// The id of the job's latest call from this checkout whose command has started.
+    pub(crate) fn previous_call(&self) -> Option<String> {
+        let text = fs::read_to_string(self.git_folder.join(LATEST_CALL_FILE)).ok()?;
+        Some(text.strip_prefix(&self.id)?.strip_prefix(' ')?.to_owned())
+    }
+
+    /// Makes `call` the next one's [`Self::previous_call`]. In a read-only git folder, the next call
+    /// counts as the job's first.
+    pub(super) fn remember(&self, call: &str) {
+        let file = temporary_file(&self.git_folder, format!("{} {call}", self.id).as_bytes());
+        file.map(|file| file.persist(self.git_folder.join(LATEST_CALL_FILE)));
+    }
+}
+
+/// A copy of the checkout, also one in an image, has the same random number. So the folder's place
+/// and the running kernel count too.
+fn checkout_id(git_folder: &Path) -> String {
+    let path = git_folder.join(CHECKOUT_FILE);
+    if !path.exists() {
+        // Of two first calls, both read the file that was written first.
+        let file = temporary_file(git_folder, &rand::random::<[u8; 16]>());
+        file.map(|file| file.persist_noclobber(&path));
+    }
+    let place = git_folder.metadata().map(|it| [it.dev(), it.ino()]).unwrap_or_default();
+    let parts = [
+        &*fs::read(path).unwrap_or_default(),
+        &fs::read(BOOT_ID).unwrap_or_default(),
+        place.map(u64::to_be_bytes).as_flattened(),
+        git_folder.as_os_str().as_encoded_bytes(),
+    ]
+    .concat();
+    hash(&parts)
+}
+
+fn temporary_file(folder: &Path, bytes: &[u8]) -> Option<tempfile::NamedTempFile> {
+    let mut file = tempfile::NamedTempFile::new_in(folder).ok()?;
+    file.write_all(bytes).ok().map(|()| file)
+}
+
+fn hash(bytes: &[u8]) -> String {
+    Digest::of(Function::Sha256, bytes).hex().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkout_keeps_its_id_and_a_copy_or_a_new_clone_gets_another() {
+        let [original, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let first = checkout_id(original.path());
+        assert_eq!(checkout_id(original.path()), first);
+        fs::rename(original.path().join(CHECKOUT_FILE), copy.path().join(CHECKOUT_FILE)).unwrap();
+        assert_ne!(checkout_id(copy.path()), first);
+        assert_ne!(checkout_id(original.path()), first);
+    }
+
+    #[test]
+    fn only_the_same_job_has_a_previous_call() {
+        let folder = tempfile::tempdir().unwrap();
+        let job = |id: &str| Job { id: id.into(), ..Job::here(folder.path()) };
+        job("12").remember("call");
+        assert_eq!(job("12").previous_call().as_deref(), Some("call"));
+        assert_eq!(job("1").previous_call(), None);
+    }
+}
