@@ -9,7 +9,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_client(false)
         .build_transport(false)
         .bytes(".bbb.peer.v1")
-        .skip_debug([".bbb.peer.v1.Secret"])
+        .skip_debug([".bbb.peer.v1.Secret", ".bbb.peer.v1.Call"])
         .compile_fds(descriptors)?;
     Ok(())
 }

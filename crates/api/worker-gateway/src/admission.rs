@@ -144,7 +144,7 @@ impl AuthenticatedWorker {
         // platform requirement of the action that they repeat, so checking that is enough.
         let is_repeated = submission.key.restrictions.is_check();
         offered.refusal_reason(&submission.requirement).is_none()
-            && (submission.secrets.is_empty() || self.rule.gets_secrets)
+            && (!submission.has_secrets() || self.rule.gets_secrets)
             && (is_repeated || self.rule.admits(submission.key.instance.as_str(), scope))
     }
 }

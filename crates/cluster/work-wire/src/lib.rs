@@ -5,6 +5,7 @@
 //! stream. Members and external workers share the messages about tasks. The crate knows no
 //! connections.
 
+mod calls;
 mod estimates;
 mod executions;
 mod findings;

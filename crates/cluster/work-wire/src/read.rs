@@ -17,7 +17,7 @@ use bbb_scheduler::{
     Staged, Submission, Task, ToWorker, WorkerOffer, WorkerState,
 };
 
-use crate::{FoundOperation, FromScheduler, ToScheduler, proto};
+use crate::{FoundOperation, FromScheduler, ToScheduler, calls, proto};
 
 /// A malformed message. Names the missing or invalid field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -114,10 +114,12 @@ impl Read<proto::Demand> for Demand {
 }
 
 impl Read<proto::Submission> for Submission {
-    fn read(message: proto::Submission) -> Result<Self, Malformed> {
+    fn read(mut message: proto::Submission) -> Result<Self, Malformed> {
+        let kind = calls::take_kind(&mut message);
         let part = |part: proto::InputPart| InputPart { key: part.key, bytes: part.bytes };
         Ok(Self {
             key: key(&message.instance_name, message.action.as_ref(), message.restrictions)?,
+            kind,
             mergeable: message.mergeable,
             requirement: platform(message.requirement.into_iter().chain(message.exclusive_devices)),
             trust_epoch: message.trust_epoch,

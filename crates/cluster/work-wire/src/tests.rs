@@ -21,6 +21,9 @@ const ID: OperationId = OperationId(1 << 127 | 7);
 fn runner() -> RunnerState {
     RunnerState {
         key: 1,
+        job_key: 4,
+        job_calls: 5,
+        is_held: true,
         identity: "ann".into(),
         repository: "https://example.com/app".into(),
         image: "docker://rust".into(),

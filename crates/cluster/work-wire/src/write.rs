@@ -14,7 +14,7 @@ use bbb_scheduler::{
 };
 use bytes::Bytes;
 
-use crate::{FoundOperation, FromScheduler, ToScheduler, proto};
+use crate::{FoundOperation, FromScheduler, ToScheduler, calls, proto};
 
 /// The `lease` field of a message that concerns no lease. Leases start at 1.
 const NO_LEASE: u64 = 0;
@@ -112,7 +112,7 @@ impl From<&Submission> for proto::Submission {
         // requirement, they would make it find no worker.
         let (exclusive_devices, requirement) = (properties(&submission.requirement).into_iter())
             .partition(|property| property.name == bbb_scheduler::EXCLUSIVE_DEVICE);
-        Self {
+        let mut message = Self {
             instance_name: submission.key.instance.to_string(),
             action: Some(digest(submission.key.action)),
             restrictions: restrictions(&submission.key.restrictions),
@@ -152,7 +152,10 @@ impl From<&Submission> for proto::Submission {
             share: Some((&submission.share).into()),
             retry_memory_bytes: submission.retry_memory_bytes,
             known: submission.known.as_deref().map(Into::into),
-        }
+            call: None,
+        };
+        calls::put_kind(&submission.kind, &mut message);
+        message
     }
 }
 

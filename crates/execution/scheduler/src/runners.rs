@@ -1,35 +1,61 @@
 //! What the scheduler knows of the subcommand `run`: the grant that travels with a call, and the
 //! runners that workers report.
 
-use bbb_platform::run::CALL;
+use std::{fmt, sync::Arc};
 
-use crate::{InputPart, Submission, WorkerOffer};
+use crate::{Submission, WorkerOffer};
 
-/// The most idle runners of a worker.
+/// The most idle runners of a worker that no job holds.
 pub const MAX_IDLE_RUNNERS: usize = 16;
+
+/// The most idle runners of a worker, with those that jobs hold.
+pub const MAX_RUNNERS: usize = 128;
 
 /// Even a worker with one slot serves this many calls at once.
 const MIN_CALLS: u32 = 2;
 
-/// The names under which a [`CallGrant`] travels among the secrets. No client can send them,
-/// because they are no names of variables.
-const RUNNER_SECRET: &str = "bbb:runner";
-const TOKEN_SECRET: &str = "bbb:token";
+/// What a [`Submission`] asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum SubmissionKind {
+    /// An ordinary action, which takes a slot.
+    #[default]
+    Action,
+    /// A call of the subcommand `run`, which takes no slot and starts at most once.
+    Call(Arc<CallGrant>),
+}
 
 /// The proof that the accepting node has checked the caller's permission for a call.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct CallGrant {
-    /// Equal for the calls that may share a runner: a hash in hexadecimal digits.
-    pub runner: String,
-    /// The credential with which the worker passes the command's requests on to the cluster.
+    /// A hash, in hexadecimal digits, of the identity, its rights and restrictions, the instance,
+    /// the repository, the image and the trust epoch. For a call without a job, it also covers the
+    /// secrets. Calls with different owners never share a runner.
+    pub owner: String,
+    /// A short hash of the owner and the secrets. It is equal for the calls of different jobs that
+    /// may take over each other's runner.
+    pub runner_key: u64,
+    /// A short hash of the owner and the job; 0 for a call without a job.
+    pub job_key: u64,
+    /// The value of [`CHECKOUT_HEADER`](bbb_platform::run::CHECKOUT_HEADER); empty if the caller
+    /// sent none. It is never logged, stored or shown.
+    pub checkout: String,
+    /// The credential with which the worker passes the command's requests on to the cluster. It is
+    /// never logged, stored or shown.
     pub token: String,
 }
 
 /// A runner at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunnerState {
-    /// See [`CallGrant::key`].
+    /// The [`CallGrant::runner_key`] of the calls that may take it over.
     pub key: u64,
+    /// The [`CallGrant::job_key`] of its job; 0 if it belongs to none.
+    pub job_key: u64,
+    /// How many calls of that job it has served.
+    pub job_calls: u32,
+    /// Whether its job's latest call ended less than five minutes ago, so that no other job may get
+    /// it.
+    pub is_held: bool,
     /// The identity of its calls; empty without a policy.
     pub identity: String,
     /// The repository of its calls.
@@ -46,37 +72,30 @@ pub struct RunnerState {
     pub invocation: String,
 }
 
-impl CallGrant {
-    /// The short form of `runner`, by which the scheduler finds a worker that has one.
-    pub fn key(&self) -> u64 {
-        self.runner.get(..16).and_then(|start| u64::from_str_radix(start, 16).ok()).unwrap_or(0)
+/// Leaves out the checkout and the token.
+impl fmt::Debug for CallGrant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallGrant")
+            .field("runner_key", &self.runner_key)
+            .field("job_key", &self.job_key)
+            .finish_non_exhaustive()
     }
+}
 
-    /// Adds the grant to the submission of a call.
-    pub fn attach(self, submission: &mut Submission) {
-        submission.inputs = [InputPart { key: self.key(), bytes: 0 }].into();
-        let own = [(RUNNER_SECRET.to_owned(), self.runner), (TOKEN_SECRET.to_owned(), self.token)];
-        submission.secrets = submission.secrets.expose().iter().cloned().chain(own).collect();
-    }
-
-    /// Removes the grant from the secrets, so that the command does not get it. `None` if the
-    /// accepting node has given none.
-    pub fn detach(submission: &mut Submission) -> Option<Self> {
-        let mut secrets = submission.secrets.expose().to_vec();
-        let mut take = |wanted| {
-            let index = secrets.iter().position(|(name, _)| name == wanted)?;
-            Some(secrets.remove(index).1)
-        };
-        let grant = Self { runner: take(RUNNER_SECRET)?, token: take(TOKEN_SECRET)? };
-        submission.secrets = secrets.into_iter().collect();
-        Some(grant)
+impl SubmissionKind {
+    /// The grant of a call; `None` for an action.
+    pub const fn grant(&self) -> Option<&Arc<CallGrant>> {
+        match self {
+            Self::Action => None,
+            Self::Call(grant) => Some(grant),
+        }
     }
 }
 
 impl Submission {
     /// Whether it is a call of the subcommand `run`.
-    pub fn is_call(&self) -> bool {
-        self.requirement.contains(CALL)
+    pub const fn is_call(&self) -> bool {
+        self.kind.grant().is_some()
     }
 }
 

@@ -13,6 +13,7 @@ use bbb_digest::{Digest, InstanceName};
 
 use crate::{
     ActionKind, Description, DiscardedExecution, Execution, InlineBlobs, OperationId, Secrets,
+    SubmissionKind,
 };
 
 /// Identifies an action. Submissions with the same key can be merged.
@@ -138,6 +139,8 @@ impl fmt::Debug for Platform {
 pub struct Submission {
     /// The action to execute.
     pub key: ActionKey,
+    /// Whether it is an action or a call.
+    pub kind: SubmissionKind,
     /// False for an action that must not be cached. See [`Self::may_merge`].
     pub mergeable: bool,
     /// The properties that choose the worker, each according to its [`bbb_platform::routing`].
@@ -213,13 +216,19 @@ impl Submission {
     /// Whether it shares an execution with an identical action in flight. With secrets it does not,
     /// because one client's expired token would fail the others.
     pub fn may_merge(&self) -> bool {
-        self.mergeable && self.secrets.is_empty()
+        self.mergeable && !self.has_secrets()
+    }
+
+    /// Whether it carries a secret. The token of a call is one.
+    pub fn has_secrets(&self) -> bool {
+        self.is_call() || !self.secrets.is_empty()
     }
 
     /// A submission without requirements and with a timeout of one hour.
     pub fn of(key: ActionKey) -> Self {
         Self {
             key,
+            kind: SubmissionKind::Action,
             mergeable: true,
             requirement: Platform::default(),
             timeout: Duration::from_secs(3600),

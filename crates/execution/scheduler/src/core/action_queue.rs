@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use bbb_platform::run::CALL;
 use bbb_sync::OrBug as _;
 
 use super::{
@@ -31,6 +30,8 @@ use crate::{Demand, End, Failure, Lease, Platform, WorkerOffer};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct QueueKey {
     pub(crate) requirement: Platform,
+    /// Whether its operations are calls, which `calls.rs` places.
+    pub(crate) is_for_calls: bool,
     /// The resources that each operation declares in addition to a slot.
     pub(crate) demand: Demand,
     /// The estimated demand for the resources that the operations do not declare; see
@@ -74,8 +75,6 @@ impl QueueKey {
 #[derive(Debug, Default)]
 pub(crate) struct ActionQueue {
     pub(crate) key: QueueKey,
-    /// Whether its operations are calls, which `calls.rs` places.
-    pub(crate) is_for_calls: bool,
     /// The operations that wait for a worker, in dispatch order.
     pub(crate) ready: FairQueue,
     /// Workers with a free slot for an operation of this queue.
@@ -115,7 +114,7 @@ pub(crate) struct Reservation {
 
 impl ActionQueue {
     pub(crate) fn new(key: QueueKey) -> Self {
-        Self { is_for_calls: key.requirement.contains(CALL), key, ..Self::default() }
+        Self { key, ..Self::default() }
     }
 
     /// Sets `refuses_at` together with its timer.
@@ -130,7 +129,7 @@ impl ActionQueue {
         Need {
             demand: self.key.with_retry_memory(demand),
             ran_out_of_memory: self.key.retry_memory_bytes > 0,
-            is_call: self.is_for_calls,
+            is_call: self.key.is_for_calls,
         }
     }
 
@@ -139,7 +138,7 @@ impl ActionQueue {
     pub(super) fn priority_bounds(&self) -> impl Iterator<Item = i32> {
         let bounds = self.ready.priority_bounds().chain(self.prefetched.priority_bounds());
         // Calls wait for no slot, so no action makes way for them.
-        bounds.filter(|_| !self.is_for_calls)
+        bounds.filter(|_| !self.key.is_for_calls)
     }
 
     /// The priority of its most urgent operation without a slot.

@@ -6,7 +6,6 @@
 
 use std::cmp::Reverse;
 
-use bbb_platform::run::CALL;
 use bbb_sync::OrBug as _;
 
 use super::{Core, Effect, Now, QueueId, WorkerId, fair_queue::OperationSeq, worker::Worker};
@@ -14,7 +13,7 @@ use crate::{End, Failure, Progress, ToWorker};
 
 impl Core {
     pub(super) fn is_call(&self, seq: OperationSeq) -> bool {
-        self.queue_key_of(seq).is_some_and(|key| key.requirement.contains(CALL))
+        self.operations.get(&seq).is_some_and(|operation| operation.spec.kind.grant().is_some())
     }
 
     /// Ends a call whose command may have started.
@@ -41,9 +40,9 @@ impl Core {
     /// Prefers an idle runner of the call, and of those the one that was used last. Then comes a
     /// worker with a busy one, which has the files and the image, and then the least busy worker.
     fn worker_for_call(&self, queue: QueueId, seq: OperationSeq) -> Option<WorkerId> {
-        let key = self.operations.get(&seq).or_bug()?.spec.inputs.first().map(|part| part.key);
+        let key = self.operations.get(&seq).or_bug()?.spec.kind.grant().or_bug()?.runner_key;
         let rank = |(id, worker): &(&WorkerId, &Worker)| {
-            let own = worker.runners.iter().filter(|runner| Some(runner.key) == key);
+            let own = worker.runners.iter().filter(|runner| runner.key == key);
             let warmest = own.map(|runner| (!runner.is_busy, runner.called_ms)).max();
             (Reverse(warmest), worker.calls.len(), worker.load(**id))
         };

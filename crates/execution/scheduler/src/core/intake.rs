@@ -187,6 +187,7 @@ impl Core {
         let mut key = QueueKey {
             requirement: self.requirement(submission.requirement.clone(), submission.demand),
             demand: submission.demand,
+            is_for_calls: submission.is_call(),
             retry_memory_bytes: submission.retry_memory_bytes,
             ..QueueKey::default()
         };
@@ -276,6 +277,7 @@ fn new_operation(
         estimate,
         spec: ActionSpec {
             key: Arc::new(submission.key),
+            kind: submission.kind,
             mergeable: submission.mergeable,
             timeout: submission.timeout,
             description: submission.description,

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     ActionKey, ActionKind, AttemptId, Description, DiscardedExecution, Estimate, Execution,
     InlineBlobs, InputPart, Lease, OperationId, OperationState, Progress, QueuePosition,
-    RegistryCredentials, Secrets, Stage, Submission, Task, history::Action,
+    RegistryCredentials, Secrets, Stage, Submission, SubmissionKind, Task, history::Action,
 };
 
 /// Critical paths shorter than this all get the lowest rank. Above it, each doubling adds only two
@@ -52,6 +52,7 @@ pub(super) struct Operation {
 #[derive(Debug)]
 pub(super) struct ActionSpec {
     pub(super) key: Arc<ActionKey>,
+    pub(super) kind: SubmissionKind,
     pub(super) mergeable: bool,
     pub(super) timeout: Duration,
     pub(super) description: Arc<Description>,
@@ -235,6 +236,7 @@ impl Operation {
             operation: self.ids.first(),
             submission: Submission {
                 key: (*self.spec.key).clone(),
+                kind: self.spec.kind.clone(),
                 mergeable: self.spec.mergeable,
                 requirement: queue.key.requirement.clone(),
                 timeout: self.spec.timeout,

@@ -122,7 +122,7 @@ impl Core {
             expected_cached_bytes: self.locality.bytes(id, staged),
             ..Grant::new(GrantState::For(seq), operation.queue, queue.need(), now)
         };
-        if worker.takes_probes() && queue.worker_count > 1 && !queue.is_for_calls {
+        if worker.takes_probes() && queue.worker_count > 1 && !queue.key.is_for_calls {
             // An overdue task starts a health check, which needs a second worker for comparison.
             operation.timer.review_at = Some(now.since_start + OVERDUE_MARGIN);
         }
@@ -261,7 +261,9 @@ impl Core {
         let mut oldest: Option<(OperationSeq, QueueId, bool)> = None;
         for queue_id in worker.queues.iter().filter(|queue| !worker.lacks_image_of(**queue)) {
             let Some(queue) = self.queues.get(queue_id).or_bug() else { continue };
-            let Some(first) = queue.ready.head().filter(|_| !queue.is_for_calls) else { continue };
+            let Some(first) = queue.ready.head().filter(|_| !queue.key.is_for_calls) else {
+                continue;
+            };
             let fits = queue.vacancy_at(*queue_id, worker).is_some();
             let may_reserve = worker.reserved.is_none() && queue.reserved.is_none();
             if fits {

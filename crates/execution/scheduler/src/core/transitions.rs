@@ -19,8 +19,8 @@ use super::{
     timers::TimerOwner,
 };
 use crate::{
-    AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Progress, Secrets, Stage, Task,
-    ToWorker,
+    AttemptId, End, Failure, InlineBlobs, Lease, OperationId, Progress, Secrets, Stage,
+    SubmissionKind, Task, ToWorker,
 };
 
 impl Core {
@@ -179,6 +179,8 @@ impl Core {
         operation.attempts.failures = Vec::new();
         operation.spec.blobs = InlineBlobs::default();
         operation.spec.secrets = Secrets::default();
+        // The grant of a call holds secrets too.
+        operation.spec.kind = SubmissionKind::Action;
         let queue = operation.queue;
         let flow = Arc::clone(&operation.flow);
         self.finished.insert((now.since_start, seq));

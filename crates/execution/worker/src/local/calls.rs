@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::Network;
-use bbb_scheduler::{CallGrant, Outcome, Progress, Task};
+use bbb_scheduler::{Outcome, Progress, Task};
 
 use super::LocalExecutor;
 use crate::{
@@ -59,11 +59,11 @@ impl LocalExecutor {
 impl<S: Stager, R: Runner> LocalExecutor<S, R> {
     pub(super) async fn run_call(
         &self,
-        mut task: Task,
+        task: Task,
         report: &TaskReporter,
     ) -> Result<Outcome, Error> {
         let not_granted = || Error::Refused(NOT_GRANTED.into());
-        let grant = CallGrant::detach(&mut task.submission).ok_or_else(not_granted)?;
+        let grant = task.submission.kind.grant().cloned().ok_or_else(not_granted)?;
         if task.submission.is_retry {
             let why = "a worker was lost or has failed with this call, which is not repeated";
             return Err(Error::Refused(why.into()));

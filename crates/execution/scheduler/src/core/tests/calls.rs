@@ -12,7 +12,8 @@ use super::{
     world::{World, decided, submission},
 };
 use crate::{
-    CallGrant, End, FromWorker, Outcome, Platform, Progress, RunnerState, Submission, WorkerOffer,
+    CallGrant, End, FromWorker, Outcome, Platform, Progress, RunnerState, Submission,
+    SubmissionKind, WorkerOffer,
 };
 
 fn only((name, value): (&str, &str)) -> Platform {
@@ -25,9 +26,9 @@ fn join_with_runners(world: &mut World, slots: u32) -> WorkerId {
 
 /// A call for the runner with this key.
 fn call(runner: u64) -> Submission {
-    let mut call = Submission { requirement: only(CALL), mergeable: false, ..submission(0, 0, 9) };
-    CallGrant { runner: format!("{runner:016x}"), token: String::new() }.attach(&mut call);
-    call
+    let grant = CallGrant { runner_key: runner, ..CallGrant::default() };
+    let kind = SubmissionKind::Call(grant.into());
+    Submission { kind, requirement: only(CALL), mergeable: false, ..submission(0, 0, 9) }
 }
 
 #[test]

@@ -52,7 +52,7 @@ pub(crate) struct Call {
     pub(crate) prepared: PreparedAction,
     /// The files that the caller has sent.
     pub(crate) tree: Arc<Subtree>,
-    pub(crate) grant: CallGrant,
+    pub(crate) grant: Arc<CallGrant>,
     pub(crate) options: CallOptions,
     /// Why the command has no network, if it has none.
     pub(crate) network_refusal: Option<String>,
@@ -133,14 +133,14 @@ impl Call {
         let Self { runners, prepared, tree, grant, options, .. } = self;
         let image = prepared.image.as_ref();
         let key = RunnerKey {
-            owner: grant.runner.clone(),
+            owner: grant.owner.clone(),
             image: image.map(|image| image.manifest),
             user: prepared.user,
             network: prepared.network,
         };
         let repository = &options.repository;
         let state = RunnerState {
-            key: grant.key(),
+            key: grant.runner_key,
             identity: prepared.task().submission.description.identity.clone(),
             repository: repository[..repository.floor_char_boundary(MAX_NAME_BYTES)].to_owned(),
             image: image.map(|image| image.digest_reference.clone()).unwrap_or_default(),
