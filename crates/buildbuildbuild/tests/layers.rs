@@ -15,7 +15,7 @@ const GROUPS: [&str; 8] =
     ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 70] = [
+const LAYERS: [(&str, u8); 71] = [
     ("bbb-dyn-async", 0),
     ("bbb-digest", 1),
     ("bbb-lifecycle", 1),
@@ -28,6 +28,7 @@ const LAYERS: [(&str, u8); 70] = [
     ("bbb-sync", 1),
     ("bbb-textfile", 1),
     ("bbb-batcher", 2),
+    ("bbb-git", 2),
     ("bbb-html", 2),
     ("bbb-membership", 2),
     ("bbb-oidc", 2),

@@ -1,0 +1,147 @@
+//! Writes a pack of blobs and its index, as gitformat-pack(5) describes them. Nothing is
+//! compressed, because a new runner waits for the pack.
+
+use std::io::{self, Write};
+
+use bbb_digest::Hasher;
+use flate2::{Compression, Crc, write::ZlibEncoder};
+
+use crate::{BlobHasher, ObjectFormat, ObjectId};
+
+const BLOB_TYPE: u8 = 3;
+
+/// In the index, this bit marks a position in the table of offsets that need 64 bits.
+const LARGE_OFFSET: u32 = 1 << 31;
+
+/// Writes a pack to `W`.
+pub struct PackWriter<W> {
+    format: ObjectFormat,
+    output: Output<W>,
+    /// Reused, because a new one costs more than a small blob.
+    encoder: ZlibEncoder<Vec<u8>>,
+    /// Each blob with its offset and its checksum.
+    blobs: Vec<(ObjectId, u64, u32)>,
+}
+
+/// The file that belongs beside a pack.
+pub struct PackIndex {
+    /// The name of both files, without `.pack` or `.idx`.
+    pub name: String,
+    /// The content.
+    pub bytes: Vec<u8>,
+}
+
+struct Output<W> {
+    file: W,
+    hasher: Hasher,
+    written_bytes: u64,
+    /// Of the current blob's bytes in the pack.
+    crc: Crc,
+}
+
+/// Takes the content of one blob.
+struct BlobSink<'a, W> {
+    pack: &'a mut PackWriter<W>,
+    hasher: BlobHasher,
+}
+
+impl<W: Write> PackWriter<W> {
+    /// Begins a pack that will have `count` different blobs.
+    ///
+    /// # Errors
+    /// If `file` fails.
+    pub fn new(format: ObjectFormat, count: u32, file: W) -> io::Result<Self> {
+        let mut output =
+            Output { file, hasher: format.hasher(), written_bytes: 0, crc: Crc::new() };
+        output.append(&[*b"PACK", 2u32.to_be_bytes(), count.to_be_bytes()].concat())?;
+        let encoder = ZlibEncoder::new(Vec::new(), Compression::none());
+        Ok(Self { format, output, encoder, blobs: Vec::new() })
+    }
+
+    /// Adds the blob of `size_bytes` that `fill` writes.
+    ///
+    /// # Errors
+    /// If `fill` or the file fails.
+    pub fn add(
+        &mut self,
+        size_bytes: u64,
+        fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<ObjectId> {
+        let offset = self.output.written_bytes;
+        self.output.crc.reset();
+        self.output.append(&blob_header(size_bytes))?;
+        let mut sink = BlobSink { hasher: BlobHasher::new(self.format, size_bytes), pack: self };
+        fill(&mut sink)?;
+        let id = sink.hasher.finish();
+        self.output.append(&self.encoder.reset(Vec::new())?)?;
+        self.blobs.push((id, offset, self.output.crc.sum()));
+        Ok(id)
+    }
+
+    /// Ends the pack.
+    ///
+    /// # Errors
+    /// If the file fails.
+    pub fn finish(self) -> io::Result<PackIndex> {
+        let Self { format, output: Output { mut file, hasher, .. }, mut blobs, .. } = self;
+        let checksum = ObjectId::of_digest(hasher.finish());
+        file.write_all(checksum.as_bytes())?;
+        file.flush()?;
+        blobs.sort_unstable();
+        let mut index = [*b"\xfftOc", 2u32.to_be_bytes()].concat();
+        let up_to = |byte| blobs.partition_point(|(id, ..)| id.as_bytes()[0] <= byte) as u32;
+        index.extend((0..=u8::MAX).map(up_to).flat_map(u32::to_be_bytes));
+        index.extend(blobs.iter().flat_map(|(id, ..)| id.as_bytes()));
+        index.extend(blobs.iter().flat_map(|(.., crc)| crc.to_be_bytes()));
+        let mut large_offsets = Vec::new();
+        for (_, offset, _) in blobs {
+            if offset < LARGE_OFFSET.into() {
+                index.extend((offset as u32).to_be_bytes());
+            } else {
+                index.extend((LARGE_OFFSET | large_offsets.len() as u32).to_be_bytes());
+                large_offsets.push(offset.to_be_bytes());
+            }
+        }
+        index.extend(large_offsets.as_flattened());
+        index.extend(checksum.as_bytes());
+        Ok(PackIndex { name: format!("pack-{checksum}"), bytes: format.seal(index) })
+    }
+}
+
+impl<W: Write> Output<W> {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.update(bytes);
+        self.crc.update(bytes);
+        self.written_bytes += bytes.len() as u64;
+        self.file.write_all(bytes)
+    }
+}
+
+impl<W: Write> Write for BlobSink<'_, W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let PackWriter { encoder, output, .. } = &mut *self.pack;
+        self.hasher.update(bytes);
+        encoder.write_all(bytes)?;
+        output.append(encoder.get_ref())?;
+        encoder.get_mut().clear();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The type and the four lowest bits of the size, and then seven more bits in each byte. The
+/// highest bit says that a byte follows.
+fn blob_header(size_bytes: u64) -> Vec<u8> {
+    let mut header = Vec::new();
+    let (mut byte, mut rest) = (BLOB_TYPE << 4 | size_bytes as u8 & 0xf, size_bytes >> 4);
+    while rest > 0 {
+        header.push(byte | 0x80);
+        byte = rest as u8 & 0x7f;
+        rest >>= 7;
+    }
+    header.push(byte);
+    header
+}
