@@ -32,8 +32,18 @@ pub(crate) fn read_with_imports(
     path: &Path,
     workspace: &Path,
 ) -> Result<Vec<(bool, BazelrcLine)>, String> {
-    let read = |path: &Path| {
-        let text = read_text(path).map_err(|why| format!("{} {why}", path.display()))?;
+    read_chosen(path, workspace, |_| true)
+}
+
+/// Like [`read_with_imports`], but a file counts as empty unless `is_chosen` accepts its path.
+pub(crate) fn read_chosen(
+    path: &Path,
+    workspace: &Path,
+    mut is_chosen: impl FnMut(&Path) -> bool,
+) -> Result<Vec<(bool, BazelrcLine)>, String> {
+    let mut read = |path: &Path| {
+        let text = if is_chosen(path) { read_text(path) } else { Ok(String::new()) };
+        let text = text.map_err(|why| format!("{} {why}", path.display()))?;
         let is_in_workspace = path.canonicalize().is_ok_and(|it| it.starts_with(workspace));
         Ok::<_, String>(bazelrc_lines(&text).into_iter().rev().map(move |it| (is_in_workspace, it)))
     };

@@ -1,48 +1,70 @@
 //! The subcommand `run`: sends the checkout's files, and runs a command in a runner on the cluster.
 //!
 //! A call is one `Execute`. Its input root is the runner's home folder: a `.bazelrc`, and the files
-//! in `checkout`. `git` lists those, `tree` hashes and uploads them, `bazel` writes the `.bazelrc`,
-//! `call` follows the command, and `outputs` fetches what it has made.
+//! in `checkout`. `listing` asks `git` for those, and `scan` hashes them. `repository` and `history`
+//! make the runner's git folders, `bazel` writes the `.bazelrc`, and `tree` uploads it all. `call`
+//! follows the command, `stdin` feeds it, and `outputs` fetches what it has made.
 
 mod bazel;
 mod call;
 mod digests;
 mod git;
-mod git_index;
+mod history;
+pub(crate) mod job;
+mod listing;
+mod memo;
+mod notices;
 mod outputs;
+mod repository;
+mod scan;
+mod stdin;
 mod tree;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    env,
+    env, future,
     path::{Component, Path},
+    pin::pin,
+    time::Duration,
 };
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bbb_action_diff::Printable;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_platform::{
     is_secret_name,
     names::{IMAGE, IMAGE_SCHEME, SECRET_NAMES, SECRET_VALUES_BASE64},
-    run::{CLUSTER_PORT, FRESH, HOME, REPOSITORY},
+    run::{
+        CHECKOUT_HEADER, CLUSTER_PORT, FRESH, HOME, JOB, KEEPS_EDITS, KEPT_PATHS, PREVIOUS_CALL,
+        REPOSITORY, STDIN_LOG,
+    },
 };
-use bbb_reapi::{ToProto as _, proto::reapi};
+use bbb_reapi::{ToProto as _, proto::reapi, to_duration};
 use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 
-pub use self::git::any_git_listing;
+pub use self::listing::any_git_listing;
 use self::{
-    bazel::BazelSetup,
+    bazel::{BazelSetup, EMPTY_HELPER},
     call::Ended,
+    digests::KnownDigests,
     git::Checkout,
+    job::Job,
+    listing::Listing,
+    outputs::{EarlierFiles, NotFetched},
+    scan::ScannedFiles,
+    stdin::{InputLog, PipedInput},
     tree::{InputTree, SentFiles},
 };
 use crate::{
     remote_cas::{LocalBlob, RemoteCas},
     server::ServerArgs,
     warn,
-    workspace::Workspace,
 };
+
+/// The exit code after `--timeout`, as with `timeout`.
+const TIMED_OUT: i32 = 124;
 
 /// The exit code for a failure of ours, as with `docker run`.
 const OWN_FAILURE: i32 = 125;
@@ -72,7 +94,14 @@ pub struct Args {
     /// Afterwards, fetch this file or folder to the same path here
     #[arg(long, value_name = "PATH", value_parser = parse_output)]
     output: Vec<String>,
-    /// Start in a new runner, without the files and daemons of earlier calls
+    /// Take this file or folder over from an earlier job, as a cache; give it to a job's first call
+    #[arg(long, value_name = "PATH", value_parser = parse_kept)]
+    keep: Vec<String>,
+    /// Interrupt the command after this long, and exit with 124 [default: the cluster's
+    /// --max_action_timeout]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    /// End this job's runner, and start in a new one
     #[arg(long)]
     fresh: bool,
     /// The instance name [default: that of .bazelrc]
@@ -96,45 +125,86 @@ pub(crate) async fn run(args: Args) {
 }
 
 async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
+    let input = PipedInput::start();
     let checkout = Checkout::here()?;
-    let secrets = args.secret_headers()?;
-    let setup = BazelSetup::of(&Workspace::here());
+    let job = Job::here(&checkout.git_folder);
+    let mut headers = args.secret_headers()?;
     let server = args.server.clone().or_inferred(None)?;
     // Other people write `.bazelrc` (ADR 97).
     anyhow::ensure!(
-        secrets.is_empty() || !server.is_inferred() || server.stored_credentials()?.is_some(),
+        headers.is_empty() || !server.is_inferred() || server.stored_credentials()?.is_some(),
         "--secret is not sent to a server that only .bazelrc names; if it is for that server, add --server={}",
         server.address()?
     );
+    headers.insert(CHECKOUT_HEADER, job.checkout.parse()?);
+    let earlier_outputs = EarlierFiles::at(&args.output);
+    let known = KnownDigests::read(&checkout.git_folder, checkout.format);
+    let listing = Listing::of(&checkout)?;
+    let files = ScannedFiles::of(&checkout, &listing, known)?;
+    let setup = BazelSetup::of(&checkout, &files)?;
     let instance = args.instance.clone().map_or_else(|| setup.instance(), Ok)?;
-    let image = args.image();
     let origin = server.host_and_origin()?.1;
-    let bazelrc = setup.bazelrc(&checkout, &origin, &instance, image.as_deref(), &args.command);
-    let mut generated = checkout.git_files(&format!("{CHECKOUT}/.git"))?;
+    let bazelrc =
+        setup.bazelrc(&checkout, &origin, &instance, args.image().as_deref(), &args.command);
+    let mut generated = repository::git_files(&checkout, &listing, &files)?;
     generated.push((".bazelrc".into(), bazelrc.into()));
+    generated.push((EMPTY_HELPER.0.into(), EMPTY_HELPER.1.into()));
+    let tree = InputTree::new(&checkout, &files, generated)?;
     let command = args.encoded_command(&checkout)?;
-    let tree = InputTree::scan(&checkout, generated)?;
-    let action = args.encoded_action(&checkout, setup, tree.root, &command);
-    let digest = Digest::of(Function::Sha256, &action);
+    let cas = RemoteCas { connection: server.connect().await?, instance };
+    notices::name_files(&checkout, &listing);
+    let mut input_log = match input {
+        Some(input) => input.open_log(&cas).await?,
+        None => None,
+    };
+    let properties = args.properties(&checkout, &job, setup, input_log.as_ref());
+    let action = args.encoded_action(properties, tree.root, &command);
+    let id = format!("{:032x}", rand::random::<u128>());
+    let on_start = || {
+        job.remember(&id);
+        notices::remember_files(&checkout, &listing);
+    };
+    let request = (action, command, &*id, &headers);
+    let ended = send_and_execute(&cas, &tree, request, input_log.as_mut(), on_start).await;
+    if let Some(log) = input_log {
+        log.close().await;
+    }
+    match ended? {
+        Ended::MissingInputs(why) => anyhow::bail!("the cluster does not keep the files: {why}"),
+        Ended::Interrupted(signal) => Ok(128 + signal),
+        Ended::TimedOut => args.explain_timeout(),
+        Ended::Exited(result, message) => {
+            let sent = tree.files_at(&checkout.working_directory(), &args.output)?;
+            args.finish(&cas, &result, &message, (sent, earlier_outputs)).await
+        }
+    }
+}
+
+async fn send_and_execute(
+    cas: &RemoteCas,
+    tree: &InputTree,
+    (action, command, id, headers): (Vec<u8>, Vec<u8>, &str, &HeaderMap),
+    input_log: Option<&mut InputLog>,
+    on_start: impl Fn(),
+) -> anyhow::Result<Ended> {
+    let request = (Digest::of(Function::Sha256, &action), id, headers);
     let blob =
         |bytes: Vec<u8>| (Digest::of(Function::Sha256, &bytes), LocalBlob::Bytes(bytes.into()));
     let messages = HashMap::from([action, command].map(blob));
-    let cas = RemoteCas { connection: server.connect().await?, instance };
-    tree.upload(&cas, messages.clone(), /* trusts_directories */ true).await?;
-    let mut ended = call::execute(&cas, digest, &secrets).await?;
-    if let Ended::MissingInputs(_) = ended {
-        // The command has not started, so this repeats nothing.
-        tree.upload(&cas, messages, /* trusts_directories */ false).await?;
-        ended = call::execute(&cas, digest, &secrets).await?;
-    }
-    match ended {
-        Ended::MissingInputs(why) => anyhow::bail!("the cluster does not keep the files: {why}"),
-        Ended::Interrupted(signal) => Ok(128 + signal),
-        Ended::Exited(result, message) => {
-            let sent = tree.files_at(&checkout.working_directory(), &args.output)?;
-            args.finish(&cas, &result, &message, sent).await
+    let mut input_failure = pin!(async {
+        if let Some(log) = input_log
+            && let Err(error) = log.forward().await
+        {
+            return error;
         }
-    }
+        future::pending().await
+    });
+    tree.upload(cas, messages.clone(), /* trusts_directories */ true).await?;
+    let ended = call::execute(cas, request, &mut input_failure, &on_start).await?;
+    let Ended::MissingInputs(_) = ended else { return Ok(ended) };
+    // The command has not started, so this repeats nothing.
+    tree.upload(cas, messages, /* trusts_directories */ false).await?;
+    call::execute(cas, request, input_failure, on_start).await
 }
 
 impl Args {
@@ -166,6 +236,8 @@ impl Args {
             ("HOME", HOME.to_owned()),
             ("USER", "build".to_owned()),
         ]);
+        // Many tools check more strictly if it is set.
+        variables.extend(env::var("CI").ok().map(|value| ("CI", value)));
         for variable in &self.env {
             match variable.split_once('=') {
                 Some((name, value)) => variables.insert(name, value.to_owned()),
@@ -193,19 +265,36 @@ impl Args {
         Ok(command.encode_to_vec())
     }
 
-    fn encoded_action(
+    fn properties(
         &self,
         checkout: &Checkout,
+        job: &Job,
         setup: BazelSetup,
-        root: Digest,
-        command: &[u8],
-    ) -> Vec<u8> {
+        input_log: Option<&InputLog>,
+    ) -> BTreeMap<&'static str, String> {
         let mut properties = setup.properties;
         properties.insert(REPOSITORY, checkout.name());
+        properties.insert(JOB, job.id.clone());
         properties.insert("default-timeout", TIMEOUT.to_owned());
+        properties.extend(job.previous_call().map(|id| (PREVIOUS_CALL, id)));
+        properties.extend(job.is_ci.then(|| (KEEPS_EDITS, "true".to_owned())));
+        properties.extend(input_log.map(|log| (STDIN_LOG, log.name.clone())));
         properties.extend(self.image().map(|image| (IMAGE, image)));
         properties.extend(self.fresh.then(|| (FRESH, "true".to_owned())));
         properties.extend((!self.secret.is_empty()).then(|| (SECRET_NAMES, self.secret.join(","))));
+        let own_home = env::var("HOME").unwrap_or_default();
+        let in_runner = |path: &String| path_in_runner(path, checkout, own_home.as_ref());
+        let kept = Vec::from_iter(self.keep.iter().map(in_runner));
+        properties.extend((!kept.is_empty()).then(|| (KEPT_PATHS, kept.join("\n"))));
+        properties
+    }
+
+    fn encoded_action(
+        &self,
+        properties: BTreeMap<&str, String>,
+        root: Digest,
+        command: &[u8],
+    ) -> Vec<u8> {
         let property = |(name, value): (&str, String)| reapi::platform::Property {
             name: name.to_owned(),
             value,
@@ -214,6 +303,7 @@ impl Args {
             command_digest: Some(Digest::of(Function::Sha256, command).to_proto()),
             input_root_digest: Some(root.to_proto()),
             do_not_cache: true,
+            timeout: self.timeout.map(to_duration),
             platform: Some(reapi::Platform {
                 properties: properties.into_iter().map(property).collect(),
             }),
@@ -222,15 +312,24 @@ impl Args {
         action.encode_to_vec()
     }
 
+    fn explain_timeout(&self) -> anyhow::Result<i32> {
+        anyhow::ensure!(
+            self.timeout.is_some(),
+            "the command was interrupted after the cluster's --max_action_timeout"
+        );
+        warn("the command was interrupted after its --timeout");
+        Ok(TIMED_OUT)
+    }
+
     /// Fetches the outputs, and explains a failure. Returns the exit code.
     async fn finish(
         &self,
         cas: &RemoteCas,
         result: &reapi::ActionResult,
         message: &str,
-        sent: SentFiles,
+        before: (SentFiles, EarlierFiles),
     ) -> anyhow::Result<i32> {
-        let missing = outputs::fetch(cas, result, &self.output, sent)
+        let NotFetched { missing, edited } = outputs::fetch(cas, result, &self.output, before)
             .await
             .context("cannot fetch --output")?;
         if result.exit_code != 0 || !missing.is_empty() {
@@ -243,14 +342,15 @@ impl Args {
                  Bazelisk as tools/bazelisk and run that",
             );
         }
-        if !missing.is_empty() {
-            let names = missing.join(", --output=");
-            let text =
-                format!("--output={names} was not fetched: the command has left nothing there");
-            anyhow::ensure!(result.exit_code != 0, text);
-            warn(&text);
+        for name in &missing {
+            warn(&format!("--output={name} was not fetched: the command has left nothing there"));
         }
-        Ok(result.exit_code)
+        for path in &edited {
+            let path = Printable(path);
+            warn(&format!("{path} was not fetched, because it has changed here during the call"));
+        }
+        let has_all = missing.is_empty() && edited.is_empty();
+        Ok(if result.exit_code == 0 && !has_all { OWN_FAILURE } else { result.exit_code })
     }
 }
 
@@ -264,4 +364,29 @@ fn parse_output(text: &str) -> Result<String, &'static str> {
         return Err("the runner's .git must not replace yours");
     }
     names.map(|names| names.join("/")).ok_or("use a relative path below the current folder")
+}
+
+fn parse_kept(text: &str) -> Result<String, &'static str> {
+    let is_valid = !text.is_empty() && !text.contains(['\n', '*']);
+    is_valid.then(|| text.to_owned()).ok_or("name one file or folder, without wildcards")
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
+    let timeout = bbb_platform::decimal::duration_or_seconds(text).filter(|it| !it.is_zero());
+    timeout.ok_or("use a duration such as 90s or 20m")
+}
+
+/// The absolute path that `typed` has in the runner. The shell may have put the path of the
+/// checkout or of `own_home` before it.
+fn path_in_runner(typed: &str, checkout: &Checkout, own_home: &Path) -> String {
+    let (typed, home) = (Path::new(typed), Path::new(HOME));
+    let in_home = || typed.strip_prefix(own_home).ok().filter(|_| own_home.parent().is_some());
+    let path = if let Ok(rest) = typed.strip_prefix(&checkout.root) {
+        home.join(CHECKOUT).join(rest)
+    } else if let Some(rest) = typed.strip_prefix("~").ok().or_else(in_home) {
+        home.join(rest)
+    } else {
+        home.join(checkout.working_directory()).join(typed)
+    };
+    path.display().to_string()
 }

@@ -76,11 +76,6 @@ impl Workspace {
         all
     }
 
-    /// The workspace's folder, and the lines of the files in it.
-    pub(crate) fn own_lines(&self) -> (&Path, &[BazelrcLine]) {
-        (&self.root, &self.workspace_lines)
-    }
-
     /// The server of a build without `--config`.
     pub(crate) fn default_server(&self) -> Option<Address> {
         servers(&BazelOptions::with(&self.lines, None)).next()

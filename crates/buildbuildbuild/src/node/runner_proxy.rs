@@ -12,8 +12,12 @@ use bbb_access::LOCAL_RUNNER_TOKEN;
 use bbb_build_events::proto::OrderedEvent;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
-use bbb_reapi::{REQUEST_METADATA_HEADER, RequestMetadata, TICKET_HEADER};
+use bbb_reapi::{
+    REQUEST_METADATA_HEADER, RequestMetadata, TICKET_HEADER,
+    proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
+};
 use bbb_worker::{ClusterProxy, OnBuild};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
@@ -25,6 +29,7 @@ use tokio::{
 use tonic::{
     Status,
     body::Body,
+    metadata::MetadataMap,
     transport::{Channel, Endpoint},
 };
 use tower::ServiceExt as _;
@@ -53,7 +58,7 @@ type Connect = dyn Fn() -> anyhow::Result<Channel> + Send + Sync;
 /// An HTTP/2 proxy. Each connection of a command gets a connection to the cluster.
 pub(super) struct RunnerProxy {
     connect: Box<Connect>,
-    /// For the questions about callers.
+    /// For the questions about callers, and for stdin.
     own_channel: Channel,
     tasks: TaskGroup,
 }
@@ -120,6 +125,22 @@ impl ClusterProxy for RunnerProxy {
         if let Err(error) = server.serve_connection(TokioIo::new(connection), forward).await {
             tracing::debug!(%error, "A runner's connection to the cluster has failed");
         }
+    }
+
+    fn read_log(
+        &self,
+        token: &str,
+        name: &str,
+        offset: u64,
+    ) -> BoxStream<'static, io::Result<Vec<u8>>> {
+        let (resource_name, read_offset) = (name.to_owned(), offset.cast_signed());
+        let mut request =
+            tonic::Request::new(ReadRequest { resource_name, read_offset, read_limit: 0 });
+        let credential = HeaderMap::from_iter(bearer(token).map(|value| (AUTHORIZATION, value)));
+        *request.metadata_mut() = MetadataMap::from_headers(credential);
+        let mut client = ByteStreamClient::new(self.own_channel.clone());
+        let pieces = async move { client.read(request).await.map(tonic::Response::into_inner) };
+        pieces.try_flatten_stream().map_ok(|piece| piece.data).map_err(io::Error::other).boxed()
     }
 
     async fn is_revoked(&self, token: &str) -> bool {

@@ -8,7 +8,7 @@ use bbb_dyn_async::dyn_async;
 use bbb_images::SourceOf;
 use bbb_sandbox_api::Sandbox;
 use bbb_worker::{
-    Error, FinishedCommand, LoadedAction, Note, PreparedAction, Runner, Stager, TaskReporter,
+    CommandRunner, Error, FinishedCommand, LoadedAction, Note, PreparedAction, Stager, TaskReporter,
 };
 use tokio::sync::mpsc;
 
@@ -57,7 +57,7 @@ impl Docker {
 
     async fn run(
         &self,
-        runner: &impl Runner,
+        runner: &impl CommandRunner,
         mut prepared: PreparedAction,
     ) -> Result<FinishedCommand, Error> {
         let loaded = Arc::clone(&prepared.loaded);
@@ -86,7 +86,7 @@ impl Docker {
     }
 }
 
-/// A [`Stager`] or [`Runner`] that adds Docker to the actions that ask for it.
+/// A [`Stager`] or [`CommandRunner`] that adds Docker to the actions that ask for it.
 pub struct WithDocker<T> {
     inner: T,
     docker: Option<Arc<Docker>>,
@@ -131,7 +131,7 @@ impl<S: Stager> Stager for WithDocker<S> {
 }
 
 #[dyn_async]
-impl<R: Runner> Runner for WithDocker<R> {
+impl<R: CommandRunner> CommandRunner for WithDocker<R> {
     async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         match self.docker_for(&prepared.loaded)? {
             Some(docker) => Box::pin(docker.run(&self.inner, prepared)).await,

@@ -43,7 +43,7 @@ pub use request::{
     Limits, LoopbackPort, Network, Request, SkippedMounts, Staging, TopLayer, UNIQUE_MOUNT_POINT,
     User, below_exec_root, is_normal_path, is_valid_mount_point,
 };
-pub use session::Session;
+pub use session::{Session, Survivors};
 pub use spawned::{Control, OpenFolders, Process, Spawned, UsageSample};
 pub use view::{ExecRootEntry, ExecRootView, FileKind, Origin, ViewError};
 

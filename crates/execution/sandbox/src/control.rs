@@ -31,7 +31,10 @@ impl ControlSocket {
         Ok((Self { socket: UnixStream::from_std(ours)?, received: Vec::new() }, theirs.into()))
     }
 
-    async fn call<T: DeserializeOwned>(&mut self, call: &ControlCall) -> Result<T, Error> {
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &mut self,
+        call: &ControlCall,
+    ) -> Result<T, Error> {
         self.send(call).await?;
         self.receive().await
     }

@@ -12,7 +12,7 @@ use rustix::net::{
 };
 
 /// The most descriptors in one message.
-const MAX_DESCRIPTORS: usize = 3;
+const MAX_DESCRIPTORS: usize = 4;
 
 /// Sends `descriptors` and the start of `bytes`, which must not be empty. Returns the number of
 /// bytes sent.

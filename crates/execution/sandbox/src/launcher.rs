@@ -45,6 +45,7 @@ mod process_tree;
 mod remount;
 mod seccomp;
 mod session;
+mod survivors;
 mod syscalls;
 mod template;
 mod top_layer;

@@ -178,11 +178,13 @@ pub(crate) enum ControlCall {
     Measure,
     /// Answered with an `Option<u64>`.
     IdleContextSwitches,
-    /// Only in a session. It is followed by one byte with three descriptors: the files for stdout
-    /// and stderr, and the socket on which the init answers with a [`CommandEnd`].
+    /// Only in a session. It is followed by one byte with descriptors: the files for stdout and
+    /// stderr, the socket on which the init answers with a [`CommandEnd`], and any stdin.
     Start(Box<SessionCommand>),
     /// Only in a session, and not answered.
     Interrupt,
+    /// Only in a session. Answered with [`crate::Survivors`].
+    EndProcessesExcept(String),
 }
 
 /// A command of a session. [`Request`] documents the fields.
@@ -195,6 +197,7 @@ pub(crate) struct SessionCommand {
     pub(crate) working_directory: PathBuf,
     pub(crate) secrets: Vec<String>,
     pub(crate) stream_bytes: Option<u64>,
+    pub(crate) has_stdin: bool,
 }
 
 /// How a command of a session has ended.

@@ -11,7 +11,7 @@ use crate::bridge::Bridge;
 use crate::control::ControlSocket;
 use crate::message::{CommandEnd, ControlCall, SessionCommand, environment_with_path};
 use crate::process::{Submitted, to_status};
-use crate::{Control, Error, Request, Session, Status};
+use crate::{Control, Error, Request, Session, Status, Survivors};
 
 /// The handles to an init that waits for commands.
 pub(crate) struct LinuxSession {
@@ -25,7 +25,7 @@ pub(crate) struct LinuxSession {
 
 #[dyn_async]
 impl Session for LinuxSession {
-    async fn start(&mut self, request: &Request) -> Result<(), Error> {
+    async fn start(&mut self, request: &Request, stdin: Option<OwnedFd>) -> Result<(), Error> {
         request.check_command()?;
         let command = SessionCommand {
             arguments: request.arguments.clone(),
@@ -33,6 +33,7 @@ impl Session for LinuxSession {
             working_directory: request.mount_point.join(&request.working_directory),
             secrets: request.secrets.clone(),
             stream_bytes: request.limits.stream_bytes,
+            has_stdin: stdin.is_some(),
         };
         // The init no longer sees the node's folders, so it gets the files as descriptors.
         let open = |path: &Path| File::options().append(true).open(path).map(OwnedFd::from);
@@ -43,7 +44,7 @@ impl Session for LinuxSession {
         let (end, passed) = descriptors()
             .map_err(|source| Error::Setup { what: "open the command's output".into(), source })?;
         self.control.send(&ControlCall::Start(Box::new(command))).await?;
-        self.control.send_descriptors(&passed).await?;
+        self.control.send_descriptors(&Vec::from_iter(passed.into_iter().chain(stdin))).await?;
         self.end = Some(end);
         Ok(())
     }
@@ -72,6 +73,10 @@ impl Session for LinuxSession {
 
     async fn interrupt(&mut self) -> Result<(), Error> {
         self.control.send(&ControlCall::Interrupt).await
+    }
+
+    async fn end_processes_except(&mut self, prefix: &str) -> Result<Survivors, Error> {
+        self.control.call(&ControlCall::EndProcessesExcept(prefix.to_owned())).await
     }
 
     fn control(&mut self) -> &mut dyn Control {

@@ -3,7 +3,7 @@
 //! [`Slots`] receives tasks and passes them to an [`Executor`]; [`LocalExecutor`] is the executor
 //! for this machine. Each stage of a task is a type that the next stage consumes: [`LoadedAction`]
 //! (`load`), [`PreparedAction`] (`stage`), [`FinishedCommand`] (`run`) and `Outcome` (`outcome`),
-//! all in the task's `folder`. Another way to stage or run is a [`Stager`] or [`Runner`] around
+//! all in the task's `folder`. Another way to stage or run is a [`Stager`] or [`CommandRunner`] around
 //! these; see [`LocalExecutor::wrap`]. Blobs, results and logs go through a [`Coordinator`].
 //!
 //! Two optional *shortcuts* save work. A *persistent worker* keeps a compiler running, and *reuse*
@@ -54,7 +54,7 @@ pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };
 pub use run::runners::{ClusterProxy, OnBuild};
-pub use run::{FinishedCommand, Runner, SandboxRunner};
+pub use run::{CommandRunner, FinishedCommand, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use sigterm::RetryTerminated;
 pub use slots::{Attach, MAX_SLOTS_PER_CORE, Slots, default_prefetch};

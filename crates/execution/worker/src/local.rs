@@ -3,7 +3,7 @@
 //!
 //! 1. Load the action from the CAS ([`LoadedAction`]).
 //! 2. Have a [`Stager`] build the exec root ([`PreparedAction`]).
-//! 3. Wait for a slot, and have a [`Runner`] run the command ([`FinishedCommand`]).
+//! 3. Wait for a slot, and have a [`CommandRunner`] run the command ([`FinishedCommand`]).
 //! 4. Store the outputs and the result ([`Outcome`]).
 
 mod calls;
@@ -36,7 +36,7 @@ use crate::{
         usage,
     },
     run::{
-        FinishedCommand, Runner, SandboxRunner,
+        CommandRunner, FinishedCommand, SandboxRunner,
         devices::{DeviceGrant, Devices},
         host_ports::{HostPorts, NETWORK_NAMESPACE, PortUse},
         input_layer,
@@ -198,7 +198,7 @@ impl LocalExecutor {
 
     /// Replaces the stager and the runner by wrappers around them, which add features such as
     /// container images.
-    pub fn wrap<S: Stager, R: Runner>(
+    pub fn wrap<S: Stager, R: CommandRunner>(
         self,
         stager: impl FnOnce(InputStager) -> S,
         runner: impl FnOnce(PersistentRunner) -> R,
@@ -220,7 +220,7 @@ impl LocalExecutor {
     }
 }
 
-impl<S: Stager, R: Runner> LocalExecutor<S, R> {
+impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
     /// Runs a task unless an earlier attempt has cached its result. Ensures free disk space first,
     /// and frees more for the next attempt if that was not enough.
     async fn attempt(&self, task: Task, report: &TaskReporter) -> Result<Outcome, Error> {
@@ -371,8 +371,6 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
                     .await?,
             );
         }
-        let needed_bytes = prepared.task().submission.demand.memory_bytes;
-        let _memory = self.runners.as_ref().map(|runners| runners.reserve(needed_bytes));
         prepared.inputs.set_in_use(true);
         let cache = prepared.cache.clone();
         let finished = tokio::select! {
@@ -393,7 +391,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
 }
 
 #[dyn_async]
-impl<S: Stager, R: Runner> Executor for LocalExecutor<S, R> {
+impl<S: Stager, R: CommandRunner> Executor for LocalExecutor<S, R> {
     async fn execute(&self, task: Task, report: TaskReporter) -> Outcome {
         let operation = task.operation;
         let action = task.submission.key.action;

@@ -269,6 +269,9 @@ impl FinishedCommand {
             // Siso runs the action again unless the status has exactly this message.
             return status::without_details(Code::DeadlineExceeded, "execution timeout exceeded");
         }
+        if let Some(why) = &self.own_failure {
+            return status::without_details(Code::FailedPrecondition, why.clone());
+        }
         match &scan.problem {
             // A failed command is not required to produce valid outputs.
             Some(problem) if self.exit.status.code() == 0 => {

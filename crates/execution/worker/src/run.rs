@@ -1,8 +1,9 @@
-//! The third stage: runs the command of a staged action. [`Runner`] is its interface.
+//! The third stage: runs the command of a staged action. [`CommandRunner`] is its interface.
 
 pub(crate) mod devices;
 pub(crate) mod host_ports;
 pub(crate) mod host_tools;
+pub(crate) mod idle_memory;
 pub(crate) mod input_layer;
 pub(crate) mod persistent;
 mod root_mount;
@@ -57,7 +58,7 @@ const MAX_STREAM_BYTES: u64 = 1 << 30;
 
 /// Runs commands, either directly or by wrapping another runner to which it leaves some of them.
 #[dyn_async]
-pub trait Runner: Send + Sync + 'static {
+pub trait CommandRunner: Send + Sync + 'static {
     /// Runs the command of `prepared` while the task has a slot, and enforces the action's timeout.
     ///
     /// On success the outputs are in [`PreparedAction::root`], and no process can still write
@@ -79,6 +80,8 @@ pub struct FinishedCommand {
     pub(crate) wrote_too_much: bool,
     /// Whether one of its writes may have failed for lack of space.
     pub(crate) met_full_disk: bool,
+    /// Why its exit code is no verdict, although its output is delivered. Only a call has this.
+    pub(crate) own_failure: Option<String>,
     /// Set if a persistent worker ran the command.
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
@@ -98,6 +101,7 @@ impl FinishedCommand {
             exit,
             wrote_too_much: false,
             met_full_disk: false,
+            own_failure: None,
             warm: None,
             recording: None,
             lacked_dependency: false,
@@ -156,7 +160,7 @@ impl SandboxRunner {
 }
 
 #[dyn_async]
-impl Runner for SandboxRunner {
+impl CommandRunner for SandboxRunner {
     async fn run(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let own_sandbox = prepared.sandbox.take();
         let sandbox = own_sandbox.as_ref().unwrap_or(&self.sandbox);

@@ -60,9 +60,11 @@ pub struct Settings {
     pub default_image: Option<String>,
     /// How many persistent workers may run; 0 for none.
     pub persistent_workers: usize,
-    /// The memory that the worker offers. Idle persistent workers get what running actions have not
-    /// reserved of it.
+    /// The memory that the worker offers. Idle persistent workers and runners get what running
+    /// actions have not reserved of it.
     pub memory_bytes: u64,
+    /// How long after a call its runner passes to no other job.
+    pub job_hold: Duration,
     /// Which exec roots are kept for debugging.
     pub keep: KeepExecRoots,
     /// How long fetching and staging may take.
@@ -85,6 +87,9 @@ pub enum KeepExecRoots {
 /// The default fetch and upload deadline: ten times what the largest actions need on a slow
 /// network.
 const DEADLINE: Duration = Duration::from_secs(30 * 60);
+
+/// Long enough for the steps that a CI job runs on its own machine between two calls.
+const JOB_HOLD: Duration = Duration::from_secs(5 * 60);
 
 /// An overlay costs about as much: the kernel creates ten files to mount it, and its layers more.
 const COPIED_FILES: u64 = 32;
@@ -128,6 +133,7 @@ impl Settings {
             default_image: None,
             persistent_workers: 0,
             memory_bytes: u64::MAX,
+            job_hold: JOB_HOLD,
             keep: KeepExecRoots::None,
             fetch_deadline: DEADLINE,
             upload_deadline: DEADLINE,

@@ -4,18 +4,24 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
+    path::Path,
 };
 
 use anyhow::Context as _;
 use bbb_digest::InstanceName;
 use bbb_platform::{
     names::{ARCH, IMAGE, POOL},
-    run::CLUSTER_PORT,
+    run::{CLUSTER_PORT, HOME},
 };
 use bbb_textfile::{BazelrcLine, Starlark};
 
-use super::git::Checkout;
-use crate::{bazelrc::BazelOptions, setup::starlark::quoted, workspace::Workspace};
+use super::{git::Checkout, scan::ScannedFiles};
+use crate::{
+    bazelrc::{BazelOptions, read_chosen},
+    setup::starlark::quoted,
+    warn,
+    workspace::root_around,
+};
 
 /// The flags that name a server.
 const SERVER_FLAGS: [&str; 5] = [
@@ -26,10 +32,16 @@ const SERVER_FLAGS: [&str; 5] = [
     "remote_downloader",
 ];
 
+/// The two names of the flag, of which older versions of Bazel know only the second.
+const HELPER_FLAGS: [&str; 2] = ["credential_helper", "experimental_credential_helper"];
+
+/// A credential helper in the runner's home for its port to the cluster, which needs no credential.
+pub(super) const EMPTY_HELPER: (&str, &str) = (".bbb-no-credential", "#!/bin/sh\necho '{}'\n");
+
 /// The properties of `setup`'s platform that choose the runner's image and worker.
 const INHERITED_PROPERTIES: [&str; 3] = [IMAGE, POOL, ARCH];
 
-/// What the workspace's own files say about remote builds.
+/// What the workspace's sent files say about remote builds.
 pub(super) struct BazelSetup {
     lines: Vec<BazelrcLine>,
     /// The config that `setup` has written.
@@ -38,18 +50,38 @@ pub(super) struct BazelSetup {
 }
 
 impl BazelSetup {
-    pub(super) fn of(workspace: &Workspace) -> Self {
-        let (root, lines) = workspace.own_lines();
+    /// Reads what the runner's Bazel will read, and names each file that it will miss.
+    pub(super) fn of(checkout: &Checkout, files: &ScannedFiles<'_>) -> anyhow::Result<Self> {
+        let here = env::current_dir()?;
+        let root = root_around(&here).unwrap_or(&here);
+        let is_sent = |path: &Path| {
+            let resolved = path.canonicalize().unwrap_or_default();
+            let relative = resolved.strip_prefix(&checkout.root).ok().and_then(Path::to_str);
+            relative.and_then(|path| files.as_git_entry(path)).is_some()
+        };
+        let is_read = |path: &Path| {
+            if !is_sent(path) && path.is_file() {
+                let name = path.strip_prefix(root).unwrap_or(path).display();
+                warn(&format!("{name} is not sent, so a Bazel in the runner lacks its options"));
+            }
+            is_sent(path)
+        };
+        // The runner's Bazel reports a file that it cannot read.
+        let lines = read_chosen(&root.join(".bazelrc"), root, is_read).unwrap_or_default();
+        let lines = Vec::from_iter(lines.into_iter().map(|(_, line)| line));
         let with_image = |line: &BazelrcLine| {
             let options = BazelOptions::of_line(line);
             let package =
                 options.last("host_platform")?.strip_prefix("//")?.strip_suffix(":linux")?;
-            let read = |name| fs::read_to_string(root.join(package).join(name)).ok();
+            let read = |name| {
+                fs::read_to_string(Some(root.join(package).join(name)).filter(|it| is_sent(it))?)
+                    .ok()
+            };
             let properties = properties_in(&read("BUILD.bazel").or_else(|| read("BUILD"))?);
             properties.contains_key(IMAGE).then(|| (line.config.clone(), properties))
         };
         let (config, properties) = lines.iter().find_map(with_image).unwrap_or_default();
-        Self { lines: lines.to_vec(), config, properties }
+        Ok(Self { lines, config, properties })
     }
 
     pub(super) fn instance(&self) -> anyhow::Result<InstanceName> {
@@ -124,14 +156,17 @@ impl BazelSetup {
         self.lines.iter().any(|line| line.config.is_none() && line.words.contains(&flag))
     }
 
-    /// A line for each of the workspace's that names a server, with the same command and config.
+    /// A line for each of the workspace's that names a server or a credential helper, with the same
+    /// command and config.
     fn overrides(&self, server: &str) -> BTreeSet<String> {
         let mut lines = BTreeSet::new();
+        let helper = format!("127.0.0.1={HOME}/{}", EMPTY_HELPER.0);
         for line in &self.lines {
             let options = BazelOptions::of_line(line);
             // The runner is suspended when the command ends, so an upload cannot go on.
             let flags = (SERVER_FLAGS.map(|flag| (flag, server)).into_iter())
-                .chain([("bes_upload_mode", "wait_for_upload_complete")]);
+                .chain([("bes_upload_mode", "wait_for_upload_complete")])
+                .chain(HELPER_FLAGS.map(|flag| (flag, &*helper)));
             for (flag, value) in flags.filter(|(flag, _)| options.last(flag).is_some()) {
                 let config =
                     line.config.as_ref().map(|name| format!(":{name}")).unwrap_or_default();

@@ -1,5 +1,5 @@
 //! Executes the action of a call exactly once: prints its output as it comes, follows it across
-//! lost connections, and passes Ctrl-C on.
+//! lost connections, and interrupts it after Ctrl-C or when nobody reads its output.
 
 use std::{
     io::{self, Write as _},
@@ -14,7 +14,7 @@ use std::{
 use anyhow::Context as _;
 use bbb_action_diff::Printable;
 use bbb_digest::{Digest, Function};
-use bbb_platform::run::REPOSITORY;
+use bbb_platform::run::JOB;
 use bbb_reapi::{
     REQUEST_METADATA_HEADER, ToProto as _,
     proto::{
@@ -31,6 +31,7 @@ use http::HeaderMap;
 use prost::Message as _;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
+    sync::Notify,
     time::{sleep, timeout},
 };
 use tonic::{Code, Streaming, metadata::MetadataValue};
@@ -59,8 +60,10 @@ const MAY_HAVE_RUN: &str = "lost the call, whose command may have run";
 pub(super) enum Ended {
     /// The command's result, and the worker's message.
     Exited(Box<reapi::ActionResult>, String),
-    /// This process got the signal with this number.
+    /// This process got the signal with this number, or its output was closed.
     Interrupted(i32),
+    /// The cluster has interrupted the command at its timeout.
+    TimedOut,
     /// The command did not start, because the cluster lacks blobs.
     MissingInputs(String),
 }
@@ -70,18 +73,22 @@ pub(super) enum Ended {
 struct Printer {
     printed_bytes: [AtomicU64; 2],
     failure: OnceLock<io::Error>,
+    /// Notified when a reader has closed its pipe.
+    closed: Notify,
 }
 
 /// The signals that interrupt a call, each with its number.
 struct Interrupts([(Signal, i32); 3]);
 
+/// The command is interrupted if `input_failure` resolves. `on_start` is called once it has started.
 pub(super) async fn execute(
     cas: &RemoteCas,
-    action: Digest,
-    secrets: &HeaderMap,
+    (action, id, headers): (Digest, &str, &HeaderMap),
+    input_failure: impl Future<Output = anyhow::Error>,
+    on_start: impl Fn(),
 ) -> anyhow::Result<Ended> {
     let mut interrupts = Interrupts::listen()?;
-    let (first, rest) = submit(cas, action, secrets).await?;
+    let (first, rest) = submit(cas, action, id, headers).await?;
     let connection = cas.connection.with_policy(RetryPolicy::LOG_FOLLOWING);
     let name = first.name.clone();
     let mut updates = pin!(updates(&connection, &name, first, rest));
@@ -89,6 +96,7 @@ pub(super) async fn execute(
     let mut printing = pin!(Fuse::terminated());
     let mut waiting = pin!(sleep(QUIET_WAIT).fuse());
     let mut has_logs = false;
+    let mut input_failure = pin!(input_failure);
     let response = loop {
         let update = tokio::select! {
             update = updates.try_next() => update.context(MAY_HAVE_RUN)?.context(MAY_HAVE_RUN)?,
@@ -97,7 +105,13 @@ pub(super) async fn execute(
                 warn("waiting for a worker with a free place for a call");
                 continue;
             }
-            number = interrupts.next() => {
+            ended = async {
+                tokio::select! {
+                    number = interrupts.next() => Ok(Ended::Interrupted(number)),
+                    () = printer.closed.notified() => Ok(Ended::Interrupted(SignalKind::pipe().as_raw_value())),
+                    error = &mut input_failure => Err(error),
+                }
+            } => {
                 let ending = async {
                     cancel(&connection, &name).await?;
                     // The logs end when the command has ended and its runner is free again.
@@ -110,7 +124,7 @@ pub(super) async fn execute(
                     ended = timeout(INTERRUPT_WAIT, ending) => ended.unwrap_or(Ok(()))?,
                     _ = interrupts.next() => {}
                 }
-                return Ok(Ended::Interrupted(number));
+                return ended;
             }
         };
         activity(&update).inspect(|text| warn(&Printable(text).to_string()));
@@ -127,11 +141,15 @@ pub(super) async fn execute(
             None if has_logs || metadata.stdout_stream_name.is_empty() => {}
             None => {
                 has_logs = true;
+                on_start();
                 let names = [metadata.stdout_stream_name, metadata.stderr_stream_name];
                 printing.set(printer.follow(&connection, names).fuse());
             }
         }
     };
+    if response.result.is_some() && !has_logs {
+        on_start();
+    }
     printer.finish(cas, response).await
 }
 
@@ -140,10 +158,11 @@ pub(super) async fn execute(
 async fn submit(
     cas: &RemoteCas,
     action: Digest,
-    secrets: &HeaderMap,
+    id: &str,
+    headers: &HeaderMap,
 ) -> anyhow::Result<(Operation, Streaming<Operation>)> {
     let mut connection = cas.connection.clone();
-    connection.headers.extend(secrets.clone());
+    connection.headers.extend(headers.clone());
     let mut request = connection.request(reapi::ExecuteRequest {
         instance_name: cas.instance.to_string(),
         action_digest: Some(action.to_proto()),
@@ -155,6 +174,7 @@ async fn submit(
     let tool_details = Some(reapi::ToolDetails { tool_name: "run".into(), ..Default::default() });
     let metadata = reapi::RequestMetadata {
         tool_details,
+        tool_invocation_id: id.to_owned(),
         action_mnemonic: "Run".into(),
         ..Default::default()
     };
@@ -263,28 +283,25 @@ impl Printer {
             Code::FailedPrecondition if result.is_none() && !status.details.is_empty() => {
                 Ok(Ended::MissingInputs(status.message))
             }
-            Code::DeadlineExceeded => {
-                anyhow::bail!(
-                    "the command was interrupted after the cluster's --max_action_timeout"
-                )
-            }
+            Code::DeadlineExceeded => Ok(Ended::TimedOut),
             // An earlier release takes the properties of a call for labels of workers.
-            _ if status.message.contains(&format!("it has no {REPOSITORY} ")) => {
-                anyhow::bail!("the node is too old for run, which needs release 0.6.0 or later")
+            _ if status.message.contains(&format!("it has no {JOB} ")) => {
+                anyhow::bail!("the node is too old for run, which needs release 0.7.0 or later")
             }
             _ => anyhow::bail!("{}", Printable(&status.message)),
         }
     }
 
-    /// A reader that has closed its pipe does not stop the command.
     fn print(&self, index: usize, bytes: &[u8]) {
         self.printed_bytes[index].fetch_add(bytes.len() as u64, Ordering::Relaxed);
         let written = match index {
             0 => io::stdout().write_all(bytes).and_then(|()| io::stdout().flush()),
             _ => io::stderr().write_all(bytes),
         };
-        if let Some(error) = written.err().filter(|it| it.kind() != io::ErrorKind::BrokenPipe) {
-            self.failure.get_or_init(|| error);
+        match written {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => self.closed.notify_one(),
+            Err(error) => drop(self.failure.set(error)),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{sys, wire};
 
 /// The unit of times in `/proc/PID/stat` (`USER_HZ`).
 const TICK: Duration = Duration::from_millis(10);
-const INIT_PID: u32 = 1;
+pub(super) const INIT_PID: u32 = 1;
 
 /// The next call. `None` if the node has closed the socket.
 pub(super) fn read_call(socket: &mut UnixStream) -> Option<ControlCall> {
@@ -31,7 +31,9 @@ pub(super) fn answer(
 ) -> bool {
     let reply = match call {
         // `session` handles these.
-        ControlCall::Start(_) | ControlCall::Interrupt => return false,
+        ControlCall::Start(_) | ControlCall::Interrupt | ControlCall::EndProcessesExcept(_) => {
+            return false;
+        }
         ControlCall::Suspend => {
             sys::signal_all_processes(libc::SIGSTOP);
             let mut open = OpenFolders::default();
@@ -94,12 +96,12 @@ fn command_processes() -> impl Iterator<Item = PathBuf> {
 }
 
 /// The processes or threads in a folder of `/proc`.
-fn pid_entries(folder: &Path) -> impl Iterator<Item = (u32, PathBuf)> + use<> {
+pub(super) fn pid_entries(folder: &Path) -> impl Iterator<Item = (u32, PathBuf)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
 }
 
-fn read(process: &Path, name: &str) -> String {
+pub(super) fn read(process: &Path, name: &str) -> String {
     String::from_utf8_lossy(&fs::read(process.join(name)).unwrap_or_default()).into_owned()
 }
 

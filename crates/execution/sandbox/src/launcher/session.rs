@@ -10,11 +10,11 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, Signal};
 
 use super::command::Command;
-use super::control;
 use super::process_tree::ProcessTree;
+use super::{control, survivors};
 use crate::message::{CommandEnd, ControlCall, SessionCommand};
 use crate::setup_error::{SetupError, SetupStep, StepContext as _};
-use crate::streams::{Streams, Truncation};
+use crate::streams::{Stdio, Streams, Truncation};
 use crate::{descriptors, sys, wire};
 
 /// The state of a session's init.
@@ -52,15 +52,22 @@ pub(super) fn serve(
         }
         match control::read_call(&mut socket) {
             Some(ControlCall::Start(next)) => {
-                let [stdout, stderr, end] = receive_files(&socket).during(SetupStep::ReadSocket)?;
+                let ([stdout, stderr, end], stdin) =
+                    receive_files(&socket, next.has_stdin).during(SetupStep::ReadSocket)?;
                 init.end = Some(end);
-                if let Err(error) = init.start(*next, [stdout, stderr]) {
+                if let Err(error) = init.start(*next, [stdout, stderr], stdin) {
                     init.report(&CommandEnd::NotStarted(error.code()));
                 }
             }
             Some(ControlCall::Interrupt) => {
                 init.is_interrupted = true;
                 init.signal_group(Signal::INT);
+            }
+            Some(ControlCall::EndProcessesExcept(prefix)) => {
+                let answer = wire::to_frame(&survivors::end_others(&mut init.tree, &prefix));
+                if !answer.is_ok_and(|frame| socket.write_all(&frame).is_ok()) {
+                    return Ok(());
+                }
             }
             Some(call)
                 if control::answer(&mut socket, &call, || has_lost_process(&init.command)) => {}
@@ -70,12 +77,18 @@ pub(super) fn serve(
 }
 
 impl SessionInit {
-    fn start(&mut self, next: SessionCommand, files: [File; 2]) -> Result<(), SetupError> {
+    fn start(
+        &mut self,
+        next: SessionCommand,
+        files: [File; 2],
+        stdin: Option<OwnedFd>,
+    ) -> Result<(), SetupError> {
         let (streams, stdio) =
             Streams::of_files(files, next.stream_bytes).during(SetupStep::Spawn)?;
         self.streams = streams;
         self.streams.mask(&next.secrets);
         self.is_interrupted = false;
+        let stdio = Stdio { stdin, ..stdio };
         self.command.replace(next.arguments, next.environment, next.working_directory, stdio)?;
         self.tree.main = self.command.spawn()?;
         Ok(())
@@ -119,11 +132,12 @@ impl SessionInit {
 }
 
 /// Waits for the descriptors that follow a [`ControlCall::Start`].
-fn receive_files(socket: &UnixStream) -> io::Result<[File; 3]> {
+fn receive_files(socket: &UnixStream, has_stdin: bool) -> io::Result<([File; 3], Option<OwnedFd>)> {
     let mut readable = [PollFd::new(socket, PollFlags::IN)];
     rustix::io::retry_on_intr(|| rustix::event::poll(&mut readable, None))?;
     let (_, received) = descriptors::receive(socket, &mut [0])?;
-    let received: [OwnedFd; 3] =
-        received.unwrap_or_default().try_into().map_err(|_| rustix::io::Errno::MFILE)?;
-    Ok(received.map(File::from))
+    let mut received = received.unwrap_or_default();
+    let stdin = received.pop_if(|_| has_stdin);
+    let files: [OwnedFd; 3] = received.try_into().map_err(|_| rustix::io::Errno::MFILE)?;
+    Ok((files.map(File::from), stdin))
 }

@@ -19,8 +19,8 @@ use crate::{
         times::{Clock, Times},
     },
     run::{
-        Runner,
-        runners::{Call, ClusterProxy, EndedCall, Runners},
+        CommandRunner,
+        runners::{Call, ClusterProxy, EndedCall, Pool, Runners},
     },
     stage::Stager,
 };
@@ -49,14 +49,15 @@ impl LocalExecutor {
             store: disk_store,
             proxy,
             tasks: tasks.clone(),
-            pool: Default::default(),
+            idle_memory: Arc::clone(&self.runner.idle_memory),
+            pool: Arc::new(Pool::new(self.settings.job_hold)),
         };
         self.runners = Some(runners.start());
         self
     }
 }
 
-impl<S: Stager, R: Runner> LocalExecutor<S, R> {
+impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
     pub(super) async fn run_call(
         &self,
         task: Task,
@@ -111,7 +112,7 @@ impl<S: Stager, R: Runner> LocalExecutor<S, R> {
     /// reach its daemons and its port to the cluster.
     async fn network_refusal(&self, loaded: &LoadedAction) -> Option<String> {
         if loaded.task.submission.key.restrictions.no_network {
-            Some("you lack the right network".into())
+            Some("you lack the permission `network`".into())
         } else if loaded.options.network == Some(false) {
             Some("the call has asked for none".into())
         } else if self.sandbox.features().forbids_network {

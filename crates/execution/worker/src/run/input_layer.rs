@@ -10,7 +10,7 @@ use crate::{
     error::{Error, blocking, within},
     load::LoadedAction,
     note::Note,
-    run::{FinishedCommand, Runner},
+    run::{CommandRunner, FinishedCommand},
     settings::Settings,
     stage::{input_layer::ObservedReads, prepared::PreparedAction},
 };
@@ -83,7 +83,7 @@ struct RecordedRun {
 
 /// Runs the command, and answers its reads meanwhile if it has a layer.
 pub(crate) async fn run(
-    runner: &impl Runner,
+    runner: &impl CommandRunner,
     prepared: PreparedAction,
     settings: &Settings,
 ) -> Result<FinishedCommand, Error> {

@@ -38,7 +38,7 @@ use crate::{
     error::{Error, blocking_io},
     folder::cleanup::Cleaner,
     note::Note,
-    run::{FinishedCommand, Runner, SandboxRunner, killed},
+    run::{CommandRunner, FinishedCommand, SandboxRunner, idle_memory::IdleMemory, killed},
     settings::Settings,
     stage::prepared::PreparedAction,
 };
@@ -47,6 +47,7 @@ use crate::{
 /// workers, and all others to a [`SandboxRunner`].
 pub struct PersistentRunner {
     pub(crate) sandbox_runner: SandboxRunner,
+    pub(crate) idle_memory: Arc<IdleMemory>,
     /// `None` if persistent workers are off.
     pool: Option<Arc<ProcessPool>>,
     cleaner: Arc<Cleaner>,
@@ -85,15 +86,15 @@ struct Served {
 }
 
 #[dyn_async]
-impl Runner for PersistentRunner {
+impl CommandRunner for PersistentRunner {
     async fn run(&self, mut prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         let has_tools = prepared.loaded.inputs.totals().has_tools;
+        let memory = self.idle_memory.reserve(prepared.task().submission.demand.memory_bytes);
         let Some(pool) = &self.pool else {
             prepared.persistent_worker =
                 has_tools.then(|| "not used: the worker has no --persistent_workers".to_owned());
             return self.sandbox_runner.run(prepared).await;
         };
-        let memory = pool.reserve(prepared.task().submission.demand.memory_bytes);
         if !has_tools {
             return self.sandbox_runner.run(prepared).await;
         }
@@ -137,11 +138,13 @@ impl PersistentRunner {
         cleaner: Arc<Cleaner>,
         tasks: &TaskGroup,
     ) -> Self {
+        let idle_memory = IdleMemory::new(settings.memory_bytes);
         let start =
-            || ProcessPool::start(settings.persistent_workers, settings.memory_bytes, tasks);
+            || ProcessPool::start(settings.persistent_workers, Arc::clone(&idle_memory), tasks);
         Self {
             sandbox_runner,
             pool: (settings.persistent_workers > 0).then(start),
+            idle_memory,
             cleaner,
             coordinator,
         }

@@ -1,5 +1,5 @@
 //! [`PreparedAction`]: an action with its staged exec root, image and devices, which a
-//! [`Stager`](crate::Stager) hands to a [`Runner`](crate::Runner).
+//! [`Stager`](crate::Stager) hands to a [`CommandRunner`](crate::CommandRunner).
 
 use std::{
     path::{Path, PathBuf},

@@ -8,7 +8,7 @@ use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, ExecRoot, Exit, Mode, Status, Usage};
 use bbb_scheduler::Outcome;
 use bbb_worker::{
-    Error, Executor as _, FinishedCommand, LoadedAction, PreparedAction, Runner, Stager,
+    CommandRunner, Error, Executor as _, FinishedCommand, LoadedAction, PreparedAction, Stager,
     TaskReporter,
 };
 use prost::Message as _;
@@ -41,7 +41,7 @@ impl<S: Stager> Stager for WithTools<S> {
 struct Greeting<R>(R);
 
 #[dyn_async]
-impl<R: Runner> Runner for Greeting<R> {
+impl<R: CommandRunner> CommandRunner for Greeting<R> {
     async fn run(&self, prepared: PreparedAction) -> Result<FinishedCommand, Error> {
         if prepared.loaded.command.arguments.last().is_none_or(|script| script != "greet") {
             return self.0.run(prepared).await;

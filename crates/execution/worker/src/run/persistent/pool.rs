@@ -18,6 +18,7 @@ use super::{
     Declined, PersistentExecution, PersistentStats, action::WorkerKey, decline,
     process::WorkerProcess, protocol::Protocol,
 };
+use crate::run::idle_memory::{IdleMemory, IdlePool, PoolUsage, Worth};
 
 /// A process ends after this long without a request. A tool that does not work is tried again after
 /// the same time.
@@ -25,10 +26,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// A process ends after this many requests, which bounds what it can leak.
 const MAX_REQUESTS: u32 = 200;
-
-/// Most actions reserve no memory, so reservations alone would leave too much to idle processes.
-/// They get at most 1/N of the worker's memory.
-const IDLE_SHARE: u64 = 2;
 
 /// A tool counts as not working after it has failed with both protocols for this many actions in a
 /// row.
@@ -45,7 +42,7 @@ pub(super) type ProcessPermit = OwnedSemaphorePermit;
 pub(super) struct ProcessPool {
     permits: Arc<Semaphore>,
     limit: usize,
-    memory_bytes: u64,
+    memory: Arc<IdleMemory>,
     state: Mutex<PoolState>,
 }
 
@@ -55,8 +52,6 @@ struct PoolState {
     idle: VecDeque<IdleProcess>,
     /// The protocol status of each tool, the most recently updated last.
     tools: VecDeque<(Arc<WorkerKey>, ProtocolStatus)>,
-    /// The memory that running actions have asked for.
-    reserved_bytes: u64,
     is_closed: bool,
     /// Only the counts of actions are kept up to date.
     counts: PersistentStats,
@@ -75,18 +70,13 @@ enum ProtocolStatus {
     Failed { trials: u32, at: Instant, reason: String },
 }
 
-/// The memory of a running action. Dropping it gives the memory back.
-pub(super) struct MemoryReservation<'a> {
-    pool: &'a ProcessPool,
-    bytes: u64,
-}
-
 impl ProcessPool {
-    /// A pool of at most `limit` processes, on a worker with `memory_bytes`. They end when `tasks`
+    /// A pool of at most `limit` processes, which count against `memory`. They end when `tasks`
     /// stops.
-    pub(super) fn start(limit: usize, memory_bytes: u64, tasks: &TaskGroup) -> Arc<Self> {
+    pub(super) fn start(limit: usize, memory: Arc<IdleMemory>, tasks: &TaskGroup) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(limit));
-        let pool = Arc::new(Self { permits, limit, memory_bytes, state: Mutex::default() });
+        let pool = Arc::new(Self { permits, limit, memory, state: Mutex::default() });
+        pool.memory.add(&pool);
         let swept = Arc::clone(&pool);
         let stop = tasks.stop();
         tasks.spawn("idle persistent workers", async move {
@@ -96,14 +86,6 @@ impl ProcessPool {
             *lock(&swept.state) = PoolState { is_closed: true, ..PoolState::default() };
         });
         pool
-    }
-
-    /// Ends as many idle processes as an action needs to have `bytes` of memory.
-    pub(super) fn reserve(&self, bytes: u64) -> MemoryReservation<'_> {
-        let mut state = lock(&self.state);
-        state.reserved_bytes = state.reserved_bytes.saturating_add(bytes);
-        state.trim(self.memory_bytes);
-        MemoryReservation { pool: self, bytes }
     }
 
     /// The protocols to try with a new process, the likeliest first.
@@ -188,11 +170,25 @@ impl ProcessPool {
     /// Keeps a suspended process for later requests, if the limits allow it.
     pub(super) fn put(&self, idle: IdleProcess) {
         let mut state = lock(&self.state);
-        let fits = idle.process.sample.resident_bytes <= self.memory_bytes / IDLE_SHARE;
+        let fits = self.memory.admits(idle.process.sample.resident_bytes);
         if fits && idle.process.answered < MAX_REQUESTS && !state.is_closed {
             state.idle.push_back(idle);
-            state.trim(self.memory_bytes);
+            drop(state);
+            self.memory.trim();
         }
+    }
+}
+
+impl IdlePool for ProcessPool {
+    fn usage(&self) -> PoolUsage {
+        let idle_bytes = self.stats().idle_bytes;
+        let longest_idle = lock(&self.state).idle.front().map(|idle| idle.since);
+        let next_to_end = longest_idle.map(|idle_since| Worth { is_held: false, idle_since });
+        PoolUsage { idle_bytes, unreserved_bytes: 0, next_to_end }
+    }
+
+    fn end_next(&self) {
+        lock(&self.state).idle.pop_front();
     }
 }
 
@@ -208,18 +204,6 @@ impl PoolState {
             .retain_mut(|idle| idle.since.elapsed() < IDLE_TIMEOUT && !idle.process.is_unusable());
     }
 
-    /// Ends the longest idle processes until the others fit beside the running actions.
-    fn trim(&mut self, memory_bytes: u64) {
-        let allowed =
-            (memory_bytes / IDLE_SHARE).min(memory_bytes.saturating_sub(self.reserved_bytes));
-        let mut used: u64 = self.idle.iter().map(|idle| idle.process.sample.resident_bytes).sum();
-        while used > allowed
-            && let Some(idle) = self.idle.pop_front()
-        {
-            used -= idle.process.sample.resident_bytes;
-        }
-    }
-
     fn update_protocol_status(
         &mut self,
         key: &Arc<WorkerKey>,
@@ -231,13 +215,6 @@ impl PoolState {
         if self.tools.len() > MAX_TOOLS {
             self.tools.pop_front();
         }
-    }
-}
-
-impl Drop for MemoryReservation<'_> {
-    fn drop(&mut self) {
-        let mut state = lock(&self.pool.state);
-        state.reserved_bytes = state.reserved_bytes.saturating_sub(self.bytes);
     }
 }
 

@@ -2,7 +2,8 @@
 //! `inputs` changes its files in place to those of the action. Afterwards `outputs` moves the
 //! results to the action's own exec root. Whatever else the tool has created stays.
 //!
-//! A runner of the subcommand `run` has such a folder too.
+//! A runner of the subcommand `run` has such a folder too, as a part of its `checkout`. In there,
+//! `git` completes the repositories, and `leftovers` removes what an earlier job has made.
 //!
 //! The tool is suspended meanwhile, but it could set a timer that sends it `SIGCONT`, so safety
 //! does not rest on the suspension:
@@ -13,7 +14,10 @@
 //!
 //! After an error the folder must not be used again. All functions block.
 
+pub(in crate::run) mod checkout;
+mod git;
 mod inputs;
+pub(in crate::run) mod leftovers;
 mod outputs;
 
 use std::{
@@ -27,14 +31,13 @@ use std::{
 
 use bbb_reapi::{FileNode, OutputPath};
 use bbb_sandbox_api::{ExecRootView, OpenFolders};
-use bbb_store::Subtree;
 use bbb_sync::lock;
 use rustix::{
     fs::{AtFlags, Dir, OFlags},
     io::Errno,
 };
 
-use self::inputs::{Fill, InputSync, PlacedFolder};
+use self::inputs::{InputSync, PlacedFolder};
 pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
 use crate::{
     folder::{cleanup::SharedFolder, parts::FolderPart},
@@ -50,7 +53,7 @@ const MAX_DEPTH: usize = 128;
 const TIME_STEP: Duration = Duration::from_secs(1);
 
 /// The exec root of one process.
-pub(in crate::run) struct PersistentRoot {
+pub(super) struct PersistentRoot {
     /// The process's folder, of which the exec root is a part.
     folder: SharedFolder,
     placed: PlacedFolder,
@@ -61,7 +64,7 @@ pub(in crate::run) struct PersistentRoot {
 
 impl PersistentRoot {
     /// The empty exec root in `folder`.
-    pub(in crate::run) fn new(folder: SharedFolder, cache: Option<&CacheGuard>) -> Self {
+    pub(super) fn new(folder: SharedFolder, cache: Option<&CacheGuard>) -> Self {
         let modified = cache.map(CacheGuard::last_input_time).unwrap_or_default();
         Self { folder, placed: PlacedFolder::default(), modified }
     }
@@ -84,30 +87,6 @@ impl PersistentRoot {
         };
         InputSync::new(&loaded.inputs, &loaded.directories, &fill, open, modified)
             .run(&root, &mut self.placed)
-    }
-
-    /// Makes the inputs those of `tree`. The files that this writes get the current time.
-    pub(in crate::run) fn check_out(
-        &mut self,
-        tree: &Subtree,
-        fill: &Fill<'_>,
-        open: &OpenFolders,
-    ) -> io::Result<()> {
-        let sync = InputSync::new(tree, &[], fill, open, SystemTime::now());
-        sync.run_in_order(&self.open()?, &mut self.placed)
-    }
-
-    /// Copies the outputs of `loaded`, at most `max_bytes`, into the action's `folder`. Their paths
-    /// may lead through symlinks such as `bazel-bin`, but not out of the process's folder.
-    pub(in crate::run) fn copy_linked_outputs(
-        &self,
-        loaded: &LoadedAction,
-        folder: SharedFolder,
-        max_bytes: u64,
-    ) -> io::Result<CopiedOutputs> {
-        let top = File::open(self.folder.path())?;
-        let root = Path::new(FolderPart::Root.name());
-        CopiedOutputs::through_links((&top, root), loaded, folder, max_bytes)
     }
 
     /// Moves the outputs of `loaded`, at most `max_bytes`, into the action's `folder`.

@@ -1,46 +1,38 @@
-//! One call in its runner: updates the files, runs the command while its requests reach the
-//! cluster, copies the outputs, and gives the runner back.
+//! One call in its runner: gets the runner, updates its files, has `command` run the command, copies
+//! the outputs, and gives the runner back.
 //!
 //! A call is a task of its own, so that it can interrupt its command and keep the runner after the
 //! scheduler has revoked its lease, as after Ctrl-C.
 
 use std::{
-    fs,
+    fs::File,
+    io::Write as _,
+    path::PathBuf,
     sync::{Arc, atomic::Ordering},
-    time::{Duration, SystemTime},
 };
 
 use bbb_disk::ExternalPin;
 use bbb_platform::run::{CallOptions, HOME};
-use bbb_reapi::Invalid;
-use bbb_sandbox_api::{Exit, Request, Status, Usage};
 use bbb_scheduler::{CallGrant, Progress, RunnerState};
 use bbb_store::Subtree;
 use bbb_sync::{lock, with_causes};
-use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::{
-    sync::oneshot,
-    time::{self, Instant},
-};
+use tokio::{sync::oneshot, time};
 
-use super::{BusyEntry, OnBuild, RunnerKey, Runners, runner::Runner};
+use super::{
+    Runners,
+    command::{CommandEnd, NoEnd},
+    pool::{BusyEntry, Found, RunnerKey, Wanted},
+    runner::Runner,
+};
 use crate::{
     coordinator::LiveLogs,
     error::{Error, blocking, within},
     executor::TaskReporter,
-    folder::{parts::FolderPart, scratch::MonitoredAction},
+    folder::scratch::MonitoredAction,
     note::Note,
-    run::{FinishedCommand, SANDBOX_GRACE, killed},
+    run::{FinishedCommand, SANDBOX_GRACE, persistent::root::checkout::EarlierChanges},
     stage::prepared::PreparedAction,
 };
-
-/// How long a command may take to end after SIGINT. Then its whole runner is killed.
-const INTERRUPT_GRACE: Duration = Duration::from_secs(10);
-
-/// How many connections a command may have to the cluster. Further ones wait.
-const MAX_CONNECTIONS: usize = 256;
-
-const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// How much of a repository's name lists show.
 const MAX_NAME_BYTES: usize = 256;
@@ -66,21 +58,14 @@ pub(crate) struct EndedCall {
 }
 
 /// Closed once nobody waits for the call.
-type ResultSender = oneshot::Sender<Result<EndedCall, Error>>;
+pub(super) type ResultSender = oneshot::Sender<Result<EndedCall, Error>>;
 
 /// A runner during a call.
-struct BusyRunner {
-    entry: BusyEntry,
-    runner: Runner,
-    monitored: MonitoredAction,
+pub(super) struct BusyRunner {
+    pub(super) runner: Runner,
+    pub(super) monitored: MonitoredAction,
+    is_warm: bool,
     _pin: ExternalPin,
-}
-
-/// How a command has ended.
-struct CommandEnd {
-    exit: Exit,
-    /// Set if the runner must not be used again: why, for the caller.
-    loss: Option<String>,
 }
 
 impl Call {
@@ -95,12 +80,12 @@ impl Call {
     }
 
     async fn serve(mut self, sender: &mut ResultSender) -> Result<EndedCall, Error> {
-        let deadline = self.runners.settings.fetch_deadline;
-        let mut busy = within("updating a runner", deadline, self.updated_runner()).await?;
+        let (mut entry, found) = self.runners.pool.take(self.wanted());
+        let mut busy = self.updated_runner(&entry, found).await?;
         tokio::select! {
             biased;
             () = sender.closed() => {
-                busy.release().await;
+                self.release(entry, busy).await;
                 return Err(Error::Unable("the call was cancelled".into()));
             }
             () = self.report.wait_for_slot() => {}
@@ -108,30 +93,35 @@ impl Call {
         let files = [self.prepared.stdout(), self.prepared.stderr()];
         let live_logs = self.runners.coordinator.begin_logs(self.prepared.task(), files);
         self.report.progress(Progress::Running);
+        let mut ended = self.run_command((&mut entry, &mut busy), sender).await;
+        if matches!(ended, Err(NoEnd::NotStarted(_))) && busy.is_warm {
+            drop(busy);
+            self.say("the runner cannot start another process, and is replaced")?;
+            busy = self.updated_runner(&entry, Found::Nothing).await?;
+            ended = self.run_command((&mut entry, &mut busy), sender).await;
+        }
         // From here on, no error may lead to another attempt.
-        let CommandEnd { exit, loss } =
-            self.run_command(&mut busy, sender).await.map_err(|error| match error {
-                Error::Denied(_) | Error::Invalid(_) => error,
-                error => Error::Refused(format!("the runner was lost: {}", with_causes(&error))),
-            })?;
+        let CommandEnd { exit, own_failure, loss } = ended.map_err(|it| match it {
+            NoEnd::Failed(error @ (Error::Denied(_) | Error::Invalid(_))) => error,
+            NoEnd::Failed(error) | NoEnd::NotStarted(error) => {
+                Error::Refused(format!("the runner was lost: {}", with_causes(&error)))
+            }
+        })?;
         let mut causes = Vec::from_iter(loss);
         if causes.is_empty() {
             if !sender.is_closed() {
                 causes.extend(self.copy_outputs(&busy).await.err().map(|it| with_causes(&it)));
             }
-            busy.release().await;
+            self.release(entry, busy).await;
         }
         self.prepared.notes.extend(causes.into_iter().map(Note::Cause));
-        Ok(EndedCall {
-            finished: FinishedCommand::new(self.prepared, HOME.into(), exit),
-            live_logs,
-        })
+        let finished = FinishedCommand::new(self.prepared, HOME.into(), exit);
+        Ok(EndedCall { finished: FinishedCommand { own_failure, ..finished }, live_logs })
     }
 
-    /// A runner that has the call's files: a warm one if that works, or else a new one.
-    async fn updated_runner(&self) -> Result<BusyRunner, Error> {
-        let Self { runners, prepared, tree, grant, options, .. } = self;
-        let image = prepared.image.as_ref();
+    fn wanted(&self) -> Wanted<'_> {
+        let Self { prepared, grant, options, .. } = self;
+        let (image, submission) = (prepared.image.as_ref(), &prepared.task().submission);
         let key = RunnerKey {
             owner: grant.owner.clone(),
             image: image.map(|image| image.manifest),
@@ -140,120 +130,98 @@ impl Call {
         };
         let repository = &options.repository;
         let state = RunnerState {
-            key: grant.runner_key,
-            identity: prepared.task().submission.description.identity.clone(),
+            identity: submission.description.identity.clone(),
             repository: repository[..repository.floor_char_boundary(MAX_NAME_BYTES)].to_owned(),
             image: image.map(|image| image.digest_reference.clone()).unwrap_or_default(),
             ..RunnerState::default()
         };
-        let (entry, warm) = runners.take(key, state, grant.token.clone(), options.is_fresh);
-        let monitor = |runner: &Runner| {
-            let counted_bytes = runner.space.counted_bytes.load(Ordering::Relaxed);
-            runners.disk_monitor.begin_beyond(&runner.space.folder, counted_bytes)
-        };
-        if let Some(mut runner) = warm
-            && let Some(_pin) = runner.pin_if_intact().await
-        {
-            let monitored = monitor(&runner);
-            match runner.update(runners, prepared, tree).await {
-                Ok(()) => return Ok(BusyRunner { entry, runner, monitored, _pin }),
-                // An earlier command may have caused it, for example by a folder's permissions.
-                Err(error) => tracing::debug!(error = with_causes(&error), "Replacing a runner"),
-            }
-        }
-        let (mut runner, _pin) = Runner::start(runners, prepared).await?;
-        let monitored = monitor(&runner);
-        runner.update(runners, prepared, tree).await?;
-        let offline =
-            self.network_refusal.as_ref().map(|why| format!(", without the network: {why}"));
-        let line = format!(
-            "buildbuildbuild: cold start in a new runner on {}{}\n",
-            runners.settings.worker,
-            offline.unwrap_or_default()
-        );
-        fs::write(prepared.stderr(), line).map_err(|error| Error::fault("write a log", error))?;
-        Ok(BusyRunner { entry, runner, monitored, _pin })
+        let secrets = submission.secrets.expose().iter().cloned().collect();
+        Wanted { key, id: &submission.invocation, grant, options, secrets, state }
     }
 
-    fn request(&self) -> Request {
-        let prepared = &self.prepared;
-        let environment = prepared.environment().map(|(name, value)| (name.into(), value.into()));
-        Request {
-            environment: environment.collect(),
-            secrets: prepared.secret_values(),
-            mount_point: HOME.into(),
-            working_directory: prepared.loaded.command.working_directory.as_str().into(),
-            limits: self.runners.settings.limits,
-            ..Request::new(
-                prepared.arguments().map(Into::into).collect(),
-                prepared.root.clone(),
-                prepared.folder.part(FolderPart::Temporary),
-                prepared.stdout(),
-                prepared.stderr(),
-            )
-        }
-    }
-
-    async fn run_command(
+    /// A runner that has the call's files: the one that was found if that works, or else a new one.
+    /// Tells the caller which.
+    async fn updated_runner(
         &self,
-        BusyRunner { entry, runner, monitored, .. }: &mut BusyRunner,
-        sender: &mut ResultSender,
-    ) -> Result<CommandEnd, Error> {
-        let lost = |error| match error {
-            bbb_sandbox_api::Error::Invalid(why) => Invalid::new("command", why).into(),
-            error => Error::fault("run the command", error),
+        entry: &BusyEntry,
+        found: Found<Runner>,
+    ) -> Result<BusyRunner, Error> {
+        let deadline = self.runners.settings.fetch_deadline;
+        let was_own = matches!(found, Found::Own { .. });
+        let lacks_previous = matches!(found, Found::Own { has_previous_call: false, .. });
+        let warm = within("updating a runner", deadline, self.warm_runner(found)).await;
+        // An earlier command may have caused it, for example by a folder's permissions.
+        let warm =
+            warm.inspect_err(|it| tracing::debug!(error = with_causes(it), "Replacing a runner"));
+        let busy = match warm {
+            Ok(Some(busy)) => busy,
+            _ => within("updating a runner", deadline, self.new_runner()).await?,
         };
-        let (runners, id) = (Arc::clone(&self.runners), entry.id);
-        let on_build: OnBuild =
-            Arc::new(move |build| runners.update(id, |it| it.state.invocation = build));
-        // The command's access to the cluster ends when these are dropped.
-        let mut connections = FuturesUnordered::new();
-        let mut monitored_logs = self.runners.disk_monitor.begin(&self.prepared.folder, None);
-        let mut measurements = time::interval_at(Instant::now() + MEASURE_EVERY, MEASURE_EVERY);
-        let started = SystemTime::now();
-        let mut deadline = Instant::now() + self.prepared.timeout();
-        let (mut is_interrupted, mut timed_out) = (false, false);
-        runner.session.start(&self.request()).await.map_err(lost)?;
-        let ended: Result<Status, String> = loop {
-            tokio::select! {
-                status = runner.session.wait() => break Ok(status.map_err(lost)?),
-                Ok((connection, _)) = runner.listener.accept(), if connections.len() < MAX_CONNECTIONS => {
-                    let on_build = Arc::clone(&on_build);
-                    connections.push(self.runners.proxy.serve(connection, &self.grant.token, on_build));
-                    continue;
-                }
-                Some(()) = connections.next() => continue,
-                _ = measurements.tick() => {
-                    let measuring = async { runner.session.control().measure().await.map_err(lost) };
-                    let sample = within("measuring a runner", SANDBOX_GRACE, measuring).await?;
-                    self.runners.update(id, |it| it.state.memory_bytes = sample.resident_bytes);
-                    continue;
-                }
-                excess = monitored.exceeded() => break Err(format!("{excess}; {}", excess.remedy())),
-                excess = monitored_logs.exceeded() => break Err(excess.to_string()),
-                _ = &mut entry.revoked => {
-                    let why = "the caller's token was revoked or has expired, which has ended its runner";
-                    return Err(Error::Denied(why.into()));
-                }
-                () = sender.closed(), if !is_interrupted => {}
-                () = time::sleep_until(deadline) => timed_out |= !is_interrupted,
+        let has_steps = (was_own || self.options.previous_call.is_some()) && !self.options.is_fresh;
+        if was_own && busy.is_warm {
+            if lacks_previous {
+                self.say("this job's previous call had another runner, so its files are not here")?;
             }
-            if std::mem::replace(&mut is_interrupted, true) {
-                break Err(format!("the command went on for {INTERRUPT_GRACE:?} after SIGINT"));
-            }
-            runner.session.interrupt().await.map_err(lost)?;
-            deadline = Instant::now() + INTERRUPT_GRACE;
+        } else if entry.is_beside_another {
+            self.say("another call has this job's runner, so the files of its earlier steps are not here")?;
+        } else if has_steps {
+            self.say("this job has lost its runner, so the files of its earlier steps are gone")?;
+        }
+        Ok(busy)
+    }
+
+    async fn warm_runner(&self, found: Found<Runner>) -> Result<Option<BusyRunner>, Error> {
+        let (mut runner, is_own) = match found {
+            Found::Own { runner, .. } => (runner, true),
+            Found::OfAnotherJob(runner) => (runner, false),
+            Found::Nothing => return Ok(None),
         };
-        let usage = Usage { wall: started.elapsed().unwrap_or_default(), ..Usage::default() };
-        let mut exit = Exit { timed_out, usage, ..killed(started) };
-        let loss = match ended {
-            Ok(status) => {
-                exit.status = status;
-                damage(runner, monitored, exit.has_passed()).await
-            }
-            Err(why) => Some(why),
+        let Some(pin) = runner.pin_if_intact().await else { return Ok(None) };
+        let earlier = if !is_own {
+            let kept;
+            (runner, kept) = runner.end_job(self).await?;
+            EarlierChanges::Go(kept)
+        } else if self.options.keeps_edits {
+            EarlierChanges::Stay
+        } else {
+            EarlierChanges::StayBesideSentFiles
         };
-        Ok(CommandEnd { exit, loss: loss.map(|why| format!("the runner has ended: {why}")) })
+        let mut busy = self.watch(runner, pin, /* is_warm */ true);
+        let restored = busy.runner.update(self, earlier).await?;
+        self.name_restored(&restored)?;
+        Ok(Some(busy))
+    }
+
+    async fn new_runner(&self) -> Result<BusyRunner, Error> {
+        let (runner, pin) = Runner::start(self).await?;
+        let mut busy = self.watch(runner, pin, /* is_warm */ false);
+        busy.runner.update(self, EarlierChanges::StayBesideSentFiles).await?;
+        let mut line = format!("cold start in a new runner on {}", self.runners.settings.worker);
+        line.extend(self.network_refusal.iter().map(|why| format!(", without the network: {why}")));
+        self.say(&line).map(|()| busy)
+    }
+
+    fn watch(&self, runner: Runner, _pin: ExternalPin, is_warm: bool) -> BusyRunner {
+        let counted_bytes = runner.space.counted_bytes.load(Ordering::Relaxed);
+        let monitored = self.runners.disk_monitor.begin_beyond(&runner.space.folder, counted_bytes);
+        BusyRunner { runner, monitored, is_warm, _pin }
+    }
+
+    /// Git changes its own files at any time, so those are not named.
+    fn name_restored(&self, restored: &[PathBuf]) -> Result<(), Error> {
+        let mut files = restored.iter().filter(|path| path.iter().all(|name| name != ".git"));
+        let Some(first) = files.next() else { return Ok(()) };
+        let mut line = format!("undid an earlier command's change of ~/{}", first.display());
+        line.extend(Some(files.count()).filter(|it| *it > 0).map(|it| format!(" and {it} more")));
+        self.say(&line)
+    }
+
+    /// Adds a line to the command's stderr, before the command starts.
+    fn say(&self, line: &str) -> Result<(), Error> {
+        let line = format!("buildbuildbuild: {}\n", line.replace(char::is_control, " "));
+        let stderr = File::options().append(true).open(self.prepared.stderr());
+        let written = stderr.and_then(|mut file| file.write_all(line.as_bytes()));
+        written.map_err(|error| Error::fault("write a log", error))
     }
 
     /// Copies the named outputs to the exec root, where they are collected like any action's.
@@ -265,42 +233,26 @@ impl Call {
         }
         let (loaded, folder, exec_root) =
             (Arc::clone(loaded), Arc::clone(folder), exec_root.clone());
-        let (root, max_bytes) = (Arc::clone(&busy.runner.root), busy.monitored.allowed_bytes());
+        let (root, max_bytes) = (Arc::clone(&busy.runner.files), busy.monitored.allowed_bytes());
         let copy = move || {
-            let copied = lock(&root).copy_linked_outputs(&loaded, folder, max_bytes);
+            let copied = lock(&root).copy_outputs(&loaded, folder, max_bytes);
             copied.and_then(|it| it.accept(&exec_root)).map_err(|error| Error::fault(WHAT, error))
         };
         blocking(WHAT, copy).await
     }
-}
 
-/// Why the files or daemons of a runner cannot be trusted after its command, if they cannot.
-async fn damage(
-    runner: &mut Runner,
-    monitored: &MonitoredAction,
-    has_passed: bool,
-) -> Option<String> {
-    match monitored.excess_if_disk_was_full(has_passed).await {
-        Ok(None) => {}
-        Ok(Some(excess)) => return Some(excess.to_string()),
-        Err(error) => return Some(with_causes(&error)),
-    }
-    let sample = runner.session.control().measure().await;
-    (!sample.is_ok_and(|sample| !sample.has_lost_process))
-        .then(|| "it may have lost a process for lack of memory, or its network".into())
-}
-
-impl BusyRunner {
     /// Suspends the runner and gives it back to the pool.
-    async fn release(self) {
-        let Self { entry, mut runner, _pin, .. } = self;
-        let control = runner.session.control();
+    async fn release(&self, entry: BusyEntry, BusyRunner { mut runner, _pin, .. }: BusyRunner) {
+        let control = runner.sandbox.session.control();
         let suspending =
             async { Some((control.suspend().await.ok()?, control.measure().await.ok()?)) };
-        if let Ok(Some((open, sample))) = time::timeout(SANDBOX_GRACE, suspending).await {
+        if let Ok(Some((open, sample))) = time::timeout(SANDBOX_GRACE, suspending).await
+            && self.runners.idle_memory.admits(sample.resident_bytes)
+        {
             runner.open = Arc::new(open);
             runner.space.has_changed.store(true, Ordering::Relaxed);
             entry.put_back(runner, sample.resident_bytes);
+            self.runners.idle_memory.trim();
         }
     }
 }

@@ -2,12 +2,10 @@
 //! in the store.
 
 use std::{
-    any::Any,
     collections::HashSet,
-    fs::File,
-    io::{self, Write as _},
+    io::{self, Write},
     os::unix::fs::symlink,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -17,28 +15,28 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
-use bbb_platform::run::{CLUSTER_PORT, HOME};
-use bbb_reapi::FileNode;
-use bbb_sandbox_api::{ExecRoot, LoopbackPort, OpenFolders, Request, Session, remove_tree};
+use bbb_platform::run::HOME;
+use bbb_sandbox_api::{OpenFolders, remove_tree};
 use bbb_store::{Cas, ReadOptions, Subtree};
 use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::{
-    net::TcpListener,
-    runtime::Handle,
-    sync::{mpsc, oneshot},
-    time,
-};
+use tokio::{runtime::Handle, time};
 
-use super::Runners;
+use super::{call::Call, pool::Pool, sandbox::RunnerSandbox};
 use crate::{
     error::{Error, blocking, blocking_io},
     folder::{cleanup::SharedFolder, parts::FolderPart, scratch::measure},
     run::{
         SANDBOX_GRACE,
-        persistent::{make_folder, root::PersistentRoot},
+        persistent::{
+            make_folder,
+            root::{
+                checkout::{EarlierChanges, RunnerFiles},
+                leftovers::KeptPaths,
+            },
+        },
     },
-    stage::{damage_check::DiskDamageCheck, prepared::PreparedAction},
+    stage::damage_check::DiskDamageCheck,
 };
 
 /// An idle runner may take 1/N of the store.
@@ -48,21 +46,18 @@ const CONCURRENT_FETCHES: usize = 64;
 
 /// A sandbox between calls or during one. Dropping it kills its processes and removes its folder in
 /// the background.
-pub(super) struct Runner {
-    pub(super) session: Box<dyn Session>,
-    /// Listens on [`CLUSTER_PORT`] inside the sandbox.
-    pub(super) listener: TcpListener,
+pub(crate) struct Runner {
+    pub(super) sandbox: RunnerSandbox,
     /// Shared with blocking work.
-    pub(super) root: Arc<Mutex<PersistentRoot>>,
+    pub(super) files: Arc<Mutex<RunnerFiles>>,
     pub(super) space: Arc<RunnerSpace>,
     /// The folders that its processes had open when they were suspended.
     pub(super) open: Arc<OpenFolders>,
-    /// The directories of the tree in `root`.
+    /// The directories of the tree in `files`.
     directories: HashSet<Digest>,
     /// When the last update began.
     updated: SystemTime,
     damage_check: DiskDamageCheck,
-    all_exited: oneshot::Receiver<()>,
 }
 
 /// A runner's folder and its entry in the store. While a call runs, the disk monitor counts what
@@ -75,61 +70,22 @@ pub(super) struct RunnerSpace {
     pub(super) has_changed: AtomicBool,
 }
 
-/// Held by the sandbox until all its processes have exited.
-struct Guard {
-    _folder: SharedFolder,
-    _image: Option<Arc<dyn Any + Send + Sync>>,
-    _alive: oneshot::Sender<()>,
-}
-
 impl Runner {
-    /// Starts an empty runner with the image, the user and the network of `prepared`. The pin
-    /// protects it from eviction.
-    pub(super) async fn start(
-        runners: &Arc<Runners>,
-        prepared: &PreparedAction,
-    ) -> Result<(Self, ExternalPin), Error> {
+    /// Starts an empty runner for `call`. The pin protects it from eviction.
+    pub(super) async fn start(call: &Call) -> Result<(Self, ExternalPin), Error> {
         const WHAT: &str = "start a runner";
+        let Call { runners, prepared, .. } = call;
         let folder = make_folder(&runners.cleaner, prepared.image.is_some()).await?;
         // With this link, the folder resolves the absolute paths that the command sees.
         symlink(FolderPart::Root.name(), folder.path().join(HOME.trim_start_matches('/')))
             .map_err(|error| Error::fault(WHAT, error))?;
-        let on_evict = evict(Arc::downgrade(runners), folder.path());
+        let on_evict = evict(Arc::downgrade(&runners.pool), folder.path());
         let entry =
             runners.store.add(0, on_evict).await.map_err(|error| Error::fault(WHAT, error))?;
         let pin = entry.pin().ok_or_else(|| Error::fault(WHAT, "the store is full"))?;
-        let (alive, all_exited) = oneshot::channel();
-        let (sender, mut listeners) = mpsc::channel(1);
-        let log = folder.part(FolderPart::Stderr);
-        let request = Request {
-            image: prepared.image_root(&folder),
-            user: prepared.user,
-            mount_point: HOME.into(),
-            network: prepared.network,
-            loopback_port: Some(LoopbackPort { number: CLUSTER_PORT, listener: sender }),
-            limits: runners.settings.limits,
-            guard: Some(Arc::new(Guard {
-                _folder: Arc::clone(&folder),
-                _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),
-                _alive: alive,
-            })),
-            ..Request::new(
-                vec!["runner".into()],
-                ExecRoot::Plain(folder.part(FolderPart::Root)),
-                folder.part(FolderPart::Temporary),
-                log.clone(),
-                log,
-            )
-        };
-        let session = runners.sandbox.open_session(request).await;
-        let session = session.map_err(|error| Error::fault(WHAT, error))?;
-        let listener = listeners.try_recv().map_err(|error| Error::fault(WHAT, error))?;
-        let listener =
-            listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
         let runner = Self {
-            session,
-            listener: listener.map_err(|error| Error::fault(WHAT, error))?,
-            root: Arc::new(Mutex::new(PersistentRoot::new(Arc::clone(&folder), None))),
+            sandbox: RunnerSandbox::start(call, &folder).await?,
+            files: Arc::new(Mutex::new(RunnerFiles::new(Arc::clone(&folder), prepared.user))),
             space: Arc::new(RunnerSpace {
                 folder,
                 entry,
@@ -140,7 +96,6 @@ impl Runner {
             directories: HashSet::new(),
             updated: SystemTime::UNIX_EPOCH,
             damage_check: prepared.damage_check.clone(),
-            all_exited,
         };
         Ok((runner, pin))
     }
@@ -148,19 +103,30 @@ impl Runner {
     /// Protects an idle runner from eviction. `None` if it has lost files or processes meanwhile.
     pub(super) async fn pin_if_intact(&mut self) -> Option<ExternalPin> {
         self.damage_check.check().ok()?;
-        let sample = self.session.control().measure().await.ok()?;
+        let sample = self.sandbox.session.control().measure().await.ok()?;
         self.space.entry.pin().filter(|_| !sample.has_lost_process)
     }
 
-    /// Makes the sent files those of `tree`, and lets the processes continue.
+    /// Ends what an earlier job has left running. Also returns the paths that the job of `call` takes
+    /// over.
+    pub(super) async fn end_job(mut self, call: &Call) -> Result<(Self, KeptPaths), Error> {
+        let kept;
+        (self.sandbox, kept) = self.sandbox.end_job(call, &self.space.folder).await?;
+        let open = self.sandbox.session.control().suspend().await;
+        self.open = Arc::new(open.map_err(|error| Error::fault("suspend a runner", error))?);
+        Ok((self, kept))
+    }
+
+    /// Makes the sent files those of `call`, and lets the processes continue. Returns the paths of
+    /// the files whose edits this has undone.
     pub(super) async fn update(
         &mut self,
-        runners: &Runners,
-        prepared: &PreparedAction,
-        tree: &Arc<Subtree>,
-    ) -> Result<(), Error> {
+        Call { runners, prepared, tree, .. }: &Call,
+        changes: EarlierChanges,
+    ) -> Result<Vec<PathBuf>, Error> {
         const WHAT: &str = "update the runner's files";
-        let is_edited = !self.directories.contains(&tree.digest());
+        // The files at the top are no sources, and may differ in each call.
+        let is_edited = tree.children().any(|(_, it)| !self.directories.contains(&it.digest()));
         let earlier = std::mem::take(&mut self.directories);
         let mut changed = Vec::new();
         list_changes(tree, &earlier, &mut self.directories, &mut changed);
@@ -174,22 +140,25 @@ impl Runner {
             time::sleep(rest_of_second(self.updated)).await;
             self.updated = SystemTime::now();
         }
-        let (root, open, tree) = (Arc::clone(&self.root), Arc::clone(&self.open), Arc::clone(tree));
+        let (files, open, tree) =
+            (Arc::clone(&self.files), Arc::clone(&self.open), Arc::clone(tree));
         let (cas, runtime) = (Arc::clone(&prepared.loaded.stores.cas), Handle::current());
         let update = move || {
-            let fill = |_: &Path, node: &FileNode, file: &mut File| {
-                runtime.block_on(copy_blob(&*cas, node.digest, file))
-            };
-            lock(&root).check_out(&tree, &fill, &open).map_err(|error| match error.downcast() {
-                Ok(error) => Error::storage(WHAT, error),
-                Err(error) => Error::fault(WHAT, error),
+            let read =
+                |digest, sink: &mut dyn Write| runtime.block_on(copy_blob(&*cas, digest, sink));
+            lock(&files).check_out(&tree, changes, &read, &open).map_err(|error| {
+                match error.downcast() {
+                    Ok(error) => Error::storage(WHAT, error),
+                    Err(error) => Error::fault(WHAT, error),
+                }
             })
         };
-        blocking(WHAT, update).await?;
+        let restored = blocking(WHAT, update).await?;
         if is_edited {
             self.updated = SystemTime::now();
         }
-        self.session.control().resume().await.map_err(|error| Error::fault(WHAT, error))
+        let resumed = self.sandbox.session.control().resume().await;
+        resumed.map(|()| restored).map_err(|error| Error::fault(WHAT, error))
     }
 }
 
@@ -213,16 +182,15 @@ impl RunnerSpace {
 }
 
 /// What the store calls to evict the idle runner in `folder`. It must free the space itself.
-fn evict(runners: Weak<Runners>, folder: &Path) -> Box<dyn FnOnce() + Send> {
+fn evict(pool: Weak<Pool>, folder: &Path) -> Box<dyn FnOnce() + Send> {
     let (path, runtime) = (folder.to_owned(), Handle::current());
     Box::new(move || {
         let is_meant = |runner: &Runner| runner.space.folder.path() == path;
-        let Some(runner) = runners.upgrade().and_then(|it| it.remove_idle(is_meant)) else {
+        let Some(runner) = pool.upgrade().and_then(|it| it.remove_idle(is_meant)) else {
             return;
         };
-        let Runner { session, space, all_exited, .. } = runner;
-        drop(session);
-        let _ = runtime.block_on(async { time::timeout(SANDBOX_GRACE, all_exited).await });
+        let Runner { sandbox, space, .. } = runner;
+        let _ = runtime.block_on(async { time::timeout(SANDBOX_GRACE, sandbox.end()).await });
         for part in [FolderPart::Root, FolderPart::Temporary, FolderPart::ImageUpper] {
             // The cleaner tries again when it gets the folder, and reports a failure.
             let _ = remove_tree(&space.folder.part(part));
@@ -261,7 +229,7 @@ fn rest_of_second(time: SystemTime) -> Duration {
     }
 }
 
-async fn copy_blob(cas: &dyn Cas, digest: Digest, file: &mut File) -> io::Result<()> {
+async fn copy_blob(cas: &dyn Cas, digest: Digest, file: &mut dyn Write) -> io::Result<()> {
     if digest.is_empty() {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use std::{
     ffi::{CStr, CString},
     fs::File,
     io,
-    path::Path,
+    path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
@@ -23,7 +23,7 @@ use rustix::fs::{AtFlags, FileType, OFlags, RawMode, Stat};
 use super::{deeper, open_at, open_folder, remove, remove_if_unused};
 
 /// Writes the content of the input at a path into an empty file.
-pub(in crate::run) type Fill<'a> = dyn Fn(&Path, &FileNode, &mut File) -> io::Result<()> + 'a;
+pub(super) type Fill<'a> = dyn Fn(&Path, &FileNode, &mut File) -> io::Result<()> + 'a;
 
 /// How many files and symlinks an update has changed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,30 +38,39 @@ pub(in crate::run::persistent) struct Changes {
 #[derive(Default)]
 pub(super) struct PlacedFolder {
     /// `None` for a symlink.
-    files: HashMap<CString, Option<PlacedFile>>,
-    folders: HashMap<CString, PlacedFolder>,
+    pub(super) files: HashMap<CString, Option<PlacedFile>>,
+    pub(super) folders: HashMap<CString, PlacedFolder>,
+    /// That of its inputs. `None` if the last update had none for it.
+    pub(super) digest: Option<Digest>,
     /// False if the tool has created the folder, which then stays when no action needs it.
     is_created_by_node: bool,
 }
 
-struct PlacedFile {
+pub(super) struct PlacedFile {
     digest: Digest,
     mode: u32,
     modified: SystemTime,
     /// The time that the input declares.
     declared: Option<SystemTime>,
     /// The metadata after the node wrote the file.
-    stamp: FileStamp,
+    pub(super) stamp: FileStamp,
 }
 
 /// The metadata that shows whether a file was touched. No tool can set the `ctime`.
 #[derive(PartialEq, Eq)]
-struct FileStamp {
-    inode: u64,
+pub(super) struct FileStamp {
+    pub(super) inode: u64,
     mode: RawMode,
-    size_bytes: i64,
-    mtime: (i64, u64),
-    ctime: (i64, u64),
+    pub(super) size_bytes: i64,
+    pub(super) mtime: (i64, u64),
+    pub(super) ctime: (i64, u64),
+}
+
+/// What [`InputSync::run_in_order`] has done.
+pub(super) struct Synced {
+    pub(super) has_changes: bool,
+    /// The inputs that were the same as before, and that the tool had written or removed.
+    pub(super) restored: Vec<PathBuf>,
 }
 
 /// One pass over the exec root.
@@ -74,7 +83,10 @@ pub(super) struct InputSync<'a> {
     /// The time of the files that are written.
     modified: SystemTime,
     allows_declared_times: bool,
+    /// Whether an input that is the same as before stays as the tool has left it.
+    pub(super) keeps_edits: bool,
     changes: Changes,
+    restored: Vec<PathBuf>,
 }
 
 impl<'a> InputSync<'a> {
@@ -90,8 +102,17 @@ impl<'a> InputSync<'a> {
             let (parent, name) = path.as_str().rsplit_once('/').unwrap_or(("", path.as_str()));
             needed.entry(Path::new(parent)).or_default().push(name);
         }
-        let changes = Changes::default();
-        Self { inputs, needed, fill, open, modified, allows_declared_times: false, changes }
+        Self {
+            inputs,
+            needed,
+            fill,
+            open,
+            modified,
+            allows_declared_times: false,
+            keeps_edits: false,
+            changes: Changes::default(),
+            restored: Vec::new(),
+        }
     }
 
     pub(super) fn run(mut self, root: &File, placed: &mut PlacedFolder) -> io::Result<Changes> {
@@ -101,20 +122,26 @@ impl<'a> InputSync<'a> {
 
     /// Like [`Self::run`], but files may declare times, whose order they keep. So if one of them is
     /// written, those that declare a later time get a new time too.
-    pub(super) fn run_in_order(mut self, root: &File, placed: &mut PlacedFolder) -> io::Result<()> {
+    pub(super) fn run_in_order(
+        mut self,
+        root: &File,
+        placed: &mut PlacedFolder,
+    ) -> io::Result<Synced> {
         let now = self.modified;
         self.allows_declared_times = true;
-        self.run(root, placed)?;
+        self.folder(root, Path::new(""), Some(self.inputs), placed, 0)?;
+        let has_changes = self.changes.edited + self.changes.added_or_removed > 0;
+        let synced = Synced { has_changes, restored: self.restored };
         let mut times = Vec::new();
         placed.list_declared_times(now, &mut times);
         times.sort_unstable();
         let written = times.iter().find(|(_, is_written)| *is_written).map(|(time, _)| *time);
-        let Some(earliest) = written else { return Ok(()) };
+        let Some(earliest) = written else { return Ok(synced) };
         let new_time = |declared: SystemTime| {
             let rank = times.partition_point(|(time, _)| *time < declared) as u64;
             (declared >= earliest).then(|| now + Duration::from_nanos(rank + 1))
         };
-        placed.set_times(root, &new_time)
+        placed.set_times(root, &new_time).map(|()| synced)
     }
 
     /// Updates the folder `at`, which has `path`. If `inputs` is `None`, all earlier inputs are
@@ -128,6 +155,7 @@ impl<'a> InputSync<'a> {
         depth: usize,
     ) -> io::Result<()> {
         reset_mode(at)?;
+        placed.digest = inputs.map(Subtree::digest);
         self.files(at, path, inputs, placed)?;
         let needed = self.needed.remove(path).unwrap_or_default();
         let mut wanted: BTreeMap<_, _> = needed.into_iter().map(|name| (name, None)).collect();
@@ -138,6 +166,10 @@ impl<'a> InputSync<'a> {
             let path = path.join(name);
             let name = CString::new(name)?;
             let mut inner = earlier.remove(&name).unwrap_or_default();
+            if self.keeps_edits && inputs.is_some_and(|it| inner.digest == Some(it.digest())) {
+                placed.folders.insert(name, inner);
+                continue;
+            }
             let existing = open_folder(at, &name)?;
             let is_new = existing.is_none();
             let folder = existing.map_or_else(|| create_folder(at, &name), Ok)?;
@@ -213,18 +245,18 @@ impl<'a> InputSync<'a> {
         let mode = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
         let mut modified = self.modified;
         let mut in_place = None;
-        if let Some(earlier) = earlier
-            && let Ok(stat) = rustix::fs::statat(at, name, AtFlags::SYMLINK_NOFOLLOW)
-        {
-            let found = FileStamp::of(&stat);
+        if let Some(earlier) = earlier {
+            let found = FileStamp::at(at, name);
             if earlier.digest == digest && earlier.mode == mode {
-                if found == earlier.stamp {
+                if self.keeps_edits || found.as_ref() == Some(&earlier.stamp) {
                     return Ok(PlacedFile { declared, ..earlier });
                 }
                 // A hard link changes only the `ctime`, but so does a write whose mtime was set
                 // back. The file is therefore rewritten, but keeps its mtime.
-                if found.mtime == earlier.stamp.mtime {
+                if found.is_some_and(|found| found.mtime == earlier.stamp.mtime) {
                     modified = earlier.modified;
+                } else {
+                    self.restored.push(folder_path.join(node.name.as_str()));
                 }
             }
             in_place = open_in_place(at, name, earlier.stamp.inode);
@@ -272,6 +304,7 @@ impl PlacedFolder {
         for (name, placed) in &mut self.files {
             if let Some(placed) = placed
                 && let Some(modified) = placed.declared.and_then(new_time)
+                && FileStamp::at(at, name).as_ref() == Some(&placed.stamp)
             {
                 let file = open_at(at, name, OFlags::RDONLY)?;
                 file.set_modified(modified)?;
@@ -287,7 +320,12 @@ impl PlacedFolder {
 }
 
 impl FileStamp {
-    fn of(stat: &Stat) -> Self {
+    /// `None` if nothing has the name.
+    pub(super) fn at(folder: &File, name: &CStr) -> Option<Self> {
+        rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok().map(|stat| Self::of(&stat))
+    }
+
+    pub(super) fn of(stat: &Stat) -> Self {
         Self {
             inode: stat.st_ino,
             mode: stat.st_mode,
@@ -325,6 +363,6 @@ fn create_folder(at: &File, name: &CStr) -> io::Result<File> {
 }
 
 /// Removes whatever has the name, even a folder that the tool has open.
-fn clear(at: &File, name: &CStr) -> io::Result<()> {
+pub(super) fn clear(at: &File, name: &CStr) -> io::Result<()> {
     remove(at, name, &OpenFolders::default(), 0)
 }

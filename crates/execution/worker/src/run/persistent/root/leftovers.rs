@@ -1,0 +1,219 @@
+//! Removes what a job has left in the folders of a runner, apart from its caches.
+//!
+//! An *environment* is a folder of installed packages. It is no cache even if it has the tag of one,
+//! because it lets a build pass that no longer declares a dependency.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    ffi::{CStr, CString, OsStr},
+    fs::File,
+    io,
+    os::unix::ffi::OsStrExt as _,
+    path::{Component, Path, PathBuf},
+};
+
+use bbb_sandbox_api::OpenFolders;
+use rustix::fs::{Dir, FileType};
+
+use super::{
+    deeper,
+    inputs::{FileStamp, PlacedFolder, reset_mode},
+    names, open_folder, remove, remove_if_unused,
+};
+
+/// The mark of the Cache Directory Tagging Specification.
+const CACHE_TAG: &CStr = c"CACHEDIR.TAG";
+
+/// An environment of Python or Conda has one of these.
+const ENVIRONMENT_MARKS: [&CStr; 2] = [c"pyvenv.cfg", c"conda-meta"];
+const NODE_ENVIRONMENT: &CStr = c"node_modules";
+
+/// How deep in a cache environments are looked for, such as `~/.cache/pypoetry/virtualenvs/NAME`.
+const ENVIRONMENT_DEPTH: usize = 3;
+
+/// With this attribute, a folder of an overlay's upper layer hides that of the image.
+const OPAQUE: &str = "user.overlay.opaque";
+
+/// How many paths [`unkept_paths`] lists. A sandbox adds far fewer mount points to an image.
+const MAX_LISTED: usize = 1024;
+
+/// A set of absolute paths, or those of it that are below one folder.
+#[derive(Clone, Default)]
+pub(in crate::run) struct KeptPaths {
+    /// Set if this path is in the set.
+    keep: Option<Keep>,
+    below: HashMap<CString, KeptPaths>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::run) enum Keep {
+    WithoutEnvironments,
+    Whole,
+}
+
+pub(in crate::run) struct Sweep<'a> {
+    pub(in crate::run) open: &'a OpenFolders,
+    /// Whether each folder with [`CACHE_TAG`] is a cache.
+    pub(in crate::run) keeps_tagged: bool,
+}
+
+impl KeptPaths {
+    pub(in crate::run) fn add(&mut self, path: &Path, keep: Keep) {
+        let mut names = Vec::new();
+        for part in path.components() {
+            match part {
+                Component::Normal(name) => names.extend(CString::new(name.as_bytes())),
+                Component::ParentDir => drop(names.pop()),
+                _ => {}
+            }
+        }
+        names.truncate(super::MAX_DEPTH);
+        let node = names.into_iter().fold(self, |node, name| node.below.entry(name).or_default());
+        node.keep = node.keep.max(Some(keep));
+    }
+
+    /// Those below a top-level folder.
+    pub(super) fn below(&self, folder: &str) -> Option<&Self> {
+        self.below.get(&CString::new(folder.trim_start_matches('/')).ok()?)
+    }
+}
+
+impl Sweep<'_> {
+    /// Empties `top`, apart from the caches and from what is `placed` there.
+    pub(super) fn run(
+        &self,
+        top: &File,
+        placed: Option<&mut PlacedFolder>,
+        kept: Option<&KeptPaths>,
+    ) -> io::Result<()> {
+        if kept.is_some_and(|kept| kept.keep == Some(Keep::Whole)) {
+            return Ok(());
+        }
+        self.folder(top, placed, kept, 0)
+    }
+
+    /// Like [`Self::run`], for the upper layer of an image that is not mounted.
+    pub(in crate::run) fn run_on_layer(&self, top: &File, kept: &KeptPaths) -> io::Result<()> {
+        self.run(top, None, Some(kept))?;
+        reveal_image(top, kept)
+    }
+
+    fn folder(
+        &self,
+        at: &File,
+        mut placed: Option<&mut PlacedFolder>,
+        kept: Option<&KeptPaths>,
+        depth: usize,
+    ) -> io::Result<()> {
+        reset_mode(at)?;
+        for name in names(at)? {
+            let name = name?;
+            let kept = kept.and_then(|kept| kept.below.get(&name));
+            let keep = kept.and_then(|kept| kept.keep);
+            if keep == Some(Keep::Whole)
+                || placed.as_ref().is_some_and(|it| it.files.contains_key(&name))
+            {
+                continue;
+            }
+            let Some(folder) = open_folder(at, &name)? else {
+                remove(at, &name, self.open, depth)?;
+                continue;
+            };
+            let inner = placed.as_mut().and_then(|placed| placed.folders.get_mut(&name));
+            if keep.is_some() {
+                self.remove_environments(&folder, kept, ENVIRONMENT_DEPTH)?;
+            } else if inner.as_ref().is_some_and(|inner| inner.digest.is_some()) {
+                self.folder(&folder, inner, kept, deeper(depth)?)?;
+            } else if kept.is_none() && (inner.is_some() || is_environment(&folder, &name)) {
+                // Not even a tagged folder stays in one that is no longer sent. Python would
+                // import that as a package.
+                remove(at, &name, self.open, depth)?;
+            } else if self.keeps_tagged
+                && FileStamp::at(&folder, CACHE_TAG).is_some()
+                && !is_environment(&folder, &name)
+            {
+                self.remove_environments(&folder, kept, ENVIRONMENT_DEPTH)?;
+            } else {
+                self.folder(&folder, None, kept, deeper(depth)?)?;
+                remove_if_unused(at, &name, &folder, self.open)?;
+            }
+        }
+        placed.into_iter().for_each(|it| it.folders.retain(|_, inner| inner.digest.is_some()));
+        Ok(())
+    }
+
+    fn remove_environments(
+        &self,
+        at: &File,
+        kept: Option<&KeptPaths>,
+        levels: usize,
+    ) -> io::Result<()> {
+        for entry in Dir::read_from(at)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let kept = kept.and_then(|kept| kept.below.get(name));
+            if !matches!(entry.file_type(), FileType::Directory | FileType::Unknown)
+                || matches!(name.to_bytes(), b"." | b"..")
+                || kept.is_some_and(|kept| kept.keep == Some(Keep::Whole))
+            {
+                continue;
+            }
+            let Some(folder) = open_folder(at, name)? else { continue };
+            if has_environment_mark(&folder) {
+                remove(at, name, self.open, 0)?;
+            } else if levels > 1 {
+                self.remove_environments(&folder, kept, levels - 1)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The paths below `top` that are not `kept` and lead to nothing that is. The list ends early after
+/// [`MAX_LISTED`].
+pub(in crate::run) fn unkept_paths(top: &File, kept: &KeptPaths) -> io::Result<BTreeSet<PathBuf>> {
+    fn list(
+        at: &File,
+        path: &Path,
+        kept: Option<&KeptPaths>,
+        all: &mut BTreeSet<PathBuf>,
+    ) -> io::Result<()> {
+        for name in names(at)? {
+            let name = name?;
+            let kept = kept.and_then(|kept| kept.below.get(&name));
+            if all.len() > MAX_LISTED || kept.is_some_and(|kept| kept.keep.is_some()) {
+                continue;
+            }
+            let (path, folder) =
+                (path.join(OsStr::from_bytes(name.to_bytes())), open_folder(at, &name)?);
+            deeper(path.components().count())?;
+            if kept.is_none() || folder.is_none() {
+                all.insert(path.clone());
+            }
+            folder.map_or(Ok(()), |folder| list(&folder, &path, kept, all))?;
+        }
+        Ok(())
+    }
+    let mut all = BTreeSet::new();
+    list(top, Path::new(""), Some(kept), &mut all).map(|()| all)
+}
+
+/// A job may have replaced a folder of the image that leads to a cache.
+fn reveal_image(at: &File, kept: &KeptPaths) -> io::Result<()> {
+    for (name, kept) in kept.below.iter().filter(|(_, kept)| kept.keep.is_none()) {
+        if let Some(folder) = open_folder(at, name)? {
+            // Most have no such attribute.
+            let _ = rustix::fs::fremovexattr(&folder, OPAQUE);
+            reveal_image(&folder, kept)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_environment(folder: &File, name: &CStr) -> bool {
+    name == NODE_ENVIRONMENT || has_environment_mark(folder)
+}
+
+fn has_environment_mark(folder: &File) -> bool {
+    ENVIRONMENT_MARKS.iter().any(|mark| FileStamp::at(folder, mark).is_some())
+}

@@ -1,0 +1,152 @@
+//! The sandbox of a runner. A runner gets a new one for its next job, unless a Bazel server lives
+//! in it and nothing else is left there.
+
+use std::{
+    any::Any,
+    collections::BTreeSet,
+    fs::{self, File},
+    io,
+    path::PathBuf,
+    sync::Arc,
+};
+
+use bbb_platform::run::{CLUSTER_PORT, HOME};
+use bbb_sandbox_api::{ExecRoot, LoopbackPort, OpenFolders, Request, Session, remove_tree};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, oneshot},
+};
+
+use super::{
+    caches::{BAZEL_SERVER, kept_paths},
+    call::Call,
+};
+use crate::{
+    error::{Error, blocking_io, within},
+    folder::{cleanup::SharedFolder, parts::FolderPart},
+    run::{
+        SANDBOX_GRACE,
+        persistent::root::leftovers::{KeptPaths, Sweep, unkept_paths},
+    },
+};
+
+const END_JOB: &str = "end the processes of a job";
+
+/// Dropping it kills its processes.
+pub(super) struct RunnerSandbox {
+    pub(super) session: Box<dyn Session>,
+    /// Listens on [`CLUSTER_PORT`] inside the sandbox.
+    pub(super) listener: TcpListener,
+    /// What the sandbox itself has added to the image.
+    mount_points: BTreeSet<PathBuf>,
+    all_exited: oneshot::Receiver<()>,
+}
+
+/// Held by the sandbox until all its processes have exited.
+struct Guard {
+    _folder: SharedFolder,
+    _image: Option<Arc<dyn Any + Send + Sync>>,
+    _alive: oneshot::Sender<()>,
+}
+
+impl RunnerSandbox {
+    /// Starts a sandbox in `folder`, with the image, the user and the network of `call`.
+    pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
+        const WHAT: &str = "start a runner";
+        let Call { runners, prepared, options, .. } = call;
+        let (alive, all_exited) = oneshot::channel();
+        let (sender, mut listeners) = mpsc::channel(1);
+        let log = folder.part(FolderPart::Stderr);
+        let request = Request {
+            image: prepared.image_root(folder),
+            user: prepared.user,
+            mount_point: HOME.into(),
+            network: prepared.network,
+            loopback_port: Some(LoopbackPort { number: CLUSTER_PORT, listener: sender }),
+            limits: runners.settings.limits,
+            guard: Some(Arc::new(Guard {
+                _folder: Arc::clone(folder),
+                _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),
+                _alive: alive,
+            })),
+            ..Request::new(
+                vec!["runner".into()],
+                ExecRoot::Plain(folder.part(FolderPart::Root)),
+                folder.part(FolderPart::Temporary),
+                log.clone(),
+                log,
+            )
+        };
+        let session = runners.sandbox.open_session(request).await;
+        let session = session.map_err(|error| Error::fault(WHAT, error))?;
+        let listener = listeners.try_recv().map_err(|error| Error::fault(WHAT, error))?;
+        let listener =
+            listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
+        let listener = listener.map_err(|error| Error::fault(WHAT, error))?;
+        let kept = kept_paths(prepared.environment(), &options.kept_paths, &[]);
+        let mount_points = changes_of_image(folder, kept).await?;
+        Ok(Self { session, listener, mount_points, all_exited })
+    }
+
+    /// Leaves only Bazel's servers running, and the image as it was apart from its caches. Also
+    /// returns the paths that the job of `call` takes over.
+    pub(super) async fn end_job(
+        mut self,
+        call: &Call,
+        folder: &SharedFolder,
+    ) -> Result<(Self, KeptPaths), Error> {
+        let ending = async {
+            let survivors = self.session.end_processes_except(BAZEL_SERVER).await;
+            survivors.map_err(|error| Error::fault(END_JOB, error))
+        };
+        let survivors = within("ending a job", SANDBOX_GRACE, ending).await?;
+        let servers = &survivors.command_lines;
+        let kept = kept_paths(call.prepared.environment(), &call.options.kept_paths, servers);
+        if !servers.is_empty()
+            && !survivors.has_shared_memory
+            && changes_of_image(folder, kept.clone()).await?.is_subset(&self.mount_points)
+        {
+            return Ok((self, kept));
+        }
+        within("ending a job", SANDBOX_GRACE, async { Ok(self.end().await) }).await?;
+        if call.prepared.image.is_some() {
+            let (folder, kept) = (Arc::clone(folder), kept.clone());
+            blocking_io("reset the image of a runner", move || reset_image(&folder, &kept)).await?;
+        }
+        Ok((Self::start(call, folder).await?, kept))
+    }
+
+    /// Kills all processes, and waits for their end.
+    pub(super) async fn end(self) {
+        drop(self.session);
+        let _dropped = self.all_exited.await;
+    }
+}
+
+/// The paths at which commands have changed the image, outside of `kept`.
+async fn changes_of_image(
+    folder: &SharedFolder,
+    kept: KeptPaths,
+) -> Result<BTreeSet<PathBuf>, Error> {
+    let Ok(upper) = File::open(folder.part(FolderPart::ImageUpper)) else {
+        return Ok(BTreeSet::new());
+    };
+    blocking_io("list the changes of an image", move || unkept_paths(&upper, &kept)).await
+}
+
+/// Gives the image a new overlay that holds only what is `kept`. The kernel may still be unmounting
+/// the old one, whose own folders are therefore not used again.
+fn reset_image(folder: &SharedFolder, kept: &KeptPaths) -> io::Result<()> {
+    let upper = folder.part(FolderPart::ImageUpper);
+    let sweep = Sweep { open: &OpenFolders::default(), keeps_tagged: false };
+    sweep.run_on_layer(&File::open(&upper)?, kept)?;
+    let old = upper.with_extension("old");
+    fs::rename(&upper, &old)?;
+    remove_tree(&folder.part(FolderPart::ImageWork))?;
+    folder.make_image_parts()?;
+    for entry in fs::read_dir(&old)? {
+        let name = entry?.file_name();
+        fs::rename(old.join(&name), upper.join(name))?;
+    }
+    fs::remove_dir(old)
+}
